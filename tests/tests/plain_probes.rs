@@ -84,11 +84,13 @@ fn check_path_mtu_discovery(cluster: &Cluster) -> Result<()> {
         let ping = cluster.lab.ping("a", "b", "green")?;
         ping.size(1400).option("-M").option("dont").expect_no_loss()
     };
-    ensure!(
-        datagrams().is_err(),
-        "oversized packets passed before path MTU discovery"
-    );
-    eventually(SETTLE_TIMEOUT, datagrams).with_context(|| cluster.diagnostics())?;
+    eventually(SETTLE_TIMEOUT, || {
+        datagrams()?;
+        let path = cluster.probed_path(1, 2, "plain")?;
+        ensure!(path["mtu"].as_u64().is_some_and(|it| it < 1400), "{path}");
+        Ok(())
+    })
+    .with_context(|| cluster.diagnostics())?;
     // The reduced path MTU must not be reported as a problem or as drift.
     cluster.overlay(1, &["dataplane", "show"])?;
     cluster.check_healthy(1)

@@ -3,15 +3,14 @@
 //! The namespace is anonymous and is destroyed when the agent exits. A named namespace needs a
 //! mount, which the agent's sandbox forbids and which would block the removal of its directory.
 
-use std::{collections::BTreeMap, io, net::UdpSocket, sync::Arc};
+use std::{io, net::UdpSocket, sync::Arc};
 
-use overlay_dataplane::{desired::NetnsRef, path::PathId};
-use parking_lot::Mutex;
+use overlay_dataplane::{desired::NetnsRef, path_mtu::MeasuredMtus};
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, ipproto,
     sockopt::{self, Ipv4PathMtuDiscovery},
 };
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 use super::{
     netns::{Netns, NetnsError},
@@ -23,7 +22,7 @@ use super::{
 #[derive(Debug, Clone, Default)]
 pub struct ProbeNetns {
     netns: Arc<OnceCell<Option<Netns>>>,
-    reduced_mtus: Arc<Mutex<BTreeMap<PathId, u32>>>,
+    measured_mtus: watch::Sender<MeasuredMtus>,
 }
 
 impl ProbeNetns {
@@ -39,15 +38,18 @@ impl ProbeNetns {
         netns.await.as_ref().map(Netns::to_ref)
     }
 
-    /// Returns the paths whose probed MTU is lower than their route's MTU, each with the largest
-    /// container packet size that passes.
-    pub fn reduced_mtus(&self) -> BTreeMap<PathId, u32> {
-        self.reduced_mtus.lock().clone()
+    /// Subscribes to the path MTUs that probes have measured.
+    pub fn measured_mtus(&self) -> watch::Receiver<MeasuredMtus> {
+        self.measured_mtus.subscribe()
     }
 
-    /// Stores the reduced path MTUs that probing has measured.
-    pub fn set_reduced_mtus(&self, paths: BTreeMap<PathId, u32>) {
-        *self.reduced_mtus.lock() = paths;
+    /// Publishes the measured path MTUs, if they have changed.
+    pub fn set_measured_mtus(&self, measured: MeasuredMtus) {
+        self.measured_mtus.send_if_modified(|known| {
+            let has_changed = *known != measured;
+            *known = measured;
+            has_changed
+        });
     }
 
     /// Opens an ICMP ping socket in the namespace. Returns `None` if the namespace does not exist.

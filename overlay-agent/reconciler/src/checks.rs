@@ -24,6 +24,7 @@ use overlay_dataplane::{
     key_id::KeyId,
     objects::{Objects, Program},
     path::PathKind,
+    path_mtu::PathMtu,
     peer_usage::PeerUsage,
     problem::ProblemSubject,
     reconcile::{self, Kernel, KernelSnapshot, Planner, ReconcileError, ReconcileReport},
@@ -426,7 +427,7 @@ impl Reconciler {
 
     /// Sets the probed path MTU of each peer, which the next pass applies to container traffic.
     /// Returns whether any of them has changed.
-    pub fn set_path_mtus(&mut self, path_mtus: BTreeMap<PeerIndex, u32>) -> bool {
+    pub fn set_path_mtus(&mut self, path_mtus: BTreeMap<PeerIndex, PathMtu>) -> bool {
         let has_changed = self.desired.path_mtus != path_mtus;
         self.desired_changed |= has_changed;
         self.desired.path_mtus = path_mtus;

@@ -16,7 +16,8 @@ use overlay_dataplane::{
     drift::CheckScheduler,
     endpoint_name::host_device_name,
     path::PathKind,
-    probes::{self, InstalledPaths},
+    path_mtu::{self, MeasuredMtus, PathMtu},
+    probes::InstalledPaths,
     problem::ProblemSubject,
     reconcile::{self, FailureCause, ReconcileError, ReconcileReport, StepFailure},
     routing::Routing,
@@ -37,6 +38,7 @@ use overlay_storage::{
     applied_policies::AppliedPolicies,
     last_desired::{DesiredRecord, DesiredSummary, LastDesired},
 };
+use tokio::sync::watch;
 
 use self::periodic::MemoryRelease;
 use super::{
@@ -80,6 +82,9 @@ pub struct HostDataPath {
     /// The namespace for the probe endpoints, or `None` if probing was disabled because they could
     /// not be created.
     probes: Option<ProbeNetns>,
+    measured_mtus: watch::Receiver<MeasuredMtus>,
+    /// Whether `measured_mtus` has changed since the last work between changes.
+    has_new_mtus: bool,
     times: PassTimes,
     /// See [`Host::set_veth_only`].
     veth_only: bool,
@@ -116,6 +121,8 @@ impl HostDataPath {
             installed_paths: InstalledPaths::default(),
             problem: None,
             closed: BTreeMap::new(),
+            measured_mtus: probes.measured_mtus(),
+            has_new_mtus: false,
             probes: Some(probes),
             times: PassTimes::default(),
             veth_only,
@@ -206,10 +213,14 @@ impl HostDataPath {
         probes
     }
 
-    /// Returns the reduced path MTU of each peer, as measured by probes.
-    fn path_mtus(&self, desired: &DataPlane) -> BTreeMap<PeerIndex, u32> {
-        let reduced_mtus = self.probes.as_ref().map(ProbeNetns::reduced_mtus);
-        probes::path_mtus(desired, &reduced_mtus.unwrap_or_default())
+    /// Returns the limits of the paths. Without probes there are none, because no measurement would
+    /// ever lift them.
+    fn path_mtus(&self, desired: &DataPlane) -> BTreeMap<PeerIndex, PathMtu> {
+        if self.probes.is_none() {
+            return BTreeMap::new();
+        }
+        let measured = self.measured_mtus.borrow().clone();
+        path_mtu::path_mtus(desired, &measured)
     }
 
     /// Passes the probed path MTUs to the reconciler. Returns whether they have changed.
@@ -374,6 +385,7 @@ impl HostDataPath {
             moved: reconciler.moved_endpoints().clone(),
             closed: self.closed.clone(),
             paths: self.installed_paths.mtus.clone(),
+            path_routes: self.installed_paths.routes.clone(),
             keyless_peers: self.installed_paths.keyless_peers.clone(),
             local_addresses: reconciler.local_addresses(),
             reply_namespaces: (reconciler.known_objects().into_iter())

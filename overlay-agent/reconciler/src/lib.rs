@@ -27,6 +27,7 @@ use overlay_cluster::key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit};
 use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
     path::PathId,
+    path_mtu::PathRoute,
     routing::{FloatingClaim, KubernetesState},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
@@ -84,6 +85,8 @@ pub struct ApplyOutcome {
     pub closed: BTreeMap<Vni, Message>,
     /// The paths to peers that can be probed, each with the MTU of the containers that use it.
     pub paths: SharedMap<PathId, u32>,
+    /// The route of each path in `paths`.
+    pub path_routes: SharedMap<PathId, PathRoute>,
     /// The peers that have no live outbound SA.
     pub keyless_peers: SharedSet<PeerIndex>,
     /// The host's own addresses, which take precedence over equal ClusterIPs.

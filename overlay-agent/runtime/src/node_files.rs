@@ -3,6 +3,7 @@
 //! reservations.
 
 use std::{
+    collections::BTreeSet,
     path::PathBuf,
     sync::{
         Arc,
@@ -12,14 +13,17 @@ use std::{
 };
 
 use overlay_cluster::{id::Generation, replicated::view::ClusterView};
-use overlay_dataplane::desired::LocalEndpoint;
+use overlay_dataplane::{desired::LocalEndpoint, path_mtu::MeasuredMtus};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_storage::{
     StateError, applied_policies, endpoints, membership::MembershipFiles, readiness,
 };
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
 
@@ -251,6 +255,25 @@ impl StateWriter {
             }
             peers = views.borrow_and_update().peers.clone();
             self.persist_state().await;
+        }
+    }
+
+    /// Writes the measured path MTUs of the current members whenever they change.
+    pub(super) async fn persist_path_mtus(
+        self: Arc<Self>,
+        mut mtus: watch::Receiver<MeasuredMtus>,
+    ) {
+        while mtus.changed().await.is_ok() {
+            let (writer, mut measured) = (self.clone(), mtus.borrow_and_update().clone());
+            let write = tokio::task::spawn_blocking(move || {
+                let view = writer.machine.view();
+                let members = BTreeSet::from_iter(view.peers.values().map(|it| it.index));
+                measured.retain(|path, _| members.contains(&path.peer));
+                (writer.files).with_membership(|files| files.save_path_mtus(&measured))
+            });
+            if let Ok(Err(error)) = write.await {
+                tracing::warn!(%error, "failed to store the path MTUs; a restarted agent measures them again");
+            }
         }
     }
 

@@ -260,6 +260,7 @@ impl NodeRuntime {
         let membership = MembershipFiles::new(&directories.state);
         let private = membership.private_address(contact.control)?;
         let newest_epoch = membership.newest_epoch()?;
+        probes.set_measured_mtus(membership.path_mtus());
         let mut generation = membership.next_generation()?;
         let mut stored_endpoints = endpoints::read(&directories.run)?;
         await_container_labels(&mut stored_endpoints, &directories.state);
@@ -491,6 +492,8 @@ impl NodeRuntime {
             self.reporter.clone(),
         ));
         self.spawn(self.leaser.clone().maintain_leases());
+        let measured_mtus = self.probing.measured_mtus();
+        self.spawn(self.writer.clone().persist_path_mtus(measured_mtus));
         self.spawn(self.probing.clone().run_probes());
         self.spawn(self.backends.clone().watch_backends());
         self.spawn(self.backends.clone().prune_counters());

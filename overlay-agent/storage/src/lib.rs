@@ -17,6 +17,7 @@ pub mod manager;
 pub mod membership;
 pub mod no_network_policies;
 pub mod original_sysctls;
+mod path_mtus;
 pub mod private_file;
 pub mod provisional_address;
 pub mod purge;

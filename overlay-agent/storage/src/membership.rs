@@ -19,10 +19,11 @@ use overlay_cluster::{
     },
     replicated::view::{ClusterView, ViewDelta, ViewUpdate},
 };
+use overlay_dataplane::path_mtu::MeasuredMtus;
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_paths::traversal::StoredRoutes;
 
-use super::{StateError, atomic_file, copies::BackupCopies, private_file, reservations};
+use super::{StateError, atomic_file, copies::BackupCopies, path_mtus, private_file, reservations};
 
 const DIRECTORY: &str = "cluster";
 const KEY: &str = "node.key";
@@ -38,6 +39,7 @@ const ROUTES: &str = "routes.json";
 const PRIVATE_ADDRESS: &str = "private-address";
 const UPLINK: &str = "uplink-address";
 const RESERVATIONS: &str = "reservations.json";
+const PATH_MTUS: &str = "path-mtus.json";
 
 const REJOIN_REMEDY: &str =
     "restore the file from a backup of this node, or leave the cluster and join again";
@@ -358,6 +360,14 @@ impl MembershipFiles {
         reservations::write(&self.path(RESERVATIONS), reservations)
     }
 
+    pub fn path_mtus(&self) -> MeasuredMtus {
+        path_mtus::read(&self.path(PATH_MTUS))
+    }
+
+    pub fn save_path_mtus(&self, measured: &MeasuredMtus) -> Result<(), StateError> {
+        path_mtus::write(&self.path(PATH_MTUS), measured)
+    }
+
     /// Removes all files, the key last, so that an interrupted removal can be repeated.
     pub fn clear(&self) -> Result<(), StateError> {
         for name in [
@@ -372,6 +382,7 @@ impl MembershipFiles {
             PRIVATE_ADDRESS,
             UPLINK,
             RESERVATIONS,
+            PATH_MTUS,
             KEY,
         ] {
             atomic_file::remove(&self.path(name))?;

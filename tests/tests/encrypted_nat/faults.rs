@@ -12,8 +12,8 @@ use overlay_tests::{
 };
 
 use super::fixture::{
-    KEEPALIVE_INTERVAL, TIMEOUT, check_capture, check_guarantees, connect, public_node_and_sites,
-    run, settle, wait_for_nat_routes, wait_for_problem, without_loss,
+    KEEPALIVE_INTERVAL, TIMEOUT, check_capture, check_guarantees, connect, container,
+    public_node_and_sites, run, settle, wait_for_nat_routes, wait_for_problem, without_loss,
 };
 
 #[test]
@@ -48,7 +48,12 @@ fn mtu_of_a_path_that_silently_drops_long_packets_is_found_for_that_path_only() 
                     );
                     Ok(u32::try_from(mtu)?)
                 })?;
-                pair.ping(cluster)?.packet_size(mtu).expect_no_loss()?;
+                // The result reaches the kernel shortly after it is reported.
+                eventually(TIMEOUT, || {
+                    let sender = cluster.lab.netns(&container(pair.from))?;
+                    sender.ip("route flush cache")?;
+                    pair.ping(cluster)?.packet_size(mtu).expect_no_loss()
+                })?;
             }
         }
         check_guarantees(cluster, &[narrow, wide], &[2]).map(drop)

@@ -7,7 +7,6 @@ use overlay_api::connectivity::ConnectivityTest;
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
-        WIRE,
         command::{BackgroundProcess, send_signal},
         eventually,
     },
@@ -117,10 +116,13 @@ fn connectivity_test_passes_without_a_trace_and_blames_the_faulty_node() -> Resu
         Ok(())
     })?;
 
-    let host = &cluster.lab.node(3)?.netns;
-    host.ip(&format!("link set {WIRE} mtu 1400"))?;
+    // The rule matches the inner protocol UDP, so path MTU discovery cannot avoid the loss.
+    cluster.block_traffic(&format!(
+        "ip daddr {} udp dport 4789 ip length > 1400 @th,312,8 17",
+        cluster.address(3)?
+    ))?;
     assert_node_3_blamed(&cluster, "large_packets", "bytes")?;
-    host.ip(&format!("link set {WIRE} mtu 1500"))?;
+    cluster.unblock_traffic()?;
     cluster.block_traffic(&format!("ip daddr {} udp dport 4789", cluster.address(3)?))?;
     assert_node_3_blamed(&cluster, "connection", "UDP 4789")?;
     cluster.unblock_traffic()?;

@@ -20,7 +20,7 @@ use overlay_primitives::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{chained::ChainedPlugins, path::PathKind, routing::Routing};
+use super::{chained::ChainedPlugins, path::PathKind, path_mtu::PathMtu, routing::Routing};
 pub use overlay_cluster::{
     key::rotation::{Direction, Keying, Transmit},
     names::Labels,
@@ -41,9 +41,8 @@ pub struct DataPlane {
     /// For each kind of path, the network namespace in which this node sends and replies to probes.
     /// A kind without an entry is not probed. See [`super::probes`].
     pub probes: BTreeMap<PathKind, NetnsRef>,
-    /// The measured path MTU to a peer, as the outer packet size in bytes. A peer has an entry only
-    /// if probes found a smaller MTU than that of its route.
-    pub path_mtus: BTreeMap<PeerIndex, u32>,
+    /// The peers whose path MTU is, or may be, smaller than that of their route.
+    pub path_mtus: BTreeMap<PeerIndex, PathMtu>,
 }
 
 impl DataPlane {

@@ -44,6 +44,7 @@ pub mod map_growth;
 pub mod mtu;
 pub mod objects;
 pub mod path;
+pub mod path_mtu;
 pub mod peer_usage;
 pub mod probes;
 pub mod problem;

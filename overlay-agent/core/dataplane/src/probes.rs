@@ -17,18 +17,16 @@ use std::{
 
 use overlay_ebpf::{
     abi::{self, PeerIndex, Vni},
-    packet::{
-        mtu::{Encapsulation, outer_len},
-        udp,
-    },
+    packet::udp,
 };
 use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::{
-    desired::{DataPlane, NetnsRef, Route},
-    mtu,
+    desired::{NetnsRef, Route},
     objects::{EndpointEntry, EndpointLink, Objects, PeerEntry},
     path::{NODE_INDEX_BITS, PathId, PathKind},
+    path_mtu::{PathMtu, PathRoute},
+    step::from_mapped_bytes,
 };
 
 impl PathKind {
@@ -74,6 +72,8 @@ impl PathKind {
 pub struct InstalledPaths {
     /// The paths that can be probed, each with the largest probe size in bytes.
     pub mtus: SharedMap<PathId, u32>,
+    /// The route of each path in `mtus`.
+    pub routes: SharedMap<PathId, PathRoute>,
     /// The peers to which this node cannot send encrypted traffic.
     pub keyless_peers: SharedSet<PeerIndex>,
     /// The objects from which the paths were derived. The MTUs are in the order of
@@ -81,6 +81,7 @@ pub struct InstalledPaths {
     endpoint_mtus: [Option<u32>; 2],
     endpoints: SharedMap<abi::EndpointKey, EndpointEntry>,
     peers: SharedMap<abi::PeerKey, PeerEntry>,
+    udp_paths: SharedMap<abi::VtepKey, abi::UdpPath>,
 }
 
 impl InstalledPaths {
@@ -98,6 +99,8 @@ impl InstalledPaths {
                 }
             }
         }
+        let moved = self.udp_paths.diff(&maps.udp_paths);
+        changed.extend(moved.filter_map(|it| Some(maps.vteps.get(it.key)?.peer)));
         if endpoint_mtus != self.endpoint_mtus {
             changed.extend(maps.peers.keys().map(|key| key.peer));
         }
@@ -118,41 +121,33 @@ impl InstalledPaths {
                 let is_in_udp =
                     kind == PathKind::Encrypted && entry.is_some_and(|entry| entry.tx.is_in_udp());
                 let mtu = mtu.map(|mtu| mtu - u32::from(is_in_udp) * udp::HEADER_LEN as u32);
-                self.mtus
-                    .set(PathId { peer, kind }, mtu.filter(|_| is_open));
+                let mtu = mtu.filter(|_| is_open);
+                self.mtus.set(PathId { peer, kind }, mtu);
+                let route = mtu.and(entry).map(|entry| {
+                    let address = entry.vtep;
+                    let udp = maps.udp_paths.get(&abi::VtepKey { address });
+                    let udp = udp.map(|it| from_mapped_bytes(&it.address));
+                    let local = from_mapped_bytes(&entry.local_vtep);
+                    PathRoute::new(kind, local, from_mapped_bytes(&address), udp)
+                });
+                self.routes.set(PathId { peer, kind }, route);
             }
         }
         self.endpoint_mtus = endpoint_mtus;
         self.endpoints = maps.endpoints.clone();
         self.peers = maps.peers.clone();
+        self.udp_paths = maps.udp_paths.clone();
     }
-}
-
-/// Converts the reduced inner MTUs that probes have measured into the largest outer packet size for
-/// each peer. If both paths to a peer have a reduced MTU, the smaller result applies.
-pub fn path_mtus(
-    desired: &DataPlane,
-    reduced_mtus: &BTreeMap<PathId, u32>,
-) -> BTreeMap<PeerIndex, u32> {
-    let esp_in_udp_port = desired.settings.esp_in_udp_port.unwrap_or(0);
-    let mut mtus = BTreeMap::new();
-    for (path, inner) in reduced_mtus {
-        let Some(peer) = desired.peers.get(&path.peer) else {
-            continue;
-        };
-        let carrier = Encapsulation::new(path.kind == PathKind::Encrypted, esp_in_udp_port);
-        let outer = outer_len(*inner, mtu::family(peer.vtep), carrier);
-        let min_mtu = mtus.entry(path.peer).or_insert(outer);
-        *min_mtu = outer.min(*min_mtu);
-    }
-    mtus
 }
 
 /// Returns the underlay MTU that is installed for each peer in the `peers` BPF map.
-pub fn installed_path_mtus(observed: &Objects) -> BTreeMap<PeerIndex, u32> {
+pub fn installed_path_mtus(observed: &Objects) -> BTreeMap<PeerIndex, PathMtu> {
     let peers = observed.maps.peers.iter();
     peers
-        .filter_map(|(key, entry)| Some((PeerIndex::new(key.peer).ok()?, entry.underlay_mtu)))
+        .filter_map(|(key, entry)| {
+            let installed = PathMtu::at_most(entry.underlay_mtu);
+            Some((PeerIndex::new(key.peer).ok()?, installed))
+        })
         .collect()
 }
 

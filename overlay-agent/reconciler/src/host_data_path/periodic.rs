@@ -93,7 +93,7 @@ impl HostDataPath {
             let others = [self.saver.due_at(), self.auditor.due_at(self.is_audited())];
             let due = others.into_iter().flatten().fold(always, Instant::min);
             // Test the time first, so that a flood of notifications cannot delay the work.
-            if due <= Instant::now() {
+            if self.has_new_mtus || due <= Instant::now() {
                 return;
             }
             let Some(host) = self.reconciler.as_ref().map(Reconciler::host) else {
@@ -109,6 +109,10 @@ impl HostDataPath {
                 biased;
                 () = tokio::time::sleep_until(due.into()) => return,
                 () = self.auditor.finished() => return,
+                Ok(()) = self.measured_mtus.changed() => {
+                    self.has_new_mtus = true;
+                    return;
+                }
                 () = host.firewall_changed() => None,
                 notification = monitor => Some(notification),
             };
@@ -141,6 +145,9 @@ impl HostDataPath {
         changes: &PendingChanges,
         emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> Option<ApplyOutcome> {
+        if std::mem::take(&mut self.has_new_mtus) && self.sync_path_mtus() {
+            return Some(self.apply_or_check(changes, emit).await);
+        }
         let now = Instant::now();
         if self.saver.due_at().is_some_and(|due| due <= now) {
             self.save_desired_in_background();

@@ -13,6 +13,7 @@ use std::{
 };
 
 use overlay_cluster::id::NodeId;
+use overlay_dataplane::path_mtu::MeasuredMtus;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_node::tcp_checks::TcpChecks;
@@ -82,13 +83,14 @@ impl Probing {
         netns: ProbeNetns,
         pins: PathBuf,
     ) -> Self {
+        let measured = netns.measured_mtus().borrow().clone();
         Self {
             machine,
             reporter,
             client,
             netns,
             pins,
-            prober: Mutex::default(),
+            prober: Mutex::new(Prober::with_measured_mtus(measured)),
             problems: Mutex::default(),
             checks: Mutex::default(),
             watched: watch::Sender::default(),
@@ -143,6 +145,11 @@ impl Probing {
     pub fn reaches_any_peer(&self) -> bool {
         let now = self.machine.clock.now();
         self.prober.lock().reaches_any_peer(now)
+    }
+
+    /// Subscribes to the measured path MTUs.
+    pub(super) fn measured_mtus(&self) -> watch::Receiver<MeasuredMtus> {
+        self.netns.measured_mtus()
     }
 
     /// Returns the current problems on the paths to nodes that are up.
@@ -229,12 +236,9 @@ impl Probing {
         })
     }
 
-    /// Publishes the reduced path MTUs, and emits events for new and resolved path problems.
+    /// Emits events for new and resolved path problems.
     fn emit_path_problems(&self) {
         let faulty = self.faulty_paths();
-        let reports = faulty.iter();
-        let reduced_mtus = reports.filter_map(|(path, (it, _))| Some((*path, it.reduced_mtu()?)));
-        self.netns.set_reduced_mtus(reduced_mtus.collect());
         let now = self.diagnose_paths(&faulty);
         let before = std::mem::replace(&mut *self.problems.lock(), now.clone());
         for problem in now.difference(&before) {

@@ -112,7 +112,8 @@ impl ProbeTask {
     }
 
     async fn run_round(&mut self, socket: &UdpSocket) {
-        if self.now().since(self.counters_read_at) >= COUNTER_POLL_INTERVAL {
+        // A tick can be slightly early, and the next one is a second later.
+        if self.now().since(self.counters_read_at) + TICK_INTERVAL / 2 >= COUNTER_POLL_INTERVAL {
             self.counters_read_at = self.now();
             self.read_frame_counters().await;
         }
@@ -169,15 +170,20 @@ impl ProbeTask {
                 .prober
                 .lock()
                 .handle_reply(self.now(), path, sequence);
+            self.publish_mtus();
         }
+    }
+
+    fn publish_mtus(&self) {
+        let measured = self.probing.prober.lock().measured_mtus().clone();
+        self.probing.netns.set_measured_mtus(measured);
     }
 
     fn sync_paths(&mut self, outcomes: &mut Outcomes) {
         self.outcome = outcomes.borrow_and_update().clone();
-        self.probing
-            .prober
-            .lock()
-            .set_paths(self.now(), &self.outcome.paths);
+        let mut prober = self.probing.prober.lock();
+        prober.set_routes(self.now(), &self.outcome.path_routes);
+        prober.set_paths(self.now(), &self.outcome.paths);
     }
 
     /// Passes the paths to backends to the prober. Every change of the backends is followed by an
@@ -239,6 +245,7 @@ impl ProbeTask {
             let traffic = TrafficCounters {
                 sent: stats.tx_packets,
                 received: stats.rx_packets,
+                byte_surplus: stats.tx_bytes.wrapping_sub(stats.rx_bytes) as i64,
             };
             Some((PeerIndex::new(key.peer).ok()?, traffic))
         });
@@ -249,6 +256,7 @@ impl ProbeTask {
     }
 
     fn publish_results(&mut self) {
+        self.publish_mtus();
         let (events, failed) = {
             let mut prober = self.probing.prober.lock();
             (

@@ -58,7 +58,9 @@ pub fn compile_peer(desired: &DataPlane, plan: &PeerPlan<'_>, maps: &mut MapEntr
         let path = udp_path(udp, desired.node.udp_port.unwrap_or(0));
         maps.udp_paths.insert(vtep_key(plan.peer.vtep), path);
     }
-    let entry = peer_entry(plan, desired.path_mtus.get(&index).copied());
+    let route = plan.udp.and(plan.encrypted_route);
+    let known = desired.path_mtus.get(&index);
+    let entry = peer_entry(plan, known.and_then(|it| it.outer_limit(plan.peer, route)));
     maps.peers.set(abi::PeerKey { peer: index.get() }, entry);
 }
 
@@ -174,7 +176,7 @@ pub fn vtep_entry(address: IpAddr, role: VtepRole, node: PeerIndex) -> (abi::Vte
 
 /// Builds a peer's entry in the `peers` BPF map. Returns `None` if there is no route to the peer.
 /// Traffic to a peer without an entry is dropped.
-fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
+fn peer_entry(plan: &PeerPlan<'_>, limit: Option<u32>) -> Option<PeerEntry> {
     // Fall back to the route for unencrypted packets, so that a peer gets an entry even if it
     // shares no network with this node.
     let mut routes = plan.routes().chain(plan.plain_route);
@@ -197,7 +199,7 @@ fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
         vtep: to_mapped_bytes(plan.peer.vtep),
         local_vtep: to_mapped_bytes(plan.local_vtep),
         underlay_device: route.devices().next()?.to_owned(),
-        underlay_mtu: mtus.chain(measured).min()?,
+        underlay_mtu: mtus.chain(limit).min()?,
     })
 }
 

@@ -14,6 +14,7 @@ use crate::{
     endpoint_name::host_device_name,
     objects::{AcceptedTraffic, ChainFamily, ForeignChain, Neighbour},
     path::PathKind,
+    path_mtu::PathMtu,
     probes::InstalledPaths,
     routing::{DesiredService, FloatingClaim},
     testing::{
@@ -136,7 +137,7 @@ impl Edit {
                 let kinds = PathKind::ALL.into_iter().skip(usize::from(choice % 3));
                 desired.probes = kinds.map(|it| (it, NetnsRef::Pid(1))).collect();
             }
-            16 => desired.path_mtus = [(index, 1400 + u32::from(choice))].into(),
+            16 => desired.path_mtus = [(index, PathMtu::at_most(1400 + u32::from(choice)))].into(),
             17 => {
                 let network = desired.networks.get_mut(&vni).unwrap();
                 network.mtu = (choice < 2).then_some(1400);

@@ -22,25 +22,31 @@ pub mod cause;
 pub mod echo;
 mod esp_trials;
 mod history;
+mod measured;
 mod mtu;
 mod path;
 mod schedule;
 mod table;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
+use overlay_dataplane::path_mtu::{MeasuredMtus, PathRoute};
 use overlay_ebpf::{
     abi::PeerIndex,
     packet::mtu::{Encapsulation, Family, outer_len},
 };
 
 pub use self::{backend::ConnectOutcome, esp_trials::EspEvent, path::PathReport, schedule::Round};
-use self::{esp_trials::EspTrials, path::PathState, schedule::Budgets, table::PathTable};
+use self::{
+    esp_trials::EspTrials, path::PathState, schedule::Budgets, table::PathTable,
+    traffic::ContainerTraffic,
+};
 pub use overlay_dataplane::path::{PathId, PathKind};
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
@@ -84,6 +90,8 @@ impl Probe {
 pub struct TrafficCounters {
     pub sent: u64,
     pub received: u64,
+    /// The sent bytes minus the received bytes.
+    pub byte_surplus: i64,
 }
 
 /// The recent traffic between this node and a peer.
@@ -94,6 +102,7 @@ struct PeerActivity {
     probes_sent: u64,
     /// When the receive counter was last seen to increase.
     last_received: Option<Instant>,
+    containers: ContainerTraffic,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -112,6 +121,11 @@ pub struct Prober {
     /// The argument of the last call to [`Self::set_paths`], from which the next call finds the
     /// changes without visiting every path.
     endpoint_mtus: SharedMap<PathId, u32>,
+    /// The argument of the last call to [`Self::set_routes`].
+    routes: SharedMap<PathId, PathRoute>,
+    measured: MeasuredMtus,
+    /// The paths whose round of MTU probes may still be open.
+    mtu_rounds: BTreeSet<PathId>,
     /// The argument of the last call to [`Self::set_backend_paths`], so that neither the next call
     /// nor a round has to search the states for health checks.
     backends: BTreeSet<PathId>,
@@ -135,8 +149,9 @@ impl Prober {
         let mut has_removed = false;
         for change in old.diff(paths) {
             let path = *change.key;
-            if let Some(&mtu) = change.new {
-                self.paths.upsert(now, path, |it| it.open(now, mtu));
+            if change.new.is_some() {
+                self.paths.upsert(now, path, |it| it.open(now));
+                self.restart_mtu_search(now, path);
                 self.peers.entry(path.peer).or_default();
                 continue;
             }
@@ -189,7 +204,7 @@ impl Prober {
     }
 
     /// Updates the frame counters of each peer. If containers have sent to a peer but nothing was
-    /// received from it, the peer is probed immediately.
+    /// received from it, the peer is probed immediately. Any traffic leads to a check of the MTU.
     pub fn update_counters(
         &mut self,
         now: Instant,
@@ -201,13 +216,17 @@ impl Prober {
             };
             let before = std::mem::replace(&mut activity.traffic, traffic);
             let probes = std::mem::take(&mut activity.probes_sent);
-            if traffic.received > before.received {
+            let has_received = traffic.received > before.received;
+            if has_received {
                 activity.last_received = Some(now);
-                continue;
+            }
+            if let Some(priority) = activity.containers.on_poll(before, traffic) {
+                self.update_peer(peer, |it| it.mtu_search.on_traffic(now, priority));
             }
             // The subtraction saturates, because the counters are reset when the BPF programs are
             // reloaded.
-            if traffic.sent.saturating_sub(before.sent) > probes
+            if !has_received
+                && traffic.sent.saturating_sub(before.sent) > probes
                 && before != TrafficCounters::default()
             {
                 self.update_peer(peer, |it| it.prioritize(now));
@@ -271,10 +290,16 @@ impl Prober {
         };
         self.in_flight.remove(&sequence);
         self.last_reply = Some(now);
+        if let Some(activity) = self.peers.get_mut(&path.peer) {
+            activity.containers.on_reply(sent.probe.size);
+        }
         if !sent.is_trial {
             let (size, is_late) = (sent.probe.size, sent.has_timed_out);
             self.paths
                 .update(path, |it| it.on_reply(now, sent.at, size, is_late));
+            if size != SMALL_PROBE_SIZE {
+                self.remember_mtu(path);
+            }
         } else if !sent.has_timed_out {
             self.esp_events.push((path.peer, EspEvent::TrialAnswered));
         }

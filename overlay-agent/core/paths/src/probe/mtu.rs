@@ -1,94 +1,204 @@
-//! Path MTU discovery with probes of different sizes.
+//! Path MTU discovery. A round sends probes of several sizes at once, and the largest one that gets
+//! a reply determines the next round.
 
 use std::time::Duration;
 
+use overlay_dataplane::path_mtu::SAFE_MTU;
+use overlay_ebpf::packet::mtu::MIN_INNER_MTU;
 use overlay_primitives::time::Instant;
 
-use super::{REPLY_TIMEOUT, SMALL_PROBE_SIZE};
+use super::{REPLY_TIMEOUT, TICK_TOLERANCE};
 
-/// The number of lost probes of one size after which that size counts as too large for the path.
-const LOSSES_UNTIL_TOO_LARGE: u8 = 3;
 /// The precision of path MTU discovery in bytes.
-const MTU_SEARCH_PRECISION: u32 = 8;
+const PRECISION: u32 = 8;
 /// The interval at which path MTU discovery is repeated, because the underlay path can change.
-const MTU_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause after a round in which even small probes were lost.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(10);
+/// The number of parts into which a round divides the remaining range.
+const PARTS: u32 = 6;
+/// The sizes that a search tries besides those near its start. The first fits ESP in UDP on
+/// Ethernet. A reply to the last one tells a narrow path from an outage.
+const COMMON_SIZES: [u32; 5] = [1408, SAFE_MTU, 1000, 500, MIN_INNER_MTU];
 
-/// A binary search for the path MTU.
+/// The queue in which a path waits for its next round. Smaller values are served first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MtuPriority {
+    /// There is evidence that containers do not use the right size.
+    Urgent,
+    /// Containers use the path, or will be limited to the safe size if they do.
+    Active,
+    New,
+    Routine,
+}
+
+impl MtuPriority {
+    pub const ALL: [Self; 4] = [Self::Urgent, Self::Active, Self::New, Self::Routine];
+}
+
+/// The question that a round answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// Whether the current size still passes.
+    Check,
+    /// Like [`Self::Check`], and whether a larger size passes.
+    Recheck,
+    /// Roughly which size passes, up to the current one.
+    Search,
+    /// Which size passes between one that got a reply and one that was lost.
+    Refine { passed: u32, lost: u32 },
+}
+
+#[derive(Debug, Clone, Copy)]
+struct OpenRound {
+    sent_at: Instant,
+    largest_reply: Option<u32>,
+}
+
+/// The path MTU discovery of one path.
 #[derive(Debug, Clone, Copy)]
 pub struct MtuSearch {
     pub endpoint_mtu: u32,
-    /// The largest probe size that got a reply. With `smallest_lost`, it bounds the search range.
-    largest_ok: u32,
-    smallest_lost: u32,
-    /// The number of lost probes of the size that is currently being tried.
-    losses: u8,
-    next_probe_at: Instant,
+    /// The size that containers should use: a remembered, preliminary or final result.
+    pub usable: Option<u32>,
+    /// The result of the last complete search.
     pub found: Option<u32>,
+    step: Step,
+    round: Option<OpenRound>,
+    next_round: (MtuPriority, Instant),
+    recheck_at: Instant,
 }
 
 impl MtuSearch {
-    pub const fn new(now: Instant, endpoint_mtu: u32) -> Self {
+    /// `remembered` is the size that passed when the path last had its current route.
+    pub fn new(now: Instant, endpoint_mtu: u32, remembered: Option<u32>) -> Self {
         Self {
             endpoint_mtu,
-            largest_ok: SMALL_PROBE_SIZE,
-            smallest_lost: endpoint_mtu + 1,
-            losses: 0,
-            next_probe_at: now,
+            usable: remembered.map(|it| it.min(endpoint_mtu)),
             found: None,
+            step: Step::Recheck,
+            round: None,
+            next_round: (MtuPriority::New, now),
+            recheck_at: now,
         }
     }
 
-    /// Returns the probe size to try next. The full endpoint MTU is tried first, because it usually
-    /// works.
-    const fn probe_size(&self) -> u32 {
-        if self.smallest_lost > self.endpoint_mtu {
-            self.endpoint_mtu
-        } else {
-            self.largest_ok + (self.smallest_lost - self.largest_ok) / 2
+    /// Like [`Self::new`], for a path that is limited to the safe size until it has a result.
+    pub fn from_safe_size(now: Instant, endpoint_mtu: u32) -> Self {
+        Self {
+            step: Step::Search,
+            next_round: (MtuPriority::Active, now),
+            ..Self::new(now, endpoint_mtu, None)
         }
     }
 
-    /// Returns whether the next probe has low priority, its due time, and its size.
-    pub fn next_probe(&self) -> (bool, Instant, u32) {
-        // Rechecks of paths with the full MTU have low priority, because in a large cluster some of
-        // them are always due.
-        let can_wait = self.found == Some(self.endpoint_mtu)
-            && self.losses == 0
-            && self.smallest_lost > self.endpoint_mtu;
-        (can_wait, self.next_probe_at, self.probe_size())
+    /// Returns the priority and the due time of the next round, unless a round is open.
+    pub fn next_round(&self) -> Option<(MtuPriority, Instant)> {
+        self.round.is_none().then_some(self.next_round)
     }
 
-    /// Waits for the reply or the timeout, which determines the next size to try.
-    pub fn on_sent(&mut self, now: Instant) {
-        self.next_probe_at = now + REPLY_TIMEOUT;
-    }
-
-    pub fn on_reply(&mut self, now: Instant, size: u32) {
-        self.next_probe_at = now;
-        if size > self.largest_ok && size < self.smallest_lost {
-            self.largest_ok = size;
-            self.finish_step(now);
+    /// Returns the sizes of the open or next round, in descending order.
+    pub fn sizes(&self) -> Vec<u32> {
+        let current = self.usable.unwrap_or(self.endpoint_mtu);
+        let mut sizes = match self.step {
+            Step::Check => vec![current],
+            Step::Recheck => {
+                let larger = self.endpoint_mtu.min(current + PRECISION);
+                vec![self.endpoint_mtu, larger, current]
+            }
+            Step::Search => {
+                // PPPoE takes 8 bytes, and most tunnels take up to 48.
+                let near = [0, 8, 48].map(|less| current.saturating_sub(less));
+                let all = near.into_iter().chain(COMMON_SIZES);
+                all.filter(|it| (MIN_INNER_MTU..=current).contains(it))
+                    .collect()
+            }
+            Step::Refine { passed, lost } => {
+                // ESP pads to four bytes, so the sizes in between are no different.
+                let stride = (lost - passed).div_ceil(PARTS).next_multiple_of(4);
+                let all = (0..=PARTS).map(|part| lost.min(passed + part * stride));
+                all.collect()
+            }
+        };
+        sizes.sort_unstable();
+        sizes.dedup();
+        sizes.reverse();
+        if self.step == Step::Search {
+            // A second probe of the current size keeps random loss from lowering the MTU.
+            sizes.insert(0, current);
         }
+        sizes
     }
 
-    pub fn on_timeout(&mut self, now: Instant, size: u32) {
-        if size != self.probe_size() {
+    /// Requests a check, because containers use the path. `priority` is that of the evidence.
+    pub fn on_traffic(&mut self, now: Instant, priority: MtuPriority) {
+        if self.round.is_some() {
             return;
         }
-        self.losses += 1;
-        if self.losses >= LOSSES_UNTIL_TOO_LARGE {
-            self.smallest_lost = size;
-            self.finish_step(now);
+        if self.step == Step::Recheck && now < self.recheck_at {
+            self.step = Step::Check;
+        }
+        let priority = match self.step {
+            Step::Search => MtuPriority::Urgent,
+            _ => priority,
+        };
+        let (known, due) = self.next_round;
+        self.next_round = (priority.min(known), due.min(now));
+    }
+
+    pub const fn start_round(&mut self, now: Instant) {
+        self.round = Some(OpenRound {
+            sent_at: now,
+            largest_reply: None,
+        });
+    }
+
+    pub fn on_reply(&mut self, now: Instant, sent_at: Instant, size: u32) {
+        let Some(round) = self.round.as_mut().filter(|it| sent_at >= it.sent_at) else {
+            return;
+        };
+        round.largest_reply = round.largest_reply.max(Some(size));
+        if self.sizes().first() == Some(&size) {
+            self.advance(now);
         }
     }
 
-    fn finish_step(&mut self, now: Instant) {
-        self.losses = 0;
-        let fits_endpoint_mtu = self.largest_ok >= self.endpoint_mtu;
-        if fits_endpoint_mtu || self.smallest_lost - self.largest_ok <= MTU_SEARCH_PRECISION {
-            self.found = Some(self.largest_ok);
-            self.next_probe_at = now + MTU_RECHECK_INTERVAL;
-            (self.largest_ok, self.smallest_lost) = (SMALL_PROBE_SIZE, self.endpoint_mtu + 1);
+    /// Ends the open round if it has a reply or has timed out. The larger probes were sent first,
+    /// so they would have returned before that reply. Returns whether the round is still open.
+    pub fn advance(&mut self, now: Instant) -> bool {
+        let Some(round) = self.round else {
+            return false;
+        };
+        match (round.largest_reply, self.step) {
+            (Some(passed), _) => self.on_result(now, passed),
+            _ if now.since(round.sent_at) + TICK_TOLERANCE < REPLY_TIMEOUT => return true,
+            (None, Step::Check | Step::Recheck) => {
+                (self.step, self.next_round) = (Step::Search, (MtuPriority::Urgent, now));
+            }
+            (None, Step::Search | Step::Refine { .. }) => {
+                self.step = Step::Recheck;
+                self.next_round = (MtuPriority::New, now + OUTAGE_PAUSE);
+            }
         }
+        self.round = None;
+        false
+    }
+
+    fn on_result(&mut self, now: Instant, passed: u32) {
+        let lost = self.sizes().into_iter().rfind(|size| *size > passed);
+        if let Some(lost) = lost.filter(|lost| lost - passed > PRECISION) {
+            // Containers cache a limit for minutes, so a very low estimate waits for the result.
+            if passed >= SAFE_MTU {
+                self.usable = Some(passed);
+            }
+            self.step = Step::Refine { passed, lost };
+            self.next_round = (MtuPriority::Urgent, now);
+            return;
+        }
+        if self.step != Step::Check {
+            self.recheck_at = now + RECHECK_INTERVAL;
+        }
+        (self.usable, self.found) = (Some(passed), Some(passed));
+        (self.step, self.next_round) = (Step::Recheck, (MtuPriority::Routine, self.recheck_at));
     }
 }

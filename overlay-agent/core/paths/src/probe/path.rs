@@ -8,7 +8,7 @@ use super::{
     SMALL_PROBE_SIZE, TICK_INTERVAL,
     backend::{BackendCheck, ConnectOutcome},
     history::{History, MISS_INTERVAL, MISSES_UNTIL_BLOCKED},
-    mtu::MtuSearch,
+    mtu::{MtuPriority, MtuSearch},
 };
 
 /// The time that the peer of a new path has to create its probe endpoint.
@@ -73,7 +73,7 @@ pub struct PathState {
     pub history: History,
     /// The health check, if the path leads to service backends.
     pub backend: Option<BackendCheck>,
-    mtu_search: MtuSearch,
+    pub mtu_search: MtuSearch,
 }
 
 impl PathState {
@@ -84,21 +84,17 @@ impl PathState {
             is_prioritized: false,
             history: History::default(),
             backend: None,
-            mtu_search: MtuSearch::new(now, 0),
+            mtu_search: MtuSearch::new(now, 0, None),
         }
     }
 
-    /// Opens the path, or restarts its MTU discovery if the containers' `mtu` has changed.
-    pub fn open(&mut self, now: Instant, mtu: u32) {
+    pub fn open(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.is_open, true) {
             self.history = History::new(now + FIRST_PROBE_DELAY);
             match &mut self.backend {
                 Some(check) => check.on_opened(),
                 None => self.next_probe_at = now + FIRST_PROBE_DELAY,
             }
-        }
-        if self.mtu_search.endpoint_mtu != mtu {
-            self.mtu_search = MtuSearch::new(now, mtu);
         }
     }
 
@@ -138,9 +134,10 @@ impl PathState {
         matches!(self.history.reachable, Some(true)) && self.history.outage.is_none()
     }
 
-    /// Returns [the next MTU probe](MtuSearch::next_probe), unless small probes are being lost.
-    pub fn next_mtu_probe(&self) -> Option<(bool, Instant, u32)> {
-        self.is_replying().then(|| self.mtu_search.next_probe())
+    /// Returns [the next round of MTU probes](MtuSearch::next_round), unless small probes are being
+    /// lost.
+    pub fn next_mtu_round(&self) -> Option<(MtuPriority, Instant)> {
+        self.mtu_search.next_round().filter(|_| self.is_replying())
     }
 
     /// Probes the path in the next round and with priority, unless its outage is already known.
@@ -175,10 +172,7 @@ impl PathState {
         }
     }
 
-    pub fn on_sent(&mut self, now: Instant, size: u32) {
-        if size != SMALL_PROBE_SIZE {
-            return self.mtu_search.on_sent(now);
-        }
+    pub fn on_small_probe_sent(&mut self, now: Instant) {
         self.history.on_sent();
         self.postpone(match self.history.reachable {
             Some(false) => now + BLOCKED_PROBE_INTERVAL,
@@ -190,25 +184,21 @@ impl PathState {
     pub fn on_reply(&mut self, now: Instant, sent_at: Instant, size: u32, is_late: bool) {
         if size == SMALL_PROBE_SIZE {
             self.history.record_round_trip(now, sent_at, is_late);
+            self.postpone(now + PROBE_INTERVAL);
         } else if !is_late {
-            self.mtu_search.on_reply(now, size);
+            self.mtu_search.on_reply(now, sent_at, size);
         }
         self.history.mark_reachable(now);
         self.is_prioritized = false;
         self.backend = self.backend.map(|_| BackendCheck::default());
-        self.postpone(now + PROBE_INTERVAL);
     }
 
     /// Returns the number of consecutive misses, if the lost probe has added to it.
     pub fn on_timeout(&mut self, now: Instant, sent_at: Instant, size: u32) -> Option<u32> {
-        if size == SMALL_PROBE_SIZE {
-            return self.history.on_timeout(now, sent_at);
+        match size {
+            SMALL_PROBE_SIZE => self.history.on_timeout(now, sent_at),
+            _ => None,
         }
-        // During an outage, a lost probe does not indicate that it was too large.
-        if self.history.outage.is_none() {
-            self.mtu_search.on_timeout(now, size);
-        }
-        None
     }
 
     /// Discards the current outage and its lost probes, and probes the path again.

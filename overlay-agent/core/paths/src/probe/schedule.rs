@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 use overlay_ebpf::abi::{PeerIndex, UdpPath};
 use overlay_primitives::time::Instant;
 
-use super::{PathId, PathKind, Probe, Prober, SMALL_PROBE_SIZE, SentProbe, path::Urgency};
+use super::{
+    PathId, PathKind, Probe, Prober, SMALL_PROBE_SIZE, SentProbe, mtu::MtuPriority, path::Urgency,
+};
 
 /// The budget for this node's probes, in bytes per second on the wire. Total probe traffic is four
 /// times as much, because of the replies and the peers' own probes.
@@ -22,6 +24,13 @@ pub(super) const MTU_SEARCH_BYTE_RATE: u32 = 2000;
 pub(super) const SMALL_BURST_BYTES: u32 = 12_000;
 /// The burst capacity of the budget for large (MTU) probes, in bytes.
 const LARGE_BURST_BYTES: u32 = 4000;
+/// The MTU probes of paths that containers use get an additional budget of this many bytes per second
+/// divided by the number of paths, within the following limits.
+const ACTIVE_BYTE_RATE: u32 = 48_000;
+const MIN_ACTIVE_BYTE_RATE: u32 = 25;
+const MAX_ACTIVE_BYTE_RATE: u32 = 2000;
+/// The burst capacity of that budget, in bytes. One half is enough for a whole search.
+const ACTIVE_BURST_BYTES: u32 = 64_000;
 
 /// Maximum number of paths to backends that take their turn in one round.
 pub(super) const MAX_BACKEND_TURNS: usize = 256;
@@ -55,6 +64,7 @@ pub struct Round {
 pub(super) struct Budgets {
     small: ByteBudget,
     large: ByteBudget,
+    active: ByteBudget,
     refilled_at: Option<Instant>,
 }
 
@@ -63,6 +73,7 @@ impl Default for Budgets {
         Self {
             small: ByteBudget::full(SMALL_BURST_BYTES),
             large: ByteBudget::full(LARGE_BURST_BYTES),
+            active: ByteBudget::full(ACTIVE_BURST_BYTES),
             refilled_at: None,
         }
     }
@@ -79,6 +90,19 @@ impl Budgets {
         self.small.refill(SMALL_BYTE_RATE, elapsed);
         let large = (TOTAL_BYTE_RATE - small).max(MTU_SEARCH_BYTE_RATE / paths.max(1));
         self.large.refill(large, elapsed);
+        let active = ACTIVE_BYTE_RATE / paths.max(1);
+        let active = active.clamp(MIN_ACTIVE_BYTE_RATE, MAX_ACTIVE_BYTE_RATE);
+        self.active.refill(active, elapsed);
+    }
+
+    fn try_consume_for_mtu(&mut self, priority: MtuPriority, bytes: u32) -> bool {
+        match priority {
+            MtuPriority::Urgent => {
+                self.active.try_consume(bytes, 0) || self.large.try_consume(bytes, 0)
+            }
+            MtuPriority::Active => self.active.try_consume(bytes, ACTIVE_BURST_BYTES / 2),
+            MtuPriority::New | MtuPriority::Routine => self.large.try_consume(bytes, 0),
+        }
     }
 }
 
@@ -118,6 +142,7 @@ impl Prober {
     /// Expires the probes that have timed out, and returns the work of this round.
     pub fn advance(&mut self, now: Instant) -> Round {
         self.expire_probes(now);
+        self.advance_mtu_rounds(now);
         self.budgets.refill(now, self.endpoint_mtus.len());
         let mut round = Round::default();
         self.check_backends(now, &mut round);
@@ -133,20 +158,27 @@ impl Prober {
             if !self.budgets.small.try_consume(bytes, reserve) {
                 break;
             }
-            round
-                .probes
-                .push(self.start_probe(now, path, SMALL_PROBE_SIZE));
+            round.probes.push(self.start_small_probe(now, path));
         }
-        if let Some((path, size)) = self.paths.due_mtu_probe(now)
-            && self
-                .budgets
-                .large
-                .try_consume(Probe::wire_size(path, size), 0)
-        {
-            round.probes.push(self.start_probe(now, path, size));
+        for priority in MtuPriority::ALL {
+            self.start_mtu_rounds(now, priority, &mut round);
         }
         round.probes.extend(self.start_trial(now));
         round
+    }
+
+    fn start_mtu_rounds(&mut self, now: Instant, priority: MtuPriority, round: &mut Round) {
+        while let Some((path, sizes)) = self.paths.due_mtu_round(now, priority) {
+            let bytes = sizes.iter().map(|size| Probe::wire_size(path, *size)).sum();
+            if !self.budgets.try_consume_for_mtu(priority, bytes) {
+                return;
+            }
+            self.paths.update(path, |it| it.mtu_search.start_round(now));
+            self.mtu_rounds.insert(path);
+            for size in sizes {
+                round.probes.push(self.track(now, path, size, false));
+            }
+        }
     }
 
     fn check_backends(&mut self, now: Instant, round: &mut Round) {
@@ -183,7 +215,7 @@ impl Prober {
                 has_missed == Some(true) && round.connects.len() < MAX_CONNECTS_PER_ROUND;
             round.connects.extend(is_urgent.then_some(path.peer));
             // The copies share a sequence number, so the history counts them as one probe.
-            let probe = self.start_probe(now, path, SMALL_PROBE_SIZE);
+            let probe = self.start_small_probe(now, path);
             let copies = if is_urgent { PROBES_AFTER_MISS } else { 1 };
             round.probes.extend(std::iter::repeat_n(probe, copies));
         }
@@ -210,7 +242,7 @@ impl Prober {
         self.watched = open.copied().collect();
         let paths = self.watched.clone().into_iter();
         paths
-            .map(|path| self.start_probe(now, path, SMALL_PROBE_SIZE))
+            .map(|path| self.start_small_probe(now, path))
             .collect()
     }
 
@@ -223,9 +255,9 @@ impl Prober {
         is_open.then(|| self.track(now, path, UdpPath::NATIVE_PROBE_LEN, true))
     }
 
-    fn start_probe(&mut self, now: Instant, path: PathId, size: u32) -> Probe {
-        self.paths.update(path, |it| it.on_sent(now, size));
-        self.track(now, path, size, false)
+    fn start_small_probe(&mut self, now: Instant, path: PathId) -> Probe {
+        self.paths.update(path, |it| it.on_small_probe_sent(now));
+        self.track(now, path, SMALL_PROBE_SIZE, false)
     }
 
     fn track(&mut self, at: Instant, path: PathId, size: u32, is_trial: bool) -> Probe {
@@ -244,6 +276,7 @@ impl Prober {
         self.in_flight.insert(probe.sequence, sent);
         if let Some(activity) = self.peers.get_mut(&path.peer) {
             activity.probes_sent += 1;
+            activity.containers.on_probe(size);
         }
         probe
     }

@@ -9,6 +9,7 @@ use overlay_primitives::time::Instant;
 
 use super::{
     PathId, TICK_TOLERANCE,
+    mtu::MtuPriority,
     path::{PathState, Urgency},
 };
 
@@ -17,8 +18,8 @@ pub struct PathTable {
     states: BTreeMap<PathId, PathState>,
     /// When each path's next small probe is due.
     small_probes: BTreeMap<Urgency, BTreeSet<(Instant, PathId)>>,
-    /// The time and size of each path's next MTU probe, keyed by whether the probe can wait.
-    mtu_probes: BTreeMap<bool, BTreeSet<(Instant, u32, PathId)>>,
+    /// When each path's next round of MTU probes is due.
+    mtu_rounds: BTreeMap<MtuPriority, BTreeSet<(Instant, PathId)>>,
     faulty: BTreeSet<PathId>,
     failed_backends: BTreeSet<PathId>,
 }
@@ -65,9 +66,9 @@ impl PathTable {
     fn set_indexed(&mut self, id: PathId, state: &PathState, is_indexed: bool) {
         let queue = self.small_probes.entry(state.urgency()).or_default();
         set_member(queue, (state.next_probe_at, id), is_indexed);
-        if let Some((can_wait, at, size)) = state.next_mtu_probe() {
-            let queue = self.mtu_probes.entry(can_wait).or_default();
-            set_member(queue, (at, size, id), is_indexed);
+        if let Some((priority, at)) = state.next_mtu_round() {
+            let queue = self.mtu_rounds.entry(priority).or_default();
+            set_member(queue, (at, id), is_indexed);
         }
         if state.is_faulty() {
             set_member(&mut self.faulty, id, is_indexed);
@@ -92,12 +93,12 @@ impl PathTable {
             })
     }
 
-    /// Returns the path and the size of the most urgent MTU probe that is due.
-    pub fn due_mtu_probe(&self, now: Instant) -> Option<(PathId, u32)> {
-        self.mtu_probes.values().find_map(|queue| {
-            let (at, size, id) = *queue.first()?;
-            (at <= now + TICK_TOLERANCE).then_some((id, size))
-        })
+    /// Returns the path in `queue` that has waited longest for its round of MTU probes, with the
+    /// sizes of that round.
+    pub fn due_mtu_round(&self, now: Instant, queue: MtuPriority) -> Option<(PathId, Vec<u32>)> {
+        let (at, id) = *self.mtu_rounds.get(&queue)?.first()?;
+        let state = self.states.get(&id)?;
+        (at <= now + TICK_TOLERANCE).then(|| (id, state.mtu_search.sizes()))
     }
 
     /// Iterates over the paths that are unreachable or have a reduced MTU.
@@ -118,7 +119,7 @@ mod tests {
     use overlay_dataplane::testing::index;
 
     use super::*;
-    use crate::probe::{PathKind, SMALL_PROBE_SIZE};
+    use crate::probe::{PathKind, SMALL_PROBE_SIZE, mtu::MtuSearch};
 
     #[test]
     fn indexes_follow_a_path_from_its_creation_to_its_removal() {
@@ -128,7 +129,10 @@ mod tests {
             kind: PathKind::Plain,
         };
         let mut table = PathTable::default();
-        table.upsert(at(0), id, |path| path.open(at(0), 1450));
+        table.upsert(at(0), id, |path| {
+            path.open(at(0));
+            path.mtu_search = MtuSearch::new(at(0), 1450, None);
+        });
         assert_eq!(table.due_small_probe(at(0), ..), None);
         assert_eq!(table.due_small_probe(at(3), ..), Some((Urgency::New, id)));
 
@@ -136,14 +140,15 @@ mod tests {
             path.on_reply(at(3), at(3), SMALL_PROBE_SIZE, false)
         });
         assert_eq!(table.due_small_probe(at(3), ..), None);
-        assert_eq!(table.due_mtu_probe(at(3)), Some((id, 1450)));
+        let round = table.due_mtu_round(at(3), MtuPriority::New);
+        assert_eq!(round, Some((id, vec![1450])));
 
         for sent in (13..28).step_by(3) {
             table.update(id, |path| {
                 path.on_timeout(at(40), at(sent), SMALL_PROBE_SIZE)
             });
         }
-        assert_eq!(table.due_mtu_probe(at(40)), None);
+        assert_eq!(table.due_mtu_round(at(40), MtuPriority::New), None);
         assert_eq!(table.faulty().count(), 1);
 
         table.update(id, |path| path.close(at(40)));

@@ -1,6 +1,7 @@
 //! Tests of the prober against simulated links, and of the resulting problem messages.
 
 mod backends;
+mod path_mtu;
 mod watched;
 
 use overlay_cluster::log::settings::ClusterSettings;
@@ -24,6 +25,8 @@ struct SimulatedLink {
     /// The frames per second that containers send. Each frame gets a response unless the link is
     /// blocked.
     traffic: u64,
+    /// The size of those frames. Their responses have no size.
+    packet_size: u32,
     /// The result of a connection attempt to the peer's agent. `None` if it gets no response.
     agent: Option<ConnectOutcome>,
 }
@@ -70,7 +73,9 @@ impl Simulation {
         for (path, link) in &self.links {
             let counters = self.counters.entry(path.peer).or_default();
             counters.sent += link.traffic;
-            counters.received += if link.blocked { 0 } else { link.traffic };
+            counters.byte_surplus += link.traffic as i64 * i64::from(link.packet_size);
+            let is_lost = link.blocked || link.mtu.is_some_and(|max| link.packet_size > max);
+            counters.received += if is_lost { 0 } else { link.traffic };
         }
         let round = self.prober.advance(now);
         for &peer in &round.connects {
@@ -88,6 +93,8 @@ impl Simulation {
                 counters.received += 1;
                 let at = now + Duration::from_millis(2);
                 self.prober.handle_reply(at, probe.path, probe.sequence);
+            } else {
+                counters.byte_surplus += i64::from(probe.size) + 14;
             }
         }
         if self.seconds.is_multiple_of(COUNTER_POLL_INTERVAL.as_secs()) {
@@ -392,7 +399,11 @@ fn peer_that_stops_responding_to_traffic_is_probed_at_once() {
     sim.run(6);
     let now = sim.now();
     let mut probes_after = |sent, received| {
-        let counters = TrafficCounters { sent, received };
+        let counters = TrafficCounters {
+            sent,
+            received,
+            byte_surplus: 0,
+        };
         sim.prober.update_counters(now, [(index(2), counters)]);
         sim.prober.advance(now).probes.len()
     };

@@ -1,0 +1,185 @@
+//! Turns the results of path MTU discovery into a limit for each peer.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use overlay_ebpf::{
+    abi::PeerIndex,
+    packet::mtu::{Encapsulation, MIN_INNER_MTU_IPV6, outer_len},
+};
+use overlay_primitives::shared_map::SharedMap;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    desired::{DataPlane, Peer},
+    mtu,
+    path::{PathId, PathKind},
+    underlay::UnderlayRoute,
+};
+
+/// The largest inner packet on a path that is probably narrower than its route, until probes have
+/// measured it. IPv6 and QUIC cannot work with much less.
+pub const SAFE_MTU: u32 = MIN_INNER_MTU_IPV6;
+/// A larger MTU shows that the route stays within a network whose routers are configured for it.
+const INTERNET_MTU: u32 = 1500;
+
+/// Identifies the way that a path takes. A measurement is valid for one such route.
+///
+/// Ports are left out, because NAT changes them without changing the way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathRoute {
+    /// This node's VTEP.
+    pub local: IpAddr,
+    /// The destination address on the wire.
+    pub remote: IpAddr,
+    pub is_in_udp: bool,
+}
+
+impl PathRoute {
+    /// `udp` is the destination of the peer's ESP in UDP, which only the encrypted path uses.
+    pub fn new(kind: PathKind, local: IpAddr, vtep: IpAddr, udp: Option<IpAddr>) -> Self {
+        let udp = udp.filter(|_| kind == PathKind::Encrypted);
+        Self {
+            local,
+            remote: udp.unwrap_or(vtep),
+            is_in_udp: udp.is_some(),
+        }
+    }
+}
+
+/// The result of path MTU discovery on one route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MeasuredMtu {
+    pub route: PathRoute,
+    /// The largest inner packet that passes, or `None` if the containers' MTU passes.
+    pub limit: Option<u32>,
+}
+
+/// The measurements that affect the data plane: those with a limit, and those of ESP in UDP.
+pub type MeasuredMtus = SharedMap<PathId, MeasuredMtu>;
+
+/// What probes know about the MTU of the paths to a peer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PathMtu {
+    /// The largest outer packet in bytes, without the UDP header of [`Peer::udp`].
+    pub limit: Option<u32>,
+    /// Whether the peer's ESP in UDP takes a route that has no measurement yet.
+    pub is_unmeasured: bool,
+}
+
+impl PathMtu {
+    pub const fn at_most(limit: u32) -> Self {
+        Self {
+            limit: Some(limit),
+            is_unmeasured: false,
+        }
+    }
+
+    /// Returns the largest outer packet that may be sent to `peer`, if there is a limit. `route` is
+    /// the underlay route of its encrypted traffic.
+    pub fn outer_limit(self, peer: &Peer, route: Option<&UnderlayRoute>) -> Option<u32> {
+        let may_be_narrow = peer.udp.zip(route).is_some_and(|(udp, route)| {
+            let has_router = route.next_hops.iter().any(|it| it.address != peer.vtep);
+            udp.is_translated || (has_router && route.mtu <= INTERNET_MTU)
+        });
+        let safe = outer_len(SAFE_MTU, mtu::family(peer.vtep), Encapsulation::Esp);
+        let safe = (self.is_unmeasured && may_be_narrow).then_some(safe);
+        self.limit.into_iter().chain(safe).min()
+    }
+}
+
+/// Returns the entries of [`DataPlane::path_mtus`]. If both paths to a peer have a limit, the
+/// smaller one applies.
+pub fn path_mtus(desired: &DataPlane, measured: &MeasuredMtus) -> BTreeMap<PeerIndex, PathMtu> {
+    let current = |peer: &Peer, kind: PathKind| {
+        let known = measured.get(&PathId {
+            peer: peer.index,
+            kind,
+        })?;
+        let mut vteps = desired.node.vteps.iter();
+        let local = vteps.find(|it| it.is_ipv4() == peer.vtep.is_ipv4())?;
+        let udp = peer.udp.map(|it| it.address.ip());
+        (known.route == PathRoute::new(kind, *local, peer.vtep, udp)).then_some(*known)
+    };
+    let esp_in_udp_port = desired.settings.esp_in_udp_port.unwrap_or(0);
+    let entries = desired.peers.values().map(|peer| {
+        let limits = PathKind::ALL.into_iter().filter_map(|kind| {
+            let inner = current(peer, kind)?.limit?;
+            let carrier = Encapsulation::new(kind == PathKind::Encrypted, esp_in_udp_port);
+            Some(outer_len(inner, mtu::family(peer.vtep), carrier))
+        });
+        let known = PathMtu {
+            limit: limits.min(),
+            is_unmeasured: peer.udp.is_some() && current(peer, PathKind::Encrypted).is_none(),
+        };
+        (peer.index, known)
+    });
+    entries
+        .filter(|(_, known)| *known != PathMtu::default())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_ebpf::abi::PeerKey;
+
+    use super::*;
+    use crate::{
+        compile::compile,
+        desired::{NetnsRef, UdpRoute},
+        probes::InstalledPaths,
+        testing::{example, index, underlay_state},
+    };
+
+    fn with_udp_peer(address: &str, is_translated: bool) -> DataPlane {
+        let mut desired = example();
+        desired.node.udp_port = Some(7790);
+        desired.probes = [(PathKind::Encrypted, NetnsRef::Name("probes".into()))].into();
+        desired.peers.get_mut(&index(2)).unwrap().udp = Some(UdpRoute {
+            address: address.parse().unwrap(),
+            spreads_lanes: false,
+            is_translated,
+        });
+        desired
+    }
+
+    /// Returns the MTU that is installed for peer 2, and the route that the prober gets for it.
+    fn install(mut desired: DataPlane, measured: Option<MeasuredMtu>) -> (u32, PathRoute) {
+        let path = PathId {
+            peer: index(2),
+            kind: PathKind::Encrypted,
+        };
+        let measured: MeasuredMtus = measured.map(|it| (path, it)).into_iter().collect();
+        desired.path_mtus = path_mtus(&desired, &measured);
+        let compiled = compile(&desired, &underlay_state(&desired)).unwrap();
+        let mut paths = InstalledPaths::default();
+        paths.update(&compiled.objects, index(1));
+        let entry = &compiled.objects.maps.peers[&PeerKey { peer: 2 }];
+        (entry.underlay_mtu, paths.routes[&path])
+    }
+
+    #[test]
+    fn path_through_nat_has_the_safe_mtu_until_its_current_address_is_measured() {
+        let at = |address: &str| with_udp_peer(address, true);
+        let (safe, route) = install(at("203.0.113.2:20000"), None);
+        assert_eq!(safe, SAFE_MTU + 84);
+        for (limit, expected) in [(None, 1492), (Some(1400), 1484), (Some(1200), 1284)] {
+            let measured = Some(MeasuredMtu { route, limit });
+            assert_eq!(install(at("203.0.113.2:30000"), measured).0, expected);
+            assert_eq!(install(at("203.0.113.9:20000"), measured).0, safe);
+        }
+    }
+
+    #[test]
+    fn udp_without_nat_starts_at_the_safe_mtu_only_behind_an_ordinary_router() {
+        let desired = with_udp_peer("192.0.2.2:7790", false);
+        let (peer, underlay) = (&desired.peers[&index(2)], underlay_state(&desired));
+        let unmeasured = path_mtus(&desired, &MeasuredMtus::new())[&index(2)];
+        let mut route = underlay.routes[&peer.vtep].clone();
+        assert_eq!(unmeasured.outer_limit(peer, Some(&route)), None);
+        route.next_hops[0].address = "192.0.2.254".parse().unwrap();
+        assert_eq!(unmeasured.outer_limit(peer, Some(&route)), Some(1364));
+        route.mtu = 9000;
+        assert_eq!(unmeasured.outer_limit(peer, Some(&route)), None);
+        assert!(path_mtus(&example(), &MeasuredMtus::new()).is_empty());
+    }
+}

@@ -1,0 +1,68 @@
+//! Remembers the measured MTU of each path's route, also while the path is closed.
+
+use overlay_dataplane::path_mtu::{MeasuredMtu, MeasuredMtus, PathRoute};
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
+
+use super::{PathId, Prober, mtu::MtuSearch};
+
+impl Prober {
+    /// Creates a prober that starts from the results of an earlier one.
+    pub fn with_measured_mtus(measured: MeasuredMtus) -> Self {
+        Self {
+            measured,
+            ..Self::default()
+        }
+    }
+
+    pub const fn measured_mtus(&self) -> &MeasuredMtus {
+        &self.measured
+    }
+
+    /// Replaces the routes of the paths. A path whose route has changed is measured again.
+    pub fn set_routes(&mut self, now: Instant, routes: &SharedMap<PathId, PathRoute>) {
+        let old = std::mem::replace(&mut self.routes, routes.clone());
+        for change in old.diff(routes).filter(|it| it.new.is_some()) {
+            self.restart_mtu_search(now, *change.key);
+        }
+    }
+
+    /// Starts the discovery on an open path from what is known about its route.
+    pub(super) fn restart_mtu_search(&mut self, now: Instant, path: PathId) {
+        let Some(&mtu) = self.endpoint_mtus.get(&path) else {
+            return;
+        };
+        let route = self.routes.get(&path);
+        let known = (self.measured.get(&path)).filter(|it| Some(&it.route) == route);
+        let remembered = known.map(|it| it.limit.unwrap_or(mtu));
+        let is_limited = remembered.is_none() && route.is_some_and(|it| it.is_in_udp);
+        self.paths.update(path, |it| {
+            it.mtu_search = MtuSearch::new(now, mtu, remembered);
+            if is_limited {
+                it.mtu_search = MtuSearch::from_safe_size(now, mtu);
+                // The search waits for the reply to a small probe.
+                it.next_probe_at = it.next_probe_at.min(now);
+            }
+        });
+    }
+
+    /// Evaluates the rounds of earlier ticks.
+    pub(super) fn advance_mtu_rounds(&mut self, now: Instant) {
+        for path in std::mem::take(&mut self.mtu_rounds) {
+            if self.paths.update(path, |it| it.mtu_search.advance(now)) == Some(true) {
+                self.mtu_rounds.insert(path);
+            }
+            self.remember_mtu(path);
+        }
+    }
+
+    pub(super) fn remember_mtu(&mut self, path: PathId) {
+        let search = self.paths.states().get(&path).map(|it| it.mtu_search);
+        if let (Some(search), Some(&route)) = (search, self.routes.get(&path))
+            && let Some(usable) = search.usable
+        {
+            let limit = (usable < search.endpoint_mtu).then_some(usable);
+            let is_needed = limit.is_some() || route.is_in_udp;
+            (self.measured).set(path, is_needed.then_some(MeasuredMtu { route, limit }));
+        }
+    }
+}
