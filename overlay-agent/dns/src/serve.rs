@@ -412,7 +412,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, address: IpAddr, context: Arc<Resolve
 /// net/ipv4/fib_frontend.c). The socket would then send from 127.0.0.1, which clients ignore.
 fn reply(socket: &UdpSocket, source: IpAddr, response: &[u8], client: SocketAddr) {
     // If the response cannot be sent immediately, drop it. The client will retry.
-    if let Err(error) = send_from(socket, source, client, response) {
+    if let Err(error) = send_from(socket, source, client, None, response) {
         tracing::debug!(%client, "failed to send a DNS response: {error}");
     }
 }

@@ -21,17 +21,25 @@ pub fn source_address_for(other: IpAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Sends `bytes` without blocking. `to` must have the socket's address family.
+/// Sends `bytes` without blocking. `to` must have the socket's address family. `hop_limit`
+/// replaces the default IPv4 TTL or IPv6 hop limit.
 pub fn send_from(
     socket: &impl AsRawFd,
     from: IpAddr,
     to: SocketAddr,
+    hop_limit: Option<u8>,
     bytes: &[u8],
 ) -> io::Result<()> {
+    let hop_limit = hop_limit.map(libc::c_int::from);
+    let hop_limit = hop_limit.as_ref().map(|limit| match from {
+        IpAddr::V4(_) => ControlMessage::Ipv4Ttl(limit),
+        IpAddr::V6(_) => ControlMessage::Ipv6HopLimit(limit),
+    });
     let send = |source: ControlMessage<'_>| {
         let (data, to) = ([IoSlice::new(bytes)], SockaddrStorage::from(to));
         let flags = MsgFlags::MSG_DONTWAIT;
-        sendmsg(socket.as_raw_fd(), &data, &[source], flags, Some(&to))?;
+        let options = Vec::from_iter([source].into_iter().chain(hop_limit));
+        sendmsg(socket.as_raw_fd(), &data, &options, flags, Some(&to))?;
         Ok(())
     };
     let send_ipv6 = |from: Ipv6Addr| {
@@ -69,7 +77,14 @@ mod tests {
         (receiver.set_read_timeout(Some(Duration::from_secs(10)))).unwrap();
         let sender = UdpSocket::bind("0.0.0.0:0").unwrap();
         let from = IpAddr::from([127, 0, 0, 9]);
-        send_from(&sender, from, receiver.local_addr().unwrap(), b"probe").unwrap();
+        send_from(
+            &sender,
+            from,
+            receiver.local_addr().unwrap(),
+            Some(2),
+            b"probe",
+        )
+        .unwrap();
         assert_eq!(receiver.recv_from(&mut [0; 8]).unwrap().1.ip(), from);
     }
 }

@@ -1,6 +1,6 @@
 //! The bounded queues between the state machine and the tasks that carry out its actions.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
 use overlay_cluster::{id::Generation, key::rotation::RotationDigest};
 use overlay_paths::traversal::{OutgoingProbe, StoredRoutes};
@@ -23,6 +23,7 @@ pub(super) struct ActionQueues {
     pub generation_changed: Notify,
     pub routes_changed: Notify,
     pub probes_queued: Notify,
+    pub lookups_queued: Notify,
 }
 
 impl ActionQueues {
@@ -42,6 +43,7 @@ impl ActionQueues {
             generation_changed: Notify::default(),
             routes_changed: Notify::default(),
             probes_queued: Notify::default(),
+            lookups_queued: Notify::default(),
         }
     }
 
@@ -61,4 +63,6 @@ pub(super) struct PendingActions {
     pub routes: Option<StoredRoutes>,
     /// The route probes that need a temporary port.
     pub probes: Vec<OutgoingProbe>,
+    /// The DNS names to look up, the oldest first.
+    pub lookups: VecDeque<String>,
 }

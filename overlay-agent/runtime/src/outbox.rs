@@ -77,17 +77,11 @@ impl Outbox {
         let from = sockets.uplink_for(probe.to).unwrap_or(probe.from);
         let (bound, socket) = sockets.select(Some(from), probe.to);
         let to = destination(bound, probe.to);
-        let sent = if bound.is_unspecified() {
-            udp_source::send_from(socket, from, to, &probe.bytes)
-        } else if bound == from {
-            let flags = rustix::net::SendFlags::DONTWAIT;
-            let sent = rustix::net::sendto(socket, &probe.bytes, flags, &to);
-            sent.map(drop).map_err(Into::into)
-        } else {
+        if !bound.is_unspecified() && bound != from {
             // The host's address has changed. Peers would mistake the new one for a NAT address.
             return;
-        };
-        if let Err(error) = sent {
+        }
+        if let Err(error) = udp_source::send_from(socket, from, to, probe.hop_limit, &probe.bytes) {
             tracing::debug!(%to, %error, "failed to send a route probe");
         }
     }

@@ -1,6 +1,11 @@
 //! Sends the route probes that need a temporary port, and reports changed and missing routes.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use overlay_cluster::id::NodeId;
 use overlay_node::NodeMachine;
@@ -78,6 +83,10 @@ pub(super) async fn report_routes(
             tracing::info!(peer = %peer.name, address, "the route to a peer changed: {why}");
         }
         logged = routes;
+        if machine.read(NodeMachine::spans_sites) {
+            let wall = UNIX_EPOCH.elapsed().unwrap_or_default();
+            machine.update(|machine, now, _| machine.set_wall_clock(wall, now));
+        }
         let problem = machine.read(|machine| describe(machine, &machine.unreachable_peers()));
         reporter.set_problem(ProblemCode::PEER_BEHIND_NAT, problem);
     }

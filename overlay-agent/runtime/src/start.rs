@@ -444,6 +444,7 @@ impl NodeRuntime {
         node.update(|_, _, _| ());
         node.start_tasks(sockets, &queues, pins);
         node.spawn(readiness.run());
+        node.spawn(super::lookups::run(node.machine.clone(), queues.clone()));
         node.spawn(routes::send_unsolicited_probes(
             node.machine.clone(),
             queues,

@@ -233,7 +233,7 @@ impl Upstream {
     }
 
     /// Closes the connections to the managers, and repeats the requests in progress on new ones. Call
-    /// this when the host's addresses or routes have changed.
+    /// this when the host's addresses or routes, or the path to a manager, have changed.
     pub fn reconnect(&self) {
         self.state.lock().idle.clear();
         self.host_changed.notify_waiters();

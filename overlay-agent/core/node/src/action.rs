@@ -18,6 +18,9 @@ pub enum NodeAction {
     /// Send a route probe, and pass its reply to
     /// [`NodeMachine::handle_datagram`](super::NodeMachine::handle_datagram).
     SendProbe(OutgoingProbe),
+    /// Look up this DNS name, and pass its addresses to
+    /// [`NodeMachine::handle_lookup`](super::NodeMachine::handle_lookup).
+    LookUp(String),
     /// Use these routes for new control connections, and persist them.
     Routes(StoredRoutes),
     /// Run an anti-entropy exchange with this member, starting with

@@ -133,11 +133,12 @@ impl NodeMachine {
                 GossipAction::RecordChanged { owner, key } => {
                     self.on_record_changed(owner, key, now)
                 }
-                GossipAction::MemberHint { node, up: true } => {
-                    self.up_nodes.insert(node);
-                }
-                GossipAction::MemberHint { node, up: false } => {
-                    self.up_nodes.remove(&node);
+                GossipAction::MemberHint { node, up } => {
+                    match up {
+                        true => self.up_nodes.insert(node),
+                        false => self.up_nodes.remove(&node),
+                    };
+                    self.traversal.handle_member_hint(node, up, now);
                 }
                 GossipAction::EpochHint { .. } => self.actions.push(NodeAction::PullView),
                 GossipAction::RequestSync { peer } => {

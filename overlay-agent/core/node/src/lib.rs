@@ -118,6 +118,8 @@ pub struct NodeMachine {
     /// The other nodes that gossip reports as up.
     up_nodes: SharedSet<NodeId>,
     traversal: Traversal,
+    /// The earliest time of the next anti-entropy exchange that a recovered path causes.
+    next_catch_up: Instant,
     /// The topology's peers as last passed to `traversal`.
     active_peers: SharedMap<PeerIndex, TopologyPeer>,
     rotation: Rotation,
@@ -287,6 +289,7 @@ impl NodeMachine {
             sas: SaTracker::default(),
             paired: SharedMap::new(),
             revision: 0,
+            next_catch_up: now,
             validation,
             topology_changed: false,
             pairs_changed: true,
@@ -299,6 +302,8 @@ impl NodeMachine {
     pub fn take_actions(&mut self) -> Vec<NodeAction> {
         let probes = self.traversal.take_probes().into_iter();
         self.actions.extend(probes.map(NodeAction::SendProbe));
+        let names = self.traversal.take_lookups().into_iter();
+        self.actions.extend(names.map(NodeAction::LookUp));
         std::mem::take(&mut self.actions)
     }
 

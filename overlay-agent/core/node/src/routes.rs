@@ -1,21 +1,29 @@
 //! Connects the choice of the peers' addresses to gossip and to the data plane.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use overlay_cluster::{
     id::NodeId,
+    identity::Role,
     rows::{NodeRow, RowFields, RowKey, RowSubject},
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::record::{RecordBody, RecordKey};
 use overlay_paths::{
     probe::{EspEvent, PathKind, cause::WireProtocol},
-    traversal::{NodeAddresses, PeerRoute, RouteReason, StoredRoutes, Transport},
+    traversal::{HostPort, NodeAddresses, PeerRoute, RouteReason, StoredRoutes, Transport},
 };
 use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::{NodeAction, NodeMachine, plan};
+
+/// The minimum time between two anti-entropy exchanges with workers whose paths have recovered.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(500);
 
 impl NodeMachine {
     /// Continues with the routes of the previous agent process. Call it before [`Self::announce`].
@@ -84,6 +92,40 @@ impl NodeMachine {
             .collect()
     }
 
+    /// Returns the peers whose selected address has stopped responding to route probes.
+    pub fn silent_peers(&self) -> Vec<NodeId> {
+        self.traversal.silent_peers().collect()
+    }
+
+    /// Tests all addresses of all peers, because this host's addresses or routes have changed.
+    pub fn on_host_routes_changed(&mut self, now: Instant, rng: &mut impl CryptoRng) {
+        self.traversal.recheck_all(now);
+        self.recompute(now, rng);
+    }
+
+    /// Adds names and addresses at which to look for the managers when their paths fail.
+    pub fn add_join_hosts(&mut self, hosts: &[HostPort], now: Instant, rng: &mut impl CryptoRng) {
+        self.traversal.add_join_hosts(hosts, now);
+        self.recompute(now, rng);
+    }
+
+    /// Processes the result of [`NodeAction::LookUp`]. It is empty if the lookup has failed.
+    pub fn handle_lookup(
+        &mut self,
+        name: &str,
+        found: &[IpAddr],
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        self.traversal.handle_lookup(name, found, now);
+        self.recompute(now, rng);
+    }
+
+    /// Tells the time since the Unix epoch, by which two hidden nodes synchronize their probes.
+    pub const fn set_wall_clock(&mut self, wall: Duration, now: Instant) {
+        self.traversal.set_wall_clock(wall, now);
+    }
+
     /// Returns the peers for which to test whether native ESP passes again.
     pub fn esp_trial_peers(&self) -> BTreeSet<PeerIndex> {
         let members = self.traversal.esp_blocked_peers();
@@ -136,12 +178,12 @@ impl NodeMachine {
     /// Publishes this node's addresses, unless gossip already has them.
     pub(super) fn publish_addresses(&mut self, now: Instant) {
         let (own, node) = (self.traversal.own_addresses(), self.view.node);
-        if own == self.node_row(node).unwrap_or_default() {
+        if *own == self.node_row(node).unwrap_or_default() {
             return;
         }
         let row = NodeRow {
             key: address_row_key(node),
-            fields: RowFields::from_value(&own),
+            fields: RowFields::from_value(own),
         };
         // Ignore a failure: the other nodes would reject the records of a removed node anyway.
         if let Ok(actions) = self.gossip.publish(now, RecordBody::Row(row)) {
@@ -158,6 +200,27 @@ impl NodeMachine {
             self.publish_addresses(now);
             self.actions
                 .push(NodeAction::Routes(self.traversal.stored()));
+        }
+        for peer in self.traversal.take_recovered() {
+            self.catch_up_with(peer, now);
+        }
+    }
+
+    /// Fetches the changes that this node has missed while it had no path to `peer`. The peer's
+    /// records can hold the new addresses of further nodes, and gossip contacts a node that is down
+    /// only every few seconds.
+    fn catch_up_with(&mut self, peer: NodeId, now: Instant) {
+        let Some(member) = self.view.peers.get(&peer).filter(|_| self.spans_sites()) else {
+            return;
+        };
+        let is_manager = member.role == Role::Manager;
+        if is_manager {
+            self.actions.push(NodeAction::PullView);
+        }
+        if is_manager || (!self.up_nodes.contains(&peer) && self.next_catch_up <= now) {
+            self.next_catch_up = now + CATCH_UP_INTERVAL;
+            let address = member.contact.control;
+            self.actions.push(NodeAction::Sync { peer, address });
         }
     }
 

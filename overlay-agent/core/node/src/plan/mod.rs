@@ -20,6 +20,7 @@ use std::{
 };
 
 use overlay_ebpf::abi::PeerIndex;
+use overlay_paths::traversal::HostPort;
 
 pub use self::topology::PeerTopology;
 use overlay_cluster::{
@@ -51,7 +52,7 @@ pub struct HostSettings {
     pub transport: TransportPolicy,
     /// The addresses at which NAT forwards UDP to this host's control port. Port 0 stands for the
     /// control port.
-    pub public_addresses: Vec<SocketAddr>,
+    pub public_addresses: Vec<HostPort>,
 }
 
 impl Default for HostSettings {

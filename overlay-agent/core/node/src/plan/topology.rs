@@ -107,7 +107,7 @@ impl Inputs {
         let vtep = match route.reason {
             RouteReason::Nat => stand_in_vtep(member.index, address),
             // Both nodes must choose the same family, whichever one the probes have used.
-            _ if member.contact.addresses().any(|it| it == address) => {
+            _ if !route.is_ipv6_only && member.contact.addresses().any(|it| it == address) => {
                 return common_vtep(&self.vteps, &member.contact.vteps);
             }
             _ => address,

@@ -1,8 +1,9 @@
 //! The route probe: a request or reply with which two nodes test an address.
 //!
 //! A datagram consists of four zero bytes (the non-ESP marker of RFC 3948), a version byte, the
-//! postcard encoding of a [`RouteProbe`], and an HMAC-SHA256 tag over all preceding bytes. Only the
-//! two nodes know the tag's key, so other members cannot forge a probe either.
+//! postcard encoding of a [`RouteProbe`], a byte 1 if the sender is dual-stack, and an HMAC-SHA256 tag
+//! over all preceding bytes. Only the two nodes know the tag's key, so other members cannot forge a
+//! probe either.
 
 use std::net::SocketAddr;
 
@@ -53,6 +54,10 @@ pub struct PairStatus {
     pub found_esp_blocked: bool,
     /// The receiver has answered an unsolicited request.
     pub receiver_is_open: bool,
+    /// The sender has both IP families, and moves its tunnels to the one that works. Release 0.5
+    /// lacks this field, so it is appended to the encoding.
+    #[serde(skip)]
+    pub is_dual_stack: bool,
 }
 
 /// Whether `datagram` has the form of a route probe instead of gossip.
@@ -80,6 +85,7 @@ fn tag(key: &Secret, bytes: &[u8]) -> [u8; TAG_LEN] {
 impl RouteProbe {
     pub fn seal(&self, key: &Secret) -> Vec<u8> {
         let mut bytes = postcard::to_extend(self, PREFIX.to_vec()).expect("a vector can grow");
+        bytes.extend(self.status.is_dual_stack.then_some(1));
         bytes.extend(tag(key, &bytes));
         bytes
     }
@@ -91,7 +97,9 @@ impl RouteProbe {
         key_of: impl FnOnce(NodeId) -> Option<&'a Secret>,
     ) -> Option<Self> {
         let (signed, found) = datagram.split_last_chunk::<TAG_LEN>()?;
-        let (probe, _) = postcard::take_from_bytes::<Self>(signed.strip_prefix(&PREFIX)?).ok()?;
+        let (mut probe, rest) =
+            postcard::take_from_bytes::<Self>(signed.strip_prefix(&PREFIX)?).ok()?;
+        probe.status.is_dual_stack = rest.first() == Some(&1);
         let expected = tag(key_of(probe.sender)?, signed);
         bool::from(expected.ct_eq(found)).then_some(probe)
     }
@@ -120,6 +128,7 @@ mod tests {
             nonce: [u8; 12],
             sequence: (u64, u64),
             address: (std::net::IpAddr, u16),
+            is_dual_stack: bool,
             bit: usize,
         ) {
             let probe = RouteProbe {
@@ -128,7 +137,7 @@ mod tests {
                 nonce,
                 sent_to: address.into(),
                 kind: ProbeKind::Request,
-                status: PairStatus::default(),
+                status: PairStatus { is_dual_stack, ..PairStatus::default() },
             };
             let key = Secret::new([3; 32]);
             let mut bytes = probe.seal(&key);

@@ -6,13 +6,19 @@
 //!
 //! - [`message`] defines the authenticated probes.
 //! - `peer` selects one peer's address, and `fallback` its transport.
+//! - `punch` schedules the probes between two hidden nodes, and `names` caches DNS lookups.
 //! - `machine` runs them for all peers, and derives the [`PeerRoute`]s.
 
 mod addresses;
 mod fallback;
+mod host_port;
+#[cfg(any(test, feature = "testing"))]
+pub mod internet;
 mod machine;
 pub mod message;
+mod names;
 mod peer;
+mod punch;
 mod route;
 mod stored;
 #[cfg(test)]
@@ -20,6 +26,7 @@ mod tests;
 
 pub use self::{
     addresses::NodeAddresses,
+    host_port::{HostPort, HostPortError},
     machine::{OutgoingProbe, Traversal, TraversalConfig},
     route::{PeerRoute, RouteReason, Transport, TransportPolicy, is_stand_in, stand_in_vtep},
     stored::StoredRoutes,

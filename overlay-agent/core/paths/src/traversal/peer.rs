@@ -21,12 +21,28 @@ const SWITCH_DELAY: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A peer counts as closed to unsolicited requests after this many got no reply.
 const MAX_UNSOLICITED_MISSES: u32 = 3;
+/// A peer that is up counts as unreachable if no address has responded for this long.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
+/// Two dual-stack nodes move their tunnels to IPv6 after this many rounds in which only IPv6 worked.
+const ROUNDS_UNTIL_IPV6: u8 = 4;
 
 /// An address at which the peer has responded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Selection {
     pub address: SocketAddr,
     pub is_translated: bool,
+}
+
+impl Selection {
+    /// The selection with the lower rank is better. Both nodes of a pair must choose the same IP
+    /// family, and ESP over IPv4 keeps GSO.
+    const fn rank(self) -> (bool, bool) {
+        (self.is_translated, self.address.is_ipv6())
+    }
+
+    const fn is_direct_ipv6(self) -> bool {
+        !self.is_translated && self.address.is_ipv6()
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -42,7 +58,12 @@ pub(super) struct Request {
 pub(super) struct Round {
     pub selected: bool,
     pub all_candidates: bool,
+    /// Whether the candidates include those that may be outdated.
+    pub fallbacks: bool,
     pub unsolicited: bool,
+    /// Whether no address is selected, or the selected address has missed two rounds.
+    pub is_failing: bool,
+    pub has_just_failed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -50,11 +71,21 @@ pub(super) struct PeerSearch {
     pub selected: Option<Selection>,
     /// Whether the search has given up on the address in the member list.
     pub is_unreachable: bool,
-    pub started: Instant,
+    /// Whether the selected address has not responded for 2 s.
+    pub is_silent: bool,
+    /// Whether the pair's path has ever failed.
+    pub has_failed: bool,
+    /// Whether both nodes can move their tunnels to the other IP family.
+    pub is_dual_stack: bool,
+    /// When the path last failed, or either node's addresses last changed.
+    pub attempt_start: Instant,
+    started: Instant,
+    /// The number of rounds that have tested IPv4 since a direct IPv6 address was selected.
+    ipv4_rounds: u8,
     /// The source of the peer's latest request, and when a request was last sent there.
     pub learned: Option<(SocketAddr, Instant)>,
     /// The number of rounds since the selected address last responded.
-    pub misses: u32,
+    misses: u32,
     pub fallback: Fallback,
     /// Whether the peer, and this node, have answered an unsolicited request of the other.
     pub peer_is_open: bool,
@@ -75,6 +106,7 @@ impl PeerSearch {
     pub fn new(start: Instant) -> Self {
         Self {
             started: start,
+            attempt_start: start,
             next_round: Some(start),
             ..Self::default()
         }
@@ -91,6 +123,8 @@ impl PeerSearch {
             }),
             is_unreachable: route.address.is_none(),
             fallback: Fallback::restored(route.reason),
+            ipv4_rounds: ROUNDS_UNTIL_IPV6 * u8::from(route.is_ipv6_only),
+            has_failed: route.is_ipv6_only,
             peer_is_open: is_open,
             self_is_open: is_open,
             ..Self::new(start)
@@ -109,9 +143,51 @@ impl PeerSearch {
 
     /// Tests all candidates at `at`, because they have changed.
     pub fn recheck(&mut self, at: Instant) {
-        self.next_recheck = at;
+        (self.next_recheck, self.attempt_start) = (at, at);
         self.misses = self.misses.min(2);
         self.probe_by(at);
+    }
+
+    pub fn recheck_if_failing(&mut self, at: Instant) {
+        if self.is_failing() {
+            self.recheck(at);
+        }
+    }
+
+    const fn is_failing(&self) -> bool {
+        self.selected.is_none() || self.misses >= 2
+    }
+
+    /// Whether the tunnels must use IPv6, although both nodes have an IPv4 address.
+    pub fn is_ipv6_only(&self) -> bool {
+        self.ipv4_rounds >= ROUNDS_UNTIL_IPV6
+            && self.selected.is_some_and(Selection::is_direct_ipv6)
+    }
+
+    /// Whether a direct IPv6 address is selected, and IPv4 has not been ruled out yet.
+    fn awaits_ipv4(&self) -> bool {
+        self.selected.is_some_and(Selection::is_direct_ipv6) && !self.is_ipv6_only()
+    }
+
+    pub const fn drop_silent_selection(&mut self) {
+        if self.is_silent {
+            (self.selected, self.is_silent, self.is_unreachable) = (None, false, true);
+        }
+    }
+
+    /// Marks the peer as unreachable if no address has responded in time. A peer whose agent is down
+    /// cannot respond although its traffic may flow, so `can_give_up` is false for it.
+    pub fn check_reachable(&mut self, now: Instant, can_give_up: bool) {
+        if self.selected.is_some() || self.is_unreachable {
+            return;
+        }
+        if !can_give_up {
+            self.started = now;
+        } else if now.since(self.started) >= UNREACHABLE_AFTER {
+            self.is_unreachable = true;
+        } else {
+            self.probe_by(self.started + UNREACHABLE_AFTER);
+        }
     }
 
     /// Returns whether a probe with this sequence is newer than all earlier ones, and records it.
@@ -138,7 +214,13 @@ impl PeerSearch {
 
     /// Runs the timers. `uses_udp` is whether the pair sends ESP in UDP, and `max_delay` limits the
     /// time between unanswered rounds.
-    pub fn advance(&mut self, now: Instant, uses_udp: bool, max_delay: Duration) -> Round {
+    pub fn advance(
+        &mut self,
+        now: Instant,
+        uses_udp: bool,
+        compares_families: bool,
+        max_delay: Duration,
+    ) -> Round {
         if let Some((selection, _)) = self.challenger.take_if(|(_, at)| *at <= now) {
             self.select(selection, now);
         }
@@ -157,11 +239,20 @@ impl PeerSearch {
                 self.next_unsolicited = now + RECHECK_INTERVAL;
             }
         }
+        let tests_ipv4 = compares_families && self.awaits_ipv4();
+        self.ipv4_rounds += u8::from(tests_ipv4 && self.misses == 0);
         let round = Round {
             selected: true,
-            all_candidates: self.selected.is_none() || self.misses >= 2 || is_recheck,
+            all_candidates: self.is_failing() || is_recheck || tests_ipv4,
+            fallbacks: self.is_failing() && self.misses > 0,
             unsolicited,
+            is_failing: self.is_failing(),
+            has_just_failed: self.selected.is_some() && self.misses == 2 && !self.is_silent,
         };
+        if round.has_just_failed {
+            (self.attempt_start, self.has_failed) = (now, true);
+        }
+        self.is_silent |= self.selected.is_some() && self.misses > 2;
         let delay = RETRY_DELAY * (1 << self.misses.saturating_sub(1).min(8));
         self.next_round = Some(now + delay.min(max_delay));
         self.misses = self.misses.saturating_add(1);
@@ -202,18 +293,30 @@ impl PeerSearch {
 
     /// Processes a reply. `keepalive` is the time until the next round if the reply confirms the
     /// selection, or `None` if a confirmed selection needs no further round.
-    pub fn on_reply(&mut self, found: Selection, keepalive: Option<Duration>, now: Instant) {
+    pub fn on_reply(
+        &mut self,
+        found: Selection,
+        mut keepalive: Option<Duration>,
+        compares_families: bool,
+        now: Instant,
+    ) {
         let current = self.selected;
         if current.is_some_and(|it| it.address == found.address) {
             self.selected = Some(found);
             (self.misses, self.challenger, self.last_reply) = (0, None, Some(now));
+            self.is_silent = false;
             self.fallback.on_udp_reply();
+            if compares_families && self.awaits_ipv4() {
+                keepalive = Some(RETRY_DELAY);
+            } else if self.is_ipv6_only() {
+                keepalive = keepalive.or(Some(RECHECK_INTERVAL));
+            }
             self.next_round = keepalive.map(|interval| now + interval);
-        } else if !found.is_translated && current.is_none_or(|it| it.is_translated) {
+        } else if current.map_or(!found.is_translated, |it| found.rank() < it.rank()) {
             self.select(found, now);
             self.last_reply = Some(now);
             self.fallback.on_udp_reply();
-            if keepalive.is_none() {
+            if keepalive.is_none() && !compares_families {
                 self.next_round = None;
             }
         } else if self.challenger.is_none()
@@ -222,11 +325,18 @@ impl PeerSearch {
             self.challenger = Some((found, now + SWITCH_DELAY));
             self.misses = self.misses.min(1);
             self.probe_by(now);
+        } else if let Some((best, _)) = &mut self.challenger
+            && found.rank() < best.rank()
+        {
+            *best = found;
         }
     }
 
     fn select(&mut self, selection: Selection, now: Instant) {
-        self.selected = Some(selection);
+        // An IPv6 address replaces another selection only if IPv4 has no direct path.
+        let is_ipv4_ruled_out = self.selected.replace(selection).is_some() && self.is_dual_stack;
+        self.ipv4_rounds = ROUNDS_UNTIL_IPV6 * u8::from(is_ipv4_ruled_out);
+        self.is_silent = false;
         (self.is_unreachable, self.challenger, self.misses) = (false, None, 0);
         (self.peer_is_open, self.unsolicited_misses) = (false, 0);
         (self.next_unsolicited, self.next_round) = (now, Some(now));

@@ -72,6 +72,10 @@ pub struct PeerRoute {
     pub reason: RouteReason,
     /// Whether each SA lane has its own UDP source port.
     pub spreads_lanes: bool,
+    /// Whether the tunnels use IPv6 although both nodes have an IPv4 address, because IPv4 has no
+    /// direct path.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ipv6_only: bool,
 }
 
 impl PeerRoute {
@@ -80,6 +84,7 @@ impl PeerRoute {
         transport: Transport::Udp,
         reason: RouteReason::NoPath,
         spreads_lanes: false,
+        is_ipv6_only: false,
     };
 
     /// The route to a peer that needs no special treatment.
@@ -89,6 +94,7 @@ impl PeerRoute {
             transport: Transport::Esp,
             reason: RouteReason::Direct,
             spreads_lanes: false,
+            is_ipv6_only: false,
         }
     }
 

@@ -3,11 +3,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_cluster::id::NodeId;
+use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ClusterView};
 use overlay_primitives::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
-use super::PeerRoute;
+use super::{HostPort, PeerRoute};
+
+/// Maximum number of stored addresses and names through which a node has joined.
+const MAX_JOIN_HOSTS: usize = 16;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -16,11 +19,52 @@ pub struct StoredRoutes {
     pub routes: SharedMap<NodeId, PeerRoute>,
     /// The IP address at which each peer has seen this node, if it is not this host's own.
     pub observed: SharedMap<NodeId, IpAddr>,
-    /// The address through which this node joined, if the member list has it for no manager.
+    /// The only join address that release 0.5 stored. It moves to `join_hosts`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub join_address: Option<SocketAddr>,
+    /// The names and addresses through which this node has joined, the most recent first.
+    pub join_hosts: Vec<HostPort>,
+    /// The names and addresses that each peer has announced or responded at.
+    pub known: SharedMap<NodeId, Vec<HostPort>>,
+    /// The further addresses of each manager that answers no route probes.
+    pub alternatives: SharedMap<NodeId, Vec<SocketAddr>>,
+}
+
+/// Returns `new` and then `old`, without duplicates and within the limit.
+pub(super) fn merge_join_hosts(new: &[HostPort], old: &[HostPort]) -> Vec<HostPort> {
+    let mut all = Vec::new();
+    for host in new.iter().chain(old) {
+        if all.len() < MAX_JOIN_HOSTS && !all.contains(host) {
+            all.push(host.clone());
+        }
+    }
+    all
 }
 
 impl StoredRoutes {
+    /// Records the addresses through which this node has just joined.
+    pub fn add_join_hosts(&mut self, hosts: &[HostPort]) {
+        self.join_hosts = merge_join_hosts(hosts, &self.all_join_hosts());
+        self.join_address = None;
+    }
+
+    /// Whether an address at either end of the path to a manager differs from `before`. The
+    /// connections on that path are then dead, although nothing has closed them.
+    pub fn moves_a_manager(&self, before: &Self, view: &ClusterView) -> bool {
+        let address = |route: Option<&PeerRoute>| route.map(|it| it.address);
+        let theirs = before.routes.diff(&self.routes);
+        let theirs = theirs.filter(|it| address(it.old) != address(it.new));
+        let own = before.observed.diff(&self.observed);
+        let own = own.filter(|it| it.old.is_some());
+        let mut nodes = theirs.map(|it| it.key).chain(own.map(|it| it.key));
+        nodes.any(|node| (view.peers.get(node)).is_some_and(|it| it.role == Role::Manager))
+    }
+
+    pub(super) fn all_join_hosts(&self) -> Vec<HostPort> {
+        let older = self.join_address.map(HostPort::from);
+        merge_join_hosts(&self.join_hosts, older.as_slice())
+    }
+
     /// Returns the addresses at which to try a TCP connection to `node`, whose address in the
     /// member list is `listed`. There is always at least one.
     pub fn tcp_addresses(
@@ -36,8 +80,17 @@ impl StoredRoutes {
             None => listed,
         }];
         let found = route.and_then(|route| route.address);
-        addresses.extend(found.or(self.join_address.filter(|_| is_manager)));
-        addresses.dedup();
+        let mut others = Vec::from_iter(found);
+        others.extend(self.alternatives.get(node).into_iter().flatten());
+        // The node connects to its managers before its first probe.
+        if is_manager && found.is_none() && !self.alternatives.contains_key(node) {
+            others.extend(self.all_join_hosts().iter().filter_map(HostPort::address));
+        }
+        for address in others {
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
         addresses
     }
 }

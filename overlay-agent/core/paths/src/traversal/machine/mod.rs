@@ -1,7 +1,9 @@
 //! The state machine that tracks the members and their addresses, and runs a search for each peer
 //! that needs one.
 
+mod candidates;
 mod probes;
+mod rounds;
 mod routes;
 
 use std::{
@@ -24,8 +26,9 @@ use overlay_primitives::{secret::Secret, shared_map::SharedMap, time::Instant};
 
 use self::routes::RouteTable;
 use super::{
-    NodeAddresses, PeerRoute, StoredRoutes, TransportPolicy,
-    addresses::{MAX_PUBLIC_ADDRESSES, ObservedAddresses, is_usable},
+    HostPort, NodeAddresses, PeerRoute, StoredRoutes, TransportPolicy,
+    addresses::{ObservedAddresses, is_usable},
+    names::NameCache,
     peer::PeerSearch,
 };
 use crate::probe::EspEvent;
@@ -51,13 +54,30 @@ pub struct Traversal {
     policy: TransportPolicy,
     /// The host's own address, if the member list has a different one.
     private: Option<SocketAddr>,
-    configured: Vec<SocketAddr>,
+    configured: Vec<HostPort>,
     observed: ObservedAddresses,
-    join_address: Option<SocketAddr>,
+    /// The peers behind NAT that have reached this node with an unsolicited request.
+    open_to: BTreeSet<NodeId>,
+    own_row: NodeAddresses,
+    /// The earliest time at which a failing path causes probes to the managers again.
+    next_own_check: Instant,
+    /// The wall clock minus the monotonic clock.
+    wall_offset: Duration,
     members: SharedMap<NodeId, ViewPeer>,
+    managers: BTreeSet<NodeId>,
     announced: BTreeMap<NodeId, NodeAddresses>,
+    /// See [`StoredRoutes`] for these three fields.
+    join_hosts: Vec<HostPort>,
+    known: SharedMap<NodeId, Vec<HostPort>>,
+    alternatives: SharedMap<NodeId, Vec<SocketAddr>>,
+    names: NameCache,
+    silent: BTreeSet<NodeId>,
+    /// The peers for [`Self::take_recovered`].
+    recovered: Vec<NodeId>,
     /// The peers that share a network with this node. They get more frequent keepalives.
     active: BTreeSet<NodeId>,
+    /// The previous result of [`Self::spans_sites`].
+    spanned_sites: bool,
     /// Whether every member has a search.
     searches_all: bool,
     /// The peers that keep their listed address without a reply, because they shared a network with
@@ -86,10 +106,21 @@ impl Traversal {
             private: None,
             configured: Vec::new(),
             observed: ObservedAddresses::default(),
-            join_address: None,
+            open_to: BTreeSet::new(),
+            own_row: NodeAddresses::default(),
+            next_own_check: Instant::default(),
+            wall_offset: Duration::ZERO,
+            managers: BTreeSet::new(),
+            join_hosts: Vec::new(),
+            known: SharedMap::new(),
+            alternatives: SharedMap::new(),
+            names: NameCache::default(),
+            silent: BTreeSet::new(),
+            recovered: Vec::new(),
             members: SharedMap::new(),
             announced: BTreeMap::new(),
             active: BTreeSet::new(),
+            spanned_sites: false,
             searches_all: false,
             trusted: None,
             searches: BTreeMap::new(),
@@ -110,10 +141,15 @@ impl Traversal {
         members: &SharedMap<NodeId, ViewPeer>,
         now: Instant,
     ) {
-        (self.private, self.join_address) = (private, stored.join_address);
-        for (node, address) in &stored.observed {
+        (self.private, self.join_hosts) = (private, stored.all_join_hosts());
+        for (node, ip) in &stored.observed {
             if let Some(member) = members.get(node) {
-                (self.observed).insert(*node, member.role == Role::Manager, *address, None);
+                (self.observed).insert(*node, member.role == Role::Manager, (*ip, 0).into(), now);
+            }
+        }
+        for (node, hosts) in stored.known.iter() {
+            if members.contains_key(node) {
+                self.known.insert(*node, hosts.clone());
             }
         }
         let mut start = now;
@@ -133,11 +169,8 @@ impl Traversal {
         self.sequence.0 = self.sequence.0.max(generation.0);
     }
 
-    pub fn set_settings(&mut self, policy: TransportPolicy, public: &[SocketAddr], now: Instant) {
-        if self.configured != public {
-            self.configured = public.to_vec();
-            self.has_changed = true;
-        }
+    pub fn set_settings(&mut self, policy: TransportPolicy, public: &[HostPort], now: Instant) {
+        public.clone_into(&mut self.configured);
         if std::mem::replace(&mut self.policy, policy) != policy {
             let mut start = now;
             for node in Vec::from_iter(self.members.keys().copied()) {
@@ -153,7 +186,11 @@ impl Traversal {
         let mut start = now;
         for change in old.diff(members) {
             let node = *change.key;
+            let is_manager = change.new.is_some_and(|it| it.role == Role::Manager);
+            set_membership(&mut self.managers, node, is_manager);
             let Some(member) = change.new else {
+                self.has_changed |= self.known.remove(&node).is_some();
+                self.refresh_alternatives(node);
                 self.remove_search(node);
                 self.announced.remove(&node);
                 self.pair_keys.remove(&node);
@@ -169,20 +206,22 @@ impl Traversal {
             if has_moved && selected.is_none_or(|it| !it.is_translated) {
                 self.remove_search(node);
             }
-            if self.searches_all || member.role == Role::Manager {
+            if self.searches_all || is_manager {
                 self.ensure_search(node, start);
                 start = start + SEARCH_SPACING;
             }
-            self.refresh_route(node);
+            self.update_search(node, |search| {
+                if has_moved {
+                    search.recheck(start);
+                }
+            });
         }
         self.update_scope(now);
     }
 
     /// Records the row in which `node` announces its addresses.
     pub fn set_announced(&mut self, node: NodeId, mut row: NodeAddresses, now: Instant) {
-        row.public.retain(|it| is_usable(*it, self.vxlan_port));
-        row.public.truncate(MAX_PUBLIC_ADDRESSES);
-        row.private = row.private.filter(|it| is_usable(*it, self.vxlan_port));
+        row.sanitize(self.vxlan_port);
         let row = (!row.is_empty()).then_some(row);
         let is_known = self.announced.get(&node) == row.as_ref();
         if is_known || node == self.local || !self.members.contains_key(&node) {
@@ -193,7 +232,25 @@ impl Traversal {
             None => self.announced.remove(&node),
         };
         self.update_scope(now);
+        self.remember(node, None);
         self.update_search(node, |search| search.recheck(now));
+    }
+
+    /// Processes gossip's report that `node` has come up or gone down.
+    pub fn handle_member_hint(&mut self, node: NodeId, is_up: bool, now: Instant) {
+        self.update_search(node, |search| match is_up {
+            true => search.recheck_if_failing(now),
+            false => search.probe_by(now),
+        });
+    }
+
+    /// Tests all candidates of all searches, because this host's addresses or routes have changed.
+    pub fn recheck_all(&mut self, now: Instant) {
+        let mut start = now;
+        for node in Vec::from_iter(self.searches.keys().copied()) {
+            self.update_search(node, |search| search.recheck(start));
+            start = start + SEARCH_SPACING;
+        }
     }
 
     /// Records whether `node` shares a network with this node.
@@ -232,6 +289,7 @@ impl Traversal {
             if may_fall_back {
                 search.fallback.on_event(event, uses_esp, now);
             }
+            search.has_failed |= matches!(event, EspEvent::Missed { misses } if misses > 1);
             if is_miss {
                 search.probe_by(now);
             }
@@ -240,26 +298,48 @@ impl Traversal {
 
     /// Whether any node is known to be behind NAT.
     pub fn spans_sites(&self) -> bool {
-        !self.announced.is_empty() || !self.own_addresses().is_empty()
+        !self.announced.is_empty() || !self.own_row.is_empty()
     }
 
     /// Returns the row that this node should publish.
-    pub fn own_addresses(&self) -> NodeAddresses {
+    pub const fn own_addresses(&self) -> &NodeAddresses {
+        &self.own_row
+    }
+
+    /// Whether this node is a worker that no peer has reached with an unsolicited request.
+    fn may_be_hidden(&self) -> bool {
+        self.open_to.is_empty() && !self.managers.contains(&self.local)
+    }
+
+    fn own_port(&self) -> u16 {
         let own = self.members.get(&self.local);
-        let own_port = own.map_or(0, |own| own.contact.control.port());
-        let observed = self.observed.best.iter().map(|ip| SocketAddr::new(*ip, 0));
-        let mut public = Vec::new();
-        for mut address in self.configured.iter().copied().chain(observed) {
-            if address.port() == 0 {
-                address.set_port(own_port);
-            }
-            if !public.contains(&address) {
-                public.push(address);
+        own.map_or(0, |own| own.contact.control.port())
+    }
+
+    fn update_own_row(&mut self, now: Instant) {
+        let mut row = NodeAddresses {
+            private: self.private,
+            mappings: self.observed.mappings.clone(),
+            ..NodeAddresses::default()
+        };
+        let observed = self.observed.best.iter();
+        let observed = observed.map(|ip| HostPort::Address((*ip, 0).into()));
+        for host in self.configured.iter().cloned().chain(observed) {
+            match host.or_port(self.own_port()) {
+                HostPort::Address(address) if row.public.contains(&address) => {}
+                HostPort::Address(address) => row.public.push(address),
+                name @ HostPort::Name(..) => row.names.push(name),
             }
         }
-        NodeAddresses {
-            private: self.private,
-            public,
+        row.is_hidden = !row.is_empty() && self.may_be_hidden();
+        if row == self.own_row {
+            return;
+        }
+        (self.own_row, self.has_changed) = (row, true);
+        // The hidden peers start a new attempt when the row reaches them, so this node does too.
+        let hidden = self.announced.iter().filter(|(_, row)| row.is_hidden);
+        for node in Vec::from_iter(hidden.map(|(node, _)| *node)) {
+            self.update_search(node, |search| search.recheck_if_failing(now));
         }
     }
 
@@ -275,14 +355,22 @@ impl Traversal {
     pub fn stored(&self) -> StoredRoutes {
         StoredRoutes {
             routes: self.table.routes.clone(),
-            observed: self.observed.reports.clone(),
-            join_address: self.join_address,
+            observed: self.observed.ips.clone(),
+            join_address: None,
+            join_hosts: self.join_hosts.clone(),
+            known: self.known.clone(),
+            alternatives: self.alternatives.clone(),
         }
     }
 
     /// Returns whether the routes or this node's addresses have changed since the last call.
     pub fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
+    }
+
+    /// Removes and returns the peers that respond again after their path had failed.
+    pub fn take_recovered(&mut self) -> Vec<NodeId> {
+        std::mem::take(&mut self.recovered)
     }
 
     /// Iterates over the IP addresses of this host from which it reaches its peers.
@@ -296,7 +384,12 @@ impl Traversal {
     /// Starts a search for every member once that is needed, and trusts the listed addresses again
     /// when the last node behind NAT has gone.
     fn update_scope(&mut self, now: Instant) {
+        self.update_own_row(now);
         let spans_sites = self.spans_sites();
+        // The searches that have already finished need keepalives from now on.
+        if !std::mem::replace(&mut self.spanned_sites, spans_sites) && spans_sites {
+            self.recheck_all(now);
+        }
         if self.trusted.is_some() && !spans_sites {
             self.set_trusted(None);
         }
@@ -324,6 +417,8 @@ impl Traversal {
     }
 
     fn remove_search(&mut self, node: NodeId) {
+        self.silent.remove(&node);
+        self.open_to.remove(&node);
         if let Some(at) = self.searches.remove(&node).and_then(|it| it.deadline()) {
             self.timers.remove(&(at, node));
         }
@@ -339,11 +434,31 @@ impl Traversal {
             if let Some(at) = search.deadline() {
                 self.timers.remove(&(at, node));
             }
+            let is_lost = |it: &PeerSearch| it.is_silent || it.is_unreachable;
+            let was_lost = is_lost(search);
             let result = change(search);
+            if was_lost && !is_lost(search) {
+                self.recovered.push(node);
+            }
             self.timers.extend(search.deadline().map(|at| (at, node)));
+            set_membership(&mut self.silent, node, search.is_silent);
+            let is_translated = search.selected.is_some_and(|it| it.is_translated);
+            set_membership(
+                &mut self.open_to,
+                node,
+                is_translated && search.self_is_open,
+            );
             result
         });
         self.refresh_route(node);
+        self.refresh_alternatives(node);
         result
     }
+}
+
+fn set_membership(set: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
+    match is_member {
+        true => set.insert(node),
+        false => set.remove(&node),
+    };
 }

@@ -103,6 +103,11 @@ impl Traversal {
         self.table.no_path.iter().copied().filter(has_given_up)
     }
 
+    /// Iterates over the peers whose selected address has stopped responding.
+    pub fn silent_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.silent.iter().copied()
+    }
+
     pub(super) fn uses_udp(&self, node: &NodeId) -> bool {
         let route = self.table.routes.get(node);
         route.is_some_and(|it| it.address.is_some() && it.transport == Transport::Udp)
@@ -172,7 +177,9 @@ impl Traversal {
             false => search.fallback.reason(self.policy),
         };
         // In a cluster with NAT, every verified address differs from the default, so it is stored.
-        let esp_reason = match self.spans_sites() || selected.address != listed {
+        let is_listed = selected.address.port() == listed.port()
+            && (member.contact.addresses()).any(|it| it == selected.address.ip());
+        let esp_reason = match self.spans_sites() || !is_listed {
             true => RouteReason::PrivateAddress,
             false => RouteReason::Direct,
         };
@@ -181,6 +188,7 @@ impl Traversal {
             transport: udp_reason.map_or(Transport::Esp, |_| Transport::Udp),
             reason: udp_reason.unwrap_or(esp_reason),
             spreads_lanes: udp_reason.is_some() && search.peer_is_open && search.self_is_open,
+            is_ipv6_only: search.is_ipv6_only(),
         })
     }
 }

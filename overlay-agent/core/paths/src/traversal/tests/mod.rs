@@ -1,5 +1,7 @@
 //! Runs several nodes' state machines on a simulated network with NAT routers.
 
+mod healing;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -15,34 +17,29 @@ use overlay_cluster::{
 };
 use overlay_primitives::time::Instant;
 
-use super::*;
+use super::{
+    internet::{Internet, Nat, Router},
+    *,
+};
 use crate::probe::EspEvent;
 
 const PORT: u16 = 7946;
 const TEMPORARY_PORT: u16 = 40_000;
 const STEP: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Copy, PartialEq)]
-enum Nat {
-    OneToOne,
-    /// A new public port for each destination, which admits only replies.
-    Symmetric,
-}
-
 #[derive(Clone, Copy)]
 struct Host {
     site: u8,
     private: IpAddr,
     nat: Nat,
+    ipv6: Option<IpAddr>,
 }
 
 struct Network {
     hosts: BTreeMap<u8, Host>,
     nodes: BTreeMap<u8, Traversal>,
     view: ClusterView,
-    /// The node, its port and the destination behind each port of the symmetric routers.
-    mappings: BTreeMap<u16, (u8, u16, SocketAddr)>,
-    next_port: u16,
+    internet: Internet,
     now: Instant,
     /// Every datagram that was delivered, with its receiver.
     delivered: Vec<(u8, Vec<u8>)>,
@@ -51,7 +48,12 @@ struct Network {
 
 fn host(site: u8, last_byte: u8, nat: Nat) -> Host {
     let private = [10, 0, 0, last_byte].into();
-    Host { site, private, nat }
+    Host {
+        site,
+        private,
+        nat,
+        ipv6: None,
+    }
 }
 
 impl Network {
@@ -61,8 +63,7 @@ impl Network {
             hosts: (1..).zip(hosts.iter().copied()).collect(),
             nodes: BTreeMap::new(),
             view: view(),
-            mappings: BTreeMap::new(),
-            next_port: 20_000,
+            internet: Internet::default(),
             now: Instant::default(),
             delivered: Vec::new(),
             down: None,
@@ -71,7 +72,11 @@ impl Network {
         for (&n, host) in &network.hosts {
             let mut member = peer(n);
             member.role = if n == 1 { Role::Manager } else { Role::Worker };
-            member.contact.vteps = [host.private].into_iter().collect();
+            member.contact.vteps = [host.private].into_iter().chain(host.ipv6).collect();
+            let internet = &mut network.internet;
+            internet.routers.insert(host.site, Router::new(host.nat));
+            internet.hosts.insert(n.into(), (host.site, host.private));
+            internet.ipv6.extend(host.ipv6.map(|it| (n.into(), it)));
             member.contact.control = (host.private, PORT).into();
             if network
                 .hosts
@@ -109,35 +114,34 @@ impl Network {
     }
 
     fn public_ip(&self, n: u8) -> IpAddr {
-        match self.hosts[&n].nat {
-            Nat::OneToOne => [203, 0, 113, n].into(),
-            Nat::Symmetric => [198, 51, 100, self.hosts[&n].site].into(),
-        }
+        self.internet.public_ip(n.into())
     }
 
-    /// Returns the receiver, its port and the source that it sees. No router supports hairpinning.
-    fn forward(&mut self, n: u8, port: u16, to: SocketAddr) -> Option<(u8, u16, SocketAddr)> {
-        let sender = self.hosts[&n];
-        let is_neighbour = |it: &Host| (it.site, it.private) == (sender.site, to.ip());
-        if let Some((&other, _)) = self.hosts.iter().find(|(_, it)| is_neighbour(it)) {
-            return Some((other, to.port(), (sender.private, port).into()));
-        }
-        let mut from = SocketAddr::new(self.public_ip(n), port);
-        if sender.nat == Nat::Symmetric {
-            let known = self.mappings.iter().find(|(_, it)| **it == (n, port, to));
-            self.next_port += 1;
-            from.set_port(known.map_or(self.next_port, |(port, _)| *port));
-            self.mappings.insert(from.port(), (n, port, to));
-        }
-        let (&other, receiver) = (self.hosts.iter())
-            .find(|(other, it)| it.site != sender.site && self.public_ip(**other) == to.ip())?;
-        match receiver.nat {
-            Nat::OneToOne => Some((other, to.port(), from)),
-            Nat::Symmetric => {
-                let (other, port, allowed) = *self.mappings.get(&to.port())?;
-                (allowed == from).then_some((other, port, from))
+    fn router(&mut self, site: u8) -> &mut Router {
+        self.internet.routers.get_mut(&site).unwrap()
+    }
+
+    /// Whether the routes of both nodes carry a datagram to the other.
+    fn connects(&self, a: u8, b: u8) -> bool {
+        [(a, b), (b, a)].into_iter().all(|(from, to)| {
+            let mut internet = self.internet.clone();
+            let address = self.route(from, to).address;
+            let arrival =
+                address.and_then(|it| internet.send((from.into(), PORT), it, None, self.now));
+            arrival.is_some_and(|it| (it.host, it.port) == (to.into(), PORT))
+        })
+    }
+
+    /// Runs until the pair is connected, and fails after `limit` seconds.
+    #[track_caller]
+    fn expect_path(&mut self, a: u8, b: u8, limit: u64) {
+        for _ in 0..limit {
+            if !self.connects(a, b) {
+                self.run(1);
             }
         }
+        let routes = [self.route(a, b), self.route(b, a)];
+        assert!(self.connects(a, b), "{routes:?}");
     }
 
     fn run(&mut self, seconds: u64) {
@@ -148,21 +152,29 @@ impl Network {
             for &n in &running {
                 self.node(n)
                     .advance(now, |it| running.iter().any(|n| id(*n) == *it));
-                let row = self.node(n).own_addresses();
+                let row = self.node(n).own_addresses().clone();
                 for &other in &running {
                     self.node(other).set_announced(id(n), row.clone(), now);
                     self.node(other).set_active(id(n), true, now);
+                }
+                for name in self.node(n).take_lookups() {
+                    let found = self.internet.resolve(&name);
+                    self.node(n).handle_lookup(&name, &found, now);
                 }
                 for probe in self.node(n).take_probes() {
                     let port = match probe.from_temporary_port {
                         true => TEMPORARY_PORT,
                         false => PORT,
                     };
-                    if let Some((other, PORT | TEMPORARY_PORT, from)) =
-                        self.forward(n, port, probe.to)
-                        && running.contains(&other)
+                    let sender = (n.into(), port);
+                    if let Some(arrival) =
+                        self.internet.send(sender, probe.to, probe.hop_limit, now)
+                        && [PORT, TEMPORARY_PORT].contains(&arrival.port)
+                        && running.contains(&(arrival.host as u8))
                     {
-                        self.node(other).handle_datagram(from, &probe.bytes, now);
+                        let other = arrival.host as u8;
+                        self.node(other)
+                            .handle_datagram(arrival.from, &probe.bytes, now);
                         self.delivered.push((other, probe.bytes));
                     }
                 }
@@ -257,10 +269,9 @@ fn new_mapping_is_selected_within_seven_seconds() {
     for offset in 0..5 {
         let mut network = with_hidden_nodes();
         network.run(offset);
-        network.mappings.clear();
-        network.run(7);
-        let port = network.route(1, 2).address.unwrap().port();
-        assert_eq!(network.mappings.get(&port).map(|it| it.0), Some(2));
+        network.router(2).forget_connections();
+        assert!(!network.connects(1, 2));
+        network.expect_path(1, 2, 7);
     }
 }
 
@@ -320,7 +331,11 @@ fn peer_whose_agent_is_down_keeps_its_listed_address_when_nat_appears() {
 fn only_peers_with_earlier_traffic_are_used_before_their_first_reply() {
     let mut network = Network::new(&[1, 2, 3].map(|n| host(1, n, Nat::OneToOne)));
     let (node, now) = (network.node(1), Instant::default());
-    node.set_settings(TransportPolicy::Auto, &[([203, 0, 113, 1], 0).into()], now);
+    node.set_settings(
+        TransportPolicy::Auto,
+        &["203.0.113.1".parse().unwrap()],
+        now,
+    );
     node.set_active(id(2), true, now);
     node.require_replies();
     assert_eq!(network.route(1, 2).reason, RouteReason::Direct);
@@ -342,7 +357,7 @@ fn removal_of_the_last_node_behind_nat_restores_the_listed_addresses() {
         network.node(n).set_members(&members, now);
     }
     network.run(2);
-    assert_eq!(network.node(1).stored(), StoredRoutes::default());
+    assert!(network.node(1).routes().is_empty());
 }
 
 #[test]
