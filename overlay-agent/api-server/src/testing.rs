@@ -15,8 +15,8 @@ use overlay_api::{
     client::ApiClient,
     cluster::{
         AutolockRequest, Backup, CaRotation, ClusterKey, EtcdStore, InitRequest, Initialised,
-        JoinRequest, JoinToken, LeaveRequest, Membership, RestoreRequest, Restored, RotateToken,
-        Store, StoreMoveRequest, StoreMoved, UnlockKey, UnlockRequest,
+        JoinRequest, JoinToken, LeaveRequest, ManagerAddresses, Membership, RestoreRequest,
+        Restored, RotateToken, Store, StoreMoveRequest, StoreMoved, UnlockKey, UnlockRequest,
     },
     endpoint::{Endpoint, EndpointAttach, EndpointQuery, Netns},
     event::{Event, EventQuery, Kind},
@@ -275,6 +275,7 @@ pub fn endpoint(text: &str, local: bool) -> Endpoint {
 
 fn route(number: u8, reason: RouteReason) -> Route {
     Route::from(PeerRoute {
+        is_ipv6_only: false,
         address: (reason != RouteReason::NoPath).then(|| ([192, 0, 2, number], 7790).into()),
         transport: match reason {
             RouteReason::Direct => Transport::Esp,
@@ -464,6 +465,10 @@ impl Backend for FakeBackend {
         let mut joined = membership();
         joined.role = Role::Worker;
         self.respond(format!("join {request:?}"), joined)
+    }
+
+    fn add_manager_addresses(&self, request: ManagerAddresses) -> ApiFuture<'_, Empty> {
+        self.respond(format!("add_manager_addresses {request:?}"), Empty {})
     }
 
     fn leave(&self, request: LeaveRequest) -> ApiFuture<'_, Empty> {

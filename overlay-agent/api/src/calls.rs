@@ -58,6 +58,8 @@ macro_rules! each_call {
             Host POST "/v1/cluster/init": async init(request: InitRequest) -> Initialised, Conflict;
             /// Join this host to a cluster
             Host POST "/v1/cluster/join": async join(request: JoinRequest) -> Membership, Conflict Forbidden NoQuorum;
+            /// Add DNS names or addresses at which this node looks for its managers when their paths fail
+            Node POST "/v1/cluster/manager-addresses": sync add_manager_addresses(request: ManagerAddresses) -> Empty;
             /// Leave the cluster
             Host POST "/v1/cluster/leave": async leave(request: LeaveRequest) -> Empty, NotMember Conflict Unavailable;
             /// Unlock this manager's cluster state after the agent starts

@@ -8,7 +8,7 @@ use std::{
 
 use overlay_api::{
     SecretText,
-    cluster::{InitRequest, Initialised, JoinRequest, LeaveRequest, SubnetPool},
+    cluster::{InitRequest, Initialised, JoinRequest, LeaveRequest, ManagerAddresses, SubnetPool},
 };
 use overlay_cluster::{
     identity::{Role, token},
@@ -256,6 +256,18 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
         "Node {} ({}) joined cluster {} as a {}.",
         joined.name, joined.node, joined.cluster, joined.role
     ))?;
+    let names = Vec::from_iter(managers.iter().filter_map(values::ManagerTarget::name));
+    if !names.is_empty()
+        && let Err(error) = context
+            .client
+            .add_manager_addresses(&ManagerAddresses::new(names))
+            .await
+    {
+        context.terminal.eprint_line(format!(
+            "The agent did not store the managers' hostnames, so it will not follow them to new \
+             addresses: {error}"
+        ))?;
+    }
     Ok(Outcome::Success)
 }
 

@@ -23,6 +23,7 @@ use overlay_primitives::{
         subnet::{self, SubnetParseError},
     },
 };
+use overlay_protocols::config::HostPort;
 
 use super::CliError;
 
@@ -75,25 +76,21 @@ pub fn parse_manager(text: &str) -> Result<ManagerTarget, String> {
         None => (text, DEFAULT_PORT),
         Some((host, port)) => (host, port.parse().map_err(|_| bad())?),
     };
-    let label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
-    };
-    let name = host.strip_suffix('.').unwrap_or(host);
-    // A name whose last label is numeric is a mistyped IP address (RFC 3696 section 2). Resolvers
-    // also interpret hexadecimal numbers as addresses.
-    let numeric = name.rsplit('.').next().is_some_and(|last| {
-        last.bytes().all(|b| b.is_ascii_digit()) || last.starts_with("0x") || last.starts_with("0X")
-    });
-    if port == 0 || numeric || name.len() > 253 || !name.split('.').all(label) {
+    if port == 0 || !HostPort::is_name(host) {
         return Err(bad());
     }
     Ok(ManagerTarget::Host(host.to_owned(), port))
 }
 
 impl ManagerTarget {
+    /// Returns the hostname with its port, or `None` for an IP address.
+    pub fn name(&self) -> Option<String> {
+        match self {
+            Self::Address(_) => None,
+            Self::Host(host, port) => Some(format!("{host}:{port}")),
+        }
+    }
+
     /// Returns the manager's socket addresses, looking up a hostname with the system resolver.
     pub async fn resolve(&self) -> Result<Vec<SocketAddr>, CliError> {
         match self {

@@ -20,7 +20,7 @@ use overlay_node::kubernetes::{
     services::{AddressKind, EndpointSliceInfo, ServiceInfo, SliceBackend},
 };
 use overlay_primitives::address::port::Protocol;
-use overlay_protocols::config::{PublicAddress, PublicAddressError};
+use overlay_protocols::config::{HostPort, PublicAddress, PublicAddressError};
 use serde::Deserialize;
 
 pub const CONTROL_PLANE_LABELS: [&str; 2] = [
@@ -51,7 +51,7 @@ pub struct LocalKubernetesNode {
     pub families: Vec<IpAddr>,
     pub zone: Option<String>,
     /// The value of [`PUBLIC_ADDRESSES_ANNOTATION`]. Port 0 stands for the control port.
-    pub public_addresses: Result<Vec<SocketAddr>, PublicAddressError>,
+    pub public_addresses: Result<Vec<HostPort>, PublicAddressError>,
 }
 
 impl LocalKubernetesNode {
@@ -117,16 +117,17 @@ pub fn parse_node(node: &Node) -> KubernetesNode {
     }
 }
 
-fn annotated_addresses(node: &Node) -> Result<Vec<SocketAddr>, PublicAddressError> {
+fn annotated_addresses(node: &Node) -> Result<Vec<HostPort>, PublicAddressError> {
     let text = node.annotations().get(PUBLIC_ADDRESSES_ANNOTATION);
     let addresses = PublicAddress::parse_list(text.map_or("", String::as_str))?;
-    Ok(addresses.into_iter().map(PublicAddress::get).collect())
+    Ok(addresses.iter().map(PublicAddress::get).collect())
 }
 
 /// Returns the annotated addresses, followed by the `ExternalIP`s. The Node's own agent reports an
 /// invalid annotation.
 fn external_addresses(node: &Node) -> Vec<SocketAddr> {
-    let mut addresses = annotated_addresses(node).unwrap_or_default();
+    let annotated = annotated_addresses(node).unwrap_or_default();
+    let mut addresses = Vec::from_iter(annotated.iter().filter_map(HostPort::address));
     let reported = addresses_of(node, "ExternalIP").into_iter();
     addresses.extend(reported.map(|ip| SocketAddr::new(ip, 0)));
     addresses
@@ -480,13 +481,13 @@ mod tests {
         let valid = node("203.0.113.7:7791");
         assert_eq!(
             format!("{:?}", valid.public_addresses),
-            "Ok([203.0.113.7:7791])"
+            "Ok([Address(203.0.113.7:7791)])"
         );
         assert_eq!(
             format!("{:?}", valid.node.external_addresses),
             "[203.0.113.7:7791, 198.51.100.1:0]"
         );
-        let invalid = node("gateway.example");
+        let invalid = node("203.0.113");
         assert!(invalid.public_addresses.is_err());
         assert_eq!(
             format!("{:?}", invalid.node.external_addresses),

@@ -37,7 +37,7 @@ impl Controller {
         let nodes = self.admission.nodes().and_then(|it| it.snapshot());
         let nodes = nodes.iter().flat_map(|all| all.values());
         let own = self.api.0.public_addresses().into_iter();
-        let own = own.map(|it| with_default_port(it, self.control_port.get()));
+        let own = own.filter_map(|it| it.or_port(self.control_port.get()).address());
         with_public_addresses(managers, nodes, own)
     }
 }

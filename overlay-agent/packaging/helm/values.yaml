@@ -32,9 +32,9 @@ mtu: 0
 # The transport of encrypted pod traffic. auto uses ESP, and ESP in UDP between Nodes that ESP does not connect. udp
 # always uses ESP in UDP. esp disables the fallback. A path through NAT uses UDP with every value.
 transport: auto
-# Up to four addresses at which a NAT router forwards UDP to the control port, such as "203.0.113.7". They apply to
-# every Node. For one Node, set its annotation overlay/public-addresses instead. Most clusters need neither, because
-# Nodes learn their public addresses from each other.
+# Up to four addresses or DNS names at which a NAT router forwards UDP to the control port, such as "203.0.113.7".
+# They apply to every Node. For one Node, set its annotation overlay/public-addresses instead. Most clusters need
+# neither, because Nodes learn their public addresses from each other.
 publicAddresses: []
 
 ports:

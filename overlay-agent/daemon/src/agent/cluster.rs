@@ -1,10 +1,10 @@
-//! API handlers for join tokens, the cluster time and the root CA.
+//! API handlers for joining, the cluster time and the root CA.
 
 use std::{sync::Arc, time::Duration};
 
 use overlay_api::{
-    ApiError, Code, Time,
-    cluster::{CaRotation, ConfirmedTime, JoinToken, RotateToken},
+    ApiError, Code, Empty, Time,
+    cluster::{CaRotation, ConfirmedTime, JoinToken, ManagerAddresses, RotateToken},
 };
 use overlay_cluster::{
     identity::{
@@ -15,6 +15,7 @@ use overlay_cluster::{
     log::tokens::Token,
     replicated::{command::Command, state::ClusterState},
 };
+use overlay_paths::traversal::HostPort;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 use super::{
@@ -25,12 +26,23 @@ use super::{
 /// Maximum lifetime of a join token that has an expiry time: 100 years.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// Handles one API call about join tokens, the cluster time or the root CA.
+/// Handles one API call about joining, the cluster time or the root CA.
 pub struct ClusterApi {
     pub(super) runtime: Arc<NodeRuntime>,
 }
 
 impl ClusterApi {
+    pub(super) fn add_manager_addresses(
+        &self,
+        request: ManagerAddresses,
+    ) -> Result<Empty, ApiError> {
+        let hosts = request.addresses.into_iter().map(HostPort::try_from);
+        let hosts = hosts.collect::<Result<Vec<_>, _>>();
+        let hosts = hosts.map_err(|error| ApiError::bad_request(&error))?;
+        (self.runtime).update(|machine, now, rng| machine.add_join_hosts(&hosts, now, rng));
+        Ok(Empty {})
+    }
+
     pub(super) fn token(&self, role: Role) -> Result<JoinToken, ApiError> {
         let runtime = &self.runtime;
         let manager = require_manager(runtime)?;

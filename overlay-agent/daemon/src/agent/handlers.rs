@@ -63,7 +63,7 @@ handlers! { |agent|
     // These handlers have no state, and are created from the running node for each call.
     unlock, unlock_key, prepare_unlock_key, rotate_unlock_key, set_autolock, backup
         => ManagerStateApi = ManagerStateApi { runtime: agent.current.runtime()? };
-    token, rotate_token, rotate_ca, confirm_time
+    token, rotate_token, rotate_ca, confirm_time, add_manager_addresses
         => ClusterApi = ClusterApi { runtime: agent.current.runtime()? };
     keys, rotate_keys, set_key_policy => KeyApi = KeyApi { runtime: agent.current.runtime()? };
     floating_addresses, create_floating_address, remove_floating_address

@@ -248,7 +248,7 @@ impl NodeLifecycle {
         }
         let files = self.files();
         let key = load_or_create_key(&files)?;
-        let (sockets, joined, contact, manager) = match self.request_join(&request, &key).await {
+        let (sockets, joined, contact) = match self.request_join(&request, &key).await {
             Ok(joined) => joined,
             Err(error) => {
                 // Delete the node key, which is useless unless a cluster's member list contains it.
@@ -258,7 +258,7 @@ impl NodeLifecycle {
         };
         save_credentials(&files, &joined.certificate, &joined.trust, request.listen)?;
         private_address::save_for_new_member(&files, &joined.view, &contact).await?;
-        private_address::save_join_address(&files, &joined.view, manager)?;
+        private_address::save_join_addresses(&files, &joined.view, &request.managers)?;
         files
             .save_view(&joined.view)
             .map_err(|error| errors::internal(&error))?;
@@ -282,12 +282,12 @@ impl NodeLifecycle {
 
     /// Sends the join request to each manager in turn. The node's sockets are bound first, so that
     /// the managers never record an address on which this host cannot listen. Also returns the
-    /// requested contact, and the address of the manager that responded.
+    /// requested contact.
     async fn request_join(
         &self,
         request: &JoinRequest,
         key: &NodeKey,
-    ) -> Result<(NodeSockets, JoinGrant, Contact, SocketAddr), ApiError> {
+    ) -> Result<(NodeSockets, JoinGrant, Contact), ApiError> {
         let (mut last_error, mut route_error) = (None, None);
         for &manager in &request.managers {
             let advertise = if request.advertise.is_empty() {
@@ -330,7 +330,7 @@ impl NodeLifecycle {
                 labels: request.labels.clone(),
             };
             match join_via_manager(origin, manager, request, &joiner, None).await? {
-                Ok(joined) => return Ok((sockets, joined, joiner.contact, manager)),
+                Ok(joined) => return Ok((sockets, joined, joiner.contact)),
                 Err(error) => last_error = Some(error),
             }
         }

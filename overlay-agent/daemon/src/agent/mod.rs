@@ -87,6 +87,7 @@ mod unpublished_ports;
 use std::{net::SocketAddr, sync::Arc};
 
 use overlay_node::plan::HostSettings;
+use overlay_paths::traversal::HostPort;
 use parking_lot::Mutex;
 
 use self::{
@@ -143,7 +144,7 @@ pub struct Agent {
 struct HostSettingSources {
     configured: HostSettings,
     /// Replaces the configured public addresses, unless it is empty.
-    public_addresses: Vec<SocketAddr>,
+    public_addresses: Vec<HostPort>,
 }
 
 impl HostSettingSources {
@@ -282,12 +283,12 @@ impl Agent {
     }
 
     /// Uses `addresses` instead of the configured public addresses. An empty list restores those.
-    pub fn override_public_addresses(&self, addresses: Vec<SocketAddr>) {
+    pub fn override_public_addresses(&self, addresses: Vec<HostPort>) {
         self.update_host_settings(|host| host.public_addresses = addresses);
     }
 
     /// Returns the public addresses that are in effect, without those that peers observe.
-    pub fn public_addresses(&self) -> Vec<SocketAddr> {
+    pub fn public_addresses(&self) -> Vec<HostPort> {
         self.host.lock().settings().public_addresses
     }
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_api::ApiError;
 use overlay_cluster::{identity::Role, member::Contact, replicated::view::ClusterView};
-use overlay_paths::traversal::StoredRoutes;
+use overlay_paths::traversal::HostPort;
 use overlay_runtime::api_errors as errors;
 use overlay_storage::membership::MembershipFiles;
 
@@ -39,22 +39,22 @@ pub(super) async fn save_for_new_member(
     saved.map_err(|error| errors::internal(&error))
 }
 
-/// Stores the address through which this host has joined, if it is not the listed address of any
-/// manager. It may be the only address of a manager that this host can reach.
-pub(super) fn save_join_address(
+/// Stores the addresses with which this host has joined, except the listed addresses of managers.
+/// They may be the only addresses of the managers that this host can reach.
+pub(super) fn save_join_addresses(
     files: &MembershipFiles,
     view: &ClusterView,
-    address: SocketAddr,
+    addresses: &[SocketAddr],
 ) -> Result<(), ApiError> {
     let managers = view.peers.iter();
     let managers = managers.filter(|(node, it)| it.role == Role::Manager && **node != view.node);
     let listed = Vec::from_iter(managers.map(|(_, it)| it.contact.control));
-    if listed.is_empty() || listed.contains(&address) {
+    let unlisted = addresses.iter().filter(|it| !listed.contains(it));
+    let unlisted = Vec::from_iter(unlisted.map(|it| HostPort::from(*it)));
+    if listed.is_empty() || unlisted.is_empty() {
         return Ok(());
     }
-    let routes = StoredRoutes {
-        join_address: Some(address),
-        ..files.routes()
-    };
+    let mut routes = files.routes();
+    routes.add_join_hosts(&unlisted);
     (files.save_routes(&routes)).map_err(|error| errors::internal(&error))
 }

@@ -17,7 +17,7 @@ use super::{
     current_node::HostState,
     lifecycle::NodeLifecycle,
     membership::{join_via_manager, local_membership, no_manager_error, save_credentials},
-    private_address::save_join_address,
+    private_address::save_join_addresses,
 };
 
 impl NodeLifecycle {
@@ -53,13 +53,13 @@ impl NodeLifecycle {
             };
             match join_via_manager(origin, *manager, request, &joiner, Some(view.cluster)).await? {
                 Ok(response) => {
-                    joined = Some((response, *manager));
+                    joined = Some(response);
                     break;
                 }
                 Err(error) => last_error = Some(error),
             }
         }
-        let (mut joined, manager) = joined.ok_or_else(|| no_manager_error(last_error))?;
+        let mut joined = joined.ok_or_else(|| no_manager_error(last_error))?;
         joined.view.inherit_evictions(&view);
         let incarnation = joined.view.version.incarnation;
         if incarnation < view.version.incarnation {
@@ -93,7 +93,7 @@ impl NodeLifecycle {
         let files = self.files();
         let saved =
             save_credentials(&files, &joined.certificate, &joined.trust, None).and_then(|()| {
-                save_join_address(&files, &joined.view, manager)?;
+                save_join_addresses(&files, &joined.view, &request.managers)?;
                 let saved = files.save_view(&joined.view);
                 saved.map_err(|error| errors::internal(&error))
             });

@@ -118,6 +118,22 @@ pub struct JoinRequest {
     pub labels: Labels,
 }
 
+/// Request body of `POST /v1/cluster/manager-addresses`. The node keeps the 16 most recent entries.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ManagerAddresses {
+    /// DNS names or IP addresses, each with an optional port. The default port is the manager's
+    /// control port.
+    pub addresses: Vec<String>,
+}
+
+impl ManagerAddresses {
+    pub const fn new(addresses: Vec<String>) -> Self {
+        Self { addresses }
+    }
+}
+
 /// Request body of `POST /v1/cluster/leave`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -36,6 +36,7 @@ pub use self::{
     values::{AbsolutePath, ConfigValueError, GroupName, LogLevel, MetricsAddress, Port, Upstream},
 };
 pub use overlay_cluster::DEFAULT_PORT;
+pub use overlay_paths::traversal::HostPort;
 
 /// Default directory for the data plane's pinned BPF objects. Tests and demos that run several
 /// nodes on one host give each node its own.
@@ -435,7 +436,7 @@ impl Config {
         });
         HostSettings {
             transport,
-            public_addresses: public_addresses.iter().map(|it| it.get()).collect(),
+            public_addresses: public_addresses.iter().map(PublicAddress::get).collect(),
             xdp: settings.xdp,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,

@@ -235,22 +235,23 @@ fn resolvers_are_read_with_and_without_port() {
 
 #[test]
 fn transport_and_public_addresses_reach_the_host_settings() {
-    let addresses = r#"["203.0.113.7", "10.0.0.7:7791", "2001:db8::7", "[2001:db8::7]:7791"]"#;
+    let addresses =
+        r#"["203.0.113.7", "gateway.example:7791", "2001:db8::7", "[2001:db8::7]:7791"]"#;
     let text = format!("[data_plane]\ntransport = \"udp\"\npublic_addresses = {addresses}");
     let config = parse(&text).unwrap();
     let host = config.host_settings();
     assert_eq!(host.transport, TransportPolicy::Udp);
-    assert_eq!(
-        format!("{:?}", host.public_addresses),
-        "[203.0.113.7:0, 10.0.0.7:7791, [2001:db8::7]:0, [2001:db8::7]:7791]"
-    );
+    let printed = Vec::from_iter(host.public_addresses.iter().map(ToString::to_string));
+    assert_eq!(format!("{printed:?}"), addresses);
     assert_eq!(parse(&toml::to_string(&config).unwrap()).unwrap(), config);
 }
 
 #[test]
 fn unusable_public_addresses_are_rejected() {
     for (addresses, expected) in [
-        (&["gateway.example"][..], "host names are not supported"),
+        (&[&*"a.".repeat(51)][..], "use a shorter DNS name"),
+        (&["203.0.113"], "not an IP address"),
+        (&["gateway.example:0"], "omit the port"),
         (&["203.0.113.0/24"], "not an IP address"),
         (&["203.0.113.7:0"], "omit the port"),
         (&["0.0.0.0"], "this network"),

@@ -7,8 +7,8 @@ use overlay_protocols::api::{
     Empty,
     address::ReserveRequest,
     cluster::{
-        AutolockRequest, InitRequest, JoinRequest, LeaveRequest, RestoreRequest, RotateToken,
-        StoreMoveRequest, UnlockRequest,
+        AutolockRequest, InitRequest, JoinRequest, LeaveRequest, ManagerAddresses, RestoreRequest,
+        RotateToken, StoreMoveRequest, UnlockRequest,
     },
     connectivity::ConnectivityRequest,
     endpoint::EndpointAttach,
@@ -23,12 +23,13 @@ use overlay_protocols::api::{
     trace::TraceRequest,
     types::PluginCall,
 };
+use overlay_protocols::config::HostPort;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 28] = [
+pub const TARGETS: [Target; 29] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -57,6 +58,7 @@ pub const TARGETS: [Target; 28] = [
     ("trace", body::<TraceRequest>),
     ("start_connectivity_test", body::<ConnectivityRequest>),
     ("set_ownable_subnets", body::<OwnableSubnets>),
+    ("add_manager_addresses", add_manager_addresses),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.
@@ -73,6 +75,14 @@ fn body<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> bo
     let encoded = serde_json::to_vec(&request).expect("plain fields encode");
     assert_eq!(parse::<T>(&encoded).as_ref(), Ok(&request));
     true
+}
+
+fn add_manager_addresses(bytes: &[u8]) -> bool {
+    let texts = parse::<ManagerAddresses>(bytes).map(|it| it.addresses);
+    for host in texts.into_iter().flatten().flat_map(HostPort::try_from) {
+        assert_eq!(host.to_string().parse(), Ok(host));
+    }
+    body::<ManagerAddresses>(bytes)
 }
 
 fn move_store(bytes: &[u8]) -> bool {

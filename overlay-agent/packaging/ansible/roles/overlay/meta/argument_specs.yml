@@ -23,7 +23,7 @@ argument_specs:
       overlay_public_addresses:
         type: list
         elements: str
-        description: Up to four addresses at which a NAT router forwards UDP to the host's control port.
+        description: Up to four addresses or DNS names at which a NAT router forwards UDP to the host's control port.
       overlay_config:
         type: dict
         description: Settings of overlay-agent.toml. If empty, the role keeps a file that it did not write.
