@@ -17,7 +17,8 @@ use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::record::EndpointRecord;
-use overlay_node::NodeMachine;
+use overlay_node::{NodeMachine, plan::HostSettings};
+use overlay_paths::traversal::StoredRoutes;
 use overlay_primitives::time::Instant;
 
 use crate::kernel::Kernel;
@@ -56,6 +57,7 @@ pub struct Disk {
     pub view: Option<ClusterView>,
     pub newest_epoch: Option<EpochName>,
     pub reservations: Vec<Reservation>,
+    pub routes: StoredRoutes,
     /// The local endpoints. A reboot clears them.
     pub endpoints: Vec<LocalEndpoint>,
 }
@@ -70,6 +72,7 @@ pub struct Host {
     pub machine: Option<NodeMachine>,
     /// Number of times that the agent has started.
     pub generation: u64,
+    pub settings: HostSettings,
     pub disk: Disk,
     /// Whether the disk has ever been reverted to a snapshot.
     pub was_reverted: bool,
@@ -118,6 +121,7 @@ impl Host {
             index: None,
             machine: None,
             generation: 0,
+            settings: HostSettings::default(),
             disk: Disk::default(),
             was_reverted: false,
             kernel: Kernel::default(),

@@ -28,6 +28,7 @@ mod report;
 mod resume;
 mod shared_secrets;
 mod simulation;
+mod sites;
 mod snapshots;
 mod wire;
 

@@ -31,7 +31,8 @@ use overlay_cluster::{
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_gossip::{engine::SyncSession, envelope::BootNonce};
-use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig, plan::HostSettings};
+use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig};
+use overlay_paths::traversal::internet::{Arrival, Internet};
 use overlay_primitives::{
     address::subnet::SubnetRequest,
     time::{Instant, Timestamp},
@@ -61,6 +62,10 @@ pub(crate) enum Event {
         to: SocketAddr,
         bytes: Vec<u8>,
     },
+    /// A datagram has crossed the routers.
+    Arrival(Arrival, Vec<u8>),
+    /// The lookup of a DNS name ends on a host.
+    LookedUp(usize, String),
     SyncRequest {
         exchange: Box<SyncExchange>,
         bytes: Vec<u8>,
@@ -179,6 +184,8 @@ pub struct Simulation {
     pub rng: StdRng,
     pub conditions: NetworkConditions,
     pub hosts: Vec<Host>,
+    /// The sites and their routers, if the cluster has any.
+    pub internet: Option<Internet>,
     pub managers: Managers,
     pub lost: Vec<LostPacket>,
     /// Number of packet losses while an agent was down, partitioned or still recovering. These
@@ -276,6 +283,7 @@ impl Simulation {
             conditions,
             managers: Managers::bootstrap(first.id, START_TIME, genesis),
             hosts: vec![first],
+            internet: None,
             lost: Vec::new(),
             expected_losses: 0,
             late_teardowns: 0,
@@ -406,11 +414,14 @@ impl Simulation {
             boot: BootNonce::from_bytes(self.rng.random()),
             seed: self.rng.random(),
             newest_epoch: host.disk.newest_epoch,
-            host: HostSettings::default(),
+            host: host.settings.clone(),
             rotation: self.settings,
         };
         let view = host.disk.view.clone().expect("the host has joined");
         let mut machine = NodeMachine::new(settings, view, now).expect("a member");
+        if self.internet.is_some() {
+            machine.restore_routes(&host.disk.routes, None, now);
+        }
         for (peer, sas, transmit) in host.kernel.adoptable_sas() {
             machine.adopt_sas(peer, &sas, transmit);
         }
@@ -545,6 +556,7 @@ impl Simulation {
 
     pub(crate) fn can_reach(&self, one: usize, other: usize) -> bool {
         self.hosts[one].partition == self.hosts[other].partition
+            && (self.internet.is_none() || self.connects_through_routers(one, other))
     }
 
     pub fn traffic(&self) -> Traffic {
@@ -579,6 +591,8 @@ impl Simulation {
                     self.process_actions(number);
                 }
             }
+            Event::Arrival(arrival, bytes) => self.handle_arrival(arrival, &bytes),
+            Event::LookedUp(number, name) => self.finish_lookup(number, &name),
             Event::SyncRequest { exchange, bytes } => self.handle_sync_request(exchange, &bytes),
             Event::SyncResponse { exchange, bytes } => self.continue_sync(*exchange, bytes),
             Event::PullView(number) => self.pull_view(number),
@@ -681,7 +695,10 @@ impl Simulation {
                 host.traffic.datagrams += 1;
                 host.traffic.datagram_bytes += bytes.len() as u64 + UDP_IPV4_OVERHEAD;
                 let from = host.address;
-                self.transmit(from, to, bytes);
+                match self.internet {
+                    Some(_) => self.send_through_routers((number, from.port()), to, None, bytes),
+                    None => self.transmit(from, to, bytes),
+                }
             }
             NodeAction::Sync { peer, .. } => self.start_sync(number, peer),
             NodeAction::PullView => self.schedule_pull(number, Duration::ZERO),
@@ -725,8 +742,9 @@ impl Simulation {
                     },
                 );
             }
-            // The simulated network has no NAT, so the members' listed addresses are their routes.
-            NodeAction::SendProbe(_) | NodeAction::Routes(_) => {}
+            NodeAction::SendProbe(probe) => self.send_probe(number, probe),
+            NodeAction::Routes(routes) => self.hosts[number].disk.routes = routes,
+            NodeAction::LookUp(name) => self.start_lookup(number, name),
             NodeAction::SaveGeneration(generation) => {
                 let host = &mut self.hosts[number];
                 host.disk.generation = host.disk.generation.max(generation.0);

@@ -12,6 +12,7 @@ mod restarts;
 mod resume;
 mod rotation;
 mod shared_secrets;
+mod sites;
 #[path = "../../src/test_size.rs"]
 mod test_size;
 

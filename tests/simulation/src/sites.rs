@@ -1,0 +1,97 @@
+//! Places the hosts in sites behind NAT routers. Without sites, every host reaches every other at
+//! its listed address, and route probes are not simulated.
+
+use std::net::SocketAddr;
+
+use overlay_cluster::identity::Role;
+use overlay_paths::traversal::{OutgoingProbe, internet::Arrival};
+
+use crate::{
+    conditions::ms,
+    simulation::{Event, Simulation},
+};
+
+/// The source port of the probes that need a temporary port.
+const TEMPORARY_PORT: u16 = 40_000;
+
+impl Simulation {
+    pub(crate) fn send_probe(&mut self, from: usize, probe: OutgoingProbe) {
+        let port = match probe.from_temporary_port {
+            true => TEMPORARY_PORT,
+            false => self.hosts[from].address.port(),
+        };
+        self.send_through_routers((from, port), probe.to, probe.hop_limit, probe.bytes);
+    }
+
+    pub(crate) fn send_through_routers(
+        &mut self,
+        from: (usize, u16),
+        to: SocketAddr,
+        hop_limit: Option<u8>,
+        bytes: Vec<u8>,
+    ) {
+        let now = self.now;
+        if let Some(arrival) =
+            (self.internet.as_mut()).and_then(|it| it.send(from, to, hop_limit, now))
+            && !self.chance(self.conditions.loss)
+        {
+            let delay = self.conditions.sample_delay(&mut self.rng);
+            self.schedule(delay, Event::Arrival(arrival, bytes));
+        }
+    }
+
+    pub(crate) fn handle_arrival(&mut self, arrival: Arrival, bytes: &[u8]) {
+        let host = &mut self.hosts[arrival.host];
+        if [host.address.port(), TEMPORARY_PORT].contains(&arrival.port)
+            && let Some(machine) = &mut host.machine
+        {
+            machine.handle_datagram(arrival.from, bytes, self.now, &mut self.rng);
+            self.process_actions(arrival.host);
+        }
+    }
+
+    pub(crate) fn start_lookup(&mut self, number: usize, name: String) {
+        self.schedule(ms(50), Event::LookedUp(number, name));
+    }
+
+    /// A host whose site is offline reaches no DNS server.
+    pub(crate) fn finish_lookup(&mut self, number: usize, name: &str) {
+        if let (Some(internet), Some(machine)) = (&self.internet, &mut self.hosts[number].machine) {
+            let is_online = internet.routers[&internet.hosts[&number].0].is_online;
+            let found = is_online
+                .then(|| internet.resolve(name))
+                .unwrap_or_default();
+            machine.handle_lookup(name, &found, self.now, &mut self.rng);
+            self.process_actions(number);
+        }
+    }
+
+    /// Whether a datagram to `address` gets from the control port of `from` to that of `to`.
+    fn arrives(&self, from: usize, to: usize, address: SocketAddr) -> bool {
+        let ports = [from, to].map(|it| self.hosts[it].address.port());
+        let mut internet = self.internet.clone().unwrap_or_default();
+        let arrival = internet.send((from, ports[0]), address, None, self.now);
+        arrival.is_some_and(|it| (it.host, it.port) == (to, ports[1]))
+    }
+
+    /// Whether the route that host `from` has selected leads to host `to`.
+    pub fn route_works(&self, from: usize, to: usize) -> bool {
+        let machine = self.hosts[from].machine.as_ref();
+        let route = machine.and_then(|it| it.peer_route(&self.hosts[to].id));
+        (route.and_then(|it| it.address)).is_some_and(|it| self.arrives(from, to, it))
+    }
+
+    /// Whether host `from` can open a control connection to host `to` through the routers.
+    pub(crate) fn connects_through_routers(&self, from: usize, to: usize) -> bool {
+        let (id, listed) = (self.hosts[to].id, self.hosts[to].address);
+        let member = self.cluster().member_list().present_member(&id);
+        let is_manager = member.is_ok_and(|it| it.role == Role::Manager);
+        let tcp = self.hosts[from]
+            .disk
+            .routes
+            .tcp_addresses(&id, listed, is_manager);
+        from == to
+            || (is_manager && tcp.into_iter().any(|it| self.arrives(from, to, it)))
+            || self.route_works(from, to)
+    }
+}

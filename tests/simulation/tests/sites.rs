@@ -1,0 +1,162 @@
+//! Changes routers, addresses and names at random. If a working path exists and one side can know
+//! its address, the pair must find it in time.
+
+use std::time::Duration;
+
+use overlay_paths::traversal::{
+    HostPort, RouteReason,
+    internet::{Internet, Nat, Router},
+};
+use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
+use rand::RngExt as _;
+
+use crate::sized;
+
+/// The site of each host. Host 0 is the manager.
+const SITES: [u8; 7] = [0, 0, 1, 1, 2, 3, 4];
+
+fn internet(sim: &mut Simulation) -> &mut Internet {
+    sim.internet.as_mut().unwrap()
+}
+
+fn router(sim: &mut Simulation, site: u8) -> &mut Router {
+    internet(sim).routers.get_mut(&site).unwrap()
+}
+
+/// Every host joins through the manager's name. A host that accepts unsolicited datagrams announces
+/// its own name.
+fn start(seed: u64) -> Simulation {
+    let conditions = NetworkConditions {
+        delay: (ms(1), ms(40)),
+        ..NetworkConditions::default()
+    };
+    let mut sim = Simulation::new(seed, SITES.len(), 1, conditions, "10.9.0.0/16", true);
+    let mut internet = Internet::default();
+    let kinds = [
+        Nat::OneToOne,
+        Nat::Preserving,
+        Nat::Preserving,
+        Nat::Symmetric,
+    ];
+    for (number, site) in SITES.into_iter().enumerate() {
+        let nat = kinds[sim.rng.random_range(0..kinds.len()) * usize::from(site > 0)];
+        let nat = internet.routers.entry(site).or_insert(Router::new(nat)).nat;
+        let host = &mut sim.hosts[number];
+        internet.hosts.insert(number, (site, host.address.ip()));
+        let name = |of| HostPort::Name(Internet::name_of(of), 0);
+        host.disk.routes.add_join_hosts(&[name(0)]);
+        if nat == Nat::OneToOne && number > 0 {
+            host.settings.public_addresses.push(name(number));
+        }
+    }
+    sim.internet = Some(internet);
+    sim.start_all();
+    sim
+}
+
+fn can_connect(internet: &Internet, one: usize, other: usize) -> bool {
+    let routers = [one, other].map(|it| &internet.routers[&SITES[it]]);
+    let nats = routers.map(|it| it.nat);
+    internet.are_joined(SITES[one], SITES[other])
+        || (routers.iter().all(|it| it.is_online)
+            && (nats.contains(&Nat::OneToOne) || !nats.contains(&Nat::Symmetric)))
+}
+
+/// Returns the pairs that could exchange encrypted traffic, and do not.
+fn missing_pairs(sim: &Simulation) -> Vec<(usize, usize, &'static str)> {
+    let is_translated = |from: usize, to: usize| {
+        let route = sim.hosts[from]
+            .machine
+            .as_ref()?
+            .peer_route(&sim.hosts[to].id)?;
+        Some(route.reason == RouteReason::Nat)
+    };
+    let mut missing = sim.broken_pairs();
+    for from in 0..SITES.len() {
+        for to in (0..SITES.len()).filter(|it| *it != from) {
+            if !sim.route_works(from, to) {
+                missing.push((from, to, "no route"));
+            } else if is_translated(from, to) != is_translated(to, from) {
+                missing.push((from, to, "different transports"));
+            }
+        }
+    }
+    missing.retain(|(from, to, _)| can_connect(sim.internet.as_ref().unwrap(), *from, *to));
+    missing
+}
+
+#[track_caller]
+fn expect_paths(sim: &mut Simulation, limit: Duration, context: &str) {
+    sim.run_until(limit, ms(500), |sim| missing_pairs(sim).is_empty());
+    assert_eq!(missing_pairs(sim), [], "{context}");
+}
+
+/// Applies a random change, and returns its description.
+fn change(sim: &mut Simulation) -> String {
+    let number = sim.rng.random_range(0..SITES.len());
+    let site = SITES[number];
+    let what = match sim.rng.random_range(0..6) {
+        0 => {
+            router(sim, site).forget_connections();
+            "the router restarts"
+        }
+        1 => {
+            router(sim, site).change_address();
+            "new public address"
+        }
+        2 => {
+            router(sim, site).is_online = false;
+            let outage = seconds(sim.rng.random_range(1..90));
+            sim.run(outage);
+            router(sim, site).change_address();
+            router(sim, site).is_online = true;
+            "the line returns with another address"
+        }
+        3 => {
+            let other = (site + sim.rng.random_range(1..5)) % 5;
+            internet(sim)
+                .vpns
+                .insert((site.min(other), site.max(other)));
+            sim.run(seconds(90));
+            internet(sim).vpns.clear();
+            "a VPN ends"
+        }
+        4 => {
+            sim.kill(number);
+            router(sim, site).change_address();
+            sim.run(seconds(20));
+            sim.start(number);
+            "the agent starts behind a new address"
+        }
+        _ => {
+            sim.kill(number);
+            router(sim, 0).change_address();
+            sim.run(seconds(20));
+            sim.start(number);
+            "the agent starts after the manager has moved"
+        }
+    };
+    format!("host {number}: {what}")
+}
+
+#[test]
+fn pairs_find_every_working_path_in_time() {
+    let seeds = match std::env::var("OVERLAY_SEED") {
+        Ok(seed) => vec![seed.parse().unwrap()],
+        Err(_) => (0..sized(4, 100)).collect(),
+    };
+    for seed in seeds {
+        let mut sim = start(seed);
+        let mut history = format!("OVERLAY_SEED={seed}");
+        expect_paths(&mut sim, seconds(10), &history);
+        sim.attach_everywhere();
+        sim.run(seconds(10));
+        expect_paths(&mut sim, seconds(0), &history);
+        for _ in 0..10 {
+            history += &format!("\n{}", change(&mut sim));
+            expect_paths(&mut sim, seconds(15), &history);
+            let pause = ms(sim.rng.random_range(5_000..15_000));
+            sim.run(pause);
+        }
+    }
+}
