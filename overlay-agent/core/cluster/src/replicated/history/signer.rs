@@ -105,8 +105,12 @@ impl ViewSigner {
 
     fn epochs_row(&mut self, log: &ClusterState, epochs: &EpochsView) -> Row {
         let row = self.epochs.get_or_insert_with(|| {
-            let statement = EpochStatement::new(log, epochs.clone());
-            let statement = Some(Signed::new(log.id(), statement, &self.key));
+            // Reverted managers can repeat an eviction, and then have the members of a node that
+            // rejects their views. That node must not adopt an epoch which the evicted node knows.
+            let statement = (!log.epochs().is_urgent()).then(|| {
+                let statement = EpochStatement::new(log, epochs.clone());
+                Signed::new(log.id(), statement, &self.key)
+            });
             view_row(&SignedEpochs { statement })
         });
         row.clone()

@@ -257,8 +257,19 @@ fn signed_epochs_supersede_only_an_older_view_with_the_same_members() {
     let mut restored = manager.clone();
     restored.restore();
     assert!(!supersedes(&restored, &old));
-    manager.evict(3);
+    join(&mut manager.0, 4);
     assert!(!supersedes(&manager, &old));
+}
+
+#[test]
+fn epochs_that_an_evicted_node_knows_are_not_signed() {
+    let mut manager = Manager::new();
+    let mut view = manager.view();
+    assert!(view.signed_epochs().is_some());
+    manager.evict(3);
+    manager.serve(&mut view).unwrap();
+    assert_eq!(view.signed_epochs(), None);
+    assert_eq!(manager.view().signed_epochs(), None);
 }
 
 #[test]
