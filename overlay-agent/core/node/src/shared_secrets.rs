@@ -148,10 +148,13 @@ impl NodeMachine {
         }
     }
 
-    /// Returns to the view's epochs once the view has caught up, or has other members.
+    /// Returns to the view's epochs once the view has caught up, has other members, or no longer
+    /// lists the signer as a manager.
     pub(super) fn drop_outdated_relayed_epochs(&mut self) {
         let relayed = self.relayed_epochs.take();
-        self.relayed_epochs = relayed.filter(|it| it.statement.supersedes(&self.view));
+        self.relayed_epochs = relayed.filter(|it| {
+            it.statement.supersedes(&self.view) && it.signed.verify_in_view(&self.view).is_some()
+        });
     }
 }
 
