@@ -53,6 +53,9 @@ const YIELD_TIMEOUT: Duration = Duration::from_secs(8);
 const YIELD_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between checks for address blocks to lease or release.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Time without a manager's response after which no lease change is proposed. With several managers
+/// behind a dead link, the problem is reported only after a block has become surplus.
+const MANAGER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Backoff after the managers reject a lease change or do not respond.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
@@ -279,6 +282,7 @@ impl AddressLeaser {
         let _guard = self.lease_lock.lock().await;
         while self.is_kernel_in_sync()
             && !self.role.has_lost_managers()
+            && self.views.time_without_response() < MANAGER_RESPONSE_TIMEOUT
             && let Some(command) = self
                 .machine
                 .update(|machine, now, _| machine.next_lease_command(now))

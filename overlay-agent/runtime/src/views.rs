@@ -265,6 +265,14 @@ impl ViewSync {
         }
     }
 
+    /// Returns the time since the last response from a manager, or else since the node started.
+    pub fn time_without_response(&self) -> Duration {
+        match self.last_response() {
+            Some(time) => self.reporter.wall_time().since(time),
+            None => self.machine.clock.now().since_start(),
+        }
+    }
+
     /// Returns the time of the last response from a manager.
     pub fn last_response(&self) -> Option<Timestamp> {
         *self.managers_last_seen.lock()
