@@ -160,3 +160,20 @@ fn pairs_find_every_working_path_in_time() {
         }
     }
 }
+
+#[test]
+fn worker_does_not_miss_a_worker_to_which_it_needs_no_path() {
+    let mut sim = start(0);
+    for site in [SITES[5], SITES[6]] {
+        router(&mut sim, site).nat = Nat::Symmetric;
+    }
+    sim.run(seconds(30));
+    sim.kill(5);
+    sim.run(seconds(30));
+    let misses_host_5 = |number: usize| {
+        let machine = sim.hosts[number].machine.as_ref().unwrap();
+        machine.absent_members().contains_key(&sim.hosts[5].id)
+    };
+    assert!(misses_host_5(0));
+    assert!(!misses_host_5(6));
+}

@@ -5,7 +5,10 @@ use std::{
     net::SocketAddr,
 };
 
-use overlay_cluster::{id::NodeId, member::Availability};
+use overlay_cluster::{
+    id::NodeId,
+    member::{Availability, Role},
+};
 use overlay_paths::traversal::PeerRoute;
 
 use super::NodeMachine;
@@ -13,8 +16,12 @@ use super::NodeMachine;
 impl NodeMachine {
     /// Returns the members that gossip does not report as up, including those that this agent has
     /// never heard of, and the peers that have no route. Each comes with the route for its gossip.
-    /// [`Self::unreachable_peers`] are omitted, because they have a problem of their own.
+    /// [`Self::unreachable_peers`] are omitted, because they have a problem of their own. So are
+    /// the members to which this node neither has nor needs a route. A removed node misses no member.
     pub fn absent_members(&self) -> BTreeMap<NodeId, PeerRoute> {
+        if !self.view.peers.contains_key(&self.view.node) {
+            return BTreeMap::new();
+        }
         let mut absent: Vec<NodeId> = Vec::new();
         let up = self.gossip.membership().up();
         if up.len() + 1 < self.view.peers.len() {
@@ -32,7 +39,19 @@ impl NodeMachine {
             }
         }
         let with_route = |node: NodeId| Some((node, self.traversal.route(&node)?));
-        absent.into_iter().filter_map(with_route).collect()
+        let routes = absent.into_iter().filter_map(with_route);
+        routes
+            .filter(|(node, route)| route.address.is_some() || self.needs_route(node))
+            .collect()
+    }
+
+    /// Two workers need a route to each other only if they share a network.
+    fn needs_route(&self, node: &NodeId) -> bool {
+        let is_manager = |node: &NodeId| {
+            let member = self.view.peers.get(node);
+            member.is_some_and(|it| it.role == Role::Manager)
+        };
+        is_manager(node) || is_manager(&self.view.node) || !self.shared_path_kinds(node).is_empty()
     }
 
     /// Returns the address to which this node sends gossip for `node`, if it knows one.
