@@ -192,8 +192,20 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
     cluster.overlay(4, &["keys", "policy", "--grace", "1m"])?;
     for node in [2, 3] {
         cluster.wait_for_network(node, "later")?;
-        eventually(2 * SETTLE_TIMEOUT, || cluster.check_healthy(node))
-            .with_context(|| cluster.diagnostics())?;
+        // The lost manager is still a member, so it is reported after two minutes.
+        eventually(2 * SETTLE_TIMEOUT, || {
+            let status = cluster.status(node)?;
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            let closed = status["encryption"]["closed"].as_array();
+            ensure!(
+                problems.all(|it| it["code"] == "node_unreachable")
+                    && closed.is_some_and(Vec::is_empty)
+                    && status["state"] == "member",
+                "node {node} is not healthy: {status}"
+            );
+            Ok(())
+        })
+        .with_context(|| cluster.diagnostics())?;
     }
     cluster.wait_for_ping("b", "c", "blue")?;
     stream
