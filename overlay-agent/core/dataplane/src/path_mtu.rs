@@ -95,10 +95,9 @@ pub fn path_mtus(desired: &DataPlane, measured: &MeasuredMtus) -> BTreeMap<PeerI
             peer: peer.index,
             kind,
         })?;
-        let mut vteps = desired.node.vteps.iter();
-        let local = vteps.find(|it| it.is_ipv4() == peer.vtep.is_ipv4())?;
+        let local = desired.node.vtep_for(peer)?;
         let udp = peer.udp.map(|it| it.address.ip());
-        (known.route == PathRoute::new(kind, *local, peer.vtep, udp)).then_some(*known)
+        (known.route == PathRoute::new(kind, local, peer.vtep, udp)).then_some(*known)
     };
     let esp_in_udp_port = desired.settings.esp_in_udp_port.unwrap_or(0);
     let entries = desired.peers.values().map(|peer| {
@@ -167,6 +166,16 @@ mod tests {
             assert_eq!(install(at("203.0.113.2:30000"), measured).0, expected);
             assert_eq!(install(at("203.0.113.9:20000"), measured).0, safe);
         }
+    }
+
+    #[test]
+    fn measurement_applies_to_a_peer_on_the_second_uplink() {
+        let mut desired = with_udp_peer("203.0.113.2:20000", true);
+        desired.node.vteps.push("198.51.100.1".parse().unwrap());
+        let (_, route) = install(desired.clone(), None);
+        assert_eq!(route.local, desired.node.vteps[1]);
+        let limit = Some(1400);
+        assert_eq!(install(desired, Some(MeasuredMtu { route, limit })).0, 1484);
     }
 
     #[test]
