@@ -14,6 +14,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     mem::discriminant,
     net::SocketAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -45,6 +46,9 @@ pub struct CallBatch {
     pub calls: VecDeque<PeerCall>,
     /// An idle connection to the peer that the worker task can reuse, if any.
     pub connection: Option<ControlConnection>,
+    /// Holds a permit if the peer's address has changed since a call last waited here. Earlier
+    /// connections are then dead, but would fail only at their timeout.
+    pub moved: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -100,6 +104,8 @@ struct PeerCalls {
     was_reached: bool,
     backoff: Backoff,
     not_before: Option<Instant>,
+    /// See [`CallBatch::moved`].
+    moved: Arc<Notify>,
 }
 
 impl PeerCallQueue {
@@ -114,8 +120,11 @@ impl PeerCallQueue {
             was_reached: false,
             backoff: RETRY_BACKOFF,
             not_before: None,
+            moved: Arc::default(),
         });
-        entry.address = address;
+        if std::mem::replace(&mut entry.address, address) != address {
+            entry.moved.notify_one();
+        }
         if entry.not_before.is_some_and(|until| Instant::now() < until) {
             return false;
         }
@@ -168,6 +177,7 @@ impl PeerCallQueue {
             address: entry.address,
             calls: std::mem::take(&mut entry.calls),
             connection,
+            moved: entry.moved.clone(),
         })
     }
 
@@ -217,6 +227,13 @@ impl PeerCallQueue {
         }
     }
 
+    /// Makes the current or next call to `peer` use a new connection, because its route has changed.
+    pub fn reconnect(&self, peer: NodeId) {
+        if let Some(entry) = self.state.lock().peers.get(&peer) {
+            entry.moved.notify_one();
+        }
+    }
+
     /// Removes the state of nodes that have left the cluster, and closes expired idle connections.
     pub fn prune(&self, is_member: impl Fn(&NodeId) -> bool) {
         let mut state = self.state.lock();
@@ -231,6 +248,7 @@ impl PeerCallQueue {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use overlay_cluster::id::{ClusterId, Generation};
     use overlay_ebpf::abi::PeerIndex;
 
@@ -329,6 +347,20 @@ mod tests {
             .not_before = Some(Instant::now());
         assert!(calls.push(peer(1), address(1), PeerCall::Sync));
         assert!(calls.try_next_batch().is_some());
+    }
+
+    #[test]
+    fn new_route_or_address_interrupts_the_calls_to_a_peer() {
+        let calls = PeerCallQueue::default();
+        calls.push(peer(1), address(1), PeerCall::Sync);
+        let batch = calls.try_next_batch().unwrap();
+        let is_interrupted = || batch.moved.notified().now_or_never().is_some();
+        calls.reconnect(peer(1));
+        assert!(is_interrupted());
+        calls.push(peer(1), address(1), PeerCall::Sync);
+        assert!(!is_interrupted());
+        calls.push(peer(1), address(2), PeerCall::Sync);
+        assert!(is_interrupted());
     }
 
     #[test]

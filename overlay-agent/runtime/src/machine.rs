@@ -142,10 +142,13 @@ impl SharedMachine {
                 if before == routes {
                     return;
                 }
+                dialer.set_routes(routes.clone());
                 for change in before.routes.diff(&routes.routes) {
                     self.queues.calls.end_backoff(*change.key);
+                    if change.old.map(|it| it.address) != change.new.map(|it| it.address) {
+                        self.queues.calls.reconnect(*change.key);
+                    }
                 }
-                dialer.set_routes(routes.clone());
                 if routes.moves_a_manager(&before, &self.view()) {
                     self.upstream.reconnect();
                 }

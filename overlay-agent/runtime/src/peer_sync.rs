@@ -1,7 +1,7 @@
 //! Sends key rotation acknowledgements, gossip anti-entropy messages and reachability checks to
 //! peers over control connections.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_cluster::id::NodeId;
 use overlay_node::{NodeMachine, tcp_checks::TcpChecks};
@@ -95,6 +95,7 @@ impl PeerSync {
             address,
             calls,
             mut connection,
+            moved,
         } = batch;
         let mut reached = true;
         for call in calls {
@@ -104,41 +105,47 @@ impl PeerSync {
                 }
                 continue;
             }
-            let mut result = Err(None);
-            // Try the idle connection first. If the peer has closed it, the call is repeated on a
-            // new connection.
-            if let Some(reused) = connection.take().filter(ControlConnection::is_usable) {
-                let mut reused = reused;
-                result = self.send_call(&mut reused, peer, &call).await.map_err(Some);
-                if reused.is_usable() {
-                    connection = Some(reused);
+            let result = loop {
+                tokio::select! {
+                    biased;
+                    () = moved.notified() => {}
+                    result = self.deliver(&mut connection, peer, address, &call) => break result,
                 }
-            }
-            if matches!(
-                &result,
-                Err(None | Some(ClientError::Closed { .. } | ClientError::Frame { .. }))
-            ) {
-                result = match self.client.connect(address, peer).await {
-                    Ok(mut fresh) => {
-                        let sent = self.send_call(&mut fresh, peer, &call).await;
-                        connection = Some(fresh);
-                        sent.map_err(Some)
-                    }
-                    Err(error) => Err(Some(error)),
-                };
-            }
+                connection = None;
+            };
             if let Err(error) = result {
                 if call == PeerCall::Sync {
                     self.machine.abort_sync(peer);
                 }
                 // A peer that rejects a call is still reachable, so it must not be backed off.
-                reached = matches!(&error, Some(ClientError::Rejected(_)));
-                if let Some(error) = error {
-                    tracing::debug!(%peer, %error, "a request to a peer failed");
-                }
+                reached = matches!(&error, ClientError::Rejected(_));
+                tracing::debug!(%peer, %error, "a request to a peer failed");
             }
         }
         (connection, reached)
+    }
+
+    /// Sends a call on the idle `connection`, or on a new one if the peer has closed it. Leaves the
+    /// last connection in `connection`.
+    async fn deliver(
+        &self,
+        connection: &mut Option<ControlConnection>,
+        peer: NodeId,
+        address: SocketAddr,
+        call: &PeerCall,
+    ) -> Result<(), ClientError> {
+        if let Some(mut reused) = connection.take().filter(ControlConnection::is_usable) {
+            let sent = self.send_call(&mut reused, peer, call).await;
+            if !matches!(
+                &sent,
+                Err(ClientError::Closed { .. } | ClientError::Frame { .. })
+            ) {
+                *connection = Some(reused);
+                return sent;
+            }
+        }
+        let fresh = self.client.connect(address, peer).await?;
+        self.send_call(connection.insert(fresh), peer, call).await
     }
 
     async fn send_call(
