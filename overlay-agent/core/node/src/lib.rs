@@ -170,6 +170,8 @@ pub struct NodeMachine {
     local_node: desired::LocalNode,
     /// The address of the uplink to which the host has failed over, if any.
     uplink: Option<IpAddr>,
+    /// Whether the peers may still use the addresses that the previous agent process announced.
+    has_outdated_address_row: bool,
     /// A counter that numbers the cluster views that are passed to the key rotation.
     revision: u64,
     validation: PendingValidation,
@@ -252,6 +254,7 @@ impl NodeMachine {
         Ok(Self {
             local_node: plan::local_node(own),
             uplink: None,
+            has_outdated_address_row: false,
             host,
             gossip: Gossip::new(now, gossip, view.peers.clone()),
             traversal,

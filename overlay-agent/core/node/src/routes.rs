@@ -35,6 +35,7 @@ impl NodeMachine {
         now: Instant,
     ) {
         (self.traversal).restore(stored, private, &self.view.peers, now);
+        self.has_outdated_address_row = !stored.routes.is_empty();
         self.sync_traversal_members(now);
         self.topology.set_routes(private, self.traversal.routes());
     }
@@ -178,7 +179,8 @@ impl NodeMachine {
     /// Publishes this node's addresses, unless gossip already has them.
     pub(super) fn publish_addresses(&mut self, now: Instant) {
         let (own, node) = (self.traversal.own_addresses(), self.view.node);
-        if *own == self.node_row(node).unwrap_or_default() {
+        let is_outdated = std::mem::take(&mut self.has_outdated_address_row);
+        if !is_outdated && *own == self.node_row(node).unwrap_or_default() {
             return;
         }
         let row = NodeRow {
@@ -248,4 +250,23 @@ impl NodeMachine {
 
 fn address_row_key(node: NodeId) -> RowKey {
     RowKey::new::<NodeAddresses>(RowSubject::Node(node), "")
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::testing::{id, view};
+
+    use super::*;
+    use crate::attributes::tests::{NOW, machine};
+
+    #[test]
+    fn node_that_restarts_without_its_private_address_withdraws_it() {
+        let mut member = machine(view());
+        assert_eq!(member.node_row::<NodeAddresses>(id(1)), None);
+        let mut stored = StoredRoutes::default();
+        stored.routes.insert(id(2), PeerRoute::NO_PATH);
+        member.restore_routes(&stored, None, NOW);
+        member.sync_members(NOW);
+        assert_eq!(member.node_row(id(1)), Some(NodeAddresses::default()));
+    }
 }
