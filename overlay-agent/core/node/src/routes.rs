@@ -150,8 +150,13 @@ impl NodeMachine {
     }
 
     pub(super) fn sync_traversal_members(&mut self, now: Instant) {
-        let (policy, public) = (self.host.transport, &self.host.public_addresses);
-        self.traversal.set_settings(policy, public, now);
+        let (policy, mut public) = (self.host.transport, self.host.public_addresses.clone());
+        // Without NAT, a sole manager probes no peer until it has an address to announce.
+        let own = self.view.peers.get(&self.view.node);
+        let is_manager = own.is_some_and(|it| it.role == Role::Manager);
+        let uplink = self.uplink.filter(|_| is_manager);
+        public.extend(uplink.map(|ip| HostPort::Address((ip, 0).into())));
+        self.traversal.set_settings(policy, &public, now);
         self.traversal.set_members(&self.view.peers, now);
         if let Some(own) = self.view.peers.get(&self.view.node) {
             self.local_node = plan::local_node_at(own, self.traversal.private_address());
@@ -258,6 +263,18 @@ mod tests {
 
     use super::*;
     use crate::attributes::tests::{NOW, machine};
+
+    #[test]
+    fn manager_announces_its_second_uplink() {
+        for role in [Role::Manager, Role::Worker] {
+            let mut view = view();
+            view.peers.get_mut(&id(1)).unwrap().role = role;
+            let mut member = machine(view);
+            member.restore_uplink(Some([198, 51, 100, 7].into()));
+            member.sync_members(NOW);
+            assert_eq!(member.spans_sites(), role == Role::Manager);
+        }
+    }
 
     #[test]
     fn node_that_restarts_without_its_private_address_withdraws_it() {
