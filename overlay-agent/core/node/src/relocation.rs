@@ -125,6 +125,7 @@ impl RelocationDetector {
         let is_placeholder = listed.is_placeholder(node);
         let has_listed = host.contains(listed.control.ip());
         let is_public = location.listens_on_all
+            && !is_placeholder
             && !has_listed
             && !self.known_devices.contains_key(&listed.control.ip());
         let keeps_listed = match location.private {
@@ -373,6 +374,16 @@ mod tests {
         node.is_shared = false;
         assert_eq!(node.poll(&host, 101), None);
         assert_eq!(node.poll(&host, 103), Some(contact(&["192.0.2.3"])));
+    }
+
+    #[test]
+    fn displaced_node_replaces_its_placeholder_with_any_listen_address() {
+        for listens_on_all in [false, true] {
+            let mut node = TestNode::new(contact(&["192.0.2.2"]).to_placeholder(&NODE));
+            node.listens_on_all = listens_on_all;
+            let proposals = [0, 2].map(|at| node.poll(&[("192.0.2.3", 2)], at));
+            assert_eq!(proposals, [None, Some(contact(&["192.0.2.3"]))]);
+        }
     }
 
     #[test]
