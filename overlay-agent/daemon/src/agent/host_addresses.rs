@@ -48,12 +48,13 @@ pub async fn read(
     view: &ClusterView,
     routes: &SharedMap<NodeId, PeerRoute>,
 ) -> Result<HostAddresses, InterfaceAddressError> {
-    read_families(view, routes, |_| true).await
+    read_families(&Handle::open()?, view, routes, |_| true).await
 }
 
 /// Like [`read`], but omits the source address of an IP family that `own` does not use. The search
 /// for a family that no node uses visits all peers, which is too slow for a periodic poll.
 pub async fn read_for_contact(
+    handle: &Handle,
     view: &ClusterView,
     routes: &SharedMap<NodeId, PeerRoute>,
     own: &Contact,
@@ -62,16 +63,17 @@ pub async fn read_for_contact(
         let mut addresses = own.vteps.iter().chain([own.control.ip()]);
         own.is_placeholder(&view.node) || addresses.any(|it| it.is_ipv4() == v4)
     };
-    read_families(view, routes, is_used).await
+    read_families(handle, view, routes, is_used).await
 }
 
 /// `is_needed` selects the families of the source addresses. Its argument is `true` for IPv4.
 async fn read_families(
+    handle: &Handle,
     view: &ClusterView,
     routes: &SharedMap<NodeId, PeerRoute>,
     is_needed: impl Fn(bool) -> bool,
 ) -> Result<HostAddresses, InterfaceAddressError> {
-    let all = addresses::host_addresses(&Handle::open()?).await?;
+    let all = addresses::host_addresses(handle).await?;
     let others = || {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         // The listed address of a node in another site can be in any subnet of this host.

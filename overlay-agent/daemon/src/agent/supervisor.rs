@@ -123,7 +123,10 @@ impl NodeLifecycle {
             return self.restart_node(runtime, listed, private, None).await;
         }
         let families = if is_placeholder { &current } else { listed };
-        let host = match host_addresses::read_for_contact(&view, &routes, families).await {
+        let Ok(handle) = Handle::open() else {
+            return;
+        };
+        let host = match host_addresses::read_for_contact(&handle, &view, &routes, families).await {
             Ok(host) => host,
             Err(error) => {
                 tracing::debug!(%error, "failed to read this host's addresses");
@@ -133,8 +136,7 @@ impl NodeLifecycle {
         if bound.is_some_and(|at| at != listen) && host.all.contains_key(&listen.ip()) {
             return self.restart_node(runtime, listed, private, uplink).await;
         }
-        let vtep = current.vteps.iter().next();
-        let (Some(vtep), Ok(handle)) = (vtep, Handle::open()) else {
+        let Some(vtep) = current.vteps.iter().next() else {
             return;
         };
         let route = default_route::read(&handle, vtep, own.index).await;
