@@ -85,7 +85,11 @@ fn run_events(
             let readable = capture.stop()?.count_containing(PAYLOAD);
             ensure_invariant!(readable == 0, "the payload is on the wire unencrypted");
         }
-        host(cluster)?.ip(&format!("link del {BACKUP}")).map(drop)
+        // Each relay thread keeps both namespaces alive until its own device is deleted.
+        for netns in [host(cluster)?, &cluster.lab.underlay.netns] {
+            netns.ip(&format!("link del {BACKUP}"))?;
+        }
+        Ok(())
     })
 }
 
