@@ -49,8 +49,8 @@ fn entry(ctx: &TcContext) -> Option<&'static BridgePort> {
 }
 
 /// Drops a frame from an unknown port during the hold. This includes ARP, so the container's kernel
-/// queues its first packets until it repeats the request. No rule has denied the frame, so it is
-/// not reported.
+/// queues the first packets until the next ARP request. No rule has denied the frame, so the drop
+/// is not reported.
 #[inline(always)]
 fn hold(ctx: &TcContext, until: u64) -> i32 {
     if ctx.tc_index() == origin::BRIDGE_PORT {

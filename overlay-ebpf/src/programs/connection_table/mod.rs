@@ -30,9 +30,9 @@ use super::{
 
 /// Number of buckets that can hold a key. The key goes into the first one that has room.
 ///
-/// An endpoint can compute the first [`BUCKETS_PER_HASH`] buckets of a neighbour's key, and fill
-/// them. The other buckets depend on a secret. An endpoint's quota lets it fill up to three eighths
-/// of all buckets, so there must be many of them.
+/// An endpoint can compute and fill the first [`BUCKETS_PER_HASH`] buckets of a neighbour's key.
+/// The remaining buckets depend on a secret. An endpoint's quota is enough to fill three eighths of
+/// all buckets, so a key needs many secret buckets.
 const BUCKETS_PER_KEY: u32 = 3 * BUCKETS_PER_HASH;
 /// Number of buckets after which a key gets its [next hash](next_key_hash).
 const BUCKETS_PER_HASH: u32 = 4;
