@@ -1,5 +1,8 @@
 //! Path MTU discovery. A round sends probes of several sizes at once, and the largest one that gets
 //! a reply determines the next round.
+//!
+//! The result is exact, because the peer's result determines the MSS of the segments that this node
+//! must pass.
 
 use std::time::Duration;
 
@@ -9,8 +12,10 @@ use overlay_primitives::time::Instant;
 
 use super::{REPLY_TIMEOUT, TICK_TOLERANCE};
 
-/// The precision of path MTU discovery in bytes.
-const PRECISION: u32 = 8;
+/// An estimate that is at most this many bytes too small is applied, however low it is.
+const CLOSE_ESTIMATE: u32 = 8;
+/// The time for which a round waits after its first reply, in case the replies are reordered.
+const REORDER_WINDOW: Duration = Duration::from_millis(200);
 /// The interval at which path MTU discovery is repeated, because the underlay path can change.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause after a round in which even small probes were lost.
@@ -18,7 +23,7 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(10);
 /// The number of parts into which a round divides the remaining range.
 const PARTS: u32 = 6;
 /// The sizes that a search tries besides those near its start. The first fits ESP in UDP on
-/// Ethernet. A reply to the last one tells a narrow path from an outage.
+/// Ethernet. A reply to the smallest size distinguishes a narrow path from an outage.
 const COMMON_SIZES: [u32; 5] = [1408, SAFE_MTU, 1000, 500, MIN_INNER_MTU];
 
 /// The queue in which a path waits for its next round. Smaller values are served first.
@@ -52,6 +57,7 @@ enum Step {
 #[derive(Debug, Clone, Copy)]
 struct OpenRound {
     sent_at: Instant,
+    first_reply_at: Option<Instant>,
     largest_reply: Option<u32>,
 }
 
@@ -103,7 +109,7 @@ impl MtuSearch {
         let mut sizes = match self.step {
             Step::Check => vec![current],
             Step::Recheck => {
-                let larger = self.endpoint_mtu.min(current + PRECISION);
+                let larger = self.endpoint_mtu.min(current + 1);
                 vec![self.endpoint_mtu, larger, current]
             }
             Step::Search => {
@@ -114,20 +120,27 @@ impl MtuSearch {
                     .collect()
             }
             Step::Refine { passed, lost } => {
-                // ESP pads to four bytes, so the sizes in between are no different.
-                let stride = (lost - passed).div_ceil(PARTS).next_multiple_of(4);
+                // ESP pads to four bytes, so the sizes in between are tried last.
+                let stride = match (lost - passed).div_ceil(PARTS) {
+                    1 => 1,
+                    stride => stride.next_multiple_of(4),
+                };
                 let all = (0..=PARTS).map(|part| lost.min(passed + part * stride));
-                all.collect()
+                all.chain([lost.max(current)]).collect()
             }
         };
         sizes.sort_unstable();
         sizes.dedup();
         sizes.reverse();
-        if self.step == Step::Search {
+        if self.is_searching() && sizes.first() == Some(&current) {
             // A second probe of the current size keeps random loss from lowering the MTU.
             sizes.insert(0, current);
         }
         sizes
+    }
+
+    const fn is_searching(&self) -> bool {
+        matches!(self.step, Step::Search | Step::Refine { .. })
     }
 
     /// Requests a check, because containers use the path. `priority` is that of the evidence.
@@ -149,6 +162,7 @@ impl MtuSearch {
     pub const fn start_round(&mut self, now: Instant) {
         self.round = Some(OpenRound {
             sent_at: now,
+            first_reply_at: None,
             largest_reply: None,
         });
     }
@@ -157,9 +171,11 @@ impl MtuSearch {
         let Some(round) = self.round.as_mut().filter(|it| sent_at >= it.sent_at) else {
             return;
         };
+        round.first_reply_at = round.first_reply_at.or(Some(now));
         round.largest_reply = round.largest_reply.max(Some(size));
         if self.sizes().first() == Some(&size) {
-            self.advance(now);
+            self.round = None;
+            self.on_result(now, size);
         }
     }
 
@@ -169,7 +185,9 @@ impl MtuSearch {
         let Some(round) = self.round else {
             return false;
         };
+        let first_reply_age = round.first_reply_at.map(|at| now.since(at));
         match (round.largest_reply, self.step) {
+            _ if first_reply_age.is_some_and(|age| age < REORDER_WINDOW) => return true,
             (Some(passed), _) => self.on_result(now, passed),
             _ if now.since(round.sent_at) + TICK_TOLERANCE < REPLY_TIMEOUT => return true,
             (None, Step::Check | Step::Recheck) => {
@@ -186,13 +204,21 @@ impl MtuSearch {
 
     fn on_result(&mut self, now: Instant, passed: u32) {
         let lost = self.sizes().into_iter().rfind(|size| *size > passed);
-        if let Some(lost) = lost.filter(|lost| lost - passed > PRECISION) {
-            // Containers cache a limit for minutes, so a very low estimate waits for the result.
-            if passed >= SAFE_MTU {
+        // Congestion can drop all large probes of a round, so lowering a known size takes two rounds.
+        let is_unconfirmed = self.step == Step::Search && self.usable.is_some();
+        if let Some(lost) = lost.filter(|lost| is_unconfirmed || lost - passed > 1) {
+            // Containers cache a limit for minutes, so a very low estimate waits for a better one.
+            if !is_unconfirmed && (passed >= SAFE_MTU || lost - passed <= CLOSE_ESTIMATE) {
                 self.usable = Some(passed);
             }
             self.step = Step::Refine { passed, lost };
             self.next_round = (MtuPriority::Urgent, now);
+            return;
+        }
+        if self.is_searching() && passed < self.endpoint_mtu && self.found != Some(passed) {
+            // A single lost probe makes a search end too low.
+            (self.usable, self.recheck_at) = (Some(passed), now);
+            (self.step, self.next_round) = (Step::Recheck, (MtuPriority::Urgent, now));
             return;
         }
         if self.step != Step::Check {

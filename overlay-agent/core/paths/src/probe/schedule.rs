@@ -29,7 +29,7 @@ const LARGE_BURST_BYTES: u32 = 4000;
 const ACTIVE_BYTE_RATE: u32 = 48_000;
 const MIN_ACTIVE_BYTE_RATE: u32 = 25;
 const MAX_ACTIVE_BYTE_RATE: u32 = 2000;
-/// The burst capacity of that budget, in bytes. One half is enough for a whole search.
+/// The burst capacity of that budget, in bytes. One half is enough to lower a limit.
 const ACTIVE_BURST_BYTES: u32 = 64_000;
 
 /// Maximum number of paths to backends that take their turn in one round.

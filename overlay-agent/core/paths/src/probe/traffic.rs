@@ -1,4 +1,4 @@
-//! Tells from a peer's counters whether containers use its paths, and whether they seem to be stuck.
+//! Infers from a peer's counters whether containers use its paths, and whether they seem to be stuck.
 //!
 //! A probe and its reply have the same size, whichever node sends the probe. A difference between
 //! the sent and the received bytes therefore comes from containers, or from a lost probe.

@@ -3,6 +3,7 @@
 use overlay_dataplane::path_mtu::{MeasuredMtu, PathRoute};
 
 use super::*;
+use crate::probe::mtu::{MtuPriority, MtuSearch};
 
 const UDP_MTU: u32 = 1408;
 
@@ -79,16 +80,79 @@ fn new_path_across_nat_leaves_the_safe_size_within_three_ticks() {
 fn any_mtu_is_found_within_a_few_ticks_and_no_estimate_exceeds_it() {
     for mtu in (100..=UDP_MTU).step_by(7) {
         let mut sim = Simulation::across_nat(mtu);
-        for _ in 0..7 {
+        for _ in 0..10 {
             sim.tick();
             let usable = sim
                 .measured(udp_path())
                 .map(|it| it.limit.unwrap_or(UDP_MTU));
             assert!(usable <= Some(mtu), "{usable:?} exceeds {mtu}");
         }
-        let found = sim.report(udp_path()).mtu.unwrap();
-        assert!((mtu - 7..=mtu).contains(&found), "{found} for {mtu}");
+        assert_eq!(sim.report(udp_path()).mtu, Some(mtu));
     }
+}
+
+/// Runs one second of a search on a path with traffic. The replies arrive in reverse order.
+fn tick_search(search: &mut MtuSearch, second: u64, mut passes: impl FnMut(u32) -> bool) {
+    let now = Instant::from_start(Duration::from_secs(second));
+    if second.is_multiple_of(COUNTER_POLL_INTERVAL.as_secs()) {
+        search.on_traffic(now, MtuPriority::Active);
+    }
+    search.advance(now);
+    if search.next_round().is_some_and(|(_, due)| due <= now) {
+        search.start_round(now);
+        for size in search.sizes().into_iter().rev() {
+            if passes(size) {
+                search.on_reply(now, now, size);
+            }
+        }
+    }
+}
+
+#[test]
+fn random_loss_and_bursts_of_loss_do_not_change_a_known_mtu() {
+    for (mtu, period) in (2..20).flat_map(|it| [(UDP_MTU, it), (1400, it), (1250, it)]) {
+        let mut search = MtuSearch::from_safe_size(Instant::default(), UDP_MTU);
+        (0..20).for_each(|second| tick_search(&mut search, second, |size| size <= mtu));
+        let mut sent = 0_u32;
+        for second in 20..1000 {
+            tick_search(&mut search, second, |size| match second {
+                ..500 => {
+                    sent += 1;
+                    size <= mtu && !sent.is_multiple_of(period)
+                }
+                // A full queue drops the large probes for three seconds.
+                520.. if second % 31 < 3 => size <= 500,
+                _ => size <= mtu,
+            });
+            assert_eq!((search.usable, search.found), (Some(mtu), Some(mtu)));
+        }
+    }
+}
+
+#[test]
+fn search_that_loses_any_one_probe_still_ends_with_the_exact_mtu() {
+    for (mtu, lost) in (1..50).flat_map(|it| [(1400, it), (1307, it), (1250, it)]) {
+        let mut search = MtuSearch::from_safe_size(Instant::default(), UDP_MTU);
+        let mut sent = 0;
+        for second in 0..20 {
+            tick_search(&mut search, second, |size| {
+                sent += 1;
+                size <= mtu && sent != lost
+            });
+        }
+        assert_eq!(search.found, Some(mtu), "probe {lost} was lost");
+    }
+}
+
+#[test]
+fn reply_that_overtakes_larger_ones_just_before_a_tick_does_not_end_the_round() {
+    let at = |millis| Instant::from_start(Duration::from_millis(millis));
+    let mut search = MtuSearch::from_safe_size(at(0), UDP_MTU);
+    search.start_round(at(0));
+    search.on_reply(at(990), at(0), 1280);
+    assert!(search.advance(at(1000)));
+    search.on_reply(at(1010), at(0), UDP_MTU);
+    assert_eq!(search.found, Some(UDP_MTU));
 }
 
 #[test]
@@ -110,7 +174,7 @@ fn known_mtu_outlasts_its_path_and_the_prober_but_not_its_route() {
             sim.tick();
         }
         assert_eq!(sim.report(udp_path()).mtu, Some(1400));
-        assert!(sim.bytes - bytes < 6000, "the search started from scratch");
+        assert!(sim.bytes - bytes < 8000, "the search started from scratch");
     }
     sim.link(udp_path()).mtu = None;
     sim.set_route(Some(route_to(2)));
