@@ -386,6 +386,7 @@ impl HostDataPath {
             closed: self.closed.clone(),
             paths: self.installed_paths.mtus.clone(),
             path_routes: self.installed_paths.routes.clone(),
+            spans_sites: desired.spans_sites,
             keyless_peers: self.installed_paths.keyless_peers.clone(),
             local_addresses: reconciler.local_addresses(),
             reply_namespaces: (reconciler.known_objects().into_iter())

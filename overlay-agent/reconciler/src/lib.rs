@@ -87,6 +87,8 @@ pub struct ApplyOutcome {
     pub paths: SharedMap<PathId, u32>,
     /// The route of each path in `paths`.
     pub path_routes: SharedMap<PathId, PathRoute>,
+    /// See [`DataPlane::spans_sites`].
+    pub spans_sites: bool,
     /// The peers that have no live outbound SA.
     pub keyless_peers: SharedSet<PeerIndex>,
     /// The host's own addresses, which take precedence over equal ClusterIPs.

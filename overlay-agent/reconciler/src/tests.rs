@@ -135,6 +135,7 @@ fn desired(peers: u8) -> DataPlane {
         remote_endpoints: Default::default(),
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
+        spans_sites: false,
         policies: Default::default(),
         routing: Default::default(),
     }

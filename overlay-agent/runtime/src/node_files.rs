@@ -258,13 +258,27 @@ impl StateWriter {
         }
     }
 
-    /// Writes the measured path MTUs of the current members whenever they change.
+    /// Writes the measured path MTUs of the current members whenever they change. Within one site,
+    /// a path starts at its full size anyway, so only the limits are written.
     pub(super) async fn persist_path_mtus(
         self: Arc<Self>,
         mut mtus: watch::Receiver<MeasuredMtus>,
     ) {
-        while mtus.changed().await.is_ok() {
+        let mut outcomes = self.machine.outcomes();
+        let (mut stored, mut spans_sites) = (mtus.borrow().clone(), false);
+        loop {
+            let first_site = async { outcomes.wait_for(|it| it.spans_sites).await.is_ok() };
+            tokio::select! {
+                biased;
+                true = first_site, if !spans_sites => spans_sites = true,
+                Ok(()) = mtus.changed() => {}
+                else => return,
+            }
             let (writer, mut measured) = (self.clone(), mtus.borrow_and_update().clone());
+            measured.retain(|_, it| spans_sites || it.limit.is_some() || it.route.is_in_udp);
+            if std::mem::replace(&mut stored, measured.clone()) == measured {
+                continue;
+            }
             let write = tokio::task::spawn_blocking(move || {
                 let view = writer.machine.view();
                 let members = BTreeSet::from_iter(view.peers.values().map(|it| it.index));

@@ -550,6 +550,7 @@ fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
         remote_endpoints: Default::default(),
         probes: Default::default(),
         path_mtus: Default::default(),
+        spans_sites: false,
         policies: Default::default(),
         routing: Default::default(),
     })

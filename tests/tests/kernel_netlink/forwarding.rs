@@ -129,6 +129,7 @@ fn accept_ra_is_not_forced_on_devices_that_already_forwarded() {
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            spans_sites: false,
             policies: Default::default(),
             routing: Default::default(),
         };

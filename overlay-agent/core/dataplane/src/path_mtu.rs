@@ -54,15 +54,15 @@ pub struct MeasuredMtu {
     pub limit: Option<u32>,
 }
 
-/// The measurements that affect the data plane: those with a limit, and those of ESP in UDP.
+/// The latest measurement of each path.
 pub type MeasuredMtus = SharedMap<PathId, MeasuredMtu>;
 
-/// What probes know about the MTU of the paths to a peer.
+/// The result of path MTU discovery for all paths to a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PathMtu {
     /// The largest outer packet in bytes, without the UDP header of [`Peer::udp`].
     pub limit: Option<u32>,
-    /// Whether the peer's ESP in UDP takes a route that has no measurement yet.
+    /// Whether the cluster spans sites, and the route to the peer has no measurement yet.
     pub is_unmeasured: bool,
 }
 
@@ -75,11 +75,11 @@ impl PathMtu {
     }
 
     /// Returns the largest outer packet that may be sent to `peer`, if there is a limit. `route` is
-    /// the underlay route of its encrypted traffic.
+    /// the underlay route to the peer.
     pub fn outer_limit(self, peer: &Peer, route: Option<&UnderlayRoute>) -> Option<u32> {
-        let may_be_narrow = peer.udp.zip(route).is_some_and(|(udp, route)| {
+        let may_be_narrow = route.is_some_and(|route| {
             let has_router = route.next_hops.iter().any(|it| it.address != peer.vtep);
-            udp.is_translated || (has_router && route.mtu <= INTERNET_MTU)
+            peer.udp.is_some_and(|it| it.is_translated) || (has_router && route.mtu <= INTERNET_MTU)
         });
         let safe = outer_len(SAFE_MTU, mtu::family(peer.vtep), Encapsulation::Esp);
         let safe = (self.is_unmeasured && may_be_narrow).then_some(safe);
@@ -100,21 +100,49 @@ pub fn path_mtus(desired: &DataPlane, measured: &MeasuredMtus) -> BTreeMap<PeerI
         (known.route == PathRoute::new(kind, local, peer.vtep, udp)).then_some(*known)
     };
     let esp_in_udp_port = desired.settings.esp_in_udp_port.unwrap_or(0);
-    let entries = desired.peers.values().map(|peer| {
-        let limits = PathKind::ALL.into_iter().filter_map(|kind| {
+    // Within one site, the cost must not grow with the number of peers.
+    let peers: Vec<&Peer> = match desired.spans_sites {
+        true => desired.peers.values().collect(),
+        false => {
+            let limited = measured.iter().filter(|(_, it)| it.limit.is_some());
+            let peers = limited.filter_map(|(path, _)| desired.peers.get(&path.peer));
+            peers.collect()
+        }
+    };
+    let entries = peers.into_iter().map(|peer| {
+        // A path without a shared network is not probed, so its result would never be corrected.
+        let kinds = PathKind::ALL.into_iter();
+        let mut kinds = kinds.filter(|kind| shares_network(desired, peer, *kind));
+        let limits = kinds.clone().filter_map(|kind| {
             let inner = current(peer, kind)?.limit?;
             let carrier = Encapsulation::new(kind == PathKind::Encrypted, esp_in_udp_port);
             Some(outer_len(inner, mtu::family(peer.vtep), carrier))
         });
+        let limit = limits.min();
+        // Without UDP, both paths take the same route, and one of them may be blocked.
+        let is_measured = match peer.udp {
+            Some(_) if shares_network(desired, peer, PathKind::Encrypted) => {
+                current(peer, PathKind::Encrypted).is_some()
+            }
+            _ => kinds.any(|kind| current(peer, kind).is_some()),
+        };
         let known = PathMtu {
-            limit: limits.min(),
-            is_unmeasured: peer.udp.is_some() && current(peer, PathKind::Encrypted).is_none(),
+            limit,
+            is_unmeasured: desired.spans_sites && !is_measured,
         };
         (peer.index, known)
     });
     entries
         .filter(|(_, known)| *known != PathMtu::default())
         .collect()
+}
+
+fn shares_network(desired: &DataPlane, peer: &Peer, kind: PathKind) -> bool {
+    desired.networks.values().any(|it| {
+        PathKind::from_encrypted(it.encrypted) == kind
+            && (peer.networks.contains(&it.vni)
+                || desired.endpoints_on(it.vni, peer.index).next().is_some())
+    })
 }
 
 #[cfg(test)]
@@ -132,6 +160,7 @@ mod tests {
     fn with_udp_peer(address: &str, is_translated: bool) -> DataPlane {
         let mut desired = example();
         desired.node.udp_port = Some(7790);
+        desired.spans_sites = true;
         desired.probes = [(PathKind::Encrypted, NetnsRef::Name("probes".into()))].into();
         desired.peers.get_mut(&index(2)).unwrap().udp = Some(UdpRoute {
             address: address.parse().unwrap(),
@@ -190,5 +219,39 @@ mod tests {
         route.mtu = 9000;
         assert_eq!(unmeasured.outer_limit(peer, Some(&route)), None);
         assert!(path_mtus(&example(), &MeasuredMtus::new()).is_empty());
+    }
+
+    /// Returns a measurement of the direct path to peer 3, which shares only a plain network.
+    fn measured_to_peer_3(kind: PathKind, limit: Option<u32>) -> MeasuredMtus {
+        let (peer, local, vtep) = (index(3), [192, 0, 2, 1].into(), [192, 0, 2, 3].into());
+        let route = PathRoute::new(kind, local, vtep, None);
+        MeasuredMtus::from([(PathId { peer, kind }, MeasuredMtu { route, limit })])
+    }
+
+    #[test]
+    fn native_path_through_a_router_starts_at_the_safe_mtu_only_if_the_cluster_spans_sites() {
+        let installed = |spans_sites: bool, next_hop: u8, measured: &MeasuredMtus| {
+            let mut desired = example();
+            desired.spans_sites = spans_sites;
+            desired.path_mtus = path_mtus(&desired, measured);
+            let mut underlay = underlay_state(&desired);
+            let route = underlay.routes.get_mut(&desired.peers[&index(3)].vtep);
+            route.unwrap().next_hops[0].address = [192, 0, 2, next_hop].into();
+            let compiled = compile(&desired, &underlay).unwrap();
+            compiled.objects.maps.peers[&PeerKey { peer: 3 }].underlay_mtu
+        };
+        let none = MeasuredMtus::new();
+        let wide = measured_to_peer_3(PathKind::Plain, None);
+        assert_eq!(installed(true, 254, &none), 1364);
+        assert_eq!(installed(true, 254, &wide), 1500);
+        assert_eq!(installed(true, 3, &none), 1500);
+        assert_eq!(installed(false, 254, &none), 1500);
+    }
+
+    #[test]
+    fn limit_of_a_path_without_a_shared_network_is_ignored() {
+        let limited = |kind| path_mtus(&example(), &measured_to_peer_3(kind, Some(1300)));
+        assert_eq!(limited(PathKind::Plain)[&index(3)], PathMtu::at_most(1350));
+        assert!(limited(PathKind::Encrypted).is_empty());
     }
 }

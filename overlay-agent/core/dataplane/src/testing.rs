@@ -166,6 +166,7 @@ pub fn example() -> DataPlane {
             .collect(),
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
+        spans_sites: false,
         policies: Default::default(),
         routing: Default::default(),
     }

@@ -132,6 +132,7 @@ impl NodeMachine {
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            spans_sites: false,
             policies: Default::default(),
             // Processes on the host may keep sending to container addresses, so the `unreachable`
             // routes stay until the node leaves the cluster.

@@ -182,6 +182,7 @@ impl ProbeTask {
     fn sync_paths(&mut self, outcomes: &mut Outcomes) {
         self.outcome = outcomes.borrow_and_update().clone();
         let mut prober = self.probing.prober.lock();
+        prober.set_spans_sites(self.now(), self.outcome.spans_sites);
         prober.set_routes(self.now(), &self.outcome.path_routes);
         prober.set_paths(self.now(), &self.outcome.paths);
     }

@@ -49,6 +49,7 @@ pub fn data_plane(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
         remote_endpoints: Default::default(),
         probes: Default::default(),
         path_mtus: Default::default(),
+        spans_sites: false,
         policies: Default::default(),
         routing: Default::default(),
     })

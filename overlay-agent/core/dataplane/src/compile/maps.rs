@@ -58,7 +58,7 @@ pub fn compile_peer(desired: &DataPlane, plan: &PeerPlan<'_>, maps: &mut MapEntr
         let path = udp_path(udp, desired.node.udp_port.unwrap_or(0));
         maps.udp_paths.insert(vtep_key(plan.peer.vtep), path);
     }
-    let route = plan.udp.and(plan.encrypted_route);
+    let route = plan.routes().next();
     let known = desired.path_mtus.get(&index);
     let entry = peer_entry(plan, known.and_then(|it| it.outer_limit(plan.peer, route)));
     maps.peers.set(abi::PeerKey { peer: index.get() }, entry);

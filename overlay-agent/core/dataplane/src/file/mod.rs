@@ -249,6 +249,7 @@ impl File {
             remote_endpoints,
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            spans_sites: false,
             policies: policies::to_policy_set(self).map_err(FileError::RepeatedEntry)?,
             routing: Default::default(),
         })

@@ -135,6 +135,7 @@ impl Planner {
             // The agent fills in the probe settings, because it owns the probe namespace.
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            spans_sites: topology.spans_sites(),
             policies: Default::default(),
         })
     }

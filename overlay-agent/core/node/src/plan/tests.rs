@@ -460,6 +460,27 @@ fn routed_vtep(route: Option<&str>, change: impl Fn(u8, &mut Vteps)) -> Option<I
 }
 
 #[test]
+fn cluster_spans_sites_if_a_member_is_reached_over_udp_or_at_a_private_address() {
+    use overlay_paths::traversal::{PeerRoute, RouteReason, Transport};
+
+    let route = |transport, reason| PeerRoute {
+        transport,
+        reason,
+        ..PeerRoute::direct(([192, 0, 2, 2], 7790).into())
+    };
+    for (route, expected) in [
+        (route(Transport::Esp, RouteReason::Direct), false),
+        (route(Transport::Esp, RouteReason::PrivateAddress), true),
+        (route(Transport::Udp, RouteReason::Nat), true),
+        (PeerRoute::NO_PATH, false),
+    ] {
+        let mut topology = PeerTopology::default();
+        topology.set_routes(None, &[(id(2), route)].into());
+        assert_eq!(topology.spans_sites(), expected, "{route:?}");
+    }
+}
+
+#[test]
 fn dual_stack_pair_tunnels_over_ipv4_after_a_reply_over_ipv6() {
     let add_ipv6 = |n, vteps: &mut Vteps| vteps.v6 = format!("2001:db8::{n}").parse().ok();
     let vtep = routed_vtep(Some("[2001:db8::2]:7946"), add_ipv6);

@@ -222,6 +222,12 @@ impl PeerTopology {
         &self.peers
     }
 
+    /// Whether any member is reached over UDP or at a private address.
+    pub fn spans_sites(&self) -> bool {
+        let mut routes = self.routes.values().filter(|it| it.address.is_some());
+        routes.any(|it| it.transport == Transport::Udp || it.reason == RouteReason::PrivateAddress)
+    }
+
     /// Returns the peers that share an encrypted network with this node.
     pub const fn encrypted_peers(&self) -> &SharedMap<PeerIndex, RotationMember> {
         &self.encrypted_peers

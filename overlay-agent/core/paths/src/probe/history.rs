@@ -112,7 +112,8 @@ impl History {
         had_outage
     }
 
-    fn is_judged(&self, sent_at: Instant) -> bool {
+    /// Whether the loss of a probe that was sent at `sent_at` counts.
+    pub fn is_judged(&self, sent_at: Instant) -> bool {
         sent_at + TICK_TOLERANCE >= self.judged_from
     }
 

@@ -3,7 +3,10 @@
 use overlay_dataplane::path_mtu::{MeasuredMtu, MeasuredMtus, PathRoute};
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
-use super::{PathId, Prober, mtu::MtuSearch};
+use super::{PathId, PathKind, Prober, TICK_INTERVAL, mtu::MtuSearch};
+
+/// Maximum number of paths with which a node probes a new encrypted path early.
+const FEW_PATHS: usize = 10;
 
 impl Prober {
     /// Creates a prober that starts from the results of an earlier one.
@@ -16,6 +19,18 @@ impl Prober {
 
     pub const fn measured_mtus(&self) -> &MeasuredMtus {
         &self.measured
+    }
+
+    /// Sets whether native paths may be limited to the safe size until they are measured.
+    pub fn set_spans_sites(&mut self, now: Instant, spans_sites: bool) {
+        if std::mem::replace(&mut self.spans_sites, spans_sites) || !spans_sites {
+            return;
+        }
+        let states = self.paths.states().iter();
+        let unmeasured = states.filter(|(_, it)| it.mtu_search.usable.is_none());
+        for path in Vec::from_iter(unmeasured.map(|(path, _)| *path)) {
+            self.restart_mtu_search(now, path);
+        }
     }
 
     /// Replaces the routes of the paths. A path whose route has changed is measured again.
@@ -34,13 +49,20 @@ impl Prober {
         let route = self.routes.get(&path);
         let known = (self.measured.get(&path)).filter(|it| Some(&it.route) == route);
         let remembered = known.map(|it| it.limit.unwrap_or(mtu));
-        let is_limited = remembered.is_none() && route.is_some_and(|it| it.is_in_udp);
+        let is_new = remembered.is_none() && route.is_some();
+        let is_limited = is_new && (self.spans_sites || route.is_some_and(|it| it.is_in_udp));
+        // A peer that has confirmed the keys creates its probe endpoint in its next pass. The peer
+        // of a plain path may not know this node yet, and would count the probe as a dropped packet.
+        let is_early =
+            is_new && path.kind == PathKind::Encrypted && self.endpoint_mtus.len() <= FEW_PATHS;
         self.paths.update(path, |it| {
             it.mtu_search = MtuSearch::new(now, mtu, remembered);
             if is_limited {
                 it.mtu_search = MtuSearch::from_safe_size(now, mtu);
                 // The search waits for the reply to a small probe.
                 it.next_probe_at = it.next_probe_at.min(now);
+            } else if is_early && it.history.reachable.is_none() {
+                it.next_probe_at = it.next_probe_at.min(now + TICK_INTERVAL);
             }
         });
     }
@@ -61,8 +83,7 @@ impl Prober {
             && let Some(usable) = search.usable
         {
             let limit = (usable < search.endpoint_mtu).then_some(usable);
-            let is_needed = limit.is_some() || route.is_in_udp;
-            (self.measured).set(path, is_needed.then_some(MeasuredMtu { route, limit }));
+            self.measured.set(path, Some(MeasuredMtu { route, limit }));
         }
     }
 }

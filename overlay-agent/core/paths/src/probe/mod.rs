@@ -123,6 +123,8 @@ pub struct Prober {
     endpoint_mtus: SharedMap<PathId, u32>,
     /// The argument of the last call to [`Self::set_routes`].
     routes: SharedMap<PathId, PathRoute>,
+    /// The argument of the last call to [`Self::set_spans_sites`].
+    spans_sites: bool,
     measured: MeasuredMtus,
     /// The paths whose round of MTU probes may still be open.
     mtu_rounds: BTreeSet<PathId>,

@@ -29,16 +29,24 @@ const COMMON_SIZES: [u32; 5] = [1408, SAFE_MTU, 1000, 500, MIN_INNER_MTU];
 /// The queue in which a path waits for its next round. Smaller values are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MtuPriority {
+    /// Containers may be limited to the safe size until the round has a result.
+    Limited,
     /// There is evidence that containers do not use the right size.
     Urgent,
-    /// Containers use the path, or will be limited to the safe size if they do.
+    /// Containers use the path.
     Active,
     New,
     Routine,
 }
 
 impl MtuPriority {
-    pub const ALL: [Self; 4] = [Self::Urgent, Self::Active, Self::New, Self::Routine];
+    pub const ALL: [Self; 5] = [
+        Self::Limited,
+        Self::Urgent,
+        Self::Active,
+        Self::New,
+        Self::Routine,
+    ];
 }
 
 /// The question that a round answers.
@@ -93,7 +101,7 @@ impl MtuSearch {
     pub fn from_safe_size(now: Instant, endpoint_mtu: u32) -> Self {
         Self {
             step: Step::Search,
-            next_round: (MtuPriority::Active, now),
+            next_round: (MtuPriority::Limited, now),
             ..Self::new(now, endpoint_mtu, None)
         }
     }

@@ -176,6 +176,7 @@ impl PathState {
         self.history.on_sent();
         self.postpone(match self.history.reachable {
             Some(false) => now + BLOCKED_PROBE_INTERVAL,
+            None if !self.history.is_judged(now) => now + TICK_INTERVAL,
             _ => now + MISS_INTERVAL,
         });
     }

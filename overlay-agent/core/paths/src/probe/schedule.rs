@@ -31,6 +31,9 @@ const MIN_ACTIVE_BYTE_RATE: u32 = 25;
 const MAX_ACTIVE_BYTE_RATE: u32 = 2000;
 /// The burst capacity of that budget, in bytes. One half is enough to lower a limit.
 const ACTIVE_BURST_BYTES: u32 = 64_000;
+/// The budget for the first round of each path that starts at the safe size, in bytes per second.
+/// It is enough for one such round per tick.
+const LIMITED_BYTE_RATE: u32 = 12_000;
 
 /// Maximum number of paths to backends that take their turn in one round.
 pub(super) const MAX_BACKEND_TURNS: usize = 256;
@@ -65,6 +68,7 @@ pub(super) struct Budgets {
     small: ByteBudget,
     large: ByteBudget,
     active: ByteBudget,
+    limited: ByteBudget,
     refilled_at: Option<Instant>,
 }
 
@@ -74,6 +78,7 @@ impl Default for Budgets {
             small: ByteBudget::full(SMALL_BURST_BYTES),
             large: ByteBudget::full(LARGE_BURST_BYTES),
             active: ByteBudget::full(ACTIVE_BURST_BYTES),
+            limited: ByteBudget::full(ACTIVE_BURST_BYTES),
             refilled_at: None,
         }
     }
@@ -93,10 +98,12 @@ impl Budgets {
         let active = ACTIVE_BYTE_RATE / paths.max(1);
         let active = active.clamp(MIN_ACTIVE_BYTE_RATE, MAX_ACTIVE_BYTE_RATE);
         self.active.refill(active, elapsed);
+        self.limited.refill(LIMITED_BYTE_RATE, elapsed);
     }
 
     fn try_consume_for_mtu(&mut self, priority: MtuPriority, bytes: u32) -> bool {
         match priority {
+            MtuPriority::Limited => self.limited.try_consume(bytes, 0),
             MtuPriority::Urgent => {
                 self.active.try_consume(bytes, 0) || self.large.try_consume(bytes, 0)
             }

@@ -77,6 +77,30 @@ fn new_path_across_nat_leaves_the_safe_size_within_three_ticks() {
 }
 
 #[test]
+fn native_paths_are_measured_at_once_when_the_cluster_starts_to_span_sites() {
+    let mut sim = Simulation::new(5, &[PathKind::Plain]);
+    sim.add_routes();
+    sim.link(plain(index(2))).mtu = Some(1442);
+    sim.prober.set_spans_sites(sim.now(), true);
+    sim.run(3);
+    let limits = sim.prober.measured_mtus().values().map(|it| it.limit);
+    assert_eq!(Vec::from_iter(limits), [Some(1442), None, None, None, None]);
+}
+
+#[test]
+fn only_encrypted_paths_of_a_small_cluster_are_probed_early_and_without_counting_loss() {
+    for (peers, expected) in [(1, [0, 1, 1]), (6, [0, 0, 0])] {
+        let mut sim = Simulation::new(peers, &PathKind::ALL);
+        sim.add_routes();
+        sim.link(udp_path()).blocked = true;
+        assert_eq!(expected.map(|_| sim.tick().probes.len()), expected);
+        sim.link(udp_path()).blocked = false;
+        sim.run(3);
+        assert_eq!(sim.report(udp_path()).loss, Some(0));
+    }
+}
+
+#[test]
 fn any_mtu_is_found_within_a_few_ticks_and_no_estimate_exceeds_it() {
     for mtu in (100..=UDP_MTU).step_by(7) {
         let mut sim = Simulation::across_nat(mtu);
@@ -191,7 +215,7 @@ fn shrunken_path_with_traffic_is_limited_before_the_sixth_tcp_retransmission() {
         // Small packets keep passing, so only the checks can notice the change.
         (sim.link(path).traffic, sim.link(path).packet_size) = (50, 200);
         sim.run(120 + offset);
-        assert_eq!(sim.measured(path), None);
+        assert_eq!(sim.measured(path).map(|it| it.limit), Some(None));
         let took = sim.shrink(path, mtu);
         assert!(took <= 12, "{took} s for {mtu} bytes");
     }
