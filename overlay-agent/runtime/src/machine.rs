@@ -155,6 +155,13 @@ impl SharedMachine {
                 self.queues.pending().routes = Some(routes);
                 self.queues.routes_changed.notify_one();
             }
+            NodeAction::Reconnect { peer, is_manager } => {
+                self.queues.calls.end_backoff(peer);
+                self.queues.calls.reconnect(peer);
+                if is_manager {
+                    self.upstream.reconnect();
+                }
+            }
             NodeAction::Sync { peer, address } => {
                 if !self.queues.calls.push(peer, address, PeerCall::Sync) {
                     self.record_dropped_sync(peer);

@@ -744,6 +744,8 @@ impl Simulation {
             }
             NodeAction::SendProbe(probe) => self.send_probe(number, probe),
             NodeAction::Routes(routes) => self.hosts[number].disk.routes = routes,
+            // The simulated connections last for one request.
+            NodeAction::Reconnect { .. } => {}
             NodeAction::LookUp(name) => self.start_lookup(number, name),
             NodeAction::SaveGeneration(generation) => {
                 let host = &mut self.hosts[number];

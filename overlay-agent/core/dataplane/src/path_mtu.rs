@@ -21,6 +21,8 @@ use super::{
 pub const SAFE_MTU: u32 = MIN_INNER_MTU_IPV6;
 /// A larger MTU shows that the route stays within a network whose routers are configured for it.
 const INTERNET_MTU: u32 = 1500;
+/// With more peers, native paths start at their full size, because measuring them all takes minutes.
+const MAX_PEERS_FOR_SAFE_START: usize = 32;
 
 /// Identifies the way that a path takes. A measurement is valid for one such route.
 ///
@@ -128,7 +130,9 @@ pub fn path_mtus(desired: &DataPlane, measured: &MeasuredMtus) -> BTreeMap<PeerI
         };
         let known = PathMtu {
             limit,
-            is_unmeasured: desired.spans_sites && !is_measured,
+            is_unmeasured: desired.spans_sites
+                && !is_measured
+                && (peer.udp.is_some() || desired.peers.len() <= MAX_PEERS_FOR_SAFE_START),
         };
         (peer.index, known)
     });

@@ -23,6 +23,8 @@ pub enum NodeAction {
     LookUp(String),
     /// Use these routes for new control connections, and persist them.
     Routes(StoredRoutes),
+    /// Replace the connections to this member, because its path has recovered from a failure.
+    Reconnect { peer: NodeId, is_manager: bool },
     /// Run an anti-entropy exchange with this member, starting with
     /// [`NodeMachine::start_sync`](super::NodeMachine::start_sync).
     Sync { peer: NodeId, address: SocketAddr },

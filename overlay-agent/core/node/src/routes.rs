@@ -217,13 +217,13 @@ impl NodeMachine {
     /// records can hold the new addresses of further nodes, and gossip contacts a node that is down
     /// only every few seconds.
     fn catch_up_with(&mut self, peer: NodeId, now: Instant) {
-        let Some(member) = self.view.peers.get(&peer).filter(|_| self.spans_sites()) else {
+        let is_routed = self.spans_sites() || self.traversal.routes().contains_key(&peer);
+        let Some(member) = self.view.peers.get(&peer).filter(|_| is_routed) else {
             return;
         };
         let is_manager = member.role == Role::Manager;
-        if is_manager {
-            self.actions.push(NodeAction::PullView);
-        }
+        self.actions
+            .push(NodeAction::Reconnect { peer, is_manager });
         if is_manager || (!self.up_nodes.contains(&peer) && self.next_catch_up <= now) {
             self.next_catch_up = now + CATCH_UP_INTERVAL;
             let address = member.contact.control;

@@ -48,8 +48,11 @@ pub(super) fn save_join_addresses(
 ) -> Result<(), ApiError> {
     let managers = view.peers.iter();
     let managers = managers.filter(|(node, it)| it.role == Role::Manager && **node != view.node);
-    let listed = Vec::from_iter(managers.map(|(_, it)| it.contact.control));
-    let unlisted = addresses.iter().filter(|it| !listed.contains(it));
+    let managers = Vec::from_iter(managers);
+    let listed = Vec::from_iter(managers.iter().map(|(_, it)| it.contact.control));
+    // A manager with a placeholder has the listed address of a node in another site.
+    let is_shared = (managers.iter()).any(|(node, it)| it.contact.is_placeholder(node));
+    let unlisted = (addresses.iter()).filter(|it| is_shared || !listed.contains(it));
     let unlisted = Vec::from_iter(unlisted.map(|it| HostPort::from(*it)));
     if listed.is_empty() || unlisted.is_empty() {
         return Ok(());

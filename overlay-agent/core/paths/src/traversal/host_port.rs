@@ -43,6 +43,13 @@ impl HostPort {
         }
     }
 
+    pub const fn port(&self) -> u16 {
+        match self {
+            Self::Address(address) => address.port(),
+            Self::Name(_, port) => *port,
+        }
+    }
+
     /// Replaces port 0 with `control_port`.
     #[must_use]
     pub fn or_port(mut self, control_port: u16) -> Self {

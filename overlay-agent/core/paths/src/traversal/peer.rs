@@ -15,6 +15,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a request can be answered.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PENDING: usize = 64;
+const MAX_LEARNED: usize = 4;
+/// Changed addresses restart hole punching at most once in this time, after an initial burst. A
+/// member that keeps changing this node's row could otherwise hold back every attempt.
+const RESTART_INTERVAL: Duration = Duration::from_secs(10);
+const RESTART_BURST: u32 = 10;
 /// How long the current or the private address may take to respond after another address has.
 const SWITCH_DELAY: Duration = Duration::from_secs(1);
 /// The interval at which a pair in UDP tests its other candidates and unsolicited requests again.
@@ -79,11 +84,13 @@ pub(super) struct PeerSearch {
     pub is_dual_stack: bool,
     /// When the path last failed, or either node's addresses last changed.
     pub attempt_start: Instant,
+    /// When the full burst of restarts is available again.
+    restarts_repaid_at: Instant,
     started: Instant,
     /// The number of rounds that have tested IPv4 since a direct IPv6 address was selected.
     ipv4_rounds: u8,
-    /// The source of the peer's latest request, and when a request was last sent there.
-    pub learned: Option<(SocketAddr, Instant)>,
+    /// The sources of the peer's latest requests, and when a request was last sent to each.
+    pub learned: Vec<(SocketAddr, Instant)>,
     /// The number of rounds since the selected address last responded.
     misses: u32,
     pub fallback: Fallback,
@@ -143,7 +150,11 @@ impl PeerSearch {
 
     /// Tests all candidates at `at`, because they have changed.
     pub fn recheck(&mut self, at: Instant) {
-        (self.next_recheck, self.attempt_start) = (at, at);
+        self.next_recheck = at;
+        if self.restarts_repaid_at <= at + RESTART_INTERVAL * RESTART_BURST {
+            self.restarts_repaid_at = self.restarts_repaid_at.max(at) + RESTART_INTERVAL;
+            self.attempt_start = at;
+        }
         self.misses = self.misses.min(2);
         self.probe_by(at);
     }
@@ -202,12 +213,15 @@ impl PeerSearch {
 
     /// Notes the source of a new request. Returns whether to send a request to that address.
     pub fn learn(&mut self, from: SocketAddr, now: Instant) -> bool {
-        let is_recent = |(address, at)| address == from && now.since(at) < REPLY_TIMEOUT;
+        let is_recent = |&(address, at): &_| address == from && now.since(at) < REPLY_TIMEOUT;
         let is_selected = self.selected.is_some_and(|it| it.address == from);
-        if is_selected || self.learned.is_some_and(is_recent) {
+        if is_selected || self.learned.iter().any(is_recent) {
             return false;
         }
-        self.learned = Some((from, now));
+        if self.learned.len() == MAX_LEARNED {
+            self.learned.remove(0);
+        }
+        self.learned.push((from, now));
         self.probe_by(now + RETRY_DELAY);
         true
     }

@@ -81,10 +81,18 @@ impl StoredRoutes {
         }];
         let found = route.and_then(|route| route.address);
         let mut others = Vec::from_iter(found);
-        others.extend(self.alternatives.get(node).into_iter().flatten());
-        // The node connects to its managers before its first probe.
-        if is_manager && found.is_none() && !self.alternatives.contains_key(node) {
-            others.extend(self.all_join_hosts().iter().filter_map(HostPort::address));
+        if is_manager {
+            others.extend(self.alternatives.get(node).into_iter().flatten());
+            let join_hosts = self.all_join_hosts();
+            // The node connects to its managers before its first probe.
+            if found.is_none() && !self.alternatives.contains_key(node) {
+                others.extend(join_hosts.iter().filter_map(HostPort::address));
+            }
+            // The router may forward only the port through which this node has joined.
+            if let Some(public) = route.and_then(PeerRoute::translated_address) {
+                let ports = join_hosts.iter().map(HostPort::port).filter(|it| *it != 0);
+                others.extend(ports.map(|port| SocketAddr::new(public.ip(), port)));
+            }
         }
         for address in others {
             if !addresses.contains(&address) {

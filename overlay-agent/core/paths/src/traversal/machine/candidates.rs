@@ -73,9 +73,10 @@ impl Traversal {
         if !member.contact.is_placeholder(node) {
             candidates.push(listed);
             // A dual-stack peer of release 0.5 would not follow to its second family.
+            let is_old = member.contact.software.to_string().starts_with("0.5.");
             if self.source_for(listed).is_none()
                 || self.compares_families(node)
-                || (with_fallbacks && search.selected.is_none())
+                || (with_fallbacks && search.selected.is_none() && !is_old)
             {
                 let vteps = member.contact.vteps.iter();
                 candidates.extend(vteps.map(|ip| SocketAddr::new(ip, listed.port())));
@@ -90,12 +91,13 @@ impl Traversal {
                 }
             }
         }
-        candidates.extend(search.learned.map(|(address, _)| address));
+        candidates.extend(search.learned.last().map(|(address, _)| *address));
         let others = self.managers.iter().filter(|it| *it != node);
         let others = Vec::from_iter(others.filter_map(|it| self.members.get(it)));
         candidates.retain(|it| {
             // A peer in another site can have the private address of a manager.
             let is_other_manager = self.managers.contains(node)
+                && !member.contact.is_placeholder(node)
                 && !self.announced.contains_key(node)
                 && others.iter().any(|other| other.contact.control == *it);
             is_usable(*it, self.vxlan_port) && !self.is_own_address(*it) && !is_other_manager

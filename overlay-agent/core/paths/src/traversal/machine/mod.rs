@@ -206,7 +206,9 @@ impl Traversal {
             if has_moved && selected.is_none_or(|it| !it.is_translated) {
                 self.remove_search(node);
             }
-            if self.searches_all || is_manager {
+            let is_other_family = self.source_for(member.contact.control).is_none()
+                && !member.contact.is_placeholder(&node);
+            if self.searches_all || is_manager || is_other_family {
                 self.ensure_search(node, start);
                 start = start + SEARCH_SPACING;
             }
@@ -306,9 +308,11 @@ impl Traversal {
         &self.own_row
     }
 
-    /// Whether this node is a worker that no peer has reached with an unsolicited request.
+    /// Whether this node is a worker without a forwarded port, as far as it knows.
     fn may_be_hidden(&self) -> bool {
-        self.open_to.is_empty() && !self.managers.contains(&self.local)
+        self.open_to.is_empty()
+            && self.configured.is_empty()
+            && !self.managers.contains(&self.local)
     }
 
     fn own_port(&self) -> u16 {
@@ -368,7 +372,7 @@ impl Traversal {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// Removes and returns the peers that respond again after their path had failed.
+    /// Removes and returns the peers that respond again, or at another address, after a failure.
     pub fn take_recovered(&mut self) -> Vec<NodeId> {
         std::mem::take(&mut self.recovered)
     }
@@ -393,7 +397,9 @@ impl Traversal {
         if self.trusted.is_some() && !spans_sites {
             self.set_trusted(None);
         }
-        let is_needed = self.policy == TransportPolicy::Udp || spans_sites;
+        let is_needed = self.policy == TransportPolicy::Udp
+            || spans_sites
+            || self.managers.iter().any(|it| self.uses_other_family(it));
         if self.searches_all || !is_needed || self.members.is_empty() {
             return;
         }
@@ -404,6 +410,13 @@ impl Traversal {
             self.ensure_search(node, start);
             start = start + SEARCH_SPACING;
         }
+    }
+
+    /// Whether `node` responds in another IP family than that of its control address.
+    fn uses_other_family(&self, node: &NodeId) -> bool {
+        let selected = self.searches.get(node).and_then(|it| it.selected);
+        (selected.zip(self.members.get(node)))
+            .is_some_and(|(it, member)| it.address.is_ipv4() != member.contact.control.is_ipv4())
     }
 
     fn ensure_search(&mut self, node: NodeId, start: Instant) {
@@ -435,9 +448,13 @@ impl Traversal {
                 self.timers.remove(&(at, node));
             }
             let is_lost = |it: &PeerSearch| it.is_silent || it.is_unreachable;
-            let was_lost = is_lost(search);
+            let address = |it: &PeerSearch| it.selected.map(|it| it.address);
+            let (was_lost, before) = (is_lost(search), address(search));
             let result = change(search);
-            if was_lost && !is_lost(search) {
+            let has_moved = before
+                .zip(address(search))
+                .is_some_and(|(old, new)| old != new);
+            if has_moved || (was_lost && !is_lost(search)) {
                 self.recovered.push(node);
             }
             self.timers.extend(search.deadline().map(|at| (at, node)));

@@ -149,7 +149,6 @@ impl Traversal {
         if !is_new || probe.kind != ProbeKind::Request {
             return;
         }
-        self.observe(node, probe.sent_to, now);
         if self.update_search(node, |search| search.learn(from, now)) == Some(true) {
             self.send_request(node, from, ProbeKind::Request, None, now);
         }
@@ -172,7 +171,7 @@ impl Traversal {
             self.update_search(node, |search| search.on_unsolicited_reply(from, now));
             return;
         }
-        self.observe(node, probe.sent_to, now);
+        self.observe(node, from, probe.sent_to, now);
         let found = Selection {
             address: from,
             is_translated: !is_own_address
@@ -212,12 +211,20 @@ impl Traversal {
         accepted == Some(true)
     }
 
-    /// Records the address at which a peer sees this node.
-    fn observe(&mut self, node: NodeId, mut address: SocketAddr, now: Instant) {
+    /// Records the address at which a peer sees this node, according to its reply from `from`.
+    ///
+    /// A report that changed with each candidate would change this node's row in every recheck.
+    /// Without NAT, a reply that has crossed a load balancer must not cause a row at all.
+    fn observe(&mut self, node: NodeId, from: SocketAddr, mut address: SocketAddr, now: Instant) {
         if self.own_ips().any(|ip| ip == address.ip()) {
             self.has_changed |= self.observed.withdraw(node, now);
-        } else if is_usable(address, self.vxlan_port) {
-            if address.port() == self.own_port() {
+            return;
+        }
+        let selected = self.searches.get(&node).and_then(|it| it.selected);
+        let translated = selected.filter(|it| it.is_translated);
+        let counts = translated.map_or(self.spans_sites(), |it| it.address == from);
+        if counts && is_usable(address, self.vxlan_port) {
+            if translated.is_none() || address.port() == self.own_port() {
                 address.set_port(0);
             }
             let is_manager = self.managers.contains(&node);

@@ -122,7 +122,10 @@ impl Traversal {
     /// after a failure.
     pub(super) fn compares_families(&self, node: &NodeId) -> bool {
         let search = self.searches.get(node);
-        search.is_some_and(|it| it.is_dual_stack && (it.has_failed || self.spans_sites()))
+        search.is_some_and(|it| {
+            it.is_dual_stack
+                && (it.has_failed || self.spans_sites() || self.uses_other_family(node))
+        })
     }
 
     /// Returns the time between two rounds while `node` responds, or `None` if it needs no more.
@@ -133,16 +136,20 @@ impl Traversal {
             (true, true) => (KEEPALIVE_SPACING * active).clamp(ACTIVE_KEEPALIVE, IDLE_KEEPALIVE),
             (true, false) => IDLE_KEEPALIVE,
             // Between sites, a private address stops working when a VPN ends.
-            (false, _) if !self.spans_sites() => return None,
+            (false, _) if !self.may_move(node) => return None,
             (false, true) => (ESP_KEEPALIVE_SPACING * active).max(ACTIVE_KEEPALIVE),
             (false, false) => (ESP_KEEPALIVE_SPACING * members).max(IDLE_KEEPALIVE),
         })
     }
 
+    /// Whether this node may know another address at which to find `node`.
+    fn may_move(&self, node: &NodeId) -> bool {
+        self.spans_sites() || (self.managers.contains(node) && !self.join_hosts.is_empty())
+    }
+
     /// Returns the longest time between two rounds while `node` does not respond.
     fn max_retry_delay(&self, node: &NodeId) -> Duration {
-        let may_have_moved = self.spans_sites() || !self.join_hosts.is_empty();
-        match self.managers.contains(node) && may_have_moved {
+        match self.managers.contains(node) && self.may_move(node) {
             true => ACTIVE_KEEPALIVE,
             false => self.keepalive(node, true).unwrap_or(IDLE_KEEPALIVE),
         }

@@ -93,7 +93,8 @@ fn tcp_tries_the_current_address_of_a_manager_that_answers_no_probes() {
     network.run(20);
     let listed = network.view.peers[&id(1)].contact.control;
     let addresses = |it: &Network| it.nodes[&2].stored().tcp_addresses(&id(1), listed, true);
-    assert_eq!(addresses(&network), [(network.public_ip(1), PORT).into()]);
+    let forwarded = [PORT, 7791].map(|port| (network.public_ip(1), port).into());
+    assert_eq!(addresses(&network), forwarded);
     network.down = Some(1);
     network.router(1).change_address();
     network.run(15);
@@ -155,4 +156,20 @@ fn single_stack_worker_reaches_the_second_family_of_its_manager() {
     }
     network.expect_path(1, 2, 2);
     assert_eq!(network.reasons(1, 2), [RouteReason::Direct; 2]);
+}
+
+#[test]
+fn join_address_of_a_restarted_manager_adds_no_site_to_a_flat_cluster() {
+    let mut network = Network::new(&[1, 2].map(|n| host(n, n, Nat::OneToOne)));
+    network.internet.vpns.insert((1, 2));
+    network.run(10);
+    network.down = Some(1);
+    network.run(30);
+    network.down = None;
+    network.start(1, 2, &StoredRoutes::default());
+    network.run(200);
+    assert!(network.nodes.values().all(|it| !it.spans_sites()));
+    network.internet.vpns.clear();
+    network.expect_path(1, 2, 25);
+    assert_eq!(network.node(2).take_recovered().len(), 2);
 }
