@@ -58,9 +58,8 @@ impl Simulation {
     pub(crate) fn finish_lookup(&mut self, number: usize, name: &str) {
         if let (Some(internet), Some(machine)) = (&self.internet, &mut self.hosts[number].machine) {
             let is_online = internet.routers[&internet.hosts[&number].0].is_online;
-            let found = is_online
-                .then(|| internet.resolve(name))
-                .unwrap_or_default();
+            let mut found = internet.resolve(name);
+            found.retain(|_| is_online);
             machine.handle_lookup(name, &found, self.now, &mut self.rng);
             self.process_actions(number);
         }

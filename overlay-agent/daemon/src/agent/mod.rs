@@ -84,7 +84,7 @@ mod supervisor;
 mod system;
 mod unpublished_ports;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use overlay_node::plan::HostSettings;
 use overlay_paths::traversal::HostPort;
