@@ -299,6 +299,8 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
         Ok(())
     })?;
     host.ip("route delete prohibit 10.0.9.0/24 table 7")?;
+    // The agent's rule must be back, or its absence would not show that the agent saw the next route.
+    check_ports(router, (far[0].0, routers[0]), a)?;
 
     // So does a wider reject route, and a later reject rule if the table has no matching route.
     let check_blocked = || {

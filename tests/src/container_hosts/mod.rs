@@ -172,11 +172,18 @@ impl DockerHosts {
     /// Runs `docker` on a node and returns its standard output without trailing whitespace. Fails
     /// unless the command succeeds.
     pub fn docker(&self, node: u32, arguments: &[&str]) -> Result<String> {
+        let mut output = self.docker_output(node, arguments)?;
+        // Swarm rejects an update if it has changed the object since the CLI read it.
+        for _ in 0..5 {
+            if output.stderr.contains("update out of sequence") {
+                output = self.docker_output(node, arguments)?;
+            }
+        }
         let Output {
             status,
             stdout,
             stderr,
-        } = self.docker_output(node, arguments)?;
+        } = output;
         ensure!(
             status.success(),
             "`docker {}` on node {node} exited with {status}: {stderr}",
