@@ -23,6 +23,7 @@ mod keys;
 pub mod kubernetes;
 mod local_endpoints;
 mod members;
+mod missed_records;
 mod node_rows;
 mod pending_validation;
 pub mod plan;
@@ -120,6 +121,8 @@ pub struct NodeMachine {
     traversal: Traversal,
     /// The earliest time of the next anti-entropy exchange that a recovered path causes.
     next_catch_up: Instant,
+    /// The earliest time of the next anti-entropy exchange that a missing path causes.
+    next_poll: Instant,
     /// The topology's peers as last passed to `traversal`.
     active_peers: SharedMap<PeerIndex, TopologyPeer>,
     rotation: Rotation,
@@ -293,6 +296,7 @@ impl NodeMachine {
             paired: SharedMap::new(),
             revision: 0,
             next_catch_up: now,
+            next_poll: now,
             validation,
             topology_changed: false,
             pairs_changed: true,

@@ -32,6 +32,7 @@ impl NodeMachine {
             self.handle_gossip_actions(actions, now);
         }
         (self.traversal).advance(now, |node| self.up_nodes.contains(node));
+        self.poll_records(now);
         self.rotation.handle_timeout(now);
         self.expire_restored(now);
         self.advance_policies(now);

@@ -22,9 +22,6 @@ use rand::CryptoRng;
 
 use super::{NodeAction, NodeMachine, plan};
 
-/// The minimum time between two anti-entropy exchanges with workers whose paths have recovered.
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(500);
-
 impl NodeMachine {
     /// Continues with the routes of the previous agent process. Call it before [`Self::announce`].
     /// `private` is this host's address if the member list has a different one.
@@ -194,6 +191,7 @@ impl NodeMachine {
         };
         // Ignore a failure: the other nodes would reject the records of a removed node anyway.
         if let Ok(actions) = self.gossip.publish(now, RecordBody::Row(row)) {
+            self.next_poll = now;
             self.handle_gossip_actions(actions, now);
         }
     }
@@ -210,24 +208,6 @@ impl NodeMachine {
         }
         for peer in self.traversal.take_recovered() {
             self.catch_up_with(peer, now);
-        }
-    }
-
-    /// Fetches the changes that this node has missed while it had no path to `peer`. The peer's
-    /// records can hold the new addresses of further nodes, and gossip contacts a node that is down
-    /// only every few seconds.
-    fn catch_up_with(&mut self, peer: NodeId, now: Instant) {
-        let is_routed = self.spans_sites() || self.traversal.routes().contains_key(&peer);
-        let Some(member) = self.view.peers.get(&peer).filter(|_| is_routed) else {
-            return;
-        };
-        let is_manager = member.role == Role::Manager;
-        self.actions
-            .push(NodeAction::Reconnect { peer, is_manager });
-        if is_manager || (!self.up_nodes.contains(&peer) && self.next_catch_up <= now) {
-            self.next_catch_up = now + CATCH_UP_INTERVAL;
-            let address = member.contact.control;
-            self.actions.push(NodeAction::Sync { peer, address });
         }
     }
 

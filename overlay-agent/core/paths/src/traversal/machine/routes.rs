@@ -108,6 +108,16 @@ impl Traversal {
         self.silent.iter().copied()
     }
 
+    /// Whether any member has no route, or a route that has stopped responding.
+    pub fn lacks_a_path(&self) -> bool {
+        !self.table.no_path.is_empty() || !self.silent.is_empty()
+    }
+
+    /// Whether `node` answers route probes.
+    pub fn responds(&self, node: &NodeId) -> bool {
+        (self.searches.get(node)).is_some_and(|it| it.selected.is_some() && !it.is_silent)
+    }
+
     pub(super) fn uses_udp(&self, node: &NodeId) -> bool {
         let route = self.table.routes.get(node);
         route.is_some_and(|it| it.address.is_some() && it.transport == Transport::Udp)
