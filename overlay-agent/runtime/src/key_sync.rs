@@ -56,8 +56,8 @@ pub(super) async fn pull_secrets(
             continue;
         }
         tokio::select! {
-            () = search.ask_managers() => {}
-            () = search.ask_members(&reporter) => {}
+            () = search.fetch_from_managers() => {}
+            () = search.fetch_from_members(&reporter) => {}
         }
     }
 }
@@ -75,7 +75,7 @@ impl SecretSearch<'_> {
         self.machine.read(|machine| machine.missing_secrets())
     }
 
-    async fn ask_managers(&self) {
+    async fn fetch_from_managers(&self) {
         let mut backoff = RETRY_BACKOFF;
         loop {
             let requested = self.missing();
@@ -112,7 +112,7 @@ impl SecretSearch<'_> {
         }
     }
 
-    async fn ask_members(&self, reporter: &Reporter) {
+    async fn fetch_from_members(&self, reporter: &Reporter) {
         let (started, mut backoff) = (Instant::now(), MEMBER_BACKOFF);
         let mut round = 0;
         sleep(MEMBER_DELAY).await;
@@ -137,7 +137,7 @@ impl SecretSearch<'_> {
         let mut requests = FuturesUnordered::new();
         let mut delay = Duration::ZERO;
         for &(node, address) in sources {
-            requests.push(self.ask_member(node, address, delay));
+            requests.push(self.query_member(node, address, delay));
             delay += MEMBER_REQUEST_INTERVAL;
         }
         let mut responses = Vec::new();
@@ -160,7 +160,7 @@ impl SecretSearch<'_> {
 
     /// Sends one request after `delay`. A rejection never counts as an eviction, because only a
     /// manager may report one.
-    async fn ask_member(
+    async fn query_member(
         &self,
         node: NodeId,
         address: SocketAddr,

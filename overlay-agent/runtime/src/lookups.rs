@@ -23,7 +23,7 @@ pub(super) async fn run(machine: Arc<SharedMachine>, queues: Arc<ActionQueues>) 
                 break;
             };
             if names.insert(name.clone()) {
-                running.push(look_up(name));
+                running.push(resolve(name));
             }
         }
         tokio::select! {
@@ -38,7 +38,7 @@ pub(super) async fn run(machine: Arc<SharedMachine>, queues: Arc<ActionQueues>) 
 
 /// Uses its own thread, because an unreachable DNS server blocks a lookup for many seconds, and the
 /// agent's exit would wait for Tokio's blocking pool.
-async fn look_up(name: String) -> (String, Vec<IpAddr>) {
+async fn resolve(name: String) -> (String, Vec<IpAddr>) {
     let (sender, receiver) = oneshot::channel();
     let query = (name.clone(), 0);
     let _reported_below = thread::Builder::new()

@@ -161,7 +161,7 @@ impl Simulation {
             None if machine.epochs().live.contains(&name) => {
                 self.schedule(seconds(1), Event::PullSecrets(number, name));
                 if manager.is_none() {
-                    self.ask_members_for_secrets(number);
+                    self.fetch_secrets_from_members(number);
                 }
             }
             None => {

@@ -6,7 +6,7 @@ use crate::Simulation;
 
 impl Simulation {
     /// Runs one round of requests, which takes no time.
-    pub(crate) fn ask_members_for_secrets(&mut self, number: usize) {
+    pub(crate) fn fetch_secrets_from_members(&mut self, number: usize) {
         let Some(machine) = &self.hosts[number].machine else {
             return;
         };

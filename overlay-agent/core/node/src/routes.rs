@@ -119,7 +119,7 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Tells the time since the Unix epoch, by which two hidden nodes synchronize their probes.
+    /// Sets the time since the Unix epoch, by which two hidden nodes synchronize their probes.
     pub const fn set_wall_clock(&mut self, wall: Duration, now: Instant) {
         self.traversal.set_wall_clock(wall, now);
     }

@@ -1,6 +1,6 @@
 //! Opens the transport of a control connection on the route that the node has selected for a peer.
 
-use std::{net::SocketAddr, sync::OnceLock};
+use std::{net::SocketAddr, sync::OnceLock, time::Duration};
 
 use futures_util::future::select_ok;
 use overlay_cluster::{
@@ -13,7 +13,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
@@ -23,6 +23,12 @@ use super::{
     quic,
 };
 use crate::tls::server_name;
+
+/// The time after which a connection to a worker without NAT also tries QUIC.
+const QUIC_DELAY: Duration = Duration::from_secs(1);
+
+/// A stream, and the certificates of its peer.
+type Connected = (Box<dyn SecureStream>, Vec<CertificateDer<'static>>);
 
 /// An encrypted and authenticated byte stream to a peer.
 pub(super) trait SecureStream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -82,32 +88,56 @@ impl ControlClient {
         matches!(status, MemberStatus::Member { role, .. } if role == Role::Manager)
     }
 
-    /// Opens a stream for member requests. A manager always accepts TCP, but a worker behind NAT may
-    /// be reachable only over QUIC.
+    /// Opens a stream for member requests. A manager always accepts TCP, but a worker behind NAT or a
+    /// stateful firewall may be reachable only over QUIC.
     pub(super) async fn dial_member(
         &self,
         listed: SocketAddr,
         node: NodeId,
-    ) -> Result<(Box<dyn SecureStream>, Vec<CertificateDer<'static>>), ClientError> {
-        if let Some(address) = self.dialer.translated_address(&node)
-            && let Some(endpoint) = self.dialer.quic_endpoint()
-            && !self.is_manager(node)
-        {
-            let time = self.limits.handshake_timeout;
-            let connected = timeout(time, Box::pin(quic::connect(endpoint, address, node))).await;
-            let (stream, certificates) = connected
-                .map_err(|_| ClientError::Timeout {
-                    address,
-                    stage: "QUIC handshake",
-                    time,
-                })?
-                .map_err(|error| ClientError::Handshake { address, error })?;
-            return Ok((Box::new(stream), certificates));
+    ) -> Result<Connected, ClientError> {
+        let tcp = async {
+            let stream = self
+                .dial_tcp(&self.member, listed, node, self.limits)
+                .await?;
+            let certificates = peer_certificates(&stream);
+            Ok::<Connected, _>((Box::new(stream), certificates))
+        };
+        let route = self.dialer.routes().routes.get(&node).copied();
+        let route = route.filter(|_| !self.is_manager(node));
+        let Some((address, endpoint)) = route
+            .and_then(|it| it.address)
+            .zip(self.dialer.quic_endpoint())
+        else {
+            return tcp.await;
+        };
+        if route.is_some_and(|it| it.reason == RouteReason::Nat) {
+            return self.dial_quic(endpoint, address, node).await;
         }
-        let stream = self
-            .dial_tcp(&self.member, listed, node, self.limits)
-            .await?;
-        let certificates = peer_certificates(&stream);
+        let quic = async {
+            sleep(QUIC_DELAY).await;
+            self.dial_quic(endpoint, address, node).await
+        };
+        tokio::select! {
+            result = Box::pin(tcp) => result,
+            Ok(connected) = quic => Ok(connected),
+        }
+    }
+
+    async fn dial_quic(
+        &self,
+        endpoint: &quinn::Endpoint,
+        address: SocketAddr,
+        node: NodeId,
+    ) -> Result<Connected, ClientError> {
+        let time = self.limits.handshake_timeout;
+        let connected = timeout(time, Box::pin(quic::connect(endpoint, address, node))).await;
+        let (stream, certificates) = connected
+            .map_err(|_| ClientError::Timeout {
+                address,
+                stage: "QUIC handshake",
+                time,
+            })?
+            .map_err(|error| ClientError::Handshake { address, error })?;
         Ok((Box::new(stream), certificates))
     }
 

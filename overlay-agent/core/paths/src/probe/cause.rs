@@ -45,7 +45,7 @@ impl fmt::Display for WireProtocol {
     }
 }
 
-/// What is known about the cause of lost probes.
+/// The evidence for the cause of lost probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Evidence {
     /// The address may be outdated, the network may be down, or a filter may drop the packets.

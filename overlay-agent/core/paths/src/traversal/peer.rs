@@ -39,10 +39,17 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// The selection with the lower rank is better. Both nodes of a pair must choose the same IP
-    /// family, and ESP over IPv4 keeps GSO.
-    const fn rank(self) -> (bool, bool) {
-        (self.is_translated, self.address.is_ipv6())
+    /// Returns whether this selection is better than `other`. Both nodes of a pair must choose the
+    /// same IP family.
+    ///
+    /// Dual-stack nodes prefer IPv4 even through NAT. ESP over IPv4 keeps GSO, and an upgrade must
+    /// not move the tunnels of release 0.5.
+    fn is_better_than(self, other: Self, is_dual_stack: bool) -> bool {
+        let rank = |it: Self| {
+            let is_ipv6 = it.address.is_ipv6();
+            (is_ipv6 && is_dual_stack, it.is_translated, is_ipv6)
+        };
+        rank(self) < rank(other)
     }
 
     const fn is_direct_ipv6(self) -> bool {
@@ -326,7 +333,9 @@ impl PeerSearch {
                 keepalive = keepalive.or(Some(RECHECK_INTERVAL));
             }
             self.next_round = keepalive.map(|interval| now + interval);
-        } else if current.map_or(!found.is_translated, |it| found.rank() < it.rank()) {
+        } else if current.map_or(!found.is_translated, |it| {
+            found.is_better_than(it, self.is_dual_stack)
+        }) {
             self.select(found, now);
             self.last_reply = Some(now);
             self.fallback.on_udp_reply();
@@ -340,14 +349,14 @@ impl PeerSearch {
             self.misses = self.misses.min(1);
             self.probe_by(now);
         } else if let Some((best, _)) = &mut self.challenger
-            && found.rank() < best.rank()
+            && found.is_better_than(*best, self.is_dual_stack)
         {
             *best = found;
         }
     }
 
     fn select(&mut self, selection: Selection, now: Instant) {
-        // An IPv6 address replaces another selection only if IPv4 has no direct path.
+        // An IPv6 address replaces another selection only if IPv4 has no path.
         let is_ipv4_ruled_out = self.selected.replace(selection).is_some() && self.is_dual_stack;
         self.ipv4_rounds = ROUNDS_UNTIL_IPV6 * u8::from(is_ipv4_ruled_out);
         self.is_silent = false;

@@ -73,7 +73,7 @@ pub struct PeerRoute {
     /// Whether each SA lane has its own UDP source port.
     pub spreads_lanes: bool,
     /// Whether the tunnels use IPv6 although both nodes have an IPv4 address, because IPv4 has no
-    /// direct path.
+    /// path.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ipv6_only: bool,
 }

@@ -39,7 +39,7 @@ impl Traversal {
     }
 
     /// Looks up the names of a peer that does not respond.
-    pub(super) fn look_up_names(&mut self, node: &NodeId, with_fallbacks: bool, now: Instant) {
+    pub(super) fn refresh_names(&mut self, node: &NodeId, with_fallbacks: bool, now: Instant) {
         for host in Vec::from_iter(self.hosts(node, with_fallbacks)) {
             if let Some(name) = host.name() {
                 self.names.refresh(name, now);

@@ -28,7 +28,7 @@ impl Traversal {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Tells the time since the Unix epoch, by which two hidden nodes synchronize their attempts.
+    /// Sets the time since the Unix epoch, by which two hidden nodes synchronize their attempts.
     pub const fn set_wall_clock(&mut self, wall: Duration, now: Instant) {
         self.wall_offset = wall.saturating_sub(now.since_start());
     }
@@ -78,7 +78,7 @@ impl Traversal {
             return;
         };
         if round.is_failing {
-            self.look_up_names(&node, round.fallbacks, now);
+            self.refresh_names(&node, round.fallbacks, now);
         }
         if let Some(to) = selected.filter(|_| round.selected) {
             self.send_request(node, to, ProbeKind::Request, None, now);

@@ -118,25 +118,20 @@ fn pair_survives_the_end_of_a_long_vpn_and_returns_to_the_next_one() {
 }
 
 #[test]
-fn dual_stack_pair_uses_ipv6_only_while_ipv4_has_no_direct_path() {
-    let hosts = [(1, 1), (1, 2), (2, 3)].map(|(site, n)| Host {
-        ipv6: Some([0x2001, 0xdb8, 0, 0, 0, 0, 0, n.into()].into()),
-        ..host(site, n, Nat::OneToOne)
-    });
+fn dual_stack_pair_uses_ipv6_only_while_ipv4_has_no_path() {
+    let hosts =
+        [(1, Nat::OneToOne), (2, Nat::Symmetric), (3, Nat::Symmetric)].map(|(n, nat)| Host {
+            ipv6: Some([0x2001, 0xdb8, 0, 0, 0, 0, 0, n.into()].into()),
+            ..host(n, n, nat)
+        });
     let mut network = Network::new(&hosts);
-    network.node(1).set_settings(
-        TransportPolicy::Auto,
-        &["198.18.0.1".parse().unwrap()],
-        Instant::default(),
-    );
     let uses_ipv6 = |it: &Network, a, b| [it.route(a, b), it.route(b, a)].map(|it| it.is_ipv6_only);
     network.run(10);
     assert_eq!(uses_ipv6(&network, 1, 2), [false; 2]);
-    for near in [1, 2] {
-        assert_eq!(uses_ipv6(&network, near, 3), [true; 2]);
-        assert_eq!(network.route(near, 3).transport, Transport::Esp);
-    }
-    network.internet.vpns.insert((1, 2));
+    assert_eq!(network.reasons(1, 2), [RouteReason::Nat; 2]);
+    assert_eq!(uses_ipv6(&network, 2, 3), [true; 2]);
+    assert_eq!(network.route(2, 3).transport, Transport::Esp);
+    network.internet.vpns.insert((2, 3));
     network.run(70);
     assert_eq!(uses_ipv6(&network, 2, 3), [false; 2]);
 }
