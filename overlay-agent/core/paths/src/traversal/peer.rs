@@ -208,6 +208,11 @@ impl PeerSearch {
         }
     }
 
+    /// Returns the generation in the peer's latest probe, or 0 before the first probe.
+    pub const fn generation(&self) -> u64 {
+        self.last_sequence.0
+    }
+
     /// Returns whether a probe with this sequence is newer than all earlier ones, and records it.
     pub fn accept_sequence(&mut self, sequence: (u64, u64)) -> bool {
         if sequence.0 > self.last_sequence.0 {

@@ -372,7 +372,8 @@ impl Traversal {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// Removes and returns the peers that respond again, or at another address, after a failure.
+    /// Removes and returns the peers whose earlier connections are probably dead: those that respond
+    /// again after a failure, at another address, or from a new agent process.
     pub fn take_recovered(&mut self) -> Vec<NodeId> {
         std::mem::take(&mut self.recovered)
     }
@@ -450,11 +451,13 @@ impl Traversal {
             let is_lost = |it: &PeerSearch| it.is_silent || it.is_unreachable;
             let address = |it: &PeerSearch| it.selected.map(|it| it.address);
             let (was_lost, before) = (is_lost(search), address(search));
+            let generation = search.generation();
             let result = change(search);
+            let has_restarted = generation != 0 && generation != search.generation();
             let has_moved = before
                 .zip(address(search))
                 .is_some_and(|(old, new)| old != new);
-            if has_moved || (was_lost && !is_lost(search)) {
+            if has_moved || has_restarted || (was_lost && !is_lost(search)) {
                 self.recovered.push(node);
             }
             self.timers.extend(search.deadline().map(|at| (at, node)));

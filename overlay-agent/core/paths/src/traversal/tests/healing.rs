@@ -164,7 +164,18 @@ fn join_address_of_a_restarted_manager_adds_no_site_to_a_flat_cluster() {
     network.start(1, 2, &StoredRoutes::default());
     network.run(200);
     assert!(network.nodes.values().all(|it| !it.spans_sites()));
+    network.node(2).take_recovered();
     network.internet.vpns.clear();
     network.expect_path(1, 2, 25);
-    assert_eq!(network.node(2).take_recovered().len(), 2);
+    assert_eq!(network.node(2).take_recovered(), [id(1)]);
+}
+
+#[test]
+fn quick_restart_of_a_peer_ends_its_connections() {
+    let mut network = with_hidden_nodes();
+    network.node(1).take_recovered();
+    let stored = network.node(2).stored();
+    network.start(2, 2, &stored);
+    network.run(1);
+    assert_eq!(network.node(1).take_recovered(), [id(2)]);
 }
