@@ -74,6 +74,11 @@ impl NodeMachine {
         self.traversal.private_address()
     }
 
+    /// Whether `node` may be behind NAT, even if the search for its route has not finished.
+    pub fn may_be_translated(&self, node: &NodeId) -> bool {
+        self.traversal.has_unlisted_source(node)
+    }
+
     /// Whether a peer has proved that it is at `address`, which the member list may lack.
     pub fn is_routed_address(&self, address: SocketAddr) -> bool {
         self.traversal.listed_source(address).is_some()

@@ -334,7 +334,8 @@ pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result
 /// In a cluster with NAT, fails unless this node can open a TCP connection to `node`.
 async fn check_can_be_manager(runtime: &node::NodeRuntime, node: &Node) -> Result<(), ApiError> {
     let client = runtime.upstream.client();
-    if node.is_self || !client.dialer.has_site_routes() {
+    let may_be_translated = runtime.read(|machine| machine.may_be_translated(&node.id));
+    if node.is_self || !(may_be_translated || client.dialer.has_site_routes()) {
         return Ok(());
     }
     let started = Instant::now();

@@ -113,6 +113,13 @@ impl Traversal {
         !self.table.no_path.is_empty() || !self.silent.is_empty()
     }
 
+    /// Whether `node` has sent a probe from another address than its listed one.
+    pub fn has_unlisted_source(&self, node: &NodeId) -> bool {
+        let listed = self.members.get(node).map(|it| it.contact.control);
+        let sources = self.searches.get(node).map_or(&[][..], |it| &it.learned);
+        sources.iter().any(|(address, _)| Some(*address) != listed)
+    }
+
     /// Whether `node` answers route probes.
     pub fn responds(&self, node: &NodeId) -> bool {
         (self.searches.get(node)).is_some_and(|it| it.selected.is_some() && !it.is_silent)
