@@ -158,6 +158,12 @@ fn pairs_find_every_working_path_in_time() {
             let pause = ms(sim.rng.random_range(5_000..15_000));
             sim.run(pause);
         }
+        let knows_all = |sim: &mut Simulation| {
+            let mut machines = sim.hosts.iter().filter_map(|it| it.machine.as_ref());
+            machines.all(|it| it.gossip().membership().up().len() == SITES.len() - 1)
+        };
+        let is_known = sim.run_until(seconds(15), ms(500), knows_all);
+        assert!(is_known, "a running node is considered down: {history}");
     }
 }
 

@@ -324,6 +324,17 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions
     }
 
+    /// Requests the list of live members from `peer`, if this node considers any member down. A member
+    /// without a path to this node cannot announce its own return.
+    pub fn request_live_members(&mut self, now: Instant, peer: NodeId) -> Vec<GossipAction> {
+        let mut actions = Vec::new();
+        if !self.timers.down.is_empty() {
+            let effects = self.membership.announce_to(now, peer);
+            self.apply_effects(now, effects, &mut actions);
+        }
+        actions
+    }
+
     /// Processes a received datagram. A datagram that does not come from a member costs at most one
     /// check of the authentication tag.
     pub fn handle_datagram(
