@@ -12,6 +12,7 @@ use ed25519_dalek::SigningKey;
 use overlay_cluster::{
     id::Generation,
     identity::Role,
+    names::SoftwareVersion,
     replicated::view::ClusterView,
     testing::{id, peer, view},
 };
@@ -73,6 +74,7 @@ impl Network {
             let mut member = peer(n);
             member.role = if n == 1 { Role::Manager } else { Role::Worker };
             member.contact.vteps = [host.private].into_iter().chain(host.ipv6).collect();
+            member.contact.software = SoftwareVersion::new(env!("CARGO_PKG_VERSION")).unwrap();
             let internet = &mut network.internet;
             internet.routers.insert(host.site, Router::new(host.nat));
             internet.hosts.insert(n.into(), (host.site, host.private));
