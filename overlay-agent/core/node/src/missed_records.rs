@@ -55,7 +55,9 @@ impl NodeMachine {
         self.next_poll = now + (POLL_INTERVAL_PER_MEMBER * members).max(MIN_POLL_INTERVAL);
         let address = self.view.peers.get(&peer).map(|it| it.contact.control);
         (self.actions).extend(address.map(|address| NodeAction::Sync { peer, address }));
-        let actions = self.gossip.request_live_members(now, peer);
-        self.handle_gossip_actions(actions, now);
+        if self.members.managers.contains(&peer) {
+            let actions = self.gossip.request_live_members(now, peer);
+            self.handle_gossip_actions(actions, now);
+        }
     }
 }

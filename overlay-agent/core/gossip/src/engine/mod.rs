@@ -324,12 +324,12 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions
     }
 
-    /// Requests the list of live members from `peer`, if this node considers any member down. A member
+    /// Requests the list of live members from `manager`, if this node considers any member down. A member
     /// without a path to this node cannot announce its own return.
-    pub fn request_live_members(&mut self, now: Instant, peer: NodeId) -> Vec<GossipAction> {
+    pub fn request_live_members(&mut self, now: Instant, manager: NodeId) -> Vec<GossipAction> {
         let mut actions = Vec::new();
         if !self.timers.down.is_empty() {
-            let effects = self.membership.announce_to(now, peer);
+            let effects = self.membership.request_live_members(now, manager);
             self.apply_effects(now, effects, &mut actions);
         }
         actions

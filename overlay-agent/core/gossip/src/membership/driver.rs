@@ -67,6 +67,8 @@ pub struct GossipMembership {
     reannounce_limit: TokenBucket,
     /// The rounds that large records still need, in addition to those for the queue's length.
     extra_rounds: usize,
+    /// The member whose next list of live members overrides this node's own observations.
+    authority: Option<NodeId>,
 }
 
 struct FocaRuntime<'a> {
@@ -133,6 +135,7 @@ impl GossipMembership {
             down: BTreeSet::new(),
             reannounce_limit: TokenBucket::full(HINT_RATE, now),
             extra_rounds: 0,
+            authority: None,
         }
     }
 
@@ -212,6 +215,11 @@ impl GossipMembership {
         }
         self.update_identity(source);
         let local = *self.foca.identity();
+        let is_feed = message.header.message == Kind::Feed;
+        let overrides = self
+            .authority
+            .take_if(|it| is_feed && *it == sender)
+            .is_some();
         let known = &self.identities;
         message.members.retain(|member| {
             let id = member.id();
@@ -221,10 +229,17 @@ impl GossipMembership {
             let max_rejoined = known
                 .get(&id.node)
                 .map_or(0, |known| known.rejoined.saturating_add(MAX_REJOIN_ADVANCE));
-            id.rejoined <= max_rejoined && generation_of(id.node) == Some(id.generation)
+            (overrides || id.rejoined <= max_rejoined)
+                && generation_of(id.node) == Some(id.generation)
         });
         for member in &message.members {
             self.update_identity(*member.id());
+            // Foca never revives an identity that it has declared down.
+            if overrides && self.down.contains(&member.id().node) {
+                self.with_foca(now, &mut effects, |foca, runtime| {
+                    foca.handle_timer(Timer::RemoveDown(*member.id()), runtime)
+                });
+            }
         }
         let Ok(payload) = message.encode_without_records() else {
             return effects;
@@ -354,6 +369,12 @@ impl GossipMembership {
             });
         }
         effects
+    }
+
+    /// Requests the list of live members from `node`, which must have a path to all of them.
+    pub fn request_live_members(&mut self, now: Instant, node: NodeId) -> MembershipEffects {
+        self.authority = Some(node);
+        self.announce_to(now, node)
     }
 
     /// Notifies a few members that this node is shutting down, so that they need not wait for
