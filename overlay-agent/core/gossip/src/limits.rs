@@ -5,93 +5,31 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use overlay_primitives::time::Instant;
+use overlay_primitives::{
+    time::Instant,
+    token_bucket::{Rate, TokenBucket},
+};
 
 /// Maximum number of source addresses that have their own token bucket. Further sources are subject
 /// only to the total limits.
 pub const MAX_SOURCES: usize = 4096;
 
-/// The parameters of a token bucket: its refill rate and its capacity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rate {
-    pub per_second: u32,
-    pub burst: u32,
-}
-
 /// Rate limit for the datagrams from one source address. A busy node sends up to 85 datagrams per
 /// second to one member.
-pub const PER_SOURCE_RATE: Rate = Rate {
-    per_second: 200,
-    burst: 400,
-};
+pub const PER_SOURCE_RATE: Rate = Rate::per_second(200, 400);
 /// Combined rate limit for the datagrams from all addresses that appear in members' signed node
 /// records.
-pub const MEMBER_RATE: Rate = Rate {
-    per_second: 4000,
-    burst: 8000,
-};
+pub const MEMBER_RATE: Rate = Rate::per_second(4000, 8000);
 /// Combined rate limit for the datagrams from addresses that belong to no member. It is separate
 /// from [`MEMBER_RATE`], so that a flood from spoofed addresses cannot starve the members.
-pub const NON_MEMBER_RATE: Rate = Rate {
-    per_second: 200,
-    burst: 400,
-};
+pub const NON_MEMBER_RATE: Rate = Rate::per_second(200, 400);
 /// Rate limit for actions that are normally rare but that another host can trigger, such as
 /// reporting an unknown epoch found in an unauthenticated datagram header.
-pub const HINT_RATE: Rate = Rate {
-    per_second: 1,
-    burst: 4,
-};
+pub const HINT_RATE: Rate = Rate::per_second(1, 4);
 
 /// Rate limit for the anti-entropy requests of one member. Syncing 150,000 endpoints with labels
 /// takes about 2,000 requests.
-pub const SYNC_REQUEST_RATE: Rate = Rate {
-    per_second: 50,
-    burst: 2500,
-};
-
-#[derive(Debug, Clone)]
-pub struct TokenBucket {
-    rate: Rate,
-    /// The available tokens as a fixed-point number with 32 fractional bits.
-    tokens: u64,
-    last_refill: Instant,
-}
-
-impl TokenBucket {
-    pub const fn full(rate: Rate, now: Instant) -> Self {
-        Self {
-            rate,
-            tokens: (rate.burst as u64) << 32,
-            last_refill: now,
-        }
-    }
-
-    fn refill(&mut self, now: Instant) {
-        let elapsed = now.since(self.last_refill);
-        self.last_refill = self.last_refill.max(now);
-        let gained = (elapsed.as_nanos() << 32) / Duration::from_secs(1).as_nanos();
-        let gained = gained.saturating_mul(u128::from(self.rate.per_second));
-        let limit = u64::from(self.rate.burst) << 32;
-        self.tokens = u64::try_from(gained)
-            .unwrap_or(limit)
-            .saturating_add(self.tokens)
-            .min(limit);
-    }
-
-    /// Consumes one token. Returns `false` if no token is available.
-    pub fn try_acquire(&mut self, now: Instant) -> bool {
-        self.refill(now);
-        let rest = self.tokens.checked_sub(1 << 32);
-        self.tokens = rest.unwrap_or(self.tokens);
-        rest.is_some()
-    }
-
-    fn is_full(&mut self, now: Instant) -> bool {
-        self.refill(now);
-        self.tokens == u64::from(self.rate.burst) << 32
-    }
-}
+pub const SYNC_REQUEST_RATE: Rate = Rate::per_second(50, 2500);
 
 /// Rate-limits incoming gossip datagrams, per source address and in total.
 #[derive(Debug)]
@@ -152,27 +90,6 @@ mod tests {
 
     fn admitted(limiter: &mut DatagramLimiter, now: Instant, source: u32, is_member: bool) -> bool {
         limiter.admit(now, IpAddr::from(source.to_be_bytes()), is_member)
-    }
-
-    #[test]
-    fn bucket_allows_burst_then_steady_rate() {
-        let rate = Rate {
-            per_second: 10,
-            burst: 3,
-        };
-        let mut bucket = TokenBucket::full(rate, at(0));
-        let taken =
-            |bucket: &mut TokenBucket, now| (0..100).filter(|_| bucket.try_acquire(now)).count();
-        assert_eq!(taken(&mut bucket, at(0)), 3);
-        assert_eq!(taken(&mut bucket, at(99)), 0);
-        assert_eq!(taken(&mut bucket, at(101)), 1);
-        assert_eq!(taken(&mut bucket, at(60_000)), 3);
-        assert_eq!(
-            taken(&mut bucket, at(0)),
-            0,
-            "an earlier time must not refill the bucket"
-        );
-        assert_eq!(taken(&mut bucket, Instant::from_start(Duration::MAX)), 3);
     }
 
     #[test]

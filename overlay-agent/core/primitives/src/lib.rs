@@ -8,3 +8,4 @@ pub mod secret;
 pub mod shared_map;
 pub mod text;
 pub mod time;
+pub mod token_bucket;

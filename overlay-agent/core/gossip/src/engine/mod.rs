@@ -26,12 +26,12 @@ use std::{
 
 use ed25519_dalek::SigningKey;
 use overlay_cluster::id::{ClusterId, EpochName, Generation, NodeId};
-use overlay_primitives::{secret::Secret, time::Instant};
+use overlay_primitives::{secret::Secret, time::Instant, token_bucket::TokenBucket};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
     envelope::{BootNonce, EnvelopeOpener, EnvelopeSealer, EpochId, OpenError, SenderLookup},
-    limits::{DatagramLimiter, HINT_RATE, TokenBucket},
+    limits::{DatagramLimiter, HINT_RATE},
     member_keys::MemberKeyLookup,
     membership::{self, GossipIdentity, GossipMembership, LivenessHint, MembershipEffects},
     record::{RecordKey, SignedRecord},

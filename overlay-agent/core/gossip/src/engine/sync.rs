@@ -2,12 +2,12 @@
 //! responder.
 
 use overlay_cluster::id::NodeId;
-use overlay_primitives::time::Instant;
+use overlay_primitives::{time::Instant, token_bucket::TokenBucket};
 
 use super::{Gossip, GossipAction, RecordOutcome};
 use crate::{
     anti_entropy::{self, SyncError, SyncInitiator},
-    limits::{SYNC_REQUEST_RATE, TokenBucket},
+    limits::SYNC_REQUEST_RATE,
     member_keys::MemberKeyLookup,
     membership::MAX_BROADCASTS,
     record::SignedRecord,

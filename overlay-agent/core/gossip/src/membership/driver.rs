@@ -10,13 +10,13 @@ use foca::{
     Runtime, Timer,
 };
 use overlay_cluster::id::{Generation, NodeId};
-use overlay_primitives::time::Instant;
+use overlay_primitives::{time::Instant, token_bucket::TokenBucket};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{GossipIdentity, Message, config, wire::FocaCodec};
 use crate::{
     envelope::MAX_PAYLOAD_LEN,
-    limits::{HINT_RATE, TokenBucket},
+    limits::HINT_RATE,
     record::{RecordError, RecordKey, RecordVersion, SignedRecord},
 };
 

@@ -6,7 +6,10 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use overlay_primitives::time::Instant;
+use overlay_primitives::{
+    time::Instant,
+    token_bucket::{Rate, TokenBucket},
+};
 
 use super::{PeerRoute, RouteReason, Transport, fallback::Fallback};
 
@@ -16,10 +19,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PENDING: usize = 64;
 const MAX_LEARNED: usize = 4;
-/// Changed addresses restart hole punching at most once in this time, after an initial burst. A
-/// member that keeps changing this node's row could otherwise hold back every attempt.
-const RESTART_INTERVAL: Duration = Duration::from_secs(10);
-const RESTART_BURST: u32 = 10;
+/// Limits how often changed addresses restart hole punching. A member that keeps changing this
+/// node's row could otherwise hold back every attempt.
+const RESTART_RATE: Rate = Rate {
+    interval: Duration::from_secs(10),
+    burst: 11,
+};
 /// How long the current or the private address may take to respond after another address has.
 const SWITCH_DELAY: Duration = Duration::from_secs(1);
 /// The interval at which a pair in UDP tests its other candidates and unsolicited requests again.
@@ -91,8 +96,7 @@ pub(super) struct PeerSearch {
     pub is_dual_stack: bool,
     /// When the path last failed, or either node's addresses last changed.
     pub attempt_start: Instant,
-    /// When the full burst of restarts is available again.
-    restarts_repaid_at: Instant,
+    restart_limit: TokenBucket,
     started: Instant,
     /// The number of rounds that have tested IPv4 since a direct IPv6 address was selected.
     ipv4_rounds: u8,
@@ -121,6 +125,7 @@ impl PeerSearch {
         Self {
             started: start,
             attempt_start: start,
+            restart_limit: TokenBucket::full(RESTART_RATE, start),
             next_round: Some(start),
             ..Self::default()
         }
@@ -158,8 +163,7 @@ impl PeerSearch {
     /// Tests all candidates at `at`, because they have changed.
     pub fn recheck(&mut self, at: Instant) {
         self.next_recheck = at;
-        if self.restarts_repaid_at <= at + RESTART_INTERVAL * RESTART_BURST {
-            self.restarts_repaid_at = self.restarts_repaid_at.max(at) + RESTART_INTERVAL;
+        if self.restart_limit.try_acquire(at) {
             self.attempt_start = at;
         }
         self.misses = self.misses.min(2);
@@ -368,5 +372,23 @@ impl PeerSearch {
         (self.is_unreachable, self.challenger, self.misses) = (false, None, 0);
         (self.peer_is_open, self.unsolicited_misses) = (false, 0);
         (self.next_unsolicited, self.next_round) = (now, Some(now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_addresses_restart_hole_punching_at_a_limited_rate() {
+        let at = |millis| Instant::from_start(Duration::from_millis(millis));
+        let mut search = PeerSearch::new(at(0));
+        for millis in 1..100 {
+            search.recheck(at(millis));
+        }
+        assert_eq!(search.attempt_start, at(RESTART_RATE.burst.into()));
+        search.recheck(at(10_100));
+        search.recheck(at(10_200));
+        assert_eq!(search.attempt_start, at(10_100));
     }
 }
