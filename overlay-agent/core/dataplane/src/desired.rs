@@ -43,7 +43,7 @@ pub struct DataPlane {
     pub probes: BTreeMap<PathKind, NetnsRef>,
     /// The peers whose path MTU is, or may be, smaller than that of their route.
     pub path_mtus: BTreeMap<PeerIndex, PathMtu>,
-    /// Whether this node reaches any member over UDP or at a private address. Paths through a
+    /// Whether the cluster spans sites, or this node reaches any member over UDP. Paths through a
     /// router may then cross the internet or a VPN.
     pub spans_sites: bool,
 }

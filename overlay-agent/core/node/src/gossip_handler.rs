@@ -199,7 +199,7 @@ impl NodeMachine {
     /// Returns the managers whose gossiped control address differs from the address in the view,
     /// each with its gossiped address.
     pub fn moved_managers(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        self.members.managers.iter().filter_map(|node| {
+        self.traversal.managers().iter().filter_map(|node| {
             let control = self.gossip.store().node_record(*node)?.1.control;
             (control != self.control_address(node)?).then_some((*node, control))
         })

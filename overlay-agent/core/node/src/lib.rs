@@ -22,7 +22,6 @@ mod kept_sockets;
 mod keys;
 pub mod kubernetes;
 mod local_endpoints;
-mod members;
 mod missed_records;
 mod node_rows;
 mod pending_validation;
@@ -61,7 +60,6 @@ pub use self::{
     services::BackendPathInputs,
 };
 use self::{
-    members::{MemberSummary, Members},
     pending_validation::PendingValidation,
     plan::{HostSettings, PeerTopology, Planner, topology::TopologyPeer},
     policies::PolicyTracker,
@@ -70,8 +68,9 @@ use self::{
 pub use overlay_cluster::key::sas::{InstalledSa, SaTracker};
 use overlay_cluster::{
     id::{EpochName, Generation, NodeId},
+    identity::Role,
     key::rotation::{self, Rotation},
-    replicated::view::ClusterView,
+    replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::{desired, path::PathKind, routing::KubernetesState};
 use overlay_endpoint::{
@@ -95,6 +94,9 @@ use overlay_primitives::{
 };
 use overlay_service::{backends::ServiceBackends, local_readiness::LocalReadiness};
 
+/// The member list of a view. Gossip reads the members' keys from it.
+type Members = SharedMap<NodeId, ViewPeer>;
+
 /// The identity and the settings of a [`NodeMachine`].
 pub struct NodeMachineConfig {
     pub key: SigningKey,
@@ -113,7 +115,8 @@ pub struct NodeMachineConfig {
 /// The sans-I/O state machine of one cluster node.
 pub struct NodeMachine {
     view: ClusterView,
-    members: MemberSummary,
+    /// The member list at the last call to `sync_members`.
+    members: Members,
     host: HostSettings,
     gossip: Gossip<Members>,
     /// The other nodes that gossip reports as up.
@@ -225,9 +228,10 @@ impl NodeMachine {
             index: own.index,
             generation,
         };
-        let mut members = MemberSummary::default();
+        let members = view.peers.clone();
         let mut validation = PendingValidation::default();
-        validation.request(members.update(&view.peers));
+        validation.request(members.keys().copied());
+        let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
         let traversal = TraversalConfig {
             key: key.clone(),
             generation,
@@ -241,7 +245,7 @@ impl NodeMachine {
             generation,
             boot,
             seed,
-            managers: members.managers.iter().copied().collect(),
+            managers: managers.map(|(node, _)| *node).collect(),
         };
         let mut rotation = Rotation::new(rotation, identity, now);
         if let Some(newest_epoch) = newest_epoch {

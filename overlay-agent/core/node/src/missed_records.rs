@@ -21,7 +21,8 @@ impl NodeMachine {
     /// records can hold the new addresses of further nodes, and gossip contacts a node that is down
     /// only every few seconds.
     pub(super) fn catch_up_with(&mut self, peer: NodeId, now: Instant) {
-        let is_routed = self.spans_sites() || self.traversal.routes().contains_key(&peer);
+        let is_routed =
+            self.traversal.has_address_rows() || self.traversal.routes().contains_key(&peer);
         let Some(member) = self.view.peers.get(&peer).filter(|_| is_routed) else {
             return;
         };
@@ -38,15 +39,18 @@ impl NodeMachine {
     /// Exchanges records with a manager, or else with any member that responds, while this node lacks
     /// a path to some member.
     pub(super) fn poll_records(&mut self, now: Instant) {
-        if now < self.next_poll || !self.spans_sites() || !self.traversal.lacks_a_path() {
+        if now < self.next_poll
+            || !self.traversal.has_address_rows()
+            || !self.traversal.lacks_a_path()
+        {
             return;
         }
         let responds = |node: &&NodeId| self.traversal.responds(node);
         // Each node has its own order of the managers, which spreads the load.
         let own = self.view.node.as_bytes();
-        let managers = self.members.managers.iter().filter(responds);
+        let managers = self.traversal.managers().iter().filter(responds);
         let manager = managers.min_by_key(|it| it.as_bytes()[0] ^ own[0]);
-        let is_manager = self.members.managers.contains(&self.view.node);
+        let is_manager = self.traversal.managers().contains(&self.view.node);
         let mut workers = self.up_nodes.iter().filter(|_| !is_manager);
         let Some(&peer) = manager.or_else(|| workers.find(responds)) else {
             return;
@@ -55,7 +59,7 @@ impl NodeMachine {
         self.next_poll = now + (POLL_INTERVAL_PER_MEMBER * members).max(MIN_POLL_INTERVAL);
         let address = self.view.peers.get(&peer).map(|it| it.contact.control);
         (self.actions).extend(address.map(|address| NodeAction::Sync { peer, address }));
-        if self.members.managers.contains(&peer) {
+        if self.traversal.managers().contains(&peer) {
             let actions = self.gossip.request_live_members(now, peer);
             self.handle_gossip_actions(actions, now);
         }

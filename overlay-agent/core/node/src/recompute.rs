@@ -99,6 +99,7 @@ impl NodeMachine {
                     .data_plane(view, &self.local_node, &self.host, local, &self.topology);
             let data_plane = data_plane.map(|mut data_plane| {
                 data_plane.node.vteps.extend(self.uplink);
+                data_plane.spans_sites = data_plane.spans_sites || self.spans_sites();
                 data_plane.policies = policies;
                 data_plane.routing.services = self.services.desired().clone();
                 self.add_kept_sockets(&mut data_plane.routing.gateways);

@@ -50,7 +50,8 @@ impl NodeMachine {
     /// can know this, because the view of any other node may be outdated.
     fn holds_all_leases(&self) -> bool {
         let is_local = |node: &NodeId| *node == self.view.node;
-        self.members.managers.iter().eq([&self.view.node]) && self.view.leases.keys().all(is_local)
+        self.traversal.managers().iter().eq([&self.view.node])
+            && self.view.leases.keys().all(is_local)
     }
 
     pub const fn accepted_endpoints(&self) -> &AcceptedEndpoints {

@@ -64,7 +64,7 @@ impl NodeMachine {
         }
     }
 
-    /// Whether any node of the cluster is known to be behind NAT.
+    /// Whether the cluster spans sites. See [`StoredRoutes::spans_sites`].
     pub fn spans_sites(&self) -> bool {
         self.traversal.spans_sites()
     }
@@ -74,9 +74,10 @@ impl NodeMachine {
         self.traversal.private_address()
     }
 
-    /// Whether `node` may be behind NAT, even if the search for its route has not finished.
+    /// Whether `node` may be behind NAT. The first such node sends probes for about a second before
+    /// it has a route or announces an address.
     pub fn may_be_translated(&self, node: &NodeId) -> bool {
-        self.traversal.has_unlisted_source(node)
+        self.spans_sites() || self.traversal.has_unlisted_source(node)
     }
 
     /// Whether a peer has proved that it is at `address`, which the member list may lack.
@@ -218,7 +219,7 @@ impl NodeMachine {
 
     /// Marks the peers that share a network with this node as active in the route search.
     pub(super) fn sync_active_peers(&mut self, now: Instant) {
-        if !self.traversal.spans_sites() {
+        if !self.traversal.has_address_rows() {
             return;
         }
         let peers = self.topology.peers();
@@ -258,7 +259,22 @@ mod tests {
             member.restore_uplink(Some([198, 51, 100, 7].into()));
             member.sync_members(NOW);
             assert_eq!(member.spans_sites(), role == Role::Manager);
+            let stored = member.traversal.stored();
+            assert_eq!(stored.spans_sites(), role == Role::Manager);
         }
+    }
+
+    #[test]
+    fn restarted_node_knows_from_its_routes_that_the_cluster_spans_sites() {
+        let mut member = machine(view());
+        assert!(!member.spans_sites() && !member.may_be_translated(&id(2)));
+        let mut stored = StoredRoutes::default();
+        stored.routes.insert(id(2), PeerRoute::NO_PATH);
+        assert!(stored.spans_sites());
+        member.restore_routes(&stored, None, NOW);
+        // The fixture has already set its members, which otherwise derives the restored routes.
+        member.traversal.recheck_all(NOW);
+        assert!(member.spans_sites() && member.may_be_translated(&id(2)));
     }
 
     #[test]

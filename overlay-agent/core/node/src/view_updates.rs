@@ -66,8 +66,9 @@ impl NodeMachine {
 
     /// Updates the state that depends on the view's members, networks and leases.
     pub(super) fn sync_members(&mut self, now: Instant) {
-        self.validation
-            .request(self.members.update(&self.view.peers));
+        let old = std::mem::replace(&mut self.members, self.view.peers.clone());
+        let changed = old.diff(&self.members).map(|it| *it.key);
+        self.validation.request(changed);
         let actions = self.gossip.set_member_list(now, self.view.peers.clone());
         self.handle_gossip_actions(actions, now);
         if self.gossip.is_caught_up() {

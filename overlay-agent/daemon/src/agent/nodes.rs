@@ -335,7 +335,7 @@ pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result
 async fn check_can_be_manager(runtime: &node::NodeRuntime, node: &Node) -> Result<(), ApiError> {
     let client = runtime.upstream.client();
     let may_be_translated = runtime.read(|machine| machine.may_be_translated(&node.id));
-    if node.is_self || !(may_be_translated || client.dialer.has_site_routes()) {
+    if node.is_self || !may_be_translated {
         return Ok(());
     }
     let started = Instant::now();

@@ -60,18 +60,6 @@ impl Dialer {
         self.quic.get()
     }
 
-    /// Returns whether a route of this node crosses NAT, or uses a private address.
-    pub fn has_site_routes(&self) -> bool {
-        let routes = self.routes();
-        let mut reasons = routes.routes.values().map(|route| route.reason);
-        reasons.any(|it| {
-            matches!(
-                it,
-                RouteReason::Nat | RouteReason::NoPath | RouteReason::PrivateAddress
-            )
-        })
-    }
-
     /// Returns the address of `node` if the route to it crosses NAT.
     pub fn translated_address(&self, node: &NodeId) -> Option<SocketAddr> {
         let routes = self.routes();

@@ -318,9 +318,10 @@ impl RequestHandler {
         if let Some(policy) = self.join_policy.as_ref().filter(|_| is_new_host) {
             let holder =
                 self.decide(|handler| Some(*handler.log?.member_list().by_name(&join.name)?.0));
+            let spans_sites = self.client.dialer.routes().spans_sites();
             let source = JoinSource {
                 address: from,
-                spans_sites: self.client.dialer.has_site_routes(),
+                spans_sites,
             };
             policy.check(source, join, identity, holder).await?;
         }

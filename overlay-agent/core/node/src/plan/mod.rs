@@ -135,7 +135,8 @@ impl Planner {
             // The agent fills in the probe settings, because it owns the probe namespace.
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
-            spans_sites: topology.spans_sites(),
+            // The node also sets this field if the route search has found several sites.
+            spans_sites: topology.uses_udp(),
             policies: Default::default(),
         })
     }

@@ -460,7 +460,7 @@ fn routed_vtep(route: Option<&str>, change: impl Fn(u8, &mut Vteps)) -> Option<I
 }
 
 #[test]
-fn cluster_spans_sites_if_a_member_is_reached_over_udp_or_at_a_private_address() {
+fn topology_uses_udp_only_if_a_udp_route_has_an_address() {
     use overlay_paths::traversal::{PeerRoute, RouteReason, Transport};
 
     let route = |transport, reason| PeerRoute {
@@ -470,13 +470,13 @@ fn cluster_spans_sites_if_a_member_is_reached_over_udp_or_at_a_private_address()
     };
     for (route, expected) in [
         (route(Transport::Esp, RouteReason::Direct), false),
-        (route(Transport::Esp, RouteReason::PrivateAddress), true),
+        (route(Transport::Esp, RouteReason::PrivateAddress), false),
         (route(Transport::Udp, RouteReason::Nat), true),
         (PeerRoute::NO_PATH, false),
     ] {
         let mut topology = PeerTopology::default();
         topology.set_routes(None, &[(id(2), route)].into());
-        assert_eq!(topology.spans_sites(), expected, "{route:?}");
+        assert_eq!(topology.uses_udp(), expected, "{route:?}");
     }
 }
 

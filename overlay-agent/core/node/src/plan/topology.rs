@@ -222,10 +222,10 @@ impl PeerTopology {
         &self.peers
     }
 
-    /// Whether any member is reached over UDP or at a private address.
-    pub fn spans_sites(&self) -> bool {
-        let mut routes = self.routes.values().filter(|it| it.address.is_some());
-        routes.any(|it| it.transport == Transport::Udp || it.reason == RouteReason::PrivateAddress)
+    /// Whether any member is reached over UDP.
+    pub fn uses_udp(&self) -> bool {
+        let mut routes = self.routes.values();
+        routes.any(|it| it.address.is_some() && it.transport == Transport::Udp)
     }
 
     /// Returns the peers that share an encrypted network with this node.

@@ -7,7 +7,7 @@ use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ClusterView}
 use overlay_primitives::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
-use super::{HostPort, PeerRoute};
+use super::{HostPort, PeerRoute, RouteReason};
 
 /// Maximum number of stored addresses and names through which a node has joined.
 const MAX_JOIN_HOSTS: usize = 16;
@@ -28,6 +28,20 @@ pub struct StoredRoutes {
     pub known: SharedMap<NodeId, Vec<HostPort>>,
     /// The further addresses of each manager that answers no route probes.
     pub alternatives: SharedMap<NodeId, Vec<SocketAddr>>,
+    /// Whether any node announces addresses in gossip. A restarted agent learns this again.
+    #[serde(skip)]
+    pub has_address_rows: bool,
+}
+
+/// Implements [`StoredRoutes::spans_sites`].
+pub(super) fn spans_sites(has_address_rows: bool, routes: &SharedMap<NodeId, PeerRoute>) -> bool {
+    has_address_rows
+        || routes.values().any(|route| {
+            matches!(
+                route.reason,
+                RouteReason::Nat | RouteReason::NoPath | RouteReason::PrivateAddress
+            )
+        })
 }
 
 /// Returns `new` and then `old`, without duplicates and within the limit.
@@ -42,6 +56,15 @@ pub(super) fn merge_join_hosts(new: &[HostPort], old: &[HostPort]) -> Vec<HostPo
 }
 
 impl StoredRoutes {
+    /// Whether the cluster spans sites. An IP address then identifies no host, and a path can cross
+    /// the internet.
+    ///
+    /// Either an announced address or a route is sufficient evidence. Kubernetes admission depends
+    /// on the result, which must be true after a restart and if a node behind NAT announces nothing.
+    pub fn spans_sites(&self) -> bool {
+        spans_sites(self.has_address_rows, &self.routes)
+    }
+
     /// Records the addresses through which this node has just joined.
     pub fn add_join_hosts(&mut self, hosts: &[HostPort]) {
         self.join_hosts = merge_join_hosts(hosts, &self.all_join_hosts());

@@ -30,6 +30,7 @@ use super::{
     addresses::{ObservedAddresses, is_usable},
     names::NameCache,
     peer::PeerSearch,
+    stored::spans_sites,
 };
 use crate::probe::EspEvent;
 
@@ -76,8 +77,8 @@ pub struct Traversal {
     recovered: Vec<NodeId>,
     /// The peers that share a network with this node. They get more frequent keepalives.
     active: BTreeSet<NodeId>,
-    /// The previous result of [`Self::spans_sites`].
-    spanned_sites: bool,
+    /// The previous result of [`Self::has_address_rows`].
+    had_address_rows: bool,
     /// Whether every member has a search.
     searches_all: bool,
     /// The peers that keep their listed address without a reply, because they shared a network with
@@ -120,7 +121,7 @@ impl Traversal {
             members: SharedMap::new(),
             announced: BTreeMap::new(),
             active: BTreeSet::new(),
-            spanned_sites: false,
+            had_address_rows: false,
             searches_all: false,
             trusted: None,
             searches: BTreeMap::new(),
@@ -298,9 +299,21 @@ impl Traversal {
         });
     }
 
-    /// Whether any node is known to be behind NAT.
+    /// Whether the cluster spans sites. See [`StoredRoutes::spans_sites`].
     pub fn spans_sites(&self) -> bool {
+        spans_sites(self.has_address_rows(), &self.table.routes)
+    }
+
+    /// Whether any node announces addresses, which makes every node probe every other node. The
+    /// search must not use [`Self::spans_sites`] for that, because its own routes would keep the
+    /// result true after the last node behind NAT has left.
+    pub fn has_address_rows(&self) -> bool {
         !self.announced.is_empty() || !self.own_row.is_empty()
+    }
+
+    /// Returns the managers in the argument of the last call to [`Self::set_members`].
+    pub const fn managers(&self) -> &BTreeSet<NodeId> {
+        &self.managers
     }
 
     /// Returns the row that this node should publish.
@@ -364,6 +377,7 @@ impl Traversal {
             join_hosts: self.join_hosts.clone(),
             known: self.known.clone(),
             alternatives: self.alternatives.clone(),
+            has_address_rows: self.has_address_rows(),
         }
     }
 
@@ -390,16 +404,19 @@ impl Traversal {
     /// when the last node behind NAT has gone.
     fn update_scope(&mut self, now: Instant) {
         self.update_own_row(now);
-        let spans_sites = self.spans_sites();
-        // The searches that have already finished need keepalives from now on.
-        if !std::mem::replace(&mut self.spanned_sites, spans_sites) && spans_sites {
-            self.recheck_all(now);
+        let has_rows = self.has_address_rows();
+        if std::mem::replace(&mut self.had_address_rows, has_rows) != has_rows {
+            self.has_changed = true;
+            // The searches that have already finished need keepalives from now on.
+            if has_rows {
+                self.recheck_all(now);
+            }
         }
-        if self.trusted.is_some() && !spans_sites {
+        if self.trusted.is_some() && !has_rows {
             self.set_trusted(None);
         }
         let is_needed = self.policy == TransportPolicy::Udp
-            || spans_sites
+            || has_rows
             || self.managers.iter().any(|it| self.uses_other_family(it));
         if self.searches_all || !is_needed || self.members.is_empty() {
             return;

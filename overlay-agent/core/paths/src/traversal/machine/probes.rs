@@ -222,7 +222,7 @@ impl Traversal {
         }
         let selected = self.searches.get(&node).and_then(|it| it.selected);
         let translated = selected.filter(|it| it.is_translated);
-        let counts = translated.map_or(self.spans_sites(), |it| it.address == from);
+        let counts = translated.map_or(self.has_address_rows(), |it| it.address == from);
         if counts && is_usable(address, self.vxlan_port) {
             if translated.is_none() || address.port() == self.own_port() {
                 address.set_port(0);

@@ -124,7 +124,7 @@ impl Traversal {
         let search = self.searches.get(node);
         search.is_some_and(|it| {
             it.is_dual_stack
-                && (it.has_failed || self.spans_sites() || self.uses_other_family(node))
+                && (it.has_failed || self.has_address_rows() || self.uses_other_family(node))
         })
     }
 
@@ -144,7 +144,7 @@ impl Traversal {
 
     /// Whether this node may know another address at which to find `node`.
     fn may_move(&self, node: &NodeId) -> bool {
-        self.spans_sites() || (self.managers.contains(node) && !self.join_hosts.is_empty())
+        self.has_address_rows() || (self.managers.contains(node) && !self.join_hosts.is_empty())
     }
 
     /// Returns the longest time between two rounds while `node` does not respond.

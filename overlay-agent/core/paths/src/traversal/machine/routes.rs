@@ -196,7 +196,7 @@ impl Traversal {
         // In a cluster with NAT, every verified address differs from the default, so it is stored.
         let is_listed = selected.address.port() == listed.port()
             && (member.contact.addresses()).any(|it| it == selected.address.ip());
-        let esp_reason = match self.spans_sites() || !is_listed {
+        let esp_reason = match self.has_address_rows() || !is_listed {
             true => RouteReason::PrivateAddress,
             false => RouteReason::Direct,
         };

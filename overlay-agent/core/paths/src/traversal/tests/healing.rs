@@ -163,7 +163,7 @@ fn join_address_of_a_restarted_manager_adds_no_site_to_a_flat_cluster() {
     network.down = None;
     network.start(1, 2, &StoredRoutes::default());
     network.run(200);
-    assert!(network.nodes.values().all(|it| !it.spans_sites()));
+    assert!(network.nodes.values().all(|it| !it.has_address_rows()));
     network.node(2).take_recovered();
     network.internet.vpns.clear();
     network.expect_path(1, 2, 25);
