@@ -204,10 +204,12 @@ impl NodeMachine {
 
     /// Passes changed routes to the topology and to the caller.
     pub(super) fn apply_route_changes(&mut self, now: Instant) {
-        if self.traversal.take_changed() {
+        if self.traversal.take_routes_changed() {
             let private = self.traversal.private_address();
             self.topology.set_routes(private, self.traversal.routes());
             self.topology_changed = true;
+        }
+        if self.traversal.take_changed() {
             self.publish_addresses(now);
             self.actions
                 .push(NodeAction::Routes(self.traversal.stored()));
@@ -246,9 +248,25 @@ fn address_row_key(node: NodeId) -> RowKey {
 #[cfg(test)]
 mod tests {
     use overlay_cluster::testing::{id, view};
+    use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
     use crate::attributes::tests::{NOW, machine};
+
+    #[test]
+    fn remembered_address_is_stored_without_a_new_data_plane() {
+        let (mut member, mut rng) = (machine(view()), StdRng::seed_from_u64(1));
+        member.recompute(NOW, &mut rng);
+        member.take_actions();
+        member.add_join_hosts(&["203.0.113.7".parse().unwrap()], NOW, &mut rng);
+        let actions = member.take_actions();
+        assert!(actions.iter().any(|it| matches!(it, NodeAction::Routes(_))));
+        assert!(
+            !actions
+                .iter()
+                .any(|it| matches!(it, NodeAction::Apply { .. }))
+        );
+    }
 
     #[test]
     fn manager_announces_its_second_uplink() {

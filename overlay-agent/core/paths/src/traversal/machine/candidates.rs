@@ -120,6 +120,10 @@ impl Traversal {
     pub(super) fn remember(&mut self, node: NodeId, responded: Option<SocketAddr>) {
         let listed = self.members.get(&node).map(|it| it.contact.control);
         let old = self.known.get(&node).map_or(&[][..], Vec::as_slice);
+        // The announced addresses were already remembered when they arrived.
+        if responded.is_some_and(|it| Some(it) == listed || old.contains(&HostPort::from(it))) {
+            return;
+        }
         let new = (responded.map(HostPort::from).into_iter()).chain(self.hosts(&node, false));
         let new = Vec::from_iter(new.filter(|it| it.address() != listed || it.name().is_some()));
         if new.iter().all(|it| old.contains(it)) {

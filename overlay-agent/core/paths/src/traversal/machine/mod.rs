@@ -60,6 +60,8 @@ pub struct Traversal {
     /// The peers behind NAT that have reached this node with an unsolicited request.
     open_to: BTreeSet<NodeId>,
     own_row: NodeAddresses,
+    /// Whether the addresses in `own_row` may be outdated.
+    is_own_row_stale: bool,
     /// The earliest time at which a failing path causes probes to the managers again.
     next_own_check: Instant,
     /// The wall clock minus the monotonic clock.
@@ -88,8 +90,10 @@ pub struct Traversal {
     timers: BTreeSet<(Instant, NodeId)>,
     pair_keys: BTreeMap<NodeId, Box<Secret>>,
     table: RouteTable,
-    /// Whether [`Self::stored`] or [`Self::own_addresses`] may have changed.
+    /// The next result of [`Self::take_changed`].
     has_changed: bool,
+    /// The next result of [`Self::take_routes_changed`].
+    routes_changed: bool,
     outbox: Vec<OutgoingProbe>,
 }
 
@@ -109,6 +113,7 @@ impl Traversal {
             observed: ObservedAddresses::default(),
             open_to: BTreeSet::new(),
             own_row: NodeAddresses::default(),
+            is_own_row_stale: true,
             next_own_check: Instant::default(),
             wall_offset: Duration::ZERO,
             managers: BTreeSet::new(),
@@ -129,6 +134,7 @@ impl Traversal {
             pair_keys: BTreeMap::new(),
             table: RouteTable::default(),
             has_changed: false,
+            routes_changed: false,
             outbox: Vec::new(),
         }
     }
@@ -162,7 +168,8 @@ impl Traversal {
                 start = start + SEARCH_SPACING;
             }
         }
-        self.has_changed = true;
+        (self.has_changed, self.routes_changed) = (true, true);
+        self.is_own_row_stale = true;
     }
 
     /// Raises the generation in this node's probes, after gossip has found that it was too low.
@@ -172,6 +179,7 @@ impl Traversal {
 
     pub fn set_settings(&mut self, policy: TransportPolicy, public: &[HostPort], now: Instant) {
         public.clone_into(&mut self.configured);
+        self.is_own_row_stale = true;
         if std::mem::replace(&mut self.policy, policy) != policy {
             let mut start = now;
             for node in Vec::from_iter(self.members.keys().copied()) {
@@ -184,6 +192,7 @@ impl Traversal {
 
     pub fn set_members(&mut self, members: &SharedMap<NodeId, ViewPeer>, now: Instant) {
         let old = std::mem::replace(&mut self.members, members.clone());
+        self.is_own_row_stale = true;
         let mut start = now;
         for change in old.diff(members) {
             let node = *change.key;
@@ -206,6 +215,10 @@ impl Traversal {
             let selected = self.searches.get(&node).and_then(|it| it.selected);
             if has_moved && selected.is_none_or(|it| !it.is_translated) {
                 self.remove_search(node);
+            }
+            if has_moved {
+                // The announced addresses can include the one that the member list had before.
+                self.remember(node, None);
             }
             let is_other_family = self.source_for(member.contact.control).is_none()
                 && !member.contact.is_placeholder(&node);
@@ -334,6 +347,10 @@ impl Traversal {
     }
 
     fn update_own_row(&mut self, now: Instant) {
+        let is_hidden = !self.own_row.is_empty() && self.may_be_hidden();
+        if !std::mem::take(&mut self.is_own_row_stale) && is_hidden == self.own_row.is_hidden {
+            return;
+        }
         let mut row = NodeAddresses {
             private: self.private,
             mappings: self.observed.mappings.clone(),
@@ -381,7 +398,14 @@ impl Traversal {
         }
     }
 
-    /// Returns whether the routes or this node's addresses have changed since the last call.
+    /// Returns whether [`Self::routes`] or [`Self::has_address_rows`] may have changed since the last
+    /// call. The data plane depends on no other result of the search.
+    pub fn take_routes_changed(&mut self) -> bool {
+        std::mem::take(&mut self.routes_changed)
+    }
+
+    /// Returns whether [`Self::stored`] or [`Self::own_addresses`] may have changed since the last
+    /// call.
     pub fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }
@@ -406,7 +430,7 @@ impl Traversal {
         self.update_own_row(now);
         let has_rows = self.has_address_rows();
         if std::mem::replace(&mut self.had_address_rows, has_rows) != has_rows {
-            self.has_changed = true;
+            (self.has_changed, self.routes_changed) = (true, true);
             // The searches that have already finished need keepalives from now on.
             if has_rows {
                 self.recheck_all(now);
@@ -422,7 +446,7 @@ impl Traversal {
             return;
         }
         self.searches_all = true;
-        self.has_changed = true;
+        (self.has_changed, self.routes_changed) = (true, true);
         let mut start = now;
         for node in Vec::from_iter(self.members.keys().copied()) {
             self.ensure_search(node, start);

@@ -217,7 +217,9 @@ impl Traversal {
     /// Without NAT, a reply that has crossed a load balancer must not cause a row at all.
     fn observe(&mut self, node: NodeId, from: SocketAddr, mut address: SocketAddr, now: Instant) {
         if self.own_ips().any(|ip| ip == address.ip()) {
-            self.has_changed |= self.observed.withdraw(node, now);
+            if self.observed.withdraw(node, now) {
+                (self.has_changed, self.is_own_row_stale) = (true, true);
+            }
             return;
         }
         let selected = self.searches.get(&node).and_then(|it| it.selected);
@@ -228,7 +230,9 @@ impl Traversal {
                 address.set_port(0);
             }
             let is_manager = self.managers.contains(&node);
-            self.has_changed |= self.observed.insert(node, is_manager, address, now);
+            if self.observed.insert(node, is_manager, address, now) {
+                (self.has_changed, self.is_own_row_stale) = (true, true);
+            }
         }
     }
 }

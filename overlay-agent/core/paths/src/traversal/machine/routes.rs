@@ -154,7 +154,7 @@ impl Traversal {
         let released = self.table.unindex(node);
         self.table.routes.set(node, route);
         let taken = entry.and_then(|(listed, route)| self.table.index(node, listed, route));
-        self.has_changed = true;
+        (self.has_changed, self.routes_changed) = (true, true);
         if released == taken {
             return;
         }
