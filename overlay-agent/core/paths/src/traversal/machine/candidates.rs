@@ -10,6 +10,9 @@ use crate::traversal::{HostPort, addresses::is_usable};
 
 /// The numbers of addresses and of names that are remembered for each peer.
 const MAX_KNOWN: (usize, usize) = (10, 4);
+/// The first release in which a dual-stack node moves its tunnels to its second IP family. Probes
+/// also announce this ability, but a peer that has never responded has sent none.
+const FAMILY_SWITCH_RELEASE: (u32, u32) = (0, 6);
 
 impl Traversal {
     /// Adds addresses and names of managers that the operator has specified.
@@ -72,11 +75,10 @@ impl Traversal {
         let mut candidates = Vec::new();
         if !member.contact.is_placeholder(node) {
             candidates.push(listed);
-            // A dual-stack peer of release 0.5 would not follow to its second family.
-            let is_old = member.contact.software.to_string().starts_with("0.5.");
+            let can_switch = member.contact.software.release() >= Some(FAMILY_SWITCH_RELEASE);
             if self.source_for(listed).is_none()
                 || self.compares_families(node)
-                || (with_fallbacks && search.selected.is_none() && !is_old)
+                || (with_fallbacks && search.selected.is_none() && can_switch)
             {
                 let vteps = member.contact.vteps.iter();
                 candidates.extend(vteps.map(|ip| SocketAddr::new(ip, listed.port())));

@@ -137,6 +137,27 @@ fn dual_stack_pair_uses_ipv6_only_while_ipv4_has_no_path() {
 }
 
 #[test]
+fn second_family_of_a_silent_peer_is_probed_only_from_release_0_6_on() {
+    let hosts = [1, 2].map(|n| Host {
+        ipv6: Some([0x2001, 0xdb8, 0, 0, 0, 0, 0, n.into()].into()),
+        ..host(n, n, Nat::OneToOne)
+    });
+    for (version, expected) in [("0.5", false), ("0.5.1", false), ("0.10.0", true)] {
+        let mut network = Network::new(&hosts);
+        let manager = &mut network.view.peers.get_mut(&id(1)).unwrap().contact;
+        manager.software = SoftwareVersion::new(version).unwrap();
+        network.start(2, 2, &StoredRoutes::default());
+        for second in 0..3 {
+            let now = Instant::from_start(Duration::from_secs(second));
+            network.node(2).advance(now, |_| true);
+        }
+        let probes = network.node(2).take_probes();
+        let has_ipv6 = probes.iter().any(|it| it.to.is_ipv6());
+        assert_eq!(has_ipv6, expected, "{version}");
+    }
+}
+
+#[test]
 fn single_stack_worker_reaches_the_second_family_of_its_manager() {
     let hosts = [1, 2].map(|n| Host {
         ipv6: Some([0x2001, 0xdb8, 0, 0, 0, 0, 0, n.into()].into()),
