@@ -17,7 +17,7 @@ use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::record::EndpointRecord;
-use overlay_node::{NodeMachine, plan::HostSettings};
+use overlay_node::{NodeMachine, plan::HostSettings, relocation::RelocationDetector};
 use overlay_paths::traversal::StoredRoutes;
 use overlay_primitives::time::Instant;
 
@@ -58,6 +58,8 @@ pub struct Disk {
     pub newest_epoch: Option<EpochName>,
     pub reservations: Vec<Reservation>,
     pub routes: StoredRoutes,
+    /// An address in the member list, and the host's own address while the list has that one.
+    pub private_address: Option<(SocketAddr, SocketAddr)>,
     /// The local endpoints. A reboot clears them.
     pub endpoints: Vec<LocalEndpoint>,
 }
@@ -65,6 +67,7 @@ pub struct Disk {
 pub struct Host {
     pub key: SigningKey,
     pub id: NodeId,
+    /// The host's address in the member list when its agent last started.
     pub address: SocketAddr,
     /// The host's peer index, or `None` before it has joined the cluster.
     pub index: Option<PeerIndex>,
@@ -108,6 +111,7 @@ pub struct Host {
     pub(crate) pulling: bool,
     pub(crate) signer: ViewSigner,
     pub(crate) pending_secrets: BTreeSet<EpochName>,
+    pub(crate) relocation: RelocationDetector,
 }
 
 impl Host {
@@ -141,6 +145,7 @@ impl Host {
             next_wakeup: None,
             pulling: false,
             pending_secrets: BTreeSet::new(),
+            relocation: RelocationDetector::default(),
         }
     }
 
@@ -157,6 +162,12 @@ impl Host {
             },
             labels: Labels::default(),
         }
+    }
+
+    /// Returns the address at which the node runs, if that differs from [`Self::address`].
+    pub(crate) fn private_address(&self) -> Option<SocketAddr> {
+        let (listed, private) = self.disk.private_address?;
+        (listed == self.address).then_some(private)
     }
 
     pub(crate) const fn generation(&self) -> Generation {

@@ -24,6 +24,7 @@ mod log;
 mod losses;
 mod managers;
 mod measure;
+mod relocation;
 mod report;
 mod resume;
 mod shared_secrets;

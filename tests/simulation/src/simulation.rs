@@ -31,7 +31,7 @@ use overlay_cluster::{
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_gossip::{engine::SyncSession, envelope::BootNonce};
-use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig};
+use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig, relocation::RelocationDetector};
 use overlay_paths::traversal::internet::{Arrival, Internet};
 use overlay_primitives::{
     address::subnet::SubnetRequest,
@@ -46,6 +46,7 @@ use crate::{
     leases::{PendingAllocation, PendingHandover},
     log::TICK_INTERVAL,
     managers::{Managers, ProposalError},
+    relocation::ADDRESS_POLL_INTERVAL,
 };
 
 const START_TIME: Timestamp = Timestamp::from_secs(1_800_000_000);
@@ -110,6 +111,8 @@ pub(crate) enum Event {
     },
     /// An agent checks whether its leases need to change.
     PollLeases(usize, u64),
+    /// An agent checks whether its host's address has changed.
+    PollAddress(usize, u64),
     /// An agent notices that a container has exited.
     ContainerExited(usize, Vni, String),
     /// The managers' periodic timer fires.
@@ -141,7 +144,7 @@ pub(crate) struct Proposal {
 pub(crate) enum Continuation {
     Search(Box<PendingAllocation>),
     Handover(Box<PendingHandover>),
-    /// A routine lease change, which needs no follow-up.
+    /// A routine change of a lease or an address, which needs no follow-up.
     Lease,
 }
 
@@ -420,7 +423,9 @@ impl Simulation {
         let view = host.disk.view.clone().expect("the host has joined");
         let mut machine = NodeMachine::new(settings, view, now).expect("a member");
         if self.internet.is_some() {
-            machine.restore_routes(&host.disk.routes, None, now);
+            host.address = machine.view().peers[&host.id].contact.control;
+            host.relocation = RelocationDetector::default();
+            machine.restore_routes(&host.disk.routes, host.private_address(), now);
         }
         for (peer, sas, transmit) in host.kernel.adoptable_sas() {
             machine.adopt_sas(peer, &sas, transmit);
@@ -455,6 +460,12 @@ impl Simulation {
             }
         }
         self.schedule(LEASE_POLL_INTERVAL, Event::PollLeases(number, generation));
+        if self.internet.is_some() {
+            self.schedule(
+                ADDRESS_POLL_INTERVAL,
+                Event::PollAddress(number, generation),
+            );
+        }
         self.schedule_pull(number, Duration::ZERO);
         self.process_actions(number);
     }
@@ -638,6 +649,7 @@ impl Simulation {
                 self.handle_handover_response(search, by, given)
             }
             Event::PollLeases(number, generation) => self.poll_leases(number, generation),
+            Event::PollAddress(number, generation) => self.poll_address(number, generation),
             Event::ContainerExited(number, vni, name) => {
                 self.handle_container_exit(number, vni, &name)
             }
@@ -708,14 +720,12 @@ impl Simulation {
                     self.schedule(delay, Event::PullSecrets(number, name));
                 }
             }
-            NodeAction::Acknowledge {
-                address, message, ..
-            } => {
+            NodeAction::Acknowledge { peer, message, .. } => {
                 let bytes = message.to_bytes().len() as u64;
                 let traffic = &mut self.hosts[number].traffic;
                 traffic.acknowledgements += 1;
                 traffic.acknowledgement_bytes += bytes;
-                let Some(to) = self.host_by_address(address) else {
+                let Some(to) = self.host_by_id(&peer) else {
                     return;
                 };
                 let copies = 1 + usize::from(self.chance(self.conditions.duplicated));

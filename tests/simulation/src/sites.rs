@@ -31,8 +31,9 @@ impl Simulation {
         bytes: Vec<u8>,
     ) {
         let now = self.now;
-        if let Some(arrival) =
-            (self.internet.as_mut()).and_then(|it| it.send(from, to, hop_limit, now))
+        if self.has_bound_address(from.0)
+            && let Some(arrival) =
+                (self.internet.as_mut()).and_then(|it| it.send(from, to, hop_limit, now))
             && !self.chance(self.conditions.loss)
         {
             let delay = self.conditions.sample_delay(&mut self.rng);
@@ -41,8 +42,10 @@ impl Simulation {
     }
 
     pub(crate) fn handle_arrival(&mut self, arrival: Arrival, bytes: &[u8]) {
+        let is_bound = self.has_bound_address(arrival.host);
         let host = &mut self.hosts[arrival.host];
-        if [host.address.port(), TEMPORARY_PORT].contains(&arrival.port)
+        if is_bound
+            && [host.address.port(), TEMPORARY_PORT].contains(&arrival.port)
             && let Some(machine) = &mut host.machine
         {
             machine.handle_datagram(arrival.from, bytes, self.now, &mut self.rng);
@@ -70,19 +73,23 @@ impl Simulation {
         let ports = [from, to].map(|it| self.hosts[it].address.port());
         let mut internet = self.internet.clone().unwrap_or_default();
         let arrival = internet.send((from, ports[0]), address, None, self.now);
-        arrival.is_some_and(|it| (it.host, it.port) == (to, ports[1]))
+        self.has_bound_address(to) && arrival.is_some_and(|it| (it.host, it.port) == (to, ports[1]))
     }
 
     /// Whether the route that host `from` has selected leads to host `to`.
     pub fn route_works(&self, from: usize, to: usize) -> bool {
         let machine = self.hosts[from].machine.as_ref();
         let route = machine.and_then(|it| it.peer_route(&self.hosts[to].id));
-        (route.and_then(|it| it.address)).is_some_and(|it| self.arrives(from, to, it))
+        let address = route.and_then(|it| it.address);
+        self.has_bound_address(from) && address.is_some_and(|it| self.arrives(from, to, it))
     }
 
     /// Whether host `from` can open a control connection to host `to` through the routers.
     pub(crate) fn connects_through_routers(&self, from: usize, to: usize) -> bool {
-        let (id, listed) = (self.hosts[to].id, self.hosts[to].address);
+        let id = self.hosts[to].id;
+        let machine = self.hosts[from].machine.as_ref();
+        let known = machine.and_then(|it| it.view().peers.get(&id));
+        let listed = known.map_or(self.hosts[to].address, |it| it.contact.control);
         let member = self.cluster().member_list().present_member(&id);
         let is_manager = member.is_ok_and(|it| it.role == Role::Manager);
         let tcp = self.hosts[from]

@@ -1,7 +1,7 @@
 //! Changes routers, addresses and names at random. If a working path exists and one side can know
 //! its address, the pair must find it in time.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 use overlay_paths::traversal::{
     HostPort, RouteReason,
@@ -91,11 +91,21 @@ fn expect_paths(sim: &mut Simulation, limit: Duration, context: &str) {
     assert_eq!(missing_pairs(sim), [], "{context}");
 }
 
+/// Gives a host one of the `addresses` that is free in its site, as a DHCP server would.
+fn change_private_address(sim: &mut Simulation, number: usize, mut addresses: Vec<IpAddr>) {
+    let hosts = &internet(sim).hosts;
+    addresses.retain(|address| !hosts.values().any(|it| *it == (SITES[number], *address)));
+    if !addresses.is_empty() {
+        let address = addresses[sim.rng.random_range(0..addresses.len())];
+        internet(sim).set_private_address(number, address);
+    }
+}
+
 /// Applies a random change, and returns its description.
 fn change(sim: &mut Simulation) -> String {
     let number = sim.rng.random_range(0..SITES.len());
     let site = SITES[number];
-    let what = match sim.rng.random_range(0..6) {
+    let what = match sim.rng.random_range(0..8) {
         0 => {
             router(sim, site).forget_connections();
             "the router restarts"
@@ -127,6 +137,16 @@ fn change(sim: &mut Simulation) -> String {
             sim.run(seconds(20));
             sim.start(number);
             "the agent starts behind a new address"
+        }
+        5 => {
+            let unused = (1..=u8::MAX).map(|it| IpAddr::from([172, 16, 1, it]));
+            change_private_address(sim, number, unused.collect());
+            "new private address"
+        }
+        6 => {
+            let used = internet(sim).hosts.values().map(|it| it.1).collect();
+            change_private_address(sim, number, used);
+            "new private address that another site uses"
         }
         _ => {
             sim.kill(number);

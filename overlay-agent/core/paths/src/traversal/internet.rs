@@ -156,6 +156,15 @@ impl Internet {
         }
     }
 
+    /// Gives `host` another private address. Its connections through the router end.
+    pub fn set_private_address(&mut self, host: usize, address: IpAddr) {
+        let site = self.hosts[&host].0;
+        self.hosts.insert(host, (site, address));
+        if let Some(router) = self.routers.get_mut(&site) {
+            (router.flows).retain(|flow| flow.inside.is_none_or(|(of, _)| of != host));
+        }
+    }
+
     /// Whether two sites reach each other's private addresses.
     pub fn are_joined(&self, one: u8, other: u8) -> bool {
         let is_online = |site| self.routers[&site].is_online;
@@ -180,10 +189,10 @@ impl Internet {
         if let Some((other, _)) = self.ipv6.iter().find(|(_, ip)| **ip == to.ip()) {
             return Some(arrival(other, *self.ipv6.get(&host)?));
         }
-        let mut hosts = self.hosts.iter();
-        if let Some((other, _)) =
-            hosts.find(|(_, it)| it.1 == to.ip() && self.are_joined(site, it.0))
-        {
+        let hosts = self.hosts.iter();
+        let holders = hosts.filter(|(_, it)| it.1 == to.ip() && self.are_joined(site, it.0));
+        // If a site behind a VPN uses the same address, the host in the sender's site gets the datagram.
+        if let Some((other, _)) = holders.min_by_key(|(_, it)| it.0 != site) {
             return Some(arrival(other, private));
         }
         let hop_limit = hop_limit.unwrap_or(64);
