@@ -17,7 +17,8 @@ pub(super) struct GossipSockets {
     all: Vec<(IpAddr, UdpSocket)>,
     /// The address of the uplink to which the host has failed over, if any.
     uplink: Option<IpAddr>,
-    /// The socket that is polled first. It rotates, so that a flood on one cannot starve another.
+    /// The index of the socket that is polled first. The index rotates, so that a flood on one socket
+    /// cannot starve the other sockets.
     next: AtomicUsize,
 }
 

@@ -8,8 +8,9 @@ use std::{
 
 use overlay_primitives::time::Instant;
 
-/// The hop limit with which a datagram leaves its own site's router, and reaches another one.
+/// The smallest hop limit with which a datagram passes the router of the sender's site.
 const HOPS_TO_LEAVE: u8 = 2;
+/// The smallest hop limit with which a datagram reaches the router of the receiver's site.
 const HOPS_TO_ARRIVE: u8 = 4;
 /// A router forgets a connection that has been idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -130,7 +131,7 @@ pub struct Internet {
     pub routers: BTreeMap<u8, Router>,
     /// The site and the private address of each host.
     pub hosts: BTreeMap<usize, (u8, IpAddr)>,
-    /// The pairs of sites that route their private addresses to each other, the lower one first.
+    /// The pairs of sites that a VPN connects. Each pair starts with the lower site number.
     pub vpns: BTreeSet<(u8, u8)>,
     /// The hosts' IPv6 addresses, which all sites reach without NAT.
     pub ipv6: BTreeMap<usize, IpAddr>,

@@ -117,8 +117,8 @@ impl Traversal {
         private == Some(address) || listed.into_iter().flatten().any(|it| it == address.ip())
     }
 
-    /// Remembers the announced addresses of `node`, and one at which it has responded. They outlast
-    /// the peer's row and this node's reboot, after which gossip needs a path first.
+    /// Remembers the announced addresses of `node`, and the address at which `node` has responded.
+    /// After a reboot, this node needs these addresses to find a path before gossip can deliver rows.
     pub(super) fn remember(&mut self, node: NodeId, responded: Option<SocketAddr>) {
         let listed = self.members.get(&node).map(|it| it.contact.control);
         let old = self.known.get(&node).map_or(&[][..], Vec::as_slice);

@@ -113,7 +113,7 @@ impl Traversal {
         !self.table.no_path.is_empty() || !self.silent.is_empty()
     }
 
-    /// Whether `node` has sent a probe from another address than its listed one.
+    /// Whether `node` has sent a probe from an address that differs from its listed address.
     pub fn has_unlisted_source(&self, node: &NodeId) -> bool {
         let listed = self.members.get(node).map(|it| it.contact.control);
         let sources = self.searches.get(node).map_or(&[][..], |it| &it.learned);
