@@ -11,6 +11,7 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use overlay_cluster::{
     id::{EpochName, NodeId},
     key::shared::SharedSecrets,
+    replicated::history::EpochStatementError,
 };
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
 use parking_lot::Mutex;
@@ -119,12 +120,19 @@ impl SecretSearch<'_> {
         while !self.missing().is_empty() {
             let sources = self.machine.read(|machine| machine.secret_sources(round));
             let responses = self.run_round(&sources).await;
+            let mut refusal = None;
+            for shared in &responses {
+                if let Err(error) = self.machine.adopt_shared_epochs(shared) {
+                    refusal = Some(error);
+                }
+            }
             let Some(epoch) = self.missing().first().copied() else {
                 return;
             };
             let error = self.manager_error.lock().clone();
             if error.is_some() || started.elapsed() >= REPORT_DELAY {
-                let problem = describe_missing(epoch, sources.len(), &responses, error);
+                let problem =
+                    describe_missing(epoch, sources.len(), responses.len(), refusal, error);
                 reporter.set_problem(ProblemCode::EPOCH_SECRETS_UNAVAILABLE, Some(problem));
             }
             round += 1;
@@ -150,10 +158,6 @@ impl SecretSearch<'_> {
             if self.missing().is_empty() {
                 break;
             }
-        }
-        for shared in &responses {
-            self.machine
-                .update(|machine, now, rng| machine.adopt_shared_epochs(shared, now, rng));
         }
         responses
     }
@@ -182,24 +186,22 @@ impl SecretSearch<'_> {
 }
 
 /// Describes a round in which none of the `asked` members supplied the secrets of `epoch`.
+/// `refusal` is the reason why this node has not moved to a later epoch.
 fn describe_missing(
     epoch: EpochName,
     asked: usize,
-    responses: &[SharedSecrets],
+    responded: usize,
+    refusal: Option<EpochStatementError>,
     manager_error: Option<Message>,
 ) -> Message {
-    let mut offered = responses.iter().flat_map(|it| &it.secrets);
-    let later = match offered.any(|(name, _)| *name > epoch) {
-        true => "; a member uses a later epoch, but this node needs a manager to confirm it",
-        false => "",
-    };
+    let later = refusal.map(|it| format!("; a member offers a later epoch, but {it}"));
+    let later = later.unwrap_or_default();
     let managers = manager_error.as_ref();
     let managers = managers.map_or("no manager has responded", Message::description);
     Message::from_display(&format_args!(
         "no reachable node has the secret of key epoch {epoch}, so this node cannot create \
-         encryption keys for that epoch ({} of {asked} queried members responded{later}; \
-         {managers}){LABELLED_REMEDY}start or unlock a manager, or restore the connection to one",
-        responses.len()
+         encryption keys for that epoch ({responded} of {asked} queried members responded{later}; \
+         {managers}){LABELLED_REMEDY}start or unlock a manager, or restore the connection to one"
     ))
 }
 
@@ -225,5 +227,24 @@ pub(super) async fn report_digests(upstream: Arc<Upstream>, queues: Arc<ActionQu
                 sleep(backoff.next_delay()).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_secret_report_explains_why_a_later_epoch_is_refused() {
+        let epoch = EpochName {
+            incarnation: 0,
+            number: 3,
+            hash: [0; 8],
+        };
+        let refusal = Some(EpochStatementError::UnknownSigner);
+        let message = describe_missing(epoch, 2, 1, refusal, None);
+        let expected = "1 of 2 queried members responded; a member offers a later epoch, but no \
+                        manager that this node knows has signed that epoch";
+        assert!(message.description().contains(expected), "{message}");
     }
 }

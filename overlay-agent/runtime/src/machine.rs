@@ -10,8 +10,11 @@ use std::{
 
 use overlay_cluster::{
     id::NodeId,
-    key::rotation::{SaUsage, SlotKey},
-    replicated::view::ClusterView,
+    key::{
+        rotation::{SaUsage, SlotKey},
+        shared::SharedSecrets,
+    },
+    replicated::{history::EpochStatementError, view::ClusterView},
 };
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{PeerIndex, Vni};
@@ -332,6 +335,21 @@ impl SharedMachine {
             self.reporter.emit(NodeEventKind::Evicted { reason });
             self.update(|machine, now, rng| machine.handle_removal(now, rng));
         }
+    }
+
+    /// Calls [`NodeMachine::adopt_shared_epochs`], and publishes the view if it has lost members.
+    pub(super) fn adopt_shared_epochs(
+        &self,
+        shared: &SharedSecrets,
+    ) -> Result<(), EpochStatementError> {
+        self.update(|machine, now, rng| {
+            let members = machine.view().peers.len();
+            let result = machine.adopt_shared_epochs(shared, now, rng);
+            if machine.view().peers.len() != members {
+                self.publish_view(machine.view());
+            }
+            result
+        })
     }
 
     /// Returns the node's current view of the cluster state, without locking the state machine.

@@ -34,7 +34,7 @@ impl Simulation {
             machine.accept_shared_secrets(shared, self.now, &mut self.rng);
         }
         for shared in responses {
-            machine.adopt_shared_epochs(shared, self.now, &mut self.rng);
+            let _refused = machine.adopt_shared_epochs(shared, self.now, &mut self.rng);
         }
         self.process_actions(number);
     }

@@ -115,6 +115,33 @@ fn hosts_that_were_off_during_rotations_adopt_the_signed_epoch() {
 }
 
 #[test]
+fn hosts_that_missed_a_rotation_and_a_change_of_members_regain_traffic() {
+    let mut sim = start(5, 5);
+    (2..4).for_each(|host| sim.lose_power(host));
+    sim.leave(4);
+    sim.run(seconds(1));
+    rotate(&mut sim);
+    // This join changes the members after the last change of the epochs.
+    let joined = sim.join(false);
+    sim.start(joined);
+    sim.run(seconds(5));
+    sim.kill(0);
+    boot(&mut sim, 2);
+    expect_traffic(&mut sim, 2, 1);
+    // Host 2 relays the members of the statement, although its own view lacks the new one.
+    sim.lose_power(1);
+    boot(&mut sim, 3);
+    expect_traffic(&mut sim, 3, 2);
+    assert!(!machine(&sim, 3).view().peers.contains_key(&sim.hosts[4].id));
+
+    sim.start(0);
+    let has_caught_up = sim.run_until(seconds(30), ms(250), |sim| {
+        machine(sim, 3).view().peers == *sim.cluster().peers()
+    });
+    assert!(has_caught_up);
+}
+
+#[test]
 fn worker_cannot_invent_a_secret_or_an_epoch_or_bring_back_an_old_one() {
     let mut sim = start(4, 3);
     let old = response(&sim, 1, 2);
@@ -142,9 +169,14 @@ fn worker_cannot_invent_a_secret_or_an_epoch_or_bring_back_an_old_one() {
             statement: None,
             ..genuine.clone()
         },
+        SharedSecrets {
+            members: vec![sim.hosts[0].id, sim.hosts[2].id],
+            ..genuine.clone()
+        },
     ];
     sim.deliver_shared_secrets(2, &forged);
     assert_eq!(machine(&sim, 2).missing_secrets(), [own]);
+    assert_eq!(machine(&sim, 2).view().peers.len(), 3);
 
     sim.deliver_shared_secrets(2, &[genuine]);
     assert_eq!(machine(&sim, 2).missing_secrets(), []);
@@ -174,13 +206,16 @@ fn evicted_node_gets_no_later_secret_from_any_member() {
         assert!(is_rotated, "seed {seed}");
         sim.run(seconds(1));
 
-        // Host 3 finds only a later secret. It must refuse that secret, because it lists the victim.
+        // Host 3 finds only a later secret. It must remove the victim when it takes that secret.
         sim.kill(0);
         sim.kill(VICTIM);
         sim.start(3);
         sim.run(seconds(3));
         assert!(response(&sim, 1, 3).secrets[0].0.number > known);
-        assert!(machine(&sim, 3).epochs().current.number <= known);
+        assert!(machine(&sim, 3).epochs().current.number > known);
+        let members = &machine(&sim, 3).view().peers;
+        assert!(!members.contains_key(&sim.hosts[VICTIM].id));
+        check_victim(&sim, VICTIM, known);
         sim.set_partition(4, 0);
         sim.start(VICTIM);
         for _ in 0..12 {

@@ -135,7 +135,8 @@ impl ControlMessage for MemberResponse {
         256 * 1024,
         64 * 1024,
         4 * 1024 * 1024,
-        1024,
+        // Shared secrets come with 16 bytes for each member.
+        1024 * 1024,
     ];
 
     #[inline(never)]

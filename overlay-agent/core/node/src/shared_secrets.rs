@@ -3,7 +3,7 @@
 //! An evicted node must not get a secret from after its eviction. This follows from one invariant:
 //! a node holds a secret only if all members in its view were members after that epoch was staged.
 //! A view lists its epochs and its members at the same version, and relayed epochs are used only
-//! while the view has the members of the manager's statement.
+//! while the view has no node that the manager's statement omits.
 
 use std::{
     cmp::Reverse,
@@ -14,7 +14,7 @@ use overlay_cluster::{
     id::{EpochName, NodeId},
     key::shared::SharedSecrets,
     replicated::{
-        history::{EpochStatement, Signed},
+        history::{EpochStatement, EpochStatementError, Signed},
         view::EpochsView,
     },
 };
@@ -28,10 +28,11 @@ const PREFERRED_SOURCES: usize = 4;
 /// Number of further members that a node asks in one round.
 const OTHER_SOURCES: usize = 8;
 
-/// A verified statement of the epochs, with the signature that other members need.
+/// A verified statement of the epochs, with the signature and the list that other members need.
 pub(super) struct RelayedEpochs {
     statement: EpochStatement,
     signed: Signed<EpochStatement>,
+    members: Vec<NodeId>,
 }
 
 impl NodeMachine {
@@ -93,14 +94,16 @@ impl NodeMachine {
         let live = &self.epochs().live;
         let held = self.rotation.secrets();
         let held = held.filter(|(name, _)| live.contains(name));
+        let (statement, members) = match &self.relayed_epochs {
+            Some(relayed) => (Some(relayed.signed.clone()), relayed.members.clone()),
+            None => (self.view.signed_epochs(), members.keys().copied().collect()),
+        };
         SharedSecrets {
             secrets: held
                 .filter_map(|(name, secrets)| Some((name, secrets?.clone())))
                 .collect(),
-            statement: match &self.relayed_epochs {
-                Some(relayed) => Some(relayed.signed.clone()),
-                None => self.view.signed_epochs(),
-            },
+            statement,
+            members,
         }
     }
 
@@ -111,15 +114,20 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
+        let hashes = match &self.relayed_epochs {
+            Some(relayed) => relayed.statement.hashes().to_vec(),
+            None => self.view.secret_hashes(),
+        };
         for name in self.missing_secrets() {
-            if let Some(secrets) = shared.verified(name) {
+            if let Some(secrets) = shared.verified(name, &hashes) {
                 let _verified = self.handle_secrets(name, secrets.clone(), now, rng);
             }
         }
     }
 
     /// Moves to the later epochs in a member's response, if a manager has signed them and this node
-    /// lacks the secrets of its own current epoch.
+    /// lacks the secrets of its own current epoch. Also removes the nodes that are no longer members
+    /// from the view, whose version stays the same.
     ///
     /// The move ends the traffic with members that still use the earlier epoch. Call this only after
     /// [`Self::accept_shared_secrets`] has seen all responses of a round.
@@ -128,32 +136,42 @@ impl NodeMachine {
         shared: &SharedSecrets,
         now: Instant,
         rng: &mut impl CryptoRng,
-    ) {
+    ) -> Result<(), EpochStatementError> {
         let current = self.epochs().current;
-        if self.missing_secrets().contains(&current)
-            && let Some(signed) = &shared.statement
-            && let Some(statement) = signed.verify_in_view(&self.view)
-            && statement.supersedes(&self.view)
-            && statement.epochs().current.number > current.number
-            && shared.verified(statement.epochs().current).is_some()
+        if !self.missing_secrets().contains(&current)
+            || shared.secrets.iter().all(|(name, _)| *name <= current)
         {
-            self.relayed_epochs = Some(RelayedEpochs {
-                statement: statement.clone(),
-                signed: signed.clone(),
-            });
-            self.sync_epochs();
-            self.pairs_changed = true;
-            self.recompute(now, rng);
-            self.accept_shared_secrets(shared, now, rng);
+            return Ok(());
         }
+        let signed = shared.statement.as_ref();
+        let signed = signed.ok_or(EpochStatementError::Unsigned)?;
+        let (statement, view) = signed.verify_against(&self.view, &shared.members)?;
+        let later = statement.epochs().current;
+        if later.number <= current.number {
+            return Ok(());
+        }
+        if shared.verified(later, statement.hashes()).is_none() {
+            return Err(EpochStatementError::Mismatch);
+        }
+        self.relayed_epochs = Some(RelayedEpochs {
+            statement: statement.clone(),
+            signed: signed.clone(),
+            members: shared.members.clone(),
+        });
+        let before = std::mem::replace(&mut self.view, view);
+        self.on_leases_changed(&before.leases, now);
+        self.sync_with_view(now, rng);
+        self.accept_shared_secrets(shared, now, rng);
+        Ok(())
     }
 
-    /// Returns to the view's epochs once the view has caught up, has other members, or no longer
-    /// lists the signer as a manager.
+    /// Returns to the view's epochs once the view has caught up, has a node that the statement
+    /// omits, or no longer lists the signer as a manager.
     pub(super) fn drop_outdated_relayed_epochs(&mut self) {
         let relayed = self.relayed_epochs.take();
         self.relayed_epochs = relayed.filter(|it| {
-            it.statement.supersedes(&self.view) && it.signed.verify_in_view(&self.view).is_some()
+            let verified = it.signed.verify_against(&self.view, &it.members);
+            verified.is_ok_and(|(_, remaining)| remaining.peers.len() == self.view.peers.len())
         });
     }
 }

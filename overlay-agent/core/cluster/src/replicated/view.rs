@@ -362,7 +362,7 @@ impl ClusterState {
         leases
     }
 
-    fn epochs_view(&self) -> EpochsView {
+    pub(super) fn epochs_view(&self) -> EpochsView {
         let epochs = self.epochs();
         EpochsView {
             current: epochs.current(),

@@ -42,19 +42,22 @@ impl EpochSecrets {
         }
     }
 
-    /// Returns the name of the epoch that has these secrets.
-    ///
-    /// The name's hash is the first 8 bytes of `SHA-256(label ‖ G_e ‖ S_e)`. It is safe to publish,
-    /// because the 512 random input bits cannot be brute-forced.
-    pub fn name(&self, incarnation: u32, number: u32) -> EpochName {
-        let digest: [u8; 32] = Sha256::new()
+    /// Returns `SHA-256(label ‖ G_e ‖ S_e)`. The hash is safe to publish, because the 512 random
+    /// input bits cannot be brute-forced.
+    pub fn hash(&self) -> [u8; 32] {
+        Sha256::new()
             .chain_update(NAME_LABEL)
             .chain_update(self.gossip.expose())
             .chain_update(self.data.expose())
             .finalize()
-            .into();
+            .into()
+    }
+
+    /// Returns the name of the epoch that has these secrets. The name contains the first 8 bytes of
+    /// [`Self::hash`].
+    pub fn name(&self, incarnation: u32, number: u32) -> EpochName {
         let mut hash = [0; 8];
-        hash.copy_from_slice(&digest[..8]);
+        hash.copy_from_slice(&self.hash()[..8]);
         EpochName {
             incarnation,
             number,

@@ -22,7 +22,7 @@ mod tests;
 
 pub(super) use self::timeline::RecentTimes;
 pub use self::{
-    epochs::EpochStatement,
+    epochs::{EpochStatement, EpochStatementError},
     evidence::{Evidence, Signed},
     signer::ViewSigner,
     timeline::{BranchId, Outdated, Position},

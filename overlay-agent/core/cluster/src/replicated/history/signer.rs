@@ -10,7 +10,7 @@ use overlay_primitives::shared_map::SharedMap;
 
 use super::{
     BranchId, EpochStatement, Position, Signed,
-    epochs::{SignedEpochs, signed_epochs_key},
+    epochs::{SignedEpochs, secret_hashes, signed_epochs_key},
     evidence::{EvictionNotice, Receipt, key_for, receipt_key, view_row},
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     member_list::EvictedNode,
     replicated::{
         state::ClusterState,
-        view::{EpochsView, ViewUpdate, ViewVersion},
+        view::{ViewUpdate, ViewVersion},
     },
     rows::{RowKey, log::Row},
 };
@@ -73,14 +73,14 @@ impl ViewSigner {
         match update {
             ViewUpdate::Full(view) => {
                 view.rows.insert(receipt_key(), receipt);
-                let epochs = self.epochs_row(log, &view.epochs);
-                view.rows.insert(signed_epochs_key(), epochs);
+                view.rows.insert(signed_epochs_key(), self.epochs_row(log));
                 view.rows.extend(self.notices.values().cloned());
             }
             ViewUpdate::Delta(delta) => {
                 delta.rows.insert(receipt_key(), Some(receipt));
-                if let Some(epochs) = &delta.epochs {
-                    let epochs = self.epochs_row(log, epochs);
+                // A node relays the statement together with the members in its view.
+                if delta.epochs.is_some() || !delta.peers.is_empty() {
+                    let epochs = self.epochs_row(log);
                     delta.rows.insert(signed_epochs_key(), Some(epochs));
                 }
                 for changed in delta.peers.keys() {
@@ -103,15 +103,14 @@ impl ViewSigner {
         }
     }
 
-    fn epochs_row(&mut self, log: &ClusterState, epochs: &EpochsView) -> Row {
+    fn epochs_row(&mut self, log: &ClusterState) -> Row {
         let row = self.epochs.get_or_insert_with(|| {
             // Reverted managers can repeat an eviction, and then have the members of a node that
             // rejects their views. That node must not adopt an epoch which the evicted node knows.
-            let statement = (!log.epochs().is_urgent()).then(|| {
-                let statement = EpochStatement::new(log, epochs.clone());
-                Signed::new(log.id(), statement, &self.key)
-            });
-            view_row(&SignedEpochs { statement })
+            let statement = (!log.epochs().is_urgent())
+                .then(|| Signed::new(log.id(), EpochStatement::new(log), &self.key));
+            let hashes = secret_hashes(log);
+            view_row(&SignedEpochs { hashes, statement })
         });
         row.clone()
     }

@@ -3,7 +3,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{timeline::MAX_BRANCHES, *};
 use crate::{
-    id::ClusterId,
+    id::{ClusterId, NodeId},
     member::Role,
     names::SoftwareVersion,
     replicated::{
@@ -240,25 +240,53 @@ fn only_a_current_manager_of_this_cluster_can_sign() {
     }
 }
 
+/// Relays the manager's statement to `view`, and returns the nodes that remain in that view.
+fn relay(manager: &Manager, view: &ClusterView) -> Result<Vec<NodeId>, EpochStatementError> {
+    let signed = Signed::new(CLUSTER, EpochStatement::new(manager.log()), &key(1));
+    let members = Vec::from_iter(manager.log().peers().keys().copied());
+    let (_, remaining) = signed.verify_against(view, &members)?;
+    Ok(remaining.peers.keys().copied().collect())
+}
+
 #[test]
-fn signed_epochs_supersede_only_an_older_view_with_the_same_members() {
-    let supersedes = |manager: &Manager, view: &ClusterView| {
-        let signed = manager.view().signed_epochs().unwrap();
-        signed.verify_in_view(view).unwrap().supersedes(view)
-    };
+fn signed_epochs_supersede_only_an_older_view() {
+    let refused = Err(EpochStatementError::OtherHistory);
     let mut manager = Manager::new();
     let (mut reverted, old) = (manager.restarted(1), manager.view());
-    assert!(!supersedes(&manager, &old));
+    assert_eq!(relay(&manager, &old), refused);
     (0..4).for_each(|_| manager.change(3, 0));
-    assert!(supersedes(&manager, &old));
+    assert_eq!(relay(&manager, &old).unwrap().len(), 3);
 
     reverted.change(3, 9);
-    assert!(!supersedes(&manager, &reverted.view()));
-    let mut restored = manager.clone();
-    restored.restore();
-    assert!(!supersedes(&restored, &old));
+    assert_eq!(relay(&manager, &reverted.view()), refused);
+    manager.restore();
+    assert_eq!(relay(&manager, &old), refused);
+}
+
+#[test]
+fn signed_epochs_remove_former_members_and_never_add_one() {
+    let mut manager = Manager::new();
+    let (mut reverted, old) = (manager.restarted(1), manager.view());
     join(&mut manager.0, 4);
-    assert!(!supersedes(&manager, &old));
+    let mut remaining = Vec::from_iter(old.peers.keys().copied());
+    assert_eq!(relay(&manager, &old), Ok(remaining.clone()));
+    manager.evict(3);
+    remaining.retain(|it| *it != node(3));
+    assert_eq!(relay(&manager, &old), Ok(remaining));
+
+    let signed = Signed::new(CLUSTER, EpochStatement::new(manager.log()), &key(1));
+    let with_evicted = Vec::from_iter(old.peers.keys().copied());
+    let result = signed.verify_against(&old, &with_evicted);
+    assert_eq!(result.err(), Some(EpochStatementError::Mismatch));
+
+    (0..8).for_each(|_| reverted.change(3, 9));
+    let result = relay(&reverted, &manager.view());
+    assert_eq!(result, Err(EpochStatementError::ListsEvictedNode));
+
+    let mut of_evicted = old;
+    of_evicted.node = node(3);
+    let result = relay(&manager, &of_evicted);
+    assert_eq!(result, Err(EpochStatementError::OmitsThisNode));
 }
 
 #[test]
@@ -269,6 +297,8 @@ fn epochs_that_an_evicted_node_knows_are_not_signed() {
     manager.evict(3);
     manager.serve(&mut view).unwrap();
     assert_eq!(view.signed_epochs(), None);
+    let secrets = manager.log().epochs().secrets(view.epochs.current).unwrap();
+    assert_eq!(view.secret_hashes(), [secrets.hash()]);
     assert_eq!(manager.view().signed_epochs(), None);
 }
 
