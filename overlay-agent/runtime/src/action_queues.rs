@@ -1,6 +1,6 @@
 //! The bounded queues between the state machine and the tasks that carry out its actions.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::sync::Arc;
 
 use overlay_cluster::{id::Generation, key::rotation::RotationDigest};
 use overlay_paths::traversal::{OutgoingProbe, StoredRoutes};
@@ -8,7 +8,7 @@ use overlay_reconciler::PendingChanges;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::{calls::PeerCallQueue, outbox::Outbox};
+use super::{calls::PeerCallQueue, lookups::LookupQueues, outbox::Outbox};
 
 /// The queues for the state machine's actions. Adding to them never blocks, because actions are
 /// queued while the state machine is locked.
@@ -23,7 +23,7 @@ pub(super) struct ActionQueues {
     pub generation_changed: Notify,
     pub routes_changed: Notify,
     pub probes_queued: Notify,
-    pub lookups_queued: Notify,
+    pub lookups: LookupQueues,
 }
 
 impl ActionQueues {
@@ -43,7 +43,7 @@ impl ActionQueues {
             generation_changed: Notify::default(),
             routes_changed: Notify::default(),
             probes_queued: Notify::default(),
-            lookups_queued: Notify::default(),
+            lookups: LookupQueues::default(),
         }
     }
 
@@ -63,6 +63,4 @@ pub(super) struct PendingActions {
     pub routes: Option<StoredRoutes>,
     /// The route probes that need a temporary port.
     pub probes: Vec<OutgoingProbe>,
-    /// The DNS names to look up, the oldest first.
-    pub lookups: VecDeque<String>,
 }

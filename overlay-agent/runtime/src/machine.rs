@@ -40,9 +40,6 @@ use super::{
     upstream::Upstream,
 };
 
-/// Maximum number of DNS names that wait for a lookup. The state machine repeats a dropped lookup.
-const MAX_PENDING_LOOKUPS: usize = 256;
-
 /// Serializes access to the state machine, dispatches its actions, and publishes its cluster view.
 pub(super) struct SharedMachine {
     machine: Mutex<NodeMachine>,
@@ -132,13 +129,7 @@ impl SharedMachine {
                 self.queues.probes_queued.notify_one();
             }
             NodeAction::SendProbe(probe) => self.queues.outbox.send_probe(&probe),
-            NodeAction::LookUp(name) => {
-                let lookups = &mut self.queues.pending().lookups;
-                if lookups.len() < MAX_PENDING_LOOKUPS && !lookups.contains(&name) {
-                    lookups.push_back(name);
-                    self.queues.lookups_queued.notify_one();
-                }
-            }
+            NodeAction::LookUp { name, is_manager } => self.queues.lookups.push(name, is_manager),
             NodeAction::Routes(routes) => {
                 let dialer = &self.upstream.client().dialer;
                 let before = dialer.routes().clone();

@@ -756,7 +756,7 @@ impl Simulation {
             NodeAction::Routes(routes) => self.hosts[number].disk.routes = routes,
             // The simulated connections last for one request.
             NodeAction::Reconnect { .. } => {}
-            NodeAction::LookUp(name) => self.start_lookup(number, name),
+            NodeAction::LookUp { name, .. } => self.start_lookup(number, name),
             NodeAction::SaveGeneration(generation) => {
                 let host = &mut self.hosts[number];
                 host.disk.generation = host.disk.generation.max(generation.0);

@@ -20,7 +20,11 @@ pub enum NodeAction {
     SendProbe(OutgoingProbe),
     /// Look up this DNS name, and pass its addresses to
     /// [`NodeMachine::handle_lookup`](super::NodeMachine::handle_lookup).
-    LookUp(String),
+    LookUp {
+        name: String,
+        /// Whether the name leads to a manager. Its lookup must not wait for those of other names.
+        is_manager: bool,
+    },
     /// Use these routes for new control connections, and persist them.
     Routes(StoredRoutes),
     /// Replace the connections to this member, because its path has recovered from a failure.

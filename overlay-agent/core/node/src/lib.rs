@@ -313,8 +313,10 @@ impl NodeMachine {
     pub fn take_actions(&mut self) -> Vec<NodeAction> {
         let probes = self.traversal.take_probes().into_iter();
         self.actions.extend(probes.map(NodeAction::SendProbe));
-        let names = self.traversal.take_lookups().into_iter();
-        self.actions.extend(names.map(NodeAction::LookUp));
+        for name in self.traversal.take_lookups() {
+            let is_manager = self.traversal.is_manager_name(&name);
+            self.actions.push(NodeAction::LookUp { name, is_manager });
+        }
         std::mem::take(&mut self.actions)
     }
 

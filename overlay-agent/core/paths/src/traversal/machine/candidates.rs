@@ -29,6 +29,12 @@ impl Traversal {
         std::mem::take(&mut self.names.lookups)
     }
 
+    /// Whether `name` is a join name or the name of a manager. A worker cannot add such a name.
+    pub fn is_manager_name(&self, name: &str) -> bool {
+        let mut hosts = self.managers.iter().flat_map(|it| self.hosts(it, true));
+        hosts.any(|it| it.name() == Some(name))
+    }
+
     /// Processes the addresses of a DNS name. They are empty if the lookup has failed.
     pub fn handle_lookup(&mut self, name: &str, found: &[IpAddr], now: Instant) {
         if !self.names.record(name, found) {

@@ -76,6 +76,8 @@ fn worker_follows_the_name_of_its_manager_also_after_a_restart() {
     let mut network = Network::new(&[host(1, 1, Nat::OneToOne), host(2, 2, Nat::Symmetric)]);
     let (name, now) = (HostPort::Name(Internet::name_of(1), PORT), network.now);
     network.node(2).add_join_hosts(&[name], now);
+    assert!(network.node(2).is_manager_name(&Internet::name_of(1)));
+    assert!(!network.node(2).is_manager_name(&Internet::name_of(2)));
     network.run(20);
     network.router(1).change_address();
     network.expect_path(1, 2, 10);
