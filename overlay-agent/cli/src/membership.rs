@@ -16,6 +16,7 @@ use overlay_cluster::{
     names::NodeName,
 };
 use overlay_kernel::shared_port;
+use overlay_protocols::config::HostPort;
 
 use super::{
     CliError, Context, Format, Outcome, advertise::warn_about_tunnels, secret_file,
@@ -89,7 +90,7 @@ pub struct JoinArguments {
     token_file: PathBuf,
     /// Addresses or hostnames of managers. The first manager that responds is used
     #[arg(required = true, value_name = "ADDRESS", value_parser = values::parse_manager)]
-    managers: Vec<values::ManagerTarget>,
+    managers: Vec<HostPort>,
     /// Addresses at which other nodes can reach this node [default: the local address used to reach
     /// the manager]
     #[arg(
@@ -230,7 +231,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
     token.parse::<token::JoinToken>().map_err(CliError::input)?;
     let mut addresses = Vec::new();
     for manager in &managers {
-        addresses.extend(manager.resolve().await?);
+        addresses.extend(values::resolve_manager(manager).await?);
     }
     // The cluster's VXLAN port is unknown before joining, so check the default port.
     let port = ClusterSettings::default().port;
@@ -256,7 +257,8 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
         "Node {} ({}) joined cluster {} as a {}.",
         joined.name, joined.node, joined.cluster, joined.role
     ))?;
-    let names = Vec::from_iter(managers.iter().filter_map(values::ManagerTarget::name));
+    let names = managers.iter().filter(|it| it.name().is_some());
+    let names = Vec::from_iter(names.map(ToString::to_string));
     if !names.is_empty()
         && let Err(error) = context
             .client

@@ -54,58 +54,30 @@ fn parse_socket_address(text: &str) -> Option<SocketAddr> {
         .or_else(|| Some(SocketAddr::new(bare.parse().ok()?, DEFAULT_PORT)))
 }
 
-/// A manager to contact, specified by IP address or by hostname.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ManagerTarget {
-    Address(SocketAddr),
-    Host(String, u16),
-}
-
-pub fn parse_manager(text: &str) -> Result<ManagerTarget, String> {
-    let text = text.trim();
+/// Parses the IP address or hostname of a manager. The port defaults to [`DEFAULT_PORT`].
+pub fn parse_manager(text: &str) -> Result<HostPort, String> {
     if let Some(address) = parse_socket_address(text) {
-        return Ok(ManagerTarget::Address(address));
+        return Ok(address.into());
     }
-    let bad = || {
+    let host = text.trim().parse::<HostPort>().map_err(|_| {
         format!(
             "not a valid manager address: write ADDRESS, ADDRESS:PORT, HOST or HOST:PORT (the \
              default port is {DEFAULT_PORT})"
         )
-    };
-    let (host, port) = match text.split_once(':') {
-        None => (text, DEFAULT_PORT),
-        Some((host, port)) => (host, port.parse().map_err(|_| bad())?),
-    };
-    if port == 0 || !HostPort::is_name(host) {
-        return Err(bad());
-    }
-    Ok(ManagerTarget::Host(host.to_owned(), port))
+    })?;
+    Ok(host.or_port(DEFAULT_PORT))
 }
 
-impl ManagerTarget {
-    /// Returns the hostname with its port, or `None` for an IP address.
-    pub fn name(&self) -> Option<String> {
-        match self {
-            Self::Address(_) => None,
-            Self::Host(host, port) => Some(format!("{host}:{port}")),
-        }
-    }
-
-    /// Returns the manager's socket addresses, looking up a hostname with the system resolver.
-    pub async fn resolve(&self) -> Result<Vec<SocketAddr>, CliError> {
-        match self {
-            Self::Address(address) => Ok(vec![*address]),
-            Self::Host(host, port) => {
-                let found = tokio::net::lookup_host((host.as_str(), *port))
-                    .await
-                    .map_err(|error| {
-                        anyhow!(
-                            "cannot resolve hostname {host} ({error}): specify an IP address \
-                             instead"
-                        )
-                    })?;
-                Ok(found.collect())
-            }
+/// Returns a manager's socket addresses, looking up a hostname with the system resolver.
+pub async fn resolve_manager(manager: &HostPort) -> Result<Vec<SocketAddr>, CliError> {
+    match manager {
+        HostPort::Address(address) => Ok(vec![*address]),
+        HostPort::Name(host, port) => {
+            let found = tokio::net::lookup_host((host.as_str(), *port)).await;
+            let found = found.map_err(|error| {
+                anyhow!("cannot resolve hostname {host} ({error}): specify an IP address instead")
+            })?;
+            Ok(found.collect())
         }
     }
 }
@@ -218,17 +190,17 @@ mod tests {
 
     #[test]
     fn manager_argument_parses_as_address_or_hostname() {
-        let address = |text: &str| ManagerTarget::Address(text.parse().unwrap());
+        let address = |text: &str| HostPort::Address(text.parse().unwrap());
         for (text, expected) in [
             ("192.0.2.1", address("192.0.2.1:7790")),
             ("192.0.2.1:80", address("192.0.2.1:80")),
             ("2001:db8::1", address("[2001:db8::1]:7790")),
             ("[2001:db8::1]", address("[2001:db8::1]:7790")),
             ("[2001:db8::1]:80", address("[2001:db8::1]:80")),
-            ("m1", ManagerTarget::Host("m1".into(), 7790)),
+            ("m1", HostPort::Name("m1".into(), 7790)),
             (
                 "m1.example.org:80",
-                ManagerTarget::Host("m1.example.org".into(), 80),
+                HostPort::Name("m1.example.org".into(), 80),
             ),
         ] {
             assert_eq!(parse_manager(text), Ok(expected), "{text}");
