@@ -6,7 +6,6 @@
 
 use std::{
     fmt::Debug,
-    net::SocketAddr,
     time::{Duration, Instant},
 };
 
@@ -27,6 +26,7 @@ use kube::{
 };
 use overlay_api::{SecretText, status::Severity};
 use overlay_primitives::diagnostic::ProblemCode;
+use overlay_protocols::config::HostPort;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -42,8 +42,9 @@ pub struct JoinSecret {
     pub cluster: String,
     /// The join token for workers.
     pub token: SecretText,
-    /// The managers' advertised addresses, followed by their public addresses.
-    pub managers: Vec<SocketAddr>,
+    /// The managers' advertised addresses, followed by their public addresses and DNS names. Each has
+    /// a port. Release 0.5 skips the names.
+    pub managers: Vec<HostPort>,
 }
 
 /// Detects expiry of the Lease by recording when this host first saw its current resource version.

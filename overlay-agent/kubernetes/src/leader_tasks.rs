@@ -51,7 +51,7 @@ impl Controller {
         let desired = JoinSecret {
             cluster: cluster.to_string(),
             token: token.token,
-            managers: self.join_addresses(token.managers),
+            managers: self.join_addresses(&token.managers),
         };
         let is_fresh =
             |(actual, at): &(_, Instant)| *actual == desired && at.elapsed() < LEASE_DURATION / 4;

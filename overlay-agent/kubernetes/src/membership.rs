@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use overlay_api::{
-    cluster::{JoinRequest, LeaveRequest},
+    cluster::{JoinRequest, LeaveRequest, ManagerAddresses},
     status::Severity,
 };
 use overlay_api_server::Backend as _;
@@ -27,6 +27,7 @@ use super::{
     join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
     objects::LocalKubernetesNode,
     problem_error,
+    public_addresses::resolve_managers,
 };
 
 /// Upper limit of the random delay that is added to the retries of a long failure.
@@ -78,8 +79,10 @@ impl Controller {
         let Some(secret) = self.read_join_secret(Consistency::Cached).await? else {
             return self.try_create_cluster(own, lease).await;
         };
-        let request = self.join_request(&secret, self.joining_addresses(own)?)?;
+        let advertise = self.joining_addresses(own)?;
+        let request = self.join_request(&secret, advertise).await?;
         let Err(error) = self.api.join(request).await else {
+            self.store_manager_names(&secret).await;
             *lease = LeaseObserver::default();
             return Ok(());
         };
@@ -117,13 +120,35 @@ impl Controller {
                 false => Ok(()),
             };
         }
-        let request = self.join_request(&secret, own.addresses.clone())?;
+        let request = self.join_request(&secret, own.addresses.clone()).await?;
         match self.api.join(request).await {
             // A new peer index means that this node had been removed from the cluster, so its
             // overlay IP addresses are invalid.
             Ok(joined) if joined.index != index => self.leave().await,
+            Ok(_) => {
+                self.store_manager_names(&secret).await;
+                Ok(())
+            }
             // Ignore a failed join: the status already reports that the managers are unreachable.
-            _ => Ok(()),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Passes the DNS names in the Secret to the node, which follows them to new addresses.
+    async fn store_manager_names(&self, secret: &JoinSecret) {
+        let names = Vec::from_iter(
+            secret
+                .managers
+                .iter()
+                .filter(|it| it.name().is_some())
+                .map(ToString::to_string),
+        );
+        if names.is_empty() {
+            return;
+        }
+        let request = ManagerAddresses::new(names);
+        if let Err(error) = self.api.add_manager_addresses(request).await {
+            tracing::warn!(%error, "failed to store the managers' DNS names");
         }
     }
 
@@ -146,11 +171,15 @@ impl Controller {
 
     /// If `advertise` is empty, the agent sends its identity token. A member that joins again keeps
     /// its addresses in any case.
-    fn join_request(&self, secret: &JoinSecret, advertise: Vec<IpAddr>) -> Result<JoinRequest> {
+    async fn join_request(
+        &self,
+        secret: &JoinSecret,
+        advertise: Vec<IpAddr>,
+    ) -> Result<JoinRequest> {
         let (name, labels) = self.identity()?;
         Ok(JoinRequest {
             token: secret.token.clone(),
-            managers: secret.managers.clone(),
+            managers: resolve_managers(&secret.managers).await,
             advertise,
             listen: None,
             name: Some(name),

@@ -1,10 +1,6 @@
 //! Extracts the fields that the agent needs from Kubernetes objects. This module performs no I/O.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, SocketAddr},
-    num::NonZeroU16,
-};
+use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 
 use ipnet::IpNet;
 use k8s_openapi::api::{
@@ -123,13 +119,12 @@ fn annotated_addresses(node: &Node) -> Result<Vec<HostPort>, PublicAddressError>
     Ok(addresses.iter().map(PublicAddress::get).collect())
 }
 
-/// Returns the annotated addresses, followed by the `ExternalIP`s. The Node's own agent reports an
-/// invalid annotation.
-fn external_addresses(node: &Node) -> Vec<SocketAddr> {
-    let annotated = annotated_addresses(node).unwrap_or_default();
-    let mut addresses = Vec::from_iter(annotated.iter().filter_map(HostPort::address));
+/// Returns the annotated addresses and names, followed by the `ExternalIP`s. The Node's own agent
+/// reports an invalid annotation.
+fn external_addresses(node: &Node) -> Vec<HostPort> {
+    let mut addresses = annotated_addresses(node).unwrap_or_default();
     let reported = addresses_of(node, "ExternalIP").into_iter();
-    addresses.extend(reported.map(|ip| SocketAddr::new(ip, 0)));
+    addresses.extend(reported.map(|ip| HostPort::Address((ip, 0).into())));
     addresses
 }
 
@@ -478,20 +473,20 @@ mod tests {
                  status: {{addresses: [{{type: ExternalIP, address: 198.51.100.1}}]}}}}"
             )))
         };
-        let valid = node("203.0.113.7:7791");
+        let valid = node("203.0.113.7:7791,east.example.org");
         assert_eq!(
             format!("{:?}", valid.public_addresses),
-            "Ok([Address(203.0.113.7:7791)])"
+            r#"Ok([Address(203.0.113.7:7791), Name("east.example.org", 0)])"#
         );
         assert_eq!(
             format!("{:?}", valid.node.external_addresses),
-            "[203.0.113.7:7791, 198.51.100.1:0]"
+            r#"[Address(203.0.113.7:7791), Name("east.example.org", 0), Address(198.51.100.1:0)]"#
         );
         let invalid = node("203.0.113");
         assert!(invalid.public_addresses.is_err());
         assert_eq!(
             format!("{:?}", invalid.node.external_addresses),
-            "[198.51.100.1:0]"
+            "[Address(198.51.100.1:0)]"
         );
     }
 

@@ -4,16 +4,14 @@
 //! A Node can become a manager only if it has a control-plane label or the [`ROLE_LABEL`]
 //! `manager`. Neither a kubelet nor a worker's agent can write these labels.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, SocketAddr},
-};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay_cluster::{
     id::NodeId,
     identity::Role,
     names::{Labels, NameError, NodeName},
 };
+use overlay_paths::traversal::HostPort;
 use sha2::{Digest as _, Sha256};
 
 /// The member label that holds the name of the member's Node.
@@ -34,9 +32,9 @@ pub struct KubernetesNode {
     /// managers' Kubernetes token.
     pub agent: Option<NodeId>,
     pub addresses: Vec<IpAddr>,
-    /// The addresses at which hosts in other sites may reach the Node's agent. Port 0 stands for
-    /// the control port.
-    pub external_addresses: Vec<SocketAddr>,
+    /// The addresses and DNS names at which hosts in other sites may reach the Node's agent. Port 0
+    /// stands for the control port.
+    pub external_addresses: Vec<HostPort>,
     pub is_ready: bool,
     /// Whether the Node is cordoned or about to be deleted.
     pub is_leaving: bool,
