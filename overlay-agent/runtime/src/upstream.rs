@@ -76,7 +76,8 @@ pub enum UpstreamError {
     /// No manager could serve the request. Holds each manager's address and error message.
     #[error(
         "no manager is available: {}{LABELLED_REMEDY}check that a manager is running, that these \
-         addresses are current, and that this host reaches them over TCP",
+         addresses are current, and that this host reaches them over TCP; if all these managers \
+         were replaced, run `overlay join` on this host again",
         FailedAttempts(.0)
     )]
     Unreachable(Vec<(SocketAddr, String)>),
