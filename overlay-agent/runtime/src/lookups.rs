@@ -80,11 +80,11 @@ impl LookupQueue {
 
 /// Looks up each queued name, and passes its addresses to the state machine.
 pub(super) async fn run(machine: Arc<SharedMachine>, queues: Arc<ActionQueues>) {
-    let look_up = move |name: String| look_up(machine.clone(), name);
+    let look_up = move |name: String| resolve_and_record(machine.clone(), name);
     queues.lookups.serve(look_up).await;
 }
 
-async fn look_up(machine: Arc<SharedMachine>, name: String) -> String {
+async fn resolve_and_record(machine: Arc<SharedMachine>, name: String) -> String {
     let (name, found) = resolve(name).await;
     machine.update(|it, now, rng| it.handle_lookup(&name, &found, now, rng));
     name

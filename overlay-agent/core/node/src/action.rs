@@ -22,7 +22,7 @@ pub enum NodeAction {
     /// [`NodeMachine::handle_lookup`](super::NodeMachine::handle_lookup).
     LookUp {
         name: String,
-        /// Whether the name leads to a manager. Its lookup must not wait for those of other names.
+        /// Whether this is a join name or the name of a manager, which has its own lookup queue.
         is_manager: bool,
     },
     /// Use these routes for new control connections, and persist them.
