@@ -1,6 +1,6 @@
 //! An HTTP/2 connection to one etcd endpoint.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -8,9 +8,10 @@ use h2::client::SendRequest;
 use overlay_cluster::replicated::store::EtcdLocation;
 use overlay_protocols::etcd::EtcdError;
 use rustls::{ClientConfig, pki_types::ServerName};
+use socket2::SockRef;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite},
-    net::TcpStream,
+    net::{TcpSocket, TcpStream, lookup_host},
     sync::watch,
     task::AbortHandle,
     time::timeout,
@@ -132,13 +133,30 @@ impl Drop for Connection {
     }
 }
 
+/// Tries each IP address of `address` in turn.
 async fn connect_tcp(address: &str) -> Result<TcpStream, Failure> {
-    let stream = TcpStream::connect(address).await;
-    let stream = stream.map_err(|error| io_failure(&error))?;
-    stream
-        .set_nodelay(true)
-        .map_err(|error| io_failure(&error))?;
-    Ok(stream)
+    let resolved = lookup_host(address).await;
+    let resolved = Vec::from_iter(resolved.map_err(|error| io_failure(&error))?);
+    let mut last_error = io::Error::other("the host name has no IP address");
+    for address in resolved {
+        match connect_socket(address).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(io_failure(&last_error))
+}
+
+async fn connect_socket(address: SocketAddr) -> io::Result<TcpStream> {
+    /// Segments of this size fit the minimum IPv6 MTU, so the connection needs no ICMP errors.
+    const MSS: u32 = 1280 - 40 - 20;
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    SockRef::from(&socket).set_tcp_mss(MSS)?;
+    socket.set_nodelay(true)?;
+    socket.connect(address).await
 }
 
 fn io_failure(error: &io::Error) -> Failure {

@@ -7,9 +7,10 @@ use std::{
     time::Duration,
 };
 
+use overlay_transport::control::socket::tcp_socket;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use tokio::{
-    net::{TcpListener, TcpSocket, UdpSocket},
+    net::{TcpListener, UdpSocket},
     time::sleep,
 };
 
@@ -55,7 +56,7 @@ impl NodeSockets {
                 error,
             }
         };
-        let control = TcpListener::bind(address).await.map_err(failed("TCP"))?;
+        let control = bind_control(address, false).map_err(failed("TCP"))?;
         let gossip = bind_gossip_with_retry(address, false)
             .await
             .map_err(failed("UDP"))?;
@@ -82,14 +83,7 @@ impl NodeSockets {
     }
 
     async fn bind_unassigned(address: SocketAddr) -> io::Result<Self> {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        allow_unassigned(&socket, address)?;
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        let control = socket.listen(BACKLOG)?;
+        let control = bind_control(address, true)?;
         let gossip = bind_gossip_with_retry(address, true).await?;
         Ok(Self { control, gossip })
     }
@@ -107,6 +101,16 @@ fn allow_unassigned(socket: impl AsFd, address: SocketAddr) -> io::Result<()> {
         SocketAddr::V6(_) => sockopt::set_ipv6_freebind(socket, true)?,
     }
     Ok(())
+}
+
+fn bind_control(address: SocketAddr, may_be_unassigned: bool) -> io::Result<TcpListener> {
+    let socket = tcp_socket(address)?;
+    if may_be_unassigned {
+        allow_unassigned(&socket, address)?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 async fn bind_gossip_with_retry(

@@ -1,5 +1,5 @@
-//! Tests TCP across a line that silently drops long packets, between containers that receive no
-//! ICMP errors.
+//! Tests TCP across a line that silently drops long packets: the join of a node, and transfers
+//! between containers that receive no ICMP errors.
 
 use std::{fs, time::Duration};
 
@@ -23,8 +23,14 @@ const SHRINK_TIMEOUT: Duration = Duration::from_secs(30);
 #[test]
 fn tcp_needs_no_icmp_on_a_new_a_shrunken_and_a_remembered_path() -> Result<()> {
     run(public_node_and_sites(&[Nat::PortPreserving]), |cluster| {
+        // GRO would merge TCP segments before the line checks their length.
+        let underlay = &cluster.lab.underlay;
+        for port in underlay.ports() {
+            let arguments = format!("-K {port} gro off");
+            underlay.netns.run("ethtool", &arguments)?;
+        }
         drop_packets_above(cluster, 1492)?;
-        cluster.form(1, &[])?;
+        cluster.form(1, &[]).context("the join across the line")?;
         let pair = connect(cluster, "blue", &[1, 2])?[0];
         for node in [1, 2] {
             let netns = cluster.lab.netns(&container(node))?;
@@ -65,7 +71,7 @@ fn tcp_needs_no_icmp_on_a_new_a_shrunken_and_a_remembered_path() -> Result<()> {
 }
 
 fn drop_packets_above(cluster: &Cluster, line: u64) -> Result<()> {
-    cluster.block_traffic(&format!("ip protocol udp ip length > {line}"))
+    cluster.block_traffic(&format!("ip length > {line}"))
 }
 
 fn transfer_both_ways(cluster: &Cluster, pair: Pair) -> Result<()> {

@@ -35,11 +35,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName},
     time_provider::TimeProvider,
 };
-use tokio::{
-    io::AsyncWriteExt as _,
-    net::{TcpSocket, TcpStream},
-    time::timeout,
-};
+use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
@@ -47,6 +43,7 @@ use super::{
     frame::{self, FrameError},
     keepalive,
     limits::ClientLimits,
+    socket::tcp_socket,
 };
 use crate::tls::{self, AlpnService, PeerError, Tls, join_server_name, server_name};
 
@@ -619,10 +616,7 @@ pub(super) async fn connect_tls(
 }
 
 async fn connect_tcp(source: Option<IpAddr>, address: SocketAddr) -> std::io::Result<TcpStream> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
+    let socket = tcp_socket(address)?;
     if let Some(source) = source {
         socket.bind(SocketAddr::new(source, 0))?;
     }

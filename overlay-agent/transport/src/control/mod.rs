@@ -8,6 +8,7 @@
 //! | [`server`] | Accepts connections, authenticates peers and dispatches to a [`server::ControlService`] |
 //! | [`request_handler`] | The node's [`server::ControlService`], which applies [`overlay_control::handler`] |
 //! | [`poll_pacer`] | Limits the rate of responses to long polls |
+//! | [`socket`] | Creates TCP sockets whose segments fit any path |
 //! | [`keepalive`] | Detects dead peers with TCP keepalive |
 //! | [`client`] | Connects to a node by its ID and validates its responses |
 //! | [`reachability`] | Tests whether a future manager accepts TCP connections |
@@ -28,6 +29,7 @@ pub mod raft;
 mod reachability;
 pub mod request_handler;
 pub mod server;
+pub mod socket;
 
 #[cfg(test)]
 mod tests;

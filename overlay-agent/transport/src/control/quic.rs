@@ -39,6 +39,7 @@ pub fn endpoint(tls: &Tls, socket: Arc<dyn AsyncUdpSocket>) -> io::Result<Endpoi
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .datagram_receive_buffer_size(None)
+        // Datagrams keep their initial 1200 bytes, which fit any path.
         .mtu_discovery_config(None)
         .keep_alive_interval(Some(KEEPALIVE_INTERVAL))
         .max_idle_timeout(Some(VarInt::from_u32(IDLE_TIMEOUT_MS).into()));
