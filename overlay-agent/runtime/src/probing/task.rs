@@ -165,11 +165,11 @@ impl ProbeTask {
     }
 
     fn handle_reply(&self, reply: Option<(PathId, u16)>) {
-        if let Some((path, sequence)) = reply {
-            self.probing
-                .prober
-                .lock()
-                .handle_reply(self.now(), path, sequence);
+        let Some((path, sequence)) = reply else {
+            return;
+        };
+        let has_new_mtu = (self.probing.prober.lock()).handle_reply(self.now(), path, sequence);
+        if has_new_mtu {
             self.publish_mtus();
         }
     }

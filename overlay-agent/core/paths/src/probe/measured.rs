@@ -77,13 +77,15 @@ impl Prober {
         }
     }
 
-    pub(super) fn remember_mtu(&mut self, path: PathId) {
+    /// Returns whether the remembered result has changed.
+    pub(super) fn remember_mtu(&mut self, path: PathId) -> bool {
         let search = self.paths.states().get(&path).map(|it| it.mtu_search);
         if let (Some(search), Some(&route)) = (search, self.routes.get(&path))
             && let Some(usable) = search.usable
         {
             let limit = (usable < search.endpoint_mtu).then_some(usable);
-            self.measured.set(path, Some(MeasuredMtu { route, limit }));
+            return self.measured.set(path, Some(MeasuredMtu { route, limit }));
         }
+        false
     }
 }

@@ -286,9 +286,10 @@ impl Prober {
     }
 
     /// Processes an echo reply. A reply is ignored unless it matches a recent probe on `path`.
-    pub fn handle_reply(&mut self, now: Instant, path: PathId, sequence: u16) {
+    /// Returns whether the reply has changed [`Self::measured_mtus`].
+    pub fn handle_reply(&mut self, now: Instant, path: PathId, sequence: u16) -> bool {
         let Some(&sent) = (self.in_flight.get(&sequence)).filter(|it| it.probe.path == path) else {
-            return;
+            return false;
         };
         self.in_flight.remove(&sequence);
         self.last_reply = Some(now);
@@ -299,12 +300,12 @@ impl Prober {
             let (size, is_late) = (sent.probe.size, sent.has_timed_out);
             self.paths
                 .update(path, |it| it.on_reply(now, sent.at, size, is_late));
-            if size != SMALL_PROBE_SIZE {
-                self.remember_mtu(path);
-            }
-        } else if !sent.has_timed_out {
+            return size != SMALL_PROBE_SIZE && self.remember_mtu(path);
+        }
+        if !sent.has_timed_out {
             self.esp_events.push((path.peer, EspEvent::TrialAnswered));
         }
+        false
     }
 
     /// Returns the probe results for a path, or `None` if the path is not being probed.

@@ -77,6 +77,21 @@ fn new_path_across_nat_leaves_the_safe_size_within_three_ticks() {
 }
 
 #[test]
+fn only_the_reply_that_changes_a_measurement_is_reported() {
+    let mut sim = Simulation::across_nat(UDP_MTU);
+    let mut reported = Vec::new();
+    for second in 0..200 {
+        let now = Instant::from_start(Duration::from_secs(second));
+        for probe in sim.prober.advance(now).probes {
+            if sim.prober.handle_reply(now, probe.path, probe.sequence) {
+                reported.push(probe.size);
+            }
+        }
+    }
+    assert_eq!(reported, [UDP_MTU]);
+}
+
+#[test]
 fn native_paths_are_measured_at_once_when_the_cluster_starts_to_span_sites() {
     let mut sim = Simulation::new(5, &[PathKind::Plain]);
     sim.add_routes();
