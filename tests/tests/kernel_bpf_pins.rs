@@ -998,6 +998,9 @@ fn map_entries_are_written_read_and_deleted() {
             bpf.peer_stats().unwrap().get(&key),
             Some(&PeerStats::default())
         );
+        let unknown = PeerKey { peer: key.peer + 1 };
+        let selected = bpf::stats_of_peers(bpf.root(), &[key, unknown]).unwrap();
+        assert_eq!(selected, BTreeMap::from([(key, PeerStats::default())]));
         assert_eq!(bpf.observe_maps().unwrap().peers.get(&key), Some(&peer));
         assert!(bpf.change_maps(|maps| maps.peers.delete(&key)).unwrap());
         assert!(bpf.peer_stats().unwrap().is_empty());

@@ -21,8 +21,9 @@ use super::{
 pub const SAFE_MTU: u32 = MIN_INNER_MTU_IPV6;
 /// A larger MTU shows that the route stays within a network whose routers are configured for it.
 const INTERNET_MTU: u32 = 1500;
-/// With more peers, native paths start at their full size, because measuring them all takes minutes.
-const MAX_PEERS_FOR_SAFE_START: usize = 32;
+/// With more peers, native paths start at their full size, because a limit would last until the node
+/// has measured them all.
+pub const MAX_PEERS_FOR_SAFE_START: usize = 32;
 
 /// Identifies the way that a path takes. A measurement is valid for one such route.
 ///

@@ -50,6 +50,38 @@ pub fn peer_stats(root: &Path) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError>
     PeerCounters::open(&PinRoot::new(root))?.read()
 }
 
+/// Like [`peer_stats`], but reads only the counters of `peers`. Unknown peers are omitted.
+pub fn stats_of_peers(
+    root: &Path,
+    peers: &[PeerKey],
+) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {
+    let data = PeerCounters::open(&PinRoot::new(root))?.data;
+    let mut stats = BTreeMap::new();
+    for peer in peers {
+        let key: [u8; PEER_KEY_SIZE] = to_array(peer);
+        match data.map.get(&key, 0) {
+            Ok(values) => {
+                stats.insert(*peer, sum_peer_stats(&key, &values)?);
+            }
+            Err(MapError::KeyNotFound) => {}
+            Err(source) => return Err(data.map_error("read", source)),
+        }
+    }
+    Ok(stats)
+}
+
+fn sum_peer_stats(key: &[u8], values: &[[u8; PEER_STATS_SIZE]]) -> Result<PeerStats, BpfError> {
+    let mut sum = PeerStats::default();
+    for value in values {
+        let stats: PeerStats = from_array(map::PEER_STATS, "value", key, value)?;
+        sum.tx_packets += stats.tx_packets;
+        sum.tx_bytes += stats.tx_bytes;
+        sum.rx_packets += stats.rx_packets;
+        sum.rx_bytes += stats.rx_bytes;
+    }
+    Ok(sum)
+}
+
 /// The `peer_stats` map: frames and bytes exchanged with each peer.
 #[derive(Debug)]
 pub(super) struct PeerCounters {
@@ -65,15 +97,7 @@ impl PeerCounters {
         let mut peers = Vec::new();
         self.data.for_each(|key, values| {
             let peer: PeerKey = from_array(map::PEER_STATS, "key", key, key)?;
-            let mut sum = PeerStats::default();
-            for value in values {
-                let stats: PeerStats = from_array(map::PEER_STATS, "value", key, value)?;
-                sum.tx_packets += stats.tx_packets;
-                sum.tx_bytes += stats.tx_bytes;
-                sum.rx_packets += stats.rx_packets;
-                sum.rx_bytes += stats.rx_bytes;
-            }
-            peers.push((peer, sum));
+            peers.push((peer, sum_peer_stats(key, values)?));
             Ok(())
         })?;
         Ok(peers.into_iter().collect())

@@ -66,7 +66,7 @@ pub use self::{
     clear::clear,
     connection_usage::{OpenConnections, may_have_many_connections, prune_client_usage},
     counted_flows::CountedFlows,
-    counters::peer_stats,
+    counters::{peer_stats, stats_of_peers},
     error::{BpfError, ForeignProgram},
     events::{DropEvents, RingBufReader, enable_capture, monotonic_now},
     grace::start_grace_period,

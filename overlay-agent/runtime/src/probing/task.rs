@@ -1,14 +1,21 @@
 //! The task that feeds the prober, sends its probes and publishes its results.
 
-use std::{collections::BTreeSet, io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::FutureExt as _;
 use overlay_cluster::id::NodeId;
-use overlay_ebpf::abi::PeerIndex;
+use overlay_ebpf::abi::{PeerIndex, PeerKey, PeerStats};
 use overlay_kernel::bpf;
 use overlay_node::{BackendPathInputs, NodeMachine};
 use overlay_paths::probe::{
-    COUNTER_POLL_INTERVAL, ConnectOutcome, PathId, PathKind, Probe, TICK_INTERVAL, TrafficCounters,
+    COUNTER_POLL_INTERVAL, ConnectOutcome, NEW_PATH_INTERVAL, PathId, PathKind, Probe,
+    TICK_INTERVAL, TrafficCounters,
 };
 use overlay_primitives::{shared_map::SharedSet, time::Instant};
 use overlay_reconciler::ApplyOutcome;
@@ -91,12 +98,16 @@ impl ProbeTask {
     async fn exchange_probes(&mut self, socket: &UdpSocket, outcomes: &mut Outcomes) {
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut steps = interval(NEW_PATH_INTERVAL);
+        steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut watched = self.probing.watched.subscribe();
         watched.mark_changed();
         while !self.is_idle() {
+            let has_new_paths = self.probing.prober.lock().has_new_paths();
             tokio::select! {
                 reply = receive_reply(socket) => self.handle_reply(reply),
                 _ = ticks.tick() => self.run_round(socket).await,
+                _ = steps.tick(), if has_new_paths => self.measure_new_paths(socket).await,
                 Ok(()) = watched.changed() => {
                     self.drain_replies(socket);
                     let requested = watched.borrow_and_update().clone();
@@ -143,6 +154,23 @@ impl ProbeTask {
                 .spawn(check.map(move |outcome| (index, outcome)));
         }
         self.publish_results();
+    }
+
+    async fn measure_new_paths(&self, socket: &UdpSocket) {
+        let peers = self.probing.prober.lock().unprobed_peers();
+        let keys = Vec::from_iter(peers.iter().map(|it| PeerKey { peer: it.get() }));
+        let mut counters = BTreeMap::new();
+        if !keys.is_empty() {
+            let pins = self.probing.pins.clone();
+            // Without the counters, the first probe only waits longer.
+            let read = move || bpf::stats_of_peers(&pins, &keys).unwrap_or_default();
+            let stats = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+            counters.extend(traffic_counters(stats));
+        }
+        self.drain_replies(socket);
+        let probes = (self.probing.prober.lock()).advance_new_paths(self.now(), &counters);
+        self.publish_mtus();
+        self.send(socket, probes).await;
     }
 
     async fn send(&self, socket: &UdpSocket, probes: Vec<Probe>) {
@@ -241,15 +269,7 @@ impl ProbeTask {
         let pins = self.probing.pins.clone();
         // Ignore errors here, because the components that depend on the BPF maps report them.
         let read = tokio::task::spawn_blocking(move || bpf::peer_stats(&pins).unwrap_or_default());
-        let stats = read.await.unwrap_or_default();
-        let traffic = stats.into_iter().filter_map(|(key, stats)| {
-            let traffic = TrafficCounters {
-                sent: stats.tx_packets,
-                received: stats.rx_packets,
-                byte_surplus: stats.tx_bytes.wrapping_sub(stats.rx_bytes) as i64,
-            };
-            Some((PeerIndex::new(key.peer).ok()?, traffic))
-        });
+        let traffic = traffic_counters(read.await.unwrap_or_default());
         self.probing
             .prober
             .lock()
@@ -275,6 +295,19 @@ impl ProbeTask {
         }
         self.probing.emit_path_problems();
     }
+}
+
+fn traffic_counters(
+    stats: BTreeMap<PeerKey, PeerStats>,
+) -> impl Iterator<Item = (PeerIndex, TrafficCounters)> {
+    stats.into_iter().filter_map(|(key, stats)| {
+        let traffic = TrafficCounters {
+            sent: stats.tx_packets,
+            received: stats.rx_packets,
+            byte_surplus: stats.tx_bytes.wrapping_sub(stats.rx_bytes) as i64,
+        };
+        Some((PeerIndex::new(key.peer).ok()?, traffic))
+    })
 }
 
 async fn connect_to_agent(client: ControlClient, id: NodeId, at: SocketAddr) -> ConnectOutcome {

@@ -1,9 +1,9 @@
 //! Remembers the measured MTU of each path's route, also while the path is closed.
 
-use overlay_dataplane::path_mtu::{MeasuredMtu, MeasuredMtus, PathRoute};
+use overlay_dataplane::path_mtu::{MAX_PEERS_FOR_SAFE_START, MeasuredMtu, MeasuredMtus, PathRoute};
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
-use super::{PathId, PathKind, Prober, TICK_INTERVAL, mtu::MtuSearch};
+use super::{PathId, PathKind, Prober, TICK_INTERVAL, mtu::MtuSearch, new_paths::MAX_NEW_PATHS};
 
 /// Maximum number of paths with which a node probes a new encrypted path early.
 const FEW_PATHS: usize = 10;
@@ -50,15 +50,20 @@ impl Prober {
         let known = (self.measured.get(&path)).filter(|it| Some(&it.route) == route);
         let remembered = known.map(|it| it.limit.unwrap_or(mtu));
         let is_new = remembered.is_none() && route.is_some();
-        let is_limited = is_new && (self.spans_sites || route.is_some_and(|it| it.is_in_udp));
+        let limits_native = self.spans_sites && self.peers.len() <= MAX_PEERS_FOR_SAFE_START;
+        let is_limited = is_new && (limits_native || route.is_some_and(|it| it.is_in_udp));
+        let is_admitted = is_new && self.admit_new_path(now, path, MAX_NEW_PATHS);
         // A peer that has confirmed the keys creates its probe endpoint in its next pass. The peer
         // of a plain path may not know this node yet, and would count the probe as a dropped packet.
         let is_early =
             is_new && path.kind == PathKind::Encrypted && self.endpoint_mtus.len() <= FEW_PATHS;
         self.paths.update(path, |it| {
-            it.mtu_search = MtuSearch::new(now, mtu, remembered);
+            it.mtu_search = match (is_limited, is_admitted) {
+                (true, _) => MtuSearch::from_safe_size(now, mtu),
+                (false, true) => MtuSearch::from_full_size(now, mtu),
+                (false, false) => MtuSearch::new(now, mtu, remembered),
+            };
             if is_limited {
-                it.mtu_search = MtuSearch::from_safe_size(now, mtu);
                 // The search waits for the reply to a small probe.
                 it.next_probe_at = it.next_probe_at.min(now);
             } else if is_early && it.history.reachable.is_none() {

@@ -24,6 +24,7 @@ mod esp_trials;
 mod history;
 mod measured;
 mod mtu;
+mod new_paths;
 mod path;
 mod schedule;
 mod table;
@@ -42,7 +43,10 @@ use overlay_ebpf::{
     packet::mtu::{Encapsulation, Family, outer_len},
 };
 
-pub use self::{backend::ConnectOutcome, esp_trials::EspEvent, path::PathReport, schedule::Round};
+pub use self::{
+    backend::ConnectOutcome, esp_trials::EspEvent, new_paths::NEW_PATH_INTERVAL, path::PathReport,
+    schedule::Round,
+};
 use self::{
     esp_trials::EspTrials, path::PathState, schedule::Budgets, table::PathTable,
     traffic::ContainerTraffic,
@@ -126,6 +130,8 @@ pub struct Prober {
     /// The argument of the last call to [`Self::set_spans_sites`].
     spans_sites: bool,
     measured: MeasuredMtus,
+    /// The paths that [`Self::advance_new_paths`] measures, each with the time of its admission.
+    new_paths: BTreeMap<PathId, Instant>,
     /// The paths whose round of MTU probes may still be open.
     mtu_rounds: BTreeSet<PathId>,
     /// The argument of the last call to [`Self::set_backend_paths`], so that neither the next call
@@ -148,12 +154,12 @@ impl Prober {
     /// Paths that were already being probed keep their state.
     pub fn set_paths(&mut self, now: Instant, paths: &SharedMap<PathId, u32>) {
         let old = std::mem::replace(&mut self.endpoint_mtus, paths.clone());
-        let mut has_removed = false;
+        let (mut opened, mut has_removed) = (Vec::new(), false);
         for change in old.diff(paths) {
             let path = *change.key;
             if change.new.is_some() {
                 self.paths.upsert(now, path, |it| it.open(now));
-                self.restart_mtu_search(now, path);
+                opened.push(path);
                 self.peers.entry(path.peer).or_default();
                 continue;
             }
@@ -162,6 +168,10 @@ impl Prober {
             if paths.group(path.peer, |it| it.peer).next().is_none() {
                 self.peers.remove(&path.peer);
             }
+        }
+        // The start of a search depends on the final number of peers.
+        for path in opened {
+            self.restart_mtu_search(now, path);
         }
         if has_removed {
             (self.in_flight).retain(|_, sent| paths.contains_key(&sent.probe.path));
@@ -223,7 +233,9 @@ impl Prober {
                 activity.last_received = Some(now);
             }
             if let Some(priority) = activity.containers.on_poll(before, traffic) {
-                self.update_peer(peer, |it| it.mtu_search.on_traffic(now, priority));
+                for kind in PathKind::ALL {
+                    self.handle_traffic(now, PathId { peer, kind }, priority);
+                }
             }
             // The subtraction saturates, because the counters are reset when the BPF programs are
             // reloaded.

@@ -33,6 +33,8 @@ pub enum MtuPriority {
     Limited,
     /// There is evidence that containers do not use the right size.
     Urgent,
+    /// Containers may use the full size on a new path until the round has a result.
+    Unmeasured,
     /// Containers use the path.
     Active,
     New,
@@ -40,9 +42,10 @@ pub enum MtuPriority {
 }
 
 impl MtuPriority {
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Limited,
         Self::Urgent,
+        Self::Unmeasured,
         Self::Active,
         Self::New,
         Self::Routine,
@@ -52,6 +55,8 @@ impl MtuPriority {
 /// The question that a round answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
+    /// Whether the full size passes. A reply to a tiny probe shows its loss without a timeout.
+    First,
     /// Whether the current size still passes.
     Check,
     /// Like [`Self::Check`], and whether a larger size passes.
@@ -106,6 +111,20 @@ impl MtuSearch {
         }
     }
 
+    /// Like [`Self::new`], for a path that carries the full size until it has a result.
+    pub fn from_full_size(now: Instant, endpoint_mtu: u32) -> Self {
+        Self {
+            step: Step::First,
+            next_round: (MtuPriority::Unmeasured, now),
+            ..Self::new(now, endpoint_mtu, None)
+        }
+    }
+
+    /// Whether no measurement is in progress.
+    pub const fn awaits_routine_round(&self) -> bool {
+        self.round.is_none() && matches!(self.step, Step::Recheck)
+    }
+
     /// Returns the priority and the due time of the next round, unless a round is open.
     pub fn next_round(&self) -> Option<(MtuPriority, Instant)> {
         self.round.is_none().then_some(self.next_round)
@@ -115,6 +134,7 @@ impl MtuSearch {
     pub fn sizes(&self) -> Vec<u32> {
         let current = self.usable.unwrap_or(self.endpoint_mtu);
         let mut sizes = match self.step {
+            Step::First => vec![current, MIN_INNER_MTU],
             Step::Check => vec![current],
             Step::Recheck => {
                 let larger = self.endpoint_mtu.min(current + 1);
@@ -195,10 +215,14 @@ impl MtuSearch {
         };
         let first_reply_age = round.first_reply_at.map(|at| now.since(at));
         match (round.largest_reply, self.step) {
+            // The search tries the full size again, so reordered replies do no harm here.
+            (Some(_), Step::First) => {
+                (self.step, self.next_round) = (Step::Search, (MtuPriority::Unmeasured, now));
+            }
             _ if first_reply_age.is_some_and(|age| age < REORDER_WINDOW) => return true,
             (Some(passed), _) => self.on_result(now, passed),
             _ if now.since(round.sent_at) + TICK_TOLERANCE < REPLY_TIMEOUT => return true,
-            (None, Step::Check | Step::Recheck) => {
+            (None, Step::First | Step::Check | Step::Recheck) => {
                 (self.step, self.next_round) = (Step::Search, (MtuPriority::Urgent, now));
             }
             (None, Step::Search | Step::Refine { .. }) => {

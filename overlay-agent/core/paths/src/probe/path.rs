@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The time that the peer of a new path has to create its probe endpoint.
-const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
+pub const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
 /// The probe interval while the peer is replying.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The probe interval for a path that is known to be blocked.

@@ -34,6 +34,12 @@ const ACTIVE_BURST_BYTES: u32 = 64_000;
 /// The budget for the first round of each path that starts at the safe size, in bytes per second.
 /// It is enough for one such round per tick.
 const LIMITED_BYTE_RATE: u32 = 12_000;
+/// The budget for the first measurement of the other new paths, in bytes per second. It is enough
+/// for six wide paths per tick, or for one narrow path.
+pub(super) const UNMEASURED_BYTE_RATE: u32 = 12_000;
+/// The burst capacity of that budget, in bytes. It covers
+/// [`MAX_NEW_PATHS`](super::new_paths::MAX_NEW_PATHS) wide paths on Ethernet.
+pub(super) const UNMEASURED_BURST_BYTES: u32 = 256_000;
 
 /// Maximum number of paths to backends that take their turn in one round.
 pub(super) const MAX_BACKEND_TURNS: usize = 256;
@@ -69,6 +75,7 @@ pub(super) struct Budgets {
     large: ByteBudget,
     active: ByteBudget,
     limited: ByteBudget,
+    unmeasured: ByteBudget,
     refilled_at: Option<Instant>,
 }
 
@@ -79,6 +86,7 @@ impl Default for Budgets {
             large: ByteBudget::full(LARGE_BURST_BYTES),
             active: ByteBudget::full(ACTIVE_BURST_BYTES),
             limited: ByteBudget::full(ACTIVE_BURST_BYTES),
+            unmeasured: ByteBudget::full(UNMEASURED_BURST_BYTES),
             refilled_at: None,
         }
     }
@@ -99,14 +107,16 @@ impl Budgets {
         let active = active.clamp(MIN_ACTIVE_BYTE_RATE, MAX_ACTIVE_BYTE_RATE);
         self.active.refill(active, elapsed);
         self.limited.refill(LIMITED_BYTE_RATE, elapsed);
+        self.unmeasured.refill(UNMEASURED_BYTE_RATE, elapsed);
     }
 
-    fn try_consume_for_mtu(&mut self, priority: MtuPriority, bytes: u32) -> bool {
+    pub(super) fn try_consume_for_mtu(&mut self, priority: MtuPriority, bytes: u32) -> bool {
         match priority {
             MtuPriority::Limited => self.limited.try_consume(bytes, 0),
             MtuPriority::Urgent => {
                 self.active.try_consume(bytes, 0) || self.large.try_consume(bytes, 0)
             }
+            MtuPriority::Unmeasured => self.unmeasured.try_consume(bytes, 0),
             MtuPriority::Active => self.active.try_consume(bytes, ACTIVE_BURST_BYTES / 2),
             MtuPriority::New | MtuPriority::Routine => self.large.try_consume(bytes, 0),
         }
@@ -174,7 +184,12 @@ impl Prober {
         round
     }
 
-    fn start_mtu_rounds(&mut self, now: Instant, priority: MtuPriority, round: &mut Round) {
+    pub(super) fn start_mtu_rounds(
+        &mut self,
+        now: Instant,
+        priority: MtuPriority,
+        round: &mut Round,
+    ) {
         while let Some((path, sizes)) = self.paths.due_mtu_round(now, priority) {
             let bytes = sizes.iter().map(|size| Probe::wire_size(path, *size)).sum();
             if !self.budgets.try_consume_for_mtu(priority, bytes) {
@@ -262,7 +277,7 @@ impl Prober {
         is_open.then(|| self.track(now, path, UdpPath::NATIVE_PROBE_LEN, true))
     }
 
-    fn start_small_probe(&mut self, now: Instant, path: PathId) -> Probe {
+    pub(super) fn start_small_probe(&mut self, now: Instant, path: PathId) -> Probe {
         self.paths.update(path, |it| it.on_small_probe_sent(now));
         self.track(now, path, SMALL_PROBE_SIZE, false)
     }

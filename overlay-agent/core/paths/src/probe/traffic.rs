@@ -12,6 +12,13 @@ const MAX_PROBE_FRAMES: u64 = 12;
 /// The smallest surplus of sent bytes that can contain a packet that was too large.
 const MIN_STALLED_BYTES: i64 = 1000;
 
+impl TrafficCounters {
+    /// Whether the peer has responded, and enough data was sent that a packet may have been too large.
+    pub(super) const fn show_data(self) -> bool {
+        self.received > 0 && self.byte_surplus.saturating_abs() >= MIN_STALLED_BYTES
+    }
+}
+
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ContainerTraffic {
     /// The bytes of this node's probes minus those of their replies, since the last poll.

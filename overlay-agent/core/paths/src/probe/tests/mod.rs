@@ -1,6 +1,7 @@
 //! Tests of the prober against simulated links, and of the resulting problem messages.
 
 mod backends;
+mod new_paths;
 mod path_mtu;
 mod watched;
 
@@ -84,7 +85,17 @@ impl Simulation {
                 .unwrap_or(ConnectOutcome::NoResponse);
             self.prober.handle_connect_outcome(peer, outcome);
         }
-        for probe in &round.probes {
+        self.deliver(now, &round.probes);
+        if self.seconds.is_multiple_of(COUNTER_POLL_INTERVAL.as_secs()) {
+            self.prober.update_counters(now, self.counters.clone());
+        }
+        self.seconds += 1;
+        round
+    }
+
+    /// Sends `probes` over their links, and passes the replies to the prober.
+    fn deliver(&mut self, now: Instant, probes: &[Probe]) {
+        for probe in probes {
             self.bytes += u64::from(Probe::wire_size(probe.path, probe.size));
             let counters = self.counters.entry(probe.path.peer).or_default();
             counters.sent += 1;
@@ -97,11 +108,6 @@ impl Simulation {
                 counters.byte_surplus += i64::from(probe.size) + 14;
             }
         }
-        if self.seconds.is_multiple_of(COUNTER_POLL_INTERVAL.as_secs()) {
-            self.prober.update_counters(now, self.counters.clone());
-        }
-        self.seconds += 1;
-        round
     }
 
     fn run(&mut self, seconds: u64) {

@@ -40,7 +40,7 @@ impl Simulation {
         self.prober.set_paths(self.now(), &paths);
     }
 
-    fn add_routes(&mut self) {
+    pub(super) fn add_routes(&mut self) {
         let route = PathRoute {
             is_in_udp: false,
             ..route_to(1)
@@ -49,7 +49,7 @@ impl Simulation {
         self.prober.set_routes(self.now(), &routes);
     }
 
-    fn measured(&self, path: PathId) -> Option<MeasuredMtu> {
+    pub(super) fn measured(&self, path: PathId) -> Option<MeasuredMtu> {
         self.prober.measured_mtus().get(&path).copied()
     }
 
