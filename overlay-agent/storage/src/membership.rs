@@ -142,6 +142,12 @@ impl MembershipFiles {
         }
     }
 
+    /// Removes a file and its backup copy.
+    fn remove_with_copy(&self, name: &str) -> Result<(), StateError> {
+        atomic_file::remove(&self.path(name))?;
+        self.copies.remove(name)
+    }
+
     /// Returns whether an agent has already run with this membership.
     fn has_run(&self) -> bool {
         self.path(GENERATION).exists()
@@ -254,8 +260,7 @@ impl MembershipFiles {
 
     /// Removes the configured listen address, so that the node listens on its control address.
     pub fn remove_listen_address(&self) -> Result<(), StateError> {
-        atomic_file::remove(&self.path(LISTEN))?;
-        self.copies.remove(LISTEN)
+        self.remove_with_copy(LISTEN)
     }
 
     /// Returns this host's own address, if the member list has the different address `listed` for it.
@@ -277,8 +282,7 @@ impl MembershipFiles {
     }
 
     pub fn remove_private_address(&self) -> Result<(), StateError> {
-        atomic_file::remove(&self.path(PRIVATE_ADDRESS))?;
-        self.copies.remove(PRIVATE_ADDRESS)
+        self.remove_with_copy(PRIVATE_ADDRESS)
     }
 
     /// Returns the address of the uplink to which the host has failed over, if any.
@@ -289,11 +293,10 @@ impl MembershipFiles {
     }
 
     pub fn save_uplink(&self, uplink: Option<IpAddr>) -> Result<(), StateError> {
-        let Some(uplink) = uplink else {
-            atomic_file::remove(&self.path(UPLINK))?;
-            return self.copies.remove(UPLINK);
-        };
-        self.save_with_copy(UPLINK, format!("{uplink}\n").as_bytes())
+        match uplink {
+            Some(uplink) => self.save_with_copy(UPLINK, format!("{uplink}\n").as_bytes()),
+            None => self.remove_with_copy(UPLINK),
+        }
     }
 
     /// Returns the routes of the previous agent process. Without them, the node searches again.
@@ -385,8 +388,7 @@ impl MembershipFiles {
             PATH_MTUS,
             KEY,
         ] {
-            atomic_file::remove(&self.path(name))?;
-            self.copies.remove(name)?;
+            self.remove_with_copy(name)?;
         }
         Ok(())
     }

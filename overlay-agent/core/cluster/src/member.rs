@@ -183,6 +183,19 @@ impl Contact {
         }
     }
 
+    /// Returns the addresses at which the node runs. `private` is the host's own address, if the
+    /// member list has a different one.
+    pub fn running_at(&self, private: Option<SocketAddr>) -> Self {
+        let Some(private) = private else {
+            return self.clone();
+        };
+        Self {
+            vteps: [private.ip()].into_iter().collect(),
+            control: private,
+            software: self.software.clone(),
+        }
+    }
+
     /// Returns a placeholder contact for a node whose address has been taken over by another host.
     ///
     /// The placeholder is a unique local address (RFC 4193) derived from the node id, and no host

@@ -79,20 +79,6 @@ pub struct RelocationDetector {
     candidate: Option<(Contact, Instant)>,
 }
 
-impl NodeLocation<'_> {
-    /// Returns the addresses at which the node runs.
-    pub fn current(&self) -> Contact {
-        let Some(private) = self.private else {
-            return self.listed.clone();
-        };
-        Contact {
-            vteps: [private.ip()].into_iter().collect(),
-            control: private,
-            software: self.listed.software.clone(),
-        }
-    }
-}
-
 impl HostAddresses {
     fn contains(&self, address: IpAddr) -> bool {
         self.all.contains_key(&address)
@@ -134,7 +120,7 @@ impl RelocationDetector {
         };
         if keeps_listed {
             return without_proposal(location.private.map(|private| {
-                let change = self.stable_change(node, &location.current(), host, now);
+                let change = self.stable_change(node, &listed.running_at(Some(private)), host, now);
                 change.map_or(private, |it| it.contact.control)
             }));
         }

@@ -117,7 +117,10 @@ impl NodeLifecycle {
             listens_on_all: listen.ip().is_unspecified(),
             crosses_nat: routes.values().any(|it| it.translated_address().is_some()),
         };
-        let (current, is_placeholder) = (location.current(), listed.is_placeholder(&view.node));
+        let (current, is_placeholder) = (
+            listed.running_at(private),
+            listed.is_placeholder(&view.node),
+        );
         if addresses_differ(&runtime.contact, listed) {
             let private = private.filter(|_| is_placeholder);
             return self.restart_node(runtime, listed, private, None).await;

@@ -154,11 +154,10 @@ pub fn local_node(node: &ViewPeer) -> desired::LocalNode {
 
 /// Like [`local_node`]. `private` is the host's address if the member list has a different one.
 pub fn local_node_at(node: &ViewPeer, private: Option<SocketAddr>) -> desired::LocalNode {
-    let mut local = local_node(node);
-    if let Some(private) = private {
-        local.vteps = vec![private.ip()];
+    desired::LocalNode {
+        vteps: node.contact.running_at(private).vteps.iter().collect(),
+        ..local_node(node)
     }
-    local
 }
 
 fn desired_network(
