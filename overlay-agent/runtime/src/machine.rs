@@ -132,24 +132,15 @@ impl SharedMachine {
             NodeAction::LookUp { name, is_manager } => self.queues.lookups.push(name, is_manager),
             NodeAction::Routes(routes) => {
                 let dialer = &self.upstream.client().dialer;
-                let before = dialer.routes().clone();
-                if before == routes {
+                if *dialer.routes() == routes {
                     return;
                 }
                 dialer.set_routes(routes.clone());
-                for change in before.routes.diff(&routes.routes) {
-                    self.queues.calls.end_backoff(*change.key);
-                    if change.old.map(|it| it.address) != change.new.map(|it| it.address) {
-                        self.queues.calls.reconnect(*change.key);
-                    }
-                }
-                if routes.moves_a_manager(&before, &self.view()) {
-                    self.upstream.reconnect();
-                }
                 self.queues.pending().routes = Some(routes);
                 self.queues.routes_changed.notify_one();
             }
             NodeAction::Reconnect { peer, is_manager } => {
+                tracing::debug!(%peer, "replacing the control connections to a peer");
                 self.queues.calls.end_backoff(peer);
                 self.queues.calls.reconnect(peer);
                 if is_manager {

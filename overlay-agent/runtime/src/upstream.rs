@@ -235,7 +235,7 @@ impl Upstream {
 
     /// Closes the connections to the managers, and repeats the requests in progress on new ones. Call
     /// this when the host's addresses or routes, or the path to a manager, have changed.
-    pub fn reconnect(&self) {
+    pub(super) fn reconnect(&self) {
         self.state.lock().idle.clear();
         self.host_changed.notify_waiters();
     }

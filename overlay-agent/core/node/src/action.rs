@@ -27,7 +27,8 @@ pub enum NodeAction {
     },
     /// Use these routes for new control connections, and persist them.
     Routes(StoredRoutes),
-    /// Replace the connections to this member, because its path has recovered from a failure.
+    /// Replace the connections to this member, because its path has changed or has recovered
+    /// from a failure, or because its agent has restarted.
     Reconnect { peer: NodeId, is_manager: bool },
     /// Run an anti-entropy exchange with this member, starting with
     /// [`NodeMachine::start_sync`](super::NodeMachine::start_sync).

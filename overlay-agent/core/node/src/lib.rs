@@ -33,6 +33,7 @@ pub mod relocation;
 mod remote_endpoints;
 mod restore;
 mod resume;
+pub mod route_changes;
 mod routes;
 mod services;
 mod shared_secrets;

@@ -35,6 +35,8 @@ impl NodeMachine {
         self.has_outdated_address_row = !stored.routes.is_empty();
         self.sync_traversal_members(now);
         self.topology.set_routes(private, self.traversal.routes());
+        // The node's connections already use the stored routes.
+        self.traversal.take_moved();
     }
 
     /// Returns how this node reaches `node`, or `None` if `node` is not a member.
@@ -101,9 +103,11 @@ impl NodeMachine {
         self.traversal.silent_peers().collect()
     }
 
-    /// Tests all addresses of all peers, because this host's addresses or routes have changed.
+    /// Tests all addresses of all peers and replaces the connections to them, because this host's
+    /// addresses or routes have changed.
     pub fn on_host_routes_changed(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         self.traversal.recheck_all(now);
+        self.reconnect(Vec::from_iter(self.view.peers.keys().copied()));
         self.recompute(now, rng);
     }
 
@@ -214,8 +218,23 @@ impl NodeMachine {
             self.actions
                 .push(NodeAction::Routes(self.traversal.stored()));
         }
+        let moved = self.traversal.take_moved();
+        self.reconnect(moved);
         for peer in self.traversal.take_recovered() {
             self.catch_up_with(peer, now);
+        }
+    }
+
+    /// Replaces the control connections to those of `peers` that are other members.
+    fn reconnect(&mut self, peers: impl IntoIterator<Item = NodeId>) {
+        for peer in peers {
+            if peer != self.view.node
+                && let Some(member) = self.view.peers.get(&peer)
+            {
+                let is_manager = member.role == Role::Manager;
+                self.actions
+                    .push(NodeAction::Reconnect { peer, is_manager });
+            }
         }
     }
 

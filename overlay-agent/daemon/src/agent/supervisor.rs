@@ -7,16 +7,13 @@ use std::{
     time::Duration,
 };
 
-use overlay_cluster::{
-    id::NodeId,
-    member::{Contact, Vteps},
-    replicated::command::Command,
-};
+use overlay_cluster::{id::NodeId, member::Contact, replicated::command::Command};
 use overlay_kernel::rtnl::Handle;
 use overlay_node::{
     NodeMachine,
-    failover::{DefaultRoute, FailoverDetector},
+    failover::FailoverDetector,
     relocation::{NodeLocation, RelocationDetector},
+    route_changes::RouteChangeDetector,
 };
 use overlay_primitives::{diagnostic::Message, time::Instant};
 use overlay_runtime::{NodeRuntime, UpstreamError};
@@ -37,8 +34,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 struct HostHistory {
     relocation: RelocationDetector,
     failover: FailoverDetector,
-    /// The source addresses and the default route at the previous poll.
-    routes: Option<(Vteps, Option<DefaultRoute>)>,
+    routes: RouteChangeDetector,
 }
 
 impl NodeLifecycle {
@@ -143,10 +139,9 @@ impl NodeLifecycle {
             return;
         };
         let route = default_route::read(&handle, vtep, own.index).await;
-        let seen = (host.source_addresses, route);
-        if history.routes.replace(seen).is_some_and(|it| it != seen) {
+        if history.routes.poll(&host, route) {
+            tracing::debug!(?route, "this host's routes have changed");
             runtime.update(|machine, now, rng| machine.on_host_routes_changed(now, rng));
-            runtime.upstream.reconnect();
         }
 
         let spans_sites = runtime.read(NodeMachine::spans_sites);

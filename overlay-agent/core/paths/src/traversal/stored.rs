@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ClusterView};
+use overlay_cluster::id::NodeId;
 use overlay_primitives::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
@@ -69,18 +69,6 @@ impl StoredRoutes {
     pub fn add_join_hosts(&mut self, hosts: &[HostPort]) {
         self.join_hosts = merge_join_hosts(hosts, &self.all_join_hosts());
         self.join_address = None;
-    }
-
-    /// Whether an address at either end of the path to a manager differs from `before`. The
-    /// connections on that path are then dead, although nothing has closed them.
-    pub fn moves_a_manager(&self, before: &Self, view: &ClusterView) -> bool {
-        let address = |route: Option<&PeerRoute>| route.map(|it| it.address);
-        let theirs = before.routes.diff(&self.routes);
-        let theirs = theirs.filter(|it| address(it.old) != address(it.new));
-        let own = before.observed.diff(&self.observed);
-        let own = own.filter(|it| it.old.is_some());
-        let mut nodes = theirs.map(|it| it.key).chain(own.map(|it| it.key));
-        nodes.any(|node| (view.peers.get(node)).is_some_and(|it| it.role == Role::Manager))
     }
 
     pub(super) fn all_join_hosts(&self) -> Vec<HostPort> {

@@ -77,6 +77,8 @@ pub struct Traversal {
     silent: BTreeSet<NodeId>,
     /// The peers for [`Self::take_recovered`].
     recovered: Vec<NodeId>,
+    /// The peers for [`Self::take_moved`].
+    moved: BTreeSet<NodeId>,
     /// The peers that share a network with this node. They get more frequent keepalives.
     active: BTreeSet<NodeId>,
     /// The previous result of [`Self::has_address_rows`].
@@ -123,6 +125,7 @@ impl Traversal {
             names: NameCache::default(),
             silent: BTreeSet::new(),
             recovered: Vec::new(),
+            moved: BTreeSet::new(),
             members: SharedMap::new(),
             announced: BTreeMap::new(),
             active: BTreeSet::new(),
@@ -414,6 +417,12 @@ impl Traversal {
     /// again after a failure, at another address, or from a new agent process.
     pub fn take_recovered(&mut self) -> Vec<NodeId> {
         std::mem::take(&mut self.recovered)
+    }
+
+    /// Removes and returns the peers whose route has a new address, and the managers that see this
+    /// node at a new address. Their connections are dead, although nothing has closed them.
+    pub fn take_moved(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.moved)
     }
 
     /// Iterates over the IP addresses of this host from which it reaches its peers.

@@ -230,6 +230,10 @@ impl Traversal {
                 address.set_port(0);
             }
             let is_manager = self.managers.contains(&node);
+            let before = self.observed.ips.get(&node);
+            if is_manager && before.is_some_and(|it| *it != address.ip()) {
+                self.moved.insert(node);
+            }
             if self.observed.insert(node, is_manager, address, now) {
                 (self.has_changed, self.is_own_row_stale) = (true, true);
             }

@@ -151,6 +151,9 @@ impl Traversal {
         if old.map(|(listed, route)| (*listed, *route)) == entry {
             return;
         }
+        if old.map(|(_, it)| it.address) != route.map(|it| it.address) {
+            self.moved.insert(node);
+        }
         let released = self.table.unindex(node);
         self.table.routes.set(node, route);
         let taken = entry.and_then(|(listed, route)| self.table.index(node, listed, route));

@@ -194,6 +194,19 @@ fn join_address_of_a_restarted_manager_adds_no_site_to_a_flat_cluster() {
 }
 
 #[test]
+fn new_public_address_ends_the_connections_at_both_ends() {
+    let mut network = with_hidden_nodes();
+    for n in [1, 2] {
+        network.node(n).take_moved();
+    }
+    let site = network.hosts[&2].site;
+    network.router(site).change_address();
+    network.run(30);
+    assert!(network.node(1).take_moved().contains(&id(2)));
+    assert!(network.node(2).take_moved().contains(&id(1)));
+}
+
+#[test]
 fn quick_restart_of_a_peer_ends_its_connections() {
     let mut network = with_hidden_nodes();
     network.node(1).take_recovered();
