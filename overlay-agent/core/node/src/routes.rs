@@ -222,6 +222,7 @@ impl NodeMachine {
         self.reconnect(moved);
         for peer in self.traversal.take_recovered() {
             self.catch_up_with(peer, now);
+            self.rotation.handle_recovered_path(peer, now);
         }
     }
 

@@ -397,6 +397,14 @@ impl Rotation {
         Ok(())
     }
 
+    /// Ends the retransmission backoff for `node`, because the path to that node works again.
+    pub fn handle_recovered_path(&mut self, node: NodeId, now: Instant) {
+        self.now = self.now.max(now);
+        if let Some(peer) = self.nodes.get(&node).copied() {
+            self.update_peer(peer, 0, |peer, ctx| peer.resend_now(ctx));
+        }
+    }
+
     fn peer_index(&self, node: NodeId) -> Result<PeerIndex, RotationError> {
         self.nodes
             .get(&node)

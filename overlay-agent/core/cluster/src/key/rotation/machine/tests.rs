@@ -285,6 +285,19 @@ fn traffic_changes_to_the_staged_epoch_when_the_log_activates_it() {
 }
 
 #[test]
+fn recovered_path_ends_the_retransmission_backoff() {
+    let mut pair = Pair::new();
+    // All messages are lost for 20 s. The next retransmission is then more than 10 s away.
+    for _ in 0..40 {
+        pair.install(0);
+        pair.advance(Duration::from_millis(500));
+    }
+    assert_eq!(pair.actions(0).1.len(), 0);
+    pair.nodes[0].handle_recovered_path(id(1), pair.now);
+    assert_eq!(pair.actions(0).1.len(), 1);
+}
+
+#[test]
 fn pair_changes_to_the_active_epoch_without_gossip() {
     let mut pair = Pair::new();
     pair.run();

@@ -18,6 +18,14 @@ impl PeerRotation {
         self.send_change_at(ctx.now, ctx);
     }
 
+    /// Retransmits an unconfirmed acknowledgement immediately, and resets the backoff.
+    pub(crate) fn resend_now(&mut self, ctx: &PeerContext<'_>) {
+        if self.outbox.send_at.is_some() && !self.outbox.confirmed {
+            self.outbox.resend_delay = ctx.settings.resend;
+            self.outbox.schedule(ctx.now);
+        }
+    }
+
     fn send_change_at(&mut self, time: Instant, ctx: &PeerContext<'_>) {
         self.outbox.dirty = true;
         self.outbox.resend_delay = ctx.settings.resend;
