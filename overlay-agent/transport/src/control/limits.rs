@@ -32,7 +32,8 @@ pub struct ServerLimits {
     pub unauthenticated_per_source: usize,
     /// Maximum total number of connections from authenticated members.
     pub members: usize,
-    /// Maximum number of connections from one member.
+    /// Maximum number of connections from one member. A member uses up to 8. Each change of its
+    /// address leaves those behind, and the server needs up to 13 s to find that they are dead.
     pub per_member: usize,
     /// Maximum total number of Raft connections from managers. They do not count towards `members`.
     pub managers: usize,
@@ -59,7 +60,7 @@ impl Default for ServerLimits {
             unauthenticated: 256,
             unauthenticated_per_source: 32,
             members: 32_768,
-            per_member: 8,
+            per_member: 24,
             managers: 256,
             per_manager: 16,
             handshake_timeout: Duration::from_secs(5),

@@ -642,3 +642,17 @@ async fn shutdown_closes_idle_connections_and_stops_accepting() {
     assert!(!member.is_usable());
     assert!(TcpStream::connect(fixture.address).await.is_err());
 }
+
+#[tokio::test]
+async fn member_connects_despite_the_dead_connections_of_two_earlier_addresses() {
+    let cluster = ControlChannelFixture::new(1).await;
+    let client = cluster.join(2).await;
+    let mut open = Vec::new();
+    for _ in 0..=16 {
+        let connected = client.connect(cluster.address, cluster.id).await;
+        let mut connection = connected.expect("connects");
+        assert_eq!(connection.sync(vec![1, 2]).await.expect("served"), [2, 1]);
+        open.push(connection);
+    }
+    assert!(open.iter().all(|it| it.is_usable()));
+}
