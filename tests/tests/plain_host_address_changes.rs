@@ -17,7 +17,9 @@ fn connected_cluster(containers: &[&str]) -> Result<Cluster> {
 
 #[test]
 fn worker_and_only_manager_survive_an_address_change() -> Result<()> {
-    let cluster = connected_cluster(&["a", "b"])?;
+    let mut cluster = connected_cluster(&["a", "b"])?;
+    // The manager must stay unlocked while its node restarts on a new address.
+    cluster.overlay(1, &["autolock", "on", "--quiet"])?;
     for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
         let started = Instant::now();
         cluster.readdress(&[(node, address)])?;
@@ -49,7 +51,16 @@ fn worker_and_only_manager_survive_an_address_change() -> Result<()> {
         Ok(())
     })
     .with_context(|| cluster.diagnostics())?;
-    cluster.wait_for_ping("b", "a", "green")
+    cluster.wait_for_ping("b", "a", "green")?;
+
+    // A new process must not inherit the key.
+    cluster.agent_mut(1)?.kill()?;
+    cluster.agent_mut(1)?.start()?;
+    eventually(SETTLE_TIMEOUT, || {
+        let status = cluster.status(1)?;
+        ensure!(status["state"] == "locked", "{status}");
+        Ok(())
+    })
 }
 
 #[test]

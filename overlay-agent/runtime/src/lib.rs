@@ -25,6 +25,7 @@
 //! | [`manager`], [`role`] | Run the manager role while the node is a manager |
 //! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
 //! | [`node_files`], [`restored`] | Persist state for the next start, and restore it |
+//! | [`handover`] | Keeps secrets in memory while the node restarts within the agent |
 //! | [`probing`] | Probes the data path to each peer |
 //! | [`overview_fanout`] | Sends overview requests to all other nodes |
 //! | [`backends`] | Counts the connections of service backends |
@@ -52,6 +53,7 @@ pub mod events;
 mod evidence;
 mod floating;
 mod gossip_sockets;
+mod handover;
 mod key_safety;
 mod key_sync;
 mod leases;
@@ -99,6 +101,7 @@ pub use self::{
     denials::DenialMonitor,
     error::{AttachError, DetachError, LeaveError, ReleaseError, StartError},
     events::{DropSummary, NodeEvent, NodeEventKind, ServiceAction},
+    handover::Handover,
     manager::{ManagerRole, ManagerStart, ManagerState},
     overview_fanout::OverviewError,
     probing::PathPingResult,

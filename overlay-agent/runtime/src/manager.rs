@@ -65,6 +65,9 @@ const GOSSIP_WARMUP: Duration = Duration::from_secs(15);
 pub enum ManagerStart {
     /// Starts Raft from the stored manager state if the node's role is manager.
     AsStored,
+    /// Like [`Self::AsStored`], for a node that this process has just stopped. Holds the data key if
+    /// the manager state was unlocked.
+    Restarted(Option<DataKey>),
     /// Creates a new cluster with this node as its first manager.
     Bootstrap(Box<Genesis>, DataKey),
     /// Restores a cluster from a backup, with this node as its only manager.
@@ -117,6 +120,8 @@ pub struct ManagerRole {
     pub(super) transition_lock: tokio::sync::Mutex<()>,
     /// The key from [`Self::prepare_unlock_key`], and the time of that call.
     pub(super) prepared_key: Mutex<Option<(UnlockKey, Instant)>>,
+    /// The key from [`ManagerStart::Restarted`], until the manager has started with it.
+    inherited_key: Mutex<Option<DataKey>>,
     /// The reason why this node cannot run in its assigned role, if any.
     problem: Mutex<Option<Message>>,
     /// A counter that is incremented when the view, the cluster state or the [`ManagerState`]
@@ -141,6 +146,7 @@ impl ManagerRole {
             runtime: OnceLock::new(),
             transition_lock: tokio::sync::Mutex::new(()),
             prepared_key: Mutex::default(),
+            inherited_key: Mutex::default(),
             problem: Mutex::default(),
             changed: watch::Sender::new(0),
         })
@@ -178,7 +184,7 @@ impl ManagerRole {
     }
 
     /// Starts the first manager of a new or restored cluster, and returns this node's view. Returns
-    /// `None` for [`ManagerStart::AsStored`].
+    /// `None` if the node starts from its stored state.
     pub(super) async fn bootstrap_or_restore(
         self: &Arc<Self>,
         start: ManagerStart,
@@ -186,6 +192,10 @@ impl ManagerRole {
     ) -> Result<Option<ClusterView>, StartError> {
         let (seal, manager) = match start {
             ManagerStart::AsStored => return Ok(None),
+            ManagerStart::Restarted(key) => {
+                *self.inherited_key.lock() = key;
+                return Ok(None);
+            }
             ManagerStart::Bootstrap(genesis, key) => {
                 let (setup, seal) = self.setup(view, &key)?;
                 (seal, managers::bootstrap(setup, *genesis).await?)
@@ -220,9 +230,12 @@ impl ManagerRole {
         } else {
             ManagerKey::Open(files.create(LockKind::Disk, &mut rng()?)?.key)
         };
-        match opened {
-            ManagerKey::Open(key) => self.start(view, key).await,
-            ManagerKey::Locked => {
+        let inherited = self.inherited_key.lock().clone();
+        match (opened, inherited) {
+            (ManagerKey::Open(key), _) | (ManagerKey::Locked, Some(key)) => {
+                self.start(view, key).await
+            }
+            (ManagerKey::Locked, None) => {
                 tracing::warn!("the manager state is locked; unlock it with `overlay unlock`");
                 self.set_state(State::Locked);
                 Ok(())
@@ -301,6 +314,16 @@ impl ManagerRole {
         }
     }
 
+    /// Like [`Self::stop`], but returns the data key if the manager state was unlocked.
+    pub(super) async fn stop_and_take_key(&self) -> Option<DataKey> {
+        // A change of the lock replaces the data key.
+        let _guard = self.transition_lock.lock().await;
+        let inherited = self.inherited_key.lock().take();
+        let key = self.seal().map(|it| it.key()).or(inherited);
+        self.stop().await;
+        key
+    }
+
     /// Shuts down Raft and deletes the manager state from disk.
     pub async fn stop_and_remove_state(&self) -> Result<(), StartError> {
         let _guard = self.transition_lock.lock().await;
@@ -347,6 +370,7 @@ impl ManagerRole {
     }
 
     fn set_state(&self, state: State) {
+        *self.inherited_key.lock() = None;
         *self.state.write() = state;
         self.changed.send_modify(|count| *count += 1);
     }

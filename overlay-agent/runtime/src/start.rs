@@ -201,6 +201,9 @@ impl NodeRuntime {
         start: ManagerStart,
     ) -> Result<Arc<Self>, StartError> {
         let view = &mut setup.stored.view;
+        // A node saves its view when it stops, so a restart does not wait for managers that may be
+        // unreachable. A sole manager still waits for its own election.
+        let has_latest_view = matches!(start, ManagerStart::Restarted(_)) && !is_sole_manager(view);
         if let Some(mut first) = manager.bootstrap_or_restore(start, view).await? {
             // The view from the new Raft log is newer than the stored view.
             first.inherit_evictions(view);
@@ -216,7 +219,9 @@ impl NodeRuntime {
                 manager.suspend_elections();
             }
             upstream.update_managers(view);
-            refresh_view(view, &upstream).await;
+            if !has_latest_view {
+                refresh_view(view, &upstream).await;
+            }
         }
         MembershipFiles::new(&setup.directories.state).save_view(view)?;
         let directories = setup.directories.clone();

@@ -13,13 +13,13 @@ use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_node::plan::{HostSettings, local_node_at};
 use overlay_runtime::{
-    ManagerStart, NodeRuntime, NodeSetup, api_errors as errors, listeners::NodeSockets,
+    Handover, ManagerStart, NodeRuntime, NodeSetup, api_errors as errors, listeners::NodeSockets,
 };
 use overlay_storage::{
     manager::ManagerFiles,
     membership::{MembershipFiles, StoredMembership},
 };
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::{
     current_node::{CurrentNode, HostState},
@@ -38,6 +38,8 @@ pub struct NodeLifecycle {
     pub(super) resolvers: Arc<Resolvers>,
     /// Serializes the operations that start or stop the node or change its membership.
     pub(super) membership_lock: tokio::sync::Mutex<()>,
+    /// The secrets of a node whose restart has not succeeded yet.
+    pub(super) handover: Mutex<Option<Handover>>,
     /// The current data plane settings from the configuration file. A reload replaces them.
     host: RwLock<HostSettings>,
     on_start: StartHook,
@@ -56,6 +58,7 @@ impl NodeLifecycle {
             current,
             resolvers,
             membership_lock: tokio::sync::Mutex::default(),
+            handover: Mutex::default(),
             on_start,
         }
     }
@@ -91,6 +94,11 @@ impl NodeLifecycle {
 
     /// Starts the node from the membership that is stored on disk. Does nothing if none is stored.
     pub(super) async fn resume(&self) -> Result<(), ApiError> {
+        self.resume_with(None).await
+    }
+
+    /// Like [`Self::resume`]. `handover` has the secrets of the node that this process has stopped.
+    pub(super) async fn resume_with(&self, handover: Option<&Handover>) -> Result<(), ApiError> {
         let files = self.files();
         let Some(stored) = files.load().map_err(|error| errors::internal(&error))? else {
             return Ok(());
@@ -99,7 +107,11 @@ impl NodeLifecycle {
         let incarnation = stored.view.version.incarnation;
         let restored = manager.restore_stash(incarnation);
         restored.map_err(|error| errors::internal(&error))?;
-        self.start_node(stored, ManagerStart::AsStored).await?;
+        let start = handover.map_or(ManagerStart::AsStored, Handover::manager_start);
+        let runtime = self.start_node(stored, start).await?;
+        if let Some(handover) = handover {
+            handover.restore_secrets(&runtime);
+        }
         Ok(())
     }
 
@@ -183,6 +195,7 @@ impl NodeLifecycle {
         let started =
             NodeRuntime::start(setup, listeners, start, self.options.join_policy.clone()).await;
         let runtime = started.map_err(|error| errors::from_start(&error))?;
+        *self.handover.lock() = None;
         self.current.set_state(HostState::Running(runtime.clone()));
         (self.on_start)(&runtime);
         Ok(runtime)

@@ -383,6 +383,7 @@ impl NodeLifecycle {
                 self.leave_and_stop(&runtime, force).await?;
             }
         }
+        *self.handover.lock() = None;
         self.clear_data_plane().await?;
         // Always remove the manager files, whatever the node's recorded role: they contain the CA's
         // private keys.

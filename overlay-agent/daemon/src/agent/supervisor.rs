@@ -76,9 +76,12 @@ impl NodeLifecycle {
     }
 
     async fn try_resume(&self, previous_error: &str) {
-        match self.resume().await {
+        let handover = self.handover.lock().take();
+        let resumed = self.resume_with(handover.as_ref()).await;
+        match resumed {
             Ok(()) => tracing::info!("node started"),
             Err(error) => {
+                *self.handover.lock() = handover;
                 let error = error.to_string();
                 if error != previous_error {
                     tracing::error!(%error, "failed to start this host as a node of its cluster");
@@ -204,7 +207,9 @@ impl NodeLifecycle {
         let uplink = uplink.map(tracing::field::display);
         tracing::info!(uplink, "restarting this node on address {at}");
         self.resolvers.stop_resolvers().await;
-        runtime.stop().await;
+        let handover = runtime.stop_for_restart().await;
+        *self.handover.lock() = Some(handover);
+        tracing::debug!("the node has stopped");
         // The node's sockets stay open until the last reference to `runtime` is dropped.
         drop(runtime);
         self.current
