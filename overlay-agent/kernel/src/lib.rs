@@ -10,6 +10,7 @@ mod attachments;
 pub mod audit;
 pub mod bpf;
 pub mod bpf_object;
+pub mod carrier;
 mod conntrack;
 mod cpu_load;
 mod device_routes;

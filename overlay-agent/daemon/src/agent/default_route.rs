@@ -2,10 +2,21 @@
 
 use std::net::IpAddr;
 
+use overlay_api::status::{Problem, Severity};
 use overlay_ebpf::abi::PeerIndex;
-use overlay_kernel::{routes::next_hop, rtnl::Handle, udp_source::source_address_for};
-use overlay_node::failover::{DefaultRoute, FailoverEvidence};
+use overlay_kernel::{
+    carrier::{self, LostCarrier},
+    routes::next_hop,
+    rtnl::Handle,
+    udp_source::source_address_for,
+};
+use overlay_node::{
+    NodeMachine,
+    failover::{DefaultRoute, FailoverEvidence},
+};
 use overlay_paths::traversal::stand_in_vtep;
+use overlay_primitives::{address::family::Family, diagnostic::ProblemCode};
+use overlay_runtime::NodeRuntime;
 
 /// Returns the route of the tunnels from `vtep` to the peers across NAT. `index` can be that of any
 /// node.
@@ -28,6 +39,48 @@ pub(super) async fn is_dead_end(
 ) -> bool {
     routes_any(handle, vtep, device, &evidence.silent).await
         && !routes_any(handle, vtep, device, &evidence.responding).await
+}
+
+/// Reports a default route that has no carrier and leads to a silent peer. The node does not avoid
+/// that route by itself, because the host's routes belong to the administrator.
+pub(super) async fn carrier_problem(runtime: &NodeRuntime) -> Option<Problem> {
+    let view = runtime.view();
+    let own = view.peers.get(&view.node)?;
+    let private = runtime.read(NodeMachine::private_address);
+    let vtep = own.contact.running_at(private).vteps.iter().next()?;
+    let silent = runtime.read(|it| it.failover_evidence(vtep)).silent;
+    if silent.is_empty() {
+        return None;
+    }
+    let handle = Handle::open().ok()?;
+    let hop = next_hop(&handle, stand_in_vtep(own.index, vtep), vtep).await?;
+    let (family, sysctl_family) = match vtep {
+        IpAddr::V4(_) => (Family::V4, "ipv4"),
+        IpAddr::V6(_) => (Family::V6, "ipv6"),
+    };
+    let LostCarrier {
+        device,
+        alternative,
+    } = carrier::find_loss(&handle, hop.ifindex, family).await?;
+    if !routes_any(&handle, vtep, hop.ifindex, &silent).await {
+        return None;
+    }
+    let mut message = format!("this host's default route uses {device}, which has no carrier");
+    let mut remedy = format!("restore the link of {device}");
+    if let Some(other) = alternative {
+        message = format!("{message}, and Linux does not switch to the default route on {other}");
+        remedy = format!(
+            "{remedy}, or let Linux skip routes without a carrier with `sysctl -w \
+             net/{sysctl_family}/conf/{device}/ignore_routes_with_linkdown=1`"
+        );
+    }
+    Some(Problem {
+        severity: Severity::Error,
+        code: ProblemCode::UPLINK_NO_CARRIER,
+        subjects: Vec::new(),
+        message,
+        remedy,
+    })
 }
 
 /// Whether the packets from `vtep` to any of `peers` leave through `device`.

@@ -169,6 +169,7 @@ impl StatusReporter {
         status.epoch = Some(epoch_status(&view));
         let managers = managers_status(&runtime, &view, &node);
         problems.extend(no_quorum_problem(&runtime, &node, &managers));
+        problems.extend(super::default_route::carrier_problem(&runtime).await);
         problems.extend(gossip_unreachable::problems(
             &node.gossip.tcp_reachable,
             &view,

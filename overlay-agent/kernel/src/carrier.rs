@@ -1,0 +1,66 @@
+//! Finds out whether a route's device has lost its carrier, and whether the host has another default
+//! route.
+//!
+//! Linux marks the routes of such a device as `linkdown`, but keeps using them unless the sysctl
+//! `ignore_routes_with_linkdown` is set.
+
+use futures_util::TryStreamExt as _;
+use overlay_dataplane::objects::routing_rule::MAIN_TABLE;
+use overlay_primitives::address::family::Family;
+use rtnetlink::packet_route::{
+    RouteNetlinkMessage,
+    link::LinkFlags,
+    route::{RouteMessage, RouteType},
+};
+
+use super::{links::LinkDevice, routes, routing_rules, rtnl::Handle};
+
+/// A device without a carrier.
+#[derive(Debug)]
+pub struct LostCarrier {
+    pub device: String,
+    /// A device that has a carrier and a default route in the main table, if there is one.
+    pub alternative: Option<String>,
+}
+
+/// Returns `None` if the device with the ifindex `device` has a carrier, or if a query fails.
+pub async fn find_loss(handle: &Handle, device: u32, family: Family) -> Option<LostCarrier> {
+    let (device, has_carrier) = read_device(handle, device).await?;
+    if has_carrier {
+        return None;
+    }
+    let family = routing_rules::address_family(family);
+    let mut request = RouteMessage::default();
+    request.header.address_family = family;
+    let default_hops = |object| {
+        let RouteNetlinkMessage::NewRoute(route) = object else {
+            return None;
+        };
+        let is_default = route.header.address_family == family
+            && route.header.destination_prefix_length == 0
+            && route.header.kind == RouteType::Unicast
+            && routes::table(&route) == MAIN_TABLE;
+        is_default.then(|| routes::hops(&route))
+    };
+    let request = RouteNetlinkMessage::GetRoute(request);
+    let hops = handle.dump("routes", request, default_hops).await.ok()?;
+    let mut alternative = None;
+    for hop in hops.concat() {
+        if let Some((name, true)) = read_device(handle, hop.ifindex).await {
+            alternative = Some(name);
+            break;
+        }
+    }
+    Some(LostCarrier {
+        device,
+        alternative,
+    })
+}
+
+/// Returns the name of a device, and whether the device has a carrier.
+async fn read_device(handle: &Handle, index: u32) -> Option<(String, bool)> {
+    let mut found = handle.inner().link().get().match_index(index).execute();
+    let message = found.try_next().await.ok()??;
+    let has_carrier = message.header.flags.contains(LinkFlags::LowerUp);
+    Some((LinkDevice::from_message(&message).name, has_carrier))
+}
