@@ -32,7 +32,7 @@ pub struct ServerLimits {
     pub unauthenticated_per_source: usize,
     /// Maximum total number of connections from authenticated members.
     pub members: usize,
-    /// Maximum number of connections from one member. A member uses up to 8. Each change of its
+    /// Maximum number of connections from one member. A member uses about 8. Each change of its
     /// address leaves those behind, and the server needs up to 13 s to find that they are dead.
     pub per_member: usize,
     /// Maximum total number of Raft connections from managers. They do not count towards `members`.
