@@ -4,10 +4,14 @@
 //! library.
 #![allow(clippy::disallowed_methods, reason = "only tests read the files")]
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-};
+use std::{env, fs, path::PathBuf};
+
+/// Returns the directory of the crate under test. The path is read at run time, because a cached
+/// test binary may serve another clone.
+pub fn crate_directory() -> PathBuf {
+    let directory = env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
+    directory.into()
+}
 
 /// Returns the text of a file, given its path relative to `docs/`. Panics if the file is missing.
 #[allow(dead_code, reason = "some crates need only the path")]
@@ -18,8 +22,8 @@ pub fn read(name: &str) -> String {
 
 /// Returns the full path of a file, given its path relative to `docs/`.
 pub fn path(name: &str) -> PathBuf {
-    let crate_directory = env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
-    let mut directories = Path::new(&crate_directory).ancestors();
+    let crate_directory = crate_directory();
+    let mut directories = crate_directory.ancestors();
     let root = directories.find(|it| it.join("docs").is_dir());
     root.expect("the workspace has docs/")
         .join("docs")

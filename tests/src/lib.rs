@@ -22,16 +22,17 @@ mod shared_fixture;
 pub mod supervise;
 pub mod testrun;
 
+pub use docs::crate_directory;
 pub use shared_fixture::{PerFamily, SharedFixture};
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, path::PathBuf};
+    use std::fs;
 
     /// The compiler silently ignores a test file that no `mod` declaration includes.
     #[test]
     fn every_test_file_belongs_to_a_test_binary() {
-        let crate_directory = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap());
+        let crate_directory = crate::crate_directory();
         let read = |name: &str| fs::read_to_string(crate_directory.join(name)).unwrap();
         let (manifest, modules) = (read("Cargo.toml"), read("tests/main.rs"));
         for entry in fs::read_dir(crate_directory.join("tests")).unwrap() {

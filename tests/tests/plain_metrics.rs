@@ -1,18 +1,12 @@
 //! Tests the metrics of real agents, and validates the metrics, alert rules and dashboard with
 //! Prometheus's `promtool`.
 
-use std::{
-    ffi::OsString,
-    fs,
-    net::TcpListener,
-    path::{Path, PathBuf},
-    process::Command,
-    time::Duration,
-};
+use std::{ffi::OsString, fs, net::TcpListener, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, METRICS_ADDRESS, SETTLE_TIMEOUT},
+    crate_directory,
     lab::{NodeSpec, Spec, command, eventually},
 };
 use serde_json::{Value, json};
@@ -159,7 +153,7 @@ fn run_promtool(verb: &str, target: &str, input: Option<&str>) -> Result<()> {
 
 #[test]
 fn alert_rules_are_valid_and_each_has_a_passing_test() -> Result<()> {
-    let tests = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").context("no directory")?);
+    let tests = crate_directory();
     let file = |path: &str| -> Result<String> {
         let path = tests.join(path);
         Ok(path.to_str().context("a path in UTF-8")?.to_owned())
@@ -170,7 +164,7 @@ fn alert_rules_are_valid_and_each_has_a_passing_test() -> Result<()> {
     );
     run_promtool("check", &file(rules)?, None)?;
     run_promtool("test", &file(fixture)?, None)?;
-    let read = |path: &str| fs::read_to_string(Path::new(&tests).join(path));
+    let read = |path: &str| fs::read_to_string(tests.join(path));
     let (rules, fixture) = (read(rules)?, read(fixture)?);
     let alerts = rules
         .lines()
@@ -186,7 +180,7 @@ fn alert_rules_are_valid_and_each_has_a_passing_test() -> Result<()> {
 
 #[test]
 fn dashboard_queries_are_valid_promql() -> Result<()> {
-    let tests = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").context("no directory")?);
+    let tests = crate_directory();
     let dashboard = fs::read(tests.join("../docs/monitoring/dashboard.json"))?;
     let dashboard: Value = serde_json::from_slice(&dashboard)?;
     let panels = dashboard["panels"].as_array().into_iter().flatten();

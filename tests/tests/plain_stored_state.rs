@@ -21,6 +21,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
     cluster::{Agent, Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    crate_directory,
     etcd::{DEFAULT_PREFIX, Etcd, Version, arguments},
     lab::{command, eventually, traffic::wait_for_source},
 };
@@ -179,7 +180,7 @@ fn start_with_fake_clock(agent: &mut Agent) -> Result<()> {
 }
 
 fn fixture_path(release: &str, name: &str) -> PathBuf {
-    Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap())
+    crate_directory()
         .join(format!("fixtures/release-{release}"))
         .join(name)
 }

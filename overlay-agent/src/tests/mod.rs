@@ -5,11 +5,11 @@ mod pages;
 mod release_0_5;
 mod releases;
 
-use std::{env, path::PathBuf};
+use std::path::PathBuf;
 
 /// Returns the path of a file in this crate's directory.
 fn crate_path(relative: &str) -> PathBuf {
-    PathBuf::from(env::var("CARGO_MANIFEST_DIR").unwrap()).join(relative)
+    crate::docs::crate_directory().join(relative)
 }
 
 fn definitions() -> [clap::Command; 2] {

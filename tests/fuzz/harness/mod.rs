@@ -107,7 +107,7 @@ impl Corpus {
     }
 
     fn directory(self) -> PathBuf {
-        Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap())
+        docs::crate_directory()
             .ancestors()
             .map(|ancestor| ancestor.join("tests/fuzz").join(self.0))
             .find(|directory| directory.is_dir())

@@ -11,7 +11,7 @@ mod tokens;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
+    path::PathBuf,
     thread,
     time::Duration,
 };
@@ -79,8 +79,7 @@ ssh_args = -o ControlMaster=auto -o ControlPersist=900s -c aes128-gcm@openssh.co
 
 /// Returns the directory with the role and the example playbook.
 pub fn source_dir() -> PathBuf {
-    let manifest = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| ".".into());
-    Path::new(&manifest).join("../overlay-agent/packaging/ansible")
+    crate::crate_directory().join("../overlay-agent/packaging/ansible")
 }
 
 fn path_from_env(variable: &str) -> Result<PathBuf> {
