@@ -14,7 +14,7 @@ use overlay_api::{
 use overlay_cluster::{names::NetworkName, network::networks::ClusterNetwork};
 use overlay_docker_client::{DockerClientError, DockerNetwork};
 use overlay_ebpf::abi::Vni;
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
 use overlay_protocols::docker::{DockerId, UNNAMED_LABEL, is_swarm_network, is_unnamed};
 
 use super::{
@@ -379,24 +379,29 @@ fn orphan_network_problem(
         return None;
     }
     let reason = match NetworkName::new(name.clone()) {
-        Err(error) => error.to_string(),
+        Err(error) => Message::from_display(&error),
         Ok(_) => match names.find(|other| other.eq_ignore_ascii_case(name)) {
             Some(other) => format!(
                 "the cluster already has network {other}, and network names must differ in more \
                  than letter case"
-            ),
-            None => "the cluster failed to create the network or has removed it".to_owned(),
+            )
+            .into(),
+            None => "the cluster failed to create the network or has removed it".into(),
         },
     };
+    let reason = reason.and_remedy(&format!(
+        "run `docker network rm {}`, then create the network under another name",
+        docker_network.id.short()
+    ));
     Some(Problem {
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_NETWORK_UNUSABLE,
         subjects: vec![Subject::network(name)],
-        message: format!("containers cannot start in Docker network {name}: {reason}"),
-        remedy: format!(
-            "run `docker network rm {}`, then create the network under another name",
-            docker_network.id.short()
+        message: format!(
+            "containers cannot start in Docker network {name}: {}",
+            reason.description()
         ),
+        remedy: reason.remedy().to_owned(),
     })
 }
 

@@ -7,6 +7,7 @@ use overlay_dataplane::{
     desired::{DataPlaneSettings, MapSizes},
     underlay::KernelFeatures,
 };
+use overlay_primitives::diagnostic::Message;
 use overlay_protocols::config::Config;
 use overlay_storage::{StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys};
 
@@ -98,7 +99,7 @@ pub enum HostError {
     NoSysctl(String),
     /// An entire batch of `unreachable` route changes failed with this message.
     #[error("{0}")]
-    UnreachableRoutes(String),
+    UnreachableRoutes(Message),
 }
 
 /// This process's access to the BPF programs and maps.

@@ -9,6 +9,7 @@ use overlay_dataplane::{
     underlay::Fallbacks,
     unreachable,
 };
+use overlay_primitives::diagnostic::Message;
 use overlay_storage::gateways;
 use rtnetlink::{
     RouteMessageBuilder,
@@ -119,7 +120,7 @@ pub(super) async fn apply_changes(
     changes: &[&Change<UnreachableRoute, UnreachableState>],
 ) -> Vec<Result<(), HostError>> {
     let fail_all = |error: HostError| {
-        let failed = || Err(HostError::UnreachableRoutes(error.to_string()));
+        let failed = || Err(HostError::UnreachableRoutes(Message::from_display(&error)));
         changes.iter().map(|_| failed()).collect()
     };
     let mut installed = match list_installed(&host.rtnl).await {

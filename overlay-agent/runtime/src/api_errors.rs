@@ -4,14 +4,20 @@ use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::error::LogCommandError;
 use overlay_control::member::{CommandProposalError, MemberRequestError};
 use overlay_node as node;
+use overlay_primitives::diagnostic::Message;
 
 use crate::{AttachError, StartError, UpstreamError, listeners::ListenError};
 
+/// Converts `error` to an API error whose remedy is the error's own, if any, followed by `advice`.
+pub fn with_advice(code: Code, error: &impl std::fmt::Display, advice: &str) -> ApiError {
+    ApiError::from_error(code, &Message::from_display(error).and_remedy(advice))
+}
+
 /// Builds the API error for calls that need the node after the node has failed to start.
-pub fn start_failed(reason: &str) -> ApiError {
-    ApiError::new(
+pub fn start_failed(reason: &Message) -> ApiError {
+    with_advice(
         Code::Unavailable,
-        format!("this node failed to start: {reason}"),
+        &format_args!("this node failed to start: {reason}"),
         "fix the cause and restart the agent, or leave the cluster with `overlay leave --force`",
     )
 }
@@ -73,11 +79,7 @@ pub fn from_upstream(error: &UpstreamError) -> ApiError {
         | UpstreamError::ManagerNotRunning
         | UpstreamError::NoQuorum
         | UpstreamError::Unreachable(_) => {
-            let mut rejection = ApiError::from_error(Code::NoQuorum, error);
-            rejection
-                .remedy
-                .push_str("; existing traffic is not affected");
-            rejection
+            with_advice(Code::NoQuorum, error, "existing traffic is not affected")
         }
         UpstreamError::Undecided(_) => ApiError::from_error(Code::Timeout, error),
         UpstreamError::Unexpected | UpstreamError::Secrets(_) | UpstreamError::Update(_) => {
@@ -132,6 +134,21 @@ mod tests {
             Code::BadRequest
         );
         assert_eq!(code(NetworkError::Full { limit: 9 }), Code::Conflict);
+    }
+
+    #[test]
+    fn remedy_of_a_failed_start_includes_the_remedy_of_its_cause() {
+        let cause = Message::from("cannot write: disk full");
+        let plain = start_failed(&cause);
+        assert_eq!(
+            plain.message,
+            "this node failed to start: cannot write: disk full"
+        );
+        assert!(plain.remedy.starts_with("fix the cause"), "{plain:?}");
+
+        let advised = start_failed(&cause.with_remedy("free some space"));
+        assert_eq!(advised.message, plain.message);
+        assert_eq!(advised.remedy, format!("free some space; {}", plain.remedy));
     }
 
     #[test]

@@ -24,6 +24,7 @@ use overlay_cluster::{
     },
 };
 use overlay_paths::traversal::StoredRoutes;
+use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{ManagerStart, NodeRuntime, api_errors as errors};
 use overlay_storage::{StateError, manager::ManagerFiles, membership::StoredMembership};
 use overlay_transport::control::{client, limits::ClientLimits};
@@ -127,9 +128,9 @@ impl NodeLifecycle {
                 }
                 if let Some(recipient) = recipient {
                     store::move_to(&runtime, etcd, recipient).await.map_err(|error| {
-                        ApiError::new(
+                        errors::with_advice(
                             error.code,
-                            format!("the cluster is restored, but its state is in the built-in Raft log: {error}"),
+                            &format_args!("the cluster is restored, but its state is in the built-in Raft log: {error}"),
                             "fix the cause, and run `overlay store move`",
                         )
                     })?;
@@ -259,25 +260,30 @@ impl NodeLifecycle {
         previous_listen: Option<SocketAddr>,
     ) {
         let files = self.files();
-        let text = |error: StateError| error.to_string();
+        let text = |error: StateError| Message::from_display(&error);
         let result = match before {
             None => manager
                 .clear()
-                .map_err(|error| error.to_string())
+                .map_err(|error| Message::from_display(&error))
                 .and_then(|()| files.clear().map_err(text)),
             Some(before) => {
                 let restored = manager.restore_stash(before.view.version.incarnation);
-                let saved = restored.map_err(|error| error.to_string()).and_then(|()| {
-                    files.save_trust(&before.trust).map_err(text)?;
-                    files.save_certificate(&before.certificate).map_err(text)?;
-                    files.save_view(&before.view).map_err(text)?;
-                    match previous_listen {
-                        Some(listen) => files.save_listen_address(listen).map_err(text),
-                        None => files.remove_listen_address().map_err(text),
-                    }
-                });
+                let saved = restored
+                    .map_err(|error| Message::from_display(&error))
+                    .and_then(|()| {
+                        files.save_trust(&before.trust).map_err(text)?;
+                        files.save_certificate(&before.certificate).map_err(text)?;
+                        files.save_view(&before.view).map_err(text)?;
+                        match previous_listen {
+                            Some(listen) => files.save_listen_address(listen).map_err(text),
+                            None => files.remove_listen_address().map_err(text),
+                        }
+                    });
                 match saved {
-                    Ok(()) => self.resume().await.map_err(|error| error.to_string()),
+                    Ok(()) => self
+                        .resume()
+                        .await
+                        .map_err(|error| Message::from_display(&error)),
                     error => error,
                 }
             }

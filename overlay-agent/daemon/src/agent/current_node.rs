@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use overlay_api::ApiError;
 use overlay_cluster::member::Availability;
 use overlay_node::{KubernetesPolicies, NodeMachine, plan::local_node_at};
+use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::sleep;
@@ -23,7 +24,7 @@ pub(super) enum HostState {
     /// The host is not a node of any cluster.
     NotMember,
     /// The host is a node, but the node failed to start. Holds the error message.
-    Failed(String),
+    Failed(Message),
     /// The node has stopped and is about to start again. Holds the reason for the restart.
     Restarting(&'static str),
     Running(Arc<NodeRuntime>),

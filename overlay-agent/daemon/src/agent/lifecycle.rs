@@ -12,6 +12,7 @@ use std::{
 use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_node::plan::{HostSettings, local_node_at};
+use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{
     Handover, ManagerStart, NodeRuntime, NodeSetup, api_errors as errors, listeners::NodeSockets,
 };
@@ -68,7 +69,8 @@ impl NodeLifecycle {
         let _guard = self.membership_lock.lock().await;
         if let Err(error) = self.resume().await {
             tracing::error!(%error, "failed to start this host as a node of its cluster");
-            self.current.set_state(HostState::Failed(error.to_string()));
+            self.current
+                .set_state(HostState::Failed(Message::from_display(&error)));
         }
     }
 

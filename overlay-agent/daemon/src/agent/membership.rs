@@ -274,7 +274,8 @@ impl NodeLifecycle {
             Err(error) => {
                 // The cluster already lists this node. Keep its files, so that it can start later
                 // or leave.
-                self.current.set_state(HostState::Failed(error.to_string()));
+                self.current
+                    .set_state(HostState::Failed(Message::from_display(&error)));
                 Err(error)
             }
         }
@@ -413,9 +414,9 @@ impl NodeLifecycle {
         let left = runtime.leave().await;
         if let Err(error) = left {
             if !force {
-                return Err(ApiError::new(
+                return Err(errors::with_advice(
                     Code::Conflict,
-                    error.to_string(),
+                    &error,
                     "check `overlay status`, or use `--force` to leave without the managers' \
                      confirmation",
                 ));
@@ -438,21 +439,22 @@ impl NodeLifecycle {
         let removed = run_on_thread(move || async move {
             removal::remove(&directories, || false)
                 .await
-                .map_err(|error| error.to_string())
+                .map_err(|error| Message::from_display(&error))
         });
-        let left = match removed.await {
+        let left: Message = match removed.await {
             Ok(report) if report.is_complete() => return Ok(()),
             Ok(report) => report
                 .failed
                 .iter()
                 .map(|failure| failure.step.to_string())
                 .collect::<Vec<_>>()
-                .join(", "),
+                .join(", ")
+                .into(),
             Err(error) => error,
         };
-        Err(ApiError::new(
+        Err(errors::with_advice(
             Code::Internal,
-            format!("failed to remove the data plane completely: {left}"),
+            &format_args!("failed to remove the data plane completely: {left}"),
             "run `overlay dataplane clear`",
         ))
     }
@@ -557,10 +559,10 @@ pub(super) fn no_manager_error(last_error: Option<ClientError>) -> ApiError {
 }
 
 /// Runs `work` on a new thread, because entering a network namespace affects the whole thread.
-async fn run_on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> Result<T, String>
+async fn run_on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> Result<T, Message>
 where
     T: Send + 'static,
-    F: Future<Output = Result<T, String>>,
+    F: Future<Output = Result<T, Message>>,
 {
     let (done, result) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
@@ -569,14 +571,14 @@ where
             .build();
         let outcome = match runtime {
             Ok(runtime) => runtime.block_on(work()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(Message::from_display(&error)),
         };
         // Sending fails only if the caller has stopped waiting.
         let _ignored = done.send(outcome);
     });
     result
         .await
-        .unwrap_or_else(|_| Err("the cleanup thread exited unexpectedly".to_owned()))
+        .unwrap_or_else(|_| Err("the cleanup thread exited unexpectedly".into()))
 }
 
 /// Returns an error if the node cannot leave without `force`.

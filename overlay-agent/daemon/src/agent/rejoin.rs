@@ -10,6 +10,7 @@ use overlay_api::{
     cluster::{JoinRequest, Membership},
 };
 use overlay_control::join::JoiningNode;
+use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_transport::control::client::JoinOrigin;
 
@@ -100,7 +101,8 @@ impl NodeLifecycle {
         match saved {
             Ok(()) => self.resume().await?,
             Err(error) => {
-                self.current.set_state(HostState::Failed(error.to_string()));
+                self.current
+                    .set_state(HostState::Failed(Message::from_display(&error)));
                 return Err(error);
             }
         }

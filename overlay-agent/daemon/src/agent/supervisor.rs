@@ -75,15 +75,15 @@ impl NodeLifecycle {
         }
     }
 
-    async fn try_resume(&self, previous_error: &str) {
+    async fn try_resume(&self, previous_error: &Message) {
         let handover = self.handover.lock().take();
         let resumed = self.resume_with(handover.as_ref()).await;
         match resumed {
             Ok(()) => tracing::info!("node started"),
             Err(error) => {
                 *self.handover.lock() = handover;
-                let error = error.to_string();
-                if error != previous_error {
+                let error = Message::from_display(&error);
+                if error != *previous_error {
                     tracing::error!(%error, "failed to start this host as a node of its cluster");
                 }
                 self.current.set_state(HostState::Failed(error));
@@ -233,10 +233,13 @@ async fn propose_contact(runtime: &NodeRuntime, node: NodeId, contact: Contact) 
             return true;
         }
         Ok(Err(error @ (UpstreamError::Rejected(_) | UpstreamError::Removed(_)))) => {
-            (true, error.to_string())
+            (true, Message::from_display(&error))
         }
-        Ok(Err(error)) => (false, error.to_string()),
-        Err(_) => (false, format!("no response within {PROPOSAL_TIMEOUT:?}")),
+        Ok(Err(error)) => (false, Message::from_display(&error)),
+        Err(_) => (
+            false,
+            format!("no response within {PROPOSAL_TIMEOUT:?}").into(),
+        ),
     };
     runtime.set_address_problem(Some(Message::from_display(&format_args!(
         "this host's address changed from {old} to {new}, but the managers have not recorded the \

@@ -88,6 +88,16 @@ impl Message {
         self.remedy = Some((separator, remedy.into()));
         self
     }
+
+    /// Appends `advice` to the remedy. A message without a remedy gets `advice` as its remedy.
+    #[must_use]
+    pub fn and_remedy(self, advice: &str) -> Self {
+        let remedy = match self.remedy() {
+            "" => advice.to_owned(),
+            first => format!("{first}; {advice}"),
+        };
+        self.with_remedy(remedy)
+    }
 }
 
 impl fmt::Display for Message {

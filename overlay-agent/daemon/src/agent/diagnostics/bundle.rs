@@ -119,7 +119,7 @@ impl BundleCollector {
         let report = report.map_err(anyhow::Error::from).and_then(|it| it);
         files.add_json(
             "dataplane.json",
-            report.map_err(|it| errors::internal(&format!("{it:#}"))),
+            report.map_err(|it| errors::internal(&format_args!("{it:#}"))),
         );
         Ok(files.0)
     }
