@@ -122,6 +122,10 @@ fn redact_quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::names::{NetworkName, NodeName};
+    use overlay_primitives::address::{port::PublishedPort, service_port::ServicePort};
+    use overlay_service::http_check::HealthCheck;
+
     use super::*;
     use crate::api::{
         Empty,
@@ -191,6 +195,24 @@ mod tests {
         let error = parse::<EndpointAttach>(body).unwrap_err();
         assert_eq!(error.message, "`mac`: not a valid MAC address");
         assert_eq!(error.remedy, "write six bytes, such as 02:42:0a:00:00:01");
+    }
+
+    #[test]
+    fn split_of_a_flattened_error_agrees_with_the_marker_of_its_parser() {
+        fn check<T: DeserializeOwned + TryFrom<String, Error: std::fmt::Display>>() {
+            let text = "? a: b";
+            let marked = ApiError::bad_request(&T::try_from(text.to_owned()).err().unwrap());
+            assert!(!marked.remedy.is_empty(), "{marked}");
+            assert_eq!(
+                parse::<T>(format!("{text:?}").as_bytes()).err(),
+                Some(marked)
+            );
+        }
+        check::<NetworkName>();
+        check::<NodeName>();
+        check::<PublishedPort>();
+        check::<ServicePort>();
+        check::<HealthCheck>();
     }
 
     #[test]
