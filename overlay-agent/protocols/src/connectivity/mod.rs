@@ -70,14 +70,27 @@ pub enum CheckOutcome {
     Failed {
         message: String,
         remedy: String,
+        /// Identifies the cause within the check, so that messages with different names and
+        /// addresses can be merged. Release 0.5 sends no code.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        code: Option<String>,
     },
 }
 
 impl CheckOutcome {
     pub fn failed(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::failed_with_code(None, message, remedy)
+    }
+
+    pub fn failed_with_code(
+        code: Option<&str>,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
         Self::Failed {
             message: message.into(),
             remedy: remedy.into(),
+            code: code.map(str::to_owned),
         }
     }
 

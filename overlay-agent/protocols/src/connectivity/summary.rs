@@ -56,6 +56,7 @@ struct Failed<'a> {
     peer: Option<&'a str>,
     message: &'a str,
     remedy: &'a str,
+    code: Option<&'a str>,
 }
 
 impl<'a> Failed<'a> {
@@ -68,6 +69,11 @@ impl<'a> Failed<'a> {
         self.message.strip_prefix(self.node)?.strip_prefix(' ')
     }
 
+    /// Returns the message without a leading node name.
+    fn text(&self) -> &'a str {
+        self.predicate().unwrap_or(self.message)
+    }
+
     fn to_failure(self, nodes: Vec<String>, message: String) -> CheckFailure {
         CheckFailure {
             check: self.check,
@@ -78,37 +84,64 @@ impl<'a> Failed<'a> {
     }
 }
 
-/// Lists the causes. The failed pairs that share a node are reported once, for that node. Equal
-/// failures of single nodes are merged.
+/// Lists the causes. The failed pairs that share a node are reported once, for that node.
+/// Failures of single nodes are merged if they have the same cause.
 pub fn find_causes(results: &NodeResults) -> Vec<CheckFailure> {
     let failed = each_result(results).filter_map(|(node, it)| match &it.outcome {
-        CheckOutcome::Failed { message, remedy } => Some(Failed {
+        CheckOutcome::Failed {
+            message,
+            remedy,
+            code,
+        } => Some(Failed {
             check: it.check,
             node,
             peer: it.peer.as_deref(),
             message,
             remedy,
+            code: code.as_deref(),
         }),
         _ => None,
     });
     let (pairs, singles): (Vec<_>, Vec<_>) = failed.partition(|it| it.peer.is_some());
-    let mut groups = BTreeMap::<_, Vec<Failed>>::new();
-    for failed in singles {
-        let text = failed.predicate().unwrap_or(failed.message);
-        groups.entry((failed.check, text)).or_default().push(failed);
-    }
-    let merge = |group: Vec<Failed>| {
-        let nodes = group.iter().map(|it| it.node.to_owned()).collect();
-        let message = match group[0].predicate().filter(|_| group.len() > 1) {
-            Some(predicate) => format!("each of these nodes {predicate}"),
-            None => group[0].message.to_owned(),
-        };
-        group[0].to_failure(nodes, message)
-    };
-    let mut causes = Vec::from_iter(groups.into_values().map(merge));
+    let mut causes = group_singles(&singles);
     causes.extend(group_pairs(pairs));
     causes.sort_by_key(|it| it.check);
     causes
+}
+
+/// Merges the failures of single nodes by their codes. A failure without a code joins those that
+/// have the same text.
+fn group_singles(singles: &[Failed]) -> Vec<CheckFailure> {
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    enum Cause<'a> {
+        Code(&'a str),
+        Text(&'a str),
+    }
+    let coded = singles
+        .iter()
+        .filter_map(|it| Some(((it.check, it.text()), it.code?)));
+    let codes: BTreeMap<_, _> = coded.collect();
+    let mut groups = BTreeMap::<_, Vec<Failed>>::new();
+    for &failed in singles {
+        let (check, text) = (failed.check, failed.text());
+        let code = failed.code.or_else(|| codes.get(&(check, text)).copied());
+        let cause = code.map_or(Cause::Text(text), Cause::Code);
+        groups.entry((check, cause)).or_default().push(failed);
+    }
+    let merge = |group: Vec<Failed>| {
+        let (first, count) = (group[0], group.len());
+        let is_uniform = group.iter().all(|it| it.text() == first.text());
+        let message = match first.predicate() {
+            _ if !is_uniform => format!(
+                "the check fails on {count} nodes, for example: {}",
+                first.message
+            ),
+            Some(predicate) if count > 1 => format!("each of these nodes {predicate}"),
+            _ => first.message.to_owned(),
+        };
+        first.to_failure(group.iter().map(|it| it.node.to_owned()).collect(), message)
+    };
+    groups.into_values().map(merge).collect()
 }
 
 /// Repeatedly takes the node that has failed with the most other nodes, along with its failures.
@@ -202,6 +235,39 @@ mod tests {
                 ("c".to_owned(), "c is outdated"),
                 ("a,b".to_owned(), "each of these nodes is slow"),
                 ("n,o".to_owned(), "no space left"),
+            ]
+        );
+    }
+
+    #[test]
+    fn failures_with_one_code_are_merged_and_those_of_release_0_5_join_by_text() {
+        let failure = |(node, outcome): (&str, CheckOutcome)| {
+            let result = CheckResult {
+                check: CheckKind::Egress,
+                peer: None,
+                outcome,
+            };
+            (node.to_owned(), vec![result])
+        };
+        let coded =
+            |code: &str, message: &str| CheckOutcome::failed_with_code(Some(code), message, "fix");
+        let released = r#"{"failed":{"message":"y is silent","remedy":"fix"}}"#;
+        let failures = [
+            ("a", coded("no_response", "x is silent")),
+            ("b", coded("no_response", "y is silent")),
+            ("c", serde_json::from_str(released).unwrap()),
+            ("d", coded("refused", "x refuses")),
+        ];
+        let causes = find_causes(&failures.map(failure).into());
+        let causes = causes.iter().map(|it| (it.nodes.join(","), &*it.message));
+        assert_eq!(
+            Vec::from_iter(causes),
+            [
+                (
+                    "a,b,c".to_owned(),
+                    "the check fails on 3 nodes, for example: x is silent"
+                ),
+                ("d".to_owned(), "x refuses"),
             ]
         );
     }

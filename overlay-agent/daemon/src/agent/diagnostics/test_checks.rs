@@ -3,7 +3,7 @@
 use std::{
     cell::Cell,
     collections::BTreeSet,
-    io,
+    io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -296,19 +296,30 @@ fn judge_capture(
 }
 
 /// Repeats `attempt` until it succeeds or [`CHECK_TIMEOUT`] has passed. Returns the last error.
-async fn retry<T, F: Future<Output = io::Result<T>>>(attempt: impl Fn() -> F) -> Result<T, String> {
+async fn retry<T, F: Future<Output = io::Result<T>>>(attempt: impl Fn() -> F) -> io::Result<T> {
     let deadline = Instant::now() + CHECK_TIMEOUT;
     loop {
         let next = Instant::now() + ATTEMPT_INTERVAL;
         let error = match timeout(ATTEMPT_TIMEOUT, attempt()).await {
             Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "no response".to_owned(),
+            Ok(Err(error)) => error,
+            Err(_) => io::Error::new(ErrorKind::TimedOut, "no response"),
         };
         if Instant::now() >= deadline {
             return Err(error);
         }
         sleep_until(next).await;
+    }
+}
+
+/// Returns the code under which the manager merges the failures that `error` causes.
+fn failure_code(error: &io::Error) -> Option<&'static str> {
+    match error.kind() {
+        ErrorKind::TimedOut => Some("no_response"),
+        ErrorKind::ConnectionRefused => Some("refused"),
+        ErrorKind::NotFound => Some("unknown_name"),
+        ErrorKind::InvalidData => Some("wrong_response"),
+        _ => None,
     }
 }
 
@@ -340,7 +351,7 @@ async fn check_peer(peer: &TestPeer) -> PeerResults {
             .then_some(())
             .ok_or_else(|| io::Error::other("another endpoint responded"))
     };
-    let connection = retry(connect).await;
+    let connection = retry(connect).await.map_err(|it| it.to_string());
     let large_packets = match connection {
         Ok(()) => Some(check_large_packets(peer.address).await),
         Err(_) => None,
@@ -370,13 +381,17 @@ async fn check_large_packets(peer: Ipv4Addr) -> Result<(), String> {
 }
 
 async fn resolve(name: &str) -> io::Result<Vec<IpAddr>> {
-    let reason = match probes::resolve(dns::ADDRESS.into(), name, &ANY_IPV4).await {
+    let (kind, reason) = match probes::resolve(dns::ADDRESS.into(), name, &ANY_IPV4).await {
         Lookup::Found(addresses) => return Ok(addresses),
-        Lookup::NotFound => "the name does not exist".to_owned(),
-        Lookup::Failed(code) => code,
-        Lookup::NoResponse => "no response".to_owned(),
+        Lookup::NotFound => (ErrorKind::NotFound, "the name does not exist".to_owned()),
+        Lookup::Failed(code) => (ErrorKind::Other, code),
+        // `TimedOut` would merge a silent resolver with a silent egress server.
+        Lookup::NoResponse => (ErrorKind::Other, "no response".to_owned()),
     };
-    Err(io::Error::other(format!("cannot resolve {name}: {reason}")))
+    Err(io::Error::new(
+        kind,
+        format!("cannot resolve {name}: {reason}"),
+    ))
 }
 
 async fn check_names(plan: &TestPlan, has_dns: bool) -> CheckOutcome {
@@ -392,13 +407,17 @@ async fn check_names(plan: &TestPlan, has_dns: bool) -> CheckOutcome {
     for (name, address) in [(SERVICE_NAME, plan.service)].into_iter().chain(peer) {
         let check = || async {
             let is_right = resolve(name).await? == [IpAddr::V4(address)];
-            is_right
-                .then_some(())
-                .ok_or_else(|| io::Error::other(format!("{name} has a wrong address")))
+            is_right.then_some(()).ok_or_else(|| {
+                io::Error::new(
+                    ErrorKind::InvalidData,
+                    format!("{name} has a wrong address"),
+                )
+            })
         };
         if let Err(error) = retry(check).await {
-            return CheckOutcome::failed(
-                error,
+            return CheckOutcome::failed_with_code(
+                failure_code(&error),
+                error.to_string(),
                 "run `overlay status` on that node, and check that UDP passes on the control port",
             );
         }
@@ -409,7 +428,8 @@ async fn check_names(plan: &TestPlan, has_dns: bool) -> CheckOutcome {
 async fn check_service(address: Ipv4Addr) -> CheckOutcome {
     match retry(|| fetch_name(address)).await {
         Ok(_) => CheckOutcome::Passed,
-        Err(error) => CheckOutcome::failed(
+        Err(error) => CheckOutcome::failed_with_code(
+            failure_code(&error),
             format!("cannot connect to the service: {error}"),
             "run `overlay status` on that node",
         ),
@@ -430,7 +450,8 @@ async fn check_egress(server: Option<&EgressServer>) -> CheckOutcome {
     };
     match retry(connect).await {
         Ok(_) => CheckOutcome::Passed,
-        Err(error) => CheckOutcome::failed(
+        Err(error) => CheckOutcome::failed_with_code(
+            failure_code(&error),
             format!("a container cannot connect to {host}:{port}, outside the overlay: {error}"),
             "check that the host itself reaches the server; `overlay status` reports rules that block egress",
         ),
