@@ -40,6 +40,13 @@ pub(super) struct ConditionSync {
     planner: ConditionPlanner,
 }
 
+impl ConditionSync {
+    /// Waits for a change of the agents' pods since the last pass.
+    pub(super) async fn pods_changed(&self) {
+        self.pods.changed().await;
+    }
+}
+
 impl Controller {
     pub(super) fn start_condition_sync(&self) -> ConditionSync {
         let pods = Api::<Pod>::default_namespaced(self.client.clone());
@@ -65,6 +72,7 @@ impl Controller {
         members: &[MemberInfo],
         nodes: &BTreeMap<&str, &KubernetesNode>,
     ) -> Result<()> {
+        sync.pods.take_changed();
         let Some(listed) = sync.pods.snapshot() else {
             return sync.pods.check_health();
         };

@@ -3,7 +3,7 @@
 //!
 //! Only managers and the Nodes that hold the managers' token watch all Nodes.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -16,22 +16,29 @@ use overlay_node::kubernetes::{
     evictions::EvictionQueue,
     members::{self, KubernetesNode, MemberInfo, MemberStatus, MembershipPlan},
 };
+use overlay_primitives::shared_map::SharedMap;
 use tokio::time::sleep;
 
 use super::{
-    Controller, POLL_INTERVAL, api_request, conditions::ConditionSync, informer::Informer, objects,
+    Controller, api_request,
+    conditions::ConditionSync,
+    informer::{Informer, Subscription},
+    objects,
 };
 
 /// Selects the helper pods, which hold the managers' token.
 const HELPER_POD_SELECTOR: &str = "spec.serviceAccountName=ovl-manager";
 /// Maximum number of Nodes patched in one pass, so that labelling a large cluster does not delay evictions.
 const MAX_PATCHES: usize = 50;
-/// A pass visits every Node and member. While no Node changes, the pause between two passes
-/// therefore grows by this much per Node.
+/// The wait for a change, after which a pass runs anyway. That pass handles deadlines, and the inputs
+/// that have no notification: the members' liveness and health, and the Raft leadership.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
+/// A pass visits every Node and member, so the wait for a change lasts at least this long per Node.
 const IDLE_PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 
 struct NodeSync {
     nodes: Arc<Informer<KubernetesNode>>,
+    node_changes: Subscription<KubernetesNode>,
     /// The name of the Node on which each helper pod runs.
     helper_pods: Informer<String>,
     /// Exists only on the leader.
@@ -39,17 +46,43 @@ struct NodeSync {
     evictions: EvictionQueue,
 }
 
+impl NodeSync {
+    /// Waits until a Node, a pod of the overlay or the member list changes, or the next pass is due.
+    async fn wait_for_change(&mut self, members_changed: impl Future<Output = ()>) {
+        let count = self.nodes.read(SharedMap::len).unwrap_or_default();
+        let mut pause = IDLE_PAUSE_PER_NODE * u32::try_from(count).unwrap_or(u32::MAX);
+        // A waiting eviction has a deadline of only a few seconds.
+        if self.evictions.is_empty() {
+            pause = pause.max(RESYNC_INTERVAL);
+        }
+        let conditions = self.conditions.as_ref();
+        let agent_pods_changed = async move {
+            match conditions {
+                Some(conditions) => conditions.pods_changed().await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            () = self.node_changes.changed() => {}
+            () = self.helper_pods.changed() => {}
+            () = agent_pods_changed => {}
+            () = members_changed => {}
+            () = sleep(pause) => {}
+        }
+    }
+}
+
 type Nodes<'a> = BTreeMap<&'a str, &'a KubernetesNode>;
 
 impl Controller {
     pub(super) async fn sync_nodes(&self) {
-        let mut sync = None;
+        let mut sync: Option<NodeSync> = None;
         loop {
             let has_token = self.admission.manager_token.exists()
                 && self
                     .local_node()
                     .is_some_and(|own| own.node.is_manager_eligible());
-            let before = sync.as_ref().and_then(|it: &NodeSync| it.nodes.snapshot());
+            let members_changed = self.agent.members_changed();
             let result = match self.agent.membership_state() {
                 MembershipState::Member {
                     id,
@@ -69,14 +102,8 @@ impl Controller {
             };
             let has_succeeded = result.is_ok();
             self.report_and_sleep("nodes", result).await;
-            if let (true, Some(sync), Some(before)) = (has_succeeded, &sync, before) {
-                let pause = IDLE_PAUSE_PER_NODE.as_millis() * before.len() as u128;
-                for _ in 1..pause / POLL_INTERVAL.as_millis() {
-                    if sync.nodes.read(|now| now.ptr_eq(&before)) != Some(true) {
-                        break;
-                    }
-                    sleep(POLL_INTERVAL).await;
-                }
+            if has_succeeded && let Some(sync) = &mut sync {
+                sync.wait_for_change(members_changed).await;
             }
         }
     }
@@ -89,6 +116,7 @@ impl Controller {
         self.admission.set_nodes(Some(nodes.clone()));
         let pods = Api::<Pod>::default_namespaced(self.client.clone());
         NodeSync {
+            node_changes: nodes.subscribe(),
             nodes,
             helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
             conditions: None,
@@ -104,6 +132,7 @@ impl Controller {
         token_holder: Option<NodeId>,
         voters: Option<&[NodeId]>,
     ) -> Result<()> {
+        sync.helper_pods.take_changed();
         sync.conditions.take_if(|_| voters.is_none());
         let Some(listed) = sync.nodes.snapshot() else {
             return sync.nodes.check_health();

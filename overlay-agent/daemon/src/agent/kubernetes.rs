@@ -89,6 +89,18 @@ impl KubernetesHandle {
         }
     }
 
+    /// Returns a future that completes when the member list differs from the one at the time of
+    /// this call. It completes immediately if no node is running.
+    pub fn members_changed(&self) -> impl Future<Output = ()> + Send + use<> {
+        let runtime = self.current.runtime().ok();
+        let watched = runtime.map(|it| (it.view().peers.clone(), it.subscribe_views()));
+        async move {
+            if let Some((before, mut views)) = watched {
+                let _has_stopped = views.wait_for(|it| it.peers != before).await.is_err();
+            }
+        }
+    }
+
     /// Evicts all `nodes` and rotates the keys once afterwards. Returns the first error; the other nodes are still
     /// evicted.
     pub async fn evict_all(&self, nodes: &[NodeId]) -> Result<(), ApiError> {

@@ -28,6 +28,10 @@ pub struct EvictionQueue {
 }
 
 impl EvictionQueue {
+    pub fn is_empty(&self) -> bool {
+        self.waiting_since.is_empty()
+    }
+
     /// Returns the batch that is due at `now`. `candidates` are all members that should be evicted:
     /// a member that is missing from the list leaves the queue.
     pub fn next_batch<'a>(
@@ -118,5 +122,8 @@ mod tests {
         assert_eq!(batch(61, &[&running]), 0);
         assert_eq!(batch(120, &[&running]), 0);
         assert_eq!(batch(121, &[&running]), 1);
+        assert!(!queue.is_empty());
+        queue.next_batch(Duration::from_secs(122), &[]);
+        assert!(queue.is_empty());
     }
 }
