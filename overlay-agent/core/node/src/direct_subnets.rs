@@ -45,7 +45,9 @@ impl NodeMachine {
             direct: nodes
                 .filter_map(|node| Some((*node, self.node_row(*node)?)))
                 .collect(),
-            spans_sites: self.spans_sites(),
+            // This flag relaxes a check, so a route is not enough evidence: the route to a dead node
+            // can stay `NoPath` after the last announced address has been withdrawn.
+            spans_sites: self.traversal.has_address_rows(),
         }
     }
 

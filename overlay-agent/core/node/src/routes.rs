@@ -297,6 +297,7 @@ mod tests {
             member.restore_uplink(Some([198, 51, 100, 7].into()));
             member.sync_members(NOW);
             assert_eq!(member.spans_sites(), role == Role::Manager);
+            assert_eq!(member.host_networks().spans_sites, role == Role::Manager);
             let stored = member.traversal.stored();
             assert_eq!(stored.spans_sites(), role == Role::Manager);
         }
@@ -313,6 +314,10 @@ mod tests {
         // The fixture has already set its members, which otherwise derives the restored routes.
         member.traversal.recheck_all(NOW);
         assert!(member.spans_sites() && member.may_be_translated(&id(2)));
+        assert!(
+            !member.host_networks().spans_sites,
+            "a route alone must not let a worker own its underlay"
+        );
     }
 
     #[test]
