@@ -17,11 +17,11 @@ use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::record::EndpointRecord;
-use overlay_node::{NodeMachine, plan::HostSettings, relocation::RelocationDetector};
+use overlay_node::{NodeMachine, plan::HostSettings};
 use overlay_paths::traversal::StoredRoutes;
 use overlay_primitives::time::Instant;
 
-use crate::kernel::Kernel;
+use crate::{kernel::Kernel, relocation::HostHistory};
 
 /// Counts of the messages and bytes that a host has sent. Datagram bytes include the IP and UDP
 /// headers.
@@ -111,7 +111,7 @@ pub struct Host {
     pub(crate) pulling: bool,
     pub(crate) signer: ViewSigner,
     pub(crate) pending_secrets: BTreeSet<EpochName>,
-    pub(crate) relocation: RelocationDetector,
+    pub(crate) history: HostHistory,
 }
 
 impl Host {
@@ -145,7 +145,7 @@ impl Host {
             next_wakeup: None,
             pulling: false,
             pending_secrets: BTreeSet::new(),
-            relocation: RelocationDetector::default(),
+            history: HostHistory::default(),
         }
     }
 

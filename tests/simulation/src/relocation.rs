@@ -7,7 +7,10 @@ use std::{
 };
 
 use overlay_cluster::{member::Contact, replicated::command::Command};
-use overlay_node::relocation::{AddressAssignment, HostAddresses, NodeLocation};
+use overlay_node::{
+    relocation::{AddressAssignment, HostAddresses, NodeLocation, RelocationDetector},
+    route_changes::RouteChangeDetector,
+};
 
 use crate::{
     conditions::seconds,
@@ -21,6 +24,13 @@ const ASSIGNMENT: AddressAssignment = AddressAssignment {
     device: 2,
     prefix_length: 16,
 };
+
+/// An agent's memory of its host's addresses and routes.
+#[derive(Default)]
+pub(crate) struct HostHistory {
+    relocation: RelocationDetector,
+    routes: RouteChangeDetector,
+}
 
 impl Simulation {
     /// Returns the address that is assigned to a host, if the cluster has sites.
@@ -41,16 +51,18 @@ impl Simulation {
             let next = Event::PollAddress(number, generation);
             self.schedule(ADDRESS_POLL_INTERVAL, next);
             self.follow_address(number);
+            self.process_actions(number);
         }
     }
 
     fn follow_address(&mut self, number: usize) {
         let assigned = self.assigned_address(number);
         let host = &mut self.hosts[number];
-        let (Some(assigned), Some(machine)) = (assigned, &host.machine) else {
+        let (Some(assigned), Some(machine)) = (assigned, &mut host.machine) else {
             return;
         };
-        let (node, private, peers) = (host.id, machine.private_address(), &machine.view().peers);
+        let (node, private) = (host.id, machine.private_address());
+        let peers = machine.view().peers.clone();
         let Some(listed) = peers.get(&node).map(|it| it.contact.clone()) else {
             return;
         };
@@ -71,12 +83,15 @@ impl Simulation {
             all: [(assigned, ASSIGNMENT)].into(),
             source_addresses: [assigned].into_iter().collect(),
         };
+        if host.history.routes.poll(&addresses, None) {
+            machine.on_host_routes_changed(self.now, &mut self.rng);
+        }
         let is_shared = |address: IpAddr| {
             let others = peers.iter().filter(|(other, _)| **other != node);
             let mut addresses = others.flat_map(|(_, peer)| peer.contact.addresses());
             machine.spans_sites() && addresses.any(|it| it == address)
         };
-        let relocation = (host.relocation).poll(&location, &addresses, is_shared, self.now);
+        let relocation = (host.history.relocation).poll(&location, &addresses, is_shared, self.now);
         if let Some(contact) = relocation.proposal
             && self.propose_contact(number, contact)
         {
@@ -98,16 +113,25 @@ impl Simulation {
         !matches!(outcome, Err(ProposalError::Undecided))
     }
 
-    /// Restarts the node within its agent, which keeps the history of the host's addresses.
+    /// Restarts the node within its agent, which keeps the host's history and the epoch secrets.
     fn restart_node(&mut self, number: usize, listed: SocketAddr, private: Option<SocketAddr>) {
+        let mut handover = Vec::new();
         if let Some(machine) = &mut self.hosts[number].machine {
             machine.leave(self.now);
+            let all = machine.rotation().secrets();
+            handover.extend(all.filter_map(|(name, secrets)| Some((name, secrets?.clone()))));
         }
         self.process_actions(number);
         self.kill(number);
         self.hosts[number].disk.private_address = private.map(|it| (listed, it));
-        let history = std::mem::take(&mut self.hosts[number].relocation);
+        let history = std::mem::take(&mut self.hosts[number].history);
         self.start(number);
-        self.hosts[number].relocation = history;
+        self.hosts[number].history = history;
+        if let Some(machine) = &mut self.hosts[number].machine {
+            for (name, secrets) in handover {
+                let result = machine.handle_secrets(name, secrets, self.now, &mut self.rng);
+                result.expect("the secrets match the epoch's name");
+            }
+        }
     }
 }

@@ -31,7 +31,7 @@ use overlay_cluster::{
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_gossip::{engine::SyncSession, envelope::BootNonce};
-use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig, relocation::RelocationDetector};
+use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig};
 use overlay_paths::traversal::internet::{Arrival, Internet};
 use overlay_primitives::{
     address::subnet::SubnetRequest,
@@ -46,7 +46,7 @@ use crate::{
     leases::{PendingAllocation, PendingHandover},
     log::TICK_INTERVAL,
     managers::{Managers, ProposalError},
-    relocation::ADDRESS_POLL_INTERVAL,
+    relocation::{ADDRESS_POLL_INTERVAL, HostHistory},
 };
 
 const START_TIME: Timestamp = Timestamp::from_secs(1_800_000_000);
@@ -424,7 +424,7 @@ impl Simulation {
         let mut machine = NodeMachine::new(settings, view, now).expect("a member");
         if self.internet.is_some() {
             host.address = machine.view().peers[&host.id].contact.control;
-            host.relocation = RelocationDetector::default();
+            host.history = HostHistory::default();
             machine.restore_routes(&host.disk.routes, host.private_address(), now);
         }
         for (peer, sas, transmit) in host.kernel.adoptable_sas() {
