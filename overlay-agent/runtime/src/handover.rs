@@ -1,6 +1,9 @@
 //! Passes a node's secrets to its successor when the node restarts within the agent's process.
 
-use overlay_cluster::{id::EpochName, identity::unlock::DataKey, key::schedule::EpochSecrets};
+use overlay_cluster::{
+    id::EpochName, identity::unlock::DataKey, key::schedule::EpochSecrets,
+    replicated::view::ViewVersion,
+};
 
 use super::{ManagerStart, NodeRuntime};
 
@@ -9,16 +12,22 @@ pub struct Handover {
     /// The key of the manager state, if that state was unlocked.
     data_key: Option<DataKey>,
     epoch_secrets: Vec<(EpochName, EpochSecrets)>,
+    /// The version of the stopped node's view. The stored view is older if its last write failed.
+    view_version: ViewVersion,
 }
 
 impl Handover {
     /// Returns the start that keeps an unlocked manager unlocked.
     pub fn manager_start(&self) -> ManagerStart {
-        ManagerStart::Restarted(self.data_key.clone())
+        ManagerStart::Restarted(self.data_key.clone(), self.view_version)
     }
 
     /// Gives the epoch secrets to the new node, which then exchanges keys without fetching them.
     pub fn restore_secrets(&self, node: &NodeRuntime) {
+        // An older view may still list an evicted node.
+        if node.view().version < self.view_version {
+            return;
+        }
         for (name, secrets) in &self.epoch_secrets {
             let result = node.update(|machine, now, rng| {
                 machine.handle_secrets(*name, secrets.clone(), now, rng)
@@ -42,6 +51,7 @@ impl NodeRuntime {
         Handover {
             data_key,
             epoch_secrets,
+            view_version: self.view().version,
         }
     }
 }

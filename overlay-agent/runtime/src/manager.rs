@@ -66,8 +66,8 @@ pub enum ManagerStart {
     /// Starts Raft from the stored manager state if the node's role is manager.
     AsStored,
     /// Like [`Self::AsStored`], for a node that this process has just stopped. Holds the data key if
-    /// the manager state was unlocked.
-    Restarted(Option<DataKey>),
+    /// the manager state was unlocked, and the version of that node's view.
+    Restarted(Option<DataKey>, ViewVersion),
     /// Creates a new cluster with this node as its first manager.
     Bootstrap(Box<Genesis>, DataKey),
     /// Restores a cluster from a backup, with this node as its only manager.
@@ -192,7 +192,7 @@ impl ManagerRole {
     ) -> Result<Option<ClusterView>, StartError> {
         let (seal, manager) = match start {
             ManagerStart::AsStored => return Ok(None),
-            ManagerStart::Restarted(key) => {
+            ManagerStart::Restarted(key, _) => {
                 *self.inherited_key.lock() = key;
                 return Ok(None);
             }

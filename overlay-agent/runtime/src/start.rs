@@ -201,9 +201,7 @@ impl NodeRuntime {
         start: ManagerStart,
     ) -> Result<Arc<Self>, StartError> {
         let view = &mut setup.stored.view;
-        // A node saves its view when it stops, so a restart does not wait for managers that may be
-        // unreachable. A sole manager still waits for its own election.
-        let has_latest_view = matches!(start, ManagerStart::Restarted(_)) && !is_sole_manager(view);
+        let needs_refresh = needs_refresh(&start, view);
         if let Some(mut first) = manager.bootstrap_or_restore(start, view).await? {
             // The view from the new Raft log is newer than the stored view.
             first.inherit_evictions(view);
@@ -219,7 +217,7 @@ impl NodeRuntime {
                 manager.suspend_elections();
             }
             upstream.update_managers(view);
-            if !has_latest_view {
+            if needs_refresh {
                 refresh_view(view, &upstream).await;
             }
         }
@@ -561,6 +559,13 @@ fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
     })
 }
 
+/// Whether a starting node must wait for [`refresh_view`]. A restarted node does not wait if its
+/// predecessor has saved its last view. A sole manager always waits for its own election.
+fn needs_refresh(start: &ManagerStart, stored: &ClusterView) -> bool {
+    let is_latest = matches!(start, ManagerStart::Restarted(_, last) if *last == stored.version);
+    !is_latest || is_sole_manager(stored)
+}
+
 /// Updates the stored view from the managers, because the previous agent may have configured the
 /// kernel from a newer view. Leaves `view` unchanged if no manager responds in time.
 async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
@@ -618,6 +623,20 @@ mod tests {
     use overlay_cluster::testing::{id, view};
 
     use super::*;
+
+    #[test]
+    fn restart_skips_the_refresh_only_if_the_last_view_was_saved() {
+        let mut stored = view();
+        stored.peers.get_mut(&id(2)).unwrap().role = Role::Manager;
+        let mut last = stored.version;
+        assert!(needs_refresh(&ManagerStart::AsStored, &stored));
+        assert!(!needs_refresh(
+            &ManagerStart::Restarted(None, last),
+            &stored
+        ));
+        last.revision += 1;
+        assert!(needs_refresh(&ManagerStart::Restarted(None, last), &stored));
+    }
 
     #[test]
     fn only_a_sole_manager_waits_for_its_election() {

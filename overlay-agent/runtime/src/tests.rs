@@ -727,6 +727,37 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
     });
 }
 
+#[test]
+fn restarted_node_inherits_secrets_unless_its_view_is_older() {
+    in_namespace(async {
+        let mut cluster = NodeTestCluster::new(2).await;
+        let has_secrets = |node: &NodeRuntime| node.read(NodeMachine::missing_secrets).is_empty();
+        eventually("node 2 has the secrets", || has_secrets(cluster.node(2))).await;
+        let older = cluster.node(2).view();
+        let command = create_network("red", "10.8.0.0/16");
+        cluster.log.apply(command).unwrap();
+        eventually("node 2 has the new view", || {
+            cluster.node(2).view().networks.len() > older.networks.len()
+        })
+        .await;
+        cluster.stop(1).await;
+        let handover = cluster.node(2).stop_for_restart().await;
+        cluster.stop(2).await;
+
+        cluster.start(2).await;
+        handover.restore_secrets(cluster.node(2));
+        assert!(has_secrets(cluster.node(2)));
+        cluster.stop(2).await;
+
+        let files = MembershipFiles::new(&cluster.host(2).directory.path().join("state"));
+        files.save_view(&older).unwrap();
+        cluster.start(2).await;
+        handover.restore_secrets(cluster.node(2));
+        assert!(!has_secrets(cluster.node(2)));
+        cluster.stop(2).await;
+    });
+}
+
 /// If the agent is killed right after an attach, the stored view must already contain the
 /// endpoint's network.
 #[test]
