@@ -120,8 +120,9 @@ pub struct ManagerRole {
     pub(super) transition_lock: tokio::sync::Mutex<()>,
     /// The key from [`Self::prepare_unlock_key`], and the time of that call.
     pub(super) prepared_key: Mutex<Option<(UnlockKey, Instant)>>,
-    /// The key from [`ManagerStart::Restarted`], until the manager has started with it.
-    inherited_key: Mutex<Option<DataKey>>,
+    /// The key from [`ManagerStart::Restarted`], until the manager has started with it or the
+    /// node is a worker.
+    pub(super) inherited_key: Mutex<Option<DataKey>>,
     /// The reason why this node cannot run in its assigned role, if any.
     problem: Mutex<Option<Message>>,
     /// A counter that is incremented when the view, the cluster state or the [`ManagerState`]

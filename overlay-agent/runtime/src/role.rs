@@ -89,6 +89,9 @@ impl RoleController {
         let Some(role) = view.peers.get(&view.node).map(|own| own.role) else {
             return;
         };
+        if role == Role::Worker {
+            *manager_role.inherited_key.lock() = None;
+        }
         let result = match (role, manager_role.state()) {
             (Role::Manager, ManagerState::Worker) => manager_role.open(&view).await,
             (Role::Manager, ManagerState::Running) => manager_role.follow_move(&view).await,

@@ -22,6 +22,7 @@ use overlay_cluster::{
         authority::{Authority, Validity},
         node_key::NodeKey,
         trust::TrustBundle,
+        unlock::DataKey,
     },
     key::{
         epochs::{NewEpoch, Readiness, RotationPolicy, RotationReason},
@@ -755,6 +756,17 @@ fn restarted_node_inherits_secrets_unless_its_view_is_older() {
         handover.restore_secrets(cluster.node(2));
         assert!(!has_secrets(cluster.node(2)));
         cluster.stop(2).await;
+    });
+}
+
+#[test]
+fn worker_drops_the_data_key_of_its_earlier_manager_role() {
+    in_namespace(async {
+        let cluster = NodeTestCluster::new(2).await;
+        let node = cluster.node(2);
+        *node.manager.inherited_key.lock() = Some(DataKey::generate(&mut rng(1)));
+        node.role.reconcile_role().await;
+        assert_eq!(node.manager.stop_and_take_key().await, None);
     });
 }
 
