@@ -277,6 +277,13 @@ impl Drop {
     pub fn is_notable(&self) -> bool {
         /// A lasting fault reaches this number within minutes.
         const MIN_TRANSIENT_PACKETS: u64 = 100;
+        // A few packets are in flight whenever an endpoint is detached or an agent starts. A peer's
+        // first probe can arrive before this node has created its probe endpoint.
+        let transient = [
+            DropReason::UnknownPort.name(),
+            DropReason::UnknownNetwork.name(),
+            Self::UNOPENED_GOSSIP,
+        ];
         let recent = self.lately.unwrap_or(self.packets);
         match self.reason.as_str() {
             name if DropReason::ALL
@@ -285,10 +292,7 @@ impl Drop {
             {
                 false
             }
-            // A few packets are in flight whenever an endpoint is detached or an agent starts.
-            name if name == DropReason::UnknownPort.name() || name == Self::UNOPENED_GOSSIP => {
-                recent >= MIN_TRANSIENT_PACKETS
-            }
+            name if transient.contains(&name) => recent >= MIN_TRANSIENT_PACKETS,
             _ => recent > 0,
         }
     }
@@ -476,6 +480,8 @@ mod tests {
             ("Autoconfiguration", 5000, false),
             ("UnknownPort", 99, false),
             ("UnknownPort", 100, true),
+            ("UnknownNetwork", 1, false),
+            ("UnknownNetwork", 100, true),
             ("Unopened", 2, false),
             ("Unopened", 100, true),
         ] {
