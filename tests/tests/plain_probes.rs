@@ -1,13 +1,19 @@
 //! Tests data path probes between agents. A path that a firewall blocks must be reported, and DNS
-//! responses must avoid the endpoints behind it.
+//! responses must avoid the endpoints behind it. A narrow path must not stall TCP.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_ebpf::abi::Vni;
+use overlay_kernel::bpf::PinnedBpf;
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, resolve},
-    lab::{NodeSpec, Spec, WIRE, eventually},
+    cluster::{Cluster, SETTLE_TIMEOUT, resolve, spec_with_containers},
+    lab::{
+        NodeSpec, Spec, WIRE, checks::MARKER, eventually, eventually_without_backoff,
+        traffic::transfer,
+    },
 };
+use serde_json::Value;
 
 #[test]
 fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
@@ -94,4 +100,52 @@ fn check_path_mtu_discovery(cluster: &Cluster) -> Result<()> {
     // The reduced path MTU must not be reported as a problem or as drift.
     cluster.overlay(1, &["dataplane", "show"])?;
     cluster.check_healthy(1)
+}
+
+#[test]
+fn new_narrow_path_without_icmp_stalls_tcp_only_briefly() -> Result<()> {
+    const LINE_MTU: u64 = 1492;
+    /// TCP retransmits after 0.2, 0.6, 1.4 and 3.1 seconds. An idle machine needs the second
+    /// retransmission, and a busy one the third.
+    const MAX_DURATION: Duration = Duration::from_secs(3);
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+    cluster.block_traffic(&format!("ip length > {LINE_MTU} udp dport 4789"))?;
+    cluster.create_network("green", &[])?;
+    for container in ["a", "b"] {
+        cluster.attach(container, "green", &[])?;
+    }
+    // The transfer must start before the routine measurement, which follows three seconds later.
+    eventually_without_backoff(SETTLE_TIMEOUT, || check_probe_endpoints(&cluster))?;
+    cluster.wait_for_ping("a", "b", "green")?;
+    let installed_mtu = || -> Result<Option<u64>> {
+        let peers: Value = serde_json::from_str(&cluster.agent(1)?.get_ok("/v1/peers")?)?;
+        Ok(peers[0]["path_mtu"].as_u64())
+    };
+
+    let before = installed_mtu()?;
+    let (a, b) = (cluster.lab.netns("a")?, cluster.lab.netns("b")?);
+    let duration = transfer(a, b, cluster.lab.ip("b", "green")?, 64 << 10, MARKER)
+        .with_context(|| cluster.diagnostics())?;
+    let after = installed_mtu()?;
+    let summary = format!(
+        "the transfer took {duration:?}, and the path MTU went from {before:?} to {after:?}"
+    );
+    println!("{summary}");
+    ensure!(
+        duration < MAX_DURATION && after == Some(LINE_MTU),
+        "{summary}"
+    );
+    cluster.wait_until_healthy()
+}
+
+/// Checks that each of the two nodes has installed its own probe endpoint and that of its peer.
+fn check_probe_endpoints(cluster: &Cluster) -> Result<()> {
+    for node in [1, 2] {
+        let pinned = PinnedBpf::open(cluster.lab.node(node)?.pins())?;
+        let endpoints = pinned.context("no data plane")?.maps().endpoints.read()?;
+        let vni = Vni::PLAIN_PROBES.get();
+        let count = endpoints.keys().filter(|key| key.vni == vni).count();
+        ensure!(count == 2, "node {node} has {count} probe endpoints");
+    }
+    Ok(())
 }
