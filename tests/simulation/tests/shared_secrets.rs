@@ -142,6 +142,30 @@ fn hosts_that_missed_a_rotation_and_a_change_of_members_regain_traffic() {
 }
 
 #[test]
+fn member_that_a_statement_omits_returns_if_a_reverted_manager_lists_it() {
+    let mut sim = start(6, 4);
+    let omitted = sim.hosts[3].id;
+    sim.lose_power(2);
+    let manager_disk = sim.snapshot_disk(0);
+    sim.leave(3);
+    sim.run(seconds(1));
+    rotate(&mut sim);
+    sim.kill(0);
+    boot(&mut sim, 2);
+    expect_traffic(&mut sim, 2, 1);
+    assert!(!machine(&sim, 2).view().peers.contains_key(&omitted));
+
+    sim.lose_power(1);
+    sim.revert_disk(&manager_disk);
+    sim.start(0);
+    let has_returned = sim.run_until(seconds(30), ms(250), |sim| {
+        machine(sim, 2).view().peers.contains_key(&omitted)
+    });
+    assert!(has_returned);
+    assert_eq!(machine(&sim, 2).epochs(), &machine(&sim, 2).view().epochs);
+}
+
+#[test]
 fn worker_cannot_invent_a_secret_or_an_epoch_or_bring_back_an_old_one() {
     let mut sim = start(4, 3);
     let old = response(&sim, 1, 2);

@@ -97,7 +97,6 @@ impl NodeMachine {
 
     /// Updates the gossip engine's secrets to match the live epochs.
     pub(super) fn sync_epochs(&mut self) {
-        self.drop_outdated_relayed_epochs();
         let current = self.epochs().current;
         let retained: BTreeSet<_> = self.epochs().live.iter().copied().collect();
         let expired: Vec<_> = self

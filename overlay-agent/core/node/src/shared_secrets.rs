@@ -165,14 +165,17 @@ impl NodeMachine {
         Ok(())
     }
 
-    /// Returns to the view's epochs once the view has caught up, has a node that the statement
-    /// omits, or no longer lists the signer as a manager.
-    pub(super) fn drop_outdated_relayed_epochs(&mut self) {
-        let relayed = self.relayed_epochs.take();
-        self.relayed_epochs = relayed.filter(|it| {
-            let verified = it.signed.verify_against(&self.view, &it.members);
-            verified.is_ok_and(|(_, remaining)| remaining.peers.len() == self.view.peers.len())
-        });
+    /// Removes the nodes that the statement omits from a view that a lagging manager has updated.
+    /// Returns to the view's epochs if the statement no longer supersedes the view.
+    pub(super) fn reapply_relayed_epochs(&mut self) {
+        let Some(relayed) = self.relayed_epochs.take() else {
+            return;
+        };
+        let verified = relayed.signed.verify_against(&self.view, &relayed.members);
+        if let Ok((_, view)) = verified {
+            self.view = view;
+            self.relayed_epochs = Some(relayed);
+        }
     }
 }
 

@@ -23,8 +23,10 @@ impl NodeMachine {
         let networks = members_changed.then(|| self.view.networks.clone());
         let (leases, rows) = (self.view.leases.clone(), self.view.rows.clone());
         self.view.accept(update)?;
+        self.reapply_relayed_epochs();
         self.on_leases_changed(&leases, now);
-        if members_changed {
+        // An update also brings back the members that only a relayed statement had removed.
+        if members_changed || !self.members.ptr_eq(&self.view.peers) {
             self.sync_members(now);
         } else if !leases.ptr_eq(&self.view.leases) {
             self.endpoints.sync_with_view(&self.view, now);

@@ -109,8 +109,7 @@ impl Signed<EpochStatement> {
         }
         let mut remaining = view.clone();
         for node in view.peers.keys().filter(|node| !is_member(node)) {
-            remaining.peers.remove(node);
-            remaining.leases.remove(node);
+            remaining.omit(node);
         }
         Ok((statement, remaining))
     }

@@ -8,11 +8,13 @@
 //! | `timeline` | The positions that the managers' state has passed, and whether that state is outdated |
 //! | `evidence` | The statements that managers sign, and the rows that carry them in a view |
 //! | `epochs` | The signed statement of the live epochs, which members relay |
-//! | `signer` | Adds those rows to a manager's view updates |
+//! | `omitted` | Sets aside the members that a relayed statement omits |
+//! | `signer` | Adds the signed rows to a manager's view updates |
 //! | `witness` | A node's checks of a view update |
 
 mod epochs;
 mod evidence;
+mod omitted;
 mod signer;
 mod timeline;
 mod witness;

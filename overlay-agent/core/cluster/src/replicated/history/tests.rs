@@ -1,4 +1,5 @@
 use ed25519_dalek::SigningKey;
+use overlay_primitives::address::family::Family;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{timeline::MAX_BRANCHES, *};
@@ -8,7 +9,9 @@ use crate::{
     names::SoftwareVersion,
     replicated::{
         command::Command,
-        fixtures::{CLUSTER, apply, contact, epoch, initial_state, join, labels, node, tokens},
+        fixtures::{
+            CLUSTER, apply, contact, epoch, initial_state, join, labels, network, node, tokens,
+        },
         state::{ClusterState, LogState},
         view::{ClusterView, ViewUpdate, ViewUpdateError, ViewVersion},
     },
@@ -287,6 +290,37 @@ fn signed_epochs_remove_former_members_and_never_add_one() {
     of_evicted.node = node(3);
     let result = relay(&manager, &of_evicted);
     assert_eq!(result, Err(EpochStatementError::OmitsThisNode));
+}
+
+#[test]
+fn managers_decide_about_omitted_members_with_their_next_delta() {
+    let mut manager = Manager::new();
+    let request = network("a", "10.0.1.0/24");
+    apply(&mut manager.0, 0, Command::CreateNetwork(request));
+    let lease = Command::LeaseBlock {
+        network: manager.view().networks.into_keys().next().unwrap(),
+        node: node(3),
+        family: Family::V4,
+        known: 0,
+    };
+    apply(&mut manager.0, 0, lease);
+    let (reverted, old) = (manager.restarted(1), manager.view());
+    apply(&mut manager.0, 0, Command::Leave { node: node(3) });
+    let signed = Signed::new(CLUSTER, EpochStatement::new(manager.log()), &key(1));
+    let members = Vec::from_iter(manager.log().peers().keys().copied());
+    let (_, reduced) = signed.verify_against(&old, &members).unwrap();
+    assert!(old.leases.contains_key(&node(3)) && !reduced.leases.contains_key(&node(3)));
+
+    for (manager, members) in [(manager, 2), (reverted, 3)] {
+        let mut view = through_disk(&ViewUpdate::Full(Box::new(reduced.clone())));
+        let update = manager.update(Some(view.version));
+        assert!(matches!(update, ViewUpdate::Delta(_)));
+        let mut expected = old.clone();
+        expected.accept(update.clone()).unwrap();
+        view.accept(update).unwrap();
+        assert_eq!(view.peers.len(), members);
+        assert_eq!(view, expected);
+    }
 }
 
 #[test]

@@ -36,7 +36,10 @@ impl ClusterView {
         let mut changed = Vec::new();
         match &mut update {
             ViewUpdate::Full(view) => view.inherit_evictions(self),
-            ViewUpdate::Delta(delta) => changed.extend(delta.peers.keys().copied()),
+            ViewUpdate::Delta(delta) => {
+                self.restore_omitted(delta);
+                changed.extend(delta.peers.keys().copied());
+            }
         }
         self.apply(update)?;
         for node in &changed {
@@ -143,7 +146,9 @@ impl ClusterView {
         row.fields.read::<EvictionNotice>().node
     }
 
-    fn rows_by_node<T: RowValue>(&self) -> impl Iterator<Item = (NodeId, &RowKey, &Row)> {
+    pub(super) fn rows_by_node<T: RowValue>(
+        &self,
+    ) -> impl Iterator<Item = (NodeId, &RowKey, &Row)> {
         let rows = self.rows.range(RowKey::new::<T>(RowSubject::Cluster, "")..);
         rows.take_while(|(key, _)| key.of == RowSubject::Cluster && key.kind == T::KIND)
             .filter_map(|(key, row)| Some((key.name.parse().ok()?, key, row)))
