@@ -13,7 +13,7 @@ use overlay_cluster::{
         shared::SharedSecrets,
     },
     log::wire,
-    member_list::MemberListError,
+    member_list::{MemberList, MemberListError},
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
@@ -136,7 +136,7 @@ impl ControlMessage for MemberResponse {
         64 * 1024,
         4 * 1024 * 1024,
         // Shared secrets come with 16 bytes for each member.
-        1024 * 1024,
+        4096 + 16 * MemberList::MAX,
     ];
 
     #[inline(never)]
