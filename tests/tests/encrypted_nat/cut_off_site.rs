@@ -52,6 +52,54 @@ fn rebooted_host_gets_the_epoch_secret_from_its_neighbour() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "takes about 40 seconds: `cargo xtask test encrypted_nat --long`"]
+fn host_that_missed_an_eviction_and_its_rotation_regains_traffic_without_a_manager() -> Result<()> {
+    let site = Spec::new().site(SiteSpec::new(Nat::PortPreserving));
+    let workers = [10, 11, 12].map(|host| in_site(1, host));
+    let spec = with_nodes(site, std::iter::once(NodeSpec::new()).chain(workers));
+    run(spec, |cluster| {
+        cluster.form(1, &[])?;
+        let pairs = connect(cluster, "blue", &[2, 3, 4])?;
+        wait_for_nat_routes(cluster, &pairs)?;
+        settle(cluster, &pairs)?;
+        let old_epoch = cluster.epoch(3)?;
+
+        cluster.agent_mut(3)?.stop()?;
+        power::clear_volatile_state(cluster, 3)?;
+        // A running node 4 could supply the old secret, and node 3 would then keep its epoch.
+        cluster.agent_mut(4)?.kill()?;
+        cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-4"])?;
+        eventually(TIMEOUT, || cluster.check_stable_epoch(2, old_epoch + 1..))?;
+        cluster.lab.underlay.site(1)?.set_offline(true)?;
+
+        cluster.agent_mut(3)?.start()?;
+        eventually(TIMEOUT, || {
+            let status = cluster.status(3)?;
+            ensure!(
+                status["nodes"]["total"] == 3,
+                "node 3 has not removed the evicted node: {status}"
+            );
+            Ok(())
+        })?;
+        cluster.attach(&container(3), "blue", &[])?;
+        for pair in pairs[0].directions() {
+            pair.wait_for_traffic(cluster, TIMEOUT)?;
+            pair.transfer(cluster)?;
+        }
+        ensure!(
+            cluster.epoch(3)? == old_epoch,
+            "a manager has updated the view of node 3"
+        );
+
+        cluster.lab.underlay.site(1)?.set_offline(false)?;
+        eventually(TIMEOUT, || cluster.check_stable_epoch(3, old_epoch + 1..))?;
+        let status = cluster.status(3)?;
+        ensure!(status["nodes"]["total"] == 3, "{status}");
+        pairs[0].transfer(cluster)
+    })
+}
+
 /// Restarts the agent of `node` without the host's kernel state and runtime files.
 fn reboot(cluster: &mut Cluster, node: u32) -> Result<()> {
     cluster.agent_mut(node)?.stop()?;
