@@ -214,7 +214,7 @@ impl NodeLifecycle {
         drop(runtime);
         self.current
             .set_state(HostState::Restarting("the host's address changed"));
-        self.try_resume("").await;
+        self.try_resume(&Message::default()).await;
     }
 }
 
