@@ -15,14 +15,34 @@ fn connected_cluster(containers: &[&str]) -> Result<Cluster> {
     Ok(cluster)
 }
 
+/// Attaches and detaches a container on `node` until that node has restarted. No request may fail.
+fn attach_during_restart(cluster: &mut Cluster, node: u32) -> Result<()> {
+    let container = format!("extra{node}");
+    let netns = cluster.lab.netns(&container)?.name().to_owned();
+    let (offset, started) = (cluster.agent_mut(node)?.log_text().len(), Instant::now());
+    while !cluster.agent_mut(node)?.log_text()[offset..].contains("node started") {
+        ensure!(started.elapsed() < SETTLE_TIMEOUT, "no restart");
+        let attach = ["endpoint", "attach", "green", "--netns", &netns];
+        cluster.overlay(node, &[&attach[..], &["--name", &container]].concat())?;
+        cluster.overlay(node, &["endpoint", "detach", "green", &container])?;
+    }
+    Ok(())
+}
+
 #[test]
 fn worker_and_only_manager_survive_an_address_change() -> Result<()> {
-    let mut cluster = connected_cluster(&["a", "b"])?;
+    let host = |name: &str, extra: &str| NodeSpec::new().container(name, &[]).container(extra, &[]);
+    let spec = Spec::new()
+        .node(host("a", "extra1"))
+        .node(host("b", "extra2"));
+    let mut cluster = Cluster::up(spec)?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &["a", "b"])?;
     // The manager must stay unlocked while its node restarts on a new address.
     cluster.overlay(1, &["autolock", "on", "--quiet"])?;
     for (node, address) in [(2, "192.0.2.52"), (1, "192.0.2.51")] {
         let started = Instant::now();
         cluster.readdress(&[(node, address)])?;
+        attach_during_restart(&mut cluster, node).with_context(|| cluster.diagnostics())?;
         eventually(SETTLE_TIMEOUT, || {
             let name = format!("node-{node}");
             ensure!(cluster.vtep_of(&name, 2)? == address);

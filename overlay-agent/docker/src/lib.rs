@@ -111,6 +111,8 @@ pub struct Driver {
 impl Driver {
     /// Dispatches one plugin call from Docker and returns the JSON response.
     async fn handle_call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
+        // Docker does not repeat a failed call, so the container would stay stopped.
+        self.agent.current.wait_for_restart().await;
         match call {
             DriverRequest::Activate => Ok(response::activated()),
             DriverRequest::NetworkCapabilities if self.scope == Scope::Swarm => {

@@ -86,7 +86,9 @@ pub enum AttachError {
     Timeout { name: String },
     #[error(transparent)]
     State(#[from] StateError),
-    #[error("the agent is shutting down{REMEDY}try again after the agent has restarted")]
+    #[error(
+        "this node is stopping or restarting{REMEDY}try again when `overlay status` shows it running"
+    )]
     Stopped,
 }
 

@@ -73,7 +73,7 @@ impl CniHandler {
         ) {
             return Ok(PluginAnswer::default());
         }
-        let runtime = self.current.runtime_after_relocation().await?;
+        let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         // Replay saved `DEL` calls first. Replayed later, they could delete the endpoint that this
         // call creates.
         self.replay_pending_deletes(&runtime).await;

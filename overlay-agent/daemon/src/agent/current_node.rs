@@ -8,7 +8,10 @@ use overlay_node::{KubernetesPolicies, NodeMachine, plan::local_node_at};
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use parking_lot::{Mutex, RwLock};
-use tokio::time::sleep;
+use tokio::{
+    sync::{RwLockReadGuard, RwLockWriteGuard},
+    time::{sleep, timeout},
+};
 
 use super::host_addresses;
 
@@ -17,6 +20,13 @@ const RELOCATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Interval between checks of whether the node has restarted on the host's new IP address.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Maximum time for which requests delay a restart. A request may be waiting for a manager that only
+/// the restarted node can reach.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Delays a restart of the node by up to [`DRAIN_TIMEOUT`], so that a request can complete.
+pub(super) type RestartDelay<'a> = RwLockReadGuard<'a, ()>;
 
 /// The cluster membership of this host and the run state of its node.
 #[derive(Clone)]
@@ -35,6 +45,8 @@ pub(super) enum HostState {
 /// The node that this host runs, if any. Only [`NodeLifecycle`](super::lifecycle::NodeLifecycle) replaces it.
 pub struct CurrentNode {
     state: RwLock<HostState>,
+    /// The lock behind [`RestartDelay`].
+    requests: tokio::sync::RwLock<()>,
     /// The latest policies of Kubernetes. A node receives them before it accepts any request.
     kubernetes_policies: Mutex<Option<KubernetesPolicies>>,
 }
@@ -43,6 +55,7 @@ impl CurrentNode {
     pub(super) fn new() -> Self {
         Self {
             state: RwLock::new(HostState::NotMember),
+            requests: tokio::sync::RwLock::default(),
             kubernetes_policies: Mutex::default(),
         }
     }
@@ -80,23 +93,53 @@ impl CurrentNode {
         }
     }
 
-    /// Like [`Self::runtime`], but first waits up to [`RELOCATION_TIMEOUT`] for a pending restart.
+    /// Waits up to [`RELOCATION_TIMEOUT`] for the end of a restart that is in progress.
+    pub async fn wait_for_restart(&self) {
+        let _has_node = self.runtime_for_request().await.is_ok();
+    }
+
+    /// Like [`Self::runtime`], but first waits for the end of a restart that is in progress.
+    pub(super) async fn runtime_for_request(
+        &self,
+    ) -> Result<(Arc<NodeRuntime>, RestartDelay<'_>), ApiError> {
+        self.wait_for_runtime(false).await
+    }
+
+    /// Like [`Self::runtime_for_request`], but also waits for a restart that has not begun.
     ///
     /// If the host's IP address has changed, for example after a reboot, the node restarts on the
     /// new address within seconds. No overlay traffic passes until then.
-    pub(super) async fn runtime_after_relocation(&self) -> Result<Arc<NodeRuntime>, ApiError> {
+    pub(super) async fn runtime_after_relocation(
+        &self,
+    ) -> Result<(Arc<NodeRuntime>, RestartDelay<'_>), ApiError> {
+        self.wait_for_runtime(true).await
+    }
+
+    async fn wait_for_runtime(
+        &self,
+        needs_vteps: bool,
+    ) -> Result<(Arc<NodeRuntime>, RestartDelay<'_>), ApiError> {
         let started = std::time::Instant::now();
         loop {
-            let runtime = self.runtime();
-            let is_ready = match &runtime {
-                Ok(runtime) => host_has_vteps(runtime).await,
-                Err(_) => !matches!(self.state(), HostState::Restarting(_)),
+            let delay = self.requests.read().await;
+            let state = self.state();
+            let is_ready = match &state {
+                HostState::Running(runtime) => !needs_vteps || host_has_vteps(runtime).await,
+                other => !matches!(other, HostState::Restarting(_)),
             };
             if is_ready || started.elapsed() > RELOCATION_TIMEOUT {
-                return runtime;
+                return Ok((self.runtime()?, delay));
             }
+            // A restart waits for the lock, and the node's sockets stay open while `state` exists.
+            drop((delay, state));
             sleep(MOVE_POLL_INTERVAL).await;
         }
+    }
+
+    /// Waits for the requests that hold a [`RestartDelay`]. New requests wait until the caller drops
+    /// the result, which it does after it has set [`HostState::Restarting`].
+    pub(super) async fn drain_requests(&self) -> Option<RwLockWriteGuard<'_, ()>> {
+        timeout(DRAIN_TIMEOUT, self.requests.write()).await.ok()
     }
 
     /// Returns whether the node is running and is not drained.

@@ -184,7 +184,7 @@ impl DockerHandle {
         &self,
         request: DockerAttachRequest,
     ) -> Result<LocalEndpoint, ApiError> {
-        let runtime = self.current.runtime_after_relocation().await?;
+        let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         if let Err(error) = self
             .gateways
             .ensure_gateway(&runtime, &request.network)

@@ -45,7 +45,7 @@ impl EndpointApi {
     }
 
     pub(super) async fn attach(&self, request: EndpointAttach) -> Result<Endpoint, ApiError> {
-        let runtime = self.current.runtime_after_relocation().await?;
+        let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         let request = request.into_request()?;
         host_ports::check(&runtime, &request.exposed.ports, false).await?;
         self.attach_container(&runtime, request).await
@@ -129,7 +129,7 @@ impl EndpointApi {
     }
 
     pub(super) async fn detach(&self, network: String, name: String) -> Result<(), ApiError> {
-        let runtime = self.current.runtime()?;
+        let (runtime, _delay) = self.current.runtime_for_request().await?;
         let gateway = lookup::vni_by_name(&runtime, &network)
             .ok()
             .and_then(|vni| gateways::find_any_gateway(&runtime, vni));

@@ -171,7 +171,7 @@ impl Gateways {
     }
 
     pub(super) async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
-        let runtime = self.current.runtime_after_relocation().await?;
+        let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         let vni = lookup::vni_by_name(&runtime, &network)?;
         self.ensure_gateway(&runtime, &network).await?;
         let gateway = find_gateway(&runtime, vni)

@@ -206,14 +206,16 @@ impl NodeLifecycle {
         let at = private.unwrap_or(listed.control);
         let uplink = uplink.map(tracing::field::display);
         tracing::info!(uplink, "restarting this node on address {at}");
+        let drained = self.current.drain_requests().await;
         self.resolvers.stop_resolvers().await;
+        self.current
+            .set_state(HostState::Restarting("the host's address changed"));
+        drop(drained);
         let handover = runtime.stop_for_restart().await;
         *self.handover.lock() = Some(handover);
         tracing::debug!("the node has stopped");
         // The node's sockets stay open until the last reference to `runtime` is dropped.
         drop(runtime);
-        self.current
-            .set_state(HostState::Restarting("the host's address changed"));
         self.try_resume(&Message::default()).await;
     }
 }
