@@ -98,7 +98,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
     ///
     /// Other nodes may still hold records from an earlier run of this agent. When this node
     /// receives such a record, it schedules a floor record, which invalidates every old record that
-    /// was not republished. The other nodes keep the old records until the floor record arrives.
+    /// was not republished. The other nodes keep the old records until the floor record arrives,
+    /// except for endpoints, which this node withdraws immediately.
     pub fn finish_publishing(&mut self, now: Instant) {
         self.timers.publishing_finished = true;
         self.expire_stale_records(now);
@@ -180,6 +181,18 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
     }
 
+    /// Returns the key of a record from an earlier run if it announces an endpoint that no longer
+    /// exists, for example after a reboot. Other nodes would send to that endpoint until the floor
+    /// record arrives. The tombstones leave half of the quota to new endpoints.
+    fn lost_endpoint(&self, signed: &SignedRecord) -> Option<RecordKey> {
+        let key = signed.record().content.body()?.key();
+        let is_lost = self.timers.publishing_finished
+            && matches!(key, RecordKey::Endpoint { .. })
+            && self.store.get_signed(self.local_node, &key).is_none()
+            && self.store.record_count_of(self.local_node) < MAX_RECORDS_PER_OWNER / 2;
+        is_lost.then_some(key)
+    }
+
     /// Handles a record of this node that was received from another node. Usually the record comes
     /// from an earlier run of this agent.
     ///
@@ -196,16 +209,25 @@ impl<R: MemberKeyLookup> Gossip<R> {
             generation: self.generation,
             counter: self.counter,
         };
-        let is_stale = version.generation < self.generation
-            && version >= self.store.floor(self.local_node)
-            && !self.timers.has_stale_records;
-        let is_relevant = is_stale || version >= next;
+        let is_stale =
+            version.generation < self.generation && version >= self.store.floor(self.local_node);
+        let lost = is_stale.then(|| self.lost_endpoint(signed)).flatten();
+        let is_relevant =
+            (is_stale && !self.timers.has_stale_records) || lost.is_some() || version >= next;
         let key = self.key.verifying_key();
         if !is_relevant {
             return RecordOutcome::Ignored;
         }
         if !signed.verify(self.cluster, &key) {
             return RecordOutcome::Forged;
+        }
+        if let Some(key) = lost {
+            // If the write fails, the floor record removes the endpoint later.
+            let written = self.write_record(now, RecordContent::Deleted(key));
+            actions.extend(written.unwrap_or_default());
+            if self.timers.has_stale_records {
+                return RecordOutcome::Ignored;
+            }
         }
         if !self.generation_raise_limit.try_acquire(now) {
             return RecordOutcome::Ignored;

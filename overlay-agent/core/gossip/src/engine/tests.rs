@@ -244,6 +244,24 @@ fn one_exchange_with_a_peer_that_has_all_records_ends_the_catch_up() {
 }
 
 #[test]
+fn restarted_node_withdraws_its_lost_endpoints_without_waiting_for_the_floor() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
+    for n in 1..=9 {
+        one.publish(at(0), endpoint(n)).expect("valid");
+    }
+    exchange(&mut one, &mut two, at(0));
+    let mut one = start_node(1, 2);
+    one.publish(at(0), endpoint(9)).expect("valid");
+    one.finish_publishing(at(0));
+    for now in [10, 20] {
+        exchange(&mut one, &mut two, at(now));
+    }
+    let announced = (1..=9).filter(|n| two.store().get(id(1), &endpoint(*n).key()).is_some());
+    assert_eq!(Vec::from_iter(announced), [9]);
+    assert!(one.timers.has_pending_floor());
+}
+
+#[test]
 fn republishing_an_unchanged_record_is_a_no_op() {
     let mut one = start_node(1, 1);
     one.publish(at(0), endpoint(1)).expect("valid");
