@@ -196,8 +196,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
     /// Handles a record of this node that was received from another node. Usually the record comes
     /// from an earlier run of this agent.
     ///
-    /// If its version is higher than any that this run has written, then the stored generation was
-    /// lost or a second node uses the same key. This node then switches to a higher generation.
+    /// A record of the current or a later generation may replace what this run has written. Then the
+    /// stored generation was lost or reverted, or a second node uses the same key. This node switches
+    /// to a higher generation.
     pub(super) fn handle_own_record(
         &mut self,
         now: Instant,
@@ -205,15 +206,15 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions: &mut Vec<GossipAction>,
     ) -> RecordOutcome {
         let version = signed.version();
-        let next = RecordVersion {
-            generation: self.generation,
-            counter: self.counter,
-        };
-        let is_stale =
-            version.generation < self.generation && version >= self.store.floor(self.local_node);
+        if version < self.store.floor(self.local_node) {
+            return RecordOutcome::Ignored;
+        }
+        let is_stale = version.generation < self.generation;
+        let stored = (self.store).get_signed(self.local_node, &signed.record().content.key());
+        let is_foreign = !is_stale && stored.is_none_or(|it| signed.supersedes(&it));
         let lost = is_stale.then(|| self.lost_endpoint(signed)).flatten();
         let is_relevant =
-            (is_stale && !self.timers.has_stale_records) || lost.is_some() || version >= next;
+            (is_stale && !self.timers.has_stale_records) || lost.is_some() || is_foreign;
         let key = self.key.verifying_key();
         if !is_relevant {
             return RecordOutcome::Ignored;
@@ -233,9 +234,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             return RecordOutcome::Ignored;
         }
         self.timers.has_stale_records = true;
-        if version >= next
-            && let Some(generation) = generation_after(version.generation)
-        {
+        if is_foreign && let Some(generation) = generation_after(version.generation) {
             self.switch_generation(now, generation, actions);
         }
         self.expire_stale_records(now);

@@ -262,6 +262,20 @@ fn restarted_node_withdraws_its_lost_endpoints_without_waiting_for_the_floor() {
 }
 
 #[test]
+fn reverted_node_raises_its_generation_although_it_has_written_more_records() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
+    one.publish(at(0), endpoint(1)).expect("valid");
+    exchange(&mut one, &mut two, at(0));
+    let mut one = start_node(1, 1);
+    for n in 2..9 {
+        one.publish(at(0), endpoint(n)).expect("valid");
+    }
+    let generation = Generation(2);
+    let actions = exchange(&mut one, &mut two, at(10));
+    assert!(actions.contains(&GossipAction::GenerationRaised { generation }));
+}
+
+#[test]
 fn republishing_an_unchanged_record_is_a_no_op() {
     let mut one = start_node(1, 1);
     one.publish(at(0), endpoint(1)).expect("valid");
