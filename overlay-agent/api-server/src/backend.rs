@@ -30,8 +30,9 @@ macro_rules! backend {
         /// [`handler_timeout`](super::ApiLimits::handler_timeout). Each call's default
         /// implementation fails with [`Code::Unsupported`].
         pub trait Backend: Send + Sync + 'static {
-            /// Returns an error unless this host currently has the role that `taker` requires.
-            fn admits(&self, taker: Taker) -> Result<(), ApiError>;
+            /// Returns an error unless this host currently has the role that `taker` requires. May wait
+            /// for a node that is restarting.
+            fn admits(&self, taker: Taker) -> ApiFuture<'_, ()>;
 
             $(
                 $(#[$about])*

@@ -82,7 +82,7 @@ impl<const TAKER: u8> FromRequestParts<RouterState> for RequireRole<TAKER> {
         handler: &RouterState,
     ) -> Result<Self, ErrorResponse> {
         let taker = [Taker::Host, Taker::Node, Taker::Manager][usize::from(TAKER)];
-        handler.backend.admits(taker)?;
+        handler.backend.admits(taker).await?;
         Ok(Self)
     }
 }

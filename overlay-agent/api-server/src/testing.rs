@@ -439,11 +439,11 @@ fn status(degraded: bool) -> DetailedStatus {
 }
 
 impl Backend for FakeBackend {
-    fn admits(&self, taker: Taker) -> Result<(), ApiError> {
+    fn admits(&self, taker: Taker) -> ApiFuture<'_, ()> {
         if self.worker && taker == Taker::Manager {
-            return Err(ApiError::not_manager());
+            return ready(Err(ApiError::not_manager())).boxed();
         }
-        Ok(())
+        ready(Ok(())).boxed()
     }
 
     fn version(&self) -> ApiFuture<'_, Version> {

@@ -72,12 +72,15 @@ macro_rules! answers {
         )*
     ) => {
         impl Backend for AgentBackend {
-            fn admits(&self, taker: Taker) -> Result<(), ApiError> {
-                match taker {
-                    Taker::Host => Ok(()),
-                    Taker::Node => self.0.current.runtime().map(drop),
-                    Taker::Manager => require_manager(&*self.0.current.runtime()?).map(drop),
-                }
+            fn admits(&self, taker: Taker) -> ApiFuture<'_, ()> {
+                Box::pin(async move {
+                    let node = self.0.current.runtime_for_request();
+                    match taker {
+                        Taker::Host => Ok(()),
+                        Taker::Node => node.await.map(drop),
+                        Taker::Manager => require_manager(&node.await?.0).map(drop),
+                    }
+                })
             }
 
             $(fn $name(
