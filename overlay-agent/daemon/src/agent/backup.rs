@@ -106,7 +106,7 @@ impl NodeLifecycle {
             .listen_address()
             .map_err(|error| errors::internal(&error))?;
         if let HostState::Running(runtime) = self.current.state() {
-            self.resolvers.stop_resolvers().await;
+            self.resolvers.stop_resolvers(&runtime).await;
             runtime.stop().await;
             self.current
                 .set_state(HostState::Restarting("a backup is being restored"));

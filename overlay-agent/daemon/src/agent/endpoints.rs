@@ -129,7 +129,14 @@ impl EndpointApi {
     }
 
     pub(super) async fn detach(&self, network: String, name: String) -> Result<(), ApiError> {
-        let (runtime, _delay) = self.current.runtime_for_request().await?;
+        let _delay = self.current.runtime_for_request().await?;
+        self.detach_now(network, name).await
+    }
+
+    /// Like [`Self::detach`], but fails during a restart of the node. A caller that holds the node
+    /// must not wait, because the restart waits for that caller.
+    pub(super) async fn detach_now(&self, network: String, name: String) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
         let gateway = lookup::vni_by_name(&runtime, &network)
             .ok()
             .and_then(|vni| gateways::find_any_gateway(&runtime, vni));
@@ -153,7 +160,7 @@ impl EndpointApi {
 
     pub async fn detach_if_present(&self, vni: Vni, name: &str) -> Result<(), ApiError> {
         let network = lookup::network_name(&*self.current.runtime()?, vni);
-        match self.detach(network, name.to_owned()).await {
+        match self.detach_now(network, name.to_owned()).await {
             Err(error) if error.code == Code::NotFound => Ok(()),
             result => result,
         }

@@ -85,7 +85,7 @@ impl NamespaceWatcher {
             }
             let (name, network) = (&endpoint.name, network_name(runtime, endpoint.vni));
             tracing::info!(endpoint = %name, %network, "detaching an endpoint whose network namespace was deleted");
-            if let Err(error) = self.endpoints.detach(network, name.clone()).await {
+            if let Err(error) = self.endpoints.detach_now(network, name.clone()).await {
                 tracing::warn!(endpoint = %name, %error, "failed to detach an endpoint whose network namespace was deleted");
             }
         }

@@ -410,7 +410,7 @@ impl NodeLifecycle {
         runtime: &Arc<NodeRuntime>,
         force: bool,
     ) -> Result<(), ApiError> {
-        self.resolvers.stop_resolvers().await;
+        self.resolvers.stop_resolvers(runtime).await;
         let left = runtime.leave().await;
         if let Err(error) = left {
             if !force {

@@ -75,7 +75,7 @@ impl NodeLifecycle {
                  --force`",
             ));
         }
-        self.resolvers.stop_resolvers().await;
+        self.resolvers.stop_resolvers(&runtime).await;
         // After a restore, this node's stored manager state is obsolete. Without a restore, the
         // node has only missed updates, such as a new root CA, and keeps that state.
         if incarnation > view.version.incarnation {

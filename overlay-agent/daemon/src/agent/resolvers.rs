@@ -203,8 +203,8 @@ impl Resolvers {
     }
 
     /// Closes the resolvers of all of the node's endpoints.
-    pub(super) async fn stop_resolvers(&self) {
-        let (Some(dns), Ok(runtime)) = (&self.dns, self.current.runtime()) else {
+    pub(super) async fn stop_resolvers(&self, runtime: &NodeRuntime) {
+        let Some(dns) = &self.dns else {
             return;
         };
         for endpoint in runtime.endpoints() {

@@ -207,10 +207,10 @@ impl NodeLifecycle {
         let uplink = uplink.map(tracing::field::display);
         tracing::info!(uplink, "restarting this node on address {at}");
         let drained = self.current.drain_requests().await;
-        self.resolvers.stop_resolvers().await;
         self.current
             .set_state(HostState::Restarting("the host's address changed"));
         drop(drained);
+        self.resolvers.stop_resolvers(&runtime).await;
         let handover = runtime.stop_for_restart().await;
         *self.handover.lock() = Some(handover);
         tracing::debug!("the node has stopped");

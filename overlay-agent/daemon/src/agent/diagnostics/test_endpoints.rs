@@ -181,7 +181,7 @@ impl TestEndpoints {
         match self.attached.lock().await.remove(network) {
             Some(endpoint) => {
                 self.endpoints
-                    .detach(network.to_owned(), endpoint.name.clone())
+                    .detach_now(network.to_owned(), endpoint.name.clone())
                     .await
             }
             None => Ok(()),
