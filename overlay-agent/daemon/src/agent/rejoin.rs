@@ -98,13 +98,15 @@ impl NodeLifecycle {
                 let saved = files.save_view(&joined.view);
                 saved.map_err(|error| errors::internal(&error))
             });
-        match saved {
-            Ok(()) => self.resume().await?,
-            Err(error) => {
-                self.current
-                    .set_state(HostState::Failed(Message::from_display(&error)));
-                return Err(error);
-            }
+        let resumed = match saved {
+            Ok(()) => self.resume().await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = resumed {
+            // The supervisor repeats a failed start.
+            self.current
+                .set_state(HostState::Failed(Message::from_display(&error)));
+            return Err(error);
         }
         local_membership(&*self.current.runtime()?)
     }
