@@ -59,7 +59,8 @@ fn image_has_only_the_needed_files_and_its_programs_run() -> Result<()> {
     check_own_programs(&image, &netns)?;
     check_iptables_lists_foreign_rules(&image, &netns)?;
     check_host_names_resolve(&image, &netns)?;
-    check_offloads_are_read_without_ethtool(&netns)
+    check_offloads_are_read_without_ethtool(&netns)?;
+    check_driver_and_queues_are_read_without_ethtool(&netns)
 }
 
 fn run(image: &UnpackedImage, netns: &Netns, line: &str) -> Result<String> {
@@ -177,6 +178,18 @@ fn check_host_names_resolve(image: &UnpackedImage, netns: &Netns) -> Result<()> 
         listed.contains("-s 192.0.2.1/32 -d 192.0.2.2/32"),
         "{listed}"
     );
+    Ok(())
+}
+
+fn check_driver_and_queues_are_read_without_ethtool(netns: &Netns) -> Result<()> {
+    netns.ip("link add queues numtxqueues 4 numrxqueues 4 type veth peer name queues-peer")?;
+    netns.run("ethtool", "-L queues rx 2")?;
+    let driver = netns.enter(|| ethtool::driver("queues"))??;
+    ensure!(driver == "veth", "the driver is {driver:?}");
+    let queues = netns.enter(|| ethtool::receive_queues("queues"))?;
+    let expected = ethtool::ReceiveQueues { used: 2, max: 4 };
+    ensure!(queues == Some(expected), "the queues are {queues:?}");
+    ensure!(!netns.enter(|| ethtool::is_lro_enabled("queues"))??);
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! Reads a device's speed and controls its offloads through the ethtool ioctl, because rtnetlink
-//! does not expose these settings.
+//! Reads a device's driver, speed and queues, and controls its offloads. It uses the ethtool ioctl,
+//! because rtnetlink does not expose these settings.
 
 use std::{
     collections::BTreeMap,
@@ -8,13 +8,22 @@ use std::{
 };
 
 const ETHTOOL_GSET: u32 = 0x1;
+const ETHTOOL_GDRVINFO: u32 = 0x3;
 const ETHTOOL_GSTRINGS: u32 = 0x1b;
+const ETHTOOL_GFLAGS: u32 = 0x25;
+const ETHTOOL_GRXFH: u32 = 0x29;
 const ETHTOOL_GGRO: u32 = 0x2b;
 const ETHTOOL_SGRO: u32 = 0x2c;
 const ETHTOOL_GSSET_INFO: u32 = 0x37;
 const ETHTOOL_GFEATURES: u32 = 0x3a;
 const ETHTOOL_SFEATURES: u32 = 0x3b;
+const ETHTOOL_GCHANNELS: u32 = 0x3c;
 const ETH_SS_FEATURES: u32 = 4;
+const ETH_FLAG_LRO: u32 = 1 << 15;
+const AH_ESP_V4_FLOW: u32 = 0x4;
+const AH_ESP_V6_FLOW: u32 = 0x8;
+/// `RXH_L4_B_0_1` and `RXH_L4_B_2_3`: the first four bytes after the IP header, which hold the SPI.
+const RXH_SPI: u64 = 0xc0;
 /// Length of a feature name (`ETH_GSTRING_LEN`) in 32-bit words.
 const FEATURE_NAME_WORDS: usize = 8;
 const SIOCETHTOOL: libc::Ioctl = 0x8946;
@@ -41,6 +50,52 @@ pub fn speed(device: &str) -> Option<u32> {
     let halves: &[u16] = bytemuck::cast_slice(&settings);
     let speed = u32::from(halves[14]) << 16 | u32::from(halves[6]);
     (speed != 0 && speed != u32::MAX).then_some(speed)
+}
+
+/// Returns the name of the device's driver, as `ethtool -i` prints it.
+pub fn driver(device: &str) -> io::Result<String> {
+    let mut info = [0; 49];
+    info[0] = ETHTOOL_GDRVINFO;
+    // SAFETY: `info` has the size of `struct ethtool_drvinfo`, 196 bytes.
+    unsafe { ioctl(device, &mut info) }?;
+    let name: &[u8] = bytemuck::cast_slice(&info[1..9]);
+    let name = name.split(|byte| *byte == 0).next().unwrap_or_default();
+    Ok(String::from_utf8_lossy(name).into_owned())
+}
+
+/// The number of receive queues that a device uses, and the most that it supports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReceiveQueues {
+    pub used: u32,
+    pub max: u32,
+}
+
+/// Returns the device's receive queues, or `None` if the driver does not report them.
+pub fn receive_queues(device: &str) -> Option<ReceiveQueues> {
+    let mut channels = [0; 9];
+    channels[0] = ETHTOOL_GCHANNELS;
+    // SAFETY: `channels` has the size of `struct ethtool_channels`, 36 bytes.
+    unsafe { ioctl(device, &mut channels) }.ok()?;
+    let [_, max_rx, _, _, max_combined, rx, _, _, combined] = channels;
+    let used = rx.saturating_add(combined);
+    let max = max_rx.max(max_combined).max(used);
+    (used > 0).then_some(ReceiveQueues { used, max })
+}
+
+/// Returns whether the SPI selects the receive queue of an ESP packet.
+pub fn hashes_esp_spi(device: &str, ipv6: bool) -> io::Result<bool> {
+    let mut request = [0; 48];
+    request[0] = ETHTOOL_GRXFH;
+    request[1] = if ipv6 { AH_ESP_V6_FLOW } else { AH_ESP_V4_FLOW };
+    // SAFETY: `request` has the size of `struct ethtool_rxnfc`, 192 bytes.
+    unsafe { ioctl(device, &mut request) }?;
+    let fields = bytemuck::cast::<[u32; 2], u64>([request[2], request[3]]);
+    Ok(fields & RXH_SPI != 0)
+}
+
+/// Returns whether large receive offload is enabled on a device.
+pub fn is_lro_enabled(device: &str) -> io::Result<bool> {
+    value_ioctl(device, ETHTOOL_GFLAGS, 0).map(|flags| flags & ETH_FLAG_LRO != 0)
 }
 
 /// Returns whether GRO is enabled on a device of the calling thread's network namespace.
@@ -122,7 +177,7 @@ fn feature_names(device: &str) -> io::Result<Vec<String>> {
 
 fn value_ioctl(device: &str, command: u32, data: u32) -> io::Result<u32> {
     let mut value = [command, data];
-    // SAFETY: the GRO commands take a `struct ethtool_value`, which consists of two 32-bit words.
+    // SAFETY: the GRO and flag commands take a `struct ethtool_value`, which has two 32-bit words.
     unsafe { ioctl(device, &mut value) }?;
     Ok(value[1])
 }

@@ -20,6 +20,8 @@ pub struct LinkDevice {
     pub mac: Option<MacAddr>,
     /// The device's MTU in bytes.
     pub mtu: u32,
+    /// The largest MTU that the driver accepts, if it has a limit.
+    pub max_mtu: Option<u32>,
     /// The IPv6 MTU (`net.ipv6.conf.DEV.mtu`), which router advertisements can lower below `mtu`.
     pub(crate) ipv6_mtu: Option<u32>,
     pub up: bool,
@@ -163,6 +165,7 @@ impl LinkDevice {
             peer_netns_id: None,
             mac: None,
             mtu: 0,
+            max_mtu: None,
             ipv6_mtu: None,
             up: message.header.flags.contains(LinkFlags::Up),
             loopback: message.header.link_layer_type == LinkLayerType::Loopback,
@@ -198,6 +201,7 @@ impl LinkDevice {
                         })
                         .unwrap_or(0);
                 }
+                LinkAttribute::MaxMtu(max) => device.max_mtu = (*max > 0).then_some(*max),
                 LinkAttribute::ParentDevBusName(bus) => device.virtio = bus == "virtio",
                 LinkAttribute::Group(group) => device.group = *group,
                 LinkAttribute::IfAlias(alias) => device.alias = Some(alias.clone()),
