@@ -38,11 +38,17 @@ pub async fn run(
     let desired = last.map(|last| last.desired()).transpose()?;
     let mut networks = desired.iter().flat_map(|desired| desired.networks.values());
     let encrypted = networks.any(|network| network.encrypted);
+    let all_peers_use_udp = desired.as_ref().is_some_and(|desired| {
+        let peers = desired.peers.values();
+        let mut encrypted_peers = peers.filter(|peer| !peer.sas.is_empty()).peekable();
+        encrypted_peers.peek().is_some() && encrypted_peers.all(|peer| peer.udp.is_some())
+    });
     let (settings, vteps) = match desired {
         Some(desired) => (desired.settings, desired.node.vteps),
         None => (DataPlaneSettings::default(), Vec::new()),
     };
     let mut findings = gather(directories, &settings, &vteps, encrypted).await;
+    findings.tuning.esp_in_udp |= all_peers_use_udp;
     // The agent's own test decides the path, and the agent may have unloaded a faulty module since.
     if encrypted && let Ok(status) = context.client.within(AGENT_TIMEOUT).detailed_status().await {
         findings.esp_offload = status.encryption.offload.or(findings.esp_offload);

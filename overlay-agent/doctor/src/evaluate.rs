@@ -6,6 +6,7 @@ use super::{
     Check, Findings, Jit, Verdict,
     check::{passed_check, problem_check},
     modules::{check_esp_offload, check_ipsec, check_modules},
+    tuning::advise,
 };
 
 /// Evaluates all checks, in the order in which their problems would affect loading a data plane.
@@ -31,7 +32,14 @@ pub fn evaluate(findings: &Findings) -> Vec<Check> {
     checks.push(check_forward_chains(findings));
     checks.push(check_vxlan_port(findings));
     checks.push(check_key_ledger(findings));
-    checks.push(check_cpu_balance(findings));
+    let cpu_balance = check_cpu_balance(findings);
+    // The remedy for an overloaded CPU already contains the advice.
+    let shows_tuning = findings.has_encrypted_network && cpu_balance.remedy.is_none();
+    checks.push(cpu_balance);
+    if shows_tuning {
+        let advice = tuning_advice(findings).into_iter();
+        checks.extend(advice.map(|advice| passed_check("tuning", advice)));
+    }
     checks.push(check_ipv6(findings));
     checks.extend(check_devices(findings));
     if findings.capabilities == 0 {
@@ -411,18 +419,19 @@ fn check_cpu_balance(findings: &Findings) -> Check {
     if findings.decrypted_bytes.len() == 1 || total < MIN_CPU_CHECK_BYTES || percent < 70.0 {
         return passed_check(CHECK, detail);
     }
-    let nics = findings
-        .devices
-        .iter()
-        .filter(|(_, device)| device.hardware);
-    let nics: Vec<&str> = nics.map(|(name, _)| name.as_str()).collect();
-    let nic = if let [nic] = nics[..] { nic } else { "DEVICE" };
-    let remedy = format!(
-        "if this CPU is the bottleneck, configure the NIC to hash by SPI: `ethtool -N {nic} \
-         rx-flow-hash esp4 sdfn` (`esp6` for IPv6). If the NIC does not support that, set `xdp = \
-         \"native\"` to steer ESP across CPUs; on virtio_net, `auto` also does this"
-    );
-    problem_check(Verdict::Warn, CHECK, detail, remedy)
+    let mut remedy = tuning_advice(findings);
+    remedy.push("One connection always uses one CPU: see docs/tuning.md".to_owned());
+    problem_check(Verdict::Warn, CHECK, detail, remedy.join(". "))
+}
+
+/// Returns one sentence for each NIC whose throughput a setting can raise.
+fn tuning_advice(findings: &Findings) -> Vec<String> {
+    let sentences = findings.devices.iter().filter_map(|(name, device)| {
+        let advice = advise(name, device.nic.as_ref()?, findings.tuning);
+        let options = advice.join("; or ");
+        (!advice.is_empty()).then(|| format!("{name}: if you need more throughput, {options}"))
+    });
+    sentences.collect()
 }
 
 fn check_ipv6(findings: &Findings) -> Check {
@@ -518,7 +527,7 @@ mod tests {
     use overlay_protocols::api::status::EspOffload;
 
     use super::*;
-    use crate::DoctorDevice;
+    use crate::{DoctorDevice, tuning::Nic};
 
     fn healthy_findings() -> Findings {
         Findings {
@@ -543,6 +552,11 @@ mod tests {
                     hardware: true,
                     gro: Some(true),
                     offloads: [("tcp-segmentation-offload".to_owned(), true)].into(),
+                    nic: Some(Nic {
+                        driver: "ena".to_owned(),
+                        mtu: 1500,
+                        ..Nic::default()
+                    }),
                 },
             )]
             .into(),
@@ -573,6 +587,27 @@ mod tests {
         for check in checks {
             assert_eq!(check.verdict, Verdict::Ok, "{check:?}");
         }
+    }
+
+    #[test]
+    fn tuning_advice_appears_once_and_warns_only_of_an_overloaded_cpu() {
+        let advising = |findings: &Findings| -> Vec<(&'static str, Verdict)> {
+            let checks = evaluate(findings).into_iter();
+            checks
+                .filter(|check| {
+                    let text = check.remedy.as_ref().unwrap_or(&check.detail);
+                    assert!(!text.contains("rx-flow-hash"), "{text}");
+                    text.contains("transport = \"udp\"")
+                })
+                .map(|check| (check.check, check.verdict))
+                .collect()
+        };
+        let mut findings = healthy_findings();
+        assert!(advising(&findings).is_empty());
+        findings.has_encrypted_network = true;
+        assert_eq!(advising(&findings), [("tuning", Verdict::Ok)]);
+        findings.decrypted_bytes = vec![0, MIN_CPU_CHECK_BYTES];
+        assert_eq!(advising(&findings), [("processors", Verdict::Warn)]);
     }
 
     #[test]

@@ -18,7 +18,10 @@ use overlay_kernel::{
 };
 use overlay_primitives::address::family::Family;
 
-use super::{DoctorDevice, Findings, Jit};
+use super::{
+    DoctorDevice, Findings, Jit,
+    tuning::{Nic, TuningSettings},
+};
 
 /// Inspects the host. A feature that cannot be inspected is reported as missing.
 pub async fn gather(
@@ -31,7 +34,8 @@ pub async fn gather(
     let ipv6 = Path::new("/proc/sys/net/ipv6").exists();
     let view = firewall::FirewallView::default();
     let nft = view.is_nft_available().await;
-    let devices = underlay_devices().await;
+    let ipv6_underlay = !vteps.is_empty() && vteps.iter().all(std::net::IpAddr::is_ipv6);
+    let devices = underlay_devices(ipv6_underlay).await;
     let disable_xfrm = std::iter::once("all")
         .chain(devices.keys().map(String::as_str))
         .filter(|device| read_sysctl_u8(&format!("net/ipv4/conf/{device}/disable_xfrm")) > 0)
@@ -123,6 +127,11 @@ pub async fn gather(
         ipv6_forwarding: read_sysctl_u8("net/ipv6/conf/all/forwarding") > 0,
         port: settings.port,
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
+        tuning: TuningSettings {
+            xdp: settings.xdp,
+            esp_in_udp: settings.esp_in_udp_port.is_some(),
+            ipv6_underlay,
+        },
     }
 }
 
@@ -207,21 +216,30 @@ fn aes_gcm_driver(crypto: &str) -> Option<String> {
         .map(|(_, driver)| driver.to_owned())
 }
 
-async fn underlay_devices() -> BTreeMap<String, DoctorDevice> {
+async fn underlay_devices(ipv6_underlay: bool) -> BTreeMap<String, DoctorDevice> {
     let Ok(rtnl) = rtnl::Handle::open() else {
         return BTreeMap::new();
     };
     links::underlay_candidates(&links::list(&rtnl).await.unwrap_or_default())
         .map(|device| {
             let name = &device.name;
+            let hardware = Path::new("/sys/class/net")
+                .join(name)
+                .join("device")
+                .exists();
             let found = DoctorDevice {
                 mtu: device.mtu,
-                hardware: Path::new("/sys/class/net")
-                    .join(name)
-                    .join("device")
-                    .exists(),
+                hardware,
                 gro: ethtool::is_gro_enabled(name).ok(),
                 offloads: ethtool::segmentation_offloads(name).unwrap_or_default(),
+                nic: (hardware && device.up).then(|| Nic {
+                    driver: ethtool::driver(name).unwrap_or_default(),
+                    mtu: device.mtu,
+                    max_mtu: device.max_mtu,
+                    queues: ethtool::receive_queues(name),
+                    hashes_spi: ethtool::hashes_esp_spi(name, ipv6_underlay).ok(),
+                    lro: ethtool::is_lro_enabled(name).unwrap_or(false),
+                }),
             };
             (name.clone(), found)
         })

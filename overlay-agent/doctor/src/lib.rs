@@ -15,6 +15,7 @@ pub mod keys;
 mod modules;
 pub mod paths;
 pub mod ports;
+pub mod tuning;
 
 use std::collections::BTreeMap;
 
@@ -85,6 +86,7 @@ pub struct Findings {
     pub port: u16,
     /// The UDP port for ESP in UDP, or 0 for plain ESP.
     pub esp_in_udp_port: u16,
+    pub tuning: tuning::TuningSettings,
 }
 
 /// The state of the kernel's BPF JIT compiler.
@@ -110,4 +112,6 @@ pub struct DoctorDevice {
     pub gro: Option<bool>,
     /// The state of GSO, TSO and UDP tunnel segmentation, keyed by their names in `ethtool -k`.
     pub offloads: BTreeMap<String, bool>,
+    /// The input for tuning advice, or `None` if the device is down or is not a NIC.
+    pub nic: Option<tuning::Nic>,
 }
