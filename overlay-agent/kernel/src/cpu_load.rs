@@ -1,4 +1,4 @@
-//! Samples each CPU's receive load, to decide whether ESP is steered across CPUs.
+//! Samples each CPU's load, to decide whether ESP is steered across CPUs, and for throughput tests.
 
 use std::{fs, time::Duration};
 
@@ -6,7 +6,7 @@ use overlay_dataplane::{
     cpu_steering::{CpuLoad, CpuSteering},
     steering_state::SteeringState,
 };
-use procfs_core::{ExplicitSystemInfo, FromReadSI as _, KernelStats};
+use procfs_core::{CpuTime, ExplicitSystemInfo, FromReadSI as _, KernelStats};
 
 use super::{bpf, host::Host};
 
@@ -45,6 +45,18 @@ fn try_update_steering(host: &mut Host, is_possible: bool) -> anyhow::Result<Ste
 
 /// Returns the time that each online CPU has spent in softirqs, from `/proc/stat`.
 pub(super) fn softirq_times() -> anyhow::Result<Vec<Duration>> {
+    let times = cpu_times()?;
+    let times = times.iter().map(CpuTime::softirq_duration);
+    Ok(times.map(Option::unwrap_or_default).collect())
+}
+
+/// Returns the time that each online CPU has been idle or has waited for I/O, from `/proc/stat`.
+pub fn idle_times() -> anyhow::Result<Vec<Duration>> {
+    let idle = |it: &CpuTime| it.idle_duration() + it.iowait_duration().unwrap_or_default();
+    Ok(cpu_times()?.iter().map(idle).collect())
+}
+
+fn cpu_times() -> anyhow::Result<Vec<CpuTime>> {
     let system = ExplicitSystemInfo {
         boot_time_secs: 0,
         ticks_per_second: rustix::param::clock_ticks_per_second(),
@@ -52,8 +64,7 @@ pub(super) fn softirq_times() -> anyhow::Result<Vec<Duration>> {
         is_little_endian: cfg!(target_endian = "little"),
     };
     let stats = KernelStats::from_read(fs::File::open("/proc/stat")?, &system)?;
-    let times = stats.cpu_time.iter().map(|time| time.softirq_duration());
-    Ok(times.map(Option::unwrap_or_default).collect())
+    Ok(stats.cpu_time)
 }
 
 #[cfg(test)]

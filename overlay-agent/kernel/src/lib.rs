@@ -12,7 +12,7 @@ pub mod bpf;
 pub mod bpf_object;
 pub mod carrier;
 mod conntrack;
-mod cpu_load;
+pub mod cpu_load;
 mod device_routes;
 pub mod direct_subnets;
 pub mod dns_redirect;

@@ -46,6 +46,7 @@ pub mod route;
 pub mod secret;
 pub mod service;
 pub mod status;
+pub mod throughput;
 pub mod time;
 pub mod trace;
 
@@ -54,7 +55,7 @@ pub mod types {
     pub use super::{
         address::*, cluster::*, connectivity::*, diagnostics::*, endpoint::*, event::*,
         floating::*, flow::*, history::*, keys::*, network::*, node::*, overview::*, policy::*,
-        route::*, service::*, status::*, trace::*,
+        route::*, service::*, status::*, throughput::*, trace::*,
     };
     pub use crate::cni::{PluginAnswer, PluginCall};
 }

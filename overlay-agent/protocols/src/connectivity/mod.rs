@@ -2,7 +2,10 @@
 //!
 //! A manager creates a temporary network, and sends each [`TestStep`] to the nodes. [`select_peers`]
 //! chooses the pairs, [`wire`] classifies captured packets, and [`summary`] combines the results.
+//! With `--throughput`, [`load`] describes the measurements, and [`limit`] interprets them.
 
+pub mod limit;
+pub mod load;
 pub mod summary;
 pub mod wire;
 
@@ -35,6 +38,8 @@ pub enum TestAction {
     /// The response is a list of [`CheckResult`].
     Check(TestPlan),
     Detach,
+    /// A step of a throughput test. Release 0.5 rejects it.
+    Load(load::LoadStep),
 }
 
 /// The temporary endpoint of one node.
