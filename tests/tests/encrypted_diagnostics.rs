@@ -2,13 +2,17 @@
 
 use anyhow::{Result, ensure};
 use data_encoding::HEXLOWER;
-use overlay_tests::cluster::{Cluster, spec_with_containers};
+use overlay_api::throughput::ThroughputTest;
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    lab::{eventually, wire::FrameKind},
+};
 
 use crate::{
     encrypted_cluster::connect_encrypted,
     plain_diagnostics::{
         bundle::{assert_absent, create_bundle},
-        connectivity::{passes, run_test},
+        connectivity::{assert_no_test_network, passes, run_test},
         trace::check_trace,
     },
 };
@@ -16,11 +20,64 @@ use crate::{
 const ALL_PASS: &str =
     "setup=2 connection=2 large_packets=2 encryption=2 names=2 service=2 egress=2 cleanup=1";
 
+/// Measures from node 2 to node 1, and checks the figures, the wire and the cleanup.
+fn check_throughput(cluster: &Cluster) -> Result<()> {
+    for (node, option, expected) in [
+        (1, "--duration=11s", "from 100ms to 10s"),
+        (1, "--node=node-2,node-2", "two different nodes"),
+        (1, "--plain", "cannot be used with"),
+        (2, "--duration=1s", "not a manager"),
+    ] {
+        let (_, message) =
+            cluster.expect_failure(node, &["connectivity-test", "--throughput", option])?;
+        ensure!(message.contains(expected), "{option}: {message}");
+    }
+    let count_listeners = || -> Result<usize> {
+        let sockets = cluster.lab.node(1)?.netns.run("cat", "/proc/net/tcp")?;
+        // 0A is the state LISTEN.
+        Ok(sockets.matches(" 0A ").count())
+    };
+    let (listeners, capture) = (count_listeners()?, cluster.lab.capture()?);
+    let command =
+        "connectivity-test --throughput --node=node-2,node-1 --duration=100ms --format=json";
+    let output = cluster.overlay(1, &Vec::from_iter(command.split(' ')))?;
+    let wire = capture.stop()?;
+    let ThroughputTest { test, throughput } = serde_json::from_str(&output)?;
+    ensure!(
+        passes(&test) == ALL_PASS && throughput.sender == "node-2",
+        "{output}"
+    );
+    for figures in [&throughput.encrypted, &throughput.bare] {
+        ensure!(
+            figures.len() == 4 && figures.iter().all(|it| it.value > 0),
+            "{output}"
+        );
+    }
+    ensure!(throughput.limits.len() == 2, "{output}");
+    let cleartext = wire.count(|kind| matches!(kind, FrameKind::Vxlan(_)));
+    ensure!(wire.esp_count() > 0 && cleartext == 0, "{}", wire.summary());
+    assert_no_test_network(cluster)?;
+    eventually(SETTLE_TIMEOUT, || {
+        for node in [1, 2] {
+            ensure!(
+                cluster.endpoint_names(node)?.is_empty(),
+                "node {node} has an endpoint"
+            );
+        }
+        ensure!(
+            count_listeners()? <= listeners,
+            "the receiver still listens"
+        );
+        Ok(())
+    })
+}
+
 #[test]
 fn diagnostics_confirm_esp_on_the_wire_and_reveal_no_ipsec_key() -> Result<()> {
     let cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     let test = run_test(&cluster, "")?;
     ensure!(test.encrypted && passes(&test) == ALL_PASS, "{test:#?}");
+    check_throughput(&cluster)?;
 
     let cluster = connect_encrypted(cluster, &["a", "b"])?;
     check_trace(

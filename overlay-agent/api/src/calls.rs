@@ -53,6 +53,10 @@ macro_rules! each_call {
             Node GET "/v1/connectivity-test": sync connectivity_test() -> ConnectivityTest, NotFound;
             /// Cancel this node's connectivity test; returns before the cleanup has finished
             Node DELETE "/v1/connectivity-test": sync cancel_connectivity_test() -> ConnectivityTest, NotFound;
+            /// Start a connectivity test that also measures the throughput between two nodes
+            Manager POST "/v1/throughput-test": sync start_throughput_test(request: ThroughputRequest) -> ConnectivityTest, NotFound Conflict;
+            /// Get the results of this node's latest connectivity test, if it measures throughput
+            Node GET "/v1/throughput-test": sync throughput_test() -> ThroughputTest, NotFound;
 
             /// Create a cluster with this host as its first manager
             Host POST "/v1/cluster/init": async init(request: InitRequest) -> Initialised, Conflict;

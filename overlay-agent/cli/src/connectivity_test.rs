@@ -8,17 +8,23 @@ use std::{
 
 use anyhow::anyhow;
 use ipnet::Ipv4Net;
-use overlay_api::connectivity::{ConnectivityRequest, ConnectivityTest, EgressServer, TestPhase};
+use overlay_api::{
+    connectivity::{ConnectivityRequest, ConnectivityTest, EgressServer, TestPhase},
+    throughput::ThroughputRequest,
+};
 use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::name_list;
 use tokio::time::sleep;
 
-use super::{CliError, Context, Format, Outcome, human, stop::ExitSignals, table, values};
+use super::{
+    CliError, Context, Format, Outcome, human, stop::ExitSignals, table, throughput, values,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Generous, because the manager is busy while many nodes attach their endpoints.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_LISTED_NODES: usize = 4;
+const REPLACED: &str = "another connectivity test has replaced the results: repeat the test";
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -41,6 +47,13 @@ pub struct Arguments {
     /// How long to repeat failed checks, up to 90s [default: 45s]
     #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     retry: Option<Duration>,
+    /// Also measure throughput and latency between two nodes, encrypted and on the bare link. `--node`
+    /// selects the sender and the receiver [default: this node and another one]
+    #[arg(long, conflicts_with_all = ["plain", "egress", "retry"])]
+    throughput: bool,
+    /// Duration of each load of `--throughput`, from 100ms to 10s [default: 2s]
+    #[arg(long, value_name = "DURATION", requires = "throughput", value_parser = values::parse_duration)]
+    duration: Option<Duration>,
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
@@ -62,6 +75,13 @@ fn parse_server(text: &str) -> Result<EgressServer, String> {
 }
 
 pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome, CliError> {
+    let loads = arguments.throughput.then(|| ThroughputRequest {
+        nodes: arguments.node.clone(),
+        load_milliseconds: arguments
+            .duration
+            .map(|it| u32::try_from(it.as_millis()).unwrap_or(u32::MAX)),
+        subnet: arguments.subnet,
+    });
     let request = ConnectivityRequest {
         encrypted: (arguments.encrypted || arguments.plain).then_some(arguments.encrypted),
         nodes: arguments.node,
@@ -72,10 +92,22 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
             .map(|it| u32::try_from(it.as_secs()).unwrap_or(u32::MAX)),
     };
     let mut progress = Progress::default();
-    let test = follow_test(context, &request, &mut progress).await;
+    let test = follow_test(context, &request, loads.as_ref(), &mut progress).await;
     progress.show(context, String::new());
     let test = test?;
-    context.print(arguments.format, &test, || render(&test))?;
+    if loads.is_some() {
+        let results = context.client.throughput_test().await?;
+        if results.test.network != test.network {
+            return Err(anyhow!(REPLACED).into());
+        }
+        context.print(arguments.format, &results, || {
+            throughput::render(&results.throughput) + &render_outcome(&test)
+        })?;
+    } else {
+        context.print(arguments.format, &test, || {
+            render_checks(&test) + &render_outcome(&test)
+        })?;
+    }
     Ok(Outcome::success_if(
         test.failures.is_empty() && !test.cancelled,
     ))
@@ -86,13 +118,17 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
 async fn follow_test(
     context: &mut Context,
     request: &ConnectivityRequest,
+    loads: Option<&ThroughputRequest>,
     progress: &mut Progress,
 ) -> Result<ConnectivityTest, CliError> {
     let mut signals = ExitSignals::watch()?;
-    let mut test = context.client.start_connectivity_test(request).await?;
+    let mut test = match loads {
+        Some(loads) => context.client.start_throughput_test(loads).await?,
+        None => context.client.start_connectivity_test(request).await?,
+    };
     let (network, mut is_cancelled) = (test.network.clone(), false);
     while test.phase != TestPhase::Finished {
-        progress.show(context, describe_progress(&test));
+        progress.show(context, describe_progress(&test, loads.is_some()));
         let response = tokio::select! {
             () = sleep(POLL_INTERVAL) => context.client.within(AGENT_TIMEOUT).connectivity_test().await,
             () = signals.next() => {
@@ -109,8 +145,7 @@ async fn follow_test(
             )
         })?;
         if test.network != network {
-            let message = "another connectivity test has replaced the results: repeat the test";
-            return Err(anyhow!(message).into());
+            return Err(anyhow!(REPLACED).into());
         }
     }
     Ok(test)
@@ -135,9 +170,10 @@ impl Progress {
     }
 }
 
-fn describe_progress(test: &ConnectivityTest) -> String {
+fn describe_progress(test: &ConnectivityTest, has_loads: bool) -> String {
     let phase = match test.phase {
         TestPhase::Preparing => return format!("Creating the temporary network {}", test.network),
+        TestPhase::Checking if has_loads => return "Checking and measuring".into(),
         TestPhase::Attaching => "Attaching endpoints",
         TestPhase::Converging => "Waiting for the tunnels",
         TestPhase::Retrying => "Repeating failed checks (Ctrl-C shows them now)",
@@ -147,15 +183,19 @@ fn describe_progress(test: &ConnectivityTest) -> String {
     format!("{phase}: {} of {} nodes done", test.nodes_done, test.nodes)
 }
 
-fn render(test: &ConnectivityTest) -> String {
+fn render_checks(test: &ConnectivityTest) -> String {
     let rows = test.checks.iter().map(|it| {
         let [passed, failed, skipped] = [it.passed, it.failed, it.skipped].map(|it| it.to_string());
         [it.check.name().replace('_', " "), passed, failed, skipped]
     });
-    let mut text = table::render_columns(
+    table::render_columns(
         ["CHECK", "PASSED", "FAILED", "SKIPPED"],
         &Vec::from_iter(rows),
-    ) + "\n";
+    ) + "\n"
+}
+
+fn render_outcome(test: &ConnectivityTest) -> String {
+    let mut text = String::new();
     for failure in &test.failures {
         let nodes = Vec::from_iter(failure.nodes.iter().map(String::as_str));
         let (check, nodes) = (

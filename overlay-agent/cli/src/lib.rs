@@ -64,6 +64,7 @@ mod table;
 mod terminal;
 #[cfg(test)]
 mod tests;
+mod throughput;
 mod token;
 mod top;
 mod trace;

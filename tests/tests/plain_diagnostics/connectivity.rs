@@ -42,7 +42,7 @@ pub fn passes(test: &ConnectivityTest) -> String {
     .join(" ")
 }
 
-fn assert_no_test_network(cluster: &Cluster) -> Result<()> {
+pub fn assert_no_test_network(cluster: &Cluster) -> Result<()> {
     let networks = cluster.json(1, &["network", "ls"])?.to_string();
     ensure!(!networks.contains("connectivity-test"), "{networks}");
     Ok(())

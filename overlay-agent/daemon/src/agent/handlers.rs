@@ -46,7 +46,8 @@ handlers! { |agent|
     overview, flows => &OverviewClient = &agent.overview;
     history => HistoryApi = HistoryApi { cluster: agent.overview.clone() };
     trace => TraceApi = TraceApi { cluster: agent.overview.clone(), runtime: agent.current.runtime()? };
-    start_connectivity_test, connectivity_test, cancel_connectivity_test
+    start_connectivity_test, connectivity_test, cancel_connectivity_test,
+        start_throughput_test, throughput_test
         => &Arc<TestRunner> = &agent.test_runner;
     diagnostics => &BundleCollector = &agent.bundle;
     node_diagnostics => BundleApi = BundleApi { cluster: agent.overview.clone() };

@@ -20,6 +20,7 @@ use overlay_protocols::api::{
     parse,
     policy::{HostPathsMode, IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
     service::{ServiceCreate, ServiceUpdate},
+    throughput::ThroughputRequest,
     trace::TraceRequest,
     types::PluginCall,
 };
@@ -29,7 +30,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 29] = [
+pub const TARGETS: [Target; 30] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -57,6 +58,7 @@ pub const TARGETS: [Target; 29] = [
     ("address_identities", body::<IdentityQuery>),
     ("trace", body::<TraceRequest>),
     ("start_connectivity_test", body::<ConnectivityRequest>),
+    ("start_throughput_test", body::<ThroughputRequest>),
     ("set_ownable_subnets", body::<OwnableSubnets>),
     ("add_manager_addresses", add_manager_addresses),
 ];

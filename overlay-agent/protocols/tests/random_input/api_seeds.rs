@@ -1,7 +1,7 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 29] = [
+pub const SEEDS: [(&str, &str); 30] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -88,6 +88,10 @@ pub const SEEDS: [(&str, &str); 29] = [
     (
         "start_connectivity_test",
         r#"{"encrypted":true,"nodes":["n1"],"subnet":"198.18.0.0/19","egress":{"host":"example.org","port":443},"retry_seconds":5}"#,
+    ),
+    (
+        "start_throughput_test",
+        r#"{"nodes":["n1","n2"],"load_milliseconds":500,"subnet":"198.18.0.0/19"}"#,
     ),
     (
         "set_ownable_subnets",

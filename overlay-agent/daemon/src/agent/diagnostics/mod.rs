@@ -6,6 +6,7 @@
 //! | `--since`, and the web UI's graphs | [`history`] | [`history_recorder`] |
 //! | `overlay trace` | [`trace`], [`trace_ends`] | [`trace_steps`] |
 //! | `overlay connectivity-test` | [`test_runner`], [`test_run`] | [`test_endpoints`], [`test_checks`] |
+//! | `overlay connectivity-test --throughput` | [`test_throughput`] | [`test_loads`] |
 //! | `overlay support-bundle` | [`bundle`] | [`bundle`] |
 //!
 //! Traces and tests send their packets with [`probes`].
@@ -16,8 +17,10 @@ mod history_recorder;
 mod probes;
 mod test_checks;
 mod test_endpoints;
+mod test_loads;
 mod test_run;
 mod test_runner;
+mod test_throughput;
 mod trace;
 mod trace_ends;
 mod trace_steps;

@@ -26,7 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{test_checks::TestChecks, to_value};
+use super::{test_checks::TestChecks, test_loads::TestLoads, to_value};
 use crate::agent::{
     endpoints::EndpointApi,
     lookup::{network_name, vni_by_name},
@@ -54,6 +54,7 @@ pub struct TestEndpoints {
 struct TestEndpoint {
     name: String,
     netns: Arc<Netns>,
+    loads: Arc<TestLoads>,
     /// Dropping the set stops the servers.
     _servers: JoinSet<io::Result<()>>,
 }
@@ -94,16 +95,7 @@ impl TestEndpoints {
                     to_value(await_endpoints(&node, &network, &addresses).await?)
                 }
                 TestAction::Check(plan) => {
-                    let netns = this
-                        .attached
-                        .lock()
-                        .await
-                        .get(&network)
-                        .map(|it| it.netns.clone());
-                    let netns = netns.ok_or_else(|| {
-                        let message = "the node has lost its temporary endpoint, probably because its agent restarted";
-                        ApiError::new(Code::Conflict, message, "repeat the test")
-                    })?;
+                    let (netns, _) = this.find(&network).await?;
                     let checks = TestChecks::new(
                         &node,
                         &this.status,
@@ -113,9 +105,23 @@ impl TestEndpoints {
                     )?;
                     to_value(checks.run(plan).await?)
                 }
+                TestAction::Load(step) => {
+                    let (_, loads) = this.find(&network).await?;
+                    loads.run(&node, &this.status, &network, step).await
+                }
             }
         });
         task.await.map_err(|error| errors::internal(&error))?
+    }
+
+    async fn find(&self, network: &str) -> Result<(Arc<Netns>, Arc<TestLoads>), ApiError> {
+        let attached = self.attached.lock().await;
+        let endpoint = attached.get(network).ok_or_else(|| {
+            let message =
+                "the node has lost its temporary endpoint, probably because its agent restarted";
+            ApiError::new(Code::Conflict, message, "repeat the test")
+        })?;
+        Ok((endpoint.netns.clone(), endpoint.loads.clone()))
     }
 
     async fn attach(
@@ -152,6 +158,7 @@ impl TestEndpoints {
             network.clone(),
             TestEndpoint {
                 name: name.clone(),
+                loads: Arc::new(TestLoads::new(netns.clone())),
                 netns,
                 _servers: servers,
             },
@@ -180,6 +187,7 @@ impl TestEndpoints {
         // The namespace stays open until the endpoint that refers to its descriptor is gone.
         match self.attached.lock().await.remove(network) {
             Some(endpoint) => {
+                endpoint.loads.stop();
                 self.endpoints
                     .detach_now(network.to_owned(), endpoint.name.clone())
                     .await

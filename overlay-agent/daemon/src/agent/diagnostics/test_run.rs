@@ -34,6 +34,7 @@ use tokio::{
 use super::{
     test_endpoints::{TEST_PORT, test_labels},
     test_runner::TestRunner,
+    test_throughput::ThroughputRun,
 };
 use crate::agent::{lookup::visible_networks, route_conflicts::host_routes};
 
@@ -44,12 +45,12 @@ const SUBNET_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 1
 /// These prefixes leave two address blocks for each node.
 const SUBNET_PREFIX: u8 = 19;
 const BLOCK_PREFIX: u8 = 28;
-const STEP_TIMEOUT: Duration = Duration::from_secs(25);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long the removal of the network waits for gossip to report that the endpoints are detached.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-type TestNode = (NodeId, String);
+pub type TestNode = (NodeId, String);
 
 pub struct TestRun {
     runner: Arc<TestRunner>,
@@ -83,18 +84,29 @@ impl TestRun {
         }
     }
 
-    /// Only the checks can be cancelled, so that the cleanup knows what exists.
-    pub async fn run(mut self, retry_time: Duration, cancel: Arc<Notify>) {
+    /// Only the checks and the loads can be cancelled, so that the cleanup knows what exists.
+    pub async fn run(
+        mut self,
+        retry_time: Duration,
+        throughput: Option<ThroughputRun>,
+        cancel: Arc<Notify>,
+    ) {
         let (own, mut attached) = (self.runtime.view().own_name(), Vec::new());
         self.runner.remove_leftovers(&self.runtime).await;
         let mut is_cancelled = false;
         match self.prepare().await {
             Ok(service) => {
                 attached = self.attach().await;
+                let work = async {
+                    self.check(&attached, service, retry_time).await;
+                    if let Some(throughput) = &throughput {
+                        self.measure(&attached, throughput).await;
+                    }
+                };
                 tokio::select! {
                     biased;
                     () = cancel.notified() => is_cancelled = true,
-                    () = self.check(&attached, service, retry_time) => {}
+                    () = work => {}
                 }
             }
             Err(error) => self.add(&own, CheckKind::Setup, Err(error)),
@@ -255,6 +267,29 @@ impl TestRun {
             }
             phase = TestPhase::Retrying;
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs the loads, unless the checks have found no working, encrypted connection.
+    async fn measure(&mut self, attached: &[(TestNode, TestPeer)], throughput: &ThroughputRun) {
+        let required = [
+            CheckKind::Setup,
+            CheckKind::Connection,
+            CheckKind::Encryption,
+        ];
+        let is_broken = (self.results.values().flatten())
+            .any(|it| it.outcome.has_failed() && required.contains(&it.check));
+        let receiver = attached.iter().find(|it| it.0 == throughput.receiver);
+        let Some((_, endpoint)) = receiver.filter(|_| !is_broken) else {
+            let note = "throughput is not measured, because a check has failed";
+            self.publish(|test| test.notes.push(note.into()));
+            return;
+        };
+        self.publish(|test| test.phase = TestPhase::Checking);
+        let result = throughput.run(&self.network, endpoint.address.into()).await;
+        match result {
+            Ok(note) => self.publish(|test| test.notes.extend(note)),
+            Err(error) => self.add(&throughput.sender.1, CheckKind::Connection, Err(error)),
         }
     }
 

@@ -8,6 +8,7 @@ use overlay_api::{
     ApiError, Code, Time,
     connectivity::{ConnectivityRequest, ConnectivityTest, TestPhase},
     node::{Availability, NodeStatus},
+    throughput::{Throughput, ThroughputRequest, ThroughputTest},
 };
 use overlay_cluster::id::NodeId;
 use overlay_protocols::{connectivity::MAX_NODES, name_list};
@@ -22,7 +23,8 @@ use tokio::{
 use super::{
     MAX_NAME_LEN,
     test_endpoints::{TEST_LIFETIME, is_test},
-    test_run::TestRun,
+    test_run::{TestNode, TestRun},
+    test_throughput::{self, ThroughputRun},
 };
 use crate::agent::{
     lookup::visible_networks, networks::NetworkApi, nodes, overview::OverviewClient,
@@ -47,6 +49,7 @@ pub struct TestRunner {
 struct LatestTest {
     /// The sender is dropped when the test's task ends.
     progress: watch::Receiver<ConnectivityTest>,
+    throughput: Option<watch::Receiver<Throughput>>,
     cancel: Arc<Notify>,
 }
 
@@ -99,6 +102,41 @@ impl TestRunner {
         }
         let mut notes = Vec::new();
         let nodes = select_nodes(&runtime, &request.nodes, &mut notes)?;
+        let retry_time = Duration::from_secs(retry_seconds.into());
+        self.start(request, nodes, notes, retry_time, None)
+    }
+
+    pub(in crate::agent) fn start_throughput_test(
+        self: &Arc<Self>,
+        request: ThroughputRequest,
+    ) -> Result<ConnectivityTest, ApiError> {
+        let runtime = self.cluster.current.runtime()?;
+        let run = ThroughputRun::new(self.cluster.clone(), &runtime, &request)?;
+        let nodes = vec![run.sender.clone(), run.receiver.clone()];
+        let request = ConnectivityRequest {
+            encrypted: Some(true),
+            nodes: request.nodes,
+            subnet: request.subnet,
+            ..ConnectivityRequest::default()
+        };
+        self.start(
+            request,
+            nodes,
+            Vec::new(),
+            test_throughput::RETRY_TIME,
+            Some(run),
+        )
+    }
+
+    fn start(
+        self: &Arc<Self>,
+        request: ConnectivityRequest,
+        nodes: Vec<TestNode>,
+        notes: Vec<String>,
+        retry_time: Duration,
+        loads: Option<ThroughputRun>,
+    ) -> Result<ConnectivityTest, ApiError> {
+        let runtime = self.cluster.current.runtime()?;
         let networks = visible_networks(&runtime);
         let kinds = Vec::from_iter(
             networks
@@ -129,8 +167,13 @@ impl TestRunner {
         }
         let ((sender, progress), cancel) = (watch::channel(test.clone()), Arc::new(Notify::new()));
         let run = TestRun::new(self.clone(), runtime.clone(), request, nodes, sender);
-        runtime.spawn(run.run(Duration::from_secs(retry_seconds.into()), cancel.clone()));
-        *latest = Some(LatestTest { progress, cancel });
+        let throughput = loads.as_ref().map(|it| it.results.subscribe());
+        runtime.spawn(run.run(retry_time, loads, cancel.clone()));
+        *latest = Some(LatestTest {
+            progress,
+            throughput,
+            cancel,
+        });
         Ok(test)
     }
 
@@ -147,6 +190,22 @@ impl TestRunner {
                     "run `overlay connectivity-test` on a manager",
                 )
             })
+    }
+
+    pub(in crate::agent) fn throughput_test(&self) -> Result<ThroughputTest, ApiError> {
+        let latest = self.latest.lock();
+        let found = latest.as_ref().and_then(|it| {
+            let test = it.snapshot();
+            let throughput = it.throughput.as_ref()?.borrow().clone();
+            Some(ThroughputTest { test, throughput })
+        });
+        found.ok_or_else(|| {
+            ApiError::new(
+                Code::NotFound,
+                "this node has no results of a throughput test",
+                "run `overlay connectivity-test --throughput` on a manager",
+            )
+        })
     }
 
     pub(in crate::agent) fn cancel_connectivity_test(&self) -> Result<ConnectivityTest, ApiError> {
