@@ -20,7 +20,7 @@ use crate::{
 const ALL_PASS: &str =
     "setup=2 connection=2 large_packets=2 encryption=2 names=2 service=2 egress=2 cleanup=1";
 
-/// Measures from node 2 to node 1, and checks the figures, the wire and the cleanup.
+/// Measures from node 2 to node 1, and checks the results, the wire and the cleanup.
 fn check_throughput(cluster: &Cluster) -> Result<()> {
     for (node, option, expected) in [
         (1, "--duration=11s", "from 100ms to 10s"),
@@ -47,9 +47,9 @@ fn check_throughput(cluster: &Cluster) -> Result<()> {
         passes(&test) == ALL_PASS && throughput.sender == "node-2",
         "{output}"
     );
-    for figures in [&throughput.encrypted, &throughput.bare] {
+    for results in [&throughput.encrypted, &throughput.bare] {
         ensure!(
-            figures.len() == 4 && figures.iter().all(|it| it.value > 0),
+            results.len() == 4 && results.iter().all(|it| it.value > 0),
             "{output}"
         );
     }

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_shows_the_encrypted_figures_without_the_bare_link() {
+    fn table_shows_the_encrypted_results_without_the_bare_link() {
         let cpus = json!({"online": 2, "saturated": 1, "busiest_percent": 97});
         let results = json!({
             "sender": "n1", "receiver": "n2", "bare": [],

@@ -23,7 +23,7 @@ pub struct ThroughputRequest {
 /// The progress and the results of a manager's latest throughput test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThroughputTest {
-    /// The checks that precede the loads. The notes explain missing figures of the bare link.
+    /// The checks that precede the loads. The notes explain missing results of the bare link.
     pub test: ConnectivityTest,
     pub throughput: Throughput,
 }
@@ -94,7 +94,7 @@ pub struct ThroughputLimit {
     pub load: ThroughputLoad,
     pub kind: ThroughputLimitKind,
     pub message: String,
-    /// Empty if the figures suggest no change.
+    /// Empty if the results suggest no change.
     pub remedy: String,
 }
 

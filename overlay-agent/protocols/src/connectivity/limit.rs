@@ -1,6 +1,6 @@
 //! Finds what limits the encrypted streams of a throughput test.
 //!
-//! Each limit needs positive evidence. Figures that fit no rule yield "no clear limit".
+//! Each limit needs positive evidence. Results that fit no rule yield "no clear limit".
 
 use std::ops::RangeInclusive;
 
@@ -188,7 +188,7 @@ impl Stream<'_> {
         };
         (
             Kind::Unclear,
-            "the figures show no clear limit".into(),
+            "the results show no clear limit".into(),
             remedy.into(),
         )
     }
