@@ -268,9 +268,12 @@ async fn receive_stream(
         }
     };
     stream.set_nodelay(true)?;
-    stream.write_all(&plan.receiver_token).await?;
+    // The sender ends the load with a reset, so an error is the normal end. A short load can end
+    // before all of its connections have their tokens.
+    if stream.write_all(&plan.receiver_token).await.is_err() {
+        return Ok(());
+    }
     let mut buffer = vec![0; CHUNK_LEN];
-    // The sender ends the load with a reset, so an error is the normal end.
     while let Ok(len @ 1..) = stream.read(&mut buffer).await {
         count.fetch_add(len as u64, Ordering::Relaxed);
         if plan.load == ThroughputLoad::Latency && stream.write_all(&[0]).await.is_err() {
