@@ -90,20 +90,24 @@ impl ControlClient {
             let certificates = peer_certificates(&stream);
             Ok::<Connected, _>((Box::new(stream), certificates))
         };
-        let route = self.dialer.routes().routes.get(&node).copied();
-        let route = route.filter(|_| !self.is_manager(node));
-        let Some((address, endpoint)) = route
-            .and_then(|it| it.address)
-            .zip(self.dialer.quic_endpoint())
-        else {
+        let endpoint = self.dialer.quic_endpoint();
+        let Some(endpoint) = endpoint.filter(|_| !self.is_manager(node)) else {
             return tcp.await;
         };
-        if route.is_some_and(|it| it.reason == RouteReason::Nat) {
+        let route = || self.dialer.routes().routes.get(&node).copied();
+        if let Some(route) = route().filter(|it| it.reason == RouteReason::Nat)
+            && let Some(address) = route.address
+        {
             return self.dial_quic(endpoint, address, node).await;
         }
+        // A worker that has just joined gets its route while TCP waits. The TCP timeout ends the loop.
         let quic = async {
-            sleep(QUIC_DELAY).await;
-            self.dial_quic(endpoint, address, node).await
+            loop {
+                sleep(QUIC_DELAY).await;
+                if let Some(address) = route().and_then(|it| it.address) {
+                    return self.dial_quic(endpoint, address, node).await;
+                }
+            }
         };
         tokio::select! {
             result = Box::pin(tcp) => result,
