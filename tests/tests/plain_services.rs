@@ -395,7 +395,8 @@ fn all_packet_types_reach_local_and_remote_backends() -> Result<()> {
     // Connections from one client port through two services to the same backend must not collide.
     let twin = create_service(cluster, "twin", &[PORTS[0], "--selector=app=web"])?[0];
     fixture.detach("near")?;
-    let from_one_port = |address: IpAddr| session_from(client, 40_000, (address, 80).into());
+    // The port is below the ephemeral range, which the earlier connections have used.
+    let from_one_port = |address: IpAddr| session_from(client, 4000, (address, 80).into());
     let both = [from_one_port(far[0])?, from_one_port(twin)?];
     both.iter().try_for_each(|session| session.echo(b"apart"))?;
 
