@@ -276,6 +276,18 @@ fn reverted_node_raises_its_generation_although_it_has_written_more_records() {
 }
 
 #[test]
+fn manager_and_workers_that_have_never_exchanged_records_choose_each_other() {
+    let [mut one, mut two, mut three] = [1, 2, 3].map(|n| start_node(n, 1));
+    for node in [&mut one, &mut three] {
+        node.managers.retain(|it| *it == id(1));
+    }
+    exchange(&mut three, &mut two, at(0));
+    let with_manager = (0..200).filter(|_| three.choose_sync_peer() == Some(id(1)));
+    assert!(with_manager.count() > 70);
+    assert!(one.choose_sync_peer().is_some());
+}
+
+#[test]
 fn republishing_an_unchanged_record_is_a_no_op() {
     let mut one = start_node(1, 1);
     one.publish(at(0), endpoint(1)).expect("valid");
