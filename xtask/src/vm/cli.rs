@@ -17,9 +17,9 @@ pub struct Arguments {
     /// Kernel to boot; `all` runs the command on each stable kernel in turn
     #[arg(long, value_enum, default_value_t = KernelChoice::V6_12, value_name = "VERSION")]
     kernel: KernelChoice,
-    /// Use user-mode Linux instead of QEMU. It is fast, but has one CPU, no BPF JIT and no kernel
-    /// modules
-    #[arg(long, conflicts_with_all = ["cpus", "icount"])]
+    /// Use user-mode Linux instead of QEMU. It is fast, but only its kernel `native` has a BPF JIT
+    /// and can have several CPUs
+    #[arg(long, conflicts_with = "icount")]
     user_mode: bool,
     /// Number of virtual CPUs. Emulated CPUs do not run in parallel
     #[arg(long, default_value_t = 1, value_name = "N")]
@@ -28,7 +28,8 @@ pub struct Arguments {
     /// one emulated CPU)
     #[arg(long)]
     icount: bool,
-    /// Guest memory [default: 2048, or 3072 with --user-mode]
+    /// Guest memory. The kernel `native` gets at most 1024 [default: 2048, or 3072 with
+    /// --user-mode]
     #[arg(long, value_name = "MIB")]
     memory: Option<u32>,
     /// Share a directory with the guest, writable and at the same path. Can be repeated. Cargo's
@@ -62,6 +63,9 @@ pub enum KernelChoice {
     Kasan,
     /// `newest` with IPVS, for Docker's overlay driver; user-mode Linux only, built on first use
     Ipvs,
+    /// `newest` with a BPF JIT, vector cryptography and symbols, for benchmarks; user-mode Linux
+    /// only, built on first use
+    Native,
     /// The kernels of all stable Debian releases
     All,
 }
@@ -75,6 +79,7 @@ impl KernelChoice {
             Self::Newest => &[Kernel::Newest],
             Self::Kasan => &[Kernel::Kasan],
             Self::Ipvs => &[Kernel::Ipvs],
+            Self::Native => &[Kernel::Native],
             Self::All => &Kernel::ALL,
         }
     }

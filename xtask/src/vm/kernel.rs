@@ -28,6 +28,9 @@ pub enum Kernel {
     Kasan,
     /// `newest` with IPVS, for Docker's overlay driver; user-mode Linux only, built on first use
     Ipvs,
+    /// `newest` with a BPF JIT, vector cryptography and symbols, for benchmarks; user-mode Linux
+    /// only, built on first use
+    Native,
 }
 
 impl Kernel {
@@ -42,6 +45,7 @@ impl Kernel {
             Self::Newest => "newest",
             Self::Kasan => "kasan",
             Self::Ipvs => "ipvs",
+            Self::Native => "native",
         }
     }
 
@@ -49,7 +53,7 @@ impl Kernel {
     /// names. An empty string matches any version.
     pub(super) fn package_suffix(self) -> &'static str {
         match self {
-            Self::Newest | Self::Ipvs => "",
+            Self::Newest | Self::Ipvs | Self::Native => "",
             Self::Kasan => Self::V6_12.version(),
             stable => stable.version(),
         }
@@ -60,7 +64,7 @@ impl Kernel {
         match self {
             Self::V6_1 => &["bookworm"],
             Self::V6_12 | Self::Kasan => &["bookworm-backports", "trixie"],
-            Self::Newest | Self::Ipvs => &["sid"],
+            Self::Newest | Self::Ipvs | Self::Native => &["sid"],
         }
     }
 }
@@ -92,7 +96,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
             std::env::consts::ARCH
         );
     }
-    if matches!(kernel, Kernel::Kasan | Kernel::Ipvs) {
+    if matches!(kernel, Kernel::Kasan | Kernel::Ipvs | Kernel::Native) {
         bail!(
             "QEMU cannot run the kernel `{kernel}`, which exists only as user-mode Linux: use \
              `cargo xtask vm --user-mode`, or select only tests that run in user-mode Linux"

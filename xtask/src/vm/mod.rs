@@ -40,7 +40,8 @@ use std::time::Duration;
 pub struct Options {
     pub kernel: Kernel,
     pub flavour: Flavour,
-    /// The number of virtual CPUs. User-mode Linux and guests with `icount` always have one.
+    /// The number of virtual CPUs. Guests with `icount` always have one. In user-mode Linux, only
+    /// [`Kernel::Native`] can have more.
     pub cpus: u32,
     /// Whether the guest's clock advances by one nanosecond per instruction, which makes
     /// performance ratios repeatable to about 1 %. Forces emulation with one CPU.

@@ -77,7 +77,10 @@ pub fn compile(
             fs::copy(&built, &program)
                 .with_context(|| format!("failed to copy {}", built.display()))?;
         } else {
-            command::run(Command::new("strip").arg("-o").arg(&program).arg(&built))?;
+            let mut strip = Command::new("strip");
+            // `perf` on the host needs the symbols to profile a benchmark.
+            strip.args((kernel == Kernel::Native).then_some("--strip-debug"));
+            command::run(strip.arg("-o").arg(&program).arg(&built))?;
         }
         install_modules(&mut make(), dir, &entry.join(MODULES_DIR))
     })?;

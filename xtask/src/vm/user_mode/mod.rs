@@ -1,5 +1,6 @@
 //! Starts user-mode Linux guests. The guest kernel runs as an ordinary process without emulation,
-//! and supports IPsec even if the host kernel does not. It has one CPU and no BPF JIT compiler.
+//! and supports IPsec even if the host kernel does not. Only [`Kernel::Native`] has a BPF JIT
+//! compiler and can have several CPUs.
 
 mod build;
 mod cache;
@@ -30,6 +31,12 @@ use crate::workspace::Workspace;
 /// A disk-backed directory makes the guest slower.
 const MEMORY_DIRS: [&str; 3] = ["/dev/shm", "/tmp", "/var/tmp"];
 
+/// `CONFIG_NR_CPUS` in `native.config`.
+const MAX_NATIVE_CPUS: u32 = 4;
+/// With more memory, JIT-compiled code may lie too far from the kernel's helper functions for a
+/// 32-bit call.
+const MAX_NATIVE_MEMORY_MIB: u32 = 1024;
+
 /// Starts the kernel, after putting it into the cache if necessary.
 pub fn start(
     workspace: &Workspace,
@@ -38,24 +45,38 @@ pub fn start(
     channels: Channels,
     display: ConsoleOptions,
 ) -> Result<BootingGuest> {
+    let (max_cpus, memory) = match options.kernel {
+        Kernel::Native => (MAX_NATIVE_CPUS, options.memory.min(MAX_NATIVE_MEMORY_MIB)),
+        _ => (1, options.memory),
+    };
+    if options.cpus > max_cpus {
+        bail!(
+            "user-mode Linux {} cannot run with {} CPUs: select the kernel `native`, and at most \
+             {MAX_NATIVE_CPUS} CPUs",
+            options.kernel,
+            options.cpus
+        );
+    }
     let files = cache::ensure(workspace, options.kernel)?;
     let program = files.join(KERNEL_FILE);
     let release = command::capture(Command::new(&program).arg("--version"))?;
     let release = release.trim();
     let (console_host, console_guest) = socket_pair()?;
-    // A system call in the guest switches between two host processes. If they run on different
-    // CPUs, each switch has to wake the other CPU, which adds almost half to a test's CPU time.
-    let cpu = rustix::thread::sched_getcpu();
     // Use a PID namespace, because killing the kernel would otherwise leave the guest's processes
     // running. A shell is PID 1, because PID 1 would ignore the signal with which the kernel
     // terminates itself after a panic.
     let mut kernel = command_with_pdeathsig("unshare");
+    kernel.args(["--pid", "--fork", "--kill-child=KILL"]);
+    if options.cpus <= 1 {
+        // A system call in the guest switches between two host processes. If they run on different
+        // CPUs, each switch has to wake the other CPU, which adds almost half to a test's CPU time.
+        let cpu = rustix::thread::sched_getcpu();
+        kernel.args(["taskset", "--cpu-list", &cpu.to_string()]);
+    }
     kernel
-        .args(["--pid", "--fork", "--kill-child=KILL"])
-        .args(["taskset", "--cpu-list", &cpu.to_string()])
         .args(["sh", "-c", "\"$@\"; exit $?", "sh"])
         .arg(&program)
-        .arg(format!("mem={}M", options.memory))
+        .arg(format!("mem={memory}M"))
         .args(["root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"])
         // Panic on an oops, so that tests do not continue on a corrupted kernel.
         .args(["quiet", "panic=-1", "oops=panic", "con=null"])
@@ -64,10 +85,16 @@ pub fn start(
         .arg(format!("con2=null,fd:{}", channels.out.as_raw_fd()))
         .arg(format!("con3=null,fd:{}", channels.err.as_raw_fd()))
         .arg(format!("xtask.marker={marker}"));
-    if matches!(options.kernel, Kernel::Newest | Kernel::Ipvs) {
+    if matches!(
+        options.kernel,
+        Kernel::Newest | Kernel::Ipvs | Kernel::Native
+    ) {
         // seccomp intercepts the guest's system calls at lower cost. Older kernels do not support
         // this mode.
         kernel.arg("seccomp=on");
+    }
+    if options.kernel == Kernel::Native {
+        kernel.arg(format!("ncpus={}", options.cpus));
     }
     if options.kernel == Kernel::Kasan {
         // By default the kernel continues after a KASAN report, and the test would pass.
@@ -82,7 +109,7 @@ pub fn start(
     kernel
         .arg(format!("uml_dir={}/", directory.display()))
         .arg(format!("umid={name}"))
-        .env("TMPDIR", memory_directory(options.memory)?);
+        .env("TMPDIR", memory_directory(memory)?);
     let writable = std::iter::once(&workspace.target).chain(&options.shares);
     Ok(BootingGuest {
         description: format!("Linux {release} (user mode)"),

@@ -37,6 +37,10 @@ impl Recipe {
             ),
             Kernel::Newest => (&["newest.config"], &["newest.patch"]),
             Kernel::Ipvs => (&["newest.config", "ipvs.config"], &["newest.patch"]),
+            Kernel::Native => (
+                &["newest.config", "native.config"],
+                &["newest.patch", "native.patch"],
+            ),
         };
         let mut config = read("kernel.config")?;
         for name in configs {
