@@ -10,12 +10,16 @@ pub enum Competitor {
     Ours,
     /// Like `ours`, with ESP in UDP instead of native ESP.
     OursUdp,
+    /// Like `ours`, over an IPv6 underlay.
+    OursIpv6,
     /// Docker's overlay driver: a namespace with a bridge and a VXLAN device, an iptables rule
     /// that marks the VNI, an XFRM policy that matches the mark, and input rules.
     Docker,
     /// A minimal kernel setup: a bridge and a VXLAN device on the host, and an XFRM policy that
     /// matches by selector.
     Kernel,
+    /// Like `kernel`, but unencrypted, as a baseline for the encrypted setups.
+    KernelPlain,
     /// A bridge and a VXLAN device on top of a WireGuard device.
     WireguardVxlan,
     /// Containers routed through a WireGuard device, without layer 2.
@@ -38,13 +42,26 @@ impl Competitor {
         Self::OursUdp,
     ];
 
+    /// The competitors that run the batched loads by default.
+    pub const BATCHED: [Self; 7] = [
+        Self::Ours,
+        Self::Docker,
+        Self::Kernel,
+        Self::WireguardRouted,
+        Self::OursUdp,
+        Self::OursIpv6,
+        Self::KernelPlain,
+    ];
+
     /// Returns the name that appears in the benchmark's output.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ours => "ours",
             Self::OursUdp => "ours-udp",
+            Self::OursIpv6 => "ours-ipv6",
             Self::Docker => "docker",
             Self::Kernel => "kernel",
+            Self::KernelPlain => "kernel-plain",
             Self::WireguardVxlan => "wireguard-vxlan",
             Self::WireguardRouted => "wireguard-routed",
             Self::Flannel => "flannel",
@@ -57,8 +74,10 @@ impl Competitor {
         match self {
             Self::Ours => "o",
             Self::OursUdp => "ou",
+            Self::OursIpv6 => "o6",
             Self::Docker => "d",
             Self::Kernel => "k",
+            Self::KernelPlain => "kp",
             Self::WireguardVxlan => "wv",
             Self::WireguardRouted => "wr",
             Self::Flannel => "f",
@@ -71,7 +90,8 @@ impl Competitor {
     /// encrypts and serves as a baseline.
     pub fn supports(self, cipher: Cipher) -> bool {
         match self {
-            Self::Ours | Self::Docker | Self::Kernel => true,
+            Self::Ours | Self::OursIpv6 | Self::Docker | Self::Kernel => true,
+            Self::KernelPlain => cipher.is_encrypted(),
             Self::OursUdp | Self::WireguardVxlan | Self::WireguardRouted => {
                 cipher == Cipher::AesGcm
             }

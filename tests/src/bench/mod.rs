@@ -21,7 +21,7 @@ pub use self::{
     cipher::Cipher,
     competitor::Competitor,
     control::{ControlOptions, run_control, start_reconciler},
-    load::{Load, LoadPath, Measurement},
+    load::{BatchedLoad, Load, LoadPath, Measurement},
     programs::{
         GrowthOptions, ProgramsOptions, UnselectedCost, path_costs, run_growth, run_programs,
         unselected_costs,

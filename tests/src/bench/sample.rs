@@ -25,6 +25,11 @@ impl Sample<'_> {
             "{} {} {} {}: {:.0}",
             self.cipher, self.load, self.competitor, self.round, self.value
         );
+        self.print_without_progress();
+    }
+
+    /// Prints only the JSON line.
+    pub fn print_without_progress(&self) {
         let line = json!({
             "cipher": self.cipher,
             "competitor": self.competitor,

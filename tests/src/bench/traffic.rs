@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::{Cipher, Competitor, Load, Rig, Sample, cipher};
 
@@ -31,6 +32,13 @@ pub struct TrafficOptions {
     /// Duration of each load
     #[arg(long, default_value_t = 1000, value_name = "MILLISECONDS")]
     pub duration: u64,
+    /// Use batched system calls and short rounds with a fixed amount of data. This option has its
+    /// own default setups and loads, and ignores --duration
+    #[arg(long)]
+    pub batched: bool,
+    /// Number of CPUs on which the loads run (default: all)
+    #[arg(long, value_name = "N")]
+    pub cpus: Option<usize>,
 }
 
 /// Runs the traffic benchmark. Samples go to standard output, and progress goes to standard error.
@@ -42,13 +50,19 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
         rounds,
         wire_mtu,
         duration,
+        batched,
+        cpus,
     } = options;
-    let selected: &[Competitor] = if competitors.is_empty() {
-        &Competitor::ALL
-    } else {
-        competitors
+    let selected: &[Competitor] = match (competitors.is_empty(), *batched) {
+        (true, true) => &Competitor::BATCHED,
+        (true, false) => &Competitor::ALL,
+        (false, _) => competitors,
     };
-    let loads: &[Load] = if loads.is_empty() { &Load::ALL } else { loads };
+    let loads: &[Load] = match (loads.is_empty(), *batched) {
+        (true, true) => &Load::BATCHED,
+        (true, false) => &Load::ALL,
+        (false, _) => loads,
+    };
     let duration = Duration::from_millis(*duration);
     cipher::load_modules();
     let mut rigs = Vec::new();
@@ -71,7 +85,15 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
     {
         eprintln!("{NOTE_PREFIX}AES-GCM by {driver}");
     }
+    if let Some(count) = *cpus {
+        limit_cpus(count)?;
+    }
     for load in loads {
+        if *batched {
+            run_batched(*load, &rigs, *cipher, *rounds)
+                .with_context(|| format!("the load {} failed", load.name()))?;
+            continue;
+        }
         for round in 0..*rounds {
             for rig in &rigs {
                 let competitor = rig.competitor();
@@ -91,4 +113,62 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Runs the batched form of `load` over all rigs in turn. Prints the samples after the last round,
+/// because their reader would compete with the load for the CPU.
+fn run_batched(load: Load, rigs: &[Rig], cipher: Cipher, rounds: u32) -> Result<()> {
+    let mut prepared = Vec::new();
+    for rig in rigs {
+        let competitor = rig.competitor().name();
+        let Some(mut batched) = load.open_batched(&rig.load_path()?).context(competitor)? else {
+            eprintln!(
+                "{NOTE_PREFIX}{} was skipped: it has no batched form",
+                load.name()
+            );
+            return Ok(());
+        };
+        // An unmeasured round fills the flow caches and grows TCP's buffers.
+        batched.run_round().context(competitor)?;
+        prepared.push((competitor, batched));
+    }
+    let mut samples = Vec::new();
+    for round in 0..rounds {
+        for (competitor, batched) in &mut prepared {
+            let competitor = *competitor;
+            let measurement = batched.run_round().context(competitor)?;
+            samples.push(Sample {
+                cipher: cipher.name(),
+                competitor,
+                load: load.name(),
+                round,
+                value: measurement.value,
+                details: measurement.details,
+            });
+        }
+    }
+    for sample in &samples {
+        sample.print_without_progress();
+    }
+    eprintln!("{} {}: {rounds} rounds", cipher.name(), load.name());
+    Ok(())
+}
+
+/// Restricts this thread and its future threads to `count` CPUs. Selects the last CPUs, because the
+/// first one usually handles the most interrupts.
+fn limit_cpus(count: usize) -> Result<()> {
+    let allowed = sched_getaffinity(None).context("failed to read the CPU affinity")?;
+    let available = allowed.count() as usize;
+    ensure!(
+        (1..=available).contains(&count),
+        "cannot run on {count} CPUs: set --cpus to a number from 1 to {available}"
+    );
+    let mut selected = CpuSet::new();
+    let candidates = (0..CpuSet::MAX_CPU)
+        .rev()
+        .filter(|&cpu| allowed.is_set(cpu));
+    for cpu in candidates.take(count) {
+        selected.set(cpu);
+    }
+    sched_setaffinity(None, &selected).context("failed to set the CPU affinity")
 }

@@ -1,6 +1,8 @@
 //! The traffic loads of the benchmark. Each load runs between a client and a server for a given
 //! time and produces a [`Measurement`].
 
+mod batched_tcp;
+mod batched_udp;
 mod bulk;
 mod connections;
 mod latency;
@@ -16,6 +18,7 @@ use std::{
 
 use anyhow::Result;
 
+use self::{batched_tcp::TcpLoad, batched_udp::UdpLoad};
 use crate::lab::{Netns, checks::allow_big_tcp};
 
 /// The port on which the server listens if it is the backend of a service.
@@ -52,14 +55,22 @@ pub struct Measurement {
     pub details: BTreeMap<&'static str, f64>,
 }
 
+/// A load whose sockets and buffers are ready for many short rounds. Each system call moves much
+/// data, because system calls are slow in user-mode Linux.
+pub trait BatchedLoad {
+    /// Transfers a fixed amount of data, which takes tens of milliseconds. Fails unless all data
+    /// arrives.
+    fn run_round(&mut self) -> Result<Measurement>;
+}
+
 /// A traffic pattern that the benchmark measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "kebab-case")]
 pub enum Load {
-    /// One iperf3 TCP stream, in bit/s.
+    /// One TCP stream, in bit/s.
     #[value(name = "tcp-1")]
     Tcp1,
-    /// Eight iperf3 TCP streams, in bit/s.
+    /// Eight TCP streams, in bit/s.
     #[value(name = "tcp-8")]
     Tcp8,
     /// One TCP stream with GSO packets of up to 192 KiB, in bit/s. Runs only when selected; list it last.
@@ -70,6 +81,9 @@ pub enum Load {
     /// UDP datagrams of about 1,400 bytes received per second.
     #[value(name = "udp-1400")]
     Udp1400,
+    /// 1,200-byte UDP datagrams received per second, sent with `UDP_SEGMENT` and received with
+    /// `UDP_GRO`, as QUIC does.
+    UdpGso,
     /// Round trips per second with 64-byte messages on one TCP connection.
     TcpRoundTrip,
     /// Round trips per second with 64-byte UDP datagrams.
@@ -93,6 +107,9 @@ impl Load {
         Self::Mix,
     ];
 
+    /// The loads that run by default in their batched form.
+    pub const BATCHED: [Self; 4] = [Self::Udp64, Self::Udp1400, Self::Tcp1, Self::UdpGso];
+
     /// Returns the name that appears in the benchmark's output.
     pub fn name(self) -> &'static str {
         match self {
@@ -101,6 +118,7 @@ impl Load {
             Self::BigTcp => "big-tcp",
             Self::Udp64 => "udp-64",
             Self::Udp1400 => "udp-1400",
+            Self::UdpGso => "udp-gso",
             Self::TcpRoundTrip => "tcp-round-trip",
             Self::UdpRoundTrip => "udp-round-trip",
             Self::Connections => "connections",
@@ -124,7 +142,24 @@ impl Load {
         })
     }
 
-    /// Runs the load for approximately `duration`.
+    /// Opens the sockets of the load's batched form. Returns `None` if the load has no such form.
+    pub fn open_batched(self, path: &LoadPath<'_>) -> Result<Option<Box<dyn BatchedLoad>>> {
+        let load: Box<dyn BatchedLoad> = match self {
+            Self::Tcp1 => Box::new(TcpLoad::open(path, 1)?),
+            Self::Tcp8 => Box::new(TcpLoad::open(path, 8)?),
+            Self::Udp64 => Box::new(UdpLoad::open(path, 64)?),
+            Self::Udp1400 => Box::new(UdpLoad::open(path, batched_udp::LARGE_PAYLOAD)?),
+            Self::UdpGso => Box::new(UdpLoad::open_gso(path)?),
+            Self::BigTcp
+            | Self::TcpRoundTrip
+            | Self::UdpRoundTrip
+            | Self::Connections
+            | Self::Mix => return Ok(None),
+        };
+        Ok(Some(load))
+    }
+
+    /// Runs the load for approximately `duration`. [`Self::UdpGso`] runs one batched round instead.
     pub fn run(self, path: &LoadPath<'_>, duration: Duration) -> Result<Measurement> {
         match self {
             Self::Tcp1 => bulk::run(path, 1, duration),
@@ -133,6 +168,7 @@ impl Load {
             Self::Udp64 => packets::run(path, 64, duration),
             // The payload is sized to fit the smallest MTU of all setups.
             Self::Udp1400 => packets::run(path, packets::LARGE_PAYLOAD, duration),
+            Self::UdpGso => UdpLoad::open_gso(path)?.run_round(),
             Self::TcpRoundTrip => round_trip::tcp(path, duration),
             Self::UdpRoundTrip => round_trip::udp(path, duration),
             Self::Connections => connections::run(path, duration),

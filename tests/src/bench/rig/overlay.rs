@@ -17,20 +17,20 @@ const UDP_OVERHEAD: u32 = 8;
 /// Builds two nodes with the agent's default settings and default number of SA lanes. The lease
 /// that lets the BPF programs cache flows is set never to expire, because no agent runs to renew
 /// it.
-pub(super) fn build(cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
+pub(super) fn build(cipher: Cipher, underlay: Family, wire_mtu: u32) -> Result<Lab> {
     let network = if cipher.is_encrypted() {
         NetworkSpec::encrypted(NETWORK, VNI)
     } else {
         NetworkSpec::plain(NETWORK, VNI)
     };
-    start(Lab::new(spec(network, wire_mtu))?, cipher)
+    start(Lab::new(spec(network, underlay, wire_mtu))?, cipher)
 }
 
 /// Like [`build`] with AES-GCM, but the nodes send ESP in UDP, with one source port per SA lane.
 pub(super) fn build_udp(wire_mtu: u32) -> Result<Lab> {
     let mtu = wire_mtu - ENCRYPTED_OVERHEAD - UDP_OVERHEAD;
     let network = NetworkSpec::encrypted(NETWORK, VNI).mtu(mtu);
-    let mut lab = Lab::new(spec(network, wire_mtu))?;
+    let mut lab = Lab::new(spec(network, Family::V4, wire_mtu))?;
     for node in &mut lab.nodes {
         node.desired.udp_port = Some(CONTROL_PORT);
         for peer in &mut node.desired.peers {
@@ -41,14 +41,19 @@ pub(super) fn build_udp(wire_mtu: u32) -> Result<Lab> {
     start(lab, Cipher::AesGcm)
 }
 
-fn spec(network: NetworkSpec, wire_mtu: u32) -> Spec {
+fn spec(network: NetworkSpec, underlay: Family, wire_mtu: u32) -> Spec {
+    let node = |container: &str| {
+        NodeSpec::new()
+            .family(underlay)
+            .container(container, &[NETWORK])
+    };
     let mut spec = Spec::new()
         .cabled()
         .lanes(RotationSettings::default().inbound_lanes(1))
         .mtu(wire_mtu)
         .network(network.only(Family::V4))
-        .node(NodeSpec::new().container("a", &[NETWORK]))
-        .node(NodeSpec::new().container("b", &[NETWORK]));
+        .node(node("a"))
+        .node(node("b"));
     spec.settings.clear();
     spec
 }
