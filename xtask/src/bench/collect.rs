@@ -13,7 +13,7 @@ use super::results::{BenchResults, BenchRun};
 use super::setting::Setting;
 use crate::vm::{self, Guest, Job, Stream};
 use crate::workspace::Workspace;
-use crate::{command, ui};
+use crate::{command, ipsec, ui};
 
 /// Timeout for one run of `overlay-bench`. A run normally takes minutes, so only a hung run reaches
 /// this limit.
@@ -35,7 +35,7 @@ impl Collector<'_> {
     /// repeatability, the instruction-counted settings run twice.
     pub fn run(&self, results: &mut BenchResults) {
         let (on_host, in_vm): (Vec<Setting>, Vec<Setting>) =
-            self.plan.settings.iter().partition(|s| s.runs_on_host());
+            self.plan.settings.iter().partition(|s| runs_on_host(**s));
         for setting in on_host {
             if let Err(error) = self.measure_setting_on_host(setting, results) {
                 record_failure(results, &setting, &error);
@@ -46,33 +46,34 @@ impl Collector<'_> {
                 record_failure(results, &detail.name(), &error);
             }
         }
-        let (counted, wall): (Vec<Setting>, Vec<Setting>) =
+        let (counted, native): (Vec<Setting>, Vec<Setting>) =
             in_vm.into_iter().partition(|s| s.is_counted());
         let (newest, counted): (Vec<Setting>, Vec<Setting>) =
             counted.into_iter().partition(|s| s.uses_newest_kernel());
-        let (repeat, default_kernel) = (self.plan.repeat, self.plan.kernel);
-        let passes: [(&[Setting], &[Detail], vm::Kernel, bool); 5] = [
-            (&counted, &self.plan.details, default_kernel, true),
-            (&newest, &[], vm::Kernel::Newest, true),
-            (
-                if repeat { &counted } else { &[] },
-                &[],
-                default_kernel,
-                true,
-            ),
-            (
-                if repeat { &newest } else { &[] },
-                &[],
-                vm::Kernel::Newest,
-                true,
-            ),
-            (&wall, &[], default_kernel, false),
+        let native_guest = vm::Options {
+            cpus: self.plan.cpus,
+            timeout: RUN_TIMEOUT,
+            ..vm::Options::user_mode(vm::Kernel::Native)
+        };
+        let [default_guest, newest_guest] =
+            [self.plan.kernel, vm::Kernel::Newest].map(|kernel| vm::Options {
+                icount: true,
+                timeout: RUN_TIMEOUT,
+                ..vm::Options::new(kernel)
+            });
+        let repeat = self.plan.repeat;
+        let passes: [(&[Setting], &[Detail], &vm::Options); 5] = [
+            (&native, &[], &native_guest),
+            (&counted, &self.plan.details, &default_guest),
+            (&newest, &[], &newest_guest),
+            (if repeat { &counted } else { &[] }, &[], &default_guest),
+            (if repeat { &newest } else { &[] }, &[], &newest_guest),
         ];
-        for (settings, details, kernel, icount) in passes {
+        for (settings, details, options) in passes {
             if settings.is_empty() && details.is_empty() {
                 continue;
             }
-            if let Err(error) = self.measure_in_guest(settings, details, kernel, icount, results) {
+            if let Err(error) = self.measure_in_guest(settings, details, options, results) {
                 record_failure(results, &"the VM", &error);
             }
         }
@@ -87,6 +88,7 @@ impl Collector<'_> {
             setting,
             kernel: output.kernel,
             command: display_command(&argv),
+            origin: None,
             samples: parse_json_lines(&output.stdout)?,
         });
         Ok(())
@@ -141,16 +143,10 @@ impl Collector<'_> {
         &self,
         settings: &[Setting],
         details: &[Detail],
-        kernel: vm::Kernel,
-        icount: bool,
+        options: &vm::Options,
         results: &mut BenchResults,
     ) -> Result<()> {
-        let options = vm::Options {
-            icount,
-            timeout: RUN_TIMEOUT,
-            ..vm::Options::new(kernel)
-        };
-        let mut guest = Guest::boot(self.workspace, &options)?;
+        let mut guest = Guest::boot(self.workspace, options)?;
         for &detail in details {
             let Some(arguments) = detail.counted_arguments() else {
                 continue;
@@ -182,6 +178,7 @@ impl Collector<'_> {
                         setting,
                         kernel: output.kernel,
                         command: display_command(&argv),
+                        origin: None,
                         samples: parse_json_lines(&output.stdout)?,
                     });
                 }
@@ -226,6 +223,8 @@ impl Collector<'_> {
             loads,
             competitors,
             rounds,
+            batched_rounds,
+            cpus,
             duration,
             counted_rounds,
             counted_duration,
@@ -248,7 +247,13 @@ impl Collector<'_> {
             "traffic".to_owned(),
             format!("--cipher={}", setting.cipher()),
         ];
-        argv.extend(timing);
+        if setting.is_batched() {
+            argv.push("--batched".to_owned());
+            argv.push(format!("--rounds={batched_rounds}"));
+            argv.push(format!("--cpus={cpus}"));
+        } else {
+            argv.extend(timing);
+        }
         if setting.wire_mtu() != 1500 {
             argv.push(format!("--wire-mtu={}", setting.wire_mtu()));
         }
@@ -258,6 +263,14 @@ impl Collector<'_> {
             }
         }
         argv
+    }
+}
+
+fn runs_on_host(setting: Setting) -> bool {
+    match setting {
+        Setting::PlainHere => true,
+        Setting::AesGcmNative => ipsec::is_supported(),
+        _ => false,
     }
 }
 

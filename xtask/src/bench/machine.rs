@@ -9,7 +9,7 @@ use crate::command;
 use crate::workspace::Workspace;
 
 /// The hardware, software versions and source revision that produced a set of benchmark results.
-#[derive(Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct MachineInfo {
     #[serde(rename = "processor")]
     pub cpu_model: String,

@@ -17,6 +17,7 @@ mod statistics;
 mod terminal;
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 
@@ -36,7 +37,8 @@ pub struct Arguments {
     #[arg(long)]
     quick: bool,
     /// Write the results to docs/development/benchmarks under this name. By default,
-    /// they are written to Cargo's target directory
+    /// they are written to Cargo's target directory. With --only and without --details,
+    /// the other results of that name are kept
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Run only these settings (default: all)
@@ -51,10 +53,13 @@ pub struct Arguments {
     /// Compare only these setups, named as in the result tables (for example ours,kernel)
     #[arg(long, value_delimiter = ',', value_name = "COMPETITOR")]
     competitors: Vec<String>,
-    /// Number of rounds for wall-clock measurements [default: 5]
+    /// Number of rounds for wall-clock measurements [default: 5, or 41 in aes-gcm-native]
     #[arg(long, value_name = "N")]
     rounds: Option<u32>,
-    /// Duration of each load in wall-clock measurements
+    /// Number of CPUs for aes-gcm-native
+    #[arg(long, default_value_t = 1, value_name = "N")]
+    cpus: u32,
+    /// Duration of each load in plain-here
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 1000)]
     duration: u64,
     /// Run the instruction-counted settings only once. By default, a second run
@@ -105,11 +110,17 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         ),
         None => (workspace.cache_dir().join("bench"), "latest"),
     };
+    let failures = results.failures.join("\n");
     if !results.runs.is_empty() || !results.reports.is_empty() {
+        let saved = directory.join(format!("{name}.json"));
+        let is_partial = !arguments.only.is_empty() && arguments.details.is_empty();
+        if arguments.name.is_some() && is_partial && saved.exists() {
+            results = load(&saved)?.updated_with(results);
+        }
         save(&results, &directory, name)?;
     }
-    if !results.failures.is_empty() {
-        bail!("some measurements failed:\n{}", results.failures.join("\n"));
+    if !failures.is_empty() {
+        bail!("some measurements failed:\n{failures}");
     }
     Ok(())
 }
@@ -122,6 +133,9 @@ pub struct BenchPlan {
     loads: Vec<String>,
     competitors: Vec<String>,
     rounds: u32,
+    batched_rounds: u32,
+    /// Number of CPUs for the batched loads.
+    cpus: u32,
     duration: u64,
     /// Number of rounds for instruction-counted settings. Few are needed, because instruction
     /// counts barely vary.
@@ -141,6 +155,7 @@ impl BenchPlan {
             loads,
             competitors,
             rounds,
+            cpus,
             duration,
             once,
             kernel,
@@ -160,7 +175,8 @@ impl BenchPlan {
                 Vec::new()
             } else if only.is_empty() {
                 let all = Setting::ALL.into_iter();
-                let is_slow = |it: &Setting| *it == Setting::AesGcmWall || it.uses_newest_kernel();
+                let is_slow =
+                    |it: &Setting| *it == Setting::AesGcmNative || it.uses_newest_kernel();
                 all.filter(|setting| !(*quick && is_slow(setting)))
                     .collect()
             } else {
@@ -173,6 +189,8 @@ impl BenchPlan {
                 competitors.clone()
             },
             rounds: rounds.unwrap_or(if *quick { 1 } else { 5 }),
+            batched_rounds: rounds.unwrap_or(if *quick { 1 } else { 41 }),
+            cpus: *cpus,
             duration: *duration,
             counted_rounds: 1,
             counted_duration: if *quick { 30 } else { 100 },
@@ -189,8 +207,19 @@ fn command_line() -> String {
     format!("cargo xtask {}", argv.join(" "))
 }
 
+/// Reads the JSON file that [`save`] wrote.
+fn load(path: &Path) -> Result<BenchResults> {
+    let json = fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
+    serde_json::from_slice(&json).with_context(|| {
+        format!(
+            "failed to parse {}: delete it, or choose another --name",
+            path.display()
+        )
+    })
+}
+
 /// Writes the results to `directory` as a JSON file, a Markdown page and SVG plots.
-fn save(results: &BenchResults, directory: &std::path::Path, name: &str) -> Result<()> {
+fn save(results: &BenchResults, directory: &Path, name: &str) -> Result<()> {
     fs::create_dir_all(directory)
         .with_context(|| format!("failed to create {}", directory.display()))?;
     let write = |file: String, text: String| {

@@ -27,13 +27,21 @@ struct Comparison {
 }
 
 /// The name of this project's default setup.
-const OURS: &str = "ours";
+pub const OURS: &str = "ours";
 
 impl Comparison {
     /// Changes the comparison to use this project's result with ESP in UDP.
     const fn in_udp(self) -> Self {
         Self {
             subject: "ours-udp",
+            ..self
+        }
+    }
+
+    /// Changes the comparison to use this project's result over an IPv6 underlay.
+    const fn over_ipv6(self) -> Self {
+        Self {
+            subject: "ours-ipv6",
             ..self
         }
     }
@@ -72,9 +80,17 @@ const fn comparison(
 }
 
 use Metric::{Rate, Time};
-use Setting::{AesGcmNewest, BridgeNewest, NullNewest, PlainNewest};
+use Setting::{AesGcmNative, AesGcmNewest, BridgeNewest, NullNewest, PlainNewest};
 
 const COMPARISONS: &[Comparison] = &[
+    comparison(AesGcmNative, "udp-64", Rate, "docker"),
+    comparison(AesGcmNative, "udp-64", Rate, "kernel-plain"),
+    comparison(AesGcmNative, "tcp-1", Rate, "docker"),
+    comparison(AesGcmNative, "tcp-1", Rate, "wireguard-routed"),
+    comparison(AesGcmNative, "udp-gso", Rate, "docker"),
+    comparison(AesGcmNative, "udp-64", Rate, OURS).in_udp(),
+    comparison(AesGcmNative, "tcp-1", Rate, OURS).in_udp(),
+    comparison(AesGcmNative, "tcp-1", Rate, OURS).over_ipv6(),
     comparison(AesGcmNewest, "udp-64", Rate, "docker"),
     comparison(AesGcmNewest, "udp-64", Rate, "kernel"),
     comparison(AesGcmNewest, "tcp-1", Rate, "docker"),
@@ -112,7 +128,16 @@ pub fn compute(results: &BenchResults) -> Vec<LabelledRatio> {
             let runs = [comparison.setting, comparison.against_setting]
                 .map(|setting| results.first_run(setting));
             let competitors = [comparison.subject, comparison.against];
-            let ratio = ratio(runs, comparison.load, comparison.metric, competitors)?;
+            let ratio = if comparison.setting.is_batched() {
+                let [_, median, _] = runs[0]?.round_ratios(
+                    comparison.load,
+                    comparison.subject,
+                    comparison.against,
+                )?;
+                median
+            } else {
+                ratio(runs, comparison.load, comparison.metric, competitors)?
+            };
             let subject = match comparison.subject {
                 OURS => String::new(),
                 other => format!("{other} "),

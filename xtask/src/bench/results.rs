@@ -30,6 +30,9 @@ pub struct BenchRun {
     pub kernel: String,
     /// The `overlay-bench` command line that produced the samples.
     pub command: String,
+    /// The command, time, commit and machine of a run that was added to existing results.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
     pub samples: Vec<Sample>,
 }
 
@@ -55,6 +58,28 @@ impl BenchResults {
             notes: Vec::new(),
             failures: Vec::new(),
         }
+    }
+
+    /// Replaces the runs and notes of the settings that `newer` measured, and keeps the others.
+    pub fn updated_with(mut self, newer: Self) -> Self {
+        for setting in newer.settings() {
+            let prefix = format!("{setting}: ");
+            self.runs.retain(|run| run.setting != setting);
+            self.notes.retain(|note| !note.starts_with(&prefix));
+            self.failures.retain(|line| !line.starts_with(&prefix));
+            let notes = newer.notes.iter().filter(|note| note.starts_with(&prefix));
+            self.notes.extend(notes.cloned());
+        }
+        let machine = &newer.machine;
+        let origin = format!(
+            "`{}` at {} UTC from commit {} ({}, load average {})",
+            newer.command, machine.date, machine.commit, machine.cpu_model, machine.load_average
+        );
+        self.runs.extend(newer.runs.into_iter().map(|run| BenchRun {
+            origin: Some(origin.clone()),
+            ..run
+        }));
+        self
     }
 
     /// Returns the settings that have at least one run.
@@ -94,6 +119,15 @@ impl BenchRun {
         )
     }
 
+    /// Divides the rate of `subject` by the rate of `against` in each round. Returns the lower
+    /// quartile, the median and the upper quartile of these ratios.
+    pub fn round_ratios(&self, load: &str, subject: &str, against: &str) -> Option<[f64; 3]> {
+        let rounds = self
+            .samples_for(load, subject)
+            .zip(self.samples_for(load, against));
+        statistics::quartiles(rounds.map(|(ours, theirs)| ours.value / theirs.value))
+    }
+
     /// Returns the median and spread of the secondary metric `name`, such as `p50_us`.
     pub fn detail_summary(
         &self,
@@ -120,4 +154,73 @@ fn unique_in_order<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
         }
     }
     seen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(setting: Setting, rounds: &[[f64; 2]]) -> BenchRun {
+        let mut samples = Vec::new();
+        for (round, values) in (0..).zip(rounds) {
+            for (competitor, &value) in ["ours", "docker"].into_iter().zip(values) {
+                samples.push(Sample {
+                    cipher: setting.cipher().to_owned(),
+                    competitor: competitor.to_owned(),
+                    load: "tcp-1".to_owned(),
+                    round,
+                    value,
+                    details: BTreeMap::new(),
+                });
+            }
+        }
+        BenchRun {
+            setting,
+            kernel: String::new(),
+            command: String::new(),
+            origin: None,
+            samples,
+        }
+    }
+
+    #[test]
+    fn round_ratios_compare_samples_of_the_same_round() {
+        let rounds = [
+            [2.0, 1.0],
+            [30.0, 10.0],
+            [4.0, 4.0],
+            [8.0, 2.0],
+            [15.0, 3.0],
+        ];
+        let run = run(Setting::AesGcmNative, &rounds);
+        assert_eq!(
+            run.round_ratios("tcp-1", "ours", "docker"),
+            Some([2.0, 3.0, 4.0])
+        );
+        assert_eq!(run.round_ratios("tcp-1", "ours", "kernel"), None);
+    }
+
+    #[test]
+    fn update_replaces_only_the_measured_settings() {
+        let results = |label: &str, settings: &[Setting]| {
+            let mut results = BenchResults::new(MachineInfo::default(), label.to_owned());
+            for &setting in settings {
+                results.runs.push(run(setting, &[]));
+                results.notes.push(format!("{setting}: {label}"));
+            }
+            results
+        };
+        let updated = results("old", &[Setting::AesGcmNative, Setting::PlainHere])
+            .updated_with(results("new", &[Setting::AesGcmNative]));
+        let runs: Vec<_> = updated
+            .runs
+            .iter()
+            .map(|run| (run.setting, run.origin.is_some()))
+            .collect();
+        assert_eq!(
+            runs,
+            [(Setting::PlainHere, false), (Setting::AesGcmNative, true)]
+        );
+        assert_eq!(updated.notes, ["plain-here: old", "aes-gcm-native: new"]);
+    }
 }

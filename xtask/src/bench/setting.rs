@@ -18,6 +18,11 @@ use std::fmt;
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Setting {
+    /// AES-256-GCM and WireGuard on a real CPU, in wall-clock time. Uses the host's kernel if that
+    /// has ESP, and otherwise user-mode Linux
+    #[value(alias = "aes-gcm-wall")]
+    #[serde(alias = "aes-gcm-wall")]
+    AesGcmNative,
     /// Unencrypted network on the host's kernel, in wall-clock time
     PlainHere,
     /// Unencrypted network in a VM, in counted instructions
@@ -36,8 +41,6 @@ pub enum Setting {
     AesGcmCounted,
     /// Like aes-gcm-counted, on Debian's newest kernel
     AesGcmNewest,
-    /// AES-256-GCM and WireGuard in an emulated VM, in wall-clock time
-    AesGcmWall,
     /// Same-host traffic, egress and a published port against Docker's bridge network, on
     /// Debian's newest kernel, in counted instructions. Ignores --loads and --competitors
     BridgeNewest,
@@ -45,6 +48,7 @@ pub enum Setting {
 
 impl Setting {
     pub const ALL: [Self; 11] = [
+        Self::AesGcmNative,
         Self::PlainHere,
         Self::PlainCounted,
         Self::NullCounted,
@@ -54,7 +58,6 @@ impl Setting {
         Self::NullJumbo,
         Self::AesGcmCounted,
         Self::AesGcmNewest,
-        Self::AesGcmWall,
         Self::BridgeNewest,
     ];
 
@@ -70,7 +73,7 @@ impl Setting {
             Self::NullJumbo => "null-jumbo",
             Self::AesGcmCounted => "aes-gcm-counted",
             Self::AesGcmNewest => "aes-gcm-newest",
-            Self::AesGcmWall => "aes-gcm-wall",
+            Self::AesGcmNative => "aes-gcm-native",
             Self::BridgeNewest => "bridge-newest",
         }
     }
@@ -87,7 +90,7 @@ impl Setting {
             Self::NullJumbo => "ESP with the null cipher, underlay MTU 9000, counted instructions",
             Self::AesGcmCounted => "Encrypted with AES-256-GCM, counted instructions",
             Self::AesGcmNewest => "Encrypted with AES-256-GCM, newest kernel, counted instructions",
-            Self::AesGcmWall => "Encrypted with AES-256-GCM, wall-clock time in an emulator",
+            Self::AesGcmNative => "Encrypted with AES-256-GCM, wall-clock time",
             Self::BridgeNewest => "Paths without a tunnel, newest kernel, counted instructions",
         }
     }
@@ -101,13 +104,13 @@ impl Setting {
             | Self::PlainJumbo
             | Self::BridgeNewest => "plain",
             Self::NullCounted | Self::NullNewest | Self::NullJumbo => "null",
-            Self::AesGcmCounted | Self::AesGcmNewest | Self::AesGcmWall => "aes-gcm",
+            Self::AesGcmCounted | Self::AesGcmNewest | Self::AesGcmNative => "aes-gcm",
         }
     }
 
     /// Whether the setting runs in a VM whose clock is derived from the instruction count.
     pub fn is_counted(self) -> bool {
-        !matches!(self, Self::PlainHere | Self::AesGcmWall)
+        !matches!(self, Self::PlainHere | Self::AesGcmNative)
     }
 
     pub fn uses_newest_kernel(self) -> bool {
@@ -133,8 +136,10 @@ impl Setting {
         }
     }
 
-    pub fn runs_on_host(self) -> bool {
-        self == Self::PlainHere
+    /// Whether the setting runs many short rounds of the batched loads. Its ratios compare the
+    /// samples of the same round, which cancels slow changes in the machine's speed.
+    pub fn is_batched(self) -> bool {
+        self == Self::AesGcmNative
     }
 }
 

@@ -29,6 +29,15 @@ pub fn summarize(values: impl Iterator<Item = f64>) -> Option<SampleSummary> {
     })
 }
 
+/// Returns the lower quartile, the median and the upper quartile, or `None` if `values` is empty.
+pub fn quartiles(values: impl Iterator<Item = f64>) -> Option<[f64; 3]> {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    let median = summarize(values.iter().copied())?.median;
+    let outer = values.len() / 4;
+    Some([values[outer], median, values[values.len() - 1 - outer]])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

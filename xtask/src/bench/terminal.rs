@@ -1,7 +1,7 @@
 //! Renders benchmark results as plain text for the terminal.
 
 use super::compare::{self, TOLERANCE};
-use super::ratios::{self, LabelledRatio};
+use super::ratios::{self, LabelledRatio, OURS};
 use super::results::{BenchResults, BenchRun};
 use crate::table;
 
@@ -41,9 +41,11 @@ pub fn render(results: &BenchResults) -> String {
 }
 
 /// Builds a table with one row per load and metric, and one column per competitor. A cell holds the
-/// median, and for rates also the spread if it is at least 0.1 %.
+/// median, and for rates also the spread if it is at least 0.1 %. A batched setting shows the
+/// median and the quartiles of its ratios instead of the spread.
 pub fn rows(run: &BenchRun) -> Vec<Vec<String>> {
     let competitors = run.competitors();
+    let is_batched = run.setting.is_batched();
     let mut rows = vec![
         std::iter::once("load")
             .chain(competitors.iter().copied())
@@ -62,16 +64,25 @@ pub fn rows(run: &BenchRun) -> Vec<Vec<String>> {
         rows.extend(row(format!("{load}, {unit}"), &|competitor| {
             let summary = run.summary(load, competitor)?;
             let median = format_number(summary.median / scale);
-            Some(if summary.spread >= 0.001 {
+            Some(if summary.spread >= 0.001 && !is_batched {
                 format!("{median} ±{:.1}%", summary.spread * 50.0)
             } else {
                 median
             })
         }));
+        rows.extend(row(
+            "  ours ÷ column (quartiles)".to_owned(),
+            &|competitor| {
+                let [low, median, high] = run.round_ratios(load, OURS, competitor)?;
+                (is_batched && competitor != OURS)
+                    .then(|| format!("{median:.2} ({low:.2}–{high:.2})"))
+            },
+        ));
         for (name, title, scale) in [
             ("p50_us", "p50, µs", 1.0),
             ("p99_us", "p99, µs", 1.0),
             ("lost_percent", "lost, %", 1.0),
+            ("gro_segments", "datagrams per message", 1.0),
             ("stream_bit_per_s", "stream, Mbit/s", 1e6),
             ("connections_per_s", "connections/s", 1.0),
         ] {
@@ -89,7 +100,7 @@ pub fn rows(run: &BenchRun) -> Vec<Vec<String>> {
 pub fn unit(load: &str) -> (&'static str, f64) {
     match load.split_once('/').map_or(load, |(_, load)| load) {
         "tcp-1" | "tcp-8" | "big-tcp" => ("Mbit/s", 1e6),
-        "udp-64" | "udp-1400" => ("kpacket/s", 1e3),
+        "udp-64" | "udp-1400" | "udp-gso" => ("kpacket/s", 1e3),
         "connections" => ("1/s", 1.0),
         _ => ("round trips/s", 1.0),
     }
