@@ -7,11 +7,11 @@ use futures_util::FutureExt as _;
 use h2::client::SendRequest;
 use overlay_cluster::replicated::store::EtcdLocation;
 use overlay_protocols::etcd::EtcdError;
+use overlay_transport::control::socket::tcp_socket;
 use rustls::{ClientConfig, pki_types::ServerName};
-use socket2::SockRef;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite},
-    net::{TcpSocket, TcpStream, lookup_host},
+    net::{TcpStream, lookup_host},
     sync::watch,
     task::AbortHandle,
     time::timeout,
@@ -148,13 +148,7 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, Failure> {
 }
 
 async fn connect_socket(address: SocketAddr) -> io::Result<TcpStream> {
-    /// Segments of this size fit the minimum IPv6 MTU, so the connection needs no ICMP errors.
-    const MSS: u32 = 1280 - 40 - 20;
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    SockRef::from(&socket).set_tcp_mss(MSS)?;
+    let socket = tcp_socket(address)?;
     socket.set_nodelay(true)?;
     socket.connect(address).await
 }

@@ -1,5 +1,5 @@
-//! Creates the TCP sockets of the control channel, whose segments fit any path without the help of
-//! ICMP errors.
+//! Creates the TCP sockets of the control channel and the etcd client. Their segments fit any path
+//! without the help of ICMP errors.
 
 use std::{io, net::SocketAddr};
 
