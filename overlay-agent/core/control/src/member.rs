@@ -107,6 +107,37 @@ impl ControlMessage for MemberRequest {
             _ => Ok(()),
         }
     }
+
+    fn accepts_response(&self, kind: u8) -> bool {
+        let expected = match self {
+            Self::PullView { .. } | Self::WatchView { .. } => ResponseKind::View,
+            Self::PullSecrets { .. } => ResponseKind::Secrets,
+            Self::Renew { .. } => ResponseKind::Renewed,
+            Self::Acknowledge(_)
+            | Self::ReportDigest(_)
+            | Self::ReleaseAddress(_)
+            | Self::Prove(_) => ResponseKind::Accepted,
+            Self::Sync(_) => ResponseKind::Sync,
+            Self::Propose { .. } => ResponseKind::Outcome,
+            Self::Overview(_) => ResponseKind::Overview,
+            Self::PullSharedSecrets => ResponseKind::SharedSecrets,
+        };
+        kind == expected as u8 || kind == ResponseKind::Rejected as u8
+    }
+}
+
+/// The kind byte of each variant of [`MemberResponse`], in the same order.
+#[derive(Clone, Copy)]
+enum ResponseKind {
+    View,
+    Secrets,
+    Renewed,
+    Accepted,
+    Sync,
+    Outcome,
+    Rejected,
+    Overview,
+    SharedSecrets,
 }
 
 /// The response to a [`MemberRequest`].

@@ -33,6 +33,13 @@ pub trait ControlMessage: Serialize + DeserializeOwned {
     fn validate(&self) -> Result<(), &'static str> {
         Ok(())
     }
+
+    /// Whether a message of this `kind` can be the response to this request. A client rejects other
+    /// kinds before it reads them, so that their size limits do not apply to this request.
+    fn accepts_response(&self, kind: u8) -> bool {
+        let _ = kind;
+        true
+    }
 }
 
 /// An error from encoding or decoding a control message.

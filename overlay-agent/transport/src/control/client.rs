@@ -668,13 +668,20 @@ where
     Q: overlay_control::message::ControlMessage,
     A: overlay_control::message::ControlMessage,
 {
+    let transfer = limits.transfer;
     let exchange = async {
-        match frame::send(stream, request, limits.transfer).await {
-            Ok(()) => frame::receive(stream, limits.response_timeout, limits.transfer).await,
+        match frame::send(stream, request, transfer).await {
+            Ok(()) => {
+                let is_expected = |kind: u8| request.accepts_response(kind);
+                frame::receive_expected(stream, limits.response_timeout, transfer, is_expected)
+                    .await
+            }
             // A server that rejects the client may close the connection before the whole request is
             // written. Its TLS alert was sent before the close and can still be read.
             Err(FrameError::Io(broken)) => {
-                match frame::receive::<A>(stream, ALERT_READ_TIMEOUT, limits.transfer).await {
+                match frame::receive_expected::<A>(stream, ALERT_READ_TIMEOUT, transfer, |_| false)
+                    .await
+                {
                     Err(FrameError::Io(error)) if received_alert(&error).is_some() => {
                         Err(error.into())
                     }

@@ -37,6 +37,9 @@ pub enum FrameError {
         /// The announced length in bytes.
         len: usize,
     },
+    /// The kind of a response does not match the request.
+    #[error("the response has the message type {kind}, which does not match the request")]
+    UnexpectedKind { kind: u8 },
     /// No message started to arrive within the idle timeout.
     #[error("the peer sent nothing for {0:?}")]
     IdleTimeout(Duration),
@@ -85,6 +88,16 @@ pub async fn receive<M: ControlMessage>(
     idle: Duration,
     transfer: TransferTimeout,
 ) -> Result<Option<M>, FrameError> {
+    receive_expected(stream, idle, transfer, |_| true).await
+}
+
+/// Like [`receive`], but fails before it reads the body unless `is_expected` accepts the kind byte.
+pub async fn receive_expected<M: ControlMessage>(
+    stream: &mut (impl AsyncRead + Unpin),
+    idle: Duration,
+    transfer: TransferTimeout,
+    is_expected: impl FnOnce(u8) -> bool,
+) -> Result<Option<M>, FrameError> {
     let mut header = [0; LENGTH_PREFIX_LEN];
     let first = timeout(idle, stream.read(&mut header[..1]))
         .await
@@ -112,6 +125,10 @@ pub async fn receive<M: ControlMessage>(
         .await
         .map_err(slow(transfer.base))??;
     let limit = message::max_len::<M>(head)?;
+    let [_version, kind] = head;
+    if !is_expected(kind) {
+        return Err(FrameError::UnexpectedKind { kind });
+    }
     if len > limit {
         return Err(MessageError::TooLong {
             what: M::NAME,

@@ -40,7 +40,7 @@ use overlay_cluster::{
 };
 use overlay_control::{
     join::{JoinAdmissionError, JoinParams},
-    member::{CommandProposalError, MemberRequestError},
+    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
     permission::PermissionError,
 };
 use overlay_gossip::anti_entropy::SyncError;
@@ -57,7 +57,8 @@ use tokio::{
 };
 
 use super::{
-    client::{ClientError, ControlClient, join},
+    client::{ClientError, ControlClient, exchange, join},
+    frame::FrameError,
     limits::{ClientLimits, ServerLimits, TransferTimeout},
     request_handler::{ControlBackend, LONG_POLL_TIMEOUT, RequestHandler},
     server::ControlServer,
@@ -655,4 +656,27 @@ async fn member_connects_despite_the_dead_connections_of_two_earlier_addresses()
         open.push(connection);
     }
     assert!(open.iter().all(|it| it.is_usable()));
+}
+
+#[tokio::test]
+async fn view_is_rejected_before_its_body_unless_it_was_requested() {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    for (request, expected) in [
+        (MemberRequest::Overview(Vec::new()), true),
+        (MemberRequest::Sync(Vec::new()), true),
+        (MemberRequest::PullSharedSecrets, true),
+        (MemberRequest::PullView { have: None }, false),
+    ] {
+        let (mut near, mut far) = tokio::io::duplex(64);
+        // The header announces a view of 64 MiB, and the stream then ends.
+        far.write_all(&[4, 0, 0, 0, 1, 0]).await.expect("writes");
+        far.shutdown().await.expect("shuts down");
+        let response: Result<MemberResponse, _> =
+            exchange(&mut near, &request, address, client_limits()).await;
+        let Err(ClientError::Frame { error, .. }) = response else {
+            panic!("{response:?}")
+        };
+        let is_rejected = matches!(error, FrameError::UnexpectedKind { kind: 0 });
+        assert_eq!(is_rejected, expected, "{request:?}: {error}");
+    }
 }
