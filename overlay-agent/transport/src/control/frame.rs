@@ -19,6 +19,9 @@ use super::limits::TransferTimeout;
 /// Size of the length prefix in bytes.
 pub const LENGTH_PREFIX_LEN: usize = 4;
 
+/// Maximum length of a TLS record's plaintext in bytes (RFC 8446 section 5.1).
+const MAX_RECORD_LEN: usize = 1 << 14;
+
 /// Maximum number of bytes allocated for a message before its body arrives. Every message that can
 /// contain secrets fits, so no reallocation leaves copies of secrets in freed memory.
 pub const MAX_PREALLOCATION: usize = 512 * 1024;
@@ -69,9 +72,12 @@ pub async fn send_encoded<M: ControlMessage>(
         limit: u32::MAX as usize,
     })?;
     let time = transfer.for_len(body.len());
+    // Each write becomes a TLS record, a system call and a packet, so the prefix is not sent alone.
+    let (first, rest) = body.split_at(body.len().min(MAX_RECORD_LEN - LENGTH_PREFIX_LEN));
+    let start = Zeroizing::new([len.to_be_bytes().as_slice(), first].concat());
     timeout(time, async {
-        stream.write_all(&len.to_be_bytes()).await?;
-        stream.write_all(body).await?;
+        stream.write_all(&start).await?;
+        stream.write_all(rest).await?;
         stream.flush().await
     })
     .await
@@ -164,6 +170,11 @@ async fn read_until_len(
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        pin::Pin,
+        task::{Context, Poll},
+    };
+
     use overlay_control::{
         member::{MemberRequest, MemberResponse},
         renew::RenewRequest,
@@ -291,5 +302,35 @@ mod tests {
             sent,
             Err(FrameError::Message(MessageError::TooLong { .. }))
         ));
+    }
+
+    /// Records the length of each write.
+    struct Writes(Vec<usize>);
+
+    impl AsyncWrite for Writes {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.0.push(bytes.len());
+            Poll::Ready(Ok(bytes.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    #[tokio::test]
+    async fn short_control_message_is_sent_with_one_write() {
+        let mut writes = Writes(Vec::new());
+        let sent = send(&mut writes, &MemberResponse::Accepted, TRANSFER).await;
+        sent.expect("send succeeds");
+        assert_eq!(writes.0, [LENGTH_PREFIX_LEN + HEADER_LEN]);
     }
 }
