@@ -34,6 +34,9 @@ pub struct ViewSigner {
     branches: VecDeque<(u64, BranchId)>,
     /// The signed epochs at `position`, once an update has needed them.
     epochs: Option<Row>,
+    /// The last receipt at `position`, with its fields `base` and `outdated`. All nodes with a current
+    /// view get the same one.
+    receipt: Option<((Option<Position>, bool), Row)>,
     /// The list from which `notices` was built.
     evicted: SharedMap<NodeId, EvictedNode>,
     notices: BTreeMap<NodeId, (RowKey, Row)>,
@@ -47,6 +50,7 @@ impl ViewSigner {
             position: None,
             branches: VecDeque::new(),
             epochs: None,
+            receipt: None,
             evicted: SharedMap::new(),
             notices: BTreeMap::new(),
         }
@@ -65,11 +69,7 @@ impl ViewSigner {
         }
         self.update_position(log);
         self.update_notices(log);
-        let receipt = view_row(&Receipt {
-            position: self.position.clone(),
-            base: have.and_then(|it| log.position_at(it, &self.branches)),
-            outdated: log.outdated().is_some(),
-        });
+        let receipt = self.receipt_row(log, have);
         match update {
             ViewUpdate::Full(view) => {
                 view.rows.insert(receipt_key(), receipt);
@@ -98,9 +98,25 @@ impl ViewSigner {
         if signed.is_none_or(|it| it.version != log.version() || it.time != Some(log.time())) {
             self.branches = log.branches();
             self.epochs = None;
+            self.receipt = None;
             let position = log.position_at(log.version(), &self.branches);
             self.position = position.map(|it| Signed::new(log.id(), it, &self.key));
         }
+    }
+
+    fn receipt_row(&mut self, log: &ClusterState, have: Option<ViewVersion>) -> Row {
+        let base = have.and_then(|it| log.position_at(it, &self.branches));
+        let outdated = log.outdated().is_some();
+        self.receipt.take_if(|it| it.0 != (base, outdated));
+        let (_, row) = self.receipt.get_or_insert_with(|| {
+            let receipt = Receipt {
+                position: self.position.clone(),
+                base,
+                outdated,
+            };
+            ((base, outdated), view_row(&receipt))
+        });
+        row.clone()
     }
 
     fn epochs_row(&mut self, log: &ClusterState) -> Row {

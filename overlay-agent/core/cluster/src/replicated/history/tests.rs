@@ -347,3 +347,18 @@ fn worker_cannot_sign_epochs() {
         assert_eq!(signed.verify_in_view(&view).is_some(), is_valid);
     }
 }
+
+#[test]
+fn signer_reuses_a_receipt_only_for_the_same_two_positions() {
+    let (mut manager, mut signer) = (Manager::new(), ViewSigner::new(key(1)));
+    let first = Some(manager.log().version());
+    for _ in 0..2 {
+        manager.change(3, 0);
+        let current = Some(manager.log().version());
+        for have in [first, current, current, None, first] {
+            let mut update = manager.log().view_update(&node(2), have).unwrap();
+            signer.sign(manager.log(), &node(2), have, &mut update);
+            assert_eq!(update, manager.update(have));
+        }
+    }
+}
