@@ -28,7 +28,7 @@ use overlay_control::{
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, REMEDY};
 use overlay_transport::control::{
     client::{ClientError, ControlClient, ControlConnection},
-    request_handler::{LONG_POLL_TIMEOUT, RequestHandler},
+    request_handler::{LONG_POLL_MARGIN, LONG_POLL_TIMEOUT, RequestHandler},
 };
 use parking_lot::Mutex;
 use rustls::AlertDescription;
@@ -45,8 +45,6 @@ const MAX_CONCURRENT_REQUESTS: usize = 4;
 const MAX_IDLE_CONNECTIONS: usize = 3;
 /// Time for which an idle connection is kept. It is shorter than the server's idle timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that the client waits for a long poll in addition to the server's [`LONG_POLL_TIMEOUT`].
-const LONG_POLL_MARGIN: Duration = Duration::from_secs(4);
 /// Time after which [`Upstream::pull_view_from_remote`] also sends its request to the next manager.
 const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for a request to the manager on this host.

@@ -1,5 +1,7 @@
 //! Delays the responses to long polls as [`ResponsePacer`] decides, unless a response reports an
 //! eviction. A node keeps exchanging traffic with an evicted node until that response arrives.
+//!
+//! The pacer also groups the timeouts of long polls, so that an idle manager rarely wakes up.
 
 use std::time::{Duration, Instant};
 
@@ -7,6 +9,9 @@ use overlay_cluster::replicated::view::ViewVersion;
 use overlay_control::pacing::ResponsePacer;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
+
+/// Long polls time out only at multiples of this interval.
+const TIMEOUT_GRANULARITY: Duration = Duration::from_millis(250);
 
 pub struct PollPacer {
     pacer: Mutex<ResponsePacer>,
@@ -55,6 +60,13 @@ impl PollPacer {
         drop(timeout(delay, evictions.wait_for(lacks_eviction)).await);
     }
 
+    /// Returns the last shared timeout that is not after `latest`.
+    pub fn shared_deadline(&self, latest: Instant) -> Instant {
+        let elapsed = latest.duration_since(self.started);
+        let steps = elapsed.as_millis() / TIMEOUT_GRANULARITY.as_millis();
+        u32::try_from(steps).map_or(latest, |steps| self.started + TIMEOUT_GRANULARITY * steps)
+    }
+
     fn reserve(&self, now: Duration) -> Duration {
         let mut pacer = self.pacer.lock();
         pacer.reserve(now)
@@ -88,5 +100,13 @@ mod tests {
 
         pacer.observe_evictions(1, version(8));
         assert!(pacer.wait_for_turn(version(7)).now_or_never().is_none());
+    }
+
+    #[test]
+    fn long_polls_share_deadlines_and_never_wait_longer() {
+        let pacer = PollPacer::default();
+        let at = |millis| pacer.started + Duration::from_millis(millis);
+        let deadlines = [5000, 5001, 5249, 5250].map(|it| pacer.shared_deadline(at(it)));
+        assert_eq!(deadlines, [5000, 5000, 5000, 5250].map(at));
     }
 }

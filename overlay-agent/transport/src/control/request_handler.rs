@@ -39,7 +39,7 @@ use overlay_node::kubernetes::admission::JoinSource;
 use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{sleep, timeout, timeout_at},
 };
 
 use super::{
@@ -52,9 +52,11 @@ use super::{
 /// How long a follower waits for a newly joined node to appear in its copy of the cluster state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a `WatchView` request waits for a change before it returns an empty update. Must be
-/// less than [`super::limits::ServerLimits::handler_timeout`].
+/// The longest time that a `WatchView` request waits for a change before it returns an empty update.
+/// Must be less than [`super::limits::ServerLimits::handler_timeout`].
 pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that the client waits for a long poll in addition to the server's [`LONG_POLL_TIMEOUT`].
+pub const LONG_POLL_MARGIN: Duration = Duration::from_secs(4);
 
 /// How often a long poll re-reads the cluster state without a change notification. A node that has
 /// been demoted from manager sends no notifications.
@@ -382,17 +384,19 @@ impl RequestHandler {
     async fn watch_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let mut changes = self.backend.changes();
         let members = self.decide(|handler| handler.log.map_or(0, |log| log.member_list().len()));
-        let interval = match members > MAX_MEMBERS_FOR_LOG_POLL {
-            true => LONG_POLL_TIMEOUT * 2,
-            false => LOG_POLL_INTERVAL,
-        };
+        let polls_log = members <= MAX_MEMBERS_FOR_LOG_POLL;
         let changed = async {
             changes.mark_unchanged();
             while self.must_wait(caller, have) {
-                match timeout(interval, changes.changed()).await {
-                    Ok(Err(_)) => return,
-                    Ok(Ok(())) => sleep(WATCH_DEBOUNCE).await,
-                    Err(_) => {}
+                let notified = tokio::select! {
+                    biased;
+                    result = changes.changed() => Some(result),
+                    () = sleep(LOG_POLL_INTERVAL), if polls_log => None,
+                };
+                match notified {
+                    Some(Err(_)) => return,
+                    Some(Ok(())) => sleep(WATCH_DEBOUNCE).await,
+                    None => {}
                 }
                 changes.mark_unchanged();
             }
@@ -402,7 +406,10 @@ impl RequestHandler {
                 self.pacer.wait_for_turn(have).await;
             }
         };
-        let is_unchanged = timeout(LONG_POLL_TIMEOUT, changed).await.is_err();
+        let deadline = self
+            .pacer
+            .shared_deadline(Instant::now() + LONG_POLL_TIMEOUT);
+        let is_unchanged = timeout_at(deadline.into(), changed).await.is_err();
         let request = MemberRequest::WatchView { have };
         if is_unchanged
             && self.must_wait(caller, have)
@@ -476,11 +483,13 @@ impl RequestHandler {
         let result = match self.decide_request(caller, request) {
             RequestDecision::Respond(response) => Ok(response),
             RequestDecision::Wait(have) => Ok(self.watch_view(caller, have).await),
-            RequestDecision::Propose { command, forwarded } => self
-                .propose(*command, forwarded)
-                .await
-                .map(|outcome| MemberResponse::Outcome(Box::new(outcome)))
-                .map_err(MemberRequestError::Proposal),
+            // Without the box, every long poll would reserve the memory for a connection to the leader.
+            RequestDecision::Propose { command, forwarded } => {
+                Box::pin(self.propose(*command, forwarded))
+                    .await
+                    .map(|outcome| MemberResponse::Outcome(Box::new(outcome)))
+                    .map_err(MemberRequestError::Proposal)
+            }
             RequestDecision::Examine(evidence) => self
                 .backend
                 .handle_evidence(caller.node, evidence)

@@ -202,10 +202,12 @@ impl ControlServer {
         let _ = stream.set_nodelay(true);
         keepalive::enable(&stream);
         let limit = self.limits.handshake_timeout;
+        // The handshake's future holds several copies of the TLS state. The box frees that memory
+        // before the connection becomes idle.
         let (service, mut stream) = tokio::select! {
             biased;
             () = wait_for_stop(stop.clone()) => return Ok(()),
-            result = timeout(limit, self.handshake(stream)) => {
+            result = timeout(limit, Box::pin(self.handshake(stream))) => {
                 result.map_err(|_| ConnectionError::HandshakeTimeout(limit))??
             }
         };

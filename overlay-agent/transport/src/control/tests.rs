@@ -39,6 +39,7 @@ use overlay_cluster::{
     },
 };
 use overlay_control::{
+    handler::Caller,
     join::{JoinAdmissionError, JoinParams},
     member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
     permission::PermissionError,
@@ -61,7 +62,7 @@ use super::{
     frame::FrameError,
     limits::{ClientLimits, ServerLimits, TransferTimeout},
     request_handler::{ControlBackend, LONG_POLL_TIMEOUT, RequestHandler},
-    server::ControlServer,
+    server::{ControlServer, ControlService as _},
 };
 use crate::tls::{AlpnService, Tls, TlsIdentity, TrustSource, server_name};
 
@@ -679,4 +680,19 @@ async fn view_is_rejected_before_its_body_unless_it_was_requested() {
         let is_rejected = matches!(error, FrameError::UnexpectedKind { kind: 0 });
         assert_eq!(is_rejected, expected, "{request:?}: {error}");
     }
+}
+
+#[tokio::test]
+async fn waiting_long_poll_holds_little_memory() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let client = fixture.join(2).await;
+    let handler = RequestHandler::new(fixture.id, fixture.manager.clone(), client);
+    let caller = Caller {
+        node: key(2).node_id(),
+        role: Role::Worker,
+    };
+    let have = fixture.manager.state.read().cluster().unwrap().version();
+    let poll = handler.member(caller, MemberRequest::WatchView { have });
+    let bytes = size_of_val(&*poll);
+    assert!(bytes <= 2048, "the future has {bytes} bytes");
 }
