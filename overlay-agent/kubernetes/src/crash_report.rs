@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use super::{
     api_request,
+    client::connect,
     conditions::{AGENT_POD_SELECTOR, parse_agent_pod, write_update},
-    connect,
     manager_client::ManagerClient,
     objects,
 };

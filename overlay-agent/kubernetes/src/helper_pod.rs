@@ -20,7 +20,8 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::{
-    NODE_NAME_ENV, RETRY_DELAY, api_request, connect,
+    NODE_NAME_ENV, RETRY_DELAY, api_request,
+    client::connect,
     crash_report::report_crashes,
     founding::find_manager_node,
     manager_client::{ManagerClient, TOKEN_FILE},

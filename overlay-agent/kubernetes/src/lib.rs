@@ -5,6 +5,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | [`client`] | Connects to the API server, and detects dead connections |
 //! | [`reflector`] | Lists and watches the objects of one kind |
 //! | [`informer`] | Caches the objects that a reflector reports |
 //! | [`objects`] | Extracts the relevant fields from objects, without I/O |
@@ -30,6 +31,7 @@
 //! | [`services`] | Passes ClusterIP Services to the data plane |
 
 mod admission;
+mod client;
 mod conditions;
 mod crash_report;
 mod events;
@@ -190,7 +192,7 @@ impl Controller {
         let node_name = node_name.with_context(|| {
             format!("the environment variable {NODE_NAME_ENV} must be set to the name of this Node")
         })?;
-        let client = connect().await?;
+        let client = client::connect().await?;
         let selector = format!("metadata.name={node_name}");
         let nodes = Api::<Node>::all(client.clone());
         let pods = Api::<RawObject<Pod>>::all(client.clone());
@@ -282,16 +284,6 @@ impl Controller {
             });
         self.agent.problems.set_problem(source, problem);
     }
-}
-
-/// Returns a client that uses this pod's service account.
-async fn connect() -> anyhow::Result<Client> {
-    let mut config = kube::Config::infer().await.context(
-        "cannot find the address of the Kubernetes API server (the chart's value `apiServer` sets it)",
-    )?;
-    // Every caller retries. The client's own retries would hide the status code behind a timeout.
-    config.default_retry = false;
-    Ok(Client::try_from(config)?)
 }
 
 /// An error that carries a complete status problem, including its severity and remedy.

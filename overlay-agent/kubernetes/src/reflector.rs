@@ -29,11 +29,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The API server ends a watch after this many seconds. The missing end of a watch is the only way
-/// to detect an API server whose machine has died.
-const WATCH_TIMEOUT_SECONDS: u32 = 30;
-/// Maximum time without data from the API server.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS as u64 + 5);
+/// The API server ends a watch after this many seconds.
+const WATCH_TIMEOUT_SECONDS: u32 = 300;
+/// Maximum time without data while the API server owes a response.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
+/// Maximum time without events in a watch that has received a bookmark. The watch cache sends a
+/// bookmark every minute. TCP keepalive detects a dead host sooner, but not a frozen process.
+const BOOKMARK_TIMEOUT: Duration = Duration::from_secs(75);
+/// Maximum time without events in any other watch. An API server need not send bookmarks.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS as u64 + 5);
 /// A watch that ends sooner than this is restarted with a delay, as if it had failed.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
 const CHUNK_LEN: usize = 16 * 1024;
@@ -164,7 +168,8 @@ where
         let mut events = pin!(unless_idle(api.watch(&parameters, &from)).await??);
         publish(Update::Watching);
         // A silent connection is not reported. If the API server is down, the next request fails.
-        while let Ok(Some(event)) = unless_idle(events.next()).await {
+        let mut limit = SILENCE_TIMEOUT;
+        while let Ok(Some(event)) = timeout(limit, events.next()).await {
             match event? {
                 WatchEvent::Added(object) | WatchEvent::Modified(object) => {
                     self.version = object.resource_version();
@@ -174,7 +179,10 @@ where
                     self.version = object.resource_version();
                     publish(Update::Changed(name_of(&object), None));
                 }
-                WatchEvent::Bookmark(it) => self.version = Some(it.metadata.resource_version),
+                WatchEvent::Bookmark(it) => {
+                    self.version = Some(it.metadata.resource_version);
+                    limit = BOOKMARK_TIMEOUT;
+                }
                 WatchEvent::Error(status) => {
                     self.needs_list = status.code == GATEWAY_TIMEOUT;
                     return Err(Error::Api(status));
@@ -241,6 +249,8 @@ mod tests {
             let query = uri.query().unwrap_or_default();
             assert!(!query.contains("limit"), "{query}");
             let verb = if query.contains("watch") {
+                assert!(query.contains("timeoutSeconds=300"), "{query}");
+                assert!(query.contains("allowWatchBookmarks=true"), "{query}");
                 "watch"
             } else {
                 "list"
