@@ -21,7 +21,7 @@ pub mod client;
 pub mod connection_permits;
 pub mod dialer;
 pub mod frame;
-mod keepalive;
+pub mod keepalive;
 pub mod limits;
 mod poll_pacer;
 pub mod quic;

@@ -69,7 +69,7 @@ pub fn measure(bench: &Bench<'_>, watchers: Option<&Watchers>) -> Result<Vec<Fak
             if joined == count || joined.is_multiple_of(count.div_ceil(PROGRESS_STEPS)) {
                 let mut columns = stopwatch.columns()?;
                 columns.push(("joined", json!(joined)));
-                columns.extend(watchers.into_iter().flat_map(Watchers::columns));
+                columns.extend(watchers.into_iter().flat_map(Watchers::take_columns));
                 bench.print("joins and leases", columns);
             }
         }

@@ -48,7 +48,7 @@ const NETWORK: &str = "n0";
 const SUBNET: &str = "10.64.0.0/11";
 /// Number of metrics scrapes that are measured per agent.
 const SCRAPE_COUNT: u32 = 20;
-/// Time to let the agents free their temporary allocations before their memory use is read.
+/// Time to let the agents free their temporary allocations before they count as idle.
 const SETTLE_DELAY: Duration = Duration::from_secs(20);
 
 /// The contents of the clusters of `--members`, and what is measured in them.
@@ -92,7 +92,7 @@ pub struct MemberOptions {
 pub enum Phase {
     /// The agents' memory use
     Memory,
-    /// The agents' CPU use while nothing changes
+    /// The agents' CPU and memory use while nothing changes
     Idle,
     /// Attach and detach latency on the worker, --attaches times
     Attach,
@@ -140,14 +140,14 @@ pub fn measure(count: u32, attaches: u32, options: &MemberOptions) -> Result<()>
     let has_sas = options.encrypted && rotation::acknowledge_first_epoch(&bench)?;
     let can_attach = has_sas || !options.encrypted;
 
-    if is_selected(Phase::Memory) {
+    if is_selected(Phase::Memory) || is_selected(Phase::Idle) {
         thread::sleep(SETTLE_DELAY);
+    }
+    if is_selected(Phase::Memory) {
         bench.print_memory("full")?;
     }
     if is_selected(Phase::Idle) {
-        let stopwatch = Stopwatch::start(&bench.cluster)?;
-        thread::sleep(Duration::from_secs(options.idle_seconds));
-        bench.print("idle", stopwatch.columns()?);
+        bench.measure_idle(watchers.as_ref())?;
     }
     if is_selected(Phase::Attach) && can_attach {
         attach::measure(&bench, attaches)?;
@@ -231,6 +231,17 @@ impl<'a> Bench<'a> {
     /// Returns the total number of endpoints of all fake nodes.
     const fn endpoint_count(&self) -> u32 {
         self.count * self.options.member_endpoints
+    }
+
+    /// Prints the agents' CPU use and the long polls while nothing changes, and then the memory use.
+    fn measure_idle(&self, watchers: Option<&Watchers>) -> Result<()> {
+        let _earlier_polls = watchers.map(Watchers::take_columns);
+        let stopwatch = Stopwatch::start(&self.cluster)?;
+        thread::sleep(Duration::from_secs(self.options.idle_seconds));
+        let mut columns = stopwatch.columns()?;
+        columns.extend(watchers.into_iter().flat_map(Watchers::take_columns));
+        self.print("idle", columns);
+        self.print_memory("after idle")
     }
 
     /// Prints the latency of metrics scrapes.

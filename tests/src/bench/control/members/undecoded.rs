@@ -20,7 +20,12 @@ use overlay_control::{
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_transport::{
-    control::{frame, limits::ClientLimits},
+    control::{
+        frame, keepalive,
+        limits::ClientLimits,
+        request_handler::{LONG_POLL_MARGIN, LONG_POLL_TIMEOUT},
+        socket::tcp_socket,
+    },
     tls::{self, AlpnService},
 };
 use rustls::{ClientConfig, pki_types::ServerName, time_provider::DefaultTimeProvider};
@@ -71,8 +76,9 @@ impl Connection {
         name: ServerName<'static>,
         address: SocketAddr,
     ) -> Result<Self> {
-        let stream = TcpStream::connect(address).await?;
+        let stream = tcp_socket(address)?.connect(address).await?;
         stream.set_nodelay(true)?;
+        keepalive::enable(&stream);
         let connector = TlsConnector::from(Arc::new(config));
         Ok(Self(connector.connect(name, stream).await?))
     }
@@ -91,9 +97,11 @@ impl Connection {
         Ok(response)
     }
 
-    /// Long-polls for a view that is newer than `have`.
+    /// Long-polls for a view that is newer than `have`, with an agent's time limit.
     pub async fn watch_view(&mut self, have: ViewVersion) -> Result<Update> {
-        let response = self.exchange(&MemberRequest::WatchView { have }).await?;
+        let request = MemberRequest::WatchView { have };
+        let limit = LONG_POLL_TIMEOUT + LONG_POLL_MARGIN;
+        let response = timeout(limit, self.exchange(&request)).await??;
         let [MemberResponse::VERSION, 0, update @ ..] = &response[..] else {
             bail!("{:?}", message::decode::<MemberResponse>(&response));
         };

@@ -33,6 +33,7 @@ pub struct Watchers {
 
 struct Shared {
     handshakes: Semaphore,
+    connections: AtomicU64,
     full_views: AtomicU64,
     deltas: AtomicU64,
     bytes: AtomicU64,
@@ -45,6 +46,7 @@ impl Watchers {
         let (added, mut receiver) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
             handshakes: Semaphore::new(MAX_HANDSHAKES),
+            connections: AtomicU64::default(),
             full_views: AtomicU64::default(),
             deltas: AtomicU64::default(),
             bytes: AtomicU64::default(),
@@ -70,14 +72,16 @@ impl Watchers {
         sent.context("the thread of the long polls has ended")
     }
 
-    /// Returns the totals of all long polls so far.
-    pub fn columns(&self) -> Columns {
+    /// Returns the number of open connections, and the totals since the previous call.
+    pub fn take_columns(&self) -> Columns {
         let shared = &self.shared;
+        let take = |counter: &AtomicU64| json!(counter.swap(0, Relaxed));
         vec![
-            ("watch_full_views", json!(shared.full_views.load(Relaxed))),
-            ("watch_deltas", json!(shared.deltas.load(Relaxed))),
-            ("watch_bytes", json!(shared.bytes.load(Relaxed))),
-            ("watch_failures", json!(shared.failures.load(Relaxed))),
+            ("watch_connections", json!(shared.connections.load(Relaxed))),
+            ("watch_full_views", take(&shared.full_views)),
+            ("watch_deltas", take(&shared.deltas)),
+            ("watch_bytes", take(&shared.bytes)),
+            ("watch_failures", take(&shared.failures)),
         ]
     }
 }
@@ -89,6 +93,7 @@ impl Shared {
             let connection = Connection::to_manager(&credentials).await;
             drop(permit);
             if let Ok(mut connection) = connection {
+                self.connections.fetch_add(1, Relaxed);
                 while let Ok(update) = connection.watch_view(have).await {
                     have = update.version;
                     self.bytes.fetch_add(update.bytes as u64, Relaxed);
@@ -97,6 +102,7 @@ impl Shared {
                         false => self.deltas.fetch_add(1, Relaxed),
                     };
                 }
+                self.connections.fetch_sub(1, Relaxed);
             }
             self.failures.fetch_add(1, Relaxed);
             sleep(RETRY_DELAY).await;
