@@ -34,7 +34,7 @@ pub async fn connect() -> Result<Client> {
 fn build(config: Config) -> Result<Client> {
     anyhow::ensure!(
         config.proxy_url.is_none(),
-        "cannot connect to the Kubernetes API server through a proxy: add the server to NO_PROXY"
+        "cannot connect to the Kubernetes API server through a proxy: unset HTTPS_PROXY"
     );
     let connector = config.rustls_https_connector_with_connector(tcp_connector())?;
     let http = Builder::new(TokioExecutor::new())

@@ -35,7 +35,7 @@ pub trait ControlMessage: Serialize + DeserializeOwned {
     }
 
     /// Whether a message of this `kind` can be the response to this request. A client rejects other
-    /// kinds before it reads them, so that their size limits do not apply to this request.
+    /// kinds before it reads the body, so a small request cannot receive a large view.
     fn accepts_response(&self, kind: u8) -> bool {
         let _ = kind;
         true
