@@ -30,7 +30,7 @@ use super::{
     member_keys::MemberKeyLookup,
     record::{
         NodeRecord, PackedRecords, Record, RecordBody, RecordContent, RecordKey, RecordVersion,
-        SignedRecord, StoredRecord,
+        SignatureVerifier, SignedRecord, StoredRecord,
     },
 };
 
@@ -122,7 +122,18 @@ impl RecordStore {
         signed: SignedRecord,
         member_list: &impl MemberKeyLookup,
     ) -> Result<RecordChange, RecordStoreError> {
-        let record = signed.record();
+        let verifier = &mut SignatureVerifier::default();
+        self.apply_decoded(&signed, signed.record(), member_list, verifier)
+    }
+
+    /// Like [`Self::apply`]. `record` must be the decoded form of `signed`.
+    pub(crate) fn apply_decoded(
+        &mut self,
+        signed: &SignedRecord,
+        record: Record,
+        member_list: &impl MemberKeyLookup,
+        verifier: &mut SignatureVerifier,
+    ) -> Result<RecordChange, RecordStoreError> {
         let (owner, version) = (record.owner, record.version);
         let key = record.content.key();
         let member = member_list
@@ -136,7 +147,7 @@ impl RecordStore {
         {
             return Err(RecordStoreError::BelowFloor);
         }
-        if stored.is_some_and(|stored| !stored.is_superseded_by(&signed)) {
+        if stored.is_some_and(|stored| !stored.is_superseded_by(signed)) {
             return Err(RecordStoreError::AlreadyKnown);
         }
         let count = known.map_or(0, |known| known.records.len());
@@ -146,14 +157,14 @@ impl RecordStore {
         if stored.is_none() && !room && key != RecordKey::Floor {
             return Err(RecordStoreError::Quota(owner));
         }
-        if !signed.verify(self.cluster, member) {
+        if !signed.verify_with(self.cluster, member, verifier) {
             return Err(RecordStoreError::Signature(owner));
         }
         Ok(self.insert(signed, record))
     }
 
     /// Stores a record without checking it. `record` must be the decoded form of `signed`.
-    fn insert(&mut self, signed: SignedRecord, record: Record) -> RecordChange {
+    fn insert(&mut self, signed: &SignedRecord, record: Record) -> RecordChange {
         let Record {
             owner: name,
             version,
@@ -166,7 +177,7 @@ impl RecordStore {
         owner.digest ^= signed.hash();
         owner.tombstones += usize::from(matches!(content, RecordContent::Deleted(_)));
         let mut keys = Vec::new();
-        match owner.records.insert(&signed, key) {
+        match owner.records.insert(signed, key) {
             None => {
                 self.record_count += 1;
                 // Report a change only for a live record. A tombstone for an unknown key changes no
@@ -559,7 +570,7 @@ mod tests {
             // test.
             let signed = signed(n, endpoint(n));
             let record = signed.record();
-            store.insert(signed, record);
+            store.insert(&signed, record);
         }
         let more = MAX_RECORDS_PER_OWNER as u64;
         assert_eq!(
@@ -598,12 +609,12 @@ mod tests {
                     _ => RecordContent::Live(row),
                 };
                 let (key, written) = (content.key(), signed(counter, content));
-                store.insert(written.clone(), written.record());
+                store.insert(&written, written.record());
                 newest.insert(key, written);
             }
             if let Some(floor) = floor.map(version) {
                 let written = signed(140, RecordContent::Floor(floor));
-                store.insert(written.clone(), written.record());
+                store.insert(&written, written.record());
                 newest.retain(|_, it| it.version() >= floor);
                 newest.insert(RecordKey::Floor, written);
             }

@@ -34,7 +34,7 @@ use super::{
     limits::{DatagramLimiter, HINT_RATE},
     member_keys::MemberKeyLookup,
     membership::{self, GossipIdentity, GossipMembership, LivenessHint, MembershipEffects},
-    record::{RecordKey, SignedRecord},
+    record::{RecordKey, SignatureVerifier, SignedRecord},
     store::{RecordStore, RecordStoreError},
 };
 
@@ -378,7 +378,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         for record in std::mem::take(&mut message.records) {
             match SignedRecord::decode(record) {
                 Ok(signed) => {
-                    self.apply_record(now, signed, true, &mut actions);
+                    let verifier = &mut SignatureVerifier::default();
+                    self.apply_record(now, &signed, true, verifier, &mut actions);
                 }
                 Err(_) => self.counters.malformed += 1,
             }
@@ -427,20 +428,22 @@ impl<R: MemberKeyLookup> Gossip<R> {
     fn apply_record(
         &mut self,
         now: Instant,
-        signed: SignedRecord,
+        signed: &SignedRecord,
         rebroadcast: bool,
+        verifier: &mut SignatureVerifier,
         actions: &mut Vec<GossipAction>,
     ) -> RecordOutcome {
-        let owner = signed.owner();
-        let key = signed.record().content.key();
+        let record = signed.record();
+        let (owner, key) = (record.owner, record.content.key());
         if owner == self.local_node {
-            return self.handle_own_record(now, &signed, actions);
+            return self.handle_own_record(now, signed, &record, key, actions);
         }
         // A floor record can drop the node record.
         let may_move = matches!(key, RecordKey::Node | RecordKey::Floor);
         let before = may_move.then(|| self.store.node_record(owner)).flatten();
         let before = before.map(|(_, record)| record.control.ip());
-        let change = match self.store.apply(signed, &self.member_list) {
+        let members = &self.member_list;
+        let change = match self.store.apply_decoded(signed, record, members, verifier) {
             Ok(change) => change,
             Err(RecordStoreError::AlreadyKnown | RecordStoreError::BelowFloor) => {
                 return RecordOutcome::Ignored;

@@ -181,16 +181,15 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
     }
 
-    /// Returns the key of a record from an earlier run if it announces an endpoint that no longer
+    /// Returns whether a record from an earlier run announces an endpoint that no longer
     /// exists, for example after a reboot. Other nodes would send to that endpoint until the floor
     /// record arrives. The tombstones leave half of the quota to new endpoints.
-    fn lost_endpoint(&self, signed: &SignedRecord) -> Option<RecordKey> {
-        let key = signed.record().content.body()?.key();
-        let is_lost = self.timers.publishing_finished
+    fn is_lost_endpoint(&self, record: &Record, key: RecordKey) -> bool {
+        self.timers.publishing_finished
+            && record.content.body().is_some()
             && matches!(key, RecordKey::Endpoint { .. })
-            && self.store.get_signed(self.local_node, &key).is_none()
-            && self.store.record_count_of(self.local_node) < MAX_RECORDS_PER_OWNER / 2;
-        is_lost.then_some(key)
+            && !self.store.contains(self.local_node, &key)
+            && self.store.record_count_of(self.local_node) < MAX_RECORDS_PER_OWNER / 2
     }
 
     /// Handles a record of this node that was received from another node. Usually the record comes
@@ -198,31 +197,31 @@ impl<R: MemberKeyLookup> Gossip<R> {
     ///
     /// A record of the current or a later generation may replace what this run has written. Then the
     /// stored generation was lost or reverted, or a second node uses the same key. This node switches
-    /// to a higher generation.
+    /// to a higher generation. `record` is the decoded form of `signed`, and `key` is its key.
     pub(super) fn handle_own_record(
         &mut self,
         now: Instant,
         signed: &SignedRecord,
+        record: &Record,
+        key: RecordKey,
         actions: &mut Vec<GossipAction>,
     ) -> RecordOutcome {
-        let version = signed.version();
+        let version = record.version;
         if version < self.store.floor(self.local_node) {
             return RecordOutcome::Ignored;
         }
         let is_stale = version.generation < self.generation;
-        let stored = (self.store).get_signed(self.local_node, &signed.record().content.key());
+        let stored = self.store.get_signed(self.local_node, &key);
         let is_foreign = !is_stale && stored.is_none_or(|it| signed.supersedes(&it));
-        let lost = is_stale.then(|| self.lost_endpoint(signed)).flatten();
-        let is_relevant =
-            (is_stale && !self.timers.has_stale_records) || lost.is_some() || is_foreign;
-        let key = self.key.verifying_key();
+        let is_lost = is_stale && self.is_lost_endpoint(record, key);
+        let is_relevant = (is_stale && !self.timers.has_stale_records) || is_lost || is_foreign;
         if !is_relevant {
             return RecordOutcome::Ignored;
         }
-        if !signed.verify(self.cluster, &key) {
+        if !signed.verify(self.cluster, &self.key.verifying_key()) {
             return RecordOutcome::Forged;
         }
-        if let Some(key) = lost {
+        if is_lost {
             // If the write fails, the floor record removes the endpoint later.
             let written = self.write_record(now, RecordContent::Deleted(key));
             actions.extend(written.unwrap_or_default());

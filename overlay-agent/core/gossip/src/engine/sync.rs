@@ -10,7 +10,7 @@ use crate::{
     limits::SYNC_REQUEST_RATE,
     member_keys::MemberKeyLookup,
     membership::MAX_BROADCASTS,
-    record::SignedRecord,
+    record::{SignatureVerifier, SignedRecord},
 };
 
 /// Number of invalid signatures after which the remaining records of a message are skipped.
@@ -64,7 +64,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.extend_catch_up(now);
         sync.down.extend(progress.down);
         sync.has_new_records |=
-            self.apply_records(now, sync.peer(), progress.records, &mut actions);
+            self.apply_records(now, sync.peer(), &progress.records, &mut actions);
         Ok((sync.initiator.next_request(&self.store)?, actions))
     }
 
@@ -96,7 +96,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             self.timers.sync_peer = Some(peer);
         }
         let records = std::mem::take(&mut responder.records);
-        self.apply_records(now, peer, records, &mut actions);
+        self.apply_records(now, peer, &records, &mut actions);
         let reply = responder.reply(&self.store, &self.member_list, self.membership.down());
         Ok((reply, actions))
     }
@@ -140,19 +140,22 @@ impl<R: MemberKeyLookup> Gossip<R> {
         &mut self,
         now: Instant,
         peer: NodeId,
-        records: Vec<SignedRecord>,
+        records: &[SignedRecord],
         actions: &mut Vec<GossipAction>,
     ) -> bool {
         let (mut has_new_records, mut forged) = (false, 0);
-        for signed in records {
-            let rebroadcast = self.should_rebroadcast(peer, signed.owner());
-            match self.apply_record(now, signed, rebroadcast, actions) {
-                RecordOutcome::New => has_new_records = true,
-                RecordOutcome::Ignored => {}
-                RecordOutcome::Forged => forged += 1,
-            }
-            if forged == MAX_FORGED_RECORDS {
-                break;
+        for of_owner in records.chunk_by(|a, b| a.owner() == b.owner()) {
+            let mut verifier = SignatureVerifier::for_signatures(of_owner.len());
+            for signed in of_owner {
+                let rebroadcast = self.should_rebroadcast(peer, signed.owner());
+                match self.apply_record(now, signed, rebroadcast, &mut verifier, actions) {
+                    RecordOutcome::New => has_new_records = true,
+                    RecordOutcome::Ignored => {}
+                    RecordOutcome::Forged => forged += 1,
+                }
+                if forged == MAX_FORGED_RECORDS {
+                    return has_new_records;
+                }
             }
         }
         has_new_records

@@ -16,6 +16,7 @@ mod body;
 mod dictionary;
 mod packed;
 mod signed;
+mod verifier;
 
 pub use body::{
     EndpointRecord, MAX_ADDRESSES, MAX_NAME_LEN, MAX_SOFTWARE_LEN, NodeRecord, Record, RecordBody,
@@ -26,3 +27,4 @@ pub use overlay_primitives::address::list::Addresses;
 pub(super) use packed::PackedRecords;
 pub use packed::StoredRecord;
 pub use signed::{MAX_RECORD_LEN, RecordError, SignedRecord, enable_verification_cache};
+pub(super) use verifier::SignatureVerifier;

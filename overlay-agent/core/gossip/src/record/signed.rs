@@ -7,7 +7,7 @@ use overlay_cluster::id::{ClusterId, NodeId};
 use overlay_primitives::diagnostic::REMEDY;
 use sha2::{Digest as _, Sha256};
 
-use super::{Record, RecordValidationError, RecordVersion};
+use super::{Record, RecordValidationError, RecordVersion, SignatureVerifier};
 
 /// Maximum length of a signed record in bytes. A record of this size fits into one datagram
 /// together with a SWIM message.
@@ -114,16 +114,25 @@ impl SignedRecord {
     /// Returns whether the record carries its owner's signature for `cluster`. `key` is the owner's
     /// public key from the member list.
     pub fn verify(&self, cluster: ClusterId, key: &VerifyingKey) -> bool {
+        self.verify_with(cluster, key, &mut SignatureVerifier::default())
+    }
+
+    /// Like [`Self::verify`], with a verifier that consecutive records of one owner share.
+    pub(crate) fn verify_with(
+        &self,
+        cluster: ClusterId,
+        key: &VerifyingKey,
+        verifier: &mut SignatureVerifier,
+    ) -> bool {
         if NodeId::of(key) != self.owner() {
             return false;
         }
-        let check = || {
+        let mut check = || {
             self.bytes
                 .split_last_chunk::<{ Signature::BYTE_SIZE }>()
                 .is_some_and(|(signed, signature)| {
                     let signature = Signature::from_bytes(signature);
-                    key.verify_strict(&signing_input(cluster, signed), &signature)
-                        .is_ok()
+                    verifier.verify(key, &signing_input(cluster, signed), &signature)
                 })
         };
         VERIFICATION_CACHE.with_borrow_mut(|checked| match checked {
