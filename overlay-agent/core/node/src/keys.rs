@@ -133,9 +133,10 @@ impl NodeMachine {
         self.rotation.handle_log_view(&view, now, rng);
         self.withdraw_expired_keys(now);
         for member in self.paired.diff(&view.peers).filter_map(|it| it.new) {
-            for signed in self.gossip.store().records_of(member.node) {
-                if let Some(RecordBody::Ephemeral(record)) = signed.record().content.body() {
-                    let _known = self.rotation.handle_record(member.node, record, now);
+            let is_ephemeral = |key: &RecordKey| matches!(key, RecordKey::Ephemeral { .. });
+            for body in self.gossip.store().bodies_of(member.node, is_ephemeral) {
+                if let RecordBody::Ephemeral(record) = body {
+                    let _known = self.rotation.handle_record(member.node, &record, now);
                 }
             }
         }
