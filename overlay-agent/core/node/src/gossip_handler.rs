@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 
 use overlay_cluster::{checkpoint::Checkpoint, id::NodeId};
 use overlay_gossip::{
-    self as gossip,
     anti_entropy::SyncError,
-    engine::{PublishError, SyncSession},
+    engine::{GossipAction, PublishError, SyncSession},
     envelope::BootNonce,
     record::{NodeRecord, RecordBody, RecordKey},
 };
@@ -86,7 +85,7 @@ impl NodeMachine {
         rng: &mut impl CryptoRng,
     ) -> Result<Option<Vec<u8>>, SyncError> {
         let (next, actions) = self.gossip.continue_sync(now, sync, response)?;
-        self.handle_gossip_actions(actions, now);
+        self.handle_sync_actions(actions, now);
         self.recompute(now, rng);
         Ok(next)
     }
@@ -100,7 +99,7 @@ impl NodeMachine {
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, SyncError> {
         let (response, actions) = self.gossip.handle_sync_request(now, peer, message)?;
-        self.handle_gossip_actions(actions, now);
+        self.handle_sync_actions(actions, now);
         self.recompute(now, rng);
         Ok(response)
     }
@@ -121,12 +120,16 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    pub(super) fn handle_gossip_actions(
-        &mut self,
-        actions: Vec<gossip::engine::GossipAction>,
-        now: Instant,
-    ) {
-        use gossip::engine::GossipAction;
+    /// Handles the actions that result from one anti-entropy message.
+    fn handle_sync_actions(&mut self, actions: Vec<GossipAction>, now: Instant) {
+        let is_change = |it: &&GossipAction| matches!(it, GossipAction::RecordChanged { .. });
+        let changed = actions.iter().filter(is_change).count();
+        let stored = self.gossip.store().len();
+        self.validation.on_sync_message(changed, stored, now);
+        self.handle_gossip_actions(actions, now);
+    }
+
+    pub(super) fn handle_gossip_actions(&mut self, actions: Vec<GossipAction>, now: Instant) {
         for action in actions {
             match action {
                 GossipAction::Send { to, bytes } => self.send_datagram(to, bytes),

@@ -1,4 +1,8 @@
 //! Collects the nodes and the records that must be validated again, and decides when.
+//!
+//! A *bulk sync* is a series of anti-entropy messages with many new records in a large cluster, as a
+//! new node receives them. During a bulk sync, validations are less frequent and services defer their
+//! new backends, which saves most of the passes and map writes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,6 +22,17 @@ const PAUSE_PER_ENDPOINT: Duration = Duration::from_micros(4);
 /// If more records of one node change, all its endpoints are validated.
 const MAX_RECORDS_PER_OWNER: usize = 32;
 
+/// Minimum number of changed records in a message of a bulk sync.
+const BULK_MESSAGE_RECORDS: usize = 64;
+/// Minimum number of stored records for a bulk sync. Fewer records are installed quickly anyway.
+const BULK_STORE_RECORDS: usize = 10_000;
+/// A bulk sync ends this long after its last message.
+const BULK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Replaces [`VALIDATION_DELAY`] during a bulk sync.
+const BULK_VALIDATION_DELAY: Duration = Duration::from_millis(250);
+/// The time after which deferred backends are released even if the bulk sync continues.
+const MAX_DEFERRAL: Duration = Duration::from_secs(60);
+
 /// The changes that the next validation must cover.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
@@ -33,6 +48,9 @@ pub(super) struct PendingValidation {
     /// When the validation is due, or `None` if none is pending.
     due: Option<Instant>,
     paused_until: Instant,
+    bulk_until: Instant,
+    /// The time since which some service has had deferred backends.
+    deferred_since: Option<Instant>,
 }
 
 impl PendingValidation {
@@ -45,8 +63,33 @@ impl PendingValidation {
     /// Schedules a delayed validation of `owners`. It does not postpone a pending one.
     pub fn schedule(&mut self, owners: impl IntoIterator<Item = NodeId>, now: Instant) {
         self.changes.owners.extend(owners);
-        let due = self.paused_until.max(now + VALIDATION_DELAY);
+        let delay = match now < self.bulk_until {
+            true => BULK_VALIDATION_DELAY,
+            false => VALIDATION_DELAY,
+        };
+        let due = self.paused_until.max(now + delay);
         self.due.get_or_insert(due);
+    }
+
+    /// Records that an anti-entropy message has changed `changed` of the `stored` records.
+    pub fn on_sync_message(&mut self, changed: usize, stored: usize, now: Instant) {
+        if changed >= BULK_MESSAGE_RECORDS && stored >= BULK_STORE_RECORDS {
+            self.bulk_until = now + BULK_TIMEOUT;
+        }
+    }
+
+    /// Whether a validation at `now` may defer new backends. Otherwise it must release some.
+    pub fn may_defer_backends(&self, now: Instant) -> bool {
+        let is_overdue = (self.deferred_since).is_some_and(|it| now.since(it) >= MAX_DEFERRAL);
+        now < self.bulk_until && !is_overdue
+    }
+
+    /// Records whether a validation has left deferred backends, which need another validation.
+    pub fn set_deferred_backends(&mut self, has_deferred: bool, now: Instant) {
+        self.deferred_since = has_deferred.then_some(self.deferred_since.unwrap_or(now));
+        if has_deferred {
+            self.schedule([], now);
+        }
     }
 
     /// Schedules a delayed validation of the endpoint that a changed record describes.
@@ -78,5 +121,53 @@ impl PendingValidation {
     pub fn finish(&mut self, endpoints: usize, now: Instant) {
         let endpoints = u32::try_from(endpoints).unwrap_or(u32::MAX);
         self.paused_until = now + PAUSE_PER_ENDPOINT * endpoints;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: Instant = Instant::from_start(Duration::from_secs(1));
+
+    #[test]
+    fn only_large_messages_in_a_large_cluster_delay_the_validation() {
+        for (changed, stored, delay) in [
+            (
+                BULK_MESSAGE_RECORDS - 1,
+                BULK_STORE_RECORDS,
+                VALIDATION_DELAY,
+            ),
+            (
+                BULK_MESSAGE_RECORDS,
+                BULK_STORE_RECORDS - 1,
+                VALIDATION_DELAY,
+            ),
+            (
+                BULK_MESSAGE_RECORDS,
+                BULK_STORE_RECORDS,
+                BULK_VALIDATION_DELAY,
+            ),
+        ] {
+            let mut pending = PendingValidation::default();
+            pending.on_sync_message(changed, stored, START);
+            pending.schedule([], START);
+            assert_eq!(pending.deadline(), Some(START + delay));
+            assert!(!pending.may_defer_backends(START + BULK_TIMEOUT));
+        }
+    }
+
+    #[test]
+    fn endless_bulk_sync_cannot_defer_backends_forever() {
+        let (mut pending, mut now) = (PendingValidation::default(), START);
+        while now < START + MAX_DEFERRAL * 2 {
+            pending.on_sync_message(BULK_MESSAGE_RECORDS, BULK_STORE_RECORDS, now);
+            assert_eq!(pending.may_defer_backends(now), now < START + MAX_DEFERRAL);
+            pending.set_deferred_backends(true, now);
+            now = pending.deadline().expect("another validation is scheduled");
+            assert!(pending.take_due(now).is_some());
+        }
+        pending.set_deferred_backends(false, now);
+        assert!(pending.deadline().is_none() && pending.may_defer_backends(now));
     }
 }

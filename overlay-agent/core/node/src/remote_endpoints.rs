@@ -24,6 +24,10 @@ use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
 use super::{NodeMachine, attributes, pending_validation::Changes};
 
+/// The number of services whose deferred backends one validation releases. It keeps the steps of a
+/// pass, and with them the peak memory, small.
+const RELEASED_SERVICES: usize = 128;
+
 impl NodeMachine {
     /// Whether [`Self::accepted_endpoints`] reflects everything that other nodes had published when
     /// this agent started. Once true, the value never changes.
@@ -101,6 +105,8 @@ impl NodeMachine {
         let mut rejected = accepted.revalidate(&self.view, &local_macs, &scopes, announced);
         self.accepted = accepted;
 
+        let may_defer = self.validation.may_defer_backends(now);
+        self.services.defer_additions(may_defer);
         let mut count = 0;
         let mut claims = Vec::new();
         rejected.sort_unstable();
@@ -118,8 +124,14 @@ impl NodeMachine {
             self.update_aliases(owner, scope, before, &rows);
             self.select_backends_of(owner, scope, &rows);
         }
+        self.services.defer_additions(false);
+        if !may_defer {
+            self.services.release_deferred(RELEASED_SERVICES);
+        }
         self.validate_floating_claims(&scopes.into_keys().collect(), claims);
         self.validation.finish(count, now);
+        let has_deferred = self.services.has_deferred();
+        self.validation.set_deferred_backends(has_deferred, now);
     }
 
     /// Returns the endpoint records of `owner` in `scope`, and the restored endpoints that replace

@@ -110,6 +110,9 @@ pub struct ServiceBackends {
     stale_nodes: BTreeSet<NodeId>,
     /// The services whose entries in `desired` may be outdated.
     stale_services: BTreeSet<ServiceId>,
+    /// The services whose entries in `desired` lack only new backends. See [`Self::defer_additions`].
+    deferred_services: BTreeSet<ServiceId>,
+    defers_additions: bool,
     /// The most recent [`Entry::revision`].
     revision: u64,
     desired: ServiceTable,
@@ -240,11 +243,42 @@ impl ServiceBackends {
 
     /// Records that a service, its backends or their states have changed.
     fn invalidate(&mut self, id: &ServiceId) {
+        self.advance_revision(id);
+        self.deferred_services.remove(id);
+        self.stale_services.insert(id.clone());
+    }
+
+    fn advance_revision(&mut self, id: &ServiceId) {
         self.revision += 1;
         if let Some(entry) = self.selected.entries.get_mut(id) {
             entry.revision = self.revision;
         }
-        self.stale_services.insert(id.clone());
+    }
+
+    /// Sets whether the following selections may leave new backends out of [`Self::desired`].
+    ///
+    /// Each change rewrites a service's whole list in the kernel, so adding the backends one by one
+    /// takes quadratic time. A service that has a ready backend instead waits until the number of its
+    /// backends reaches a power of two, until any other change, or until [`Self::release_deferred`].
+    pub const fn defer_additions(&mut self, defers: bool) {
+        self.defers_additions = defers;
+    }
+
+    pub fn has_deferred(&self) -> bool {
+        !self.deferred_services.is_empty()
+    }
+
+    /// Makes the next [`Self::update_desired`] add the deferred backends of up to `count` services.
+    pub fn release_deferred(&mut self, count: usize) {
+        let released = std::iter::from_fn(|| self.deferred_services.pop_first());
+        self.stale_services.extend(released.take(count));
+    }
+
+    /// Whether every part of a service in [`Self::desired`] has a ready backend.
+    fn is_serving(&self, id: &ServiceId) -> bool {
+        let parts = self.desired.get(id);
+        !parts.is_empty()
+            && (parts.iter()).all(|it| !it.backends.is_empty() && !it.readiness.none_ready)
     }
 
     fn invalidate_node(&mut self, node: &NodeId) {
@@ -437,10 +471,17 @@ impl ServiceBackends {
         {
             let range = range_of(node, &entry.backends);
             let backends = Arc::make_mut(&mut entry.backends);
+            let is_small_addition = range.is_empty()
+                && backends.len().checked_ilog2() == (backends.len() + new.len()).checked_ilog2();
             backends.reserve_exact(new.len().saturating_sub(range.len()));
             backends.splice(range, new);
             backends.shrink_to_fit();
-            self.invalidate(id);
+            if self.defers_additions && is_small_addition && self.is_serving(id) {
+                self.advance_revision(id);
+                self.deferred_services.insert(id.clone());
+            } else {
+                self.invalidate(id);
+            }
         }
     }
 

@@ -83,6 +83,43 @@ fn service_selects_endpoints_by_name_or_all_selector_labels() {
 }
 
 #[test]
+fn deferred_backends_wait_for_a_power_of_two_a_removal_or_their_release() {
+    let mut view = testing::view();
+    write(&mut view, "web", 1, &[]);
+    let mut services = ServiceBackends::default();
+    services.sync_with_view(&view);
+    services.defer_additions(true);
+    for (node, expected) in [(1, 1), (2, 2), (3, 2), (4, 4), (5, 4)] {
+        services.select_on(id(node), [candidate(node, "web")].into_iter());
+        assert_eq!(sorted_nodes(&mut services, &view).len(), expected);
+    }
+    services.select_on(id(2), std::iter::empty());
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 3, 4, 5]);
+    assert!(!services.has_deferred());
+
+    services.select_on(id(2), [candidate(2, "web")].into_iter());
+    assert!(services.has_deferred());
+    services.release_deferred(1);
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 2, 3, 4, 5]);
+    assert!(!services.has_deferred());
+}
+
+#[test]
+fn service_without_a_reachable_backend_defers_no_addition() {
+    let mut view = testing::view();
+    write(&mut view, "web", 1, &[]);
+    let mut services = ServiceBackends::default();
+    services.sync_with_view(&view);
+    select(&mut services, [2, 3].map(|node| candidate(node, "web")));
+    let paths = [2, 3].map(|node| path_to(&view, vni(BLUE), id(node)).unwrap());
+    services.set_unreachable(&view, paths.into());
+    assert!(sorted_nodes(&mut services, &view).is_empty());
+    services.defer_additions(true);
+    services.select_on(id(4), [candidate(4, "web")].into_iter());
+    assert_eq!(sorted_nodes(&mut services, &view), [4]);
+}
+
+#[test]
 fn drained_backends_are_last_resort_and_unreachable_ones_unused() {
     let mut view = testing::view();
     write(&mut view, "web", 1, &[]);
