@@ -24,6 +24,9 @@ const MAX_RECORDS_PER_OWNER: usize = 32;
 
 /// Minimum number of changed records in a message of a bulk sync.
 const BULK_MESSAGE_RECORDS: usize = 64;
+/// The number of changed records after which a series of such messages is a bulk sync. A running
+/// node receives shorter series whenever gossip has missed a burst of changes.
+const BULK_SERIES_RECORDS: usize = 2048;
 /// Minimum number of stored records for a bulk sync. Fewer records are installed quickly anyway.
 const BULK_STORE_RECORDS: usize = 10_000;
 /// A bulk sync ends this long after its last message.
@@ -48,7 +51,9 @@ pub(super) struct PendingValidation {
     /// When the validation is due, or `None` if none is pending.
     due: Option<Instant>,
     paused_until: Instant,
-    bulk_until: Instant,
+    /// The end of the latest series of large messages, and the number of records that it changed.
+    series_until: Instant,
+    series_records: usize,
     /// The time since which some service has had deferred backends.
     deferred_since: Option<Instant>,
 }
@@ -63,7 +68,7 @@ impl PendingValidation {
     /// Schedules a delayed validation of `owners`. It does not postpone a pending one.
     pub fn schedule(&mut self, owners: impl IntoIterator<Item = NodeId>, now: Instant) {
         self.changes.owners.extend(owners);
-        let delay = match now < self.bulk_until {
+        let delay = match self.is_bulk_sync(now) {
             true => BULK_VALIDATION_DELAY,
             false => VALIDATION_DELAY,
         };
@@ -74,14 +79,22 @@ impl PendingValidation {
     /// Records that an anti-entropy message has changed `changed` of the `stored` records.
     pub fn on_sync_message(&mut self, changed: usize, stored: usize, now: Instant) {
         if changed >= BULK_MESSAGE_RECORDS && stored >= BULK_STORE_RECORDS {
-            self.bulk_until = now + BULK_TIMEOUT;
+            if now >= self.series_until {
+                self.series_records = 0;
+            }
+            self.series_records = self.series_records.saturating_add(changed);
+            self.series_until = now + BULK_TIMEOUT;
         }
+    }
+
+    fn is_bulk_sync(&self, now: Instant) -> bool {
+        now < self.series_until && self.series_records >= BULK_SERIES_RECORDS
     }
 
     /// Whether a validation at `now` may defer new backends. Otherwise it must release some.
     pub fn may_defer_backends(&self, now: Instant) -> bool {
         let is_overdue = (self.deferred_since).is_some_and(|it| now.since(it) >= MAX_DEFERRAL);
-        now < self.bulk_until && !is_overdue
+        self.is_bulk_sync(now) && !is_overdue
     }
 
     /// Records whether a validation has left deferred backends, which need another validation.
@@ -150,7 +163,9 @@ mod tests {
             ),
         ] {
             let mut pending = PendingValidation::default();
-            pending.on_sync_message(changed, stored, START);
+            for _ in 0..BULK_SERIES_RECORDS {
+                pending.on_sync_message(changed, stored, START);
+            }
             pending.schedule([], START);
             assert_eq!(pending.deadline(), Some(START + delay));
             assert!(!pending.may_defer_backends(START + BULK_TIMEOUT));
@@ -158,10 +173,21 @@ mod tests {
     }
 
     #[test]
+    fn short_series_of_a_running_node_are_no_bulk_sync() {
+        let mut pending = PendingValidation::default();
+        for now in [START, START + BULK_TIMEOUT] {
+            pending.on_sync_message(BULK_SERIES_RECORDS - 1, BULK_STORE_RECORDS, now);
+            pending.schedule([], now);
+            assert!(!pending.may_defer_backends(now));
+            assert!(pending.take_due(now + VALIDATION_DELAY).is_some());
+        }
+    }
+
+    #[test]
     fn endless_bulk_sync_cannot_defer_backends_forever() {
         let (mut pending, mut now) = (PendingValidation::default(), START);
         while now < START + MAX_DEFERRAL * 2 {
-            pending.on_sync_message(BULK_MESSAGE_RECORDS, BULK_STORE_RECORDS, now);
+            pending.on_sync_message(BULK_SERIES_RECORDS, BULK_STORE_RECORDS, now);
             assert_eq!(pending.may_defer_backends(now), now < START + MAX_DEFERRAL);
             pending.set_deferred_backends(true, now);
             now = pending.deadline().expect("another validation is scheduled");
