@@ -42,6 +42,7 @@ mod encrypted_releases;
 mod encrypted_services;
 mod encrypted_sysctls;
 mod encrypted_traffic;
+mod encrypted_udp_transport;
 mod encrypted_underlay_drivers;
 mod encrypted_underlays;
 mod encrypted_uninstall;

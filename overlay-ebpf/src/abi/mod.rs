@@ -143,6 +143,7 @@ pub mod map {
     pub const POLICY_FRAGS: &str = "policy_frags";
     pub const POLICY_DENIALS: &str = "policy_denials";
     pub const POLICY_PACKET: &str = "policy_packet";
+    pub const HOP_TAIL: &str = "hop_tail";
     pub const HOST_FRAGMENTS: &str = "host_fragments";
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
@@ -190,6 +191,7 @@ pub mod map {
         FLOOD_LISTS,
         FLOW_LEASE,
         UDP_PATHS,
+        HOP_TAIL,
         HOST_FRAGMENTS,
         PROCESSORS,
         DECRYPTED,

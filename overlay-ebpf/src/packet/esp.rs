@@ -31,6 +31,22 @@ impl Esp {
     pub const fn wraps_within(self, segments: u32) -> bool {
         self.sequence.wrapping_neg() <= segments
     }
+
+    /// Returns a number that identifies the last segment of a packet that starts with this header.
+    /// It is not 0, because no SPI is.
+    #[inline(always)]
+    pub const fn id_of_last(self, segments: u32) -> u64 {
+        (self.spi as u64) << 32 | self.sequence.wrapping_add(segments).wrapping_sub(1) as u64
+    }
+}
+
+/// Returns the length that `length` bytes of ESP header, IV and payload have after AES-GCM
+/// encryption. The trailer consists of padding to four bytes, the pad length, the next header and
+/// the ICV (RFC 4106 sections 3.2 and 6).
+#[inline(always)]
+pub const fn with_trailer(length: u16) -> u16 {
+    const ICV_LEN: u16 = 16;
+    (length.wrapping_add(2 + 3) & !3).wrapping_add(ICV_LEN)
 }
 
 /// Returns the CPU that should decrypt the packets with this SPI, or `None` if `cpus` is 0. A
@@ -67,6 +83,11 @@ mod tests {
             let expected = numbers.any(|number| number == u32::MAX || number == 0);
             assert_eq!(Esp { spi: 1, sequence }.wraps_within(4), expected);
         }
+    }
+
+    #[test]
+    fn trailer_pads_to_four_bytes() {
+        assert_eq!([100, 101, 102, 103].map(with_trailer), [120, 120, 120, 124]);
     }
 
     #[test]

@@ -5,9 +5,7 @@
 //! outer source address identifies the authenticated peer. The program accepts only unfragmented
 //! UDP datagrams to the VXLAN port that were decrypted by an SA that the agent installed.
 
-use core::{mem::MaybeUninit, ptr};
-
-use aya_ebpf::{bindings::bpf_xfrm_state, helpers::bpf_skb_get_xfrm_state, programs::TcContext};
+use aya_ebpf::programs::TcContext;
 use overlay_ebpf::abi::{Config, Direction, DropReason, SaDirection, SecurityAssociationKey};
 
 use super::{
@@ -17,7 +15,6 @@ use super::{
     outer::{self, Class, Outer},
     report::Drop,
     rx_cache::{self, CacheLookup},
-    words,
 };
 
 pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
@@ -29,7 +26,7 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     if !ethernet_header::normalize_decrypted(ctx) {
         return Err(drop(DropReason::DecapFailed));
     }
-    let (has_sa, spi) = spi(ctx);
+    let (has_sa, spi) = frame::xfrm_spi(ctx);
     // Clear the mark that the firewall sets on ESP from peers.
     ctx.set_mark(0);
     let cached = match has_sa {
@@ -55,27 +52,6 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     frame::make_linear(ctx, MAX_HEADERS_LEN);
     let delivery = rx_cache::resolve(ctx, &outer, Path::Ipsec, entry).map_err(drop)?;
     Ok(deliver::frame(ctx, &outer, &delivery, direction))
-}
-
-/// Returns whether an SA decrypted the packet, and that SA's SPI. With an `Option`, LLVM would copy
-/// the uninitialized value of `None`, which the verifier rejects.
-#[inline(always)]
-fn spi(ctx: &TcContext) -> (bool, u32) {
-    let mut uninit = MaybeUninit::uninit();
-    // SAFETY: an all-zero `bpf_xfrm_state` is valid.
-    let state: &mut bpf_xfrm_state = unsafe { words::clear(&mut uninit) };
-    // SAFETY: the context pointer comes from the kernel, and `state` is writable for the given
-    // size.
-    let found = unsafe {
-        bpf_skb_get_xfrm_state(
-            ctx.skb.skb,
-            0,
-            ptr::from_mut(state),
-            size_of::<bpf_xfrm_state>() as u32,
-            0,
-        )
-    };
-    (found >= 0, u32::from_be(state.spi))
 }
 
 /// Checks that the SA that decrypted the packet was installed by the agent for the sending peer.

@@ -1,10 +1,11 @@
 //! Bounds-checked access to packet bytes. No other module turns packet pointers into references.
 
-use core::ptr;
+use core::{mem::MaybeUninit, ptr};
 
 use aya_ebpf::{
     EbpfContext as _,
-    helpers::bpf_xdp_get_buff_len,
+    bindings::bpf_xfrm_state,
+    helpers::{bpf_skb_get_xfrm_state, bpf_xdp_get_buff_len},
     programs::{TcContext, XdpContext},
 };
 
@@ -159,6 +160,22 @@ pub fn words<const N: usize>(frame: &impl Frame, offset: usize) -> Option<&[u16;
     Some(unsafe { &*((start + offset) as *const [u16; N]) })
 }
 
+/// Moves the packet's first `N` 16-bit words by the even distance `by` towards its end. Returns
+/// `false` if the destination is outside the packet's linear part.
+#[inline(always)]
+pub fn advance_words<const N: usize>(frame: &impl Frame, by: usize) -> bool {
+    let start = frame.start();
+    if start + by + 2 * N > frame.end() {
+        return false;
+    }
+    let (source, copy) = (start as *const u16, (start + by) as *mut u16);
+    for word in (0..N).rev() {
+        // SAFETY: both ranges were checked above, and are 2-byte aligned (see `store_words`).
+        unsafe { ptr::write_volatile(copy.add(word), ptr::read_volatile(source.add(word))) };
+    }
+    true
+}
+
 /// Copies an Ethernet header within the packet, from offset `from` to offset `to`. Both offsets
 /// must be even, and the ranges must not overlap. Returns `false` if a range is outside the
 /// packet's linear part.
@@ -264,6 +281,27 @@ impl SkBuffFields for TcContext {
         // dereferenced.
         !unsafe { (*self.skb.skb).__bindgen_anon_2.sk }.is_null()
     }
+}
+
+/// Returns whether an SA has decrypted the packet or is about to encrypt it, and that SA's SPI. With
+/// an `Option`, LLVM would copy the uninitialized value of `None`, which the verifier rejects.
+#[inline(always)]
+pub fn xfrm_spi(ctx: &TcContext) -> (bool, u32) {
+    let mut uninit = MaybeUninit::uninit();
+    // SAFETY: an all-zero `bpf_xfrm_state` is valid.
+    let state: &mut bpf_xfrm_state = unsafe { super::words::clear(&mut uninit) };
+    // SAFETY: the context pointer comes from the kernel, and `state` is writable for the given
+    // size.
+    let found = unsafe {
+        bpf_skb_get_xfrm_state(
+            ctx.skb.skb,
+            0,
+            ptr::from_mut(state),
+            size_of::<bpf_xfrm_state>() as u32,
+            0,
+        )
+    };
+    (found >= 0, u32::from_be(state.spi))
 }
 
 /// Length of an XDP packet in bytes, including all fragments of a multi-buffer packet.

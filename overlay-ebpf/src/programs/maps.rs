@@ -144,6 +144,8 @@ static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, NO_PREALLOC> = HashMap::n
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
 #[btf_map(name = "udp_paths")]
 static UDP_PATHS: HashMap<VtepKey, UdpPath, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "hop_tail")]
+static HOP_TAIL: PerCpuArray<u64, 1> = PerCpuArray::new();
 #[btf_map(name = "host_fragments")]
 static HOST_DATAGRAMS: Array<u64, HOST_FRAGMENTS> = Array::new();
 #[btf_map(name = "processors")]
@@ -245,6 +247,7 @@ macro_rules! per_cpu_entry {
 per_cpu_entry!(sent_flow, SENT_FLOWS, SentFlow);
 per_cpu_entry!(received_flow, RECEIVED_FLOWS, ReceivedFlow);
 per_cpu_entry!(next_hop, NEXT_HOP_CACHE, NextHop);
+per_cpu_entry!(hop_tail, HOP_TAIL, u64);
 per_cpu_entry!(translation, TRANSLATION, Translation);
 per_cpu_entry!(policy_packet, POLICY_PACKET, PolicyPacket);
 per_cpu_entry!(counted_packet, COUNTED_PACKET, CountedPacket);

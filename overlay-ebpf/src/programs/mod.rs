@@ -11,7 +11,7 @@
 //! - [`deliver`] passes a received frame to a local endpoint.
 //! - [`service`] load-balances connections, which it tracks in [`connection_table`], [`recent`]
 //!   and [`device_flags`].
-//! - [`udp_tx`] wraps ESP in UDP for the peers that need it.
+//! - [`udp_tx`] wraps ESP in UDP for the peers that need it, and [`udp_rx`] unwraps it.
 //! - [`host_datagram`] lets the host's own fragments pass [`underlay_audit`].
 //! - [`policy`] enforces network policies, and [`bridge`] extends them to Docker's bridge.
 //! - [`report`] counts drops, and [`flow_stats`] counts traffic per flow.
@@ -47,6 +47,7 @@ mod sequence_wrap;
 pub mod service;
 pub mod sink;
 mod subprog;
+mod udp_rx;
 mod udp_tx;
 pub mod underlay_audit;
 pub mod underlay_rx;

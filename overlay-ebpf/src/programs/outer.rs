@@ -76,7 +76,7 @@ pub enum Class {
 
 /// Minimum length of a UDP datagram that contains ESP. A shorter one is a NAT keepalive (RFC 3948
 /// section 2.3) or unrelated traffic.
-const MIN_ESP_IN_UDP_LEN: u16 = 8 + 8;
+pub const MIN_ESP_IN_UDP_LEN: u16 = 8 + 8;
 
 /// The node index whose SPIs equal the first four bytes of a gossip datagram.
 const GOSSIP_LIKE_INDEX: u32 = 0x0100_0000 >> 12;

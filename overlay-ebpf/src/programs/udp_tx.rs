@@ -4,16 +4,21 @@
 //! SAs and their sequence numbers stay as they are.
 //!
 //! At TC egress, a packet has its ESP header, but the kernel segments and encrypts it only when it
-//! reaches a device (`validate_xmit_xfrm` in net/xfrm/xfrm_device.c). So `underlay_audit` first
-//! diverts the packet through `ovl-hop`, and `reentry` adds the UDP header to each segment.
+//! reaches a device (`validate_xmit_xfrm` in net/xfrm/xfrm_device.c). Encryption starts at the skb's
+//! transport header, so `underlay_audit` can insert the UDP header in front of it. Segmentation
+//! follows the IP header's protocol instead. `underlay_audit` therefore diverts a GSO packet through
+//! `ovl-hop`, and `reentry` adds the UDP header to each segment.
 
 use aya_ebpf::{
-    bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET, helpers::bpf_redirect, programs::TcContext,
+    bindings::{__sk_buff, bpf_adj_room_mode::BPF_ADJ_ROOM_NET},
+    helpers::bpf_redirect,
+    programs::TcContext,
 };
 use overlay_ebpf::{
-    abi::{Config, DropReason, UdpPath, Vni, VtepKey},
+    abi::{Config, Direction, DropReason, UdpPath, Vni, VtepKey},
     packet::{
         bytes, checksum,
+        esp::{self, Esp},
         ethernet::{self, ether_type},
         ip_protocol,
         ipv4::{self, Ipv4},
@@ -22,8 +27,11 @@ use overlay_ebpf::{
 };
 
 use super::{
-    frame::{self, Frame as _, SkBuffFields as _, store},
-    maps, origin, outer, words,
+    TC_CONTINUE,
+    frame::{self, Frame as _, SkBuffFields as _},
+    maps, origin, outer,
+    report::{self, Drop},
+    words,
 };
 
 /// The offsets of the IP header, and of the header that follows it.
@@ -48,6 +56,24 @@ pub fn exempt_native_probe(ctx: &TcContext) {
     }
 }
 
+/// Handles an ESP packet at TC egress of an underlay device. It must have an Ethernet header.
+/// Returns the TC verdict.
+#[inline(always)]
+pub fn leave(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
+    let tail = maps::hop_tail(0).ok_or(DropReason::NotConfigured)?;
+    // A packet must not overtake the segments that are still waiting behind `ovl-hop`.
+    if ctx.gso_size() == 0 && *tail == 0 {
+        return Ok(add_udp_header(ctx.skb.skb, frame::xfrm_spi(ctx).0.into()));
+    }
+    let first = esp_header(ctx).ok_or(DropReason::TooShort)?;
+    *tail = first.id_of_last(if ctx.gso_size() == 0 {
+        1
+    } else {
+        ctx.gso_segs()
+    });
+    Ok(divert(ctx, config))
+}
+
 /// Redirects an ESP packet from an underlay device to `ovl-hop`. The packet keeps its Ethernet
 /// header, so [`send`] needs no route lookup. The kernel removes that header if [`send`] returns
 /// the packet to a device without one.
@@ -59,84 +85,130 @@ pub fn divert(ctx: &TcContext, config: &Config) -> i32 {
     unsafe { bpf_redirect(config.hop_ifindex, 0) as i32 }
 }
 
-/// Adds the UDP header to an encrypted packet, and returns the packet to its underlay device.
+/// Adds the UDP header to a diverted packet, and returns the packet to its underlay device. Returns
+/// the TC verdict.
 #[inline(always)]
 pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
     if ctx.gso_size() != 0 {
         return Err(DropReason::EncapFailed);
     }
-    frame::make_linear(ctx, V6_L4 + udp::HEADER_LEN);
-    match ctx.protocol() {
-        ether_type::IPV4 => wrap_ipv4(ctx)?,
-        _ => wrap_ipv6(ctx)?,
+    frame::make_linear(ctx, V6_L4 + esp::HEADER_LEN);
+    // If the awaited packet is lost, the next packet is diverted and takes its place.
+    if let (Some(tail), Some(header)) = (maps::hop_tail(0), esp_header(ctx))
+        && *tail == header.id_of_last(1)
+    {
+        *tail = 0;
     }
     let ifindex = ctx.mark();
-    ctx.set_mark(0);
-    ctx.set_tc_index(origin::ESP_IN_UDP);
-    // SAFETY: the helper has no preconditions.
-    Ok(unsafe { bpf_redirect(ifindex, 0) } as i32)
+    Ok(match add_udp_header(ctx.skb.skb, 0) {
+        // SAFETY: the helper has no preconditions.
+        TC_CONTINUE => unsafe { bpf_redirect(ifindex, 0) as i32 },
+        dropped => dropped,
+    })
 }
 
 #[inline(always)]
-fn wrap_ipv4(ctx: &TcContext) -> Result<(), DropReason> {
-    let header = ctx
-        .bytes::<{ ipv4::HEADER_LEN }>(L3)
-        .ok_or(DropReason::TooShort)?;
+fn esp_header(ctx: &TcContext) -> Option<Esp> {
+    match ctx.protocol() {
+        ether_type::IPV4 => ctx.bytes(V4_L4).map(Esp::parse),
+        _ => ctx.bytes(V6_L4).map(Esp::parse),
+    }
+}
+
+/// Global function that inserts the UDP header, and returns the TC verdict. `lacks_trailer` is 1 if
+/// the kernel has yet to encrypt the packet.
+///
+/// It writes only through helpers. With a direct write, the kernel would copy the headers of every
+/// cloned packet, such as the host's TCP, before it runs `underlay_audit`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn add_udp_header(skb: *mut __sk_buff, lacks_trailer: u32) -> i32 {
+    let ctx = &TcContext::new(skb);
+    let wrapped = match ctx.protocol() {
+        ether_type::IPV4 => wrap_ipv4(ctx, lacks_trailer != 0),
+        _ => wrap_ipv6(ctx, lacks_trailer != 0),
+    };
+    if let Err(reason) = wrapped {
+        return report::dropped(ctx, &Drop::new(reason, Direction::Internal));
+    }
+    ctx.set_mark(0);
+    ctx.set_tc_index(origin::ESP_IN_UDP);
+    TC_CONTINUE
+}
+
+#[inline(always)]
+fn wrap_ipv4(ctx: &TcContext, lacks_trailer: bool) -> Result<(), DropReason> {
+    let header = ctx.bytes(L3).ok_or(DropReason::TooShort)?;
     let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
     if ip.protocol != ip_protocol::ESP || ip.has_options() || ip.is_fragment() {
         return Err(DropReason::UnderlayFragment);
     }
     let address = words::mapped(ip.destination).bytes;
     let path = maps::udp_path(&VtepKey { address }).ok_or(DropReason::NoPeer)?;
-    let length = ip.total_len.wrapping_add(UDP_LEN);
-    insert_header::<V4_L4>(ctx, path, length.wrapping_sub(ipv4::HEADER_LEN as u16))?;
-    let [.., a, b, c, d] = path.address;
-    let is_stored = store(ctx, L3 + 2, &length.to_be_bytes())
-        && store(ctx, L3 + 9, &[ip_protocol::UDP, 0, 0])
-        && store(ctx, L3 + 16, &[a, b, c, d]);
-    let header = ctx
-        .bytes::<{ ipv4::HEADER_LEN }>(L3)
-        .ok_or(DropReason::EncapFailed)?;
-    let sum = checksum::finish(checksum::sum(header));
-    match is_stored && store(ctx, L3 + 10, &sum.to_be_bytes()) {
-        true => Ok(()),
-        false => Err(DropReason::EncapFailed),
-    }
+    let esp_len = ip.total_len.wrapping_sub(ipv4::HEADER_LEN as u16);
+    let udp = udp_header::<V4_L4>(ctx, path, esp_len, lacks_trailer)?;
+    let mut new = *header;
+    [new[2], new[3]] = ip.total_len.wrapping_add(UDP_LEN).to_be_bytes();
+    [new[9], new[10], new[11]] = [ip_protocol::UDP, 0, 0];
+    [.., new[16], new[17], new[18], new[19]] = path.address;
+    [new[10], new[11]] = checksum::finish(checksum::sum(&new)).to_be_bytes();
+    replace_header(ctx, &Headers { ip: new, udp })
 }
 
 #[inline(always)]
-fn wrap_ipv6(ctx: &TcContext) -> Result<(), DropReason> {
-    let header = ctx.bytes::<8>(L3).ok_or(DropReason::TooShort)?;
+fn wrap_ipv6(ctx: &TcContext, lacks_trailer: bool) -> Result<(), DropReason> {
+    let header = ctx.bytes(L3).ok_or(DropReason::TooShort)?;
     if header[6] != ip_protocol::ESP {
         return Err(DropReason::UnderlayFragment);
     }
-    let length = bytes::be16::<4, _>(header).wrapping_add(UDP_LEN);
-    let address = *ctx.bytes::<16>(L3 + 24).ok_or(DropReason::TooShort)?;
-    let path = maps::udp_path(&VtepKey { address }).ok_or(DropReason::NoPeer)?;
-    insert_header::<V6_L4>(ctx, path, length)?;
-    let is_stored = store(ctx, L3 + 4, &length.to_be_bytes())
-        && store(ctx, L3 + 6, &[ip_protocol::UDP])
-        && store(ctx, L3 + 24, &path.address);
-    match is_stored {
-        true => Ok(()),
-        false => Err(DropReason::EncapFailed),
-    }
+    let [_, destination] = outer::ipv6_addresses(header);
+    let path = maps::udp_path(bytemuck::cast_ref(destination)).ok_or(DropReason::NoPeer)?;
+    let esp_len = bytes::be16::<4, _>(header);
+    let udp = udp_header::<V6_L4>(ctx, path, esp_len, lacks_trailer)?;
+    let mut new = *header;
+    [new[4], new[5]] = esp_len.wrapping_add(UDP_LEN).to_be_bytes();
+    new[6] = ip_protocol::UDP;
+    bytemuck::cast_mut::<_, [[u8; 8]; 5]>(&mut new)[3..]
+        .copy_from_slice(bytemuck::cast_ref::<_, [[u8; 8]; 2]>(&path.address));
+    replace_header(ctx, &Headers { ip: new, udp })
 }
 
-/// Inserts a UDP header in front of the ESP header at offset `L4`. The checksum is 0, because the
+/// Returns the UDP header for `esp_len` bytes of ESP at offset `L4`. The checksum is 0, because the
 /// ESP ICV protects the payload (RFC 3948 section 2.1, RFC 6935 section 5).
+///
+/// When the kernel appends the trailer, it corrects only the length in the IP header.
 #[inline(always)]
-fn insert_header<const L4: usize>(
+fn udp_header<const L4: usize>(
     ctx: &TcContext,
     path: &UdpPath,
-    length: u16,
-) -> Result<(), DropReason> {
+    esp_len: u16,
+    lacks_trailer: bool,
+) -> Result<[u8; udp::HEADER_LEN], DropReason> {
     let spi = ctx.bytes::<4>(L4).ok_or(DropReason::TooShort)?;
+    let esp_len = if lacks_trailer {
+        esp::with_trailer(esp_len)
+    } else {
+        esp_len
+    };
     let [a, b] = path.source_port_for(spi[3].into()).to_be_bytes();
-    let ([c, d], [e, f]) = (path.port.to_be_bytes(), length.to_be_bytes());
-    let has_room = ctx.adjust_room(UDP_LEN.into(), BPF_ADJ_ROOM_NET, 0).is_ok();
-    match has_room && store(ctx, L4, &[a, b, c, d, e, f, 0, 0]) {
-        true => Ok(()),
-        false => Err(DropReason::EncapFailed),
-    }
+    let ([c, d], [e, f]) = (
+        path.port.to_be_bytes(),
+        esp_len.wrapping_add(UDP_LEN).to_be_bytes(),
+    );
+    Ok([a, b, c, d, e, f, 0, 0])
+}
+
+/// An IP header of `N` bytes, and the UDP header that follows it.
+#[repr(C)]
+struct Headers<const N: usize> {
+    ip: [u8; N],
+    udp: [u8; udp::HEADER_LEN],
+}
+
+/// Replaces the packet's IP header with `headers`.
+#[inline(always)]
+fn replace_header<const N: usize>(ctx: &TcContext, headers: &Headers<N>) -> Result<(), DropReason> {
+    ctx.adjust_room(UDP_LEN.into(), BPF_ADJ_ROOM_NET, 0)
+        .and_then(|()| ctx.store(L3, headers, 0))
+        .map_err(|_| DropReason::EncapFailed)
 }

@@ -68,9 +68,8 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         let drop = |reason| Err(Drop::new(reason, Direction::ToUnderlay));
         return match maps::config() {
             _ if !is_esp::<L3>(ctx) => drop(DropReason::CleartextEncryptedVni),
-            Some(config) if L3 == L3_OFFSET_ETHERNET || ethernet_header::prepend(ctx) => {
-                Ok(udp_tx::divert(ctx, config))
-            }
+            Some(config) if L3 == L3_OFFSET_ETHERNET => udp_tx::leave(ctx, config).or_else(drop),
+            Some(config) if ethernet_header::prepend(ctx) => Ok(udp_tx::divert(ctx, config)),
             _ => drop(DropReason::EncapFailed),
         };
     }

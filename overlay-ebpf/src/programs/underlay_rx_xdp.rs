@@ -6,8 +6,8 @@
 //! CPU.
 //!
 //! The program inspects only packets to a local VTEP with the overlay's port or SPIs. It
-//! decapsulates and redirects the frames of plain networks that do not benefit from GRO. All other
-//! packets continue to `underlay_rx`.
+//! decapsulates and redirects the frames of plain networks that do not benefit from GRO, and it
+//! converts ESP in UDP to native ESP. All other packets continue to `underlay_rx`.
 
 use aya_ebpf::{
     EbpfContext as _,
@@ -26,6 +26,7 @@ use super::{
     maps,
     outer::{self, Class, Outer},
     report::Drop,
+    udp_rx,
     words::mapped,
 };
 
@@ -38,12 +39,15 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
         return Ok(XDP_PASS);
     };
     let length = xdp_length(ctx);
+    if let Some(mark) = udp_rx::cached_mark(ctx, config, length) {
+        return receive_esp_in_udp(ctx, config, mark);
+    }
     let drop = |reason| Drop::new(reason, Direction::FromUnderlay);
     let mut outer = Outer::default();
     match outer::classify(ctx, config, length, &mut outer).map_err(drop)? {
         Class::Foreign => Ok(XDP_PASS),
-        Class::Esp => receive_esp::<0>(ctx, config),
-        Class::EspInUdp => receive_esp::<{ udp::HEADER_LEN }>(ctx, config),
+        Class::Esp => receive_esp(ctx, config),
+        Class::EspInUdp => receive_esp_in_udp(ctx, config, udp_rx::check_source(ctx, config)?),
         // The program is attached only to steer ESP, and `underlay_rx` validates the inner frame
         // anyway.
         Class::Vxlan if config.processors != 0 && config.flags & ConfigFlags::XDP_DECAP == 0 => {
@@ -59,30 +63,44 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
     }
 }
 
-/// Checks the source of ESP to a local VTEP, and steers the packet. `UDP_LEN` is 0 for native ESP,
-/// whose destination [`outer::classify`] has not checked.
+/// Checks the source of native ESP to a local VTEP, and steers the packet.
 #[inline(always)]
-fn receive_esp<const UDP_LEN: usize>(ctx: &XdpContext, config: &Config) -> Result<u32, Drop> {
+fn receive_esp(ctx: &XdpContext, config: &Config) -> Result<u32, Drop> {
+    let Some(spi) = udp_rx::spi(ctx, 0) else {
+        return Ok(XDP_PASS);
+    };
     if ctx.bytes(12) == Some(&ether_type::IPV6.to_be_bytes()) {
         if let Some([source, destination]) = ctx.bytes(14).map(outer::ipv6_addresses)
-            && let Some(spi) = ctx.bytes(14 + 40 + UDP_LEN)
-            && (UDP_LEN != 0 || outer::is_local(destination))
+            && outer::is_local(destination)
         {
-            return steer(config, source, u32::from_be_bytes(*spi));
+            outer::check_esp_source(config, source, spi)?;
+            return Ok(steer(config, spi));
         }
     } else if let (Some(source), Some(destination)) = (ctx.bytes(14 + 12), ctx.bytes(14 + 16))
-        && let Some(spi) = ctx.bytes(14 + 20 + UDP_LEN)
-        && (UDP_LEN != 0 || outer::is_local(&mapped(*destination).bytes))
+        && outer::is_local(&mapped(*destination).bytes)
     {
-        return steer(config, &mapped(*source).bytes, u32::from_be_bytes(*spi));
+        outer::check_esp_source(config, &mapped(*source).bytes, spi)?;
+        return Ok(steer(config, spi));
     }
     Ok(XDP_PASS)
 }
 
+/// Converts and steers ESP in UDP whose source has been checked. XDP cannot set the `mark` that a
+/// peer behind NAT needs, so `underlay_rx` converts that peer's packets.
 #[inline(always)]
-fn steer(config: &Config, source: &[u8; 16], spi: u32) -> Result<u32, Drop> {
-    outer::check_esp_source(config, source, spi)?;
-    Ok(steering_cpu(spi, config.processors).map_or(XDP_PASS, maps::redirect_to_cpu))
+fn receive_esp_in_udp(ctx: &XdpContext, config: &Config, mark: u32) -> Result<u32, Drop> {
+    let Some(spi) = udp_rx::spi(ctx, udp::HEADER_LEN) else {
+        return Ok(XDP_PASS);
+    };
+    if mark == 0 {
+        udp_rx::remove_udp_header_xdp(ctx)?;
+    }
+    Ok(steer(config, spi))
+}
+
+#[inline(always)]
+fn steer(config: &Config, spi: u32) -> u32 {
+    steering_cpu(spi, config.processors).map_or(XDP_PASS, maps::redirect_to_cpu)
 }
 
 #[inline(always)]

@@ -106,12 +106,13 @@ fn decapsulation_rows() -> Vec<Row> {
                 program::UNDERLAY_RX,
                 packet.clone(),
             )
-            .bytes(bare),
+            .bytes(bare.clone()),
             receive(
-                format!("ESP in UDP over {name} is left to TC"),
+                format!("ESP in UDP over {name} becomes ESP before GRO"),
                 program::UNDERLAY_RX_XDP,
                 packet.clone(),
-            ),
+            )
+            .bytes(bare),
             // Without `esp_in_udp_port`, the packet passes to the host unchanged.
             row(
                 format!("ESP in UDP over {name} passes to the host when disabled"),

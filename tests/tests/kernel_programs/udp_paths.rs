@@ -1,5 +1,5 @@
-//! Tests ESP in UDP for single peers: the detour from `underlay_audit` to `reentry`, and the receipt
-//! of packets from peers behind NAT.
+//! Tests ESP in UDP for single peers: the UDP header in `underlay_audit` and `reentry`, and the
+//! receipt of packets from peers behind NAT.
 
 use overlay_ebpf::abi::{ConfigFlags, SaDirection, UdpPath, VtepKey, ids::mapped};
 use overlay_tests::testrun::{
@@ -83,10 +83,11 @@ fn send_rows() -> Vec<Row> {
             .marked(device::UNDERLAY, ORIGIN_ADD_UDP)
     };
     vec![
-        audit("ESP is diverted", &native4)
-            .redirects(native4.clone())
-            .leaves_marked(device::UNDERLAY, ORIGIN_ADD_UDP),
-        audit("cleartext is not diverted", &cleartext).drops(Reason::CleartextEncryptedVni),
+        // `encrypted_udp_transport` covers GSO packets, and packets that are not encrypted yet.
+        audit("ESP is wrapped without the detour", &native4)
+            .bytes(frame4(&v4, LOCAL4, NON_PEER4, UDP, &in_udp4))
+            .leaves_marked(0, ORIGIN_ESP_IN_UDP),
+        audit("cleartext does not leave", &cleartext).drops(Reason::CleartextEncryptedVni),
         wrap("IPv4 gets the port of its lane", &native4)
             .redirects(frame4(&v4, LOCAL4, NON_PEER4, UDP, &in_udp4))
             .leaves_marked(0, ORIGIN_ESP_IN_UDP),
@@ -130,6 +131,12 @@ fn receive_rows() -> Vec<Row> {
         receive("a peer behind NAT", from(NON_PEER4, &in_udp(SPI4)))
             .bytes(frame4(&v4, NON_PEER4, LOCAL4, ESP, &esp(SPI4)))
             .leaves_marked(NAT_MARK, 0),
+        row(
+            "XDP cannot mark a peer behind NAT",
+            program::UNDERLAY_RX_XDP,
+        )
+        .packet(from(NON_PEER4, &in_udp(SPI4)))
+        .with_maps(add_paths),
         receive("a peer without NAT", from(NON_PEER4, &in_udp(SPI4)))
             .with_maps(|fixture| {
                 let paths = fixture.maps.udp_paths.values_mut();
