@@ -20,8 +20,8 @@ const PINGS: u32 = 30;
 /// key rotation.
 const MAX_WARMUP_PACKETS: u64 = 3;
 
-fn pair() -> Result<Lab> {
-    let node = || NodeSpec::new().family(Family::V4);
+fn pair(family: Family) -> Result<Lab> {
+    let node = || NodeSpec::new().family(family);
     Lab::up(
         Spec::new()
             .network(NetworkSpec::encrypted(NETWORK, 4096))
@@ -32,7 +32,10 @@ fn pair() -> Result<Lab> {
 
 /// Sends [`PINGS`] pings, and returns how many packets node 1 forwarded on the slow path.
 fn count_slow_path_packets(lab: &Lab) -> Result<u64> {
-    let forwarded = || Counters::read(&lab.node(1)?.netns)?.get("Ip ForwDatagrams");
+    let forwarded = || {
+        let counters = Counters::read(&lab.node(1)?.netns)?;
+        anyhow::Ok(counters.get("Ip ForwDatagrams")? + counters.get("Ip6OutForwDatagrams")?)
+    };
     let before = forwarded()?;
     let ping = lab.ping("a", "b", NETWORK)?.count(PINGS);
     ping.interval(Duration::from_millis(10)).expect_no_loss()?;
@@ -48,13 +51,31 @@ fn assert_flows_cached(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn flows_are_cached_over_an_ipv6_underlay() -> Result<()> {
+    let mut lab = pair(Family::V6)?;
+    lab.wait_for_ping("a", "b", NETWORK)?;
+    assert_flows_cached(&lab)?;
+    let slot = lab.slot() + 1;
+    lab.stage(slot.into(), slot)?;
+    lab.activate(slot.into(), slot)?;
+    assert_flows_cached(&lab).context("after a change of keys")?;
+    maps::expire_flow_lease(lab.node(1)?)?;
+    let slow_path = count_slow_path_packets(&lab)?;
+    ensure!(
+        slow_path >= u64::from(PINGS),
+        "{slow_path} on the slow path"
+    );
+    Ok(())
+}
+
 mod one_cluster {
     use overlay_tests::SharedFixture;
 
     use super::*;
 
     fn with_lab(test: impl FnOnce(&mut Lab) -> Result<()>) -> Result<()> {
-        static LAB: SharedFixture<Lab> = SharedFixture::new(pair);
+        static LAB: SharedFixture<Lab> = SharedFixture::new(|| pair(Family::V4));
         LAB.with(|lab| {
             lab.renew_flow_leases()?;
             test(lab)

@@ -7,7 +7,7 @@
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -82,15 +82,21 @@ fn create_request(flow: Flow) -> Request {
         source,
         destination,
     } = flow;
-    let family = if source.0.is_ipv4() {
-        libc::AF_INET
+    let (family, reply) = if source.0.is_ipv4() {
+        (libc::AF_INET, tuple(destination, source))
     } else {
-        libc::AF_INET6
+        // No reply ever arrives. The flowtable needs an unspecified reply source to find its input
+        // device (see `reentry_route`). The peer's address keeps the tuple unique.
+        let unspecified = (Ipv6Addr::UNSPECIFIED.into(), destination.1);
+        (
+            libc::AF_INET6,
+            tuple(unspecified, (destination.0, source.1)),
+        )
     };
     // The body is a `struct nfgenmsg`: address family, version 0 and resource ID 0.
     Request::with_body(CT_NEW, ACKNOWLEDGE | CREATE, &[family as u8, 0, 0, 0])
         .attribute(TUPLE_ORIGINAL, &[&tuple(source, destination)])
-        .attribute(TUPLE_REPLY, &[&tuple(destination, source)])
+        .attribute(TUPLE_REPLY, &[&reply])
         .attribute(ATTRIBUTE_STATUS, &[&INITIAL_STATUS.to_be_bytes()])
         .attribute(ATTRIBUTE_TIMEOUT, &[&ENTRY_TIMEOUT_SECS.to_be_bytes()])
         .attribute(ATTRIBUTE_ZONE, &[&ZONE.to_be_bytes()])

@@ -57,6 +57,7 @@ mod probe_sa;
 pub mod probe_thread;
 mod reconcilable;
 pub mod redirect_peer;
+mod reentry_route;
 pub mod removal;
 mod return_paths;
 mod route_conflicts;

@@ -3,7 +3,7 @@
 //! the next hop's MAC address.
 //!
 //! Entries on [`REENTRY_DEVICE`] are permanent instead, because ARP and NDP requests get no reply
-//! on that device.
+//! on that device. Each IPv6 entry there comes with its [`reentry_route`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,6 +26,7 @@ use rtnetlink::{
 
 use super::{
     links::{self, LinkDevice},
+    reentry_route,
     rtnl::{self, Handle, Tolerate as _},
 };
 
@@ -104,6 +105,9 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     let index = links::index(handle, &neighbour.device).await?;
     let mut request = handle.inner().neighbours().add(index, neighbour.address);
     request = if neighbour.device == REENTRY_DEVICE {
+        if let IpAddr::V6(vtep) = neighbour.address {
+            reentry_route::add(handle, index, vtep).await?;
+        }
         let own = links::mac(handle, REENTRY_DEVICE).await?;
         request
             .state(NeighbourState::Permanent)
@@ -133,21 +137,23 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     Ok(())
 }
 
-/// Sets `NTF_EXT_LEARNED` on the agent's managed entries that lack it. Release 0.4 added its entries
-/// without that flag, so they count toward `gc_thresh3`.
-pub async fn exempt_inherited(handle: &Handle) -> Result<(), NeighbourError> {
+/// Adds the entries of earlier releases again. Those of release 0.4 lack `NTF_EXT_LEARNED`, so they
+/// count toward `gc_thresh3`. The permanent IPv6 entries of release 0.5 lack their route.
+pub async fn update_inherited(handle: &Handle) -> Result<(), NeighbourError> {
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    let without_flag = |object| {
+    let outdated = |object| {
         let RouteNetlinkMessage::NewNeighbour(message) = object else {
             return None;
         };
         let header = &message.header;
-        let is_exempt = header.state == NeighbourState::Permanent
-            || header.flags.contains(NeighbourFlags::ExtLearned);
-        let entry = NeighbourEntry::from_message(&message).filter(|_| !is_exempt)?;
-        Some((header.ifindex, entry.address))
+        let entry = NeighbourEntry::from_message(&message)?;
+        let is_current = match header.state {
+            NeighbourState::Permanent => entry.address.is_ipv4(),
+            _ => header.flags.contains(NeighbourFlags::ExtLearned),
+        };
+        (!is_current).then_some((header.ifindex, entry.address))
     };
-    let entries: Vec<(u32, IpAddr)> = handle.dump("neighbours", request, without_flag).await?;
+    let entries: Vec<(u32, IpAddr)> = handle.dump("neighbours", request, outdated).await?;
     if entries.is_empty() {
         return Ok(());
     }
@@ -165,6 +171,9 @@ pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighb
     let Some(device) = links::find(handle, &neighbour.device).await? else {
         return Ok(());
     };
+    if let (REENTRY_DEVICE, IpAddr::V6(vtep)) = (neighbour.device.as_str(), neighbour.address) {
+        reentry_route::remove(handle, device.index, vtep).await?;
+    }
     let mut message = NeighbourMessage::default();
     message.header.family = if neighbour.address.is_ipv4() {
         rtnetlink::packet_route::AddressFamily::Inet

@@ -621,8 +621,8 @@ impl DataPath for HostDataPath {
         host.take_over()
             .map_err(|error| Message::from_display(&error))?;
         host.preload_programs(initial.settings.map_sizes.initial());
-        if let Err(error) = neighbours::exempt_inherited(host.rtnl()).await {
-            tracing::warn!(%error, "failed to update the neighbor entries of an earlier release; they still count toward gc_thresh3");
+        if let Err(error) = neighbours::update_inherited(host.rtnl()).await {
+            tracing::warn!(%error, "failed to update the neighbor entries of an earlier release; they may count toward gc_thresh3, and IPv6 tunnels may be slower");
         }
         let reconciler = self.reconciler.insert(Reconciler::new(host, initial));
         reconciler.rely_on_audits();

@@ -25,7 +25,7 @@ impl Counters {
     pub fn read(netns: &Netns) -> Result<Self> {
         let read = |file: &str| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
         let texts = netns.enter(|| {
-            let xfrm = read("xfrm_stat").unwrap_or_default();
+            let xfrm = ["xfrm_stat", "snmp6"].map(|file| read(file).unwrap_or_default());
             ["snmp", "netstat", "dev", "softnet_stat"]
                 .map(|file| read(file).with_context(|| format!("read {file}")))
                 .into_iter()
@@ -34,7 +34,7 @@ impl Counters {
         })?;
         let (xfrm, texts) = texts.with_context(|| format!("counters of {}", netns.name()))?;
         let mut counters = Self::default();
-        counters.add_xfrm(&xfrm);
+        counters.add_lines(&xfrm.concat());
         if let [snmp, netstat, devices, softnet] = &texts[..] {
             counters.add_protocols(snmp);
             counters.add_protocols(netstat);
@@ -89,8 +89,8 @@ impl Counters {
         }
     }
 
-    /// Parses `xfrm_stat`, which has a name and a value on each line.
-    fn add_xfrm(&mut self, text: &str) {
+    /// Parses `xfrm_stat` or `snmp6`, which have a name and a value on each line.
+    fn add_lines(&mut self, text: &str) {
         for (name, value) in text
             .lines()
             .filter_map(|line| line.split_once(char::is_whitespace))

@@ -64,7 +64,8 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-pub(crate) use self::raw_socket::{bind_packet_socket, packet_socket, set_mark, set_option};
+pub use self::raw_socket::set_option;
+pub(crate) use self::raw_socket::{bind_packet_socket, packet_socket, set_mark};
 pub(crate) use self::underlay::emulate_nic_offloads;
 pub use self::{
     addressing::{Family, format_mac},

@@ -220,7 +220,7 @@ pub(crate) fn set_mark(socket: &impl AsRawFd, mark: u32) -> io::Result<()> {
 }
 
 /// Sets a socket option whose value is a C integer or struct.
-pub(crate) fn set_option<T: Copy>(
+pub fn set_option<T: Copy>(
     socket: &impl AsRawFd,
     level: libc::c_int,
     name: libc::c_int,

@@ -233,8 +233,25 @@ fn managed_neighbours_resolve_and_foreign_entries_are_preserved() {
             output[0].get("extern_learn").is_some()
         };
         assert!(!is_exempt("10.0.0.2"));
-        neighbours::exempt_inherited(&handle).await.unwrap();
+        neighbours::update_inherited(&handle).await.unwrap();
         assert!(is_exempt("10.0.0.2") && !is_exempt("10.0.0.77"));
+
+        // Release 0.5 added its IPv6 entries on `ovl-in` without their route.
+        command("ip link add ovl-in up type veth peer name ovl-hop");
+        command("ip link set ovl-hop up");
+        command(&format!(
+            "ip neigh add fd00::1 dev ovl-in lladdr 2:0:0:0:0:1 proto {protocol}"
+        ));
+        let has_route = || json("ip -j -6 route show table local fd00::1")[0]["dev"] == "ovl-in";
+        assert!(!has_route());
+        neighbours::update_inherited(&handle).await.unwrap();
+        assert!(has_route());
+        let own = Neighbour {
+            device: "ovl-in".into(),
+            address: "fd00::1".parse().unwrap(),
+        };
+        neighbours::remove(&handle, &own).await.unwrap();
+        assert!(!has_route());
 
         for neighbour in &desired {
             neighbours::remove(&handle, neighbour).await.unwrap();
