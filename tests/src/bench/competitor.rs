@@ -10,6 +10,10 @@ pub enum Competitor {
     Ours,
     /// Like `ours`, with ESP in UDP instead of native ESP.
     OursUdp,
+    /// Like `ours-udp`, with native XDP.
+    OursUdpXdp,
+    /// Like `ours`, on a link that spreads the SA lanes over several queues.
+    OursQueues,
     /// Like `ours`, over an IPv6 underlay.
     OursIpv6,
     /// Docker's overlay driver: a namespace with a bridge and a VXLAN device, an iptables rule
@@ -43,12 +47,13 @@ impl Competitor {
     ];
 
     /// The competitors that run the batched loads by default.
-    pub const BATCHED: [Self; 7] = [
+    pub const BATCHED: [Self; 8] = [
         Self::Ours,
         Self::Docker,
         Self::Kernel,
         Self::WireguardRouted,
         Self::OursUdp,
+        Self::OursUdpXdp,
         Self::OursIpv6,
         Self::KernelPlain,
     ];
@@ -58,6 +63,8 @@ impl Competitor {
         match self {
             Self::Ours => "ours",
             Self::OursUdp => "ours-udp",
+            Self::OursUdpXdp => "ours-udp-xdp",
+            Self::OursQueues => "ours-queues",
             Self::OursIpv6 => "ours-ipv6",
             Self::Docker => "docker",
             Self::Kernel => "kernel",
@@ -72,9 +79,9 @@ impl Competitor {
     /// Returns the prefix that distinguishes the names of this competitor's network namespaces.
     pub(super) fn netns_prefix(self) -> &'static str {
         match self {
-            Self::Ours => "o",
-            Self::OursUdp => "ou",
-            Self::OursIpv6 => "o6",
+            Self::Ours | Self::OursUdp | Self::OursUdpXdp | Self::OursQueues | Self::OursIpv6 => {
+                "o"
+            }
             Self::Docker => "d",
             Self::Kernel => "k",
             Self::KernelPlain => "kp",
@@ -90,9 +97,9 @@ impl Competitor {
     /// encrypts and serves as a baseline.
     pub fn supports(self, cipher: Cipher) -> bool {
         match self {
-            Self::Ours | Self::OursIpv6 | Self::Docker | Self::Kernel => true,
+            Self::Ours | Self::OursQueues | Self::OursIpv6 | Self::Docker | Self::Kernel => true,
             Self::KernelPlain => cipher.is_encrypted(),
-            Self::OursUdp | Self::WireguardVxlan | Self::WireguardRouted => {
+            Self::OursUdp | Self::OursUdpXdp | Self::WireguardVxlan | Self::WireguardRouted => {
                 cipher == Cipher::AesGcm
             }
             Self::Flannel => cipher == Cipher::Plain,

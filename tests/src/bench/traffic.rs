@@ -116,7 +116,8 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
 }
 
 /// Runs the batched form of `load` over all rigs in turn. Prints the samples after the last round,
-/// because their reader would compete with the load for the CPU.
+/// because their reader would compete with the load for the CPU. With several CPUs, each round is
+/// repeated on one of them for comparison.
 fn run_batched(load: Load, rigs: &[Rig], cipher: Cipher, rounds: u32) -> Result<()> {
     let mut prepared = Vec::new();
     for rig in rigs {
@@ -130,13 +131,19 @@ fn run_batched(load: Load, rigs: &[Rig], cipher: Cipher, rounds: u32) -> Result<
         };
         // An unmeasured round fills the flow caches and grows TCP's buffers.
         batched.run_round().context(competitor)?;
-        prepared.push((competitor, batched));
+        prepared.push((competitor, batched, Vec::new()));
     }
+    let cpus = sched_getaffinity(None).context("failed to read the CPU affinity")?;
     let mut samples = Vec::new();
     for round in 0..rounds {
-        for (competitor, batched) in &mut prepared {
+        for (competitor, batched, speedups) in &mut prepared {
             let competitor = *competitor;
             let measurement = batched.run_round().context(competitor)?;
+            if cpus.count() > 1 {
+                limit_cpus(1)?;
+                speedups.push(measurement.value / batched.run_round().context(competitor)?.value);
+                sched_setaffinity(None, &cpus).context("failed to set the CPU affinity")?;
+            }
             samples.push(Sample {
                 cipher: cipher.name(),
                 competitor,
@@ -149,6 +156,15 @@ fn run_batched(load: Load, rigs: &[Rig], cipher: Cipher, rounds: u32) -> Result<
     }
     for sample in &samples {
         sample.print_without_progress();
+    }
+    for (competitor, _, speedups) in &mut prepared {
+        speedups.sort_by(f64::total_cmp);
+        if let Some(median) = speedups.get(speedups.len() / 2) {
+            let (load, count) = (load.name(), cpus.count());
+            eprintln!(
+                "{NOTE_PREFIX}{load}, {competitor}: {count} CPUs reach {median:.2} times the rate of one"
+            );
+        }
     }
     eprintln!("{} {}: {rounds} rounds", cipher.name(), load.name());
     Ok(())

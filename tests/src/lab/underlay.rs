@@ -159,9 +159,11 @@ impl Underlay {
         ensure!(index <= 2, "a cable has two ends");
         let loose = port_name(2);
         if index == 1 {
-            let mtu = spec.mtu;
+            let queues = spec.cable_queues;
+            let queues = queues.map(|count| format!(" numtxqueues {count} numrxqueues {count}"));
+            let options = format!("mtu {}{}", spec.mtu, queues.unwrap_or_default());
             self.netns.ip(&format!(
-                "link add {loose} mtu {mtu} type veth peer name {WIRE} mtu {mtu} netns {}",
+                "link add {loose} {options} type veth peer name {WIRE} {options} netns {}",
                 netns.name()
             ))?;
         } else {

@@ -56,7 +56,7 @@ pub struct Arguments {
     /// Number of rounds for wall-clock measurements [default: 5, or 41 in aes-gcm-native]
     #[arg(long, value_name = "N")]
     rounds: Option<u32>,
-    /// Number of CPUs for aes-gcm-native
+    /// Number of CPUs for aes-gcm-native. With several, it also reports the gain over one
     #[arg(long, default_value_t = 1, value_name = "N")]
     cpus: u32,
     /// Duration of each load in plain-here

@@ -27,7 +27,7 @@ pub use self::{
     mesh::MeshRig,
 };
 use super::{Cipher, Competitor, LoadPath, cipher::Sa};
-use crate::lab::{Family, Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
+use crate::lab::{Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
 
 /// Default MTU of the link between the hosts, in bytes.
 pub const WIRE_MTU: u32 = 1500;
@@ -59,18 +59,20 @@ impl Rig {
     /// dropped.
     pub fn build(competitor: Competitor, cipher: Cipher, wire_mtu: u32) -> Result<Self> {
         let setup = match competitor {
-            Competitor::Ours => {
-                RigSetup::Lab(Box::new(overlay::build(cipher, Family::V4, wire_mtu)?))
+            Competitor::Ours
+            | Competitor::OursUdp
+            | Competitor::OursUdpXdp
+            | Competitor::OursQueues
+            | Competitor::OursIpv6 => {
+                RigSetup::Lab(Box::new(overlay::build(competitor, cipher, wire_mtu)?))
             }
-            Competitor::OursIpv6 => {
-                RigSetup::Lab(Box::new(overlay::build(cipher, Family::V6, wire_mtu)?))
-            }
-            Competitor::OursUdp => RigSetup::Lab(Box::new(overlay::build_udp(wire_mtu)?)),
             other => {
                 let pair = HostPair::new(&unique_prefix(), other.netns_prefix(), wire_mtu)?;
                 match other {
                     Competitor::Ours
                     | Competitor::OursUdp
+                    | Competitor::OursUdpXdp
+                    | Competitor::OursQueues
                     | Competitor::OursIpv6
                     | Competitor::Raw => {}
                     Competitor::Docker => stock::docker(&pair, cipher)?,
