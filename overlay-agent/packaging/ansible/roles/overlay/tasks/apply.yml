@@ -39,4 +39,4 @@
 # The manager that ran the command may be a worker now.
 - name: Compare the inventory with the new managers
   ansible.builtin.include_tasks: survey.yml
-  when: overlay_applied is changed and overlay_plan.evict and not ansible_check_mode
+  when: overlay_applied is changed and overlay_plan.evict | length > 0 and not ansible_check_mode

@@ -42,7 +42,7 @@
 
 - name: Create the cluster, remove lost nodes and join new hosts
   ansible.builtin.include_tasks: membership.yml
-  when: overlay_plan.joining or overlay_plan.remove
+  when: overlay_plan.joining | length > 0 or overlay_plan.remove | length > 0
 
 # Ansible runs includes with different loop items one after the other.
 - name: Upgrade and reconfigure the nodes one at a time

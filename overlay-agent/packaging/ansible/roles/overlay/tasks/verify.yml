@@ -15,7 +15,7 @@
       ansible.builtin.command:
         argv: "{{ overlay_probe_command + ['attach', overlay_probe_name] + overlay_probed_networks }}"
       changed_when: false
-      when: overlay_probed_networks and overlay_node_name in overlay_probing_nodes
+      when: overlay_probed_networks | length > 0 and overlay_node_name in overlay_probing_nodes
 
     - name: Probe the other nodes
       ansible.builtin.command: overlay ping --all --format json
