@@ -37,8 +37,12 @@ const CONF_DIRS: [&str; 2] = [
     "/var/lib/rancher/k3s/agent/etc/cni/net.d",
 ];
 const PODMAN_NETWORKS_DIR: &str = "/etc/containers/networks";
-/// Lists the files of the Debian package, if it is installed.
-const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/overlay.list";
+/// The lists of the files of the Debian package and of the RPM. Each exists while its package is
+/// installed.
+const PACKAGE_FILE_LISTS: [&str; 2] = [
+    "/var/lib/dpkg/info/overlay.list",
+    "/usr/lib/overlay/rpm.list",
+];
 /// Exists only in the overlay's container image.
 const IMAGE_MARKER: &str = "/etc/overlay-image";
 
@@ -196,16 +200,19 @@ async fn exclude_agent(socket: &Path) -> Result<Option<Socket>> {
 struct FileRemover<'a> {
     terminal: &'a mut Terminal,
     root: &'a HostRoot,
-    /// The files that belong to the Debian package. dpkg would not restore a deleted configuration
+    /// The files that belong to the package. dpkg would not restore a deleted configuration
     /// file when the package is installed again.
     packaged: Vec<PathBuf>,
 }
 
 impl<'a> FileRemover<'a> {
     fn new(terminal: &'a mut Terminal, root: &'a HostRoot) -> Result<Self> {
-        let list = root.find(PACKAGE_FILE_LIST)?.map(fs::read_to_string);
-        let list = list.transpose().context(PACKAGE_FILE_LIST)?;
-        let paths = list.iter().flat_map(|it| it.lines());
+        let mut lists = Vec::new();
+        for name in PACKAGE_FILE_LISTS {
+            let list = root.find(name)?.map(fs::read_to_string);
+            lists.extend(list.transpose().context(name)?);
+        }
+        let paths = lists.iter().flat_map(|it| it.lines());
         let packaged = paths
             .map(|it| root.locate(Path::new(it)))
             .collect::<Result<_>>()?;
