@@ -269,6 +269,24 @@ class HostTest(unittest.TestCase):
                 with self.assertRaisesRegex(AnsibleFilterError, "set overlay_package"):
                     overlay_host.package_version(path)
 
+    def test_version_is_read_only_from_an_rpm_of_the_overlay(self) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            spec, package = Path(directory, "a.spec"), Path(directory, "a.rpm")
+
+            def build(name: str) -> str:
+                spec.write_text(f"Name: {name}\nVersion: 1.2+git3\nRelease: 1\nSummary: a\nLicense: MIT\n%description\n%files\n")
+                macros = [f"_topdir {directory}", f"_rpmdir {directory}", "_rpmfilename a.rpm"]
+                command = ["rpmbuild", "-bb", str(spec), *(f"--define={it}" for it in macros)]
+                subprocess.run(command, check=True, capture_output=True)
+                return str(package)
+
+            self.assertEqual(overlay_host.package_version(build("overlay")), "1.2+git3")
+            whole = package.read_bytes()
+            for content in [b"", whole[:100], whole[:200], Path(build("other")).read_bytes()]:
+                package.write_bytes(content)
+                with self.assertRaisesRegex(AnsibleFilterError, "set overlay_package"):
+                    overlay_host.package_version(str(package))
+
     def test_configuration_round_trips_as_toml(self) -> None:
         settings = {"a": {"inner": {"on": True}, "list": ["é", 'b"\n'], "port": 1}, "top": "x"}
         self.assertEqual(tomllib.loads(overlay_host.config_text(settings)), settings)

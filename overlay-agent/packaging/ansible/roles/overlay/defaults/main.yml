@@ -3,7 +3,7 @@
 
 # Variables for each host.
 
-# Path of the Debian package on the controller. If empty, the package must already be installed.
+# Path of the Debian package or the RPM on the controller. If empty, the package must already be installed.
 overlay_package: ""
 overlay_node_name: "{{ inventory_hostname | overlay_default_name }}"
 # One IP address, or a list with one IPv4 and one IPv6 address.

@@ -28,8 +28,10 @@ routes4=$(ip -json -4 route) && routes6=$(ip -json -6 route) || exit 1
 package=$(dpkg-query --show --showformat '${db:Status-Status} ${Version}' overlay 2> /dev/null)
 case $package in
 installed\ *) package=${package#installed } ;;
-*) package= ;;
+*) package=$(rpm --query --queryformat '%{VERSION}' overlay 2> /dev/null) || package= ;;
 esac
+# The rule set that is loaded at boot, on Debian and on RHEL.
+nftables_file=$(ls /etc/nftables.conf /etc/sysconfig/nftables.conf 2> /dev/null | tail -n 1)
 
 cat << END
 {
@@ -48,6 +50,7 @@ cat << END
 "agent_is_newer": $(succeeds changed_since_start /usr/bin/overlay-agent),
 "ufw": $(succeeds ufw_is_active),
 "firewalld": $(succeeds systemctl is-active firewalld),
+"nftables_file": "$nftables_file",
 "nftables": $(json nft --json list chains)
 }
 END

@@ -5,15 +5,20 @@ from __future__ import annotations
 import io
 import json
 import re
+import struct
 import tarfile
 from collections.abc import Callable
-from typing import Any
+from typing import Any, BinaryIO
 
 from ansible.errors import AnsibleFilterError
 
 CONFIG_HEADER = "# Managed by the Ansible role overlay. Change overlay_config instead of this file.\n"
 AR_MAGIC = b"!<arch>\n"
 AR_HEADER_BYTES = 60
+RPM_MAGIC = b"\xed\xab\xee\xdb"
+RPM_LEAD_BYTES = 96
+RPMTAG_NAME = 1000
+RPMTAG_VERSION = 1001
 
 
 def default_name(host: str) -> str:
@@ -22,24 +27,47 @@ def default_name(host: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", (host if is_address else host.split(".")[0]).lower()).strip("-")
 
 
+def read_deb(package: BinaryIO) -> tuple[str, str]:
+    """Returns the name and the version of a Debian package."""
+    if package.read(len(AR_MAGIC)) != AR_MAGIC:
+        raise ValueError("it is not a Debian package")
+    # deb(5): the control archive is the second member.
+    for _ in range(2):
+        size = int(package.read(AR_HEADER_BYTES)[48:58])
+        member = package.read(size + size % 2)[:size]
+    with tarfile.open(fileobj=io.BytesIO(member)) as archive:
+        file = archive.extractfile("./control")
+        control = file.read().decode() if file else ""
+    fields = dict(re.findall(r"^(\w+): (.*)$", control, re.MULTILINE))
+    return fields["Package"], fields["Version"]
+
+
+def read_rpm(package: BinaryIO) -> tuple[str, str]:
+    """Returns the name and the version of an RPM."""
+    if not package.read(RPM_LEAD_BYTES).startswith(RPM_MAGIC):
+        raise ValueError("it is not an RPM")
+    # The signature precedes the header, has the same format, and is padded to a multiple of 8 bytes.
+    for _ in range(2):
+        count, size = struct.unpack(">8xII", package.read(16))
+        offsets = dict(struct.iter_unpack(">I4xI4x", package.read(16 * count)))
+        values = package.read(size + -size % 8)
+    name, version = (values[offsets[tag] :].partition(b"\0")[0].decode() for tag in (RPMTAG_NAME, RPMTAG_VERSION))
+    return name, version
+
+
+def package_format(path: str) -> str:
+    return "rpm" if path.endswith(".rpm") else "deb"
+
+
 def package_version(path: str) -> str:
-    """Reads the version of a Debian package, so that the controller needs no dpkg."""
+    """Reads the version of a package, so that the controller needs neither dpkg nor rpm."""
     try:
         with open(path, "rb") as package:
-            if package.read(len(AR_MAGIC)) != AR_MAGIC:
-                raise ValueError("it is not a Debian package")
-            # deb(5): the control archive is the second member.
-            for _ in range(2):
-                size = int(package.read(AR_HEADER_BYTES)[48:58])
-                member = package.read(size + size % 2)[:size]
-        with tarfile.open(fileobj=io.BytesIO(member)) as archive:
-            file = archive.extractfile("./control")
-            control = file.read().decode() if file else ""
-        fields = dict(re.findall(r"^(\w+): (.*)$", control, re.MULTILINE))
-        if fields["Package"] != "overlay":
-            raise ValueError("it contains the package " + fields["Package"])
-        return fields["Version"]
-    except (OSError, ValueError, KeyError, tarfile.TarError) as error:
+            name, version = read_rpm(package) if package_format(path) == "rpm" else read_deb(package)
+        if name != "overlay":
+            raise ValueError("it contains the package " + name)
+        return version
+    except (OSError, ValueError, KeyError, struct.error, tarfile.TarError) as error:
         raise AnsibleFilterError(
             f"cannot read {path}: {error}: set overlay_package to a package from `cargo xtask dist`"
         ) from error
@@ -101,6 +129,7 @@ class FilterModule:
     def filters(self) -> dict[str, Callable[..., Any]]:
         return {
             "overlay_default_name": default_name,
+            "overlay_package_format": package_format,
             "overlay_package_version": package_version,
             "overlay_merge_config": merge_config,
             "overlay_config_text": config_text,

@@ -6,7 +6,7 @@ argument_specs:
     options:
       overlay_package:
         type: str
-        description: Path of the Debian package on the controller. If empty, the overlay must already be installed.
+        description: Path of the Debian package or the RPM on the controller. If empty, the overlay must already be installed.
       overlay_node_name:
         type: str
         description: Name of the node. The default is the inventory name up to its first dot.

@@ -9,6 +9,8 @@ galaxy_info:
   platforms:
     - name: Debian
       versions: [all]
+    - name: EL
+      versions: [all]
     - name: Ubuntu
       versions: [all]
 dependencies: []

@@ -20,15 +20,10 @@
       check_mode: false
       changed_when: overlay_nft.stdout | length > 0
 
-    - name: Look for the rule set that is loaded at boot
-      ansible.builtin.stat:
-        path: /etc/nftables.conf
-      register: overlay_nftables_file
-
     # `add table` and `add chain` keep the file valid if the administrator later deletes a chain.
     - name: Append the rules to the rule set that is loaded at boot
       ansible.builtin.blockinfile:
-        path: /etc/nftables.conf
+        path: "{{ overlay_host.nftables_file }}"
         marker: "# {mark} rules of the Ansible role overlay"
         block: |
           {% for chain in overlay_chains %}
@@ -39,4 +34,4 @@
           {% endfor %}
           {% endfor %}
         validate: nft --check --file %s
-      when: overlay_nftables_file.stat.exists and overlay_chains
+      when: overlay_host.nftables_file | length > 0 and overlay_chains | length > 0

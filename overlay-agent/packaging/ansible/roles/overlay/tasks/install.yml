@@ -9,22 +9,32 @@
 
 - name: Install the package
   when: overlay_package_differs and not ansible_check_mode
+  vars:
+    overlay_format: "{{ overlay_package_path | overlay_package_format }}"
+    overlay_package_copy: /var/cache/overlay-ansible.{{ overlay_format }}
   block:
     - name: Copy the package
       ansible.builtin.copy:
         src: "{{ overlay_package_path }}"
-        dest: /var/cache/overlay-ansible.deb
+        dest: "{{ overlay_package_copy }}"
         mode: "0644"
       diff: false
       changed_when: false
 
-    - name: Install the copied package
+    - name: Install the copied package with apt
       ansible.builtin.apt:
-        deb: /var/cache/overlay-ansible.deb
+        deb: "{{ overlay_package_copy }}"
+      when: overlay_format == 'deb'
+
+    # The module `dnf` ignores the host's `localpkg_gpgcheck`, and needs ansible-core 2.15 for DNF 5.
+    - name: Install the copied package with dnf
+      ansible.builtin.command: dnf install --assumeyes {{ overlay_package_copy }}
+      changed_when: true
+      when: overlay_format == 'rpm'
   always:
     - name: Delete the copied package
       ansible.builtin.file:
-        path: /var/cache/overlay-ansible.deb
+        path: "{{ overlay_package_copy }}"
         state: absent
       diff: false
       changed_when: false
