@@ -54,6 +54,7 @@ mod kernel_verified_insns;
 mod plain_addresses;
 mod plain_agent_binaries;
 mod plain_ansible;
+mod plain_ansible_rpm;
 mod plain_ansible_upgrade;
 mod plain_audits;
 mod plain_autolock;

@@ -1,6 +1,7 @@
 //! The project's development tool, `cargo xtask`. It installs dependencies, builds, tests,
 //! benchmarks and packages the product, and runs the test VMs.
 
+mod ansible;
 mod apt;
 mod atomic;
 mod bench;
@@ -68,7 +69,7 @@ enum XtaskCommand {
     Load(load::Arguments),
     /// Unload the eBPF data plane that `load` loaded
     Unload,
-    /// Build the Debian package, the archive and the Kubernetes image in `target/dist`
+    /// Build the Debian package, the RPM, the archive and the Kubernetes image in `target/dist`
     Dist(dist::Arguments),
     /// Check that the BPF verifier accepts every program on the running kernel and the VM kernels,
     /// and print its statistics

@@ -334,7 +334,15 @@ pub const ANSIBLE_TOOLS: &[Tool] = &[
         packages: &["python3"],
         purpose: "runs the unit tests of the role's filters",
     },
+    RPM_TOOLS[0],
 ];
+
+/// The tools needed to build the RPM.
+pub const RPM_TOOLS: &[Tool] = &[Tool {
+    probe: &["rpmbuild"],
+    packages: &["rpm"],
+    purpose: "builds the RPM",
+}];
 
 /// The tools that the benchmark needs to set up its competitors, in addition to [`NETWORK_TOOLS`].
 pub const BENCH_TOOLS: &[Tool] = &[

@@ -42,6 +42,10 @@ pub const CONTROLLER: u32 = 5;
 const PACKAGES_MOUNT: &str = "/mnt";
 /// Where the controller sees [`source_dir`].
 const SOURCE_MOUNT: &str = "/srv/ansible";
+/// Where the machines see the Python installation with the newest ansible-core.
+const NEWEST_MOUNT: &str = "/srv/python";
+/// The environment variable with the path of that installation. Only long tests have it.
+const NEWEST_VARIABLE: &str = "OVERLAY_NEWEST_ANSIBLE";
 
 const PLAY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Pause between two searches for tokens during a run. An Ansible module runs for longer.
@@ -88,7 +92,7 @@ fn path_from_env(variable: &str) -> Result<PathBuf> {
 }
 
 /// Returns the path at which the machines see the package that `variable` names.
-fn mounted_package(variable: &str) -> Result<String> {
+pub fn mounted_package(variable: &str) -> Result<String> {
     let package = path_from_env(variable)?;
     let name = package.file_name().context("a package without a name")?;
     Ok(format!("{PACKAGES_MOUNT}/{}", name.display()))
@@ -105,6 +109,8 @@ pub struct Site {
     // Declared before `cluster`, so that the machines stop before the lab is removed.
     hosts: BTreeMap<u32, Machine>,
     controller: Machine,
+    /// Whether the controller runs the newest ansible-core instead of the oldest supported one.
+    uses_newest_ansible: bool,
     /// Gives access to the agents that systemd runs on the hosts.
     pub cluster: Cluster,
     /// Additional environment variables of `ansible-playbook`, as shell assignments.
@@ -142,6 +148,7 @@ impl Site {
         let mut site = Self {
             hosts: BTreeMap::new(),
             controller,
+            uses_newest_ansible: false,
             cluster,
             environment: "",
             host_variables: BTreeMap::new(),
@@ -150,6 +157,13 @@ impl Site {
             site.boot_host(node, &node_name(node))?;
         }
         Ok(site)
+    }
+
+    /// Makes the controller run the newest ansible-core instead of Debian's.
+    #[must_use]
+    pub fn with_newest_ansible(mut self) -> Self {
+        self.uses_newest_ansible = true;
+        self
     }
 
     fn boot_host(&mut self, node: u32, name: &str) -> Result<()> {
@@ -195,18 +209,23 @@ impl Site {
     }
 
     /// Runs the example playbook with the current package and the additional `options`. Fails if a
-    /// join token appears in a file, a command line, a journal or Ansible's output.
+    /// join token appears in a file, a command line, a journal or Ansible's output, or if the role
+    /// uses a deprecated feature.
     pub fn play(&self, inventory: &Inventory, options: &str) -> Result<Play> {
         let package = mounted_package("OVERLAY_PACKAGE")?;
         self.controller.write(
             "/root/inventory.json",
             &inventory.render(&package, &self.host_variables),
         )?;
+        let program = match self.uses_newest_ansible {
+            true => format!("{NEWEST_MOUNT}/bin/python {NEWEST_MOUNT}/bin/ansible-playbook"),
+            false => "ansible-playbook".to_owned(),
+        };
         // The log and the fact cache are further places to which a token could leak.
         let script = format!(
             "{} ANSIBLE_LOG_PATH=/var/log/ansible.log ANSIBLE_CACHE_PLUGIN=jsonfile \
              ANSIBLE_CACHE_PLUGIN_CONNECTION=$(mktemp -d -p /var/cache) \
-             ansible-playbook -vvv -i /root/inventory.json {SOURCE_MOUNT}/site.yml {options}",
+             {program} -vvv -i /root/inventory.json {SOURCE_MOUNT}/site.yml {options}",
             self.environment
         );
         // A guest has one slow CPU, which the search would take from Ansible.
@@ -237,6 +256,11 @@ impl Site {
             leaks.insert("the output of ansible-playbook".to_owned());
         }
         ensure_invariant!(leaks.is_empty(), "a join token is in {leaks:#?}");
+        let deprecation = play
+            .output
+            .lines()
+            .find(|line| line.contains("[DEPRECATION WARNING]"));
+        ensure!(deprecation.is_none(), "{deprecation:?}");
         Ok(play)
     }
 
@@ -281,12 +305,15 @@ fn boot_machine(cluster: &Cluster, node: u32, name: &str) -> Result<Machine> {
         .filter(|(_, container)| container.node == node)
         .map(|(_, container)| container.netns.name())
         .collect();
+    let newest = path_from_env(NEWEST_VARIABLE).ok();
+    let mut shared = vec![(packages, PACKAGES_MOUNT), (source.as_path(), SOURCE_MOUNT)];
+    shared.extend(newest.as_deref().map(|it| (it, NEWEST_MOUNT)));
     Machine::boot(
         name,
         &cluster.lab.node(node)?.netns,
         &containers,
         &path_from_env("OVERLAY_ANSIBLE_DEBIAN")?,
         &cluster.lab.directory().join(format!("machine{node}")),
-        &[(packages, PACKAGES_MOUNT), (source.as_path(), SOURCE_MOUNT)],
+        &shared,
     )
 }

@@ -8,7 +8,7 @@ use super::inventory;
 /// Replaces the firewall of node 1 with the one that `start` starts, and runs the playbook. The
 /// other host can join only if the role opens the control port.
 fn play_behind_firewall(start: &str) -> Result<Site> {
-    let site = Site::boot()?;
+    let site = Site::boot()?.with_newest_ansible();
     let host = site.host(1)?;
     host.shell(&format!("nft delete table inet filter && {start}"))?;
     ensure!(is_blocked(&site, 7790)?, "the firewall is open");

@@ -40,7 +40,16 @@ fn full_inventory() -> Inventory {
 #[test]
 #[ignore = "runs the playbook six times: run with --long"]
 fn playbook_creates_a_cluster_and_reports_changes_truthfully() -> Result<()> {
-    let mut site = Site::boot()?;
+    create_and_change_cluster(Site::boot()?)
+}
+
+#[test]
+#[ignore = "runs the playbook six times: run with --long"]
+fn newest_ansible_creates_a_cluster_and_reports_changes_truthfully() -> Result<()> {
+    create_and_change_cluster(Site::boot()?.with_newest_ansible())
+}
+
+fn create_and_change_cluster(mut site: Site) -> Result<()> {
     let mut inventory = full_inventory();
     let preview = site.play_without_effect(&inventory, "--check --diff")?;
     let preview = preview.expect_success()?;
@@ -216,7 +225,7 @@ fn overlapping_subnets_are_refused_before_any_change() -> Result<()> {
 #[test]
 #[ignore = "runs the playbook: run with --long"]
 fn no_host_joins_if_ansible_would_write_the_token_to_a_file() -> Result<()> {
-    let mut site = Site::boot_two_hosts()?;
+    let mut site = Site::boot_two_hosts()?.with_newest_ansible();
     site.environment = "ANSIBLE_KEEP_REMOTE_FILES=1";
     site.play(&inventory(&[1], &[2]), "")?
         .expect_failure(&["would write the join token to a file"])?;

@@ -13,7 +13,7 @@ use super::{inventory, node_fields};
 #[test]
 #[ignore = "runs the playbook four times: run with --long"]
 fn first_manager_is_replaced_and_another_removed_without_risking_the_quorum() -> Result<()> {
-    let mut site = Site::boot()?;
+    let mut site = Site::boot()?.with_newest_ansible();
     let all = inventory(&[1, 2, 3], &[]);
     site.play(&all, "")?.expect_success()?;
     site.cluster.wait_for_voters(2, 3)?;

@@ -1,5 +1,5 @@
-//! Tests the Ansible role with Debian's Ansible. Each playbook run also checks that no join token
-//! leaks.
+//! Tests the Ansible role with the oldest supported and the newest ansible-core. Each playbook run
+//! also checks that no join token leaks.
 
 mod firewalls;
 mod install;

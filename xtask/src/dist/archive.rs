@@ -1,5 +1,5 @@
-//! Builds the release tarball for hosts that cannot install Debian packages. It contains the same
-//! files as the Debian package.
+//! Builds the release tarball for hosts that cannot install the packages. It contains the same
+//! files as the packages.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

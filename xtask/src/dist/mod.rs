@@ -1,5 +1,5 @@
-//! `cargo xtask dist`: builds the release artifacts. These are a Debian package, a tarball with the
-//! same files, and a container image, Helm chart and manifest for Kubernetes.
+//! `cargo xtask dist`: builds the release artifacts. These are a Debian package, an RPM and a
+//! tarball with the same files, and a container image, Helm chart and manifest for Kubernetes.
 
 mod archive;
 mod base;
@@ -12,6 +12,7 @@ mod libraries;
 mod licences;
 pub mod previous_image;
 mod release;
+mod rpm;
 mod sbom;
 mod tree;
 
@@ -49,7 +50,7 @@ pub const TOOLS: &[tools::Tool] = &[
 ];
 
 const CHECKSUM_FILE: &str = "SHA256SUMS";
-const ARTIFACT_SUFFIXES: [&str; 5] = [".deb", ".tar.gz", ".oci.tar", ".tgz", MANIFEST];
+const ARTIFACT_SUFFIXES: [&str; 6] = [".deb", ".rpm", ".tar.gz", ".oci.tar", ".tgz", MANIFEST];
 const MANIFEST: &str = "overlay.yaml";
 
 /// Arguments of `dist`.
@@ -74,6 +75,13 @@ pub enum Compression {
     Small,
     /// Minimal or no compression, for development and tests.
     Fast,
+}
+
+/// The format of a package.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    Deb,
+    Rpm,
 }
 
 /// Runs `cargo xtask dist`.
@@ -117,6 +125,11 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         let files = tree::collect(workspace, *target, &release, sources)?;
         remove_old_artifacts(&out, *target)?;
         artifacts.extend(pack(&files, *target, &release, compression, &stage, &out)?);
+        // Users who cannot install `rpmbuild` still get the other artifacts.
+        match rpm::build(workspace, &files, *target, &release, compression, &out) {
+            Ok(rpm) => artifacts.push(rpm),
+            Err(error) => ui::warn(format_args!("skipping the RPM: {error:#}")),
+        }
     }
     let default_name = kubernetes::default_image_name(&release);
     let name = arguments.image.as_ref().unwrap_or(&default_name);
@@ -188,11 +201,12 @@ fn strip_for_image(
     binaries::copy_stripped(workspace, target, programs, &names).map(|it| (target, it))
 }
 
-/// Builds only the Debian package, for tests, from the existing binaries in `programs`.
+/// Builds only one package, for tests, from the existing binaries in `programs`.
 ///
 /// `previous_configuration` is set for the previous release, whose CLI is a separate binary.
-pub fn build_test_deb(
+pub fn build_test_package(
     workspace: &Workspace,
+    format: Format,
     release: &Release,
     programs: &Path,
     previous_configuration: Option<Vec<u8>>,
@@ -209,6 +223,9 @@ pub fn build_test_deb(
         configuration: previous_configuration,
     };
     let files = tree::collect(workspace, native, release, sources)?;
+    if format == Format::Rpm {
+        return rpm::build(workspace, &files, native, release, Compression::Fast, out);
+    }
     let stage = workspace.cache_dir().join("dist-for-tests");
     create_dir_atomically(&stage, |stage| files.write(stage))?;
     let deb = deb::build(&stage, native, release, Compression::Fast, out)?;
@@ -256,6 +273,7 @@ fn list_artifacts(out: &Path) -> Result<Vec<String>> {
 fn remove_old_artifacts(out: &Path, target: Target) -> Result<()> {
     let suffixes = [
         format!("_{}.deb", target.debian_arch()),
+        format!(".{}.rpm", target.linux_arch()),
         format!("-{}-linux.tar.gz", target.linux_arch()),
         ".tgz".to_owned(),
     ];
@@ -312,11 +330,13 @@ mod tests {
         fs::create_dir_all(&out).expect("a directory");
         let kept = [
             "overlay-1-x86_64.oci.tar",
+            "overlay-1-1.x86_64.rpm",
             "overlay-values.yaml",
             "overlay_1_amd64.deb",
         ];
         let old = [
             "overlay-1-x86_64-aarch64.oci.tar",
+            "overlay-1-1.aarch64.rpm",
             "overlay-1.tgz",
             "overlay_1_arm64.deb",
             MANIFEST,

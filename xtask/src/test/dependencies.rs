@@ -8,8 +8,11 @@ use anyhow::Result;
 use super::skipped::SkipReason;
 use super::task::Task;
 use super::{downloads, images, packages};
+use crate::dist::Format;
 use crate::workspace::Workspace;
-use crate::{bpf, build, deno, docker, etcd, kubernetes, previous_release, promtool, tools, user};
+use crate::{
+    ansible, bpf, build, deno, docker, etcd, kubernetes, previous_release, promtool, tools, user,
+};
 
 /// Paths, each with the environment variable that passes it to tests.
 pub type Paths = Vec<(&'static str, PathBuf)>;
@@ -150,7 +153,12 @@ const DEPENDENCIES: &[Dependency] = &[
     Dependency {
         tests: &["plain_package", PLAYBOOK_TEST],
         long_tests: &["*ansible"],
-        prepare: |it| Ok(vec![("OVERLAY_PACKAGE", packages::pack_current(it)?)]),
+        prepare: |it| {
+            Ok(vec![(
+                "OVERLAY_PACKAGE",
+                packages::pack_current(it, Format::Deb)?,
+            )])
+        },
         ..NONE
     },
     Dependency {
@@ -159,9 +167,29 @@ const DEPENDENCIES: &[Dependency] = &[
         prepare: |it| {
             Ok(vec![(
                 "OVERLAY_PREVIOUS_PACKAGE",
-                packages::pack_previous(it)?,
+                packages::pack_previous(it, Format::Deb)?,
             )])
         },
+        ..NONE
+    },
+    Dependency {
+        tests: &["plain_ansible_rpm"],
+        requires: Some(SkipReason::PreviousRelease),
+        prepare: |it| {
+            Ok(vec![
+                ("OVERLAY_RPM", packages::pack_current(it, Format::Rpm)?),
+                (
+                    "OVERLAY_PREVIOUS_RPM",
+                    packages::pack_previous(it, Format::Rpm)?,
+                ),
+            ])
+        },
+        ..NONE
+    },
+    Dependency {
+        long_tests: &["plain_ansible", "plain_ansible_rpm"],
+        requires: Some(SkipReason::Micromamba),
+        prepare: |it| Ok(vec![("OVERLAY_NEWEST_ANSIBLE", ansible::fetch_newest(it)?)]),
         ..NONE
     },
     Dependency {

@@ -1,4 +1,4 @@
-//! Prepares the inputs of the Debian package tests: a fresh Debian root file system, and packages
+//! Prepares the inputs of the package tests: a fresh Debian root file system, and packages
 //! of the current and previous releases.
 
 use std::fs;
@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::atomic::create_dir_atomically;
-use crate::dist::{self, Release};
+use crate::dist::{self, Format, Release};
 use crate::workspace::Workspace;
 use crate::{command, mirror, previous_release, tools, ui};
 
@@ -18,7 +18,7 @@ const SUITE: &str = "bookworm";
 const RECIPE_VERSION: &str = "1";
 
 /// The packages of the controller and the hosts in the Ansible tests.
-const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,sudo,ansible-core,python3-apt,nftables,iproute2,procps,kmod,ufw,firewalld";
+const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,sudo,ansible-core,python3-apt,nftables,iproute2,procps,kmod,ufw,firewalld,dnf,rpm";
 
 /// The simulated hosts mount this directory, so it has the packages of both releases.
 const PACKAGE_DIR: &str = "packages";
@@ -29,18 +29,28 @@ const TOOLS: &[tools::Tool] = &[tools::Tool {
     purpose: "installs a Debian system for the package tests",
 }];
 
-/// Builds the package of the current release, and deletes the packages of earlier runs.
-pub fn pack_current(workspace: &Workspace) -> Result<PathBuf> {
+/// Builds a package of the current release. Build the Debian package first, because that deletes
+/// the packages of earlier runs.
+pub fn pack_current(workspace: &Workspace, format: Format) -> Result<PathBuf> {
     let _timed = ui::timed("packaging this release");
     let out = &workspace.cache_dir().join(PACKAGE_DIR);
-    create_dir_atomically(out, |_| Ok(()))?;
+    if format == Format::Deb {
+        create_dir_atomically(out, |_| Ok(()))?;
+    }
     let overlay = &workspace.overlay_binary(false);
     let release = Release::from_git(workspace)?;
-    dist::build_test_deb(workspace, &release, directory_of(overlay)?, None, out)
+    dist::build_test_package(
+        workspace,
+        format,
+        &release,
+        directory_of(overlay)?,
+        None,
+        out,
+    )
 }
 
-/// Builds the package of the previous release. Call [`pack_current`] first.
-pub fn pack_previous(workspace: &Workspace) -> Result<PathBuf> {
+/// Builds a package of the previous release. Call [`pack_current`] first.
+pub fn pack_previous(workspace: &Workspace, format: Format) -> Result<PathBuf> {
     let overlay = &previous_release::build(workspace)?;
     let _timed = ui::timed("packaging the previous release");
     let out = &workspace.cache_dir().join(PACKAGE_DIR);
@@ -50,7 +60,14 @@ pub fn pack_previous(workspace: &Workspace) -> Result<PathBuf> {
     };
     let configuration = previous_release::read_file(workspace, "docs/overlay-agent.toml")?;
     let programs = directory_of(overlay)?;
-    dist::build_test_deb(workspace, &release, programs, Some(configuration), out)
+    dist::build_test_package(
+        workspace,
+        format,
+        &release,
+        programs,
+        Some(configuration),
+        out,
+    )
 }
 
 fn directory_of(binary: &Path) -> Result<&Path> {
