@@ -17,7 +17,7 @@ use rtnetlink::{
     packet_route::{
         RouteNetlinkMessage,
         link::{
-            AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoVeth, LinkAttribute,
+            AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoVeth, LinkAttribute, LinkInfo,
             LinkMessage,
         },
     },
@@ -344,13 +344,22 @@ pub(super) async fn add(
     name: &str,
     message: LinkMessage,
 ) -> Result<(), LinkError> {
+    let mut action = format!("create device {name}");
+    // The type tells the operator which module the kernel lacks.
+    for attribute in &message.attributes {
+        if let LinkAttribute::LinkInfo(infos) = attribute
+            && let Some(LinkInfo::Kind(kind)) = infos.first()
+        {
+            action = format!("{action} of type {kind}");
+        }
+    }
     handle
         .inner()
         .link()
         .add(message)
         .execute()
         .await
-        .map_err(|error| rtnl::RtnlError::new(format!("create device {name}"), error).into())
+        .map_err(|error| rtnl::RtnlError::new(action, error).into())
 }
 
 /// Disables IPv6 address generation, then sets the MTU and brings the device up. A device that came

@@ -206,7 +206,9 @@ fn hint(errno: &io::Error) -> &'static str {
         Some(libc::EPERM | libc::EACCES) => {
             " (this requires root, or CAP_NET_ADMIN in this network namespace)"
         }
-        Some(libc::EOPNOTSUPP) => " (the kernel lacks this feature or its module)",
+        Some(libc::EOPNOTSUPP) => {
+            " (the kernel lacks this feature or its module, see `overlay doctor`)"
+        }
         _ => "",
     }
 }

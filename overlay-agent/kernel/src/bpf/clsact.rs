@@ -99,14 +99,14 @@ pub(super) fn attach(
         }
     };
     netlink.add_clsact(ifindex).map_err(failed(
-        "the device needs a clsact qdisc: if it has an `ingress` qdisc instead, delete that \
-         qdisc (`tc qdisc del dev DEVICE ingress`)",
+        "the device needs a clsact qdisc (kernel module sch_ingress): if it has an `ingress` qdisc \
+         instead, delete that qdisc (`tc qdisc del dev DEVICE ingress`)",
     ))?;
     netlink
         .set_filter(ifindex, hook, PRIORITY, filter_handle(name), fd, name)
         .map_err(failed(
-            "TC priority 1 must be unused or contain only BPF filters for all protocols: check \
-             `tc filter show dev DEVICE`",
+            "the kernel needs the module cls_bpf, and TC priority 1 must be unused or contain only \
+             BPF filters for all protocols: check `tc filter show dev DEVICE`",
         ))
 }
 

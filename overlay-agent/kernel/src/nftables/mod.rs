@@ -7,6 +7,7 @@
 //! net/netfilter/nf_tables_api.c). [`Nftables`] therefore keeps its socket open, and uses it only on
 //! tokio's blocking threads.
 
+mod hint;
 mod socket;
 mod tables;
 
@@ -16,6 +17,7 @@ use overlay_primitives::diagnostic::REMEDY;
 use overlay_protocols::nftables::Batch;
 use tokio::{runtime::Handle, sync::Mutex, task::spawn_blocking, time::timeout};
 
+use self::hint::hint;
 pub use self::{
     socket::NftablesSocket,
     tables::{DesiredTable, TableSnapshot, replace_tables},
@@ -30,7 +32,7 @@ pub enum NftablesError {
     #[error("cannot use the nftables netlink socket: {0}")]
     Socket(#[from] io::Error),
     /// The kernel rejected a query, or one change and with it the whole batch.
-    #[error("nftables failed to {action}: {}{}", io::Error::from_raw_os_error(*.errno), hint(*.errno))]
+    #[error("nftables failed to {action}: {}{}", io::Error::from_raw_os_error(*.errno), hint(.action, *.errno))]
     Rejected { action: String, errno: i32 },
     #[error("cannot read the nftables ruleset, because another program keeps changing it")]
     Interrupted,
@@ -54,17 +56,6 @@ impl NftablesError {
     /// Returns whether a table, chain or rule does not exist.
     pub fn is_not_found(&self) -> bool {
         self.errno() == Some(libc::ENOENT)
-    }
-}
-
-const fn hint(errno: i32) -> &'static str {
-    match errno {
-        libc::EPERM => {
-            " (this requires root, or CAP_NET_ADMIN in this network namespace; a table that is \
-             owned by another daemon can only be changed by that daemon)"
-        }
-        libc::ENOENT | libc::EOPNOTSUPP => " (the kernel may lack an nftables module)",
-        _ => "",
     }
 }
 
