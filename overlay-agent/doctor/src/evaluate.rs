@@ -5,6 +5,7 @@ use overlay_ebpf::packet::mtu::{Encapsulation, Family, MIN_INNER_MTU_IPV6, inner
 use super::{
     Check, Findings, Jit, Verdict,
     check::{passed_check, problem_check},
+    kernel::{OPTION_CHECK, check_kernel, check_options},
     modules::{check_esp_offload, check_ipsec, check_modules},
     tuning::advise,
 };
@@ -13,13 +14,14 @@ use super::{
 pub fn evaluate(findings: &Findings) -> Vec<Check> {
     let mut checks = vec![
         check_capabilities(findings),
-        check_kernel_version(findings),
+        check_kernel(findings),
         // This check always passes. It remains because external tools may expect it in the output.
         passed_check("programs", "the BPF programs are embedded in this binary"),
         check_bpf(findings),
         check_tcx(findings),
         check_program_order(findings),
     ];
+    checks.extend(check_options(findings));
     checks.extend(check_modules(findings));
     checks.push(check_ipsec(findings));
     checks.extend(findings.esp_offload.map(check_esp_offload));
@@ -44,7 +46,7 @@ pub fn evaluate(findings: &Findings) -> Vec<Check> {
     checks.extend(check_devices(findings));
     if findings.capabilities == 0 {
         checks.retain(|check| !PRIVILEGED_CHECKS.contains(&check.check));
-    } else if !missing_capabilities(findings).is_empty() {
+    } else if !missing_capabilities(findings.capabilities).is_empty() {
         for check in &mut checks {
             if PRIVILEGED_CHECKS.contains(&check.check) {
                 *check = problem_check(
@@ -61,9 +63,10 @@ pub fn evaluate(findings: &Findings) -> Vec<Check> {
 
 /// The names of the checks that need privileges. Without privileges, these checks would report an
 /// inaccessible feature as missing.
-const PRIVILEGED_CHECKS: [&str; 8] = [
+const PRIVILEGED_CHECKS: [&str; 9] = [
     "TCX",
     "program order",
+    OPTION_CHECK,
     "IPsec",
     "XFRM",
     "nft",
@@ -72,7 +75,7 @@ const PRIVILEGED_CHECKS: [&str; 8] = [
     "processors",
 ];
 
-fn missing_capabilities(findings: &Findings) -> Vec<&'static str> {
+pub(super) fn missing_capabilities(capabilities: u64) -> Vec<&'static str> {
     // Capability numbers from include/uapi/linux/capability.h.
     [
         (12, "CAP_NET_ADMIN"),
@@ -80,13 +83,13 @@ fn missing_capabilities(findings: &Findings) -> Vec<&'static str> {
         (39, "CAP_BPF"),
     ]
     .into_iter()
-    .filter(|(bit, _)| findings.capabilities >> bit & 1 == 0)
+    .filter(|(bit, _)| capabilities >> bit & 1 == 0)
     .map(|(_, name)| name)
     .collect()
 }
 
 fn check_capabilities(findings: &Findings) -> Check {
-    let missing = missing_capabilities(findings);
+    let missing = missing_capabilities(findings.capabilities);
     if missing.is_empty() {
         passed_check(
             "privileges",
@@ -110,26 +113,6 @@ fn check_capabilities(findings: &Findings) -> Check {
             format!("this process lacks {}", missing.join(", ")),
             "run as root, or grant these capabilities to the process",
         )
-    }
-}
-
-/// Parses the major and minor version from a kernel release string.
-fn parse_kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
-}
-
-fn check_kernel_version(findings: &Findings) -> Check {
-    match parse_kernel_version(&findings.kernel_release) {
-        Some(version) if version >= (6, 1) => {
-            passed_check("kernel", format!("Linux {}", findings.kernel_release))
-        }
-        _ => problem_check(
-            Verdict::Fail,
-            "kernel",
-            format!("Linux {}", findings.kernel_release),
-            "use Linux 6.1 or later",
-        ),
     }
 }
 
@@ -626,10 +609,10 @@ mod tests {
                 f.esp_offload = Some(EspOffload::ProbeFailed)
             }),
             ("kernel", Verdict::Fail, |f| {
-                f.kernel_release = "5.15.0-91".into()
+                f.programs_error = Some("Invalid argument".into());
             }),
-            ("kernel", Verdict::Fail, |f| {
-                f.kernel_release = "unknown".into()
+            (OPTION_CHECK, Verdict::Warn, |f| {
+                f.options_error = Some("Invalid argument".into());
             }),
             ("BPF", Verdict::Warn, |f| f.btf = false),
             ("BPF", Verdict::Warn, |f| f.bpffs = false),

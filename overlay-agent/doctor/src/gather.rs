@@ -13,13 +13,14 @@ use overlay_kernel::{
     host::Directories,
     links,
     modules::{self, ModulePresence},
-    rtnl, shared_port, sysctl,
+    options, rtnl, shared_port, sysctl,
     xfrm::{self, ConflictSeverity},
 };
 use overlay_primitives::address::family::Family;
 
 use super::{
     DoctorDevice, Findings, Jit,
+    evaluate::missing_capabilities,
     tuning::{Nic, TuningSettings},
 };
 
@@ -80,8 +81,18 @@ pub async fn gather(
         true => features::flow_table_error().await,
         false => None,
     };
+    let capabilities = effective_capabilities();
+    let is_privileged = missing_capabilities(capabilities).is_empty();
+    let options = match is_privileged {
+        true => options::inspect().await,
+        false => Ok(Vec::new()),
+    };
     Findings {
-        capabilities: effective_capabilities(),
+        capabilities,
+        // Verification is slow, and a loaded data plane has already passed it.
+        programs_error: (is_privileged && !is_loaded).then(programs_error).flatten(),
+        options_error: options.as_ref().err().map(ToString::to_string),
+        options: options.unwrap_or_default(),
         kernel_release: sysctl::read("kernel/osrelease")
             .ok()
             .flatten()
@@ -143,6 +154,21 @@ async fn firewall_error(view: &firewall::FirewallView) -> Option<String> {
         Ok(None) => Some("the nftables table inet overlay is missing".to_owned()),
         Err(error) => Some(error.to_string()),
     }
+}
+
+/// Loads the BPF programs without attaching or pinning them, and describes the first failure.
+fn programs_error() -> Option<String> {
+    let error = match bpf::Bpf::verify() {
+        Ok(verdicts) => verdicts.into_iter().find_map(|it| it.outcome.err())?,
+        Err(error) => error,
+    };
+    Some(match error {
+        // Omit the verifier's log, which has many lines.
+        bpf::BpfError::Verifier {
+            program, source, ..
+        } => format!("{program}: {source}"),
+        error => error.to_string(),
+    })
 }
 
 fn detect_jit() -> Jit {

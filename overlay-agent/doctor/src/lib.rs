@@ -11,6 +11,7 @@ pub mod docker;
 mod docs;
 pub mod evaluate;
 pub mod gather;
+mod kernel;
 pub mod keys;
 mod modules;
 pub mod paths;
@@ -22,7 +23,10 @@ use std::collections::BTreeMap;
 use overlay_protocols::api::status::EspOffload;
 
 pub use self::check::{Check, Verdict};
-use overlay_kernel::modules::ModuleStatus;
+use overlay_kernel::{
+    modules::ModuleStatus,
+    options::{KernelOption, OptionState},
+};
 
 /// The observed state of the host, from which the checks are evaluated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,6 +35,12 @@ pub struct Findings {
     pub capabilities: u64,
     /// The kernel release, as printed by `uname -r`.
     pub kernel_release: String,
+    /// The error from loading the BPF programs, or `None` if they load or this probe was skipped.
+    pub programs_error: Option<String>,
+    /// The state of the kernel's build options. Empty if they could not be probed.
+    pub options: Vec<(KernelOption, OptionState)>,
+    /// The error that prevented the options from being probed.
+    pub options_error: Option<String>,
     /// Whether the kernel provides BTF (`/sys/kernel/btf/vmlinux`).
     pub btf: bool,
     /// Whether a BPF file system is mounted at or above the pin directory.

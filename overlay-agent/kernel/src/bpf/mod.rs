@@ -8,7 +8,7 @@
 //!
 //! All system calls are synchronous and act on the network namespace of the calling thread.
 //!
-//! Minimum kernel version: 6.1.
+//! The kernel needs the BPF features of Linux 6.1.
 
 mod attach;
 mod bridge;

@@ -1,0 +1,64 @@
+//! Tries the parts of nftables that a kernel can be built without.
+
+use std::net::Ipv4Addr;
+
+use overlay_primitives::address::family::Family;
+use overlay_protocols::nftables::{CtKey, Expression, Extension, Hook, Side, TableContents};
+
+use super::conditions::{Conditions as _, filter, nat, rule};
+use crate::nftables::{NftablesError, NftablesSocket, replace_tables};
+
+const NAME: &str = "probe";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NftFeature {
+    InetFamily,
+    Conntrack,
+    ConntrackMark,
+    NamedCounter,
+    Fib,
+    Nat,
+    Masquerade,
+    /// The match `mark` of iptables.
+    MarkMatch,
+}
+
+impl NftFeature {
+    /// Installs a rule that uses the feature. The calling thread must be in a temporary network
+    /// namespace.
+    pub(crate) fn probe(self) -> Result<(), NftablesError> {
+        let mut table = TableContents::default();
+        let prerouting = filter(Hook::PREROUTING, 0);
+        let (chain, test) = match self {
+            Self::InetFamily => (prerouting, rule().accept()),
+            Self::Conntrack => (prerouting, rule().reply()),
+            Self::ConntrackMark => (prerouting, rule().ct(CtKey::MARK).equals([0; 4])),
+            Self::NamedCounter => {
+                table.counters.insert(NAME.to_owned());
+                let counter = Expression::NamedCounter(NAME.to_owned());
+                (prerouting, rule().then(counter))
+            }
+            Self::Fib => (prerouting, rule().local(Side::Destination)),
+            Self::Nat => {
+                let ipv4 = rule().family(Family::V4);
+                let dnat = ipv4.dnat(Ipv4Addr::LOCALHOST.into(), Vec::new());
+                (nat(Hook::PREROUTING, 0), dnat)
+            }
+            Self::Masquerade => (
+                nat(Hook::POSTROUTING, 0),
+                rule().then(Expression::Masquerade),
+            ),
+            Self::MarkMatch => {
+                let mark = Expression::Match(Extension {
+                    name: "mark".to_owned(),
+                    revision: 1,
+                    // A `struct xt_mark_mtinfo1`, padded to a multiple of 8 bytes.
+                    info: vec![0; 16],
+                });
+                (prerouting, rule().then(mark))
+            }
+        };
+        table.add_chain(NAME, chain, [test]);
+        NftablesSocket::open()?.commit(&replace_tables(&[(NAME, Some(table))]))
+    }
+}

@@ -1,0 +1,86 @@
+//! Predicts whether the use of a feature would load kernel modules, and whether the host allows that.
+
+use std::{collections::BTreeSet, path::Path};
+
+use overlay_dataplane::underlay::ForbiddenModule;
+use overlay_protocols::modprobe::Rule;
+
+use super::{built_in_modules, host_rules, read_module_list};
+use crate::sysctl;
+
+/// The running kernel's modules, and the host's rules for them.
+#[derive(Debug)]
+pub(crate) struct Inventory {
+    rules: Vec<Rule>,
+    built_in: BTreeSet<String>,
+    loadable: BTreeSet<String>,
+}
+
+impl Inventory {
+    pub(crate) fn read() -> Self {
+        let disabled = sysctl::read("kernel/modules_disabled").ok().flatten();
+        Self {
+            rules: host_rules::read(),
+            built_in: built_in_modules(),
+            loadable: match disabled.as_deref() {
+                Some("1") => BTreeSet::new(),
+                _ => read_module_list("modules.dep"),
+            },
+        }
+    }
+
+    fn is_in_kernel(&self, name: &str) -> bool {
+        self.built_in.contains(name) || Path::new("/sys/module").join(name).exists()
+    }
+
+    /// Returns the first of `modules`, which are pairs of a name and an alias, that is not in the
+    /// kernel and that a rule forbids.
+    pub(crate) fn forbidden(&self, modules: &[(&str, &str)]) -> Option<ForbiddenModule> {
+        let mut absent = modules.iter().filter(|(name, _)| !self.is_in_kernel(name));
+        absent.find_map(|(name, alias)| {
+            let rule = self.rules.iter().find(|it| it.forbids(name, alias))?;
+            Some(ForbiddenModule {
+                name: (*name).to_owned(),
+                rule: rule.text.clone(),
+                source: rule.source.clone(),
+                for_ipsec: false,
+            })
+        })
+    }
+
+    /// Returns whether some of the modules are not in the kernel, and all of those are installed.
+    pub(crate) fn needs_loading(&self, names: &[&str]) -> bool {
+        let absent: Vec<_> = names.iter().filter(|it| !self.is_in_kernel(it)).collect();
+        !absent.is_empty() && absent.iter().all(|name| self.loadable.contains(**name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_protocols::modprobe::parse_file;
+
+    use super::*;
+
+    fn inventory(rules: &str) -> Inventory {
+        Inventory {
+            rules: parse_file("/etc/modprobe.d/a.conf", rules),
+            built_in: ["inside".to_owned()].into(),
+            loadable: ["on_disk".to_owned()].into(),
+        }
+    }
+
+    #[test]
+    fn feature_needs_loading_only_if_every_absent_module_is_installed() {
+        let inventory = inventory("");
+        assert!(inventory.needs_loading(&["inside", "on_disk"]));
+        assert!(!inventory.needs_loading(&["inside"]));
+        assert!(!inventory.needs_loading(&["on_disk", "nowhere"]));
+    }
+
+    #[test]
+    fn modprobe_rule_affects_only_modules_that_are_not_in_the_kernel() {
+        let inventory = inventory("blacklist inside\nalias wanted off\n");
+        let forbidden = inventory.forbidden(&[("inside", "other"), ("on_disk", "wanted")]);
+        assert_eq!(forbidden.unwrap().name, "on_disk");
+    }
+}
