@@ -115,6 +115,7 @@ mod plain_untrusted_peers;
 mod plain_web;
 mod vm_cpu_steering;
 mod vm_docker_overlay;
+mod vm_kernel_options;
 mod vm_kill;
 mod vm_modules;
 mod vm_netkit;

@@ -42,7 +42,7 @@ impl Drop for BlockedModules {
     }
 }
 
-fn require_vm() -> Result<()> {
+pub(super) fn require_vm() -> Result<()> {
     ensure!(
         in_test_vm()?,
         "this test unloads kernel modules: run it by `cargo xtask test vm_modules`, in the VM"
@@ -64,7 +64,7 @@ fn unload(module: &str) -> Result<()> {
 
 /// Like [`unload`], but retries until the kernel's work queues have released the module's last
 /// users.
-fn unload_when_released(module: &str) -> Result<()> {
+pub(super) fn unload_when_released(module: &str) -> Result<()> {
     eventually(Duration::from_secs(30), || unload(module))
 }
 
@@ -223,7 +223,9 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     cluster.init(1, &[])?;
     cluster.create_network("plain", &["--subnet=10.7.0.0/24"])?;
     cluster.attach("a", "plain", &[])?;
-    cluster.overlay_allowing_problems(1, &["doctor"])?;
+    let doctor = cluster.overlay_allowing_problems(1, &["doctor"])?;
+    // User-mode Linux has the options built in, so every probe runs and must pass.
+    ensure!(doctor.contains("none is missing"), "{doctor}");
     let loaded = loaded_esp_modules();
     ensure!(loaded.is_empty(), "no network needs {loaded:?}");
 

@@ -220,6 +220,11 @@ fn unsorted_environments(
         "vm_docker_overlay" => {
             return vec![TestEnvironment::Guest(Flavour::UserMode, Kernel::Ipvs)];
         }
+        // User-mode Linux has most options built in, so a test cannot take them away.
+        "vm_kernel_options" => {
+            let kernels = oldest.into_iter().chain(newest);
+            return kernels.map(guest(Flavour::Debian)).collect();
+        }
         // This module needs QEMU, because user-mode Linux has only one CPU and no NIC.
         "vm_cpu_steering" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
         _ => {}
