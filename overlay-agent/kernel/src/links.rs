@@ -345,7 +345,7 @@ pub(super) async fn add(
     message: LinkMessage,
 ) -> Result<(), LinkError> {
     let mut action = format!("create device {name}");
-    // The type tells the operator which module the kernel lacks.
+    // The type identifies the module that the kernel may lack.
     for attribute in &message.attributes {
         if let LinkAttribute::LinkInfo(infos) = attribute
             && let Some(LinkInfo::Kind(kind)) = infos.first()

@@ -27,7 +27,7 @@ pub struct KernelOption {
     /// The modules that the feature needs unless they are built in, each with the alias by which
     /// the kernel requests it.
     modules: &'static [(&'static str, &'static str)],
-    /// What needs the feature, as a noun phrase.
+    /// The uses of the feature, as a noun phrase.
     pub purpose: &'static str,
     /// Whether ordinary networks need the feature, as opposed to an uncommon setup.
     pub is_required: bool,
