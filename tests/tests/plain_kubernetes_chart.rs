@@ -131,6 +131,14 @@ fn manifest_is_the_default_chart_with_a_namespace() -> Result<()> {
 }
 
 #[test]
+fn test_pod_uses_the_pod_network() -> Result<()> {
+    let objects = Objects::render(&json!({}), &[])?;
+    let pod = objects.find("Pod", "ovl-connectivity-test")?;
+    ensure!(pod["spec"]["hostNetwork"].is_null(), "{pod}");
+    Ok(())
+}
+
+#[test]
 fn agents_may_watch_the_inputs_of_network_policies() -> Result<()> {
     let objects = Objects::render(&json!({}), &[])?;
     let rules = objects.find("ClusterRole", "overlay")?["rules"].as_array();

@@ -1,5 +1,6 @@
 {{- if not .Values.plainManifest }}
 # `helm test` runs this pod. It asks a manager's agent for a connectivity test, through the agent's socket.
+# The pod uses the pod network, because only a starting pod proves that the container runtime finds the CNI plugin.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -15,8 +16,6 @@ spec:
   automountServiceAccountToken: false
   {{- include "overlay.podSpec" . | nindent 2 }}
   tolerations: {{- toYaml (.Values.tolerations | default list) | nindent 4 }}
-  # The pod must start even if the pod network does not work.
-  hostNetwork: true
   affinity:
     podAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:
