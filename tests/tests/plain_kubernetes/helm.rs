@@ -2,7 +2,10 @@
 //! differ from the defaults.
 
 use anyhow::{Result, ensure};
-use overlay_tests::kubernetes::{Kubernetes, api, helm::CHART, wait_until};
+use overlay_tests::{
+    kubernetes::{Kubernetes, SETTLE_TIMEOUT, api, helm::CHART, wait_until},
+    lab::command,
+};
 
 use super::{checks::wait_for_pod, rollout::check_rollout_is_lossless};
 
@@ -11,10 +14,22 @@ const WAIT: &str = "--wait --timeout=280s";
 
 /// Installs the chart. `values` is an argument for `--set`.
 pub fn install(cluster: &Kubernetes, values: &str) -> Result<()> {
-    cluster.helm(&format!(
-        "install {RELEASE} {CHART} {WAIT} --set '{values}' \
+    let arguments = format!(
+        "{RELEASE} --set '{values}' \
          --set encrypted=false,mtu=1300,ports.control=7800,ports.vxlan=8472,metrics.enabled=true"
-    ))?;
+    );
+    install_without_warnings(cluster, &arguments)
+}
+
+/// Installs the chart, and fails if Helm prints a warning. `arguments` starts with the release.
+pub fn install_without_warnings(cluster: &Kubernetes, arguments: &str) -> Result<()> {
+    let line = format!("/opt/helm/helm install {arguments} {CHART} {WAIT}");
+    let output = command::run(&mut cluster.host(1)?.command(&line)?, 2 * SETTLE_TIMEOUT)?;
+    ensure!(
+        output.status.success() && !output.stderr.to_lowercase().contains("warn"),
+        "{line}: {}",
+        output.stderr
+    );
     Ok(())
 }
 

@@ -37,6 +37,23 @@ resources: {{- toYaml (.Values.helperResources | default dict) | nindent 2 }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end -}}
 
+{{- /*
+The labels that select the control-plane Nodes, as a JSON array. The API server warns about a node affinity with the
+deprecated label `master`, so the array has that label only if a Node needs it.
+*/ -}}
+{{- define "overlay.controlPlaneLabels" -}}
+{{- $current := "node-role.kubernetes.io/control-plane" -}}
+{{- $deprecated := "node-role.kubernetes.io/master" -}}
+{{- $keys := list $current -}}
+{{- range (lookup "v1" "Node" "" "").items -}}
+{{- $labels := .metadata.labels | default dict -}}
+{{- if and (hasKey $labels $deprecated) (not (hasKey $labels $current)) -}}
+{{- $keys = list $current $deprecated -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $keys -}}
+{{- end -}}
+
 {{- /* The volume with a helper pod's service account token. */ -}}
 {{- define "overlay.accountVolume" -}}
 - name: account

@@ -1,4 +1,5 @@
 {{- if .Values.bootstrap.enabled }}
+{{- $controlPlane := include "overlay.controlPlaneLabels" . | fromJsonArray }}
 # Labels the first manager while no Node is in the control plane or labelled as a manager, for example after all Nodes
 # have been replaced. At other times the pod is idle. You can remove this Deployment if you label the managers yourself.
 apiVersion: apps/v1
@@ -37,14 +38,15 @@ spec:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
-              - matchExpressions: [{ key: node-role.kubernetes.io/control-plane, operator: Exists }]
-              - matchExpressions: [{ key: node-role.kubernetes.io/master, operator: Exists }]
+              {{- range $controlPlane }}
+              - matchExpressions: [{ key: {{ . }}, operator: Exists }]
+              {{- end }}
               - matchExpressions: [{ key: node-restriction.kubernetes.io/overlay-role, operator: NotIn, values: [worker] }]
           preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range $controlPlane }}
             - weight: 100
-              preference: { matchExpressions: [{ key: node-role.kubernetes.io/control-plane, operator: Exists }] }
-            - weight: 100
-              preference: { matchExpressions: [{ key: node-role.kubernetes.io/master, operator: Exists }] }
+              preference: { matchExpressions: [{ key: {{ . }}, operator: Exists }] }
+            {{- end }}
             - weight: 100
               preference: { matchExpressions: [{ key: node-restriction.kubernetes.io/overlay-role, operator: In, values: [manager] }] }
       containers:

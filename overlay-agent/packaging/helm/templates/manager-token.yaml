@@ -19,8 +19,9 @@ spec:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
-              - matchExpressions: [{ key: node-role.kubernetes.io/control-plane, operator: Exists }]
-              - matchExpressions: [{ key: node-role.kubernetes.io/master, operator: Exists }]
+              {{- range include "overlay.controlPlaneLabels" . | fromJsonArray }}
+              - matchExpressions: [{ key: {{ . }}, operator: Exists }]
+              {{- end }}
               - matchExpressions: [{ key: node-restriction.kubernetes.io/overlay-role, operator: In, values: [manager] }]
       containers:
         - name: manager-token
