@@ -87,15 +87,17 @@ impl Controller {
         let (None, Some(own)) = (self.pod_network(), self.local_node()) else {
             return Ok(());
         };
+        let current = self.read_current_settings().await?;
+        let settings = current.as_ref().unwrap_or(&self.settings);
         let proxy_subnets = self.read_proxy_subnets().await?;
         let families = self.pod_families(&own).await?;
-        let request = pod_network::create_request(&self.settings, &proxy_subnets, &families)?;
+        let request = pod_network::create_request(settings, &proxy_subnets, &families)?;
         // No selector matches the pods of the former network, so enforcement would cut them off.
         if !pod_network::is_from_migration(&request.labels) {
             self.enforce_policies_by_default().await?;
         }
         let create = async {
-            // The MTU cannot be changed later, so reject a value that would close the network.
+            // Reject an MTU that would close the network.
             self.agent.check_mtu(request.mtu, request.encrypted).await?;
             self.api.create_network(request).await
         };

@@ -17,6 +17,7 @@
 //! | [`manager_client`] | Writes with the managers' token, since the agents' token is read-only |
 //! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
 //! | [`leader_tasks`] | On the leader: publishes the join Secret and creates the pod network |
+//! | [`reconfigure`] | On the leader: removes an unused pod network whose settings have changed |
 //! | [`node_sync`] | On the leader: keeps members, managers and labels consistent with the Nodes |
 //! | [`conditions`] | On the leader: writes each Node's `NetworkUnavailable` condition and Events |
 //! | [`events`] | Writes Events |
@@ -53,6 +54,7 @@ mod policies;
 mod policy_events;
 mod public_addresses;
 mod raw_object;
+mod reconfigure;
 mod reflector;
 mod services;
 mod settings;
@@ -223,6 +225,7 @@ impl Controller {
         tokio::join!(
             self.sync_membership(),
             self.run_leader_tasks(),
+            self.sync_network_settings(),
             self.sync_nodes(),
             self.sync_pod_setup(),
             self.sync_pod_labels(),

@@ -32,7 +32,8 @@ impl Controller {
         // Every Node needs a gateway to reach pods through Services, even a Node that has no pods.
         self.agent.ensure_persistent_gateway(network.vni).await?;
         // Until the Service CIDR is known, pod traffic for ClusterIPs could leave the node unencrypted.
-        if self.agent.cluster_ip_rules().is_none() {
+        let rules = self.agent.cluster_ip_rules();
+        if rules.is_none_or(|it| it.vni != network.vni) {
             return Ok(false);
         }
         // Until the NetworkPolicies are known, no pod can start.

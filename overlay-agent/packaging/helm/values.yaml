@@ -14,9 +14,9 @@ imagePullSecrets: []
 #   rke2          RKE2 with `cni: none`
 preset: ""
 
-# Whether pod traffic between Nodes is encrypted. You cannot change this after the installation.
+# Whether pod traffic between Nodes is encrypted. You cannot change this while pods use the pod network.
 encrypted: true
-# Pods get their addresses from these subnets. You cannot change them after the installation. The default is
+# Pods get their addresses from these subnets. You cannot change them while pods use them. The default is
 # 10.42.0.0/16 with the presets k3s and rke2. Otherwise it is the pod subnets that kubeadm was given, or else
 # 10.244.0.0/16 and fd00:10:244::/64.
 subnets: []
@@ -26,7 +26,7 @@ serviceSubnets: []
 formerSubnets: []
 # Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
 externalMembers: []
-# The MTU of pod interfaces. 0 derives it from the Nodes' interfaces. You cannot change this after the installation.
+# The MTU of pod interfaces. 0 derives it from the Nodes' interfaces. You cannot change it while pods use it.
 mtu: 0
 
 # The transport of encrypted pod traffic. auto uses ESP, and ESP in UDP between Nodes that ESP does not connect. udp

@@ -115,6 +115,10 @@ fn wait_for_probe_output(cluster: &Kubernetes, expected: &str) -> Result<()> {
 
 fn check_changed_encryption_stops_rollout(cluster: &Kubernetes) -> Result<()> {
     cluster.apply(PODS_MANIFEST)?;
+    let (client, web) = (
+        wait_for_pod(cluster, "client", 2)?,
+        wait_for_pod(cluster, "web", 3)?,
+    );
     let before = [cluster.agent_pid(2)?, cluster.agent_pid(3)?];
     cluster.apply_manifest(&[])?;
     restart_agents(cluster)?;
@@ -131,10 +135,6 @@ fn check_changed_encryption_stops_rollout(cluster: &Kubernetes) -> Result<()> {
         "OverlayAgentNotReady",
         "set `encrypted` to false",
     )?;
-    let (client, web) = (
-        wait_for_pod(cluster, "client", 2)?,
-        wait_for_pod(cluster, "web", 3)?,
-    );
     client.shell(cluster, &format!("{WGET} {}", web.web_address()))?;
 
     cluster.apply_manifest(&[DISABLE_ENCRYPTION])?;

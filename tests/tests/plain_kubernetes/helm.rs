@@ -3,14 +3,57 @@
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    kubernetes::{Kubernetes, SETTLE_TIMEOUT, api, helm::CHART, wait_until},
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, api, helm::CHART, wait_until},
     lab::command,
 };
 
-use super::{checks::wait_for_pod, rollout::check_rollout_is_lossless};
+use super::{
+    checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
+    problems,
+    rollout::check_rollout_is_lossless,
+};
 
 const RELEASE: &str = "pod-network -n kube-system";
 const WAIT: &str = "--wait --timeout=280s";
+
+#[test]
+#[ignore = "its own cluster: `cargo xtask test plain_kubernetes::helm --long`"]
+fn wrong_values_fail_the_test_and_can_be_corrected_before_pods_start() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+        // The chart must also find a control plane that has only the deprecated label.
+        wait_until(|| cluster.label("nodes/node-2", "node-role.kubernetes.io/master", Some("")))?;
+        cluster.helm(&format!(
+            "install {RELEASE} {CHART} {WAIT} \
+             --set 'encrypted=false,cni.confDir=/etc/wrong,subnets={{10.50.0.0/16}}'"
+        ))?;
+        cluster.apply(PODS_MANIFEST)?;
+        let tested = cluster.helm(&format!("test {RELEASE} --timeout=30s"));
+        let events = cluster.kubectl("-n kube-system describe pod ovl-connectivity-test")?;
+        ensure!(
+            tested.is_err() && events.contains("NetworkNotReady"),
+            "{tested:?}: {events}"
+        );
+        cluster.kubectl("-n kube-system delete pod ovl-connectivity-test")?;
+
+        cluster.helm(&format!(
+            "upgrade {RELEASE} {CHART} {WAIT} \
+             --set 'encrypted=false,mtu=1300,subnets={{10.42.0.0/16}}'"
+        ))?;
+        cluster.wait_for_rollout("-n kube-system daemonset/overlay")?;
+        let client = wait_for_pod(cluster, "client", 2)?;
+        let web = wait_for_pod(cluster, "web", 3)?.web_address();
+        ensure!(web.starts_with("10.42."), "{web}");
+        let link = client.shell(cluster, "ip link show eth0")?;
+        ensure!(link.contains(" mtu 1300 "), "{link}");
+        wait_for_output("other host", "pod of node-3", || {
+            client.shell(cluster, &format!("{WGET} {web}"))
+        })?;
+        wait_for_output("status", "", || {
+            Ok(problems(cluster, 2)? + &problems(cluster, 3)?)
+        })?;
+        check_test(cluster)
+    })
+}
 
 /// Installs the chart. `values` is an argument for `--set`.
 pub fn install(cluster: &Kubernetes, values: &str) -> Result<()> {

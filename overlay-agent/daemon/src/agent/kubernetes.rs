@@ -207,6 +207,12 @@ impl KubernetesHandle {
         by_name(&runtime, name).as_ref().map(Network::from)
     }
 
+    /// Returns whether a node is running, and knows no endpoint in network `vni` except gateways.
+    pub fn is_unused(&self, vni: Vni) -> bool {
+        let runtime = self.current.runtime();
+        runtime.is_ok_and(|it| !it.endpoint_counts().contains_key(&vni))
+    }
+
     /// Returns the cluster's VXLAN port and this node's control port, if a node is running.
     pub fn ports(&self) -> Option<(u16, u16)> {
         let runtime = self.current.runtime().ok()?;

@@ -9,7 +9,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: overlay, namespace: {{ quote .Release.Namespace }} }
 rules:
-  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get] }
+  - { apiGroups: [""], resources: [configmaps, secrets], resourceNames: [overlay], verbs: [get] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -37,9 +37,10 @@ data:
     {{- end }}
     [kubernetes]
     enabled = true
-    # `encrypted`, `subnets`, `mtu` and `vxlan_port` cannot be changed after the installation. If `subnets` is empty, the
-    # agent uses the pod subnets from kubeadm's kube-proxy configuration. If there are none, it uses 10.244.0.0/16 and
-    # fd00:10:244::/64, for the address families that the nodes have.
+    # `encrypted`, `subnets` and `mtu` can be changed only while no pod uses the pod network. `vxlan_port` cannot be
+    # changed after the installation.
+    # If `subnets` is empty, the agent uses the pod subnets from kubeadm's kube-proxy configuration. If there are none,
+    # it uses 10.244.0.0/16 and fd00:10:244::/64, for the address families that the nodes have.
     encrypted = {{ .Values.encrypted }}
     subnets = {{ include "overlay.subnets" . }}
     # The MTU of pod interfaces. By default, it is derived from the nodes' interfaces.

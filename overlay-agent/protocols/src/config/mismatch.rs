@@ -38,8 +38,8 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
             false => "NOT encrypted",
         };
         let cause = format!(
-            "`encrypted` is {}, but pod traffic is {traffic}, because the existing pod network \
-             cannot be changed",
+            "`encrypted` is {}, but pod traffic is {traffic}, because the pod network cannot be \
+             changed while pods use it",
             settings.encrypted
         );
         let revert = format!("set `encrypted` to {}", network.encrypted);
@@ -47,7 +47,8 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
     }
     if let Some((desired, actual)) = differing_subnets(&settings.subnets, network) {
         let cause = format!(
-            "`subnets` is {desired}, but the existing pod network has {actual} and cannot be changed"
+            "`subnets` is {desired}, but the pod network has {actual} and cannot be changed while \
+             pods use it"
         );
         return Some(mismatch(cause, &format!("set `subnets` to {actual}")));
     }
@@ -55,8 +56,8 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
         let show = |mtu: Option<u32>| mtu.map_or("automatic".into(), |it| it.to_string());
         let (desired, actual) = (show(settings.mtu), show(network.mtu));
         let cause = format!(
-            "`mtu` is {desired}, but the MTU of the existing pod network is {actual} and cannot be \
-             changed"
+            "`mtu` is {desired}, but the MTU of the pod network is {actual} and cannot be changed \
+             while pods use it"
         );
         let revert = network.mtu.map(|mtu| format!("set `mtu` to {mtu}"));
         return Some(mismatch(cause, revert.as_deref().unwrap_or("unset `mtu`")));
@@ -66,6 +67,13 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
             "the pod network was created without `--opt egress` or without `--opt dns=false`";
         Message::from(cause).with_remedy(REINSTALL)
     })
+}
+
+/// Whether `settings` can take effect only in a new pod network. Returns `false` for a network that
+/// an administrator created with other options.
+pub fn needs_new_network(settings: &Kubernetes, network: &Network) -> bool {
+    ConnectivityOptions::from_labels(&network.labels) == POD_CONNECTIVITY
+        && of_network(settings, network).is_some()
 }
 
 pub fn of_vxlan_port(settings: &Kubernetes, actual: u16) -> Option<Message> {
@@ -171,6 +179,28 @@ mod tests {
         assert!(of_vxlan_port(&Kubernetes::default(), 8472).is_some());
         assert_eq!(of_control_port(Port::DEFAULT, Port::DEFAULT.get()), None);
         assert!(of_control_port(Port::DEFAULT, 9).is_some());
+    }
+
+    #[test]
+    fn only_settings_of_the_network_need_a_new_network() {
+        let check = |text: &str, network: &Network| {
+            needs_new_network(&toml::from_str(text).unwrap(), network)
+        };
+        for changed in [
+            "encrypted = false",
+            "subnets = ['10.2.0.0/16']",
+            "mtu = 1300",
+        ] {
+            assert!(check(changed, &network()), "{changed}");
+        }
+        for other in ["", "vxlan_port = 8472", "former_subnets = ['10.3.0.0/16']"] {
+            assert!(!check(other, &network()), "{other}");
+        }
+        let manual = Network {
+            labels: Labels::default(),
+            ..network()
+        };
+        assert!(!check("mtu = 1300", &manual));
     }
 
     #[test]
