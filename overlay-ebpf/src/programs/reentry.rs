@@ -21,11 +21,11 @@ use overlay_ebpf::{
 };
 
 use super::{
-    TC_CONTINUE,
+    TC_CONTINUE, TC_DROP,
     frame::SkBuffFields as _,
     maps, origin,
     report::{self, Drop},
-    sa_flow, udp_tx,
+    sa_flow, sink, udp_tx,
 };
 
 pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
@@ -58,6 +58,8 @@ fn reenter_for_udp(ctx: &TcContext, config: &Config) -> i32 {
             admit_to_xfrm(ctx, config)
         }
         origin::ADD_UDP => udp_tx::send(ctx),
+        // With IPv6 forwarding, `ovl-hop` joins the all-routers group and reports that to its peer.
+        _ if sink::is_membership_report(ctx) => Ok(TC_DROP),
         _ => Err(DropReason::LocalInjection),
     };
     verdict.unwrap_or_else(|reason| report::dropped(ctx, &Drop::new(reason, Direction::Internal)))

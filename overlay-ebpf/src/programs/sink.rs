@@ -19,7 +19,7 @@ pub fn sink(ctx: &TcContext) -> Result<i32, Drop> {
 /// Whether the packet is an IPv6 multicast listener report. The kernel sends these on every device
 /// (RFC 3810 section 5.2), so they are not counted as drops.
 #[inline(always)]
-fn is_membership_report(ctx: &TcContext) -> bool {
+pub fn is_membership_report(ctx: &TcContext) -> bool {
     const IPV6: [u8; 2] = [0x86, 0xdd];
     const HOP_BY_HOP: [u8; 1] = [0];
     const LINK_LOCAL_GROUP: [u8; 2] = [0xff, 2];

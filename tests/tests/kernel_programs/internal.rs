@@ -88,6 +88,11 @@ pub fn rows() -> Vec<Row> {
         .leaves_marked(0, 0),
         reentry("an ordinary frame is injected", &ping4(A, B).frame).drops(Reason::LocalInjection),
         reentry(
+            "the kernel's MLD report is discarded without being counted",
+            &multicast_report(),
+        )
+        .consumed(),
+        reentry(
             "fourteen bytes are injected",
             &frames::ethernet([2; 6], [4; 6], IPV6, &[]),
         )
