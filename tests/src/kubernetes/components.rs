@@ -71,7 +71,7 @@ printf 'processor : 0\ncpu MHz : 1000.0\n' >/etc/cpuinfo; mount --bind /etc/cpui
 cp -r /proc/sys/kernel /etc/sysctls || true; mount --bind /etc/sysctls /proc/sys/kernel
 mkdir /etc/sysctls/keys; cd /etc/sysctls/keys; echo 1000000 >root_maxkeys; echo 25000000 >root_maxbytes";
 
-const KUBELET_CONFIG: &str = "
+pub const KUBELET_CONFIG: &str = "
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
@@ -87,7 +87,7 @@ tlsCertFile: /etc/kubernetes/kubelet.crt
 tlsPrivateKeyFile: /etc/kubernetes/kubelet.key
 staticPodPath: /etc/kubernetes/manifests";
 
-const KUBE_PROXY_CONFIG: &str = "
+pub const KUBE_PROXY_CONFIG: &str = "
 apiVersion: kubeproxy.config.k8s.io/v1alpha1
 kind: KubeProxyConfiguration
 clientConnection: {kubeconfig: /etc/kubernetes/admin}
@@ -100,12 +100,7 @@ pub fn start_control_plane(
 ) -> Result<()> {
     machine.shell(CERTIFICATES_SCRIPT)?;
     machine.write("/etc/kubernetes/admin", ADMIN_KUBECONFIG)?;
-    // On tmpfs, etcd would preallocate 128 MB for its log.
-    machine.shell("mkdir /run/etcd; mount -t ramfs ramfs /run/etcd")?;
-    machine.start(
-        "etcd --data-dir /run/etcd --log-level warn --logger zap \
-         --heartbeat-interval 500 --election-timeout 2500",
-    )?;
+    start_etcd(machine)?;
     start_api_server(machine, release)?;
     let common_flags = "--kubeconfig=$KUBECONFIG --leader-elect=false --secure-port=0 --kube-api-qps=200 --kube-api-burst=200";
     let controllers = match controllers {
@@ -117,6 +112,15 @@ pub fn start_control_plane(
          --service-account-private-key-file=/etc/kubernetes/api.key"
     ))?;
     machine.start(&format!("kube-scheduler {common_flags}"))
+}
+
+pub fn start_etcd(machine: &mut KubernetesHost) -> Result<()> {
+    // On tmpfs, etcd would preallocate 128 MB for its log.
+    machine.shell("mkdir /run/etcd; mount -t ramfs ramfs /run/etcd")?;
+    machine.start(
+        "etcd --data-dir /run/etcd --log-level warn --logger zap \
+         --heartbeat-interval 500 --election-timeout 2500",
+    )
 }
 
 /// Starts the API server and waits until it is ready.

@@ -63,6 +63,7 @@ impl KubernetesHost {
         ];
         shared.extend(dir_from_env("SUITE").map(|suite| (suite, "opt/suite")));
         shared.extend(dir_from_env("PREVIOUS").map(|previous| (previous, "opt/previous")));
+        shared.extend(dir_from_env("KUBEADM").map(|kubeadm| (kubeadm, "opt/kubeadm")));
         fs::create_dir_all(directory)?;
         let host = Host::new(netns.name(), name, netns)?;
         host.enter(|| mount(&packages, &shared, directory))?;

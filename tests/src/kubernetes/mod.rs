@@ -10,6 +10,7 @@
 pub mod api;
 mod components;
 pub mod helm;
+mod kubeadm;
 mod machine;
 
 use std::{
@@ -105,7 +106,8 @@ impl Kubernetes {
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         let spec = dual_stack_hosts(nodes);
-        Self::run_with(spec, KubernetesRelease::Newest, Controllers::Basic, test)
+        let start = |cluster: &mut Self| cluster.start(Controllers::Basic);
+        Self::run_with(spec, KubernetesRelease::Newest, start, test)
     }
 
     /// Like [`Self::run`], on the hosts of `spec`. Host 1 must not be in a site.
@@ -114,24 +116,21 @@ impl Kubernetes {
         release: KubernetesRelease,
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        Self::run_with(spec, release, Controllers::All, test)
+        Self::run_with(spec, release, |it| it.start(Controllers::All), test)
     }
 
     fn run_with(
         spec: Spec,
         release: KubernetesRelease,
-        controllers: Controllers,
+        start: impl FnOnce(&mut Self) -> Result<()>,
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        let nodes = u32::try_from(spec.nodes.len())? - 1;
         let mut cluster = Self {
             machines: BTreeMap::new(),
             lab: Lab::new(spec)?,
             release,
         };
-        let result = cluster
-            .start(nodes, controllers)
-            .and_then(|()| test(&mut cluster));
+        let result = start(&mut cluster).and_then(|()| test(&mut cluster));
         result.map_err(|error| {
             let pods = cluster.kubectl("get pods,nodes -A -o wide --request-timeout=9s");
             let machines = cluster.machines.iter();
@@ -144,7 +143,8 @@ impl Kubernetes {
         })
     }
 
-    fn start(&mut self, nodes: u32, controllers: Controllers) -> Result<()> {
+    fn start(&mut self, controllers: Controllers) -> Result<()> {
+        let nodes = u32::try_from(self.lab.spec.nodes.len())? - 1;
         let mut first = self.boot(1)?;
         first.shell(&format!("ip address add {EXTERNAL_IP}/32 dev lo"))?;
         if !self.lab.underlay.sites().is_empty() {

@@ -89,6 +89,14 @@ pub fn prepare(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
     Ok(all)
 }
 
+/// Fetches kubeadm. Returns its directory with the environment variable that passes it to tests.
+pub fn fetch_kubeadm(workspace: &Workspace) -> Result<(&'static str, PathBuf)> {
+    let package = format!("kubernetes-node={NEWEST_VERSION}");
+    let mut kubeadm = conda::fetch_program(workspace, "kubeadm", &package)?;
+    kubeadm.pop();
+    Ok(("OVERLAY_KUBERNETES_KUBEADM", kubeadm))
+}
+
 /// Builds the previous release's image and manifest. `overlay` is that release's binary.
 pub fn prepare_previous(workspace: &Workspace, overlay: &Path) -> Result<(&'static str, PathBuf)> {
     let _timed = ui::timed("building the previous release's container image");

@@ -119,6 +119,11 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
+        tests: &["plain_kubernetes_kubeadm"],
+        prepare: |it| Ok(vec![kubernetes::fetch_kubeadm(it)?]),
+        ..NONE
+    },
+    Dependency {
         tests: &["plain_kubernetes_suite"],
         prepare: |it| kubernetes::fetch(it, true),
         ..NONE
