@@ -80,6 +80,7 @@ mod plain_interop;
 mod plain_isolation;
 mod plain_kubernetes;
 mod plain_kubernetes_chart;
+mod plain_kubernetes_kubeadm;
 mod plain_kubernetes_suite;
 mod plain_kubernetes_upgrade;
 mod plain_lab;

@@ -3,7 +3,7 @@
 pub mod checks;
 pub mod cluster_ips;
 mod health;
-mod helm;
+pub mod helm;
 mod host_cluster_ips;
 mod measurements;
 mod node_files;
