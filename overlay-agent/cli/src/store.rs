@@ -21,7 +21,7 @@ pub enum StoreCommand {
     ///
     /// Traffic is not interrupted. Every manager must be running and able to reach the target. A
     /// move from the Raft log to etcd prints a new cluster key. The command does not delete the old
-    /// keys from etcd.
+    /// keys from etcd. If the old etcd is gone, the target must already hold the current state.
     Move(MoveArguments),
     /// Write this manager's cluster state to an etcd that was restored, emptied or modified
     ///

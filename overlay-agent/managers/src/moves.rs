@@ -3,7 +3,7 @@
 //! The leader pauses all writes and copies the state to the target. It then commits a new
 //! [`StoreRow`] to the source, which accepts no later command. The copy already contains that row.
 //! Each manager switches when the row reaches its view. Until the commit, the source stays in use,
-//! so a move can fail at any point.
+//! so a move can fail at any point. If the source is a lost etcd, `etcd::relocate` applies instead.
 
 use std::{
     fs,
@@ -112,6 +112,11 @@ impl ClusterManager {
         recipient: Recipient,
     ) -> Result<(), Message> {
         let inner = &self.0;
+        if let Some((log, target)) = inner.etcd().zip(target.as_ref())
+            && log.relocate(target).await?
+        {
+            return Ok(());
+        }
         match (inner.wait_for_leader().await, inner.log.leadership().leader) {
             (Ok(()), _) => inner.move_as_leader(target, recipient).await,
             (Err(CommandProposalError::NotLeader { .. }), Some(leader)) => {

@@ -129,7 +129,7 @@ impl EtcdError {
         match self {
             Self::Unavailable(_) | Self::OutcomeUnknown(_) => {
                 "check with `etcdctl endpoint health` that etcd has a quorum and that this host \
-                 can reach it"
+                 can reach it; if etcd has a new address, run `overlay store move` with it"
             }
             Self::Tls(_) => {
                 "check the CA file, the client certificate and its key, and that etcd's \

@@ -102,6 +102,17 @@ impl Etcd {
         location(&self.urls(), prefix, &self.client)
     }
 
+    /// Like [`Self::location`], but with the second client port of the first member.
+    pub fn second_location(&self, prefix: &str) -> Vec<String> {
+        let url = format!("https://{ADDRESS}:{}", second_client_port(0));
+        location(&url, prefix, &self.client)
+    }
+
+    /// Returns the nftables match for the traffic to the first client port of the first member.
+    pub fn first_port_match() -> String {
+        format!("ip daddr {ADDRESS} tcp dport {}", client_port(0))
+    }
+
     /// Starts the members that are down, and waits until all members serve requests.
     pub fn start(&mut self) -> Result<()> {
         for member in 0..self.members.len() {
@@ -185,8 +196,9 @@ impl Etcd {
             .args([
                 format!("--listen-peer-urls={}", peer_url(member)),
                 format!(
-                    "--listen-client-urls=https://0.0.0.0:{}",
-                    client_port(member)
+                    "--listen-client-urls=https://0.0.0.0:{},https://0.0.0.0:{}",
+                    client_port(member),
+                    second_client_port(member)
                 ),
                 format!("--advertise-client-urls={}", client_url(member)),
                 format!("--trusted-ca-file={}", self.server.ca.display()),
@@ -285,6 +297,10 @@ pub fn start_cluster(
 
 fn client_port(member: usize) -> usize {
     2379 + 2 * member
+}
+
+fn second_client_port(member: usize) -> usize {
+    client_port(member) + 100
 }
 
 fn peer_port(member: usize) -> usize {

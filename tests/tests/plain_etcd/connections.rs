@@ -107,6 +107,41 @@ fn manager_follows_the_name_of_etcd_to_a_new_address() -> Result<()> {
 }
 
 #[test]
+#[ignore = "waits for connection timeouts: run with --long"]
+fn managers_follow_etcd_when_its_old_address_is_gone() -> Result<()> {
+    let (mut cluster, etcd, _) = start(&["a", "b", "c"], 2, Version::V3_5)?;
+    let traffic = Traffic::start(&cluster, "a", "c")?;
+    let (right, empty) = (
+        etcd.second_location(DEFAULT_PREFIX),
+        etcd.second_location("/empty"),
+    );
+    let follow = arguments(&["store", "move"], &right);
+
+    let old = Etcd::first_port_match();
+    cluster.block_traffic(&format!("ip saddr {} {old}", cluster.address(1)?))?;
+    let (_, stderr) = cluster.expect_failure(1, &follow)?;
+    ensure!(stderr.contains("node-2 still can"), "{stderr}");
+    cluster.unblock_traffic()?;
+
+    cluster.block_traffic(&old)?;
+    wait_for_problem(&cluster, 2, "store_unavailable")?;
+    let (_, stderr) = cluster.expect_failure(1, &arguments(&["store", "move"], &empty))?;
+    ensure!(stderr.contains("the prefix is empty"), "{stderr}");
+    cluster.overlay(1, &follow)?;
+    check_accepts_changes(&cluster, 2, "followed")?;
+
+    for node in [1, 2] {
+        cluster.agent_mut(node)?.kill()?;
+    }
+    for node in [1, 2] {
+        cluster.agent_mut(node)?.start()?;
+    }
+    check_accepts_changes(&cluster, 1, "restarted")?;
+    wait_for_networks(&cluster, 3, &["followed".into(), "restarted".into()])?;
+    traffic.expect_no_loss(&cluster)
+}
+
+#[test]
 #[ignore = "starts two clusters: run with --long"]
 fn role_from_the_manual_is_sufficient_and_a_read_only_role_is_refused() -> Result<()> {
     for version in [Version::V3_4, Version::V3_5] {

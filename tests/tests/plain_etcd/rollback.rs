@@ -41,11 +41,18 @@ fn repair_undoes_a_rollback_and_the_evicted_node_stays_out() -> Result<()> {
     etcd.restore_snapshot(&snapshot)?;
     check_detected(&cluster, 1, "overlay store repair")?;
     check_stays_out(&cluster, "b", "c")?;
+    let location = etcd.second_location(DEFAULT_PREFIX);
+    let follow = arguments(&["store", "move"], &location);
+    let (_, stderr) = cluster.expect_failure(1, &follow)?;
+    ensure_invariant!(stderr.contains("does not hold"), "{stderr}");
     cluster.overlay(1, &REPAIR)?;
 
     // The restart shows that the newer state is in etcd, and not only in the manager's memory.
+    // Meanwhile, etcd loses its old address.
     cluster.agent_mut(1)?.kill()?;
+    cluster.block_traffic(&Etcd::first_port_match())?;
     cluster.agent_mut(1)?.start()?;
+    cluster.overlay(1, &follow)?;
     check_accepts_changes(&cluster, 1, "repaired")?;
     cluster.wait_for_network(2, "repaired")?;
     wait_for_networks(&cluster, 1, &["newer".to_owned()])?;

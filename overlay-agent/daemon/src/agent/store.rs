@@ -57,6 +57,10 @@ pub(super) async fn move_to(
         .move_store(target.clone(), recipient)
         .await;
     moved.map_err(store_error)?;
+    if runtime.has_lost_managers() {
+        // After the loss of the old etcd, the next regular request may be 10 seconds away.
+        let _ignored = runtime.pull_view().await;
+    }
     let has_switched = || {
         let row = StoreRow::read(&runtime.view().rows);
         let manager = runtime.manager.cluster_manager();

@@ -7,6 +7,7 @@ mod fault;
 pub(super) mod key_file;
 mod peers;
 mod read;
+mod relocate;
 mod run;
 mod storage;
 mod transfer;

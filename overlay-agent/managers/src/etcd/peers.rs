@@ -30,7 +30,7 @@ use crate::{
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl EtcdLog {
-    fn view(&self) -> Arc<ClusterView> {
+    pub(super) fn view(&self) -> Arc<ClusterView> {
         (self.context.setup.liveness.view()).unwrap_or_else(|| self.first_view.clone())
     }
 
@@ -73,7 +73,7 @@ impl EtcdLog {
         }
     }
 
-    fn other_managers(&self) -> BTreeMap<u64, ManagerAddress> {
+    pub(super) fn other_managers(&self) -> BTreeMap<u64, ManagerAddress> {
         let mut managers = self.managers();
         managers.remove(&self.index());
         managers

@@ -12,7 +12,11 @@ use overlay_cluster::replicated::{
     view::ViewVersion,
 };
 
-use super::{Current, EtcdLog, Fault, Replica, key_file, storage::Root, witnesses::Claim};
+use super::{
+    Current, EtcdLog, Fault, Replica, key_file,
+    storage::{Root, Storage},
+    witnesses::Claim,
+};
 
 fn version(state: &LogState) -> Option<ViewVersion> {
     state.cluster().map(|cluster| cluster.version())
@@ -113,7 +117,19 @@ impl EtcdLog {
                 return Ok(());
             }
         }
-        let loaded = self.storage.load(key, head).await?;
+        let loaded = self.load_checked(&self.storage, next, claim).await?;
+        self.state.update(|state| *state = loaded);
+        Ok(())
+    }
+
+    /// Reads the whole state at `next`. Fails if it is older than `claim`, or undoes an eviction.
+    pub(super) async fn load_checked(
+        &self,
+        storage: &Storage,
+        next: &Current,
+        claim: Claim,
+    ) -> Result<LogState, Fault> {
+        let loaded = storage.load(&next.key, &next.head).await?;
         self.check_claim(&loaded, claim)?;
         // A snapshot hides the history, so check directly that no eviction was undone.
         let keeps_evictions = self.context.with_log(|own| {
@@ -125,8 +141,7 @@ impl EtcdLog {
         if !keeps_evictions {
             return Err(Fault::RolledBack("it contains an evicted node".into()));
         }
-        self.state.update(|state| *state = loaded);
-        Ok(())
+        Ok(loaded)
     }
 
     fn check_claim(&self, state: &LogState, (seen, node): Claim) -> Result<(), Fault> {
@@ -142,7 +157,11 @@ impl EtcdLog {
         }
     }
 
-    async fn find_key(&self, replica: &Replica, wanted: &WrappedKey) -> Result<StoreKey, Fault> {
+    pub(super) async fn find_key(
+        &self,
+        replica: &Replica,
+        wanted: &WrappedKey,
+    ) -> Result<StoreKey, Fault> {
         if wanted.cluster != self.first_view.cluster {
             return Err(Fault::RolledBack(
                 "the prefix holds another cluster's state".into(),
