@@ -19,11 +19,12 @@ use overlay_service::{
 };
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use serde_saphyr::Error as YamlError;
 
 use crate::{
     api::network::NetworkCreate,
     network_request::{build_subnet_specs, parse_options, validate_request},
-    policy::{MAX_DEPTH, MAX_VALUES, parse_file, to_manifest},
+    policy::{MAX_VALUES, check_single_document, parse_file, quote, to_manifest},
 };
 
 /// Why a cluster file is invalid. The text is one line without control characters.
@@ -148,28 +149,93 @@ impl PolicyEntry {
 
 /// Parses a cluster file in YAML or JSON, within the limits of a policy file.
 pub fn parse(text: &str) -> Result<ClusterFile, ClusterFileError> {
+    check_single_document(text).map_err(|error| ClusterFileError(error.to_string()))?;
+    // The check has enforced the limits. The parser's own budget would refuse 100 aliases of one
+    // anchor.
     let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! {
-            max_depth: MAX_DEPTH,
-            max_nodes: MAX_VALUES,
-            max_events: 2 * MAX_VALUES,
-        },
+        budget: None,
+        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: 2 * MAX_VALUES },
         with_snippet: false,
     };
     let document: Document = serde_saphyr::from_str_with_options(text, options)
-        .map_err(|error| ClusterFileError(error.to_string()))?;
+        .map_err(|error| ClusterFileError(describe(&error)))?;
     let file = ClusterFile {
         nodes: document.nodes,
         networks: convert_all(document.networks, "networks", convert_network)?,
         services: convert_all(document.services, "services", convert_service)?,
         policies: convert_all(document.policies, "policies", convert_policy)?,
     };
+    let nodes = file.nodes.iter();
+    check_unique(
+        "node",
+        nodes.map(|it| (it.name.to_string(), State::Present)),
+    )?;
     let networks = file.networks.iter();
-    check_unique("node", file.nodes.iter().map(|it| it.name.to_string()))?;
-    check_unique("network", networks.map(|it| it.request.name.to_string()))?;
-    check_unique("service", file.services.iter().map(ServiceEntry::label))?;
-    check_unique("policy", file.policies.iter().map(PolicyEntry::label))?;
+    check_unique(
+        "network",
+        networks.map(|it| (it.request.name.to_string(), it.state)),
+    )?;
+    check_unique(
+        "service",
+        file.services.iter().map(|it| (it.label(), it.state)),
+    )?;
+    check_unique(
+        "policy",
+        file.policies.iter().map(|it| (it.label(), it.state)),
+    )?;
     Ok(file)
+}
+
+/// Describes a value that does not fit its field. The parser's own texts name Rust types and
+/// options, so only the messages of the fields' types are passed on.
+fn describe(error: &YamlError) -> String {
+    let mut cause = error.without_snippet();
+    while let YamlError::AliasError { error, .. } = cause {
+        cause = error.without_snippet();
+    }
+    let text = match cause {
+        YamlError::Message { msg, .. } => msg.clone(),
+        YamlError::SerdeUnknownField {
+            field, expected, ..
+        } => {
+            format!(
+                "unknown field {}: use one of {}",
+                quote(field),
+                expected.join(", ")
+            )
+        }
+        YamlError::SerdeUnknownVariant {
+            variant, expected, ..
+        } => {
+            format!(
+                "{} is not a valid value: use one of {}",
+                quote(variant),
+                expected.join(", ")
+            )
+        }
+        YamlError::SerdeMissingField { field, .. } => {
+            format!("the field `{field}` is missing: add it")
+        }
+        YamlError::NullIntoString { .. } => {
+            "the value is empty: write a value, or '' for empty text".into()
+        }
+        YamlError::InvalidScalar { ty: "boolean", .. } => "the value must be true or false".into(),
+        YamlError::Unexpected {
+            expected: "sequence start",
+            ..
+        } => "the value must be a list, such as [a, b]".into(),
+        YamlError::Unexpected {
+            expected: "mapping start",
+            ..
+        } => "the value must be a mapping, such as {name: a}".into(),
+        _ => {
+            "the value does not fit its field: check the indentation, and put text in quotes".into()
+        }
+    };
+    match error.location() {
+        Some(at) => format!("line {}, column {}: {text}", at.line(), at.column()),
+        None => text,
+    }
 }
 
 /// Converts the items of the list `list`, and adds the item's position to an error.
@@ -185,10 +251,16 @@ fn convert_all<T, U>(
     converted.collect()
 }
 
-fn check_unique(kind: &str, names: impl Iterator<Item = String>) -> Result<(), ClusterFileError> {
-    let mut seen = BTreeSet::new();
-    for name in names {
-        if !seen.insert(name.to_ascii_lowercase()) {
+/// Names that differ only in letter case are the same, unless one of the objects is removed.
+fn check_unique(
+    kind: &str,
+    items: impl Iterator<Item = (String, State)>,
+) -> Result<(), ClusterFileError> {
+    let (mut listed, mut present) = (BTreeSet::new(), BTreeSet::new());
+    for (name, state) in items {
+        if !listed.insert(name.clone())
+            || (state == State::Present && !present.insert(name.to_ascii_lowercase()))
+        {
             return Err(ClusterFileError(format!(
                 "it lists {kind} {name} twice: remove one of the items"
             )));
@@ -245,13 +317,19 @@ fn convert_service(mut service: ServiceEntry) -> Result<ServiceEntry, ItemError>
 /// Converts a NetworkPolicy that may have the additional fields `network` and `state`.
 fn convert_policy(mut fields: Map<String, Value>) -> Result<PolicyEntry, ItemError> {
     let network: Option<String> =
-        serde_json::from_value(fields.remove("network").unwrap_or_default())?;
-    let state: Option<State> = serde_json::from_value(fields.remove("state").unwrap_or_default())?;
+        serde_json::from_value(fields.remove("network").unwrap_or_default())
+            .map_err(|_| "`network` is not text: put the name in quotation marks")?;
+    let state: Option<State> = serde_json::from_value(fields.remove("state").unwrap_or_default())
+        .map_err(|_| "`state` must be `present` or `absent`")?;
     if let Some(spec) = fields.get("spec") {
         check_quoted("spec", spec)?;
     }
     let text = Value::Object(fields).to_string();
-    let documents = parse_file(text.as_bytes())?;
+    let documents = parse_file(text.as_bytes()).map_err(|mut error| {
+        // The line refers to `text`, which the user does not see.
+        error.line = None;
+        error
+    })?;
     let [document] = &documents[..] else {
         return Err("the item is not a single NetworkPolicy: write one policy per item".into());
     };

@@ -27,6 +27,7 @@ pub use self::{
     manifest::{to_manifest, to_yaml},
     spec::from_kubernetes_spec,
 };
+pub(crate) use self::{error::quote, yaml::check_single_document};
 
 const API_VERSION: &str = "networking.k8s.io/v1";
 const KIND: &str = "NetworkPolicy";

@@ -8,7 +8,6 @@ use std::{
     rc::Rc,
 };
 
-use overlay_primitives::text::visible::escape_line;
 use serde_saphyr::granit_parser::{
     self, ErrorKind, Event, Parser, ScalarStyle, ScanError, StrInput,
 };
@@ -47,6 +46,23 @@ pub(super) struct Documents<'a> {
     anchors: BTreeMap<usize, (Value, Size)>,
     /// The size of everything that has been read.
     total: Size,
+    duplicate_key_remedy: &'static str,
+}
+
+/// Checks the syntax and the limits of a file that may have only one document. Aliases are counted
+/// without being expanded, so the check takes little time even for an alias bomb.
+pub fn check_single_document(text: &str) -> Result<(), PolicyFileError> {
+    let mut documents = Documents::new(text);
+    documents.duplicate_key_remedy = "remove one of the two, or start the next item with `- `";
+    documents.next_document()?;
+    match documents.next_document()? {
+        None => Ok(()),
+        Some(second) => Err(PolicyFileError::at(
+            second.line,
+            "the file has a second YAML document",
+            "remove the line `---`, and merge the lists",
+        )),
+    }
 }
 
 impl<'a> Documents<'a> {
@@ -57,6 +73,7 @@ impl<'a> Documents<'a> {
             parser: Parser::new_from_str_with_options(text, options),
             anchors: BTreeMap::new(),
             total: Size::default(),
+            duplicate_key_remedy: "remove one of the two, or separate two policies with a line `---`",
         }
     }
 
@@ -168,8 +185,11 @@ impl<'a> Documents<'a> {
             };
             if !keys.insert(key.clone()) {
                 let problem = format!("the key {} occurs twice in one mapping", quote(&key));
-                let remedy = "remove one of the two, or separate two policies with a line `---`";
-                return Err(PolicyFileError::at(line, problem, remedy));
+                return Err(PolicyFileError::at(
+                    line,
+                    problem,
+                    self.duplicate_key_remedy,
+                ));
             }
             let (event, value_line) = self.event()?;
             let (value, value_size) = self.value(&event, value_line, depth)?;
@@ -241,13 +261,18 @@ fn merged_entries(value: &Value, line: usize) -> Result<Vec<Entry>, PolicyFileEr
 
 fn too_deep(line: usize) -> PolicyFileError {
     let problem = format!("lists and mappings are nested more than {MAX_DEPTH} levels deep");
-    PolicyFileError::at(line, problem, "check that the file is a NetworkPolicy")
+    PolicyFileError::at(line, problem, "check that this is the right file")
 }
 
 fn syntax_error(text: &str, error: &ScanError) -> PolicyFileError {
     let line = error.marker().line();
     let suspect_lines = match error.kind() {
         ErrorKind::RecursionLimitExceeded => return too_deep(line),
+        ErrorKind::UnknownAnchor => {
+            let remedy =
+                "define the anchor before this line, or put text that starts with * in quotes";
+            return PolicyFileError::at(line, "the alias has no anchor", remedy);
+        }
         // The parser reports the start of the scalar that precedes the tab.
         ErrorKind::TabInPlainScalar => usize::MAX,
         // JSON may be indented with tabs.
@@ -266,10 +291,7 @@ fn syntax_error(text: &str, error: &ScanError) -> PolicyFileError {
         ),
         None => PolicyFileError::at(
             line,
-            format!(
-                "the file is not valid YAML or JSON ({})",
-                escape_line(&error.info())
-            ),
+            "the file is not valid YAML or JSON",
             "check the indentation, quotes and brackets up to this line",
         ),
     }
