@@ -27,7 +27,8 @@ use overlay_api::{
         RotationBegun, Sends,
     },
     network::{
-        Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest, Pruned, Subnet,
+        Allocations, Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest,
+        Pruned, Subnet,
     },
     node::{
         Availability, ManagerStatus, Node, NodeStatus, NodeUpdate, Ping, PingedPath, RemoveQuery,
@@ -604,6 +605,14 @@ impl Backend for FakeBackend {
             networks: vec!["lab".parse().expect("a name")],
         };
         self.respond(format!("prune_networks {request:?}"), pruned)
+    }
+
+    fn allocations(&self) -> ApiFuture<'_, Allocations> {
+        let allocations = Allocations {
+            node_addresses: [([192, 0, 2, 1].into(), name("n1"))].into(),
+            ..Allocations::default()
+        };
+        self.respond("allocations", allocations)
     }
 
     fn services(&self) -> ApiFuture<'_, Vec<Service>> {

@@ -110,6 +110,8 @@ macro_rules! each_call {
             Manager DELETE "/v1/networks/{network}": async remove_network([network: String]) -> Empty, NotFound Conflict;
             /// Remove all networks that have no endpoints
             Manager POST "/v1/prune/networks": async prune_networks(request: PruneRequest) -> Pruned, Conflict;
+            /// Get the subnets, VNIs, addresses and ports that new networks and services must avoid
+            Manager GET "/v1/allocations": async allocations() -> Allocations;
 
             /// List the endpoints on this node or, with `all`, on all nodes
             Node GET "/v1/endpoints": sync endpoints(?query: EndpointQuery) -> Vec<Endpoint>, NotFound;

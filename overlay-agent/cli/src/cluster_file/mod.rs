@@ -2,9 +2,13 @@
 //!
 //! `plan` compares the parsed file with the cluster, and this module runs the steps.
 
+mod networks;
 mod plan;
+mod services;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod transitions;
 
 use std::{
     io::Read as _,
@@ -13,13 +17,19 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use overlay_api::{client::ApiClient, policy::PolicyQuery};
+use overlay_api::{
+    Code,
+    client::ApiClient,
+    network::{Allocations, NetworkCreate},
+    policy::PolicyQuery,
+};
+use overlay_ebpf::abi::Vni;
 use overlay_primitives::text::{encoding, visible::escape_line};
 use overlay_program::text_file::{self, FileSpec};
 use overlay_protocols::{cluster_file, policy::MAX_FILE_BYTES};
 use serde::Serialize;
 
-use self::plan::{Change, Cluster, Request};
+use self::plan::{Change, Cluster, Request, Step};
 use super::{CliError, Context, Format, Outcome, Terminal, listing::to_json};
 
 const CLUSTER_FILE: FileSpec = FileSpec {
@@ -53,15 +63,30 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     let text = read(&mut context.terminal, &arguments.file).map_err(CliError::Input)?;
     let file = cluster_file::parse(&text).map_err(CliError::input)?;
     let client = &context.client;
+    let (allocations, refusal) = match client.allocations().await {
+        Ok(allocations) => (allocations, None),
+        // An agent of release 0.5 lacks the call.
+        Err(error) if error.code() == Some(Code::NotFound) => (Allocations::default(), None),
+        Err(error) => (Allocations::default(), Some(error)),
+    };
     let cluster = Cluster {
+        allocations,
         nodes: client.nodes().await?,
         networks: client.networks().await?,
         services: client.services().await?,
         policies: client.policies(&PolicyQuery::default()).await?,
     };
+    let steps = plan::plan(&file, &cluster)?;
+    // A worker or a locked manager can only confirm that nothing has to change.
+    if let Some(error) = refusal.filter(|_| !steps.is_empty()) {
+        return Err(error.into());
+    }
+    if arguments.dry_run {
+        check_policies(client, &cluster, &steps).await?;
+    }
     let mut report = Report::default();
     let mut result = Ok(Outcome::Success);
-    for step in plan::plan(&file, &cluster)? {
+    for step in steps {
         if !arguments.dry_run {
             match send(client, &step.request).await {
                 Ok(warnings) => report.warnings.extend(warnings),
@@ -105,8 +130,8 @@ async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<Strin
             wait_for_voters(client).await?;
             client.update_node(node, update).await?;
         }
-        Request::CreateNetwork(network) => {
-            client.create_network(network).await?;
+        Request::CreateNetwork(network, avoided) => {
+            create_network(client, network, avoided).await?;
         }
         Request::RemoveNetwork(network) => {
             client.remove_network(network).await?;
@@ -128,6 +153,43 @@ async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<Strin
         }
     }
     Ok(Vec::new())
+}
+
+/// Creates a network whose VNI is not in `avoided`. The managers allocate VNIs in ascending order,
+/// so each attempt gets another one.
+async fn create_network(
+    client: &ApiClient,
+    request: &NetworkCreate,
+    avoided: &[Vni],
+) -> anyhow::Result<()> {
+    let name = request.name.to_string();
+    for _ in 0..=avoided.len() {
+        if !avoided.contains(&client.create_network(request).await?.vni) {
+            return Ok(());
+        }
+        client.remove_network(&name).await?;
+    }
+    bail!("the other networks of the file need all free VNIs: remove a network")
+}
+
+/// Has the agent validate the policies, because only the agent knows their limits.
+async fn check_policies(
+    client: &ApiClient,
+    cluster: &Cluster,
+    steps: &[Step],
+) -> anyhow::Result<()> {
+    for step in steps {
+        if let Request::ApplyPolicies(policies) = &step.request {
+            let mut trial = policies.clone();
+            trial.dry_run = true;
+            // The policies of a new network are validated as policies for all networks.
+            let exists = |name: &String| cluster.networks.iter().any(|it| it.name.as_str() == name);
+            trial.network = trial.network.filter(exists);
+            let checked = client.apply_policies(&trial).await;
+            checked.with_context(|| step.describe_failure())?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits until every manager votes, so that a demotion never relies on a manager that has not

@@ -1,24 +1,21 @@
 //! Compares a cluster file with the cluster, and orders the requests that remove the differences.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{bail, ensure};
 use overlay_api::{
-    network::{Network, NetworkCreate},
+    network::{Allocations, Network, NetworkCreate},
     node::{ManagerStatus, Node, NodeStatus, NodeUpdate},
     policy::{PolicyAction, PolicyApply, PolicyDetail, PolicyFile, PolicyRemove, PolicySource},
     service::{Service, ServiceCreate, ServiceUpdate},
 };
-use overlay_cluster::{identity::Role, names::Labels, network::connectivity::ConnectivityOptions};
-use overlay_primitives::address::{
-    family::nets_overlap,
-    subnet::{Subnet, SubnetRequest},
-};
-use overlay_protocols::cluster_file::{ClusterFile, PolicyEntry, ServiceEntry, State};
+use overlay_cluster::identity::Role;
+use overlay_ebpf::abi::Vni;
+use overlay_protocols::cluster_file::{ClusterFile, PolicyEntry, State};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::super::listing::join_with_commas;
+use super::{super::listing::join_with_commas, networks, services};
 
 /// The current objects of the cluster.
 #[derive(Debug, Default)]
@@ -27,6 +24,8 @@ pub struct Cluster {
     pub networks: Vec<Network>,
     pub services: Vec<Service>,
     pub policies: Vec<PolicyDetail>,
+    /// Empty if the agent does not report them.
+    pub allocations: Allocations,
 }
 
 /// The change of one object. `before` or `after` is null if the object does not exist then.
@@ -40,7 +39,7 @@ pub struct Change {
 }
 
 impl Change {
-    fn new(kind: &'static str, name: impl ToString, before: Value, after: Value) -> Self {
+    pub fn new(kind: &'static str, name: impl ToString, before: Value, after: Value) -> Self {
         let action = match (&before, &after) {
             (Value::Null, _) => PolicyAction::Created,
             (_, Value::Null) => PolicyAction::Removed,
@@ -61,7 +60,8 @@ impl Change {
 pub enum Request {
     UpdateNode(String, NodeUpdate),
     DemoteNode(String, NodeUpdate),
-    CreateNetwork(NetworkCreate),
+    /// The network must not get one of the VNIs, because later steps need them.
+    CreateNetwork(NetworkCreate, Vec<Vni>),
     RemoveNetwork(String),
     CreateService(ServiceCreate),
     UpdateService(String, String, ServiceUpdate),
@@ -73,22 +73,26 @@ pub enum Request {
 #[derive(Debug)]
 pub struct Step {
     pub request: Request,
+    /// Empty for a step that only frees published ports.
     pub changes: Vec<Change>,
 }
 
 impl Step {
-    fn new(request: Request, change: Change) -> Self {
+    pub fn new(request: Request, change: Change) -> Self {
         let changes = vec![change];
         Self { request, changes }
     }
 
     pub fn describe_failure(&self) -> String {
+        if let Request::UpdateService(network, name, _) = &self.request {
+            return format!("cannot change service {network}/{name}");
+        }
         let objects = self.changes.iter();
         let objects = objects.map(|it| format!("{} {}", it.kind, it.name));
         format!("cannot change {}", join_with_commas(objects))
     }
 
-    /// The position of the step in the plan.
+    /// The position of the step in the plan. Steps of the same rank keep their order.
     fn rank(&self, own_name: Option<&str>) -> u8 {
         match &self.request {
             Request::UpdateNode(..) => 0,
@@ -96,7 +100,7 @@ impl Step {
             Request::RemoveService(..) => 1,
             Request::RemovePolicies(policies) if policies.network.is_some() => 2,
             Request::RemoveNetwork(_) => 3,
-            Request::CreateNetwork(_) => 4,
+            Request::CreateNetwork(..) => 4,
             // Policies are in place before a service exposes their endpoints.
             Request::ApplyPolicies(_) => 5,
             Request::RemovePolicies(_) => 6,
@@ -111,23 +115,15 @@ impl Step {
 /// Returns the steps that make `cluster` match `file`. Objects that the file omits are kept.
 pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> {
     let mut steps = plan_nodes(file, &cluster.nodes)?;
-    let networks = plan_networks(file, cluster, &mut steps)?;
-    let check_network = |name: &str, user: String| match networks.contains(name) {
-        true => Ok(()),
-        false => Err(anyhow!(
-            "{user} needs network {name}, which does not exist: add it to `networks`"
-        )),
-    };
-    for service in &file.services {
-        if service.state == State::Present {
-            let user = format!("service {}", service.name);
-            check_network(service.network.as_str(), user)?;
-        }
-        steps.extend(plan_service(service, &cluster.services)?);
-    }
+    let subnets = networks::plan(file, cluster, &mut steps)?;
+    steps.extend(services::plan(file, cluster, &subnets)?);
     for policy in &file.policies {
         if let (Some(network), State::Present) = (&policy.network, policy.state) {
-            check_network(network, format!("policy {}", policy.name))?;
+            ensure!(
+                subnets.contains_key(network),
+                "policy {} needs network {network}, which does not exist: add it to `networks`",
+                policy.name
+            );
         }
     }
     steps.extend(plan_policies(&file.policies, &cluster.policies));
@@ -189,162 +185,6 @@ fn plan_nodes(file: &ClusterFile, nodes: &[Node]) -> anyhow::Result<Vec<Step>> {
         }
     }
     Ok(steps)
-}
-
-/// Appends the steps for networks, and returns the names of the networks that exist afterwards.
-fn plan_networks(
-    file: &ClusterFile,
-    cluster: &Cluster,
-    steps: &mut Vec<Step>,
-) -> anyhow::Result<BTreeSet<String>> {
-    let mut subnets = BTreeMap::new();
-    for network in &cluster.networks {
-        let nets = Vec::from_iter(network.subnets.iter().map(|it| it.subnet));
-        subnets.insert(network.name.to_string(), nets);
-    }
-    let mut created = Vec::new();
-    for entry in &file.networks {
-        let name = &entry.request.name;
-        let existing = cluster.networks.iter().find(|it| it.name == *name);
-        match (entry.state, existing) {
-            (State::Present, Some(network)) => check_unchanged(&entry.request, network)?,
-            (State::Present, None) => created.push(&entry.request),
-            (State::Absent, Some(network)) => {
-                subnets.remove(name.as_str());
-                let change = Change::new("network", name, json!(network), Value::Null);
-                steps.push(Step::new(Request::RemoveNetwork(name.to_string()), change));
-            }
-            (State::Absent, None) => {}
-        }
-    }
-    // An allocated subnet must not take the range that a later network specifies.
-    created.sort_by_key(|it| it.subnets.is_empty());
-    for request in created {
-        let name = &request.name;
-        let nets = Vec::from_iter(request.subnets.iter().map(|it| it.subnet));
-        for net in &nets {
-            for (holder, others) in &subnets {
-                if let Some(other) = others.iter().find(|other| nets_overlap(net, other)) {
-                    bail!(
-                        "subnet {net} of network {name} overlaps {other} of network {holder}: \
-                         choose another subnet"
-                    );
-                }
-            }
-        }
-        subnets.insert(name.to_string(), nets);
-        let change = Change::new("network", name, Value::Null, json!(request));
-        steps.push(Step::new(Request::CreateNetwork(request.clone()), change));
-    }
-    Ok(subnets.into_keys().collect())
-}
-
-/// Fails if the network differs from the request, because a network cannot be changed.
-fn check_unchanged(request: &NetworkCreate, network: &Network) -> anyhow::Result<()> {
-    let mut requested = BTreeSet::new();
-    for spec in &request.subnets {
-        let subnet = Subnet::new(&SubnetRequest::from(spec.clone()))?;
-        requested.insert((subnet.net(), subnet.gateway(), subnet.range()));
-    }
-    let existing = network.subnets.iter();
-    let existing = BTreeSet::from_iter(existing.map(|it| (it.subnet, it.gateway, it.ip_range)));
-    let options = ConnectivityOptions::from_labels;
-    let differences = [
-        ("encrypted", request.encrypted != network.encrypted),
-        ("attachable", request.attachable != network.attachable),
-        ("subnets", !requested.is_empty() && requested != existing),
-        ("constraints", request.rules != network.rules),
-        (
-            "labels",
-            user_labels(&request.labels) != user_labels(&network.labels),
-        ),
-        (
-            "options",
-            options(&request.labels) != options(&network.labels)
-                || (request.replicate, request.mtu) != (network.replicate, network.mtu)
-                || request.vni.is_some_and(|vni| vni != network.vni),
-        ),
-    ];
-    let fields = differences.iter().filter(|(_, differs)| *differs);
-    let fields = join_with_commas(fields.map(|(field, _)| field));
-    ensure!(
-        fields.is_empty(),
-        "network {} exists with other settings ({fields}), and a network cannot be changed: use \
-         the settings from `overlay network inspect`, or remove the network first",
-        network.name
-    );
-    Ok(())
-}
-
-/// Omits the labels in which the overlay stores a network's options and origin.
-fn user_labels(labels: &Labels) -> Vec<(&str, &str)> {
-    let labels = labels.iter();
-    Vec::from_iter(labels.filter(|(key, _)| !key.starts_with("overlay.")))
-}
-
-fn plan_service(entry: &ServiceEntry, services: &[Service]) -> anyhow::Result<Option<Step>> {
-    let (network, name) = (entry.network.to_string(), entry.name.clone());
-    let existing = services
-        .iter()
-        .find(|it| it.name == name && it.network == network);
-    let before = existing.map_or(Value::Null, |it| {
-        json!({
-            "ports": BTreeSet::from_iter(&it.ports), "selector": it.selector,
-            "affinity": it.affinity, "published": BTreeSet::from_iter(&it.published),
-            "publish_on": it.publish_on, "health": it.health, "prefer": it.prefer,
-        })
-    });
-    let after = match entry.state {
-        State::Absent => Value::Null,
-        State::Present => json!({
-            "ports": entry.ports, "selector": entry.selector,
-            "affinity": entry.affinity, "published": entry.published,
-            "publish_on": entry.publish_on, "health": entry.health, "prefer": entry.prefer,
-        }),
-    };
-    let ports = Vec::from_iter(entry.ports.iter().copied());
-    let published = Vec::from_iter(entry.published.iter().copied());
-    let request = match (entry.state, existing) {
-        (State::Absent, _) => Request::RemoveService(network, name),
-        (State::Present, Some(service)) => {
-            let mut addresses = entry.addresses.iter();
-            ensure!(
-                addresses.all(|it| service.addresses.contains(it)),
-                "service {} exists with other addresses ({}), which cannot be changed: use those \
-                 addresses, or remove the service first",
-                entry.label(),
-                join_with_commas(&service.addresses)
-            );
-            let update = ServiceUpdate {
-                ports: Some(ports),
-                selector: Some(entry.selector.clone()),
-                affinity: Some(entry.affinity),
-                prefer: Some(entry.prefer),
-                published: Some(published),
-                publish_on: Some(entry.publish_on.clone()),
-                health: Some(entry.health.clone()),
-                ..ServiceUpdate::default()
-            };
-            Request::UpdateService(network, name, update)
-        }
-        (State::Present, None) => Request::CreateService(ServiceCreate {
-            name,
-            network,
-            addresses: entry.addresses.clone(),
-            ports,
-            selector: entry.selector.clone(),
-            affinity: entry.affinity,
-            prefer: entry.prefer,
-            published,
-            publish_on: entry.publish_on.clone(),
-            health: entry.health.clone(),
-        }),
-    };
-    if before == after {
-        return Ok(None);
-    }
-    let change = Change::new("service", entry.label(), before, after);
-    Ok(Some(Step::new(request, change)))
 }
 
 /// Returns one step for each network and state, because the agent commits such a group atomically.

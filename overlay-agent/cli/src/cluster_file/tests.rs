@@ -1,8 +1,11 @@
 //! Tests of the cluster file's format and of the plan.
 
-use overlay_api::node::NodeStatus;
+use overlay_api::{
+    network::{Allocations, NetworkAllocations},
+    node::NodeStatus,
+};
 use overlay_api_server::testing::{node, service};
-use overlay_cluster::identity::Role;
+use overlay_cluster::{identity::Role, log::settings::SubnetPool};
 use overlay_protocols::cluster_file::parse;
 use proptest::prelude::*;
 use serde_json::json;
@@ -38,6 +41,7 @@ fn cluster() -> Cluster {
         networks: vec![serde_json::from_value(network).unwrap()],
         services: vec![service()],
         policies: vec![serde_json::from_value(policy).unwrap()],
+        allocations: Allocations::default(),
     }
 }
 
@@ -169,6 +173,116 @@ fn invalid_cluster_file_is_rejected_with_a_reason() {
         let error = changes(text, &cluster()).expect_err(text);
         assert!(error.contains(reason), "{text}: {error}");
     }
+}
+
+#[test]
+fn cluster_file_is_rejected_before_a_step_that_the_managers_would_reject() {
+    let mut cluster = cluster();
+    let used = NetworkAllocations {
+        blocks: vec!["10.0.9.0/28".parse().unwrap()],
+        vni_closes: true,
+        floating_addresses: vec![[10, 0, 9, 100].into()],
+        ..NetworkAllocations::default()
+    };
+    let net = "10.8.0.0/24".parse().unwrap();
+    cluster.allocations = Allocations {
+        routes: vec![("172.17.0.0/16".parse().unwrap(), "docker0".into())],
+        subnet_pools: vec![SubnetPool { net, prefix: 24 }],
+        node_addresses: [([10, 7, 0, 1].into(), "n1".parse().unwrap())].into(),
+        tunnel_ports: vec![4789],
+        control_ports: [7790].into(),
+        networks: [("my-net".to_owned(), used)].into(),
+        ..Allocations::default()
+    };
+    for (networks, reason) in [
+        ("{name: MY-NET}", "letter case"),
+        ("{name: a, subnets: [172.17.1.0/24]}", "docker0"),
+        ("{name: a, subnets: [10.7.0.0/24]}", "node n1"),
+        ("{name: a}, {name: b}", "no free subnet"),
+        ("{name: a, options: [vni=4097]}", "network my-net"),
+        (
+            "{name: a, options: [vni=4097]}, {name: my-net, state: absent}",
+            "keys rotate",
+        ),
+    ] {
+        let error = changes(&format!("networks: [{networks}]"), &cluster).expect_err(networks);
+        assert!(error.contains(reason), "{networks}: {error}");
+    }
+    for (fields, reason) in [
+        ("published: ['8000:80']", "of service web"),
+        ("published: ['7790:80']", "between its nodes"),
+        ("published: ['4789:80/udp']", "between its nodes"),
+        ("published: ['[::]:81:80']", "IP family"),
+        ("addresses: [10.0.9.224]", "of service web"),
+        ("addresses: [10.0.8.5]", "not a valid service address"),
+        ("addresses: [10.0.9.5]", "leased"),
+        ("addresses: [10.0.9.100]", "floating"),
+    ] {
+        let text = format!("services: [{{name: a, network: my-net, {fields}}}]");
+        let error = changes(&text, &cluster).expect_err(fields);
+        assert!(error.contains(reason), "{fields}: {error}");
+    }
+    let rename = "networks: [{name: My-Net}, {name: my-net, state: absent}]";
+    assert_eq!(changes(rename, &cluster).unwrap().len(), 2);
+    let used = cluster.allocations.networks.get_mut("my-net").unwrap();
+    used.endpoints = 1;
+    let error = changes(rename, &cluster).unwrap_err();
+    assert!(error.contains("attached endpoints"), "{error}");
+}
+
+#[test]
+fn cluster_file_accepts_many_aliases_but_no_alias_bomb() {
+    let items = (0..120).map(|it| format!("- {{<<: *web, name: s{it}, selector: *app}}\n"));
+    let first = "- &web {name: web, network: a, selector: &app {app: web}}";
+    let file = parse(&format!(
+        "services:\n{first}\n{}",
+        items.collect::<String>()
+    ))
+    .unwrap();
+    assert_eq!(file.services[120].selector.get("app"), Some("web"));
+
+    for seed in ["x".to_owned(), "x".repeat(100_000)] {
+        let levels = (1..10).map(|it| {
+            let aliases = vec![format!("*a{}", it - 1); 10];
+            format!("- &a{it} {{k: [{}]}}\n", aliases.join(", "))
+        });
+        let text = format!(
+            "policies:\n- &a0 {{k: {seed}}}\n{}",
+            levels.collect::<String>()
+        );
+        let error = parse(&text).unwrap_err().to_string();
+        assert!(error.contains("with its aliases expanded"), "{error}");
+    }
+}
+
+#[test]
+fn cluster_file_errors_use_the_terms_of_the_file() {
+    for (text, expected) in [
+        (
+            "nodes: []\nnodes: []",
+            "line 2: the key \"nodes\" occurs twice",
+        ),
+        ("nodes: []\n---\nnodes: []", "line 3: the file has a second"),
+        ("nodes: [*a]", "the alias has no anchor"),
+        ("nodes: [", "not valid YAML or JSON"),
+        ("nodes: 5", "must be a list"),
+        ("nodes: [n1]", "must be a mapping"),
+        (
+            "nodes: [{name: n1, role: boss}]",
+            "\"boss\" is not a valid value",
+        ),
+        ("networks: [{name: a, encrypted: 7}]", "true or false"),
+        ("services: [{name: a}]", "the field `network` is missing"),
+        ("services: [{name: ~, network: a}]", "the value is empty"),
+        ("policies: [{state: gone}]", "`present` or `absent`"),
+        ("policies: [{network: 5}]", "`network` is not text"),
+    ] {
+        let error = parse(text).expect_err(text).to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+    // The line of the internal JSON form of a policy means nothing to the user.
+    let error = parse("\npolicies: [{kind: Pod}]").unwrap_err().to_string();
+    assert!(!error.contains("line 1"), "{error}");
 }
 
 #[test]

@@ -21,6 +21,28 @@ async fn apply_changes_the_cluster_only_without_dry_run() {
 }
 
 #[tokio::test]
+async fn apply_dry_run_uses_the_checks_of_the_agent() {
+    const HIDES_NODE: &str = "networks: [{name: new, subnets: [192.0.2.0/24]}]";
+    const POLICY: &str = "policies: [{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+                          metadata: {name: new}, spec: {podSelector: {}}}]";
+    let running = TestApiServer::start(FakeBackend::default()).await;
+    let result = run_with(
+        &running,
+        "apply -f - --dry-run",
+        TestInput::Piped(HIDES_NODE),
+    )
+    .await;
+    assert!(result.err.contains("node n1"), "{result:?}");
+
+    run_with(&running, "apply -f - --dry-run", TestInput::Piped(POLICY)).await;
+    let calls = running.fake.calls();
+    assert_eq!(
+        calls.last().unwrap(),
+        "apply_policies default/new None true"
+    );
+}
+
+#[tokio::test]
 async fn ping_all_names_the_nodes_that_do_not_respond() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     let out = run_ok(&running, "ping --all").await;

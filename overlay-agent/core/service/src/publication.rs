@@ -78,7 +78,7 @@ impl ServiceAttributes {
     }
 
     /// Whether a node can have the labels that both services require.
-    fn can_share_node(&self, other: &Self) -> bool {
+    pub fn can_share_node(&self, other: &Self) -> bool {
         let mut required = self.publish_on.iter();
         required.all(|(key, value)| other.publish_on.get(key).is_none_or(|it| it == value))
     }

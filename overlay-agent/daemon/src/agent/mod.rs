@@ -23,6 +23,7 @@
 //! | [`DiagnosticResponder`], [`TestRunner`], [`BundleCollector`] | Serve the history, traces, connectivity tests and support bundles |
 
 mod addresses;
+mod allocations;
 mod backend;
 mod backup;
 mod cluster;

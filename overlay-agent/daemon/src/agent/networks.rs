@@ -6,8 +6,8 @@ use ipnet::IpNet;
 use overlay_api::{
     ApiError, Code, Time,
     network::{
-        Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest, Pruned,
-        SubnetSpec,
+        Allocations, Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest,
+        Pruned, SubnetSpec,
     },
 };
 use overlay_cluster::{
@@ -29,6 +29,7 @@ use overlay_runtime::NodeRuntime;
 use tokio::sync::watch;
 
 use super::{
+    allocations,
     current_node::CurrentNode,
     endpoint_listing::list_endpoints,
     lookup::{self, find_network, visible_networks, visible_rows, wait_until_visible},
@@ -126,6 +127,12 @@ impl NetworkApi {
                 },
             }
         }
+    }
+
+    pub(super) async fn allocations(&self) -> Result<Allocations, ApiError> {
+        let runtime = self.current.runtime()?;
+        let swarm_subnets = self.swarm_subnets.borrow().clone();
+        allocations::collect(&runtime, swarm_subnets).await
     }
 
     /// Finds a subnet for a new network that overlaps no other network and no route of this host.

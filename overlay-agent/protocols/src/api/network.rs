@@ -1,10 +1,14 @@
 //! API types for creating, inspecting, updating and pruning networks.
 
-use std::net::IpAddr;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 use overlay_cluster::{
-    names::{Labels, NetworkName},
+    log::settings::SubnetPool,
+    names::{Labels, NetworkName, NodeName},
     network::{
         networks::{ClusterNetwork, NetworkRequest},
         rules::Rule,
@@ -182,6 +186,41 @@ pub struct Blocks {
     /// Name of the node that holds the leases.
     pub node: String,
     pub blocks: Vec<IpNet>,
+}
+
+/// Response to `GET /v1/allocations`. `overlay apply` checks a cluster file against it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Allocations {
+    /// The destination and a description of each route of this host.
+    pub routes: Vec<(IpNet, String)>,
+    /// The subnets of Docker Swarm's networks, which only automatic allocation avoids.
+    pub swarm_subnets: Vec<IpNet>,
+    pub subnet_pools: Vec<SubnetPool>,
+    /// The underlay addresses of the nodes.
+    pub node_addresses: BTreeMap<IpAddr, NodeName>,
+    /// The VNIs of removed networks that stay reserved until a key epoch is retired.
+    pub closing_vnis: Vec<Vni>,
+    /// The UDP ports of the tunnels.
+    pub tunnel_ports: Vec<u16>,
+    pub control_ports: BTreeSet<u16>,
+    /// The allocations in each network, by the network's name.
+    pub networks: BTreeMap<String, NetworkAllocations>,
+}
+
+/// The part of [`Allocations`] for one network.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkAllocations {
+    /// The number of endpoints, without the hosts' gateways.
+    pub endpoints: u32,
+    /// The address blocks that nodes have leased.
+    pub blocks: Vec<IpNet>,
+    /// Whether the VNI would stay reserved after the network's removal.
+    pub vni_closes: bool,
+    pub floating_addresses: Vec<IpAddr>,
+    /// Whether a Docker daemon allocates the addresses outside the network's IP range.
+    pub docker_allocates: bool,
 }
 
 /// Request body of `POST /v1/prune/networks`, which removes networks that have no endpoints.
