@@ -56,8 +56,8 @@ pub struct RaftConnections {
     reader: StateReader,
     pools: Mutex<HashMap<u64, Arc<ManagerPool>>>,
     last_seen: Mutex<BTreeMap<u64, Instant>>,
-    /// The latest TLS or authentication error for each manager that is running but cannot be
-    /// connected to, for example because of a wrong clock.
+    /// The latest error for each manager that is running but rejects connections or requests, for
+    /// example because of a wrong clock or a different Raft log.
     rejections: Mutex<BTreeMap<u64, String>>,
 }
 
@@ -89,13 +89,13 @@ impl RaftConnections {
         }
     }
 
-    /// Records that a request or a response was just received from manager `from`.
+    /// Records that manager `from` has just sent a valid request, or accepted one.
     pub fn mark_seen(&self, from: u64) {
         self.last_seen.lock().insert(from, Instant::now());
         self.rejections.lock().remove(&from);
     }
 
-    /// Returns the TLS or authentication error that prevents communication with `manager`, if any.
+    /// Returns why `manager` rejects connections or requests, if it does.
     pub fn rejection_reason(&self, manager: u64) -> Option<String> {
         self.rejections.lock().get(&manager).cloned()
     }
@@ -145,6 +145,10 @@ impl RaftConnections {
             let _permit = permit;
             let result = connections.send_request(&pool, address, &request).await;
             match &result {
+                // A manager that rejects requests contributes nothing to the quorum.
+                Ok(RaftResponse::Rejected(reason)) => {
+                    connections.rejections.lock().insert(to, reason.to_string());
+                }
                 Ok(_) => connections.mark_seen(to),
                 Err(
                     error @ (ClientError::Peer(_)

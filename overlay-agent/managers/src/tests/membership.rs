@@ -167,6 +167,34 @@ async fn demotion_that_would_lose_quorum_is_rejected() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn manager_that_rejects_requests_is_not_reachable() {
+    let mut cluster = RaftTestCluster::new().await;
+    // Node 2 has a manager's certificate, but runs no manager.
+    cluster.add(2, Role::Manager).await;
+    let address = address::ManagerAddress {
+        node: node(2),
+        control: cluster.nodes[&2].setup.control,
+    };
+    let (setup, manager) = (&cluster.nodes[&1].setup, cluster.nodes[&1].manager());
+    let connections = crate::connections::RaftConnections::new(
+        setup.client.clone(),
+        setup.index,
+        manager.0.context.reader.clone(),
+    );
+    let head = connections.header(cluster.nodes[&2].setup.index);
+    let request = RaftRequest::Clock { head };
+    let error = connections.call(2, Some(address), request).await.err();
+    let error = error.expect("a rejection").to_string();
+    assert!(error.contains("rejected the request"), "{error}");
+    assert_eq!(connections.reachable(Duration::MAX), set([1]));
+    let reason = connections.rejection_reason(2).expect("a reason");
+    assert!(reason.contains("has not started"), "{reason}");
+    connections.close().await;
+    drop((connections, manager));
+    cluster.stop().await;
+}
+
 fn unreachable_after(cluster: &RaftTestCluster, n: u8) -> std::time::Duration {
     cluster.nodes[&n].setup.timing.unreachable_after()
 }
