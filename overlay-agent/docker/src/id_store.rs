@@ -69,14 +69,14 @@ where
     async fn set(&self, id: &DockerId, entry: Option<T>) -> Result<(), StateError> {
         let changed = {
             let mut entries = self.entries.lock();
-            if entries.by_id.get(id.as_str()) == entry.as_ref() {
-                return Ok(());
+            // An unchanged entry still needs a write if the previous write has failed.
+            if entries.by_id.get(id.as_str()) != entry.as_ref() {
+                match entry {
+                    Some(entry) => entries.by_id.insert(id.as_str().to_owned(), entry),
+                    None => entries.by_id.remove(id.as_str()),
+                };
+                entries.version += 1;
             }
-            match entry {
-                Some(entry) => entries.by_id.insert(id.as_str().to_owned(), entry),
-                None => entries.by_id.remove(id.as_str()),
-            };
-            entries.version += 1;
             entries.version
         };
         let mut written = self.written_version.lock().await;
@@ -89,12 +89,8 @@ where
         };
         let path = self.path.clone();
         let write = tokio::task::spawn_blocking(move || docker_ids::write(&path, &by_id));
-        match write.await {
-            Ok(result) => result?,
-            Err(error) => {
-                tracing::error!(%error, "failed to store the records of Docker networks or endpoints")
-            }
-        }
+        let result = write.await;
+        result.map_err(|error| StateError::Aborted(error.into()))??;
         *written = version;
         Ok(())
     }
@@ -193,5 +189,24 @@ impl DockerIdStore {
     /// Returns all stored Docker endpoints, including those from a cluster that this host has left.
     pub fn endpoints(&self) -> Vec<(DockerId, StoredDockerEndpoint)> {
         self.endpoints.all()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn repeated_change_is_written_after_a_failed_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("ids.json");
+        let map = PersistentMap::<u32>::load(path.clone());
+        let id = DockerId::try_from("a1".to_owned()).unwrap();
+        // A file cannot replace a directory.
+        std::fs::create_dir(&path).unwrap();
+        assert!(map.set(&id, Some(7)).await.is_err());
+        std::fs::remove_dir(&path).unwrap();
+        map.set(&id, Some(7)).await.unwrap();
+        assert_eq!(PersistentMap::<u32>::load(path).get(&id), Some(7));
     }
 }

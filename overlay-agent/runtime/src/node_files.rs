@@ -190,7 +190,7 @@ impl StateWriter {
     /// to disk. A failure is reported as a status problem.
     pub(super) async fn persist_state(self: &Arc<Self>) {
         let writer = self.clone();
-        let result = tokio::task::spawn_blocking(move || {
+        let result = write_blocking(move || {
             let generation = writer.queues.pending().generation.take();
             if let Some(generation) = generation {
                 writer.files.save_generation(generation).inspect_err(|_| {
@@ -205,13 +205,9 @@ impl StateWriter {
                 // addresses.
                 writer.write_reservations()?;
             }
-            Ok::<_, StateError>(())
+            Ok(())
         });
-        let error = match result.await {
-            Ok(Ok(())) => None,
-            Ok(Err(error)) => Some(Message::from_display(&error)),
-            Err(error) => Some(Message::from_display(&error)),
-        };
+        let error = result.await.err().map(|it| Message::from_display(&it));
         self.reporter
             .set_problem(ProblemCode::STATE_WRITE_FAILED, error);
     }
@@ -279,13 +275,13 @@ impl StateWriter {
             if std::mem::replace(&mut stored, measured.clone()) == measured {
                 continue;
             }
-            let write = tokio::task::spawn_blocking(move || {
+            let write = write_blocking(move || {
                 let view = writer.machine.view();
                 let members = BTreeSet::from_iter(view.peers.values().map(|it| it.index));
                 measured.retain(|path, _| members.contains(&path.peer));
                 (writer.files).with_membership(|files| files.save_path_mtus(&measured))
             });
-            if let Ok(Err(error)) = write.await {
+            if let Err(error) = write.await {
                 tracing::warn!(%error, "failed to store the path MTUs; a restarted agent measures them again");
             }
         }
@@ -293,11 +289,7 @@ impl StateWriter {
 
     pub(super) async fn persist_reservations(self: &Arc<Self>) -> Result<(), StateError> {
         let writer = self.clone();
-        let result = tokio::task::spawn_blocking(move || writer.write_reservations()).await;
-        result.unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to store the address reservations");
-            Ok(())
-        })
+        write_blocking(move || writer.write_reservations()).await
     }
 
     /// Writes the current endpoints to disk, so that a restarted agent can adopt them.
@@ -305,20 +297,36 @@ impl StateWriter {
         let number = self.endpoints_version.fetch_add(1, Ordering::SeqCst) + 1;
         let list = self.machine.endpoints();
         let writer = self.clone();
-        let result = tokio::task::spawn_blocking(move || {
+        write_blocking(move || {
             writer
                 .files
                 .save_view_if_needed(&list, &writer.machine.view())?;
             writer.files.save_endpoints(number, &list)
-        });
-        result.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to store the endpoints");
-            Ok(())
         })
+        .await
     }
 
     /// Deletes the node's state files, after the node has left the cluster.
     pub fn remove_files(&self) -> Result<(), StateError> {
         self.files.remove_all()
+    }
+}
+
+/// Runs `write` on a blocking thread. A panic counts as a failed write.
+async fn write_blocking(
+    write: impl FnOnce() -> Result<(), StateError> + Send + 'static,
+) -> Result<(), StateError> {
+    let result = tokio::task::spawn_blocking(write).await;
+    result.map_err(|error| StateError::Aborted(error.into()))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn write_that_panics_is_an_error() {
+        let result = write_blocking(|| panic!("the write fails")).await;
+        assert!(matches!(result, Err(StateError::Aborted(_))), "{result:?}");
     }
 }

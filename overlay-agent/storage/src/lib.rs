@@ -63,6 +63,9 @@ pub enum StateError {
         owner: u32,
         mode: u32,
     },
+    /// The task that writes a file has panicked or was cancelled.
+    #[error("cannot write the agent's state: {0}")]
+    Aborted(io::Error),
 }
 
 impl StateError {
