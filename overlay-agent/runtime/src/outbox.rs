@@ -12,7 +12,7 @@ use std::{
 use overlay_kernel::{socket_drops, udp_source};
 use overlay_paths::traversal::OutgoingProbe;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::{net::UdpSocket, sync::Notify};
 
 use super::{gossip_sockets::GossipSockets, stop_signal::StopSignal};
 
@@ -49,16 +49,8 @@ impl Outbox {
         };
         let (bound, socket) = sockets.select(sockets.uplink_for(to), to);
         let mut queue = self.queue.lock();
-        if queue.is_empty() {
-            match socket.try_send_to(&bytes, destination(bound, to)) {
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-                Err(error) => {
-                    tracing::debug!(%to, %error, "failed to send a gossip datagram");
-                    self.unsent.fetch_add(1, Ordering::Relaxed);
-                    return;
-                }
-                Ok(_) => return,
-            }
+        if queue.is_empty() && self.try_send(socket, destination(bound, to), &bytes) {
+            return;
         }
         if queue.len() == OUTBOX_CAPACITY {
             queue.pop_front();
@@ -101,11 +93,23 @@ impl Outbox {
             if socket.writable().await.is_err() {
                 return;
             }
-            let sent = socket.try_send_to(&bytes, destination(bound, to));
-            if !matches!(&sent, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock) {
+            if self.try_send(socket, destination(bound, to), &bytes) {
                 self.queue.lock().pop_front();
             }
         }
+    }
+
+    /// Sends a datagram, or counts it as unsent. Returns `false` if it must wait for buffer space.
+    fn try_send(&self, socket: &UdpSocket, to: SocketAddr, bytes: &[u8]) -> bool {
+        match socket.try_send_to(bytes, to) {
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return false,
+            Err(error) => {
+                tracing::debug!(%to, %error, "failed to send a gossip datagram");
+                self.unsent.fetch_add(1, Ordering::Relaxed);
+            }
+            Ok(_) => {}
+        }
+        true
     }
 
     /// Returns the number of datagrams that were dropped because of a send error or a full queue.
@@ -131,5 +135,24 @@ fn destination(bound: IpAddr, to: SocketAddr) -> SocketAddr {
             SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port())
         }
         _ => to,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn queued_datagram_whose_send_fails_is_counted() {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let own = socket.local_addr().unwrap();
+        let sockets = GossipSockets::new(socket, Vec::new(), None);
+        let outbox = Outbox::new(Weak::new(), StopSignal::new());
+        // The first datagram is too long for UDP.
+        let datagrams = [(own, vec![0; 70_000]), (own, vec![0])];
+        outbox.queue.lock().extend(datagrams);
+        outbox.stop.trigger();
+        outbox.send_queued(&sockets).await;
+        assert_eq!(outbox.unsent(), 1);
     }
 }
