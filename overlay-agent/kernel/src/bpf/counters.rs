@@ -176,7 +176,7 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
                 Err(BpfError::MapFull {
                     map: self.name,
                     capacity: self.capacity,
-                    setting,
+                    setting: Some(setting),
                 })
             }
             Err(source) => Err(self.map_error("write to", source)),

@@ -187,13 +187,13 @@ pub enum BpfError {
 
     /// The map has reached its maximum number of entries.
     #[error(
-        "BPF map `{map}` is full ({capacity} entries){REMEDY}increase `map_sizes.{setting}`, run \
-         `overlay dataplane clear`, and apply the data plane again"
+        "BPF map `{map}` is full ({capacity} entries){REMEDY}{}",
+        full_map_remedy(*setting)
     )]
     MapFull {
         map: &'static str,
         capacity: u32,
-        setting: &'static str,
+        setting: Option<&'static str>,
     },
 
     /// A map of the network policies is full, and has no setting for its size.
@@ -304,6 +304,16 @@ impl fmt::Display for ForeignProgram {
     }
 }
 
+fn full_map_remedy(setting: Option<&str>) -> String {
+    match setting {
+        Some(setting) => format!(
+            "increase `map_sizes.{setting}`, run `overlay dataplane clear`, and apply the data \
+             plane again"
+        ),
+        None => "remove unused services or endpoints, because no setting enlarges this map".into(),
+    }
+}
+
 /// Formats an error with all its causes, because aya's errors expose their cause only through
 /// `source`.
 fn format_error_chain(error: &dyn std::error::Error) -> String {
@@ -318,4 +328,21 @@ fn format_error_chain(error: &dyn std::error::Error) -> String {
         source = error.source();
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_map_names_a_setting_only_if_it_has_one() {
+        for setting in [Some("peers"), None] {
+            let error = BpfError::MapFull {
+                map: "a",
+                capacity: 1,
+                setting,
+            };
+            assert_eq!(error.to_string().contains("map_sizes"), setting.is_some());
+        }
+    }
 }

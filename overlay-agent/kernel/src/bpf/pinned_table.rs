@@ -20,7 +20,6 @@ where
     K: bytemuck::NoUninit + bytemuck::CheckedBitPattern + Ord,
     V: bytemuck::NoUninit + bytemuck::CheckedBitPattern,
 {
-    let setting =
-        map_spec::size_setting(name, &MapSizes::default()).map_or("", |(setting, _)| setting);
+    let setting = map_spec::size_setting(name, &MapSizes::default()).map(|(setting, _)| setting);
     Table::new(name, setting, pins.open_map(name)?)
 }

@@ -26,7 +26,7 @@ const BATCH_SIZE: usize = 1024;
 pub struct Table<K, V, const KS: usize, const VS: usize> {
     name: &'static str,
     /// Name of the `map_sizes` setting that determines the capacity, for error messages.
-    setting: &'static str,
+    setting: Option<&'static str>,
     capacity: u32,
     reuse: ReuseHazard,
     map: HashMap<MapData, [u8; KS], [u8; VS]>,
@@ -56,7 +56,7 @@ where
 {
     pub(super) fn new(
         name: &'static str,
-        setting: &'static str,
+        setting: Option<&'static str>,
         data: MapData,
     ) -> Result<Self, BpfError> {
         const {
