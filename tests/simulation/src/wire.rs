@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Bytes that one side sends to open a mutual-TLS connection, including its certificate, its
-/// signature and TCP overhead. They are counted only for the initiator.
+/// signature and TCP overhead.
 pub(crate) const HANDSHAKE_BYTES: u64 = 2500;
 /// Time after which a connection attempt to an unreachable peer fails.
 const CONNECT_TIMEOUT: Duration = seconds(3);
@@ -63,6 +63,9 @@ impl Simulation {
             responder,
             sync,
         });
+        if self.can_reach(initiator, responder) && self.hosts[responder].machine.is_some() {
+            self.hosts[responder].traffic.sync_bytes += HANDSHAKE_BYTES;
+        }
         // The TCP and TLS handshakes take two round trips.
         let opened = 4 * self.conditions.sample_delay(&mut self.rng);
         let delay = opened + self.conditions.sample_tcp_delay(bytes.len(), &mut self.rng);

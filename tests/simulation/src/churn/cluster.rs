@@ -259,7 +259,7 @@ impl GossipCluster {
                 }
                 GossipAction::RequestSync { peer } => {
                     let (sync, bytes) = self.nodes[node].gossip.start_sync(peer);
-                    self.traffic.sync_bytes += HANDSHAKE_BYTES;
+                    self.traffic.sync_bytes += 2 * HANDSHAKE_BYTES;
                     self.request_sync(node, self.numbers[&peer], Box::new(sync), bytes);
                 }
                 GossipAction::RecordChanged { owner, key } if owner != self.id(node) => {
