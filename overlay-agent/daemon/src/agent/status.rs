@@ -233,6 +233,15 @@ impl StatusReporter {
     }
 
     pub(super) fn peers(&self) -> Result<Vec<Peer>, ApiError> {
+        self.select_peers(|_| true)
+    }
+
+    pub(super) fn peer(&self, name: &str) -> Result<Option<Peer>, ApiError> {
+        Ok(self.select_peers(|it| it == name)?.pop())
+    }
+
+    /// Describes the peers whose name satisfies `selects`.
+    fn select_peers(&self, selects: impl Fn(&str) -> bool) -> Result<Vec<Peer>, ApiError> {
         let runtime = self.current.runtime()?;
         let status = runtime.status();
         let view = runtime.view();
@@ -249,7 +258,8 @@ impl StatusReporter {
         let mut routes = paths::routes(&runtime, &view);
         let entries = installed.iter();
         let entries = BTreeMap::from_iter(entries.map(|(key, entry)| (key.peer, (key, entry))));
-        let peers = view.peers.iter().filter_map(|(id, peer)| {
+        let selected = (view.peers.iter()).filter(|(_, it)| selects(it.name.as_str()));
+        let peers = selected.filter_map(|(id, peer)| {
             let (entry, route) = (entries.get(&peer.index.get()), routes.remove(&peer.index));
             // The data plane has no entry for a peer without a path.
             if entry.is_none() && !route.as_ref().is_some_and(Route::has_no_path) {

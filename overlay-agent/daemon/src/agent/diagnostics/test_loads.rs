@@ -177,8 +177,7 @@ impl TestLoads {
 }
 
 fn find_path(status: &StatusReporter, name: &str) -> Result<ThroughputPath, ApiError> {
-    let peer = status.peers()?.into_iter().find(|it| it.name == name);
-    let path = peer.and_then(|peer| {
+    let path = status.peer(name)?.and_then(|peer| {
         let route = peer.route?;
         Some(ThroughputPath {
             address: peer.vtep,

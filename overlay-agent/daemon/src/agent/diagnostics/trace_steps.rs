@@ -209,7 +209,7 @@ pub async fn inspect_tunnel(
         runtime: runtime.clone(),
     };
     let ping = paths.ping(node.clone()).await?;
-    let peer = status.peers()?.into_iter().find(|it| it.name == node);
+    let peer = status.peer(&node)?;
     Ok(TunnelReport {
         epoch: peer.as_ref().and_then(|it| it.epoch),
         closed: peer.and_then(|it| it.closed).filter(|_| is_encrypted),
