@@ -3,7 +3,7 @@
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{self, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
@@ -32,6 +32,15 @@ fn any_address(like: IpAddr) -> SocketAddr {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     }
+}
+
+/// Binds a TCP and a UDP server socket, which the runtime of another thread can adopt.
+pub fn bind_servers(address: SocketAddr) -> io::Result<(net::TcpListener, net::UdpSocket)> {
+    let tcp = net::TcpListener::bind(address)?;
+    let udp = net::UdpSocket::bind(address)?;
+    tcp.set_nonblocking(true)?;
+    udp.set_nonblocking(true)?;
+    Ok((tcp, udp))
 }
 
 pub async fn connect_udp(to: SocketAddr) -> io::Result<UdpSocket> {

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{self, IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr},
     sync::Arc,
     time::Duration,
 };
@@ -26,7 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{test_checks::TestChecks, test_loads::TestLoads, to_value};
+use super::{probes, test_checks::TestChecks, test_loads::TestLoads, to_value};
 use crate::agent::{
     endpoints::EndpointApi,
     lookup::{network_name, vni_by_name},
@@ -280,16 +280,7 @@ fn endpoint_request(
 
 /// Starts a TCP server that sends the node's name, and a UDP server that echoes datagrams.
 async fn start_servers(netns: &Netns, node: String) -> anyhow::Result<JoinSet<io::Result<()>>> {
-    let bind = async || {
-        let address = (Ipv4Addr::UNSPECIFIED, TEST_PORT);
-        let (tcp, udp) = (
-            net::TcpListener::bind(address)?,
-            net::UdpSocket::bind(address)?,
-        );
-        tcp.set_nonblocking(true)?;
-        udp.set_nonblocking(true)?;
-        io::Result::Ok((tcp, udp))
-    };
+    let bind = async || probes::bind_servers((Ipv4Addr::UNSPECIFIED, TEST_PORT).into());
     let (tcp, udp) = netns.run(bind).await??;
     let (tcp, udp) = (TcpListener::from_std(tcp)?, UdpSocket::from_std(udp)?);
     let mut servers = JoinSet::new();

@@ -122,17 +122,9 @@ impl TestLoads {
 
     async fn listen(&self, plan: LoadPlan) -> io::Result<LoadPorts> {
         let netns = self.netns(&plan)?;
-        let (tcp, udp) = on_thread(netns.clone(), move || async move {
-            let address = SocketAddr::new(plan.receiver, 0);
-            let (tcp, udp) = (
-                net::TcpListener::bind(address)?,
-                net::UdpSocket::bind(address)?,
-            );
-            tcp.set_nonblocking(true)?;
-            udp.set_nonblocking(true)?;
-            io::Result::Ok((tcp, udp))
-        })
-        .await?;
+        let address = SocketAddr::new(plan.receiver, 0);
+        let bind = move || async move { probes::bind_servers(address) };
+        let (tcp, udp) = on_thread(netns.clone(), bind).await?;
         let ports = LoadPorts {
             tcp: tcp.local_addr()?.port(),
             udp: udp.local_addr()?.port(),
