@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use overlay_api::node::{NodeStatus, NodeUpdate};
+use overlay_api::{
+    node::{NodeStatus, NodeUpdate},
+    status::Severity,
+};
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_daemon::agent::MembershipState;
@@ -16,20 +19,22 @@ use overlay_node::kubernetes::{
     evictions::EvictionQueue,
     members::{self, KubernetesNode, MemberInfo, MemberStatus, MembershipPlan},
 };
-use overlay_primitives::shared_map::SharedMap;
+use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedMap};
 use tokio::time::sleep;
 
 use super::{
     Controller, api_request,
     conditions::ConditionSync,
     informer::{Informer, Subscription},
-    objects,
+    objects, problem_error,
 };
 
 /// Selects the helper pods, which hold the managers' token.
 const HELPER_POD_SELECTOR: &str = "spec.serviceAccountName=ovl-manager";
 /// Maximum number of Nodes patched in one pass, so that labelling a large cluster does not delay evictions.
 const MAX_PATCHES: usize = 50;
+/// Number of failed TCP checks of a chosen worker after which the leader reports a problem.
+const MAX_FAILED_CHECKS: u32 = 5;
 /// The wait for a change, after which a pass runs anyway. That pass handles deadlines, and the inputs
 /// that have no notification: the members' liveness and health, and the Raft leadership.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,6 +49,8 @@ struct NodeSync {
     /// Exists only on the leader.
     conditions: Option<ConditionSync>,
     evictions: EvictionQueue,
+    /// See [`MemberInfo::failed_checks`].
+    failed_checks: BTreeMap<NodeId, u32>,
 }
 
 impl NodeSync {
@@ -121,6 +128,7 @@ impl Controller {
             helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
             conditions: None,
             evictions: EvictionQueue::default(),
+            failed_checks: BTreeMap::new(),
         }
     }
 
@@ -141,7 +149,9 @@ impl Controller {
             .iter()
             .map(|((_, name), it)| (name.as_str(), it))
             .collect();
-        let members = self.members(voters.unwrap_or_default()).await?;
+        let members = self
+            .members(voters.unwrap_or_default(), &sync.failed_checks)
+            .await?;
         let plan = match voters {
             Some(_) => members::plan(&members, &nodes),
             None => MembershipPlan::default(),
@@ -185,7 +195,11 @@ impl Controller {
     }
 
     /// Lists the members that must have a Kubernetes Node, in the order in which they joined.
-    async fn members(&self, voters: &[NodeId]) -> Result<Vec<MemberInfo>> {
+    async fn members(
+        &self,
+        voters: &[NodeId],
+        failed_checks: &BTreeMap<NodeId, u32>,
+    ) -> Result<Vec<MemberInfo>> {
         let mut all = self.api.nodes().await?;
         all.retain(|it| !self.settings.external_members.contains(&it.name));
         let behind_nat = self.agent.behind_nat(all.iter().map(|it| it.id));
@@ -201,6 +215,7 @@ impl Controller {
             is_manager: it.role == Role::Manager && it.status != NodeStatus::Left,
             is_voter: voters.contains(&it.id),
             is_behind_nat: behind_nat.contains(&it.id),
+            failed_checks: failed_checks.get(&it.id).copied().unwrap_or_default(),
         });
         Ok(members.collect())
     }
@@ -268,19 +283,28 @@ impl Controller {
     /// workers to revoke their copy of the managers' token.
     async fn update_nodes(
         &self,
-        sync: &NodeSync,
+        sync: &mut NodeSync,
         plan: &MembershipPlan<'_>,
         members: &[MemberInfo],
         nodes: &Nodes<'_>,
     ) -> Result<()> {
         let writer = self.manager_client()?;
+        let mut result = Ok(());
         for (node, role) in plan.labels.iter().take(MAX_PATCHES) {
             // Just after a worker has joined, the leader does not know yet whether it is behind NAT.
             if *role == Role::Manager
                 && let Some(worker) = members.iter().find(|it| it.node == *node && !it.is_manager)
-                && !self.agent.accepts_tcp(worker.id).await
             {
-                continue;
+                if !self.agent.accepts_tcp(worker.id).await {
+                    let failed = worker.failed_checks.saturating_add(1);
+                    sync.failed_checks.insert(worker.id, failed);
+                    // The plan prefers the workers with the fewest failures, so none is left.
+                    if failed >= MAX_FAILED_CHECKS {
+                        result = Err(unreachable_candidate(node));
+                    }
+                    continue;
+                }
+                sync.failed_checks.remove(&worker.id);
             }
             writer.set_role_label(node, *role).await?;
         }
@@ -296,6 +320,18 @@ impl Controller {
         for pod in misplaced.unwrap_or_default() {
             writer.revoke_pod(&pod).await?;
         }
-        Ok(())
+        result
     }
+}
+
+fn unreachable_candidate(node: &str) -> anyhow::Error {
+    problem_error(
+        Severity::Warning,
+        ProblemCode::KUBERNETES_SYNC_FAILED,
+        &format!(
+            "the overlay needs another manager, but the leader cannot connect to node {node} or \
+             to any other candidate"
+        ),
+        "allow TCP connections from the managers to the control port of the Nodes",
+    )
 }

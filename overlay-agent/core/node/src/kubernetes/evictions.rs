@@ -74,6 +74,7 @@ mod tests {
             is_manager: false,
             is_voter: false,
             is_behind_nat: false,
+            failed_checks: 0,
         }
     }
 

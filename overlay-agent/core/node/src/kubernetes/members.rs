@@ -72,6 +72,8 @@ pub struct MemberInfo {
     pub is_voter: bool,
     /// Whether NAT separates the member from the leader, so that it may not accept connections.
     pub is_behind_nat: bool,
+    /// How often in a row the leader has failed to connect to this worker before a promotion.
+    pub failed_checks: u32,
 }
 
 /// The membership changes that the leader should apply next.
@@ -195,6 +197,7 @@ fn select_managers<'a>(
             it.is_leaving,
             !member.is_manager,
             !it.is_manager_eligible(),
+            member.failed_checks,
         )
     });
     let control_plane_count = candidates

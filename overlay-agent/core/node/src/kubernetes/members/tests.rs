@@ -6,7 +6,7 @@ use super::*;
 
 /// A set of members and Nodes. Each is described by a string of flags: `c` control plane, `m`
 /// manager, `d` down, `l` leaving, `g` Node deleted, `j` not joined yet, `a` labelled as a manager
-/// by the administrator, `n` behind NAT.
+/// by the administrator, `n` behind NAT, `f` failed the leader's TCP check.
 #[derive(Debug, Clone)]
 struct MembershipFixture {
     members: Vec<MemberInfo>,
@@ -29,6 +29,7 @@ impl MembershipFixture {
                 is_manager: has('m'),
                 is_voter: has('m'),
                 is_behind_nat: has('n'),
+                failed_checks: has('f').into(),
             }));
             let kube_node = KubernetesNode {
                 is_control_plane: has('c'),
@@ -135,6 +136,12 @@ fn worker_behind_nat_is_promoted_only_if_the_administrator_chose_it() {
     ] {
         assert_eq!(settled(before), after);
     }
+}
+
+#[test]
+fn worker_that_failed_the_tcp_check_is_chosen_last() {
+    assert_eq!(settled(&["m", "f", "", ""]), ["m", "f", "m", "m"]);
+    assert_eq!(settled(&["m", "f", ""]), ["m", "fm", "m"]);
 }
 
 #[test]
