@@ -8,7 +8,7 @@ use overlay_cluster::{key::rotation::Alarm, replicated::view::ClusterView};
 use overlay_dataplane as dataplane;
 use overlay_endpoint::claims::RejectedEndpoint;
 use overlay_paths::probe::cause::PathProblem;
-use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject};
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, REMEDY, Subject};
 
 /// A problem that some part of the agent has found. It prints as one line that includes the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,9 +70,21 @@ impl Finding {
             Alarm::Evicted => (ProblemCode::NODE_REMOVED, None),
         };
         let peer = view.peers.values().find(|peer| Some(peer.index) == index);
+        let mut finding = Self::error(code, alarm);
+        if let Some(peer) = peer {
+            // The key rotation knows a peer only by its index.
+            let (old, new) = (
+                format!("node {} ", peer.index),
+                format!("node {} ", peer.name),
+            );
+            let description = finding.message.description().replacen(&old, &new, 1);
+            let remedy = finding.message.remedy().to_owned();
+            finding = Self::error(finding.code, format_args!("{description}{REMEDY}{remedy}"))
+                .with_subjects([Subject::node(&peer.name)]);
+        }
         Self {
             severity: Severity::Alarm,
-            ..Self::error(code, alarm).with_subjects(peer.map(|peer| Subject::node(&peer.name)))
+            ..finding
         }
     }
 
@@ -126,9 +138,24 @@ impl From<Finding> for Problem {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::{key::schedule::PublicKey, testing};
     use overlay_dataplane::problem::{Problem as DataPlaneProblem, ProblemSubject};
 
     use super::*;
+
+    #[test]
+    fn alarm_about_a_peer_shows_its_name() {
+        let alarm = Alarm::InvalidPeerKey {
+            peer: testing::index(2),
+            public: PublicKey::from_bytes([0; 32]),
+        };
+        let problem = Problem::from(Finding::from_alarm(&alarm, &testing::view()));
+        assert!(
+            problem.message.starts_with("node node-2 published"),
+            "{problem:?}"
+        );
+        assert_eq!(problem.remedy, "treat the node as compromised and evict it");
+    }
 
     #[test]
     fn problem_severity_and_remedy_do_not_depend_on_message_text() {
