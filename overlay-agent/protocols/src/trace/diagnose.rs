@@ -447,6 +447,13 @@ fn delivery(evidence: &Evidence) -> Finding {
             format!("{node} did not report whether the probe arrived"),
             "",
         ),
+        _ if evidence.is_flow_table_full => unknown(
+            format!(
+                "the flow table of {} is full, so the probe was not observed",
+                if evidence.sent.is_none() { own } else { node }
+            ),
+            "repeat the trace when that node has fewer connections",
+        ),
         _ if evidence.sent.is_none() => failed(
             format!(
                 "the probe does not leave {}{}",

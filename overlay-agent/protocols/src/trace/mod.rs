@@ -154,6 +154,8 @@ pub struct Evidence {
     pub sent: Option<Flow>,
     /// The probe's flow on the target's node.
     pub received: Option<Result<Option<Flow>, ApiError>>,
+    /// Whether the node that lacks the probe's flow has a full flow table.
+    pub is_flow_table_full: bool,
     pub policy: Option<ExplainedPairs>,
     pub tunnel: Option<Result<TunnelReport, ApiError>>,
     pub sockets: Option<Result<SocketReport, ApiError>>,

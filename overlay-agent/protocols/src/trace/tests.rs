@@ -85,6 +85,7 @@ fn unanswered() -> Evidence {
         outcome: ProbeOutcome::NoResponse,
         sent: Some(flow(None)),
         received: Some(Ok(Some(flow(None)))),
+        is_flow_table_full: false,
         policy: policy(true, "enforce"),
         tunnel: Some(Ok(TunnelReport {
             epoch: Some(3),
@@ -223,4 +224,22 @@ fn audit_mode_warns_and_silent_udp_passes_only_with_a_socket() {
     assert_eq!(results(&evidence), (HopResult::Warning, HopResult::Passed));
     evidence.sockets = agent_down();
     assert_eq!(results(&evidence).1, HopResult::Unknown);
+}
+
+#[test]
+fn probe_that_a_full_flow_table_hides_is_unobserved() {
+    for (sent, node) in [(None, "n1"), (Some(flow(None)), "n2")] {
+        let evidence = Evidence {
+            sent,
+            received: Some(Ok(None)),
+            is_flow_table_full: true,
+            ..unanswered()
+        };
+        let hops = diagnose(&evidence);
+        assert_eq!(
+            (hops[4].kind, hops[4].result),
+            (HopKind::Delivery, HopResult::Unknown)
+        );
+        assert!(hops[4].message.contains(node), "{hops:#?}");
+    }
 }

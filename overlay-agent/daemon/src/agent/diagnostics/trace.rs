@@ -250,6 +250,13 @@ impl TraceApi {
             OptionFuture::from(sockets),
             OptionFuture::from(received)
         );
+        let is_flow_table_full = match (node, &received) {
+            (Some(node), Some(Ok(None))) => {
+                let lacking = if sent.is_some() { node } else { source.node };
+                self.has_full_flow_table(source, lacking).await
+            }
+            _ => false,
+        };
         Ok(Evidence {
             policy: explain(ends, source, &target, target_port),
             source: source.end.clone(),
@@ -262,9 +269,15 @@ impl TraceApi {
             outcome,
             sent,
             received,
+            is_flow_table_full,
             tunnel,
             sockets,
         })
+    }
+
+    async fn has_full_flow_table(&self, source: &Source, node: NodeId) -> bool {
+        let list = self.cluster.flows_on(node, flow_filters(source, None));
+        list.await.is_ok_and(|it| it.missed_per_second > 0)
     }
 
     async fn find_received(
@@ -290,8 +303,8 @@ impl TraceApi {
         let deadline = Instant::now() + FLOW_TIMEOUT;
         loop {
             let is_last = Instant::now() >= deadline;
-            let flows = self.cluster.flows_on(node, filters.clone()).await?;
-            let found = flows.into_iter().find(&is_probe);
+            let list = self.cluster.flows_on(node, filters.clone()).await?;
+            let found = list.flows.into_iter().find(&is_probe);
             if found.is_some() || is_last {
                 return Ok(found);
             }

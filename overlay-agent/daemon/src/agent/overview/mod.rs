@@ -24,7 +24,7 @@ use self::report::check_filters;
 pub(super) use self::{report::OverviewResponder, sampler::OverviewSampler};
 use overlay_api::{
     ApiError, Code,
-    flow::{Flow, FlowFilters, Flows},
+    flow::{FlowFilters, Flows},
     node::{Node as ListedNode, NodeStatus},
     overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
     status::{Problem, Severity},
@@ -159,13 +159,12 @@ impl OverviewClient {
         &self,
         node: NodeId,
         filters: FlowFilters,
-    ) -> Result<Vec<Flow>, ApiError> {
+    ) -> Result<FlowList, ApiError> {
         let request = OverviewRequest::Flows {
             filters: Box::new(filters),
             max_items: MAX_LIST_ITEMS,
         };
-        let list: FlowList = self.exchange(node, &request, QUERY_TIMEOUT * 2).await?;
-        Ok(list.flows)
+        self.exchange(node, &request, QUERY_TIMEOUT * 2).await
     }
 
     async fn exchange<T: DeserializeOwned>(
