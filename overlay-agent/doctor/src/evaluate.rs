@@ -354,7 +354,11 @@ fn check_vxlan_port(findings: &Findings) -> Check {
     if findings.other_port_users.is_empty() {
         return passed_check(
             "port",
-            format!("no other software uses UDP port {}", findings.port),
+            format!(
+                "no other software uses UDP port {}; the overlay's packets on this port bypass \
+                 the host's firewall rules",
+                findings.port
+            ),
         );
     }
     passed_check(
@@ -569,6 +573,7 @@ mod tests {
         assert!(!checks.is_empty());
         for check in checks {
             assert_eq!(check.verdict, Verdict::Ok, "{check:?}");
+            assert!(check.check != "port" || check.detail.contains("bypass"));
         }
     }
 
