@@ -32,6 +32,11 @@ pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
         "",
     );
 
+    // Ubuntu's `bpftool` is a wrapper that fails without the tools of the running kernel.
+    if command::capture(Command::new("bpftool").arg("version"), COMMAND_TIMEOUT).is_err() {
+        report.print("The demo omits the BPF maps, because `bpftool version` fails on this host.");
+        return Ok(());
+    }
     for map in ["peers", "drops"] {
         let path = node.map_path(map);
         report.title(&format!("bpftool map dump pinned {}", path.display()));
