@@ -144,7 +144,7 @@ pub struct Traffic {
     pub containers: Vec<ContainerTraffic>,
     /// Number of containers that have flows but are omitted from `containers`.
     pub other_containers: usize,
-    /// The host's drop counters for the last hour.
+    /// The host's drop counters for the last hour, without routine and transient drops.
     pub drops: Vec<Drop>,
     /// The flows in which packets were dropped.
     pub dropped: Vec<Flow>,
