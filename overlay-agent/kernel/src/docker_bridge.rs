@@ -7,16 +7,37 @@ use overlay_dataplane::{
     endpoint_name::ENDPOINT_PREFIX,
 };
 
-use super::links::LinkDevice;
+use super::{
+    links::{self, LinkDevice, LinkError},
+    rtnl::Handle,
+};
 
-/// Returns `None` if the bridge does not exist. A port and an endpoint belong to the same container
-/// if their peers are in the same network namespace.
-pub fn observe(devices: &BTreeMap<String, LinkDevice>) -> Option<DockerBridge> {
+type Devices = BTreeMap<String, LinkDevice>;
+
+/// Finds the bridge and its ports in `devices`. Returns `None` if the bridge does not exist.
+///
+/// Docker moves a container's endpoints before its port, but a listing is not atomic and can show
+/// only the port as moved. A second listing then supplies the endpoints.
+pub async fn read(handle: &Handle, devices: &Devices) -> Result<Option<DockerBridge>, LinkError> {
+    let is_unmoved = |it: &LinkDevice| is_endpoint(it) && it.peer_netns_id.is_none();
+    let later = match devices.contains_key(DOCKER_BRIDGE) && devices.values().any(is_unmoved) {
+        true => links::list(handle).await?,
+        false => Devices::new(),
+    };
+    Ok(observe(devices, &later))
+}
+
+fn is_endpoint(device: &LinkDevice) -> bool {
+    device.name.starts_with(ENDPOINT_PREFIX) && device.kind.is_pair()
+}
+
+/// Takes the ports from `devices`, and the endpoints from both listings. A port and an endpoint
+/// belong to the same container if their peers are in the same network namespace.
+fn observe(devices: &Devices, later: &Devices) -> Option<DockerBridge> {
     let bridge = devices.get(DOCKER_BRIDGE)?;
     let mut containers: BTreeMap<i32, BTreeMap<String, u32>> = BTreeMap::new();
-    for device in devices.values() {
-        if device.name.starts_with(ENDPOINT_PREFIX)
-            && device.kind.is_pair()
+    for device in devices.values().chain(later.values()) {
+        if is_endpoint(device)
             && let Some(netns) = device.peer_netns_id
         {
             let endpoints = containers.entry(netns).or_default();
@@ -72,12 +93,22 @@ mod tests {
             };
             (name.to_owned(), device)
         });
-        let ports = observe(&BTreeMap::from(devices)).unwrap().ports;
+        let devices = Devices::from(devices);
+        let ports = observe(&devices, &Devices::new()).unwrap().ports;
         let found = Vec::from_iter(ports.into_values().map(|it| (it.ifindex, it.endpoints)));
         let db = BTreeMap::from([("ovle1".to_owned(), 2)]);
         assert_eq!(
             found,
             [(4, Some(db)), (5, Some(BTreeMap::new())), (6, None)]
         );
+
+        // Docker has moved `ovle2` during the first listing, and `veth-new` only after it.
+        let mut later = devices.clone();
+        later.get_mut("ovle2").unwrap().peer_netns_id = Some(8);
+        later.get_mut("veth-new").unwrap().peer_netns_id = Some(9);
+        let ports = observe(&devices, &later).unwrap().ports;
+        let moved = BTreeMap::from([("ovle2".to_owned(), 3)]);
+        assert_eq!(ports["veth-foreign"].endpoints, Some(moved));
+        assert_eq!(ports["veth-new"].endpoints, None);
     }
 }

@@ -94,7 +94,7 @@ pub async fn gather_within(
         shared_port,
         vteps: addresses::vtep_devices(&host.rtnl, &all, &desired.node.vteps).await?,
         missing_endpoints: endpoints_without_netns(&all, desired),
-        docker_bridge: docker_bridge::observe(&all),
+        docker_bridge: docker_bridge::read(&host.rtnl, &all).await?,
         ..UnderlayState::default()
     };
     if desired.routing.kubernetes.is_some() {

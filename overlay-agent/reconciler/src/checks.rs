@@ -495,10 +495,14 @@ impl Reconciler {
         }
         let cached = &mut known.underlay.docker_bridge;
         if bridge::may_be_outdated(&desired, cached.as_ref(), &known.objects) {
-            let devices = links::list(self.host.rtnl()).await;
-            let devices =
-                devices.map_err(|error| ReconcileError::Kernel(HostError::from(error)))?;
-            *cached = docker_bridge::observe(&devices);
+            let failed = |error| ReconcileError::Kernel(HostError::Links(error));
+            let devices = links::list(self.host.rtnl()).await.map_err(failed)?;
+            let found = docker_bridge::read(self.host.rtnl(), &devices).await;
+            *cached = found.map_err(failed)?;
+        }
+        if bridge::is_recreated(cached.as_ref(), &known.objects) {
+            self.consistent = false;
+            return Ok(None);
         }
         self.unrouted.clear();
         let polled = self.polled.take();

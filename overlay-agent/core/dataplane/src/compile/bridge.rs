@@ -97,6 +97,15 @@ pub fn may_be_outdated(
             || bridge.is_some_and(is_incomplete))
 }
 
+/// Whether `known` describes an earlier bridge. Attachments refer to a device by its name, so only a
+/// check notices that the new bridge lacks its program.
+pub fn is_recreated(bridge: Option<&DockerBridge>, known: &Objects) -> bool {
+    let mut entries = known.maps.bridge_ports.iter();
+    bridge.is_some_and(|bridge| {
+        entries.any(|(key, entry)| entry.hold_seconds != 0 && key.ifindex != bridge.ifindex)
+    })
+}
+
 /// Returns the endpoints that Docker is about to add to a container or to remove from it. Both can
 /// give the container a port.
 fn starting(desired: &DataPlane) -> impl Iterator<Item = &LocalEndpoint> {
@@ -269,5 +278,17 @@ mod tests {
         };
         assert_eq!(order(diff(&with, &without)), [10, 11, 5]);
         assert_eq!(order(diff(&without, &with)), [5, 10, 11]);
+    }
+
+    #[test]
+    fn bridge_with_another_ifindex_is_recreated() {
+        let known = compiled(&isolated());
+        let new = DockerBridge {
+            ifindex: 99,
+            ..bridge()
+        };
+        assert!(is_recreated(Some(&new), &known));
+        assert!(!is_recreated(Some(&bridge()), &known));
+        assert!(!is_recreated(Some(&new), &Objects::default()));
     }
 }
