@@ -101,7 +101,9 @@ impl Inner {
             return self.write(command).await;
         }
         let _guard = self.prepare_lock.lock().await;
-        let deferred = self.write_policies_before(&command).await?;
+        // A full table fails a network's removal here, because the removal would lose its policies.
+        self.write_planned(|log| retained_policies::writes_before(log, &command))
+            .await?;
         let liveness = &self.context.setup.liveness;
         let mut observed = match &command {
             Command::LeaseBlock { network, .. } => GossipObservations {
@@ -163,11 +165,7 @@ impl Inner {
                     }
                     return Ok(CommandOutcome::Created { vni });
                 }
-                Ok(outcome) => {
-                    self.write_deferred_policies(deferred).await;
-                    return Ok(outcome);
-                }
-                Err(error) => return Err(error),
+                result => return result,
             }
         }
     }

@@ -45,7 +45,7 @@ fn has_row(cluster: &RaftTestCluster, key: &RowKey) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_restores_retained_policies_without_a_request_and_retains_them_in_a_full_table() {
+async fn leader_restores_retained_policies_without_a_request_and_loses_none_in_a_full_table() {
     let mut cluster = RaftTestCluster::new().await;
     let vni = create_network(&cluster).await;
     // A leader of release 0.5 leaves this state when it recreates a network.
@@ -65,6 +65,15 @@ async fn leader_restores_retained_policies_without_a_request_and_retains_them_in
         endpoints: 0,
         discard: 0,
     };
+    let error = cluster.try_propose(removal.clone()).await.unwrap_err();
+    assert!(error.to_string().contains("reached its limit"), "{error}");
+    assert!(has_row(&cluster, &original));
+
+    let mut write = RowWrite::default();
+    let version = cluster.with_log(1, |log| log.rows()[&fillers[0]].version);
+    write.expected_versions.insert(fillers[0].clone(), version);
+    write.rows.insert(fillers[0].clone(), None);
+    cluster.propose(Command::WriteRows(write)).await;
     assert_eq!(cluster.propose(removal).await, CommandOutcome::Done);
     assert!(has_row(&cluster, &copy) && !has_row(&cluster, &original));
     cluster.stop().await;
