@@ -60,9 +60,16 @@ impl FailoverDetector {
                 let is_single = own.prefix_length == if vtep.is_ipv4() { 32 } else { 128 };
                 let may_be_on_backup = crosses_nat && !is_single && own.device != LOOPBACK;
                 let has_moved = self.routed_vtep == Some(vtep) || current.is_some();
-                let uplink = host.all.get(&route.source);
-                let is_uplink = uplink.is_some_and(|it| it.device == route.device);
-                ((has_moved || may_be_on_backup) && is_uplink).then_some(route.source)
+                let is_uplink =
+                    |it: &IpAddr| host.all.get(it).is_some_and(|it| it.device == route.device);
+                // On a multipath route (ECMP), each lookup can yield another source address, even
+                // one of another device. That must neither restart the delay nor end a failover.
+                let choices = match current.filter(is_uplink) {
+                    Some(current) => [Some(route.source), Some(current)],
+                    None => [self.candidate.and_then(|it| it.0), Some(route.source)],
+                };
+                let uplink = choices.into_iter().flatten().find(is_uplink);
+                uplink.filter(|_| has_moved || may_be_on_backup)
             }
         };
         let unchanged = self.candidate.filter(|(next, _)| *next == target);
@@ -131,6 +138,8 @@ mod tests {
 
     const VTEP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 1, 2));
     const UPLINK: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 8, 2));
+    /// Another address of the second uplink.
+    const ALIAS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 8, 3));
     const FIRST: Option<DefaultRoute> = route(2, VTEP);
     const SECOND: Option<DefaultRoute> = route(3, UPLINK);
 
@@ -154,7 +163,12 @@ mod tests {
         };
         let own = assignment(device, prefix_length);
         let host = HostAddresses {
-            all: [(VTEP, own), (UPLINK, assignment(3, 24))].into(),
+            all: [
+                (VTEP, own),
+                (UPLINK, assignment(3, 24)),
+                (ALIAS, assignment(3, 24)),
+            ]
+            .into(),
             ..HostAddresses::default()
         };
         let (mut detector, mut current) = (FailoverDetector::default(), None);
@@ -196,6 +210,16 @@ mod tests {
                 follow(assignment, true, [FIRST, SECOND, SECOND]),
                 [false; 3]
             );
+        }
+    }
+
+    #[test]
+    fn varying_source_addresses_neither_delay_nor_end_a_failover() {
+        let (alias, foreign) = (route(3, ALIAS), route(3, VTEP));
+        for other in [alias, foreign] {
+            let routes = [FIRST, SECOND, other, foreign, foreign];
+            let expected = [false, false, true, true, true];
+            assert_eq!(follow((2, 24), false, routes), expected);
         }
     }
 }
