@@ -53,7 +53,8 @@ impl Driver {
             response::endpoint(Some(endpoint.mac).filter(|_| requested_mac.is_none()))
         };
         let network = self.resolve_network(&create.ids.network).await?;
-        let labels = Labels::new(create.labels()).map_err(|error| ApiError::bad_request(&error))?;
+        let labels = Labels::new(create.labels()).and_then(Labels::check_new);
+        let labels = labels.map_err(|error| ApiError::bad_request(&error))?;
         if labels
             .get("publish")
             .is_some_and(|it| it.parse::<PublishedPort>().is_ok())

@@ -16,6 +16,7 @@ use overlay_cluster::{
 use overlay_daemon::agent::DOCKER_IPAM_LABEL;
 use overlay_docker_client::DockerNetwork;
 use overlay_ebpf::abi::Vni;
+use overlay_primitives::text::visible::is_control;
 use overlay_protocols::docker::{
     ADDRESS_SPACE, CreateNetwork, DRIVER, DockerId, PoolData, UNNAMED_LABEL, is_swarm_network,
 };
@@ -151,7 +152,7 @@ impl DockerNetworkSpec {
     pub fn into_unnamed_request(self) -> Result<NetworkCreate, ApiError> {
         let labels = BTreeMap::from([(UNNAMED_LABEL.to_owned(), self.id.as_str().to_owned())]);
         let labels = Labels::new(labels).and_then(|labels| self.connectivity.add_to_labels(labels));
-        let labels = labels.and_then(|labels| self.options.label_services(labels));
+        let labels = labels.and_then(|labels| self.options.label_services(labels)?.check_new());
         let name = NetworkName::new(format!("engine-{}", self.id.short()));
         let subnets = self.pools.into_iter().map(|pool| SubnetSpec {
             subnet: pool.pool,
@@ -266,6 +267,8 @@ pub fn named_request(
     own: &NodeId,
 ) -> Result<NetworkCreate, ApiError> {
     let mut labels = docker_network.labels.clone();
+    // Docker has already accepted these labels, so omit the values that could mislead a reader.
+    labels.retain(|_, value| !value.contains(is_control));
     for key in [INITIAL_SERVICES_LABEL]
         .into_iter()
         .chain(DeclaredPorts::LABELS)

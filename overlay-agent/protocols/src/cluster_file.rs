@@ -67,6 +67,7 @@ pub enum State {
 pub struct NodeEntry {
     pub name: NodeName,
     pub role: Option<Role>,
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub labels: Option<Labels>,
 }
 
@@ -88,7 +89,7 @@ struct NetworkFields {
     options: Vec<String>,
     #[serde(default)]
     constraints: Vec<Rule>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     labels: Labels,
 }
 
@@ -109,7 +110,7 @@ pub struct ServiceEntry {
     pub addresses: Vec<IpAddr>,
     #[serde(default)]
     pub ports: BTreeSet<ServicePort>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub selector: Labels,
     #[serde(default)]
     pub affinity: Affinity,
@@ -117,7 +118,7 @@ pub struct ServiceEntry {
     pub prefer: Preference,
     #[serde(default)]
     pub published: BTreeSet<PublishedPort>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub publish_on: Labels,
     #[serde(default)]
     pub health: HealthCheck,

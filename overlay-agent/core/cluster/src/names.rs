@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use overlay_primitives::{diagnostic::REMEDY, text::visible::is_control};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
 /// The reason why a name, label or version string is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -201,6 +201,27 @@ impl Labels {
         Ok(Self(labels.into_iter().collect()))
     }
 
+    /// Checks labels that a user has just given. Their values must not contain bidirectional
+    /// overrides, which [`Self::new`] accepts because stored labels may contain them.
+    pub fn check_new(self) -> Result<Self, NameError> {
+        match self.0.iter().find(|(_, value)| value.contains(is_control)) {
+            Some((key, _)) => Err(NameError::LabelValue(sanitize_for_error(key))),
+            None => Ok(self),
+        }
+    }
+
+    /// Deserializes `Labels` or `Option<Labels>`, and applies [`Self::check_new`].
+    pub fn deserialize_new<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+    where
+        D: Deserializer<'de>,
+        T: Deserialize<'de> + Clone + Into<Option<Self>>,
+    {
+        let given = T::deserialize(deserializer)?;
+        let labels: Option<Self> = given.clone().into();
+        let checked = labels.unwrap_or_default().check_new();
+        checked.map(|_| given).map_err(D::Error::custom)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -312,6 +333,8 @@ mod tests {
         assert!(labels(&[("a=b", "a")]).is_err());
         assert!(labels(&[("a!", "a")]).is_err());
         assert!(labels(&[("a", "\n")]).is_err());
+        let stored = labels(&[("a", "b\u{202e}")]).expect("readable");
+        assert!(stored.check_new().is_err() && valid.check_new().is_ok());
         assert!(labels(&[("a", &"x".repeat(129))]).is_err());
         let many = (0..=Labels::MAX).map(|n| (n.to_string(), String::new()));
         assert_eq!(

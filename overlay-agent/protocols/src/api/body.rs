@@ -238,4 +238,18 @@ mod tests {
         let error = parse::<Empty>(br#"{"wait":true}"#).unwrap_err();
         assert!(error.message.contains("wait"), "{error}");
     }
+
+    #[test]
+    fn new_label_values_must_not_contain_bidirectional_overrides() {
+        use crate::api::{node::NodeUpdate, service::ServiceUpdate};
+        for (value, is_valid) in [("b", true), ("b\u{202e}", false)] {
+            let labels = format!(r#"{{"a":"{value}"}}"#);
+            let node = format!(r#"{{"labels_add":{labels}}}"#);
+            let service = format!(r#"{{"selector":{labels}}}"#);
+            let file = format!(r#"{{"nodes":[{{"name":"n","labels":{labels}}}]}}"#);
+            assert_eq!(parse::<NodeUpdate>(node.as_bytes()).is_ok(), is_valid);
+            assert_eq!(parse::<ServiceUpdate>(service.as_bytes()).is_ok(), is_valid);
+            assert_eq!(crate::cluster_file::parse(&file).is_ok(), is_valid);
+        }
+    }
 }

@@ -31,7 +31,7 @@ pub struct InitRequest {
     /// The node's name. Defaults to the hostname.
     #[serde(default)]
     pub name: Option<NodeName>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub labels: Labels,
     /// Whether an operator must unlock each manager after its agent starts.
     #[serde(default)]
@@ -114,7 +114,7 @@ pub struct JoinRequest {
     /// The node's name. Defaults to the hostname.
     #[serde(default)]
     pub name: Option<NodeName>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub labels: Labels,
 }
 

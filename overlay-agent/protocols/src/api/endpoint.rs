@@ -42,7 +42,7 @@ pub struct EndpointAttach {
     /// Routes to add in the container, in addition to those for the network's subnets.
     #[serde(default)]
     pub routes: Vec<RouteSpec>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub labels: Labels,
     /// Host ports to forward to the endpoint, each written as `[ADDR:]HOST:ENDPOINT[/udp]`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

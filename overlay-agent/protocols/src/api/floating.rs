@@ -22,7 +22,7 @@ pub struct FloatingCreate {
     #[serde(default)]
     pub endpoints: Vec<String>,
     /// The labels with which any other endpoint may take the addresses.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub selector: Labels,
 }
 

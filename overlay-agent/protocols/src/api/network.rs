@@ -50,7 +50,7 @@ pub struct NetworkCreate {
     pub subnets: Vec<SubnetSpec>,
     #[serde(default)]
     pub rules: Vec<Rule>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub labels: Labels,
 }
 

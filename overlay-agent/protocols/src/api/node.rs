@@ -77,7 +77,7 @@ pub struct NodeUpdate {
     pub role: Option<Role>,
     #[serde(default)]
     pub availability: Option<Availability>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub labels_add: Labels,
     /// Keys of the labels to remove.
     #[serde(default)]

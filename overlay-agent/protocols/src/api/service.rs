@@ -34,7 +34,7 @@ pub struct ServiceCreate {
     pub ports: Vec<ServicePort>,
     /// Labels that select the backends. If empty, the backends are the endpoints with the service's
     /// name.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub selector: Labels,
     #[serde(default)]
     pub affinity: Affinity,
@@ -45,7 +45,11 @@ pub struct ServiceCreate {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<PublishedPort>,
     /// Labels that a node must have to open the published ports. If empty, every node opens them.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[serde(
+        default,
+        skip_serializing_if = "Labels::is_empty",
+        deserialize_with = "Labels::deserialize_new"
+    )]
     pub publish_on: Labels,
     /// The check that the backends must pass: `none` or `http:[PORT]/PATH`.
     #[serde(default, skip_serializing_if = "HealthCheck::is_none")]
@@ -58,6 +62,7 @@ pub struct ServiceCreate {
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceUpdate {
     pub ports: Option<Vec<ServicePort>>,
+    #[serde(deserialize_with = "Labels::deserialize_new")]
     pub selector: Option<Labels>,
     pub affinity: Option<Affinity>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,7 +75,10 @@ pub struct ServiceUpdate {
     /// Published ports to add to the remaining ones.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub publish_add: Vec<PublishedPort>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "Labels::deserialize_new"
+    )]
     pub publish_on: Option<Labels>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthCheck>,

@@ -138,7 +138,8 @@ fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Networ
         ];
         labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
         let connectivity = options.connectivity(network.internal);
-        options.label_services(connectivity.add_to_labels(Labels::new(labels)?)?)
+        let labels = connectivity.add_to_labels(Labels::new(labels)?)?;
+        options.label_services(labels)?.check_new()
     };
     // Docker accepts more and longer labels than the cluster does.
     let labels = labels(network.labels.clone()).or_else(|_| labels(BTreeMap::new()));
