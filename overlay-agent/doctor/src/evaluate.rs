@@ -351,23 +351,24 @@ fn check_forward_chains(findings: &Findings) -> Check {
 }
 
 fn check_vxlan_port(findings: &Findings) -> Check {
-    if findings.other_port_users.is_empty() {
-        return passed_check(
-            "port",
-            format!(
-                "no other software uses UDP port {}; the overlay's packets on this port bypass \
-                 the host's firewall rules",
-                findings.port
-            ),
-        );
-    }
-    passed_check(
-        "port",
-        format!(
-            "UDP port {} is shared with {}: this works unless two networks use the same VNI",
-            findings.port,
+    let port = findings.port;
+    let users = match findings.other_port_users.is_empty() {
+        true => format!("no other software uses UDP port {port}"),
+        false => format!(
+            "UDP port {port} is shared with {}: this works unless two networks use the same VNI",
             findings.other_port_users.join(", ")
         ),
+    };
+    let rules = match findings.port_drops.is_empty() {
+        true => "the host's firewall rules".to_owned(),
+        false => format!(
+            "the nftables rules that drop them ({})",
+            findings.port_drops.join(", ")
+        ),
+    };
+    passed_check(
+        "port",
+        format!("{users}; the overlay's packets on this port bypass {rules}"),
     )
 }
 
@@ -719,6 +720,8 @@ mod tests {
         let mut findings = healthy_findings();
         findings.other_port_users.push("device flannel.1".into());
         assert_eq!(verdict(&findings, "port"), Verdict::Ok);
+        findings.port_drops.push("handle 7".into());
+        assert!(check_vxlan_port(&findings).detail.contains("handle 7"));
         let mut findings = healthy_findings();
         findings.rp_filter_all = 1;
         assert_eq!(verdict(&findings, "rp_filter"), Verdict::Ok);

@@ -114,6 +114,10 @@ pub async fn gather(
         other_port_users: shared_port::describe_other_users(settings.port)
             .await
             .unwrap_or_default(),
+        port_drops: match nft {
+            true => view.port_drops(settings.port).await.unwrap_or_default(),
+            false => Vec::new(),
+        },
         xfrm_conflicts: xfrm_conflicts(settings, vteps).await,
         decrypted_bytes: decrypted_bytes_per_cpu(pins),
         preceding_programs: preceding_programs(pins).await,

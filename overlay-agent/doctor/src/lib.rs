@@ -64,6 +64,8 @@ pub struct Findings {
     pub devices: BTreeMap<String, DoctorDevice>,
     /// Descriptions of the other devices or sockets that use the overlay's VXLAN port.
     pub other_port_users: Vec<String>,
+    /// Descriptions of the nftables rules that drop the VXLAN port, which the overlay bypasses.
+    pub port_drops: Vec<String>,
     /// Conflicting XFRM objects of other software, as pairs of a flag and a description. The flag
     /// is `true` if the object could let traffic leave unencrypted.
     pub xfrm_conflicts: Vec<(bool, String)>,

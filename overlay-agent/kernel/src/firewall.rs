@@ -34,6 +34,7 @@ pub mod gateway;
 mod gateway_rules;
 mod own;
 mod owned_rules;
+mod port_drops;
 pub(super) mod probe;
 mod published_rules;
 mod table;
@@ -144,6 +145,12 @@ impl FirewallView {
     /// change.
     pub async fn owned_tables(&self) -> Result<BTreeSet<OwnedTable>, FirewallError> {
         Ok(self.foreign.state().await?.owned_tables)
+    }
+
+    /// Describes the nftables rules of other software that drop the UDP port `port`.
+    pub async fn port_drops(&self, port: u16) -> Result<Vec<String>, FirewallError> {
+        let found = (self.own.nftables).run(move |socket| port_drops::find(socket, port));
+        Ok(found.await?)
     }
 
     /// Returns whether the kernel has nftables, and this process may use it.

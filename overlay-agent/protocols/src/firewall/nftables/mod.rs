@@ -7,6 +7,7 @@
 
 mod accept;
 mod field;
+mod port;
 #[cfg(test)]
 mod tests;
 mod xtables;
@@ -14,8 +15,11 @@ mod xtables;
 use overlay_dataplane::firewall::{Chain, Condition, Rule, Verdict};
 use overlay_primitives::address::family::Family;
 
-pub use self::accept::{MarkSyntax, accept_rule};
 use self::field::{Field, Load};
+pub use self::{
+    accept::{MarkSyntax, accept_rule},
+    port::drops_udp_port,
+};
 use crate::nftables::{
     self as wire, BaseChain, Expression, Hook, Register, Set, SetReference, Value,
 };
