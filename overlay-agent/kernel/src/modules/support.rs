@@ -18,7 +18,8 @@ pub struct ModuleSupport {
     pub ipsec: bool,
     /// Whether GSO packets may reach ESP.
     pub esp_gso: bool,
-    /// The needed modules that the host forbids and that are not in the kernel.
+    /// The needed modules that the host forbids and that are not in the kernel. An IPsec module stays
+    /// listed after the last encrypted network has left, until its rule is removed.
     pub forbidden: Vec<ForbiddenModule>,
 }
 
@@ -54,7 +55,11 @@ impl SupportCache {
         let encrypted = desired.networks.values().any(|network| network.encrypted);
         let vteps = desired.node.vteps.iter().filter(|_| encrypted);
         let families: BTreeSet<_> = vteps.copied().map(Family::from_address).collect();
-        let inputs = read_inputs(&families);
+        // Docker gives up a container whose network is closed, and that network then leaves
+        // `desired` before anyone has seen the problem.
+        let reported = self.0.as_ref().filter(|_| !encrypted);
+        let reported = reported.map(|it| it.1.forbidden.as_slice());
+        let inputs = read_inputs(&families, reported.unwrap_or_default());
         if let Some((cached_inputs, support)) = &self.0
             && *cached_inputs == inputs
         {
@@ -91,10 +96,13 @@ impl SupportCache {
     }
 }
 
-fn read_inputs(families: &BTreeSet<Family>) -> Vec<ModuleInput> {
+/// Reads the state of the modules that `families` need, and of those in `reported`.
+fn read_inputs(families: &BTreeSet<Family>, reported: &[ForbiddenModule]) -> Vec<ModuleInput> {
     let rules = host_rules::read();
     let modules = MODULES.into_iter();
-    let needed = modules.filter(|module| module.is_used_with(families));
+    let needed = modules.filter(|module| {
+        module.is_used_with(families) || reported.iter().any(|it| it.name == module.name)
+    });
     needed
         .map(|module| ModuleInput::new(module, module.forbidding_rule(&rules).cloned()))
         .collect()

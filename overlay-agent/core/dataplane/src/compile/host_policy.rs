@@ -22,7 +22,18 @@ pub(super) fn problems(desired: &DataPlane, underlay: &UnderlayState) -> Vec<Pro
             "remove that rule if this host is allowed to load the module",
         )
     });
-    egress.chain(modules).collect()
+    // An encrypted network reports the module itself, as long as this node has that network.
+    let has_encrypted = desired.networks.values().any(|it| it.encrypted);
+    let ipsec = underlay.forbidden_modules.iter();
+    let ipsec = ipsec.filter(|it| it.for_ipsec && !has_encrypted).map(|module| {
+        Problem::warning(
+            ProblemCode::NETWORK_MODULE_FORBIDDEN,
+            ProblemSubject::Node,
+            format!("an encrypted network could not work on this node, because {module}"),
+            "remove that rule if this host needs encrypted networks, or restart the agent to clear this warning",
+        )
+    });
+    egress.chain(modules).chain(ipsec).collect()
 }
 
 /// Returns the reason and the remedy to report when encrypted networks are closed because the host
@@ -63,4 +74,28 @@ fn egress_problem(desired: &DataPlane, block: &EgressBlock) -> Option<Problem> {
             gateway_name(block.vni)
         ),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{testing::example, underlay::ForbiddenModule};
+
+    #[test]
+    fn forbidden_ipsec_module_is_reported_after_its_network_has_left() {
+        let underlay = UnderlayState {
+            forbidden_modules: vec![ForbiddenModule {
+                name: "esp4".into(),
+                rule: "blacklist esp4".into(),
+                source: "/etc/modprobe.d/a.conf".into(),
+                for_ipsec: true,
+            }],
+            ..UnderlayState::default()
+        };
+        let mut desired = example();
+        assert!(problems(&desired, &underlay).is_empty());
+        desired.networks.retain(|_, it| !it.encrypted);
+        let found = problems(&desired, &underlay);
+        assert!(found[0].reason.contains("blacklist esp4"), "{found:?}");
+    }
 }
