@@ -70,7 +70,7 @@ async fn leader_restores_retained_policies_without_a_request_and_loses_none_in_a
     assert!(has_row(&cluster, &original));
 
     let mut write = RowWrite::default();
-    let version = cluster.with_log(1, |log| log.rows()[&fillers[0]].version);
+    let version = cluster.with_log(1, |log| log.rows().get(&fillers[0]).unwrap().version);
     write.expected_versions.insert(fillers[0].clone(), version);
     write.rows.insert(fillers[0].clone(), None);
     cluster.propose(Command::WriteRows(write)).await;
