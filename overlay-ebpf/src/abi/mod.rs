@@ -148,7 +148,7 @@ pub mod map {
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 61] = [
+    pub const ALL: [&str; 62] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
