@@ -24,7 +24,7 @@ use overlay_ebpf::{
 
 use super::{
     TC_CONTINUE, TC_DROP,
-    frame::{self, Frame, SkBuffFields as _},
+    frame::{self, Frame},
     maps, outer,
     report::{self, Drop},
     subprog::argument,
