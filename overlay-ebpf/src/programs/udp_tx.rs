@@ -39,6 +39,9 @@ pub const L3: usize = ethernet::HEADER_LEN;
 pub const V4_L4: usize = L3 + ipv4::HEADER_LEN;
 pub const V6_L4: usize = L3 + ipv6::HEADER_LEN;
 const UDP_LEN: u16 = udp::HEADER_LEN as u16;
+/// The offset of the VXLAN header in ESP that is not encrypted yet. It follows the ESP header, the
+/// 8-byte IV and a UDP header.
+const VXLAN_IN_ESP: usize = esp::HEADER_LEN + 8 + udp::HEADER_LEN;
 
 /// Keeps a probe of [`UdpPath::NATIVE_PROBE_LEN`] bytes in native ESP. The packet must be VXLAN that
 /// has not been encrypted yet.
@@ -92,12 +95,16 @@ pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
     if ctx.gso_size() != 0 {
         return Err(DropReason::EncapFailed);
     }
-    frame::make_linear(ctx, V6_L4 + esp::HEADER_LEN);
+    frame::make_linear(ctx, V6_L4 + VXLAN_IN_ESP + vxlan::HEADER_LEN);
     // If the awaited packet is lost, the next packet is diverted and takes its place.
     if let (Some(tail), Some(header)) = (maps::hop_tail(0), esp_header(ctx))
         && *tail == header.id_of_last(1)
     {
         *tail = 0;
+    }
+    match ctx.protocol() {
+        ether_type::IPV4 => check_encrypted::<V4_L4>(ctx)?,
+        _ => check_encrypted::<V6_L4>(ctx)?,
     }
     let ifindex = ctx.mark();
     Ok(match add_udp_header(ctx.skb.skb, 0) {
@@ -105,6 +112,23 @@ pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
         TC_CONTINUE => unsafe { bpf_redirect(ifindex, 0) as i32 },
         dropped => dropped,
     })
+}
+
+/// Fails if the ESP packet at offset `L4` has crossed `ovl-hop` without being encrypted.
+///
+/// `validate_xmit_xfrm` postpones encryption while packets of an asynchronous cipher wait for a
+/// stopped queue. `__dev_queue_xmit` ignores that on a device without a qdisc, and a veth pair then
+/// discards the packet's SA. Ciphertext matches the 56 bits that are tested here once in 2⁵⁶ packets.
+#[inline(always)]
+fn check_encrypted<const L4: usize>(ctx: &TcContext) -> Result<(), DropReason> {
+    // The UDP checksum precedes the VXLAN header, and is always 0.
+    match ctx.bytes::<{ 2 + vxlan::HEADER_LEN }>(L4 + VXLAN_IN_ESP - 2) {
+        Some([0, 0, header @ ..]) if vxlan::parse_outgoing(header).is_ok() => {
+            Err(DropReason::CleartextEncryptedVni)
+        }
+        Some(_) => Ok(()),
+        None => Err(DropReason::TooShort),
+    }
 }
 
 #[inline(always)]

@@ -71,6 +71,8 @@ fn send_rows() -> Vec<Row> {
     let in_udp6 = frames::udp(OWN_PORT, PEER_PORT, &payload6);
     let vxlan = frames::udp(32_768, PORT, &frames::vxlan(ENCRYPTED, &ping4(A, C).frame));
     let cleartext = frame4(&v4, LOCAL4, REMOTE4, UDP, &vxlan);
+    // The ESP header and the IV take 16 bytes.
+    let unencrypted = [&payload4[..16], &vxlan[..]].concat();
     let audit = |name: &str, packet: &[u8]| {
         (row(name, program::UNDERLAY_AUDIT).packet(packet))
             .with_maps(add_paths)
@@ -98,6 +100,16 @@ fn send_rows() -> Vec<Row> {
         .redirects(frame6(NON_PEER6, UDP, &in_udp6))
         .leaves_marked(0, ORIGIN_ESP_IN_UDP),
         wrap("cleartext is not wrapped", &cleartext).drops(Reason::UnderlayFragment),
+        wrap(
+            "unencrypted ESP over IPv4 is not wrapped",
+            &frame4(&v4, LOCAL4, REMOTE4, ESP, &unencrypted),
+        )
+        .drops(Reason::CleartextEncryptedVni),
+        wrap(
+            "unencrypted ESP over IPv6 is not wrapped",
+            &frame6(REMOTE6, ESP, &unencrypted),
+        )
+        .drops(Reason::CleartextEncryptedVni),
         wrap(
             "a fragment is not wrapped",
             &frame4(&first_fragment, LOCAL4, REMOTE4, ESP, &payload4),
