@@ -101,6 +101,9 @@ pub fn select_egress(
     peer: &Peer,
     flow: &InnerFlow,
 ) -> Result<Egress, DropReason> {
+    // Computing the length here makes LLVM call `next_hop::lookup` separately for each value of
+    // `can_shrink`. With a shared call, Linux 6.1 deletes the last test of `can_shrink` and
+    // fragments oversized packets (see `subprog`).
     let length = flow.outer_len(config, peer);
     let can_shrink = flow.can_shrink();
     // Probes, whose VNIs are below `Vni::MIN`, may exceed the known MTU. That is how they detect
