@@ -4,6 +4,18 @@
 //! entry's connection refreshes that timestamp, and a new connection can claim the entry after it
 //! has expired.
 //!
+//! Readers use no barrier, because BPF has no load-acquire before Linux 6.15. They compute an entry's
+//! address from its key, and that dependency orders their reads after the writes that preceded the
+//! key's compare-and-swap. Those writes cover the whole tuple of the key's side. On a weakly ordered
+//! CPU, a packet that races with the creation of a connection can still combine the new timestamp
+//! with older fields, in two cases:
+//!
+//! - A client's packet reads the previous source port, which is replaced after the client's key is
+//!   added.
+//! - A packet has the tuple of the entry's previous connection, and arrives through a stale key.
+//!
+//! Either case mistranslates only that packet, and only between addresses of the two connections.
+//!
 //! This module looks connections up. [`open`] creates one from an entry that [`claim`] provides.
 
 mod claim;
