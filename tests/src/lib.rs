@@ -18,6 +18,7 @@ pub mod lab;
 mod log_tail;
 pub mod process_cpu;
 pub mod process_memory;
+pub mod quick_start;
 mod shared_fixture;
 pub mod supervise;
 pub mod testrun;
