@@ -1,20 +1,19 @@
-//! Tests the diagnostic commands in an encrypted network.
+//! Tests the diagnostic commands in an encrypted network, which the commands of the quick start for
+//! plain hosts create.
 
 use anyhow::{Result, ensure};
 use data_encoding::HEXLOWER;
 use overlay_api::throughput::ThroughputTest;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    lab::{eventually, wire::FrameKind},
+    lab::{self, eventually, wire::FrameKind},
+    quick_start::QuickStart,
 };
 
-use crate::{
-    encrypted_cluster::connect_encrypted,
-    plain_diagnostics::{
-        bundle::{assert_absent, create_bundle},
-        connectivity::{assert_no_test_network, passes, run_test},
-        trace::check_trace,
-    },
+use crate::plain_diagnostics::{
+    bundle::{assert_absent, create_bundle},
+    connectivity::{assert_no_test_network, passes, run_test},
+    trace::check_trace,
 };
 
 const ALL_PASS: &str =
@@ -74,12 +73,26 @@ fn check_throughput(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn diagnostics_confirm_esp_on_the_wire_and_reveal_no_ipsec_key() -> Result<()> {
-    let cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+    let mut guide = QuickStart::read("hosts");
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    guide.create_cluster(&mut cluster)?;
     let test = run_test(&cluster, "")?;
     ensure!(test.encrypted && passes(&test) == ALL_PASS, "{test:#?}");
     check_throughput(&cluster)?;
 
-    let cluster = connect_encrypted(cluster, &["a", "b"])?;
+    for (shown, name) in [("web-1", "a"), ("web-2", "b")] {
+        // The page creates the namespace again under the lab's name, so that the lab removes it.
+        let netns = cluster.lab.netns(name)?.name();
+        lab::command::run_args("ip", &format!("netns del {netns}"))?;
+        guide.replace(
+            &format!("--netns {shown}"),
+            &format!("--netns {netns} --name {name}"),
+        )?;
+        guide.replace(shown, netns)?;
+    }
+    guide.follow("Connect two containers", &cluster, None)?;
+    guide.follow("Verify", &cluster, None)?;
+    cluster.wait_until_healthy()?;
     check_trace(
         &cluster,
         2,
