@@ -1,11 +1,13 @@
 //! Tests that the traffic of Docker containers on an encrypted network never appears on the
-//! underlay as cleartext.
+//! underlay as cleartext. The test starts with the commands of the Compose quick start.
+
+use std::fs;
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
     cluster::{SETTLE_TIMEOUT, spec_with_containers},
-    container_hosts::{DockerHosts, DockerRelease},
     lab::eventually,
+    quick_start::QuickStart,
 };
 
 const PAYLOAD: &str = "the launch code is 0451";
@@ -13,30 +15,18 @@ const PAYLOAD: &str = "the launch code is 0451";
 #[test]
 fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     let spec = spec_with_containers(&["a", "b"]);
-    let (mut cluster, hosts) = DockerHosts::with_cluster(spec, &[DockerRelease::Newest])?;
-    let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
-    let create = [
-        &["network", "create", "-d", "ovl"],
-        &encrypted[..],
-        &["blue"],
-    ]
-    .concat();
-    hosts.docker(1, &create)?;
-    hosts.wait_for_network(2, "blue")?;
-    let capture = cluster.lab.capture()?;
     let serve = format!("mkdir /w; echo {PAYLOAD} >/w/index.html; exec httpd -f -h /w");
-    let web = [
-        "run",
-        "-d",
-        "--name=web",
-        "--network=blue",
-        "box",
-        "sh",
-        "-c",
-        &serve,
-    ];
-    hosts.docker(1, &web)?;
-    hosts.docker(2, &["run", "-d", "--name=db", "--network=blue", "box"])?;
+    let mut guide = QuickStart::read("compose");
+    guide.replace("nginx", &format!("box\n    command: [sh, -c, '{serve}']"))?;
+    guide.replace("alpine", "box\n    container_name: db")?;
+    guide.replace("docker compose", "docker compose -f /run/compose.yaml")?;
+    let (mut cluster, hosts) = guide.create_docker_cluster(spec)?;
+    for node in [1, 2] {
+        fs::write(hosts.path(node, "/run/compose.yaml")?, guide.yaml()?)?;
+    }
+    let capture = cluster.lab.capture()?;
+    guide.follow("Start the containers", &cluster, Some(&hosts))?;
+    guide.follow("Verify", &cluster, Some(&hosts))?;
     let fetch = |host: &str| {
         let url = format!("http://{host}/");
         let body = hosts.exec(2, "db", &["wget", "-qO-", "-T5", &url])?;
