@@ -1,13 +1,14 @@
-//! Tests the README's Docker Swarm commands on three hosts, with encryption.
+//! Tests the commands of the Docker Swarm quick start on three hosts, with encryption.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    container_hosts::{DockerHosts, DockerRelease},
+    container_hosts::DockerHosts,
     ensure_invariant,
     lab::eventually,
+    quick_start::QuickStart,
 };
 
 use crate::docker_driver::one_cluster_swarm::{SERVER, docker, get};
@@ -41,25 +42,25 @@ fn wait_for_all_tasks(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
 #[test]
 fn swarm_service_stays_encrypted_through_a_rotation_and_a_change_of_leader() -> Result<()> {
     let spec = spec_with_containers(&["a", "b", "c"]);
-    let (cluster, mut hosts) = DockerHosts::with_cluster(spec, &[DockerRelease::Newest])?;
-    for node in 1..=3 {
-        hosts.enable_swarm(&cluster, node)?;
-    }
+    let mut guide = QuickStart::read("swarm");
+    guide.replace("curl ", "curl -fsSm5 --noproxy * ")?;
+    guide.replace("the only peer is", "all 2 peers are")?;
+    let (cluster, mut hosts) = guide.create_docker_cluster(spec)?;
+    guide.follow("Enable the driver", &cluster, Some(&hosts))?;
+    hosts.enable_swarm(&cluster, 3)?;
     // Only node 1 manages the cluster, and node 2 leads the swarm.
     hosts.form_swarm(&cluster, &[2, 1, 3])?;
     let capture = cluster.lab.capture()?;
-    docker(
-        &hosts,
-        2,
-        "network create --opt encrypted --driver ovl:latest my-net",
-        &[],
-    )?;
-    let create = "service create -d --no-resolve-image --mode=global --stop-signal=KILL \
-                  --network my-net --name web --publish 8000:80";
+    let network = guide.arguments("docker network create ")?;
+    docker(&hosts, 2, &format!("network create {network}"), &[])?;
+    let service = guide.arguments("docker service create ")?;
+    let options = service.strip_suffix(" nginx").context("another image")?;
+    let create = format!("service create -d --no-resolve-image --stop-signal=KILL {options}");
     // The swarm's own traffic has TLS, so the payload must not appear there either.
     let payload = format!("--env=V={PAYLOAD}");
-    docker(&hosts, 2, create, &[&payload, "box", "sh", "-c", SERVER])?;
+    docker(&hosts, 2, &create, &[&payload, "box", "sh", "-c", SERVER])?;
     wait_for_all_tasks(&cluster, &hosts)?;
+    guide.follow("Verify", &cluster, Some(&hosts))?;
     let (_, text) = hosts.docker_expect_failure(2, &["run", "--network=my-net", "box", "true"])?;
     ensure!(text.contains("not manually attachable"), "{text}");
 
