@@ -4,8 +4,9 @@ use anyhow::{Result, ensure};
 use overlay_node::kubernetes::members::ROLE_LABEL;
 use overlay_tests::{
     ensure_invariant,
-    kubernetes::{Kubernetes, KubernetesRelease, wait_until},
+    kubernetes::{Kubernetes, KubernetesRelease, helm::CHART, wait_until},
     lab::{Family, Nat, NodeSpec, SiteSpec, Spec},
+    quick_start::QuickStart,
 };
 
 use crate::{
@@ -51,11 +52,23 @@ fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
     })
 }
 
+/// Installs the chart and verifies it with the commands of the quick start.
+fn follow_quick_start(cluster: &Kubernetes) -> Result<()> {
+    let mut guide = QuickStart::read("kubernetes");
+    guide.replace("target/dist/overlay-*.tgz", CHART)?;
+    cluster.helm(&format!("install {}", guide.arguments("helm install ")?))?;
+    cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
+    let log = cluster.helm(&format!("test {}", guide.arguments("helm test ")?))?;
+    ensure!(log.contains(" an encrypted network on "), "{log}");
+    let status = guide.arguments("kubectl ")?;
+    wait_until(|| cluster.kubectl(status)).map(drop)
+}
+
 #[test]
 #[ignore = "takes minutes: `cargo xtask test encrypted_kubernetes --long`"]
 fn traffic_of_every_service_type_is_encrypted() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
-        cluster.install(&[])?;
+        follow_quick_start(cluster)?;
         let capture = cluster.lab.capture()?;
         check_pod_network(cluster)?;
         assert_capture_encrypted(capture, b"pod of node-")
