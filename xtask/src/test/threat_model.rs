@@ -1,4 +1,4 @@
-//! Checks that the tests which `docs/security.md` cites exist.
+//! Checks that the tests which `docs/reference/threat-model.md` cites exist.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -19,7 +19,7 @@ fn tests_cited_by_threat_model_exist() {
     for directory in ["overlay-agent", "tests"] {
         append_sources(&root.join(directory), &mut sources);
     }
-    let page = crate::workspace::read_doc("security.md");
+    let page = crate::workspace::read_doc("reference/threat-model.md");
     let tables = page.split("\n\n");
     let tables = tables.filter(|it| it.contains("| test |\n"));
     let rows = tables.flat_map(str::lines);
