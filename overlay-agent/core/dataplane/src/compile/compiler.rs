@@ -2,6 +2,12 @@
 //!
 //! A full compilation is an update that starts without any peers and endpoints, so each kernel
 //! object has one definition.
+//!
+//! Two kinds of work in an incremental pass still depend on the number of peers:
+//!
+//! - Before it removes a batch of XFRM policies, the guard reads each peer's cached map entry once.
+//! - If a foreign firewall chain filters ESP, a new or removed peer changes the set of peers in
+//!   `inet overlay_esp`. The agent reads that table back to verify it.
 
 use std::{collections::BTreeSet, mem};
 

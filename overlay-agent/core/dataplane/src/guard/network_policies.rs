@@ -1,5 +1,14 @@
 //! Safety rules for the maps of network policies: a failed step never opens an endpoint without its
 //! rules, and never leaves a new owner of an address with the previous owner's class.
+//!
+//! | Failed step | Effect |
+//! |---|---|
+//! | A rule | Endpoints that change to the rule's set deny all connections in that direction. |
+//! | A block | The pass makes no further change to `policy_blocks`. |
+//! | A peer | The address keeps its old owner, and its new owner gets no entries. |
+//! | A class, block or peer | No endpoint that a policy selects gets new entries, so its attach fails. |
+//! | A target, one of its rules, or its network's flag | That endpoint gets no new entries, so its attach fails. The rules that a target still uses are not deleted. |
+//! | The deletion of an endpoint's entry | The endpoint keeps its target, and its network keeps the flag. |
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,8 @@
 //! The revision of the network policies, which makes the BPF programs evaluate open connections
 //! again.
+//!
+//! The revision advances once per pass, after the changes. It also advances if a step has failed or
+//! the pass is interrupted, and whenever the agent takes the programs over or enlarges a map.
 
 use std::fmt;
 
