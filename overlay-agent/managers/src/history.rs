@@ -1,5 +1,10 @@
 //! Starts the leader's branch of the history, and acts on a node's proof that the managers have lost
 //! changes. [`overlay_cluster::replicated::history`] has the rules.
+//!
+//! A node that rejects a view update sends its signed position to the leader. The leader commits an
+//! entry to rule out that it merely lags. If it still lacks the position, it writes the row
+//! `outdated`, which blocks changes until a restore. The leader evicts a member again when it
+//! receives a valid eviction notice.
 
 use overlay_cluster::{
     id::NodeId,

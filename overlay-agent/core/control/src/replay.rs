@@ -1,5 +1,11 @@
 //! Replays a recorded Raft log to check that every release reaches the same state after each
 //! command.
+//!
+//! A release needs its own recorded log only if it adds commands. To record a log with the state
+//! hashes of another release, run
+//! `OVERLAY_LOG=/tmp/new.log cargo test -p overlay-control --lib write_log -- --ignored` in the
+//! current checkout. Then run the same command with `rehash_log` in a checkout of the other
+//! release. Up to 0.5, the crate is `overlay-core`.
 
 #![allow(clippy::disallowed_methods, reason = "logs are files")]
 

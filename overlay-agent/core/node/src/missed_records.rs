@@ -2,6 +2,9 @@
 //!
 //! Gossip sends each record to a few random members, which assumes that every pair is connected.
 //! Its anti-entropy also picks random members, and waits up to a minute between exchanges.
+//!
+//! A node that polls a manager also adopts that manager's list of live members, because a member
+//! without a path cannot refute that it is down.
 
 use std::time::Duration;
 

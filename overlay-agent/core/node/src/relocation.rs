@@ -1,5 +1,13 @@
 //! Detects that a host's IP addresses have changed, and derives the node's new advertised addresses
 //! ([`Contact`]).
+//!
+//! If no manager responds to the proposal of a new address, the node stores the new address,
+//! restarts, and announces the address in route probes. The node repeats the proposal until a
+//! manager responds.
+//!
+//! Two hosts may swap their addresses. The first node to report its new address is assigned that
+//! address as soon as the other node is considered down. The other node then has a placeholder
+//! address until it reports its own new address.
 
 use std::{
     collections::BTreeMap,

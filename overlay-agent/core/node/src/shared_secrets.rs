@@ -4,6 +4,11 @@
 //! a node holds a secret only if all members in its view were members after that epoch was staged.
 //! A view lists its epochs and its members at the same version, and relayed epochs are used only
 //! while the view has no node that the manager's statement omits.
+//!
+//! Until the node has received a manager's signed hashes, and with managers of release 0.5, it
+//! checks a secret only against the 64 bits in the epoch's name. A member with release 0.5 closes
+//! the connection. The node keeps adopted epochs in memory until its view has caught up. Until
+//! then, `overlay status` shows the view's epoch.
 
 use std::{
     cmp::Reverse,

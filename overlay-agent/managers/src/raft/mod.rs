@@ -3,6 +3,9 @@
 //! A manager's Raft ID is its node index, which is never reused. The set of voters tracks the
 //! member list, one change at a time. A change starts only if a majority of the resulting voters is
 //! reachable.
+//!
+//! If a follower has lost entries that it had acknowledged, the leader ends its term, and the next
+//! leader resends them.
 
 mod membership;
 mod serve;

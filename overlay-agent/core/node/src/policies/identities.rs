@@ -2,6 +2,14 @@
 //!
 //! The table is empty while no policy exists. Afterwards, it reads only the rows of the endpoints
 //! that were marked as outdated.
+//!
+//! The first policy, and a node's first endpoint in a network, make the node decode all identities
+//! of the affected networks in one pass, because a partial table would deny allowed connections.
+//! That pass holds the lock of the state machine. No benchmark measures this pass.
+//!
+//! Records arrive in any order. If a later part is missing or the digest does not match, an
+//! endpoint with an unchanged record keeps its previous identity. In all other cases, incomplete or
+//! invalid rows make the identity unknown.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
