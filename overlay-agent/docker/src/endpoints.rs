@@ -1,5 +1,12 @@
 //! Handles the Docker driver's endpoint calls. `CreateEndpoint` performs every step that can fail.
 //! Docker then moves the interface into the container, which works even if the agent is down.
+//!
+//! Docker before version 28 starts a container whether or not the network driver has finished, and
+//! the container's namespace appears only after the driver's last response.
+//!
+//! The daemon removes the interface from the container as soon as it receives the response to
+//! `Leave`. The agent therefore responds only after the reconciler has released the interface, or
+//! after a timeout.
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,8 @@
 //! Reads a device's driver, speed and queues, and controls its offloads. It uses the ethtool ioctl,
 //! because rtnetlink does not expose these settings.
+//!
+//! The kernel's GSO metadata can describe one level of tunneling, but not two. The agent therefore
+//! turns off the features `tx-udp_tnl-*`, `tx-gre-*` and `tx-ipxip*` on the container's interface.
 
 use std::{
     collections::BTreeMap,

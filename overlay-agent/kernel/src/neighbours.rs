@@ -4,6 +4,9 @@
 //!
 //! Entries on [`REENTRY_DEVICE`] are permanent instead, because ARP and NDP requests get no reply
 //! on that device. Each IPv6 entry there comes with its [`reentry_route`].
+//!
+//! `bpf_redirect_neigh` would run into the block policy of barrier 2. The BPF programs use
+//! `bpf_fib_lookup` instead, which does not resolve neighbors.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -10,6 +10,9 @@
 //!
 //! The probe sends TCP in VXLAN through a temporary SA in a temporary network namespace. An
 //! unresolved neighbour entry serves as the queue, because it needs no qdisc module and no timer.
+//!
+//! Unless the probe passes, `ovl-hop` segments every packet. Unloading the module would not be
+//! sufficient, because it may be built in or in use.
 
 use std::{collections::BTreeSet, io, net::Ipv4Addr, os::fd::OwnedFd, thread, time::Duration};
 

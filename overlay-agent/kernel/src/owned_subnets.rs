@@ -1,4 +1,9 @@
 //! Finds the host's routes that rule out egress for an owned subnet, such as the route to its LAN.
+//!
+//! Egress from an owned subnet is allowed if the host reaches the subnet only through a default
+//! route. A `fib` expression with a `suppress_prefixlength` rule could check that for each packet,
+//! but the kernel's IPv6 lookup for nftables does not always honour such a rule. The agent
+//! therefore compares the subnet with the main routing table.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,8 @@
 //!
 //! All agents can read both objects, but writing requires the managers' token. A writer creates a
 //! missing object: Argo CD never applies a Lease, and deployment tools may delete the Secret.
+//!
+//! The chart still contains the empty Secret, so that uninstalling deletes the join token.
 
 use std::{
     fmt::Debug,

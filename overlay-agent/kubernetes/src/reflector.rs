@@ -3,6 +3,8 @@
 //! The API server reads a list from etcd unless the request has a resource version and no page
 //! size. `kube`'s watcher can send such a request, but that watcher holds all decoded objects in
 //! memory, and its second list can be older than its first.
+//!
+//! A watch lasts five minutes, because each restart costs the API server a request from every Node.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,9 @@
 //! Watches which local endpoints have a floating address, and updates the neighbour caches of the
 //! local endpoints when such an address moves.
+//!
+//! Learning addresses from ARP would need a check in the BPF programs and a broadcast to every
+//! host. The agent polls the interfaces instead. A netlink subscription would be faster, but its
+//! socket would keep a container's namespace alive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,5 +1,8 @@
 //! The HTTP handler of the web UI. It serves the static files and the read-only JSON endpoints
 //! `overview`, `inventory`, `flows` and `history`, all under a secret path prefix.
+//!
+//! The web UI consists of plain JavaScript modules, with no library and no build step, because the
+//! binary alone must be able to serve it.
 
 use std::{sync::Arc, time::Duration};
 

@@ -5,6 +5,8 @@
 //! reduces throughput by a fifth when one CPU would suffice. Steering is therefore tried only when
 //! a single CPU is the bottleneck, and stays on while the throughput exceeds what that CPU achieved
 //! alone.
+//!
+//! Packets of one lane may be reordered at the moment when steering starts or ends.
 
 use std::time::Duration;
 

@@ -7,6 +7,8 @@
 //!
 //! Owning a subnet does not add a route by itself. Otherwise, an endpoint could cut every host off
 //! from any address by claiming it.
+//!
+//! An nftables table in place of the routes would not survive `flush ruleset`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,9 @@
 //! Backends that an operator has drained. Each is a row of the service's network.
+//!
+//! A drain is a row in the Raft log, so it works while the backend's agent is down. Container
+//! runtimes reuse names and addresses, so the row refers to a random instance number that the
+//! backend's node publishes. The leader deletes the row once gossip shows that this instance is
+//! gone.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
 //! Opens the published ports of services on this host, and reports their state.
+//!
+//! DNAT would silently take the traffic of any listener, including sshd, so the host's sockets are
+//! exempt from the rules. Binding the port, as Docker does, would make a server that starts later
+//! fail.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

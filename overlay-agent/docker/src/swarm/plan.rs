@@ -2,6 +2,10 @@
 //!
 //! A plan holds only the steps that are possible now. For example, a new network's services appear in
 //! the plan that follows its creation.
+//!
+//! A swarm cannot reserve single addresses: its API drops `--aux-address`, and only attachable
+//! networks accept a fixed address. The cluster therefore allocates outside the swarm's
+//! `--ip-range`, and moves its own services when the swarm takes their address.
 
 mod networks;
 mod reservations;

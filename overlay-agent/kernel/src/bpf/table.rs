@@ -2,6 +2,11 @@
 //!
 //! Keys and values pass through aya as byte arrays. Using aya's `Pod` trait would need an
 //! `unsafe impl` for each type, and would accept invalid enum discriminants.
+//!
+//! Entries are written one at a time. `BPF_MAP_UPDATE_BATCH` does not accept `BPF_NOEXIST`
+//! (`generic_map_update_batch` allows only `BPF_F_LOCK`). A batch could therefore replace an
+//! existing entry unnoticed. The kernel would then reuse that entry's memory for the next entry,
+//! while a BPF program may still be reading it.
 
 use std::{
     collections::BTreeMap,

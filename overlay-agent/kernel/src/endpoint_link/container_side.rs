@@ -1,4 +1,8 @@
 //! Inspects and configures the container side of an endpoint from inside its network namespace.
+//!
+//! A container may raise `gso_max_size` or `gso_ipv4_max_size` on its interface (BIG TCP). No
+//! device type allows the agent to lower the maximum for these settings. Instead, the next check
+//! resets them and reports why. A connection that was opened in the meantime keeps the larger size.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

@@ -1,5 +1,7 @@
 //! Finds the `modprobe` program. The container image has none, so an agent in a pod runs the
 //! host's, which understands the host's module compression and configuration.
+//!
+//! A `modprobe` in the image would add several libraries, including OpenSSL.
 
 use std::{env, fs, os::unix::process::CommandExt as _, process::Command};
 

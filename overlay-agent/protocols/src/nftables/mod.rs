@@ -5,6 +5,18 @@
 //!
 //! The decoders ignore unknown attributes, because each kernel release may add some. They never
 //! read a set's user data, whose format depends on the `nft` release that wrote it.
+//!
+//! The `nft` program reads every rule of the host for most commands, which takes seconds beside a
+//! large kube-proxy ruleset. Its releases also disagree about the user data of sets: nft 1.0.6
+//! crashes on a set that nft 1.1.3 created. The agent therefore has its own codec. The existing
+//! crates did not fit: `rustables` is licensed under the GPL, `nftnl` needs a C library, and
+//! `netlink-packet-netfilter` lacks NAT, route lookups, named counters and flowtables.
+//!
+//! The rules consist of the expressions that `nft` generates, so `nft` can list, save and restore
+//! them. Tables that release 0.4 installed with `nft` count as intact. A set's user data holds only
+//! byte orders, which every release of `nft` understands. nft 0.9.8 restores a mask on a mark
+//! incorrectly, which affects the rules for egress from owned subnets. The agent repairs those
+//! rules like any other change.
 
 mod attribute;
 mod batch;

@@ -3,6 +3,12 @@
 //! The kernel routes a reply while it still has the endpoint's address, so the administrator's
 //! source rules do not match it. The gateway table therefore marks each connection by the uplink on
 //! which it arrived, and the rules here select the same tables by that mark.
+//!
+//! The address that a client connects to does not identify the uplink, because Linux accepts a
+//! packet for any local address on any interface. A connection is not marked if other software has
+//! set its mark. Connection labels would avoid this exception, but a kernel without them would
+//! reject the whole table. The agent copies the administrator's source rules instead of their
+//! tables, so route changes apply immediately, also while the agent is down.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 

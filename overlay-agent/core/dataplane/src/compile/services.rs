@@ -1,4 +1,13 @@
 //! Compiles services into entries of the `services`, `service_ranges` and `backends` BPF maps.
+//!
+//! A named `targetPort` can have a different number in each pod. kube-proxy would masquerade the
+//! connections to such a port, and the backend's network policy would see the Node instead of the
+//! client. The BPF programs therefore translate the port themselves.
+//!
+//! The ports are a second list in `backends`, in the order of the addresses. This needs no new map,
+//! and other services keep their entries. The list's ID is a hash of both addresses and ports, so
+//! one write to `services` switches both. Target port 0 marks such a service, because release 0.4
+//! fills every unused bit of a list's ID with the hash.
 
 mod inputs;
 mod part;

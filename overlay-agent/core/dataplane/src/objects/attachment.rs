@@ -34,7 +34,7 @@ pub enum Program {
 
 impl Program {
     /// Whether the program is barrier 3, which stops unencrypted packets of encrypted networks (see
-    /// docs/development/decisions.md).
+    /// docs/development/frame.md).
     pub const fn is_audit(self) -> bool {
         matches!(self, Self::UnderlayAudit | Self::UnderlayAuditL3)
     }

@@ -1,4 +1,11 @@
 //! The network devices that the agent creates for its own use.
+//!
+//! Some packets reach the VTEP's port in a form that the BPF programs do not parse: with IP
+//! options, with extension headers, or reassembled from fragments. The kernel delivers them to the
+//! device `ovl-gro`, where the program `sink` drops them. The agent attaches `sink` before it
+//! configures anything else on the device, and the program stays until the device is deleted. If
+//! `sink` is missing nevertheless, an nftables rule drops everything that the device passes to the
+//! host (counter `stray`).
 
 use std::{cmp::Ordering, fmt};
 

@@ -4,6 +4,9 @@
 //! (`__ip_rt_update_pmtu`, net/ipv4/route.c). If replies and the container's own connections use
 //! different routes between the same addresses, only one of them learns the MTU. The table for
 //! replies therefore gets routes that depend on the container's main table.
+//!
+//! A shared nexthop object would need no task that maintains these routes, but `ip route delete
+//! default via …` cannot delete a route that uses one.
 
 use std::collections::BTreeMap;
 

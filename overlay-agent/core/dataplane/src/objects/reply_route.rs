@@ -2,6 +2,9 @@
 //! on which the requests arrived, whatever the container's default route is.
 //!
 //! The rules select by port, so the container's own connections still follow its default route.
+//!
+//! Connection marks cannot replace the rules, because the kernel selects the source address of a
+//! UDP reply before netfilter sees the packet.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

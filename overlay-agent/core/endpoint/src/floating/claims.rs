@@ -4,6 +4,9 @@
 //! A new claim gets a higher *term* than every claim that the node knows, so the newest claim wins
 //! without synchronized clocks. A gratuitous ARP renews a claim that is no longer the newest.
 //! A claim from an unreachable host loses against all others.
+//!
+//! The health checks for service backends decide whether a claim's host is reachable. Gossip cannot
+//! decide that, because it also reports a host as down while only its agent restarts.
 
 use std::{
     cmp::Reverse,

@@ -12,6 +12,9 @@
 //!
 //! Endpoints on nodes that are unreachable by gossip or over the data path are returned only if the
 //! name has no other endpoints, because their host may be down or behind a firewall.
+//!
+//! An unknown name of the form `NAME.NETWORK` is forwarded, because a network may have the same
+//! name as a top-level domain, such as `dev`.
 
 mod cluster;
 

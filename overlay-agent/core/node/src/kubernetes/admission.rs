@@ -4,6 +4,10 @@
 //! connect from an address of the Node whose name it claims. If that Node has no address yet,
 //! or the cluster spans NAT, the host must instead present a token that Kubernetes issued for the
 //! agent on that Node.
+//!
+//! Without the address check, a worker could add members under any name, and a deleted Node could
+//! rejoin until its pod's token expires. The check also lets a manager detect that a Node's host
+//! has lost its state, which a worker cannot report through the API server.
 
 use std::net::IpAddr;
 

@@ -2,6 +2,11 @@
 //!
 //! The condition also records what the last Event said, so a new leader continues where the
 //! previous one stopped.
+//!
+//! Removing the CNI configuration would make a Node `NotReady` without any credential. However,
+//! Kubernetes would then evict the running pods, and the runtime could fall back to another,
+//! unencrypted, pod network. Each agent instead publishes its health as a gossip record, and the
+//! leader writes `NetworkUnavailable`, which only stops scheduling.
 
 use std::{collections::BTreeMap, time::Duration};
 

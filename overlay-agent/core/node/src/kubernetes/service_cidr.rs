@@ -5,6 +5,13 @@
 //! Service `default/kubernetes` has the first usable address of the primary CIDR. The estimate also
 //! assumes that nodes and pods are outside the CIDR. The API server does not check this, but a
 //! working cluster requires it.
+//!
+//! An older API server reveals its Service CIDR only in the error text of a rejected write. The API
+//! server's command line is hidden on managed clusters, and a worker can forge the API server's
+//! mirror pod.
+//!
+//! An `unreachable` route cannot protect the Service CIDR, because the host looks up the route
+//! before kube-proxy translates the address.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

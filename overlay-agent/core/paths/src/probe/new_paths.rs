@@ -3,6 +3,10 @@
 //!
 //! A peer that has no probe endpoint yet counts a probe as a dropped packet. The first probe
 //! therefore waits, unless containers already exchange data with the peer.
+//!
+//! The peer creates its probe endpoint one reconciler pass after it accepts data from containers,
+//! so it can still drop the first probe as `UnknownNetwork`. The prober then repeats the probe
+//! about a second later, and `overlay status` omits a few such drops.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

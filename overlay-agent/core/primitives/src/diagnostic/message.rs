@@ -11,6 +11,9 @@
 //! does not search the text, so neither the wording nor a colon in user input can move the
 //! boundary. The boundary is preserved when one error wraps another. `to_string` loses it, so store
 //! a [`Message`] instead of a `String`.
+//!
+//! The Rust API of release 0.5 offers `REMEDY` and `ApiError::from_error` for any `Display` value,
+//! so a trait or a field could only be a second mechanism.
 
 use std::{
     fmt::{self, Write as _},

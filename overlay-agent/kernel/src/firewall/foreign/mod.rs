@@ -4,6 +4,10 @@
 //! each backend, and holds the lock of legacy iptables for seconds. It therefore runs on two
 //! [`worker`] threads, for [`nftables`] and for [`legacy`] iptables. The reconciler only reads their
 //! latest [`ForeignState`].
+//!
+//! Both threads read the rules again every 10 seconds, because some changes neither cause a
+//! notification nor alter a table's size. The notification socket has no filter, because the kernel
+//! packs messages about different tables into one datagram.
 
 mod base_chains;
 mod legacy;
