@@ -66,11 +66,11 @@ fn drop_reasons_page_is_current() {
 
 #[test]
 fn abi_page_lists_every_map_and_the_version() {
-    let page = fs::read_to_string(docs_path("development/abi.md")).unwrap();
+    let page = fs::read_to_string(docs_path("reference/bpf-maps.md")).unwrap();
     for name in abi::map::ALL {
         assert!(
             page.contains(&format!("`{name}`")),
-            "docs/development/abi.md does not list the map {name}"
+            "docs/reference/bpf-maps.md does not list the map {name}"
         );
     }
     assert!(page.contains(&format!("ABI version {}", abi::ABI_VERSION)));
@@ -78,7 +78,7 @@ fn abi_page_lists_every_map_and_the_version() {
 
 #[test]
 fn abi_page_lists_key_and_value_sizes() {
-    let page = fs::read_to_string(docs_path("development/abi.md")).unwrap();
+    let page = fs::read_to_string(docs_path("reference/bpf-maps.md")).unwrap();
     for (map, key, value) in [
         ("config", 4, size_of::<abi::Config>()),
         (
@@ -157,7 +157,7 @@ fn abi_page_lists_key_and_value_sizes() {
         let row = page
             .lines()
             .find(|line| line.starts_with(&format!("| `{map}` |")));
-        let row = row.unwrap_or_else(|| panic!("docs/development/abi.md has no row for {map}"));
+        let row = row.unwrap_or_else(|| panic!("docs/reference/bpf-maps.md has no row for {map}"));
         assert!(
             row.contains(&format!("| {key} → {value} |")),
             "{row}: sizes are {key} → {value}"
