@@ -3,6 +3,11 @@
 //! User-mode Linux 6.12 panics if a process gets SIGKILL while it is in `fork`
 //! (docs/development/guest-kernels.md). SIGSTOP lets a `fork` finish, so in user-mode Linux the
 //! process is stopped first. Other kernels get SIGKILL alone.
+//!
+//! An interrupted `dup_mmap` (kernel/fork.c) marks the first memory area that it has not copied with
+//! `XA_ZERO_ENTRY`, which is `0x406`. When the kernel frees the incomplete address space,
+//! `flush_tlb_mm` (arch/um/kernel/tlb.c) treats the marker as a pointer. The fix in the kernel is to
+//! end that loop at an entry for which `xa_is_zero` is true. Linux 6.1 and 7.2 did not panic.
 
 use std::{
     fs, io,
