@@ -1,5 +1,5 @@
 //! Measures the instruction cost of network policies, and compares it with nftables. Runs in a VM
-//! whose clock counts instructions. The results are in docs/development/benchmarks/policies.md.
+//! whose clock counts instructions. The limits are in docs/development/benchmarks/policies.md.
 
 use std::{
     io::{Write as _, stdout},

@@ -344,7 +344,6 @@ fn a_hundred_containers_per_host_start_and_stop_concurrently() -> Result<()> {
     start_and_stop_concurrently(&cluster, &hosts, 100)
 }
 
-/// The results are recorded in docs/development/benchmarks/control.md.
 #[test]
 #[ignore = "measures: cargo xtask test measure_container_start_time --long --quick"]
 fn measure_container_start_time_against_docker_bridge() -> Result<()> {

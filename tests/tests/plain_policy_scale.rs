@@ -1,5 +1,5 @@
 //! Measures the memory of the policy maps and the latency of label changes in a large cluster. The
-//! results are in docs/development/benchmarks/policies.md.
+//! limits are in docs/development/benchmarks/policies.md.
 
 use std::{
     io::{Write as _, stdout},

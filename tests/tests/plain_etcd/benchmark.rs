@@ -1,5 +1,5 @@
-//! Compares the time that one change takes with the Raft log and with etcd. The method is described
-//! in docs/development/benchmarks/control.md.
+//! Compares the time that one change takes with the Raft log and with etcd. Both clusters run side by
+//! side on one file system, and the changes alternate between them.
 
 use std::{
     io::{Write as _, stdout},
