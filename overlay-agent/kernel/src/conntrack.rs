@@ -82,16 +82,15 @@ fn create_request(flow: Flow) -> Request {
         source,
         destination,
     } = flow;
-    let (family, reply) = if source.0.is_ipv4() {
-        (libc::AF_INET, tuple(destination, source))
-    } else {
-        // No reply ever arrives. The flowtable needs an unspecified reply source to find its input
-        // device (see `reentry_route`). The peer's address keeps the tuple unique.
-        let unspecified = (Ipv6Addr::UNSPECIFIED.into(), destination.1);
-        (
-            libc::AF_INET6,
-            tuple(unspecified, (destination.0, source.1)),
-        )
+    let (family, reply) = match (source.0, destination.0) {
+        (IpAddr::V6(local), IpAddr::V6(peer)) => {
+            // No reply ever arrives. The flowtable needs an unspecified reply source to find its
+            // input device (see `reentry_route`). Both addresses keep the tuple unique.
+            let from = (Ipv6Addr::UNSPECIFIED.into(), destination.1);
+            let both = Ipv6Addr::from_bits(local.to_bits().rotate_left(64) ^ peer.to_bits());
+            (libc::AF_INET6, tuple(from, (both.into(), source.1)))
+        }
+        _ => (libc::AF_INET, tuple(destination, source)),
     };
     // The body is a `struct nfgenmsg`: address family, version 0 and resource ID 0.
     Request::with_body(CT_NEW, ACKNOWLEDGE | CREATE, &[family as u8, 0, 0, 0])
