@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn proc_net_files_are_parsed_by_column() {
         let mut counters = Counters::default();
-        counters.add_xfrm("XfrmInError             \t0\nXfrmOutPolBlock         \t7\n");
+        counters.add_lines("XfrmInError             \t0\nXfrmOutPolBlock         \t7\n");
         counters.add_protocols(
             "Udp: InDatagrams InErrors\nUdp: 30 4\nTcp: RtoMin RetransSegs\nTcp: 200 5\n",
         );
