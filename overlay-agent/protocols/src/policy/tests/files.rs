@@ -156,7 +156,7 @@ fn aliases_and_merge_keys_are_expanded() {
         "a: &a [*a]",
         "line 1: the alias refers to a value that contains it",
     );
-    assert_rejected("a: *b", "unknown anchor");
+    assert_rejected("a: *b", "the alias has no anchor");
     assert_rejected(
         "<<: text",
         "line 1: the value of the merge key << is not a mapping",
