@@ -15,7 +15,7 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use overlay_ebpf::{
-    abi::{Config, Direction, DropReason, UdpPath, Vni, VtepKey},
+    abi::{Config, DropReason, UdpPath, Vni, VtepKey},
     packet::{
         bytes, checksum,
         esp::{self, Esp},
@@ -30,7 +30,7 @@ use super::{
     TC_CONTINUE,
     frame::{self, Frame as _, SkBuffFields as _},
     maps, origin, outer,
-    report::{self, Drop},
+    subprog::{Status, scratch_mut},
     words,
 };
 
@@ -66,7 +66,7 @@ pub fn leave(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     let tail = maps::hop_tail(0).ok_or(DropReason::NotConfigured)?;
     // A packet must not overtake the segments that are still waiting behind `ovl-hop`.
     if ctx.gso_size() == 0 && *tail == 0 {
-        return Ok(add_udp_header(ctx.skb.skb, frame::xfrm_spi(ctx).0.into()));
+        return wrap(ctx).map(|()| TC_CONTINUE);
     }
     let first = esp_header(ctx).ok_or(DropReason::TooShort)?;
     *tail = first.id_of_last(if ctx.gso_size() == 0 {
@@ -107,11 +107,9 @@ pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
         _ => check_encrypted::<V6_L4>(ctx)?,
     }
     let ifindex = ctx.mark();
-    Ok(match add_udp_header(ctx.skb.skb, 0) {
-        // SAFETY: the helper has no preconditions.
-        TC_CONTINUE => unsafe { bpf_redirect(ifindex, 0) as i32 },
-        dropped => dropped,
-    })
+    wrap(ctx)?;
+    // SAFETY: the helper has no preconditions.
+    Ok(unsafe { bpf_redirect(ifindex, 0) } as i32)
 }
 
 /// Fails if the ESP packet at offset `L4` has crossed `ovl-hop` without being encrypted.
@@ -139,25 +137,39 @@ fn esp_header(ctx: &TcContext) -> Option<Esp> {
     }
 }
 
-/// Global function that inserts the UDP header, and returns the TC verdict. `lacks_trailer` is 1 if
-/// the kernel has yet to encrypt the packet.
+/// Inserts the UDP header, and tags the packet as ready to leave.
+#[inline(always)]
+fn wrap(ctx: &TcContext) -> Result<(), DropReason> {
+    let mut reason = DropReason::EncapFailed;
+    match add_udp_header(ctx.skb.skb, &mut reason).is_ok() {
+        true => Ok(()),
+        false => Err(reason),
+    }
+}
+
+/// Global function behind [`wrap`]. It sets `reason` on failure.
 ///
 /// It writes only through helpers. With a direct write, the kernel would copy the headers of every
 /// cloned packet, such as the host's TCP, before it runs `underlay_audit`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn add_udp_header(skb: *mut __sk_buff, lacks_trailer: u32) -> i32 {
+extern "C" fn add_udp_header(skb: *mut __sk_buff, reason: *mut DropReason) -> Status {
     let ctx = &TcContext::new(skb);
+    // A packet keeps its SA until the kernel has encrypted it.
+    let (lacks_trailer, _) = frame::xfrm_spi(ctx);
     let wrapped = match ctx.protocol() {
-        ether_type::IPV4 => wrap_ipv4(ctx, lacks_trailer != 0),
-        _ => wrap_ipv6(ctx, lacks_trailer != 0),
+        ether_type::IPV4 => wrap_ipv4(ctx, lacks_trailer),
+        _ => wrap_ipv6(ctx, lacks_trailer),
     };
-    if let Err(reason) = wrapped {
-        return report::dropped(ctx, &Drop::new(reason, Direction::Internal));
+    if let Err(error) = wrapped {
+        if let Some(reason) = scratch_mut(reason) {
+            *reason = error;
+        }
+        return Status::Failed;
     }
     ctx.set_mark(0);
     ctx.set_tc_index(origin::ESP_IN_UDP);
-    TC_CONTINUE
+    Status::Ok
 }
 
 #[inline(always)]
