@@ -201,31 +201,15 @@ where
         known: &SharedMap<K, W>,
         convert: impl Fn(V) -> W,
     ) -> Result<SharedMap<K, W>, BpfError> {
-        // The kernel returns the keys in random order, in which searching a large sorted map is slow.
-        let mut unseen: std::collections::HashMap<&[u8; KS], &W> =
-            std::collections::HashMap::with_capacity(known.len());
-        for (key, value) in known {
-            unseen.insert(bytemuck::cast_ref(key), value);
-        }
-        let mut changed = Vec::new();
+        let mut found = Vec::with_capacity(known.len());
         self.for_each(|key, value| {
-            let before = unseen.remove(key);
-            let (key, value) = self.decode_entry(key, value)?;
-            let value = convert(value);
-            if before != Some(&value) {
-                changed.push((key, value));
-            }
+            found.push(self.decode_entry(key, value)?);
             Ok(())
         })?;
-        if unseen.len() == known.len() {
-            return Ok(changed.into_iter().collect());
-        }
-        let mut entries = known.clone();
-        for key in unseen.into_keys() {
-            entries.remove(&from_array::<K>(self.name, "key", key, key)?);
-        }
-        entries.extend(changed);
-        Ok(entries)
+        // The kernel returns the keys in random order, in which every lookup misses the CPU's cache.
+        found.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        let found = found.into_iter().map(|(key, value)| (key, convert(value)));
+        Ok(share_unchanged(known, found))
     }
 
     /// Looks up the keys whose entries differ between `before` and `observed`, and returns whether
@@ -332,6 +316,34 @@ pub(super) fn for_each_entry<const KS: usize, const VS: usize>(
     }
 }
 
+/// Returns a map of the entries in `sorted`, which shares the unchanged ones with `known`.
+fn share_unchanged<K: Copy + Ord, W: Clone + PartialEq>(
+    known: &SharedMap<K, W>,
+    sorted: impl Iterator<Item = (K, W)>,
+) -> SharedMap<K, W> {
+    let mut unseen = known.iter().peekable();
+    let (mut removed, mut changed) = (Vec::new(), Vec::new());
+    for (key, value) in sorted {
+        while let Some((missing, _)) = unseen.next_if(|it| *it.0 < key) {
+            removed.push(missing);
+        }
+        let before = unseen.next_if(|it| *it.0 == key);
+        if before.is_none_or(|it| *it.1 != value) {
+            changed.push((key, value));
+        }
+    }
+    removed.extend(unseen.map(|it| it.0));
+    if removed.len() == known.len() {
+        return changed.into_iter().collect();
+    }
+    let mut entries = known.clone();
+    for key in removed {
+        entries.remove(key);
+    }
+    entries.extend(changed);
+    entries
+}
+
 fn errno(result: &Result<(), MapError>) -> Option<i32> {
     match result {
         Err(MapError::SyscallError(error)) => error.io_error.raw_os_error(),
@@ -371,6 +383,23 @@ mod tests {
     use overlay_ebpf::abi::{Vtep, VtepRole};
 
     use super::*;
+
+    #[test]
+    fn read_entries_replace_known_entries_in_every_combination() {
+        // Each of three keys is absent or has one of two values.
+        let entries = |digits: u32| {
+            let all = (0..3_u32).map(move |key| (key, digits / 3_u32.pow(key) % 3));
+            all.filter(|it| it.1 != 0)
+        };
+        for before in 0..27 {
+            let known: SharedMap<u32, u32> = entries(before).collect();
+            for after in 0..27 {
+                let read = share_unchanged(&known, entries(after));
+                let read: Vec<_> = read.iter().map(|(key, value)| (*key, *value)).collect();
+                assert_eq!(read, entries(after).collect::<Vec<_>>());
+            }
+        }
+    }
 
     #[test]
     fn invalid_enum_in_bpf_map_is_reported_with_map_name_and_key() {
