@@ -412,8 +412,8 @@ impl RequestHandler {
         let is_unchanged = timeout_at(deadline.into(), changed).await.is_err();
         let request = MemberRequest::WatchView { have };
         if is_unchanged
-            && self.must_wait(caller, have)
             && let Some(rejection) = self.redirect(caller, &request, true)
+            && self.must_wait(caller, have)
         {
             return rejection;
         }

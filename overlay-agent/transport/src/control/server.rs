@@ -30,7 +30,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
     task::JoinSet,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{sleep, timeout},
 };
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
@@ -212,11 +212,12 @@ impl ControlServer {
             }
         };
         let mut peer = ConnectedPeer::new(stream.get_ref().1.peer_certificates(), service);
+        // The boxes keep the memory of the other services out of every member's connection.
         match service {
-            AlpnService::Join => self.serve_join(&mut stream, from).await?,
+            AlpnService::Join => Box::pin(self.serve_join(&mut stream, from)).await?,
             AlpnService::Renew => {
                 let caller = self.authenticate(&mut peer)?;
-                self.serve_renewal(&mut stream, caller).await?;
+                Box::pin(self.serve_renewal(&mut stream, caller)).await?;
             }
             AlpnService::Member => {
                 let _permit = self.admit_member(&mut peer, unauthenticated_permit)?;
@@ -227,7 +228,7 @@ impl ControlServer {
                 let _permit = self.managers.try_acquire(caller.node)?;
                 drop(unauthenticated_permit);
                 let handle = |caller, request| self.service.raft(caller, request);
-                self.serve_requests(&mut stream, &mut peer, handle, |_| false, stop)
+                Box::pin(self.serve_requests(&mut stream, &mut peer, handle, |_| false, stop))
                     .await?;
             }
         }
@@ -405,12 +406,11 @@ impl ControlServer {
     ) -> Result<(), ConnectionError> {
         let ServerLimits {
             idle_timeout,
+            recheck_interval,
             transfer,
             ..
         } = self.limits;
         let mut stopped = pin!(wait_for_stop(stop));
-        let mut recheck = interval(self.limits.recheck_interval);
-        recheck.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let request = {
                 let mut request = pin!(frame::receive(&mut stream, idle_timeout, transfer));
@@ -419,7 +419,8 @@ impl ControlServer {
                         biased;
                         () = &mut stopped => return Ok(()),
                         request = &mut request => break request?,
-                        _ = recheck.tick() => {
+                        // A timer that outlived this loop would wake the task in every long poll.
+                        () = sleep(recheck_interval) => {
                             self.authenticate(peer)?;
                         }
                     }
@@ -437,9 +438,6 @@ impl ControlServer {
                 response = self.with_timeout(handle(caller, request)) => response?,
             };
             frame::send(&mut stream, &response, transfer).await?;
-            // The connection is idle only from now on. Without this, every long poll would be
-            // followed by a second verification of the certificate.
-            recheck.reset();
         }
     }
 
