@@ -207,7 +207,7 @@ where
             Ok(())
         })?;
         // The kernel returns the keys in random order, in which every lookup misses the CPU's cache.
-        found.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        found.sort_unstable_by_key(|it| it.0);
         let found = found.into_iter().map(|(key, value)| (key, convert(value)));
         Ok(share_unchanged(known, found))
     }
