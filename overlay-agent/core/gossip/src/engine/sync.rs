@@ -146,10 +146,21 @@ impl<R: MemberKeyLookup> Gossip<R> {
         let (mut has_new_records, mut forged) = (false, 0);
         for of_owner in records.chunk_by(|a, b| a.owner() == b.owner()) {
             let mut verifier = SignatureVerifier::for_signatures(of_owner.len());
-            for signed in of_owner {
+            let mut batch_end = 0;
+            for (index, signed) in of_owner.iter().enumerate() {
                 let rebroadcast = self.should_rebroadcast(peer, signed.owner());
                 match self.apply_record(now, signed, rebroadcast, &mut verifier, actions) {
-                    RecordOutcome::New => has_new_records = true,
+                    RecordOutcome::New => {
+                        has_new_records = true;
+                        // Only a new record starts a batch, so replayed records stay cheap.
+                        if index >= batch_end
+                            && let Some(key) = self.member_list.public_key(signed.owner())
+                        {
+                            let rest = &of_owner[index + 1..];
+                            SignedRecord::verify_ahead(rest, self.cluster, key, &mut verifier);
+                            batch_end = index + SignatureVerifier::BATCH_LEN;
+                        }
+                    }
                     RecordOutcome::Ignored => {}
                     RecordOutcome::Forged => forged += 1,
                 }

@@ -144,6 +144,28 @@ impl SignedRecord {
         })
     }
 
+    /// Verifies a batch from the start of `records`, which speeds up [`Self::verify_with`] for them.
+    pub(crate) fn verify_ahead(
+        records: &[Self],
+        cluster: ClusterId,
+        key: &VerifyingKey,
+        verifier: &mut SignatureVerifier,
+    ) {
+        let is_cached = |record: &Self| {
+            let known = (cluster, record.hash);
+            VERIFICATION_CACHE.with_borrow(|it| it.as_ref().is_some_and(|it| it.contains(&known)))
+        };
+        let batch = records.iter().take(SignatureVerifier::BATCH_LEN);
+        let messages = batch.filter(|it| !is_cached(it)).filter_map(|it| {
+            let (signed, signature) = it.bytes.split_last_chunk::<{ Signature::BYTE_SIZE }>()?;
+            Some((
+                signing_input(cluster, signed),
+                Signature::from_bytes(signature),
+            ))
+        });
+        verifier.verify_ahead(key, messages);
+    }
+
     pub(super) fn from_validated_bytes(bytes: &[u8]) -> Self {
         let digest: [u8; 32] = Sha256::digest(bytes).into();
         let mut hash = [0; 16];

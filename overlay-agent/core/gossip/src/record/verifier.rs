@@ -17,8 +17,8 @@ use sha2::{Digest as _, Sha512};
 const MIN_SIGNATURES: usize = 12;
 /// The digit size of a key's table, which takes 128 KiB.
 const KEY_DIGIT_BITS: usize = 5;
-/// The digit size of the base point's table, which takes 215 KiB.
-const BASE_DIGIT_BITS: usize = 6;
+/// The digit size of the base point's table, which takes 640 KiB.
+const BASE_DIGIT_BITS: usize = 8;
 /// A scalar is below 2²⁵³. The two further bits take the last carry of its signed digits.
 const SCALAR_BITS: usize = 255;
 
@@ -31,14 +31,20 @@ pub struct SignatureVerifier {
     uses_table: bool,
     /// The last key, and the multiples of its negated point.
     table: Option<(VerifyingKey, Multiples)>,
+    /// The valid signatures of the last batch, with their keys and messages.
+    accepted: Vec<(VerifyingKey, Vec<u8>, Signature)>,
 }
 
 impl SignatureVerifier {
+    /// The number of signatures that share a field inversion.
+    pub const BATCH_LEN: usize = 32;
+
     /// Returns a verifier for up to `count` signatures. It computes nothing until the first one.
     pub const fn for_signatures(count: usize) -> Self {
         Self {
             uses_table: count >= MIN_SIGNATURES,
             table: None,
+            accepted: Vec::new(),
         }
     }
 
@@ -47,21 +53,67 @@ impl SignatureVerifier {
         if !self.uses_table {
             return key.verify_strict(message, signature).is_ok();
         }
-        let response = Scalar::from_canonical_bytes(*signature.s_bytes());
-        let Some(response) = Option::<Scalar>::from(response) else {
-            return false;
+        let is_same = |(known_key, known_message, known): &(VerifyingKey, Vec<u8>, Signature)| {
+            known == signature && known_key == key && known_message.as_slice() == message
         };
+        if self.accepted.iter().any(is_same) {
+            return true;
+        }
+        self.expected_commitment(key, message, signature)
+            .is_some_and(|it| it.compress().as_bytes() == signature.r_bytes())
+    }
+
+    /// Verifies the first [`Self::BATCH_LEN`] messages with one field inversion instead of one each.
+    /// Until the next batch, [`Self::verify`] recognizes the valid ones.
+    pub fn verify_ahead(
+        &mut self,
+        key: &VerifyingKey,
+        messages: impl Iterator<Item = (Vec<u8>, Signature)>,
+    ) {
+        if !self.uses_table {
+            return;
+        }
+        let mut points = [EdwardsPoint::identity(); Self::BATCH_LEN];
+        let mut candidates = Vec::new();
+        for (message, signature) in messages.take(Self::BATCH_LEN) {
+            if let Some(point) = self.expected_commitment(key, &message, &signature) {
+                points[candidates.len()] = point;
+                candidates.push((message, signature));
+            }
+        }
+        self.accepted.clear();
+        if candidates.is_empty() {
+            return;
+        }
+        let encodings = EdwardsPoint::compress_batch(&points);
+        for ((message, signature), encoding) in candidates.into_iter().zip(encodings) {
+            if encoding.as_bytes() == signature.r_bytes() {
+                self.accepted.push((*key, message, signature));
+            }
+        }
+    }
+
+    /// Returns the point whose encoding a valid signature has as R. Returns `None` if strict
+    /// verification rejects the key, the scalar S or that point.
+    fn expected_commitment(
+        &mut self,
+        key: &VerifyingKey,
+        message: &[u8],
+        signature: &Signature,
+    ) -> Option<EdwardsPoint> {
+        let response = Option::<Scalar>::from(Scalar::from_canonical_bytes(*signature.s_bytes()))?;
         self.table.take_if(|(known, _)| *known != *key);
+        // A weak key never gets a table.
+        if self.table.is_none() && key.is_weak() {
+            return None;
+        }
         // Negating the scalar instead would change the result for a key of mixed order.
         let new_table = || (*key, Multiples::new(-key.to_edwards(), KEY_DIGIT_BITS));
         let (_, negated_key) = self.table.get_or_insert_with(new_table);
         // RFC 8032, section 5.1.7, without the cofactor: R = [S]B - [k]A.
         let challenge = challenge(signature.r_bytes(), key, message);
         let expected = BASE_MULTIPLES.times(&response) + negated_key.times(&challenge);
-        // If the encodings are equal, R decodes to `expected`.
-        expected.compress().as_bytes() == signature.r_bytes()
-            && !expected.is_small_order()
-            && !key.is_weak()
+        (!expected.is_small_order()).then_some(expected)
     }
 }
 
@@ -151,11 +203,36 @@ mod tests {
                     let signature = Signature::from_components(commitment, response.to_bytes());
                     let is_valid = key.verify_strict(message, &signature).is_ok();
                     assert_eq!(verifier.verify(&key, message, &signature), is_valid);
+                    verifier.verify_ahead(&key, [(message.to_vec(), signature)].into_iter());
+                    assert_eq!(verifier.accepted.len(), usize::from(is_valid));
                     accepted += usize::from(is_valid);
                 }
             }
         }
         assert!(accepted > 4, "no key of mixed order had a valid signature");
+    }
+
+    #[test]
+    fn batch_accepts_each_signature_only_for_its_key_and_message() {
+        let [key, other] = [1, 2].map(|seed| SigningKey::from_bytes(&[seed; 32]));
+        let batch = (0..40_u8).map(|n| {
+            let signature = match n % 4 {
+                0 => other.sign(&[n]),
+                1 => Signature::from_bytes(&[0xff; 64]),
+                _ => key.sign(&[n]),
+            };
+            (vec![n], signature)
+        });
+        let (mut verifier, public) = (with_table(), key.verifying_key());
+        verifier.verify_ahead(&public, batch.clone());
+        assert_eq!(verifier.accepted.len(), SignatureVerifier::BATCH_LEN / 2);
+        for (message, signature) in batch {
+            let kind = message[0] % 4;
+            assert_eq!(verifier.verify(&public, &message, &signature), kind >= 2);
+            assert!(!verifier.verify(&public, b"another message", &signature));
+            let is_of_other = verifier.verify(&other.verifying_key(), &message, &signature);
+            assert_eq!(is_of_other, kind == 0);
+        }
     }
 
     #[test]
