@@ -87,14 +87,15 @@ impl PendingValidation {
         }
     }
 
-    fn is_bulk_sync(&self, now: Instant) -> bool {
+    pub fn is_bulk_sync(&self, now: Instant) -> bool {
         now < self.series_until && self.series_records >= BULK_SERIES_RECORDS
     }
 
-    /// Whether a validation at `now` may defer new backends. Otherwise it must release some.
-    pub fn may_defer_backends(&self, now: Instant) -> bool {
-        let is_overdue = (self.deferred_since).is_some_and(|it| now.since(it) >= MAX_DEFERRAL);
-        self.is_bulk_sync(now) && !is_overdue
+    /// Returns whether the backends that are deferred at `now` must be released. If the bulk sync
+    /// continues, later backends wait for another [`MAX_DEFERRAL`].
+    pub fn end_deferral(&mut self, now: Instant) -> bool {
+        let overdue = (self.deferred_since).take_if(|it| now.since(*it) >= MAX_DEFERRAL);
+        overdue.is_some() || !self.is_bulk_sync(now)
     }
 
     /// Records whether a validation has left deferred backends, which need another validation.
@@ -168,7 +169,7 @@ mod tests {
             }
             pending.schedule([], START);
             assert_eq!(pending.deadline(), Some(START + delay));
-            assert!(!pending.may_defer_backends(START + BULK_TIMEOUT));
+            assert!(pending.end_deferral(START + BULK_TIMEOUT));
         }
     }
 
@@ -178,7 +179,7 @@ mod tests {
         for now in [START, START + BULK_TIMEOUT] {
             pending.on_sync_message(BULK_SERIES_RECORDS - 1, BULK_STORE_RECORDS, now);
             pending.schedule([], now);
-            assert!(!pending.may_defer_backends(now));
+            assert!(pending.end_deferral(now));
             assert!(pending.take_due(now + VALIDATION_DELAY).is_some());
         }
     }
@@ -188,12 +189,12 @@ mod tests {
         let (mut pending, mut now) = (PendingValidation::default(), START);
         while now < START + MAX_DEFERRAL * 2 {
             pending.on_sync_message(BULK_SERIES_RECORDS, BULK_STORE_RECORDS, now);
-            assert_eq!(pending.may_defer_backends(now), now < START + MAX_DEFERRAL);
+            assert_eq!(pending.end_deferral(now), now == START + MAX_DEFERRAL);
             pending.set_deferred_backends(true, now);
             now = pending.deadline().expect("another validation is scheduled");
             assert!(pending.take_due(now).is_some());
         }
         pending.set_deferred_backends(false, now);
-        assert!(pending.deadline().is_none() && pending.may_defer_backends(now));
+        assert!(pending.deadline().is_none() && !pending.end_deferral(now));
     }
 }

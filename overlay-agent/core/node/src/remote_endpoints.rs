@@ -105,8 +105,8 @@ impl NodeMachine {
         let mut rejected = accepted.revalidate(&self.view, &local_macs, &scopes, announced);
         self.accepted = accepted;
 
-        let may_defer = self.validation.may_defer_backends(now);
-        self.services.defer_additions(may_defer);
+        let is_bulk_sync = self.validation.is_bulk_sync(now);
+        self.services.defer_additions(is_bulk_sync);
         let mut count = 0;
         let mut claims = Vec::new();
         rejected.sort_unstable();
@@ -125,9 +125,10 @@ impl NodeMachine {
             self.select_backends_of(owner, scope, &rows);
         }
         self.services.defer_additions(false);
-        if !may_defer {
-            self.services.release_deferred(RELEASED_SERVICES);
+        if self.validation.end_deferral(now) {
+            self.services.expire_deferred();
         }
+        self.services.release_expired(RELEASED_SERVICES);
         self.validate_floating_claims(&scopes.into_keys().collect(), claims);
         self.validation.finish(count, now);
         let has_deferred = self.services.has_deferred();

@@ -112,6 +112,8 @@ pub struct ServiceBackends {
     stale_services: BTreeSet<ServiceId>,
     /// The services whose entries in `desired` lack only new backends. See [`Self::defer_additions`].
     deferred_services: BTreeSet<ServiceId>,
+    /// The deferred services that wait for [`Self::release_expired`].
+    expired_services: BTreeSet<ServiceId>,
     defers_additions: bool,
     /// The most recent [`Entry::revision`].
     revision: u64,
@@ -245,6 +247,7 @@ impl ServiceBackends {
     fn invalidate(&mut self, id: &ServiceId) {
         self.advance_revision(id);
         self.deferred_services.remove(id);
+        self.expired_services.remove(id);
         self.stale_services.insert(id.clone());
     }
 
@@ -259,18 +262,23 @@ impl ServiceBackends {
     ///
     /// Each change rewrites a service's whole list in the kernel, so adding the backends one by one
     /// takes quadratic time. A service that has a ready backend instead waits until the number of its
-    /// backends reaches a power of two, until any other change, or until [`Self::release_deferred`].
+    /// backends reaches a power of four, until any other change, or until [`Self::release_expired`].
     pub const fn defer_additions(&mut self, defers: bool) {
         self.defers_additions = defers;
     }
 
     pub fn has_deferred(&self) -> bool {
-        !self.deferred_services.is_empty()
+        !self.deferred_services.is_empty() || !self.expired_services.is_empty()
     }
 
-    /// Makes the next [`Self::update_desired`] add the deferred backends of up to `count` services.
-    pub fn release_deferred(&mut self, count: usize) {
-        let released = std::iter::from_fn(|| self.deferred_services.pop_first());
+    /// Queues the services that have deferred backends now for [`Self::release_expired`].
+    pub fn expire_deferred(&mut self) {
+        self.expired_services.append(&mut self.deferred_services);
+    }
+
+    /// Makes the next [`Self::update_desired`] add the backends of up to `count` expired services.
+    pub fn release_expired(&mut self, count: usize) {
+        let released = std::iter::from_fn(|| self.expired_services.pop_first());
         self.stale_services.extend(released.take(count));
     }
 
@@ -472,13 +480,15 @@ impl ServiceBackends {
             let range = range_of(node, &entry.backends);
             let backends = Arc::make_mut(&mut entry.backends);
             let is_small_addition = range.is_empty()
-                && backends.len().checked_ilog2() == (backends.len() + new.len()).checked_ilog2();
+                && backends.len().checked_ilog(4) == (backends.len() + new.len()).checked_ilog(4);
             backends.reserve_exact(new.len().saturating_sub(range.len()));
             backends.splice(range, new);
             backends.shrink_to_fit();
             if self.defers_additions && is_small_addition && self.is_serving(id) {
                 self.advance_revision(id);
-                self.deferred_services.insert(id.clone());
+                if !self.expired_services.contains(id) {
+                    self.deferred_services.insert(id.clone());
+                }
             } else {
                 self.invalidate(id);
             }

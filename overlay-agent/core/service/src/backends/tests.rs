@@ -83,13 +83,13 @@ fn service_selects_endpoints_by_name_or_all_selector_labels() {
 }
 
 #[test]
-fn deferred_backends_wait_for_a_power_of_two_a_removal_or_their_release() {
+fn deferred_backends_wait_for_a_power_of_four_a_removal_or_their_release() {
     let mut view = testing::view();
     write(&mut view, "web", 1, &[]);
     let mut services = ServiceBackends::default();
     services.sync_with_view(&view);
     services.defer_additions(true);
-    for (node, expected) in [(1, 1), (2, 2), (3, 2), (4, 4), (5, 4)] {
+    for (node, expected) in [(1, 1), (2, 1), (3, 1), (4, 4), (5, 4)] {
         services.select_on(id(node), [candidate(node, "web")].into_iter());
         assert_eq!(sorted_nodes(&mut services, &view).len(), expected);
     }
@@ -99,7 +99,11 @@ fn deferred_backends_wait_for_a_power_of_two_a_removal_or_their_release() {
 
     services.select_on(id(2), [candidate(2, "web")].into_iter());
     assert!(services.has_deferred());
-    services.release_deferred(1);
+    services.release_expired(1);
+    assert_eq!(sorted_nodes(&mut services, &view), [1, 3, 4, 5]);
+    services.expire_deferred();
+    assert!(services.has_deferred());
+    services.release_expired(1);
     assert_eq!(sorted_nodes(&mut services, &view), [1, 2, 3, 4, 5]);
     assert!(!services.has_deferred());
 }
