@@ -73,17 +73,14 @@ pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
     command::run(cargo.current_dir(&workspace.root)).context("failed to build the CNI plugin")
 }
 
-/// Builds an example program of the `tests` crate and returns its path.
-pub fn example(workspace: &Workspace, name: &str, release: bool) -> Result<PathBuf> {
-    ui::step(format_args!("building {name}"));
+/// Builds the agent and an example program of the `tests` crate, and returns the example's path.
+/// `--workspace` resolves the same features as the tests do, so that all share their artifacts.
+pub fn agent_and_example(workspace: &Workspace, name: &str, release: bool) -> Result<PathBuf> {
+    bpf::embed_current(workspace)?;
+    ui::step(format_args!("building the agent and {name}"));
     let mut cargo = cargo_build(workspace, if release { "release" } else { "dev" });
-    // Use the same features as the tests, so that the crate's library is built only once.
-    command::run(cargo.args([
-        "--package=overlay-tests",
-        "--example",
-        name,
-        "--features=kernel",
-    ]))?;
+    cargo.args(["--workspace", "--features=overlay-tests/kernel"]);
+    command::run(cargo.args(["--bins", "--example", name]))?;
     let overlay = workspace.overlay_binary(release);
     Ok(overlay.with_file_name("examples").join(name))
 }

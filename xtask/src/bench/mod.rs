@@ -69,8 +69,9 @@ pub struct Arguments {
     /// Kernel version for the VM
     #[arg(long, value_enum, default_value_t = vm::Kernel::V6_12, value_name = "VERSION")]
     kernel: vm::Kernel,
-    #[command(flatten)]
-    build: build::Options,
+    /// Optimize the agent and the benchmark program
+    #[arg(long)]
+    release: bool,
 }
 
 /// The loads that `--quick` selects unless `--loads` is given.
@@ -88,8 +89,8 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     }
     tools::ensure(workspace, tools::NETWORK_TOOLS)?;
     tools::ensure(workspace, tools::BENCH_TOOLS)?;
-    let overlay = build::run(workspace, arguments.build)?;
-    let bench = build::example(workspace, "overlay-bench", arguments.build.release)?;
+    let bench = build::agent_and_example(workspace, "overlay-bench", arguments.release)?;
+    let overlay = workspace.overlay_binary(arguments.release);
 
     let plan = BenchPlan::from_arguments(arguments);
     let machine = machine::describe(workspace)?;
@@ -159,7 +160,7 @@ impl BenchPlan {
             duration,
             once,
             kernel,
-            build: _,
+            release: _,
         } = arguments;
         let mut loads = loads.clone();
         if *quick && loads.is_empty() {
