@@ -256,6 +256,12 @@ fn cluster_file_accepts_many_aliases_but_no_alias_bomb() {
 }
 
 #[test]
+fn cluster_file_ignores_custom_tags() {
+    let file = parse("services: [{name: a, network: b, selector: {app: !unsafe web}}]").unwrap();
+    assert_eq!(file.services[0].selector.get("app"), Some("web"));
+}
+
+#[test]
 fn cluster_file_errors_use_the_terms_of_the_file() {
     for (text, expected) in [
         (

@@ -47,6 +47,7 @@ pub(super) struct Documents<'a> {
     /// The size of everything that has been read.
     total: Size,
     duplicate_key_remedy: &'static str,
+    allows_custom_tags: bool,
 }
 
 /// Checks the syntax and the limits of a file that may have only one document. Aliases are counted
@@ -54,6 +55,8 @@ pub(super) struct Documents<'a> {
 pub fn check_single_document(text: &str) -> Result<(), PolicyFileError> {
     let mut documents = Documents::new(text);
     documents.duplicate_key_remedy = "remove one of the two, or start the next item with `- `";
+    // Release 0.5 accepts custom tags in a cluster file.
+    documents.allows_custom_tags = true;
     documents.next_document()?;
     match documents.next_document()? {
         None => Ok(()),
@@ -74,6 +77,7 @@ impl<'a> Documents<'a> {
             anchors: BTreeMap::new(),
             total: Size::default(),
             duplicate_key_remedy: "remove one of the two, or separate two policies with a line `---`",
+            allows_custom_tags: false,
         }
     }
 
@@ -111,7 +115,7 @@ impl<'a> Documents<'a> {
         depth: usize,
     ) -> Result<(Value, Size), PolicyFileError> {
         let tag = event.tag();
-        if let Some(tag) = tag.filter(|it| it.core_suffix().is_none()) {
+        if let Some(tag) = tag.filter(|it| !self.allows_custom_tags && it.core_suffix().is_none()) {
             let problem = format!("the YAML tag {} is not supported", quote(&tag.original()));
             return Err(PolicyFileError::at(
                 line,
