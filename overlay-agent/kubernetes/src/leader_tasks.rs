@@ -89,6 +89,12 @@ impl Controller {
         };
         let current = self.read_current_settings().await?;
         let settings = current.as_ref().unwrap_or(&self.settings);
+        // This agent's own settings can be outdated, so they must not turn encryption off.
+        anyhow::ensure!(
+            current.is_some() || settings.encrypted || !self.needs_encryption.initialized(),
+            "cannot create the pod network, because the ConfigMap `overlay` is missing, invalid or \
+             not readable: apply the chart or the manifest again"
+        );
         let proxy_subnets = self.read_proxy_subnets().await?;
         let families = self.pod_families(&own).await?;
         let request = pod_network::create_request(settings, &proxy_subnets, &families)?;

@@ -125,6 +125,8 @@ struct Controller {
     pods: Informer<PodInfo>,
     policies: PolicyWatch,
     origin: OnceCell<ClusterOrigin>,
+    /// Set once this agent has seen an encrypted pod network, or has removed a network to get one.
+    needs_encryption: OnceCell<()>,
     /// The result of the latest attempt to set up the pod network on this Node.
     setup: Mutex<Progress>,
     /// `None` while the agent is starting.
@@ -215,6 +217,7 @@ impl Controller {
             client,
             node_name,
             origin: OnceCell::new(),
+            needs_encryption: OnceCell::new(),
             setup: Mutex::default(),
             health,
             started: Instant::now(),

@@ -43,14 +43,20 @@ impl Controller {
             }
         );
         let network = self.pod_network();
+        if network.as_ref().is_some_and(|it| it.encrypted) {
+            let _already_set = self.needs_encryption.set(());
+        }
         let Some(network) = network.filter(|it| is_leader && self.agent.is_unused(it.vni)) else {
             return Ok(());
         };
-        let settings = self.read_current_settings().await?;
-        if !settings.is_some_and(|it| mismatch::needs_new_network(&it, &network))
-            || self.has_pod_in(&network).await?
-        {
+        let Some(settings) = self.read_current_settings().await? else {
             return Ok(());
+        };
+        if !mismatch::needs_new_network(&settings, &network) || self.has_pod_in(&network).await? {
+            return Ok(());
+        }
+        if settings.encrypted {
+            let _already_set = self.needs_encryption.set(());
         }
         // The removal fails if the network has gained an endpoint meanwhile.
         let removed = self.api.remove_network(network.vni.to_string()).await;

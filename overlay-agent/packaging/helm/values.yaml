@@ -14,7 +14,8 @@ imagePullSecrets: []
 #   rke2          RKE2 with `cni: none`
 preset: ""
 
-# Whether pod traffic between Nodes is encrypted. You cannot change this while pods use the pod network.
+# Whether pod traffic between Nodes is encrypted. After the installation, you can only turn encryption on, and only
+# while no pod uses the pod network.
 encrypted: true
 # Pods get their addresses from these subnets. You cannot change them while pods use them. The default is
 # 10.42.0.0/16 with the presets k3s and rke2. Otherwise it is the pod subnets that kubeadm was given, or else

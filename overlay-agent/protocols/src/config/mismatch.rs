@@ -34,12 +34,11 @@ fn differing_subnets(desired: &[IpNet], network: &Network) -> Option<(String, St
 pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
     if settings.encrypted != network.encrypted {
         let traffic = match network.encrypted {
-            true => "still encrypted",
-            false => "NOT encrypted",
+            true => "still encrypted, because the agents never turn encryption off",
+            false => "NOT encrypted, because the pod network cannot be changed while pods use it",
         };
         let cause = format!(
-            "`encrypted` is {}, but pod traffic is {traffic}, because the pod network cannot be \
-             changed while pods use it",
+            "`encrypted` is {}, but pod traffic is {traffic}",
             settings.encrypted
         );
         let revert = format!("set `encrypted` to {}", network.encrypted);
@@ -71,8 +70,12 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
 
 /// Whether `settings` can take effect only in a new pod network. Returns `false` for a network that
 /// an administrator created with other options.
+///
+/// Also returns `false` if the new network would lose encryption. A refused `encrypted = false` can
+/// stay in the ConfigMap, and must not take effect when the last pod happens to stop.
 pub fn needs_new_network(settings: &Kubernetes, network: &Network) -> bool {
     ConnectivityOptions::from_labels(&network.labels) == POD_CONNECTIVITY
+        && (settings.encrypted || !network.encrypted)
         && of_network(settings, network).is_some()
 }
 
@@ -186,11 +189,14 @@ mod tests {
         let check = |text: &str, network: &Network| {
             needs_new_network(&toml::from_str(text).unwrap(), network)
         };
-        for changed in [
-            "encrypted = false",
-            "subnets = ['10.2.0.0/16']",
-            "mtu = 1300",
-        ] {
+        let unencrypted = Network {
+            encrypted: false,
+            ..network()
+        };
+        assert!(check("encrypted = true", &unencrypted));
+        assert!(!check("encrypted = false", &network()));
+        assert!(!check("encrypted = false\nmtu = 1300", &network()));
+        for changed in ["subnets = ['10.2.0.0/16']", "mtu = 1300"] {
             assert!(check(changed, &network()), "{changed}");
         }
         for other in ["", "vxlan_port = 8472", "former_subnets = ['10.3.0.0/16']"] {
