@@ -110,6 +110,8 @@ fn check_endpoint_budget(labels: &Labels, budget: usize) -> Result<()> {
     let view = cluster.view()?;
     drop(cluster);
 
+    // The first bulk verification builds a table of 640 KiB, which lasts as long as the process.
+    ingest_records(&mut new_machine(view.clone())?, &records)?;
     let mut machine = new_machine(view)?;
     let before = allocated_bytes();
     let retained = ingest_records(&mut machine, &records)?;
