@@ -24,12 +24,13 @@ use crate::user;
 use crate::workspace::Workspace;
 
 /// Kernel arguments that save emulation time. QEMU translates code again for each address at which
-/// it runs, so address randomization slows down every process.
-const FAST_BOOT: &str = "mitigations=off norandmaps cryptomgr.notests";
+/// it runs, so address randomization slows down every process. The timer check can also panic on a
+/// busy machine.
+const FAST_BOOT: &str = "mitigations=off norandmaps cryptomgr.notests no_timer_check";
 
 /// Kernel arguments that avoid the calibration of timers. With one instruction per nanosecond, each
 /// calibration loop emulates up to 200 million instructions.
-const ICOUNT_TIMERS: &str = "no_timer_check nolapic_timer tsc_early_khz=1000000";
+const ICOUNT_TIMERS: &str = "nolapic_timer tsc_early_khz=1000000";
 
 /// The inputs for QEMU's command line, in addition to the guest's [`Options`].
 struct BootConfig<'a> {
