@@ -76,22 +76,6 @@ impl Competitor {
         }
     }
 
-    /// Returns the prefix that distinguishes the names of this competitor's network namespaces.
-    pub(super) fn netns_prefix(self) -> &'static str {
-        match self {
-            Self::Ours | Self::OursUdp | Self::OursUdpXdp | Self::OursQueues | Self::OursIpv6 => {
-                "o"
-            }
-            Self::Docker => "d",
-            Self::Kernel => "k",
-            Self::KernelPlain => "kp",
-            Self::WireguardVxlan => "wv",
-            Self::WireguardRouted => "wr",
-            Self::Flannel => "f",
-            Self::Raw => "r",
-        }
-    }
-
     /// Returns whether the competitor takes part in a run with `cipher`. WireGuard always uses its
     /// own cipher, so it is only compared with AES-GCM, and so is ESP in UDP. The raw link never
     /// encrypts and serves as a baseline.

@@ -54,6 +54,20 @@ enum RigSetup {
     Pair(Box<HostPair>),
 }
 
+impl RigSetup {
+    /// Builds and configures two hosts. `name` distinguishes their network namespaces from those of
+    /// the other competitors.
+    fn pair(
+        name: &str,
+        wire_mtu: u32,
+        configure: impl FnOnce(&HostPair) -> Result<()>,
+    ) -> Result<Self> {
+        let pair = HostPair::new(&unique_prefix(), name, wire_mtu)?;
+        configure(&pair)?;
+        Ok(Self::Pair(Box::new(pair)))
+    }
+}
+
 impl Rig {
     /// Builds the rig with a link MTU of `wire_mtu`. Its namespaces are removed when the rig is
     /// dropped.
@@ -66,24 +80,15 @@ impl Rig {
             | Competitor::OursIpv6 => {
                 RigSetup::Lab(Box::new(overlay::build(competitor, cipher, wire_mtu)?))
             }
-            other => {
-                let pair = HostPair::new(&unique_prefix(), other.netns_prefix(), wire_mtu)?;
-                match other {
-                    Competitor::Ours
-                    | Competitor::OursUdp
-                    | Competitor::OursUdpXdp
-                    | Competitor::OursQueues
-                    | Competitor::OursIpv6
-                    | Competitor::Raw => {}
-                    Competitor::Docker => stock::docker(&pair, cipher)?,
-                    Competitor::Kernel => stock::kernel(&pair, cipher)?,
-                    Competitor::KernelPlain => stock::kernel(&pair, Cipher::Plain)?,
-                    Competitor::Flannel => stock::flannel(&pair)?,
-                    Competitor::WireguardVxlan => wireguard::vxlan(&pair)?,
-                    Competitor::WireguardRouted => wireguard::routed(&pair)?,
-                }
-                RigSetup::Pair(Box::new(pair))
+            Competitor::Docker => RigSetup::pair("d", wire_mtu, |it| stock::docker(it, cipher))?,
+            Competitor::Kernel => RigSetup::pair("k", wire_mtu, |it| stock::kernel(it, cipher))?,
+            Competitor::KernelPlain => {
+                RigSetup::pair("kp", wire_mtu, |it| stock::kernel(it, Cipher::Plain))?
             }
+            Competitor::Flannel => RigSetup::pair("f", wire_mtu, stock::flannel)?,
+            Competitor::WireguardVxlan => RigSetup::pair("wv", wire_mtu, wireguard::vxlan)?,
+            Competitor::WireguardRouted => RigSetup::pair("wr", wire_mtu, wireguard::routed)?,
+            Competitor::Raw => RigSetup::pair("r", wire_mtu, |_| Ok(()))?,
         };
         Ok(Self { competitor, setup })
     }
