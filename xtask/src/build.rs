@@ -75,8 +75,13 @@ pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
 
 /// Builds the agent and an example program of the `tests` crate, and returns the example's path.
 /// `--workspace` resolves the same features as the tests do, so that all share their artifacts.
-pub fn agent_and_example(workspace: &Workspace, name: &str, release: bool) -> Result<PathBuf> {
-    bpf::embed_current(workspace)?;
+pub fn agent_and_example(workspace: &Workspace, name: &str, options: Options) -> Result<PathBuf> {
+    let Options { release, log } = options;
+    if log {
+        bpf::build(workspace, true)?;
+    } else {
+        bpf::embed_current(workspace)?;
+    }
     ui::step(format_args!("building the agent and {name}"));
     let mut cargo = cargo_build(workspace, if release { "release" } else { "dev" });
     cargo.args(["--workspace", "--features=overlay-tests/kernel"]);

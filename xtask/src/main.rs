@@ -123,3 +123,36 @@ fn run(subcommand: XtaskCommand) -> Result<i32> {
         XtaskCommand::Kernel(arguments) => vm::build(&workspace, &arguments).map(|()| 0),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_of_release_0_5_are_accepted() {
+        for line in [
+            "bench --quick --name=a --only=aes-gcm-wall --details=control --loads=a \
+             --competitors=a --rounds=1 --duration=1 --once --kernel=6.1 --release --log",
+            "build --release --log",
+            "build --keep",
+            "demo --host --keep --kernel=6.1 --release --log",
+            "demo --qemu",
+            "deny",
+            "dist --target=amd64,arm64 --dev --image=example.org/overlay:1",
+            "fuzz a --minutes=1",
+            "kernel --kernel=all --update --out=a",
+            "load --iface=a --mode=generic --release --log",
+            "setup",
+            "sim --sizes=3,25 --seed=1 --loss=0.1 --plot=a",
+            "test a --kernel=6.1 --all-kernels --qemu --no-fail-fast --busy=1 --long --release",
+            "test --quick --busy --timeout=1",
+            "unload",
+            "verify --kernel=6.1 --vm-only --release --log",
+            "vm --kernel=6.1 --cpus=2 --icount --memory=512 --share=a --timeout=1 --console -- a",
+            "vm --user-mode",
+        ] {
+            let parsed = Cli::try_parse_from(["xtask"].into_iter().chain(line.split(' ')));
+            assert!(parsed.is_ok(), "`{line}`: {parsed:?}");
+        }
+    }
+}

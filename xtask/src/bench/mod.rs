@@ -69,9 +69,8 @@ pub struct Arguments {
     /// Kernel version for the VM
     #[arg(long, value_enum, default_value_t = vm::Kernel::V6_12, value_name = "VERSION")]
     kernel: vm::Kernel,
-    /// Optimize the agent and the benchmark program
-    #[arg(long)]
-    release: bool,
+    #[command(flatten)]
+    build: build::Options,
 }
 
 /// The loads that `--quick` selects unless `--loads` is given.
@@ -89,8 +88,8 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     }
     tools::ensure(workspace, tools::NETWORK_TOOLS)?;
     tools::ensure(workspace, tools::BENCH_TOOLS)?;
-    let bench = build::agent_and_example(workspace, "overlay-bench", arguments.release)?;
-    let overlay = workspace.overlay_binary(arguments.release);
+    let bench = build::agent_and_example(workspace, "overlay-bench", arguments.build)?;
+    let overlay = workspace.overlay_binary(arguments.build.release);
 
     let plan = BenchPlan::from_arguments(arguments);
     let machine = machine::describe(workspace)?;
@@ -160,7 +159,7 @@ impl BenchPlan {
             duration,
             once,
             kernel,
-            release: _,
+            build: _,
         } = arguments;
         let mut loads = loads.clone();
         if *quick && loads.is_empty() {
