@@ -86,7 +86,7 @@ pub enum Format {
 
 /// Runs `cargo xtask dist`.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
-    tools::ensure(workspace, TOOLS)?;
+    tools::ensure(workspace, &[TOOLS, tools::RPM_TOOLS].concat())?;
     let native = Target::native()?;
     let mut targets = BTreeSet::from_iter(arguments.target.iter().copied());
     if targets.is_empty() {
@@ -125,11 +125,8 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         let files = tree::collect(workspace, *target, &release, sources)?;
         remove_old_artifacts(&out, *target)?;
         artifacts.extend(pack(&files, *target, &release, compression, &stage, &out)?);
-        // Users who cannot install `rpmbuild` still get the other artifacts.
-        match rpm::build(workspace, &files, *target, &release, compression, &out) {
-            Ok(rpm) => artifacts.push(rpm),
-            Err(error) => ui::warn(format_args!("skipping the RPM: {error:#}")),
-        }
+        let rpm = rpm::build(workspace, &files, *target, &release, compression, &out);
+        artifacts.push(rpm.context("failed to build the RPM")?);
     }
     let default_name = kubernetes::default_image_name(&release);
     let name = arguments.image.as_ref().unwrap_or(&default_name);
