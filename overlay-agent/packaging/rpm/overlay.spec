@@ -30,11 +30,16 @@ data plane forwards the traffic, and kernel IPsec encrypts it between hosts.
 %install
 cp -a '%{overlay_files}/.' '%{buildroot}'
 cd '%{buildroot}'
+# The distribution's presets disable unknown units. An administrator's preset overrides this file if it sorts earlier.
+printf 'enable %%s\n' %{units} | install -D -m 644 /dev/stdin usr/lib/systemd/system-preset/85-overlay.preset
+# Only Debian's zsh searches vendor-completions.
+mv usr/share/zsh/vendor-completions usr/share/zsh/site-functions
 paths=$(find . ! -type d -printf '/%%P\n' | LC_ALL=C sort)
 echo "$paths" | install -D -m 644 /dev/stdin .%{file_list}
 {
     find . -type d -path '*/overlay*' -printf '%%%%dir /%%P\n'
-    echo "$paths" | sed 's|^/etc/|%%config(noreplace) &|'
+    # As with dpkg, an upgrade does not restore a configuration file that the administrator has deleted.
+    echo "$paths" | sed 's|^/etc/|%%config(missingok,noreplace) &|'
 } > "$OLDPWD/files"
 
 %files -f files
@@ -42,7 +47,7 @@ echo "$paths" | install -D -m 644 /dev/stdin .%{file_list}
 
 %post
 if [ "$1" = 1 ]; then
-    systemctl --quiet --no-reload enable %{units} || true
+    systemctl --quiet --no-reload preset %{units} || true
 fi
 set -- configure
 %include %{overlay_scripts}/postinst
