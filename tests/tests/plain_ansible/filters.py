@@ -37,6 +37,7 @@ def empty_host(number: int, **fields: Any) -> Host:
         "name": f"n{number}",
         "addresses": [f"192.0.2.{number}"],
         "labels": {},
+        "package": "",
         "wanted_package": "1",
         "is_installed": False,
         "has_apply": False,
@@ -106,6 +107,14 @@ class PlanTest(unittest.TestCase):
     def test_no_cluster_is_created_while_a_host_is_unreachable_or_excluded(self) -> None:
         self.assert_refused(plan([empty_host(1)], "n1 n2"), "n2 may be")
         self.assert_refused(plan([empty_host(1)], "n1 n2", outside={"n2": empty_host(2)}), "n2 may be")
+
+    def test_only_a_downgrade_of_the_package_is_refused(self) -> None:
+        versions = ["0.6.0", "0.6.0+git20270101000000.f9", "0.6.0+git20270102000000.a0", "0.9.1", "0.10.0"]
+        for older, newer in zip(versions, versions[1:]):
+            self.assert_refused(plan([empty_host(1, package=newer, wanted_package=older)], "n1"), "cannot downgrade n1")
+            for wanted in ["", older, newer]:
+                host = empty_host(1, is_installed=True, package=older, wanted_package=wanted)
+                self.assertEqual(plan([host], "n1")["errors"], [])
 
     def test_stopped_agent_with_state_counts_as_a_cluster(self) -> None:
         self.assertIsNone(plan([empty_host(1), empty_host(2, has_state=True)], "n1 n2")["founder"])

@@ -93,6 +93,12 @@ def has_addresses(node: Object, host: Host, addresses: list[str]) -> bool:
     return set(node["vteps"]) == set(addresses)
 
 
+def is_downgrade(host: Host) -> bool:
+    """Compares versions such as 0.6.0 and 0.6.0+gitTIME.COMMIT."""
+    wanted, installed = ([int(it) for it in re.findall(r"\d+", host[key])] for key in ("wanted_package", "package"))
+    return bool(wanted) and wanted < installed
+
+
 def check_hosts(hosts: dict[str, Host]) -> Iterator[str]:
     owners: dict[str, str] = {}
     address_users: dict[str, list[str]] = {}
@@ -117,6 +123,11 @@ def check_hosts(hosts: dict[str, Host]) -> Iterator[str]:
             address_users[address].append(name)
         if not host["is_installed"] and not host["wanted_package"]:
             yield f"the overlay is not installed on {name}: set overlay_package"
+        if is_downgrade(host):
+            yield (
+                f"cannot downgrade {name} from {host['package']} to {host['wanted_package']}, because an older "
+                "release may be unable to read the node's state: set overlay_package to the installed or a newer version"
+            )
         if state(host) == "evicted":
             yield (
                 f"the cluster has removed {name}: delete the host from the inventory, "

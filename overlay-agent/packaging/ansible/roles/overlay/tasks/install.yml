@@ -59,4 +59,6 @@
   ansible.builtin.systemd:
     name: overlay-agent
     state: "{{ 'restarted' if overlay_needs_restart else 'started' }}"
+    # A new node must return after a reboot. An existing node keeps the administrator's setting.
+    enabled: "{{ true if overlay_host | overlay_state == 'no_cluster' else omit }}"
   when: not ansible_check_mode
