@@ -8,13 +8,9 @@ use overlay_tests::{
 };
 use serde_json::json;
 
-use crate::plain_ansible::inventory;
+use crate::plain_ansible::{LIST_LEFTOVERS, inventory};
 
 const CURRENT_VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// Prints the files that a removal must delete.
-const LIST_LEFTOVERS: &str = "find /etc/systemd /run/docker /sys/fs/bpf /usr/bin /usr/lib/cni \
-    -name 'overlay*' -o -name 'ovl*'; ls -d /run/overlay /usr/share/doc/overlay; true";
 
 #[test]
 #[ignore = "runs the playbook three times: run with --long"]
@@ -59,8 +55,7 @@ fn rpm_upgrade_is_lossless_and_removal_keeps_the_node() -> Result<()> {
 
     let host = site.host(2)?;
     host.shell("dnf remove --assumeyes overlay")?;
-    let left =
-        host.shell(LIST_LEFTOVERS)? + host.shell("ip -brief link | grep ovl; true")?.as_str();
+    let left = host.shell(LIST_LEFTOVERS)?;
     ensure!(left.is_empty(), "a removal leaves {left}");
 
     host.shell(&format!("dnf install --assumeyes {current}"))?;

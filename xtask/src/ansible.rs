@@ -1,5 +1,5 @@
-//! Fetches the newest ansible-core for the long tests of the Ansible role. The oldest supported
-//! release is Debian 12's.
+//! Fetches the newest ansible-core for the tests of the Ansible role. The oldest supported release
+//! is Debian 12's.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -22,7 +22,8 @@ pub fn run(workspace: &Workspace) -> Result<()> {
         kubernetes::fetch(workspace, true)?;
     } else {
         ui::warn(format_args!(
-            "the Kubernetes tests and the web UI's lint test will be skipped. To include them, {}",
+            "the Kubernetes tests, most Ansible tests and the web UI's lint test will be skipped. \
+             To include them, {}",
             conda::INSTALL_HINT
         ));
     }

@@ -44,7 +44,7 @@ const PACKAGES_MOUNT: &str = "/mnt";
 const SOURCE_MOUNT: &str = "/srv/ansible";
 /// Where the machines see the Python installation with the newest ansible-core.
 const NEWEST_MOUNT: &str = "/srv/python";
-/// The environment variable with the path of that installation. Only long tests have it.
+/// The environment variable with the path of that installation. Not every test has it.
 const NEWEST_VARIABLE: &str = "OVERLAY_NEWEST_ANSIBLE";
 
 const PLAY_TIMEOUT: Duration = Duration::from_secs(900);
@@ -88,7 +88,7 @@ pub fn source_dir() -> PathBuf {
 
 fn path_from_env(variable: &str) -> Result<PathBuf> {
     let path = std::env::var_os(variable).map(PathBuf::from);
-    path.with_context(|| format!("{variable} is not set: run `cargo xtask test ansible --long`"))
+    path.with_context(|| format!("{variable} is not set: run `cargo xtask test ansible`"))
 }
 
 /// Returns the path at which the machines see the package that `variable` names.

@@ -7,7 +7,7 @@ mod lint;
 mod membership;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::ansible::{Inventory, Site};
+use overlay_tests::ansible::{Inventory, Site, mounted_package};
 use serde_json::{Value, json};
 
 /// Returns an inventory with the unencrypted network `green`.
@@ -31,9 +31,27 @@ fn node_fields(site: &Site, via_node: u32, field: &str) -> Result<Value> {
     Ok(fields)
 }
 
+/// Prints the files of the package that a removal must delete.
+pub(crate) const LIST_LEFTOVERS: &str = "find /etc/systemd /run/docker /sys/fs/bpf /usr/bin /usr/lib/cni \
+    -name 'overlay*' -o -name 'ovl*'; ls -d /run/overlay /usr/share/doc/overlay; \
+    ip -brief link | grep ovl; true";
+
 #[test]
-fn playbook_connects_containers_on_two_empty_hosts() -> Result<()> {
-    let mut site = Site::boot_two_hosts()?;
+fn oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host() -> Result<()> {
+    let site = Site::boot_two_hosts()?;
+    let mut first = inventory(&[1], &[]);
+    first.variables["overlay_verify"] = json!(false);
+    site.play(&first, "")?.expect_success()?;
+
+    let mut site = site.with_newest_ansible();
+    site.host(2)?.shell(include_str!("rpm_host.sh"))?;
+    site.host(2)?.shell(
+        "mkdir -p /etc/systemd/system-preset && cd /etc/systemd/system-preset &&
+         printf 'disable %s\\n' overlay-agent.service overlay-docker.socket > 10-site.preset",
+    )?;
+    let rpm = mounted_package("OVERLAY_RPM")?;
+    let variables = json!({"ansible_host": "192.0.2.2", "overlay_package": rpm});
+    site.host_variables.insert(2, variables);
     site.play(&inventory(&[1], &[2]), "")?.expect_success()?;
     let roles = node_fields(&site, 1, "role")?;
     let expected = json!({"node-1": "manager", "node-2": "worker"});
@@ -41,5 +59,19 @@ fn playbook_connects_containers_on_two_empty_hosts() -> Result<()> {
     for container in ["a", "b"] {
         site.cluster.attach(container, "green", &[])?;
     }
-    site.cluster.wait_for_ping("a", "b", "green")
+    site.cluster.wait_for_ping("a", "b", "green")?;
+
+    // The role enables the agent, and the package's preset enables the routes.
+    let host = site.host(2)?;
+    let units = host
+        .shell("systemctl is-enabled overlay-agent overlay-routes overlay-docker.socket; true")?;
+    ensure!(units == "enabled\nenabled\ndisabled\n", "{units}");
+    // The administrator may delete a configuration file.
+    host.shell(
+        "rm /etc/cni/net.d/99-ovl.conflist && rpm --verify --nodeps --nofiledigest overlay &&
+         ls /usr/share/zsh/site-functions/_overlay && rpm --erase overlay",
+    )?;
+    let left = host.shell(LIST_LEFTOVERS)?;
+    ensure!(left.is_empty(), "a removal leaves {left}");
+    Ok(())
 }

@@ -3,6 +3,7 @@ set -e
 rm /usr/bin/deb-systemd-helper /usr/bin/deb-systemd-invoke
 mv /etc/nftables.conf /tmp
 install -D /tmp/nftables.conf /etc/sysconfig/nftables.conf
+echo 'disable *' > /usr/lib/systemd/system-preset/99-default-disable.preset
 
 # The RPM database does not list Debian's files, so an empty package provides the dependencies.
 cd /tmp

@@ -198,17 +198,15 @@ fn strip_for_image(
     binaries::copy_stripped(workspace, target, programs, &names).map(|it| (target, it))
 }
 
-/// Builds only one package, for tests, from the existing binaries in `programs`.
+/// Collects the files of a package, for tests, with the existing binaries in `programs`.
 ///
 /// `previous_configuration` is set for the previous release, whose CLI is a separate binary.
-pub fn build_test_package(
+pub fn collect_test_files(
     workspace: &Workspace,
-    format: Format,
     release: &Release,
     programs: &Path,
     previous_configuration: Option<Vec<u8>>,
-    out: &Path,
-) -> Result<PathBuf> {
+) -> Result<InstallTree> {
     tools::ensure(workspace, TOOLS)?;
     let native = Target::native()?;
     let mut names = binaries::ALL.to_vec();
@@ -219,9 +217,20 @@ pub fn build_test_package(
         native_programs: &programs,
         configuration: previous_configuration,
     };
-    let files = tree::collect(workspace, native, release, sources)?;
+    tree::collect(workspace, native, release, sources)
+}
+
+/// Builds one package from the result of the latest call to [`collect_test_files`].
+pub fn build_test_package(
+    workspace: &Workspace,
+    format: Format,
+    release: &Release,
+    files: &InstallTree,
+    out: &Path,
+) -> Result<PathBuf> {
+    let native = Target::native()?;
     if format == Format::Rpm {
-        return rpm::build(workspace, &files, native, release, Compression::Fast, out);
+        return rpm::build(workspace, files, native, release, Compression::Fast, out);
     }
     let stage = workspace.cache_dir().join("dist-for-tests");
     create_dir_atomically(&stage, |stage| files.write(stage))?;

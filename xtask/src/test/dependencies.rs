@@ -36,7 +36,8 @@ const NONE: Dependency = Dependency {
 };
 
 /// The only default test that runs the Ansible playbook.
-const PLAYBOOK_TEST: &str = "plain_ansible::playbook_connects_containers_on_two_empty_hosts";
+const PLAYBOOK_TEST: &str =
+    "plain_ansible::oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host";
 
 const DEPENDENCIES: &[Dependency] = &[
     // Without root, the tests report a skip if a tool is missing.
@@ -158,12 +159,7 @@ const DEPENDENCIES: &[Dependency] = &[
     Dependency {
         tests: &["plain_package", PLAYBOOK_TEST],
         long_tests: &["*ansible"],
-        prepare: |it| {
-            Ok(vec![(
-                "OVERLAY_PACKAGE",
-                packages::pack_current(it, Format::Deb)?,
-            )])
-        },
+        prepare: packages::pack_current,
         ..NONE
     },
     Dependency {
@@ -181,21 +177,18 @@ const DEPENDENCIES: &[Dependency] = &[
         tests: &["plain_ansible_rpm"],
         requires: Some(SkipReason::PreviousRelease),
         prepare: |it| {
-            Ok(vec![
-                ("OVERLAY_RPM", packages::pack_current(it, Format::Rpm)?),
-                (
-                    "OVERLAY_PREVIOUS_RPM",
-                    packages::pack_previous(it, Format::Rpm)?,
-                ),
-            ])
+            Ok(vec![(
+                "OVERLAY_PREVIOUS_RPM",
+                packages::pack_previous(it, Format::Rpm)?,
+            )])
         },
         ..NONE
     },
     Dependency {
+        tests: &[PLAYBOOK_TEST],
         long_tests: &["plain_ansible", "plain_ansible_rpm"],
         requires: Some(SkipReason::Micromamba),
         prepare: |it| Ok(vec![("OVERLAY_NEWEST_ANSIBLE", ansible::fetch_newest(it)?)]),
-        ..NONE
     },
     Dependency {
         tests: &["plain_image"],

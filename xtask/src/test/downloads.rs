@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::packages::{ansible_rootfs, debian_rootfs};
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{conda, deno, docker, etcd, kubernetes, promtool, rootfs, tools, vm};
+use crate::{ansible, conda, deno, docker, etcd, kubernetes, promtool, rootfs, tools, vm};
 
 /// Downloads Debian's kernels, the Docker daemons and the other programs that tests run.
 pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
@@ -30,6 +30,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     etcd::fetch(workspace)?;
     newer_nft(workspace)?;
     if conda::is_available() {
+        ansible::fetch_newest(workspace)?;
         deno::fetch(workspace)?;
         kubernetes::fetch(workspace, false)?;
     }

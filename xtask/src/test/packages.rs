@@ -29,24 +29,20 @@ const TOOLS: &[tools::Tool] = &[tools::Tool {
     purpose: "installs a Debian system for the package tests",
 }];
 
-/// Builds a package of the current release. Build the Debian package first, because that deletes
-/// the packages of earlier runs.
-pub fn pack_current(workspace: &Workspace, format: Format) -> Result<PathBuf> {
+/// Deletes the packages of earlier runs, and builds the Debian package and the RPM of the current
+/// release. Returns each path with the environment variable that passes it to tests.
+pub fn pack_current(workspace: &Workspace) -> Result<Vec<(&'static str, PathBuf)>> {
     let _timed = ui::timed("packaging this release");
     let out = &workspace.cache_dir().join(PACKAGE_DIR);
-    if format == Format::Deb {
-        create_dir_atomically(out, |_| Ok(()))?;
-    }
+    create_dir_atomically(out, |_| Ok(()))?;
     let overlay = &workspace.overlay_binary(false);
     let release = Release::from_git(workspace)?;
-    dist::build_test_package(
-        workspace,
-        format,
-        &release,
-        directory_of(overlay)?,
-        None,
-        out,
-    )
+    let files = dist::collect_test_files(workspace, &release, directory_of(overlay)?, None)?;
+    let build = |format| dist::build_test_package(workspace, format, &release, &files, out);
+    Ok(vec![
+        ("OVERLAY_PACKAGE", build(Format::Deb)?),
+        ("OVERLAY_RPM", build(Format::Rpm)?),
+    ])
 }
 
 /// Builds a package of the previous release. Call [`pack_current`] first.
@@ -60,14 +56,8 @@ pub fn pack_previous(workspace: &Workspace, format: Format) -> Result<PathBuf> {
     };
     let configuration = previous_release::read_file(workspace, "docs/overlay-agent.toml")?;
     let programs = directory_of(overlay)?;
-    dist::build_test_package(
-        workspace,
-        format,
-        &release,
-        programs,
-        Some(configuration),
-        out,
-    )
+    let files = dist::collect_test_files(workspace, &release, programs, Some(configuration))?;
+    dist::build_test_package(workspace, format, &release, &files, out)
 }
 
 fn directory_of(binary: &Path) -> Result<&Path> {
