@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{command, tools, ui};
+use crate::{command, toolchain, tools, ui};
 
 /// A CPU architecture for which packages can be built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -106,18 +106,19 @@ impl Target {
         };
         tools::ensure(workspace, tools)?;
         let has_std = self.install_rust_std()?;
+        let mut other_rustc = None;
         if !has_std {
             let triple = self.triple();
-            if !rust_source_dir()?.join("library/std").is_dir() {
-                bail!(
-                    "neither the Rust standard library for {triple} nor its source is installed: \
-                     run `rustup target add {triple}`, or install your distribution's package \
-                     with the source of the standard library"
-                );
-            }
             ui::note(format_args!(
                 "rustup cannot install {triple}, so its standard library is built from source"
             ));
+            if !rust_source_dir()?.join("library/std").is_dir() {
+                // The compiler of the BPF programs always has the source.
+                let rust = toolchain::ensure(workspace).with_context(|| {
+                    format!("cannot build the standard library, which `rustup target add {triple}` installs")
+                })?;
+                other_rustc = Some(rust.rustc);
+            }
         }
         for cargo in commands {
             cargo.env(
@@ -127,6 +128,9 @@ impl Target {
             if !has_std {
                 // The variable allows the `-Z` flag on a stable compiler.
                 cargo.arg("-Zbuild-std").env("RUSTC_BOOTSTRAP", "1");
+            }
+            if let Some(rustc) = &other_rustc {
+                cargo.env("RUSTC", rustc);
             }
         }
         Ok(())
