@@ -3,6 +3,7 @@
 use std::{fs, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_node::kubernetes::members::STANDBY_LABEL;
 use overlay_tests::{
     kubernetes::helm::{chart_path, offline_helm, offline_kubectl},
     lab::{command, overlay_binary},
@@ -131,10 +132,17 @@ fn manifest_is_the_default_chart_with_a_namespace() -> Result<()> {
 }
 
 #[test]
-fn test_pod_uses_the_pod_network() -> Result<()> {
+fn test_pod_uses_the_pod_network_and_avoids_standby_nodes() -> Result<()> {
     let objects = Objects::render(&json!({}), &[])?;
     let pod = objects.find("Pod", "ovl-connectivity-test")?;
     ensure!(pod["spec"]["hostNetwork"].is_null(), "{pod}");
+    let required =
+        &pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    let rule = json!({"key": STANDBY_LABEL, "operator": "DoesNotExist"});
+    ensure!(
+        required["nodeSelectorTerms"] == json!([{"matchExpressions": [rule]}]),
+        "{pod}"
+    );
     Ok(())
 }
 

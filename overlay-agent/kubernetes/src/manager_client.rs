@@ -17,7 +17,7 @@ use kube::{
 };
 use overlay_api::status::Severity;
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_node::kubernetes::members::ROLE_LABEL;
+use overlay_node::kubernetes::members::{ROLE_LABEL, STANDBY_LABEL};
 use overlay_primitives::diagnostic::ProblemCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -88,6 +88,12 @@ pub struct ManagerClient {
 impl ManagerClient {
     pub async fn set_role_label(&self, node: &str, role: Role) -> Result<()> {
         let metadata = json!({"labels": {ROLE_LABEL: role.to_string()}});
+        self.patch_metadata(node, metadata).await
+    }
+
+    pub async fn set_standby_label(&self, node: &str, is_standby: bool) -> Result<()> {
+        let value = is_standby.then_some("true");
+        let metadata = json!({"labels": {STANDBY_LABEL: value}});
         self.patch_metadata(node, metadata).await
     }
 

@@ -279,7 +279,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Sets the Node labels that `plan` lists, and deletes the helper pods on
+    /// Sets the Nodes' role and standby labels, and deletes the helper pods on
     /// workers to revoke their copy of the managers' token.
     async fn update_nodes(
         &self,
@@ -319,6 +319,10 @@ impl Controller {
         });
         for pod in misplaced.unwrap_or_default() {
             writer.revoke_pod(&pod).await?;
+        }
+        let changes = members::standby_changes(members, nodes);
+        for (node, is_standby) in changes.into_iter().take(MAX_PATCHES) {
+            writer.set_standby_label(node, is_standby).await?;
         }
         result
     }

@@ -12,7 +12,7 @@ use kube::ResourceExt as _;
 use overlay_cluster::identity::Role;
 use overlay_dataplane::cluster_ips::{NodePort, PortProtocol};
 use overlay_node::kubernetes::{
-    members::{KubernetesNode, NetworkCondition, ROLE_LABEL},
+    members::{KubernetesNode, NetworkCondition, ROLE_LABEL, STANDBY_LABEL},
     services::{AddressKind, EndpointSliceInfo, ServiceInfo, SliceBackend},
 };
 use overlay_primitives::address::port::Protocol;
@@ -103,6 +103,7 @@ pub fn parse_node(node: &Node) -> KubernetesNode {
             .labels()
             .get(MOVED_LABEL)
             .is_some_and(|it| it != "false"),
+        is_standby: node.labels().contains_key(STANDBY_LABEL),
         network: condition(node, NETWORK_UNAVAILABLE)
             .map(|it| NetworkCondition {
                 is_unavailable: it.status == "True",

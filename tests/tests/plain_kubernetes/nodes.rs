@@ -1,6 +1,7 @@
 //! Tests that the overlay's membership tracks Kubernetes Nodes as they are added, lost and deleted.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_node::kubernetes::members::STANDBY_LABEL;
 use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 
 use super::{
@@ -33,6 +34,15 @@ pub fn wait_for_members(cluster: &Kubernetes, node: u32, expected: &str) -> Resu
 pub fn wait_for_voters(cluster: &Kubernetes, node: u32, expected: u32) -> Result<()> {
     let voters = || Ok(cluster.overlay(node, "status")?["managers"]["voters"].to_string());
     wait_for_output("voters", &expected.to_string(), voters)
+}
+
+/// Waits until exactly the Nodes in `expected`, separated by `, `, have the standby label.
+fn wait_for_standby_nodes(cluster: &Kubernetes, expected: &str) -> Result<()> {
+    wait_for_output("standby Nodes", expected, || {
+        let all = cluster.api_get(&format!("/api/v1/nodes?labelSelector={STANDBY_LABEL}"))?;
+        let all = all["items"].as_array().into_iter().flatten();
+        Ok(Vec::from_iter(all.filter_map(|it| it["metadata"]["name"].as_str())).join("\n"))
+    })
 }
 
 pub fn label_as_control_plane(cluster: &Kubernetes, node: u32) -> Result<()> {
@@ -87,9 +97,11 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         wait_for_voters(cluster, 3, 3)?;
         cluster.destroy(2)?;
         wait_for_members(cluster, 3, "2m? 3m 4m")?;
+        wait_for_standby_nodes(cluster, "node-2")?;
         let known_to_manager = security::join_token(cluster, 3, "worker")?;
         cluster.kubectl("delete node node-2")?;
         wait_for_members(cluster, 3, "3m 4")?;
+        wait_for_standby_nodes(cluster, "")?;
 
         // Simulate an autoscaler that adds a new Node with the same address.
         cluster.power_on(2, None)?;

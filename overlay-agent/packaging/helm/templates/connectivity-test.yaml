@@ -16,7 +16,12 @@ spec:
   automountServiceAccountToken: false
   {{- include "overlay.podSpec" . | nindent 2 }}
   tolerations: {{- toYaml (.Values.tolerations | default list) | nindent 4 }}
+  # ovl-manager runs on every Node that may be a manager. The leader labels those without a running manager.
   affinity:
+    nodeAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        nodeSelectorTerms:
+          - matchExpressions: [{ key: overlay/standby, operator: DoesNotExist }]
     podAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:
         - topologyKey: kubernetes.io/hostname

@@ -26,7 +26,7 @@ metadata: { name: ovl-manager }
 rules:
   # Needed to verify the identity token of an agent whose Node has no address.
   - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
-  # Needed to set the label overlay-role and the annotation overlay/member-id.
+  # Needed to set the labels overlay-role and overlay/standby, and the annotation overlay/member-id.
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
   # Needed to set the Node condition NetworkUnavailable.
   - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }

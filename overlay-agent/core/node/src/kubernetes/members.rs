@@ -20,6 +20,9 @@ pub const NODE_NAME_LABEL: &str = "kubernetes.node";
 /// outside the control plane. The NodeRestriction admission plugin stops kubelets from changing
 /// labels with this prefix.
 pub const ROLE_LABEL: &str = "node-restriction.kubernetes.io/overlay-role";
+/// The Node label that keeps the pod of `helm test` off the Nodes that run the managers' pods but no
+/// manager. It grants nothing, so it needs no protected prefix.
+pub const STANDBY_LABEL: &str = "overlay/standby";
 const MAX_MANAGERS: usize = 7;
 
 /// The fields of a Kubernetes Node that overlay membership depends on.
@@ -40,6 +43,8 @@ pub struct KubernetesNode {
     pub is_leaving: bool,
     /// Whether a migration has moved the Node's new pods from the former pod network to the overlay.
     pub is_moved: bool,
+    /// Whether the Node has [`STANDBY_LABEL`].
+    pub is_standby: bool,
     pub network: NetworkCondition,
 }
 
@@ -154,6 +159,25 @@ pub fn plan<'a>(
         evictions: orphans,
         labels: labels.collect(),
     }
+}
+
+/// Returns the Nodes that must gain (`true`) or lose (`false`) [`STANDBY_LABEL`].
+pub fn standby_changes<'a>(
+    members: &[MemberInfo],
+    nodes: &BTreeMap<&'a str, &KubernetesNode>,
+) -> Vec<(&'a str, bool)> {
+    let managers = members
+        .iter()
+        .filter(|it| it.is_manager && it.status != MemberStatus::Down);
+    let managers = Vec::from_iter(managers.map(|it| it.node.as_str()));
+    let mut changes = Vec::new();
+    for (&name, kube_node) in nodes {
+        let is_standby = kube_node.is_manager_eligible() && !managers.contains(&name);
+        if kube_node.is_standby != is_standby {
+            changes.push((name, is_standby));
+        }
+    }
+    changes
 }
 
 fn next_role_change<'a>(

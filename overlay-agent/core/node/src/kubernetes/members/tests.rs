@@ -110,6 +110,25 @@ fn settled(before: &[&str]) -> Vec<String> {
 }
 
 #[test]
+fn only_eligible_nodes_without_a_running_manager_are_on_standby() {
+    let mut fixture = MembershipFixture::new(&["cm", "c", "cj", "cmd", "a", "am", "", "cm", ""]);
+    for name in ["4", "7", "8"] {
+        fixture.nodes.get_mut(name).unwrap().is_standby = true;
+    }
+    let nodes = fixture.nodes.iter().map(|(name, it)| (name.as_str(), it));
+    assert_eq!(
+        standby_changes(&fixture.members, &nodes.collect()),
+        [
+            ("1", true),
+            ("2", true),
+            ("3", true),
+            ("7", false),
+            ("8", false)
+        ]
+    );
+}
+
+#[test]
 fn control_plane_nodes_become_managers_and_workers_are_added_to_reach_three() {
     for (before, after) in [
         (&["m", "c", ""][..], &["", "cm", ""][..]),
