@@ -6,7 +6,7 @@
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
-use futures_util::{TryFutureExt as _, future::try_join};
+use futures_util::{TryFutureExt as _, future::try_join3};
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use overlay_cluster::identity::Role;
@@ -26,6 +26,7 @@ use super::{
     founding::find_manager_node,
     manager_client::{ManagerClient, TOKEN_FILE},
     objects,
+    test_pod::adopt_test_pods,
 };
 
 /// Where kubelet mounts, and periodically replaces, the token of a pod.
@@ -48,7 +49,7 @@ pub fn run(pod: HelperPod) -> Result<()> {
         match pod {
             HelperPod::ManagerToken => {
                 let path = config.directories.run.join(TOKEN_FILE);
-                let work = try_join(copy_token(&path), report_crashes(&node));
+                let work = try_join3(copy_token(&path), report_crashes(&node), adopt_test_pods());
                 let result = until_signal(work.map_ok(drop)).await;
                 atomic_file::remove(&path)?;
                 result

@@ -14,6 +14,7 @@
 //! | [`founding`] | Creates the overlay cluster, unless one exists |
 //! | [`node_address`] | Chooses the addresses to advertise, even if the Node has none yet |
 //! | [`helper_pod`] | Delivers the managers' token to eligible Nodes, and picks the first manager |
+//! | [`test_pod`] | In a helper pod: lets Kubernetes delete the pod of `helm test` with the release |
 //! | [`manager_client`] | Writes with the managers' token, since the agents' token is read-only |
 //! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
 //! | [`leader_tasks`] | On the leader: publishes the join Secret and creates the pod network |
@@ -58,6 +59,7 @@ mod reconfigure;
 mod reflector;
 mod services;
 mod settings;
+mod test_pod;
 
 use std::{
     fmt::Display,

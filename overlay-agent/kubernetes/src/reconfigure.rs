@@ -20,7 +20,7 @@ use super::{
     raw_object::{RawObject, parse_pod},
 };
 
-const CONFIG_MAP: &str = "overlay";
+pub(super) const CONFIG_MAP: &str = "overlay";
 const CONFIG_KEY: &str = "overlay-agent.toml";
 /// Interval between checks. A new agent reports settings that do not fit only after 15 seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

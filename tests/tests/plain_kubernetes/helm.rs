@@ -95,7 +95,8 @@ pub fn check_values(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-/// Runs `helm test`, which must replace the pod that an earlier run has left.
+/// Runs `helm test`, which must replace the pod that an earlier run has left. The new pod remains
+/// for [`check_uninstall`].
 pub fn check_test(cluster: &Kubernetes) -> Result<()> {
     let leftover = serde_json::json!({
         "metadata": {"name": "ovl-connectivity-test"},
@@ -109,9 +110,12 @@ pub fn check_test(cluster: &Kubernetes) -> Result<()> {
         tested.is_ok() && log.contains("unencrypted network on") && log.contains(" passed after "),
         "{tested:?}: {log}"
     );
-    cluster
-        .kubectl("-n kube-system delete pod ovl-connectivity-test")
-        .map(drop)
+    wait_until(|| {
+        let pod = cluster.api_get("/api/v1/namespaces/kube-system/pods/ovl-connectivity-test")?;
+        let owners = &pod["metadata"]["ownerReferences"];
+        ensure!(owners[0]["name"] == "overlay", "the owners are {owners}");
+        Ok(())
+    })
 }
 
 /// Checks that an upgrade which only empties `formerSubnets` replaces the agents without loss.

@@ -1,6 +1,7 @@
 {{- if not .Values.plainManifest }}
 # `helm test` runs this pod. It asks a manager's agent for a connectivity test, through the agent's socket.
 # The pod uses the pod network, because only a starting pod proves that the container runtime finds the CNI plugin.
+# ovl-manager gives the pod an owner, so that Kubernetes deletes the pod with the release.
 apiVersion: v1
 kind: Pod
 metadata:

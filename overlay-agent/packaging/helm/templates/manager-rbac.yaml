@@ -13,6 +13,9 @@ rules:
   # Needed to find the Node of a joining agent's pod, to detect a crashing agent, and to revoke this account's token on a
   # Node that has become a worker.
   - { apiGroups: [""], resources: [pods], verbs: [get, list, delete] }
+  # Needed to make the ConfigMap the owner of the pod of `helm test`.
+  - { apiGroups: [""], resources: [pods], resourceNames: [ovl-connectivity-test], verbs: [watch, patch] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
