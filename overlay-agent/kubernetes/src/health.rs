@@ -4,17 +4,20 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::Result;
-use overlay_api::{ApiError, Code, status::Problem};
+use overlay_api::{
+    ApiError, Code,
+    status::{Problem, Severity},
+};
 use overlay_daemon::agent::MembershipState;
 use overlay_node::kubernetes::{
     conditions::{AgentEvidence, ConditionPlanner},
-    health::{Health, HealthState, HealthTracker, Observation, Progress},
+    health::{Health, HealthState, HealthTracker, Observation, Progress, ignored_cni_config},
 };
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_program::plugin::{DEFAULT_CONF_DIR, POD_LIST};
 use tokio::time::sleep;
 
-use super::{Controller, POLL_INTERVAL, ProblemError};
+use super::{Controller, POLL_INTERVAL, ProblemError, problem};
 
 /// Interval between health checks once the agent has started.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,6 +29,8 @@ impl Controller {
             let health = tracker.update(&self.observe(), self.now()).cloned();
             if let Some(health) = &health {
                 self.agent.publish_health(health);
+                let problem = cni_config_problem(health);
+                self.agent.problems.set_problem("runtime", problem);
             }
             let pause = health.as_ref().map_or(POLL_INTERVAL, |_| CHECK_INTERVAL);
             self.health.send_replace(health);
@@ -41,6 +46,7 @@ impl Controller {
             data_path: network.map_or(Progress::Pending, |it| self.agent.data_path(it.vni)),
             setup: setup.clone(),
             has_cni_config: Path::new(DEFAULT_CONF_DIR).join(POD_LIST).exists(),
+            runtime_lacks_network: self.local_node().is_some_and(|it| it.runtime_lacks_network),
             uses_former_network: self.has_moved() != Some(true),
             unreachable_peers: self.agent.unreachable_peers(),
         }
@@ -86,6 +92,20 @@ impl Controller {
 /// Returns the health of an agent whose controller cannot start.
 pub(super) fn without_controller(problem: &Problem) -> Health {
     Health::faulty(HealthState::NotReady, &message_of(problem))
+}
+
+/// Returns the status problem for a container runtime that ignores the CNI configuration. The other
+/// faults in a [`Health`] originate from the status.
+fn cni_config_problem(health: &Health) -> Option<Problem> {
+    let cause = ignored_cni_config();
+    (*health == Health::faulty(HealthState::NotReady, &cause)).then(|| {
+        problem(
+            Severity::Error,
+            ProblemCode::KUBERNETES_CNI_INSTALL_FAILED,
+            cause.description(),
+            cause.remedy(),
+        )
+    })
 }
 
 fn message_of(problem: &Problem) -> Message {

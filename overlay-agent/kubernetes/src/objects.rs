@@ -25,6 +25,9 @@ pub const CONTROL_PLANE_LABELS: [&str; 2] = [
 ];
 /// The Node condition that prevents pods from being scheduled until the pod network is ready.
 pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
+/// The reason that containerd and CRI-O give while they have no CNI configuration. The kubelet copies
+/// it into the message of the Node condition `Ready`.
+const NETWORK_NOT_READY: &str = "NetworkPluginNotReady";
 /// The Node annotation that holds the member ID of the Node's agent. See [`KubernetesNode::agent`].
 pub const MEMBER_ID_ANNOTATION: &str = "overlay/member-id";
 /// The Node annotation that replaces the setting `public_addresses` with a comma-separated list.
@@ -46,6 +49,8 @@ pub struct LocalKubernetesNode {
     /// One sample address for each IP family that the Node's pods must have.
     pub families: Vec<IpAddr>,
     pub zone: Option<String>,
+    /// Whether the kubelet reports that the container runtime has no pod network.
+    pub runtime_lacks_network: bool,
     /// The value of [`PUBLIC_ADDRESSES_ANNOTATION`]. Port 0 stands for the control port.
     pub public_addresses: Result<Vec<HostPort>, PublicAddressError>,
 }
@@ -68,11 +73,14 @@ impl LocalKubernetesNode {
         if families.is_empty() {
             families.clone_from(&addresses);
         }
+        let ready = condition(node, "Ready").filter(|it| it.status == "False");
+        let cause = ready.and_then(|it| it.message.as_deref());
         Self {
             node: parse_node(node),
             addresses,
             families,
             zone: node.labels().get("topology.kubernetes.io/zone").cloned(),
+            runtime_lacks_network: cause.is_some_and(|it| it.contains(NETWORK_NOT_READY)),
             public_addresses: annotated_addresses(node),
         }
     }
@@ -347,6 +355,23 @@ mod tests {
 
     fn object<T: DeserializeOwned>(yaml: &str) -> T {
         serde_saphyr::from_str(yaml).unwrap()
+    }
+
+    #[test]
+    fn only_the_kubelets_network_error_shows_that_the_runtime_lacks_a_network() {
+        let missing = "container runtime network not ready: NetworkReady=false \
+                       reason:NetworkPluginNotReady message:cni plugin not initialized";
+        for (status, message, expected) in [
+            ("False", missing, true),
+            ("False", "container runtime is down", false),
+            ("Unknown", missing, false),
+        ] {
+            let node: Node = object(&format!(
+                "status: {{conditions: [{{type: Ready, status: '{status}', message: '{message}'}}]}}"
+            ));
+            let own = LocalKubernetesNode::from_node(&node);
+            assert_eq!(own.runtime_lacks_network, expected, "{status}: {message}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Installs, upgrades and uninstalls the overlay with Helm, in `kube-system` and with values that
 //! differ from the defaults.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, api, helm::CHART, wait_until},
     lab::command,
@@ -18,14 +18,23 @@ const WAIT: &str = "--wait --timeout=280s";
 
 #[test]
 #[ignore = "its own cluster: `cargo xtask test plain_kubernetes::helm --long`"]
-fn wrong_values_fail_the_test_and_can_be_corrected_before_pods_start() -> Result<()> {
+fn wrong_values_fail_the_installation_and_can_be_corrected_before_pods_start() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
         // The chart must also find a control plane that has only the deprecated label.
         wait_until(|| cluster.label("nodes/node-2", "node-role.kubernetes.io/master", Some("")))?;
-        cluster.helm(&format!(
-            "install {RELEASE} {CHART} {WAIT} \
+        let installed = cluster.helm(&format!(
+            "install {RELEASE} {CHART} --wait --timeout=45s \
              --set 'encrypted=false,cni.confDir=/etc/wrong,subnets={{10.50.0.0/16}}'"
-        ))?;
+        ));
+        let error = installed.err().context("the installation has succeeded")?;
+        ensure!(format!("{error:#}").contains("not ready"), "{error:#}");
+        for node in [2, 3] {
+            wait_until(|| {
+                let reported = problems(cluster, node)?;
+                ensure!(reported.contains("NetworkPluginNotReady"), "{reported}");
+                Ok(())
+            })?;
+        }
         cluster.apply(PODS_MANIFEST)?;
         let tested = cluster.helm(&format!("test {RELEASE} --timeout=30s"));
         let events = cluster.kubectl("-n kube-system describe pod ovl-connectivity-test")?;

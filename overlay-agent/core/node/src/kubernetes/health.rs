@@ -21,6 +21,9 @@ const FAULT_DELAY: Duration = Duration::from_secs(15);
 /// Like [`FAULT_DELAY`], for a Node that reaches no peer. The peers get time to report their own
 /// faults first.
 const ISOLATION_DELAY: Duration = Duration::from_secs(30);
+/// Time for the container runtime to load the CNI configuration, and for the kubelet to report that.
+/// By default, the kubelet needs up to 15 seconds.
+const RUNTIME_DELAY: Duration = Duration::from_secs(30);
 /// Time for which a new agent waits for a peer to reply to its probes before it reports that it is
 /// ready. The probes need less than this to find the paths blocked.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -125,6 +128,18 @@ impl Health {
     }
 }
 
+/// Returns the fault of a Node whose container runtime does not load the installed CNI configuration.
+pub fn ignored_cni_config() -> Message {
+    Message::from(
+        "the agent has installed its CNI configuration, but the kubelet still reports \
+         NetworkPluginNotReady",
+    )
+    .with_remedy(
+        "set the chart's values `cni.confDir` and `cni.binDir` to the CNI directories of the \
+         Node's container runtime",
+    )
+}
+
 /// Replaces control characters with spaces, and shortens `text` to `max_bytes` of JSON.
 pub(super) fn bounded_line(text: &str, max_bytes: usize) -> String {
     let mut bytes = 0;
@@ -165,6 +180,8 @@ pub struct Observation {
     pub setup: Progress,
     /// Whether the Node has the overlay's CNI configuration, possibly from an earlier agent.
     pub has_cni_config: bool,
+    /// Whether the kubelet reports that the container runtime has no pod network.
+    pub runtime_lacks_network: bool,
     /// Whether the Node's new pods still use the former pod network of a migration.
     pub uses_former_network: bool,
     /// The names of the peers that respond to gossip or over TCP, and report no fault of their own.
@@ -211,6 +228,11 @@ impl Observation {
                 Message::from("the agent has not finished setting up the pod network");
             let cause = self.first_of(&START_OBSTACLES).unwrap_or(&unexplained);
             return fault(stops_pods, cause, START_TIMEOUT);
+        }
+        // The kubelet's report does not depend on the agent's readiness, so this cannot deadlock. The
+        // Node is already not ready, so it needs no `NetworkUnavailable`.
+        if self.runtime_lacks_network && !self.uses_former_network {
+            return fault(false, &ignored_cni_config(), RUNTIME_DELAY);
         }
         Assessment {
             health: Health::ready(),

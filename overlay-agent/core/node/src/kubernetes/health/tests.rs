@@ -143,6 +143,25 @@ fn slow_start_is_reported_only_after_the_timeout() {
 }
 
 #[test]
+fn agent_is_not_ready_until_the_runtime_has_loaded_the_cni_config() {
+    let mut ignored = Observation {
+        runtime_lacks_network: true,
+        ..working()
+    };
+    let mut tracker = HealthTracker::default();
+    assert_eq!(tracker.update(&ignored, at(0)), None);
+    assert_eq!(tracker.update(&ignored, at(29)), None);
+    let health = tracker.update(&ignored, at(30)).unwrap();
+    assert!(health.state == NotReady && health.message.contains("`cni.confDir`"));
+    assert_eq!(tracker.update(&working(), at(31)), Some(&Health::ready()));
+    // A restart of the container runtime is a transient fault.
+    assert_eq!(tracker.update(&ignored, at(500)), Some(&Health::ready()));
+    // Until a migration has moved the Node, the agent installs no CNI configuration.
+    ignored.uses_former_network = true;
+    assert_eq!(state(&ignored), Ready);
+}
+
+#[test]
 fn new_agent_waits_for_the_first_reply_of_a_peer() {
     let both = ["a", "b"];
     let silent = cut_off_from(&both);
