@@ -53,7 +53,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         nodes::label_as_control_plane(cluster, 3)?;
         // The agent must provide the plugin that this Node lacks.
         cluster.host(2)?.shell("rm /opt/cni/bin/loopback")?;
-        cluster.install(&[DISABLE_ENCRYPTION])?;
+        install_and_reconfigure(cluster)?;
         check_pod_starts_without_manager(cluster)?;
         // Some node images enable strict reverse-path filtering.
         for node in [2, 3] {
@@ -63,7 +63,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         check_trace(cluster)?;
         host_cluster_ips::check_listing(cluster)?;
         host_cluster_ips::check_node_local_dns(cluster)?;
-        // Installing again changes nothing.
+        // Installing again only restores `maxUnavailable`.
         cluster.install(&[DISABLE_ENCRYPTION])?;
         wait_for_output("status", "", || {
             Ok(problems(cluster, 2)? + &problems(cluster, 3)?)
@@ -75,6 +75,38 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         policy_paths::check_random_and_suggested_policies(cluster)?;
         check_api_server_outage(cluster)
     })
+}
+
+/// Installs the overlay with another subnet and MTU, and changes both to their defaults before a pod
+/// has started.
+fn install_and_reconfigure(cluster: &Kubernetes) -> Result<()> {
+    let wait_for_subnet = |subnet: &str| {
+        wait_until(|| {
+            for node in [2, 3] {
+                let networks = cluster.overlay(node, "network ls")?;
+                let is_alone = networks.as_array().is_some_and(|it| it.len() == 1);
+                ensure!(
+                    is_alone && networks.to_string().contains(subnet),
+                    "{networks}"
+                );
+            }
+            Ok(())
+        })
+    };
+    cluster.install(&[
+        DISABLE_ENCRYPTION,
+        (" subnets = []", r#" subnets = ["10.50.0.0/16"]"#),
+        ("# mtu = 1400", "mtu = 1300"),
+    ])?;
+    wait_for_subnet("10.50.0.0/16")?;
+    // Replacing both agents together halves the time.
+    cluster.apply_manifest(&[
+        DISABLE_ENCRYPTION,
+        ("maxUnavailable: 1", "maxUnavailable: 2"),
+    ])?;
+    cluster.kubectl("-n overlay-system rollout restart daemonset/overlay")?;
+    cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
+    wait_for_subnet("10.244.0.0/16")
 }
 
 /// Traces from a pod on another Node to a Service, through the cluster's DNS server.
