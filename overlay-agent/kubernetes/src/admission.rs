@@ -14,7 +14,7 @@ use k8s_openapi::api::{
     authentication::v1::{TokenReview, TokenReviewSpec},
     core::v1::Pod,
 };
-use kube::{Api, api::PostParams};
+use kube::{Api, Client, api::PostParams};
 use overlay_cluster::{id::NodeId, names::NodeName};
 use overlay_control::join::{IdentityToken, JoinAdmissionError, JoinParams};
 use overlay_node::kubernetes::{
@@ -80,31 +80,35 @@ impl Admission {
         attempt.is_some_and(|at| at.elapsed() < ATTEMPT_LIFETIME)
     }
 
-    /// Returns the Node of the pod for which Kubernetes issued `token`. Returns `None` unless the
-    /// token is valid and the pod is an agent's pod in the overlay's namespace.
+    /// Calls [`agent_node`] with the managers' token.
     async fn node_of(&self, token: &IdentityToken) -> anyhow::Result<Option<String>> {
         let client = self.manager_token.client()?;
         let client = client.context("this manager does not have the managers' token")?;
-        let review = TokenReview {
-            spec: TokenReviewSpec {
-                audiences: Some(vec![IDENTITY_AUDIENCE.into()]),
-                token: Some(token.expose().into()),
-            },
-            ..TokenReview::default()
-        };
-        let reviews = Api::<TokenReview>::all(client.clone());
-        let review = api_request(reviews.create(&PostParams::default(), &review)).await?;
-        let Some((name, uid)) = review.and_then(authenticated_pod) else {
-            return Ok(None);
-        };
-        let pods = Api::<Pod>::default_namespaced(client);
-        let pod = api_request(pods.get(&name)).await?;
-        let pod = pod.filter(|it| it.metadata.uid.as_ref() == Some(&uid));
-        let spec = pod.and_then(|it| it.spec);
-        let spec =
-            spec.filter(|it| it.service_account_name.as_deref() == Some(AGENT_SERVICE_ACCOUNT));
-        Ok(spec.and_then(|it| it.node_name))
+        agent_node(client, token).await
     }
+}
+
+/// Returns the Node of the pod for which Kubernetes issued `token`. Returns `None` unless the
+/// token is valid and the pod is an agent's pod in the overlay's namespace.
+async fn agent_node(client: Client, token: &IdentityToken) -> anyhow::Result<Option<String>> {
+    let review = TokenReview {
+        spec: TokenReviewSpec {
+            audiences: Some(vec![IDENTITY_AUDIENCE.into()]),
+            token: Some(token.expose().into()),
+        },
+        ..TokenReview::default()
+    };
+    let reviews = Api::<TokenReview>::all(client.clone());
+    let review = api_request(reviews.create(&PostParams::default(), &review)).await?;
+    let Some((name, uid)) = review.and_then(authenticated_pod) else {
+        return Ok(None);
+    };
+    let pods = Api::<Pod>::default_namespaced(client);
+    let pod = api_request(pods.get(&name)).await?;
+    let pod = pod.filter(|it| it.metadata.uid.as_ref() == Some(&uid));
+    let spec = pod.and_then(|it| it.spec);
+    let spec = spec.filter(|it| it.service_account_name.as_deref() == Some(AGENT_SERVICE_ACCOUNT));
+    Ok(spec.and_then(|it| it.node_name))
 }
 
 /// Returns the name and the UID of the pod to which the reviewed token is bound.
@@ -166,5 +170,58 @@ impl JoinPolicy for Admission {
 impl fmt::Debug for Admission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Admission").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::{Router, http::Uri};
+    use serde_json::json;
+
+    use super::*;
+
+    /// Verifies a token that is bound to a pod with the UID `1`, while the API server has a pod of
+    /// that name with `account` and `uid`.
+    async fn proven_node(audience: &str, account: &str, uid: &str) -> Option<String> {
+        let extra = json!({
+            "authentication.kubernetes.io/pod-name": ["joiner"],
+            "authentication.kubernetes.io/pod-uid": ["1"],
+        });
+        let review = json!({
+            "metadata": {},
+            "spec": {},
+            "status": {"authenticated": true, "audiences": [audience], "user": {"extra": extra}},
+        });
+        let pod = json!({
+            "metadata": {"name": "joiner", "uid": uid},
+            "spec": {"containers": [], "nodeName": "node-3", "serviceAccountName": account},
+        });
+        let server = Router::<()>::new().fallback(move |uri: Uri| {
+            let object = if uri.path().ends_with("/tokenreviews") {
+                &review
+            } else {
+                assert_eq!(uri.path(), "/api/v1/namespaces/overlay-system/pods/joiner");
+                &pod
+            };
+            std::future::ready(object.to_string())
+        });
+        let client = Client::new(server, "overlay-system");
+        let token = IdentityToken::from("token".to_owned());
+        agent_node(client, &token).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_the_identity_token_of_an_agents_pod_proves_a_node() {
+        for (audience, account, uid, expected) in [
+            (IDENTITY_AUDIENCE, "overlay", "1", Some("node-3")),
+            (IDENTITY_AUDIENCE, "default", "1", None),
+            (IDENTITY_AUDIENCE, "ovl-manager", "1", None),
+            // The pod of another namespace can have the name of an agent's pod.
+            (IDENTITY_AUDIENCE, "overlay", "2", None),
+            ("api", "overlay", "1", None),
+        ] {
+            let node = proven_node(audience, account, uid).await;
+            assert_eq!(node.as_deref(), expected, "{audience} {account} {uid}");
+        }
     }
 }
