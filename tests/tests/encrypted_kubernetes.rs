@@ -75,11 +75,21 @@ fn traffic_of_every_service_type_is_encrypted() -> Result<()> {
     })
 }
 
-/// Both Nodes have the same private address. The API server reaches neither kubelet, so the test
-/// cannot use `kubectl exec`.
 #[test]
 #[ignore = "takes up to ten minutes: `cargo xtask test encrypted_kubernetes --long`"]
 fn hidden_node_joins_as_a_worker_and_its_pods_reach_a_cloud() -> Result<()> {
+    check_hidden_node(None)
+}
+
+#[test]
+#[ignore = "takes up to ten minutes: `cargo xtask test encrypted_kubernetes --long`"]
+fn hidden_node_joins_through_the_dns_name_of_a_manager() -> Result<()> {
+    check_hidden_node(Some("manager.test"))
+}
+
+/// The manager's Node is annotated with `name`, or else with its public address. Both Nodes have the
+/// same private address. The API server reaches neither kubelet, so the test cannot use `kubectl exec`.
+fn check_hidden_node(name: Option<&str>) -> Result<()> {
     let spec = Spec::new()
         .site(SiteSpec::new(Nat::OneToOne).subnet(1))
         .site(SiteSpec::new(Nat::Symmetric).subnet(1))
@@ -88,13 +98,30 @@ fn hidden_node_joins_as_a_worker_and_its_pods_reach_a_cloud() -> Result<()> {
         .node(NodeSpec::new().in_site(2, 10));
     Kubernetes::run_in(spec, KubernetesRelease::Newest, |cluster| {
         let public = cluster.lab.underlay.address_seen_by(3, 2, Family::V4)?;
+        if let Some(name) = name {
+            // The kubelet copies this file into the agent's pod.
+            for node in [2, 3] {
+                let hosts = format!("127.0.0.1 localhost\n{public} {name}\n");
+                cluster.host(node)?.write("/etc/hosts", &hosts)?;
+            }
+        }
+        let annotation = name.map_or_else(|| public.to_string(), str::to_owned);
         let label = format!("label node node-2 {ROLE_LABEL}=manager");
         wait_until(|| cluster.kubectl(&label))?;
         cluster.kubectl(&format!(
-            "annotate node node-2 overlay/public-addresses={public}"
+            "annotate node node-2 overlay/public-addresses={annotation}"
         ))?;
         cluster.install(&[])?;
         wait_for_members(cluster, 2, "2m 3")?;
+        let managers = cluster.kubectl(
+            "-n overlay-system get secret overlay -o go-template='{{.data.managers | base64decode}}'",
+        )?;
+        // Only the manager's private address precedes the annotation.
+        let others = managers.split_once(',').map(|(_, others)| others);
+        ensure!(
+            others == Some(format!("{annotation}:7790").as_str()),
+            "{managers}"
+        );
 
         let capture = cluster.lab.capture()?;
         cluster.apply(PODS_MANIFEST)?;
