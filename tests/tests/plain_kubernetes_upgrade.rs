@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, helm::CHART},
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, helm::CHART, wait_until},
     lab::eventually,
 };
 
@@ -19,11 +19,21 @@ const RELEASE: &str = "overlay -n overlay-system";
 const DENY_CLIENT: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
     metadata: {name: deny}, spec: {podSelector: {matchLabels: {app: client}}}}";
 
+/// The policy mode of the pod network during an upgrade.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// The mode of a cluster that release 0.4 created.
+    Audit,
+    Enforce,
+}
+
 #[test]
 #[ignore = "builds the previous release's image: `cargo xtask test kubernetes_upgrade --long`"]
 fn previous_manifest_upgrades_with_kubectl_apply() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
-        check_upgrade(cluster, || cluster.install(&[DISABLE_ENCRYPTION]))
+        check_upgrade(cluster, Mode::Audit, || {
+            cluster.install(&[DISABLE_ENCRYPTION])
+        })
     })
 }
 
@@ -37,7 +47,7 @@ fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
         })?;
         let chart = format!("{RELEASE} {CHART} --set encrypted=false");
         let helm = |arguments: String| cluster.helm(&format!("{arguments} --wait")).map(drop);
-        check_upgrade(cluster, || {
+        check_upgrade(cluster, Mode::Enforce, || {
             cluster.helm(&format!(
                 "template {chart} | kubectl apply --server-side --field-manager=helm --force-conflicts -f -"
             ))?;
@@ -58,7 +68,11 @@ fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
 }
 
 /// Installs the previous release with pods, and runs `upgrade` under traffic.
-fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> Result<()> {
+fn check_upgrade(
+    cluster: &Kubernetes,
+    mode: Mode,
+    upgrade: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     for node in [2, 3] {
         let import = "ctr -n k8s.io images import /opt/previous/image.tar";
         cluster.host(node)?.shell(import)?;
@@ -77,6 +91,10 @@ fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> 
     };
     check_connectivity()?;
     wait_for_ping_verdict(cluster, "denied")?;
+    if mode == Mode::Audit {
+        set_policy_mode(cluster, "audit")?;
+        wait_for_ping_verdict(cluster, "allowed")?;
+    }
     let identities = || {
         wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "client", 3))?;
         let pods = cluster.kubectl(
@@ -92,6 +110,10 @@ fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> 
     cluster.wait_for_rollout(AGENTS)?;
     let after = identities()?;
     ensure!(after == before, "{before:?} became {after:?}");
+    if mode == Mode::Audit {
+        wait_for_ping_verdict(cluster, "allowed")?;
+        set_policy_mode(cluster, "enforce")?;
+    }
     wait_for_ping_verdict(cluster, "denied")?;
     cluster.kubectl("delete networkpolicy deny")?;
     wait_for_ping_verdict(cluster, "allowed")?;
@@ -103,6 +125,21 @@ fn check_upgrade(cluster: &Kubernetes, upgrade: impl FnOnce() -> Result<()>) -> 
     // The new agents must remove the old release's endpoints, and create new ones.
     cluster.kubectl("delete pods -l app=web --grace-period=1")?;
     check_connectivity()
+}
+
+/// The commands are those of `docs/kubernetes-networking.md`.
+fn set_policy_mode(cluster: &Kubernetes, mode: &str) -> Result<()> {
+    let kubectl = |arguments: &str| cluster.kubectl(&format!("-n overlay-system {arguments}"));
+    wait_until(|| {
+        let leader = kubectl("get lease overlay -o jsonpath='{.spec.holderIdentity}'")?;
+        let agent = kubectl(&format!(
+            "get pods -l app.kubernetes.io/name=overlay --field-selector spec.nodeName={leader} -o name"
+        ))?;
+        kubectl(&format!(
+            "exec {agent} -- overlay policy mode {mode} --network pods"
+        ))
+        .map(drop)
+    })
 }
 
 /// Waits until a ping between two clients is `allowed` or `denied`.
