@@ -479,12 +479,30 @@ fn filter_allowed_steps(
         tracing::warn!(%step, why = %reason, "reconcile step was blocked by a safety check");
         allowed.extend(closed_peer_fallback(current, &step));
         allowed.extend(policies.fallback(&current.maps, &step));
+        let reason = match rejected_prerequisite(&step, &report.failed) {
+            Some(cause) => Message::from_display(&format_args!("{reason}: {cause}")),
+            None => reason.into(),
+        };
         report.failed.push(StepFailure {
             step,
-            cause: FailureCause::Blocked(reason.into()),
+            cause: FailureCause::Blocked(reason),
         });
     }
     allowed
+}
+
+/// Returns the kernel's error for the nftables table that a blocked endpoint needs. A failed attach
+/// is rolled back together with that table, so the endpoint's error must include the cause.
+fn rejected_prerequisite<'a>(blocked: &Step, failed: &'a [StepFailure]) -> Option<&'a Message> {
+    let Step::EndpointLink(change) = blocked else {
+        return None;
+    };
+    let is_shaped = change.value()?.has_upper_device;
+    failed.iter().find_map(|it| match (&it.step, &it.cause) {
+        (Step::Firewall(_), FailureCause::Rejected(cause)) if is_shaped => Some(cause),
+        (Step::GatewayTable(_), FailureCause::Rejected(cause)) if !is_shaped => Some(cause),
+        _ => None,
+    })
 }
 
 #[cfg(test)]

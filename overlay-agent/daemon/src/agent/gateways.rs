@@ -49,6 +49,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between two checks of a changing cluster view.
 pub(super) const VIEW_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which the status reports a gateway that the kernel has rejected. The failed attach is
+/// rolled back, so no retry would show that the cause is fixed.
+const REJECTION_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The last uses of each network's gateway.
 #[derive(Default)]
@@ -74,6 +77,8 @@ pub struct Gateways {
     current: Arc<CurrentNode>,
     /// The lock also serializes the creation and removal of gateways.
     gateways: tokio::sync::Mutex<GatewayLastUsed>,
+    /// The time and the error of each network's last attempt, if the kernel rejected the gateway.
+    rejections: parking_lot::Mutex<BTreeMap<Vni, (Instant, Message)>>,
 }
 
 impl Gateways {
@@ -81,6 +86,7 @@ impl Gateways {
         Self {
             current,
             gateways: tokio::sync::Mutex::default(),
+            rejections: parking_lot::Mutex::default(),
         }
     }
 
@@ -128,10 +134,27 @@ impl Gateways {
             attached => attached,
         };
         let requested_at = last_used.record_request(network.vni);
+        if let Err(error @ AttachError::Kernel { .. }) = &attached {
+            let rejection = (requested_at, Message::from_display(error));
+            self.rejections.lock().insert(network.vni, rejection);
+        } else {
+            self.rejections.lock().remove(&network.vni);
+        }
         Ok(Some((
             attached.map_err(|error| attach_error(&error))?,
             requested_at,
         )))
+    }
+
+    /// Returns the error for a gateway that the kernel has recently rejected and that is still
+    /// missing.
+    fn recent_rejection(&self, runtime: &NodeRuntime) -> Option<Message> {
+        let view = runtime.view();
+        let mut rejections = self.rejections.lock();
+        rejections.retain(|vni, (at, _)| {
+            at.elapsed() < REJECTION_LIFETIME && view.networks.contains_key(vni)
+        });
+        rejections.values().next().map(|(_, error)| error.clone())
     }
 
     /// Creates an ingress-only gateway in network `vni`, unless this host has a gateway there.
@@ -266,6 +289,7 @@ impl Gateways {
                     RETRY_INTERVAL
                 };
                 let problem = result.err().map(|error| Message::from_display(&error));
+                let problem = problem.or_else(|| this.recent_rejection(&node));
                 node.set_problem(ProblemCode::GATEWAY_FAILED, problem);
                 let ingress_changed = async {
                     while views.changed().await.is_err()

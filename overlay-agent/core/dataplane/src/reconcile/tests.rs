@@ -6,8 +6,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     compile::compile,
-    desired::{Direction, Keying},
+    desired::{Direction, Keying, NetnsRef},
+    endpoint_name::gateway_name,
     objects::{GRO_DEVICE, Program, SHARED_GRO_DEVICE, StateMode},
+    routing::Gateway,
     testing::{large::AcceptingKernel, *},
     underlay::SharedPort,
 };
@@ -439,6 +441,37 @@ fn changing_esp_in_udp_requires_a_new_key_slot() {
         assert_eq!(entry.tx.lanes, 0);
     }
     assert_eq!(kernel.violations, Vec::<String>::new());
+}
+
+#[test]
+fn blocked_gateway_reports_why_the_kernel_rejected_its_table() {
+    let mut desired = example();
+    let endpoint = &mut desired.local_endpoints[0];
+    endpoint.netns = NetnsRef::Host;
+    endpoint.interface = gateway_name(endpoint.vni);
+    desired.routing.gateways = vec![Gateway {
+        vni: endpoint.vni,
+        mac: endpoint.mac,
+        addresses: Vec::new(),
+        egress: false,
+        ports: Vec::new(),
+        kept_sockets: Default::default(),
+        granted: Default::default(),
+        ingress: Default::default(),
+    }];
+    let mut baseline = SimulatedKernel::default();
+    apply(&mut baseline, &desired);
+    let table = position(&baseline, |step| matches!(step, Step::GatewayTable(_)));
+
+    let mut kernel = SimulatedKernel::default();
+    kernel.failing.insert(table);
+    let failed = apply(&mut kernel, &desired).failed;
+    let reason = failed.iter().find_map(|it| match (&it.step, &it.cause) {
+        (Step::EndpointLink(_), FailureCause::Blocked(reason)) => Some(reason.to_string()),
+        _ => None,
+    });
+    let reason = reason.expect("the gateway is blocked");
+    assert!(reason.ends_with(": injected failure"), "{reason}");
 }
 
 #[test]
