@@ -19,6 +19,7 @@ use overlay_dataplane::endpoint_name::ENDPOINT_PREFIX;
 use super::{
     neighbours,
     netlink_filter::{self, HeaderField},
+    xfrm::XfrmError,
 };
 
 /// Size of `struct nlmsghdr` in bytes (include/uapi/linux/netlink.h).
@@ -73,6 +74,8 @@ impl fmt::Display for ChangeSource {
 
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
+    #[error(transparent)]
+    Xfrm(XfrmError),
     #[error("cannot open a {family} netlink socket: {error}")]
     Open {
         family: &'static str,
@@ -154,7 +157,10 @@ impl<const ROOM: usize> GroupListener<ROOM> {
         protocol: isize,
         groups: &[(u32, &'static str)],
     ) -> Result<Self, MonitorError> {
-        let open = |error| MonitorError::Open { family, error };
+        let open = |error| match protocol {
+            NETLINK_XFRM => MonitorError::Xfrm(XfrmError::Open(error)),
+            _ => MonitorError::Open { family, error },
+        };
         let mut socket = TokioSocket::new(protocol).map_err(open)?;
         socket.socket_mut().bind_auto().map_err(open)?;
         // Failure is harmless: with a smaller buffer, bursts are reported as overruns.

@@ -67,7 +67,7 @@ impl Ownership {
 pub enum XfrmError {
     #[error(
         "cannot open an XFRM netlink socket: {0} (this requires CAP_NET_ADMIN and a kernel with \
-         CONFIG_XFRM_USER)"
+         CONFIG_XFRM_USER, which is the module xfrm_user)"
     )]
     Open(#[source] io::Error),
     #[error("XFRM netlink socket error: {0}")]

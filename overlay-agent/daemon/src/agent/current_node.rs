@@ -49,6 +49,8 @@ pub struct CurrentNode {
     requests: tokio::sync::RwLock<()>,
     /// The latest policies of Kubernetes. A node receives them before it accepts any request.
     kubernetes_policies: Mutex<Option<KubernetesPolicies>>,
+    /// The data plane error that made the last `init` or `join` fail, until a node starts.
+    pub(super) data_plane_failure: Mutex<Option<Message>>,
 }
 
 impl CurrentNode {
@@ -57,6 +59,7 @@ impl CurrentNode {
             state: RwLock::new(HostState::NotMember),
             requests: tokio::sync::RwLock::default(),
             kubernetes_policies: Mutex::default(),
+            data_plane_failure: Mutex::default(),
         }
     }
 
@@ -65,6 +68,9 @@ impl CurrentNode {
     }
 
     pub(super) fn set_state(&self, state: HostState) {
+        if !matches!(state, HostState::NotMember) {
+            *self.data_plane_failure.lock() = None;
+        }
         // The lock stays held, so that a concurrent change of the policies finds the new node.
         let policies = self.kubernetes_policies.lock();
         if let (HostState::Running(runtime), Some(policies)) = (&state, policies.clone()) {

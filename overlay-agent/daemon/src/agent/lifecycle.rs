@@ -14,7 +14,8 @@ use overlay_cluster::replicated::view::ClusterView;
 use overlay_node::plan::{HostSettings, local_node_at};
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{
-    Handover, ManagerStart, NodeRuntime, NodeSetup, api_errors as errors, listeners::NodeSockets,
+    Handover, ManagerStart, NodeRuntime, NodeSetup, StartError, api_errors as errors,
+    listeners::NodeSockets,
 };
 use overlay_storage::{
     manager::ManagerFiles,
@@ -196,6 +197,9 @@ impl NodeLifecycle {
         };
         let started =
             NodeRuntime::start(setup, listeners, start, self.options.join_policy.clone()).await;
+        if let Err(error @ StartError::DataPath(_)) = &started {
+            *self.current.data_plane_failure.lock() = Some(Message::from_display(error));
+        }
         let runtime = started.map_err(|error| errors::from_start(&error))?;
         *self.handover.lock() = None;
         self.current.set_state(HostState::Running(runtime.clone()));

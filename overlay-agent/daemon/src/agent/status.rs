@@ -112,6 +112,9 @@ impl StatusReporter {
         };
         let runtime = match self.current.state() {
             HostState::NotMember | HostState::Stopped => {
+                if let Some(why) = self.current.data_plane_failure.lock().as_ref() {
+                    problems.push(Finding::error(ProblemCode::DATA_PLANE_FAILED, why).into());
+                }
                 status.problems = problems;
                 return status;
             }
