@@ -8,12 +8,14 @@ use std::{io, path::Path};
 
 use overlay_dataplane::underlay::ForbiddenModule;
 use overlay_primitives::address::{family::Family, port::Protocol};
+use overlay_protocols::nftables::Component;
 
 use self::probe::Probe;
 use crate::{
     bpf,
     firewall::{self, probe::NftFeature},
     modules::inventory::Inventory,
+    nftables::module,
     probe_thread::{run_on_thread, unshare_network},
 };
 
@@ -96,14 +98,14 @@ pub const OPTIONS: [KernelOption; 21] = [
     },
     KernelOption {
         name: "CONFIG_NFT_CT",
-        modules: &[("nft_ct", "nft-expr-ct")],
+        modules: &[module(Component::Conntrack)],
         purpose: "encrypted networks and gateways",
         is_required: true,
         probe: Probe::Nft(NftFeature::Conntrack),
     },
     KernelOption {
         name: "CONFIG_NFT_OBJREF",
-        modules: &[("nft_objref", "nft-expr-objref")],
+        modules: &[module(Component::NamedCounter)],
         purpose: "encrypted networks",
         is_required: true,
         probe: Probe::Nft(NftFeature::NamedCounter),
@@ -111,7 +113,7 @@ pub const OPTIONS: [KernelOption; 21] = [
     KernelOption {
         name: "CONFIG_NFT_FIB_INET",
         modules: &[
-            ("nft_fib_inet", "nft-expr-1-fib"),
+            module(Component::Fib),
             ("nft_fib_ipv4", "nft-expr-2-fib"),
             ("nft_fib_ipv6", "nft-expr-10-fib"),
             ("nft_fib", "nft_fib"),
@@ -122,28 +124,28 @@ pub const OPTIONS: [KernelOption; 21] = [
     },
     KernelOption {
         name: "CONFIG_NFT_NAT",
-        modules: &[("nft_nat", "nft-expr-nat"), NAT_CHAINS],
+        modules: &[module(Component::Nat), module(Component::NatChain)],
         purpose: "published ports and DNS redirection",
         is_required: true,
         probe: Probe::Nft(NftFeature::Nat),
     },
     KernelOption {
         name: "CONFIG_NFT_MASQ",
-        modules: &[("nft_masq", "nft-expr-masq"), NAT_CHAINS],
+        modules: &[module(Component::Masquerade), module(Component::NatChain)],
         purpose: "egress and published ports",
         is_required: true,
         probe: Probe::Nft(NftFeature::Masquerade),
     },
     KernelOption {
         name: "CONFIG_NF_CONNTRACK_MARK",
-        modules: &[("nft_ct", "nft-expr-ct")],
+        modules: &[module(Component::Conntrack)],
         purpose: "gateways on a host with several uplinks or with owned subnets",
         is_required: false,
         probe: Probe::Nft(NftFeature::ConntrackMark),
     },
     KernelOption {
         name: "CONFIG_NFT_COMPAT with CONFIG_NETFILTER_XT_MARK",
-        modules: &[("nft_compat", "nft-expr-match"), ("xt_mark", "ipt_mark")],
+        modules: &[module(Component::Xtables), module(Component::MarkMatch)],
         purpose: "accept rules in the chains of iptables-nft",
         is_required: false,
         probe: Probe::Nft(NftFeature::MarkMatch),
@@ -191,8 +193,6 @@ pub const OPTIONS: [KernelOption; 21] = [
         probe: Probe::XfrmStatistics,
     },
 ];
-
-const NAT_CHAINS: (&str, &str) = ("nft_chain_nat", "nft-chain-1-nat");
 
 impl KernelOption {
     pub fn module_names(&self) -> Vec<&'static str> {

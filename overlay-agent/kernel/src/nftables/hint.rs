@@ -1,20 +1,27 @@
 //! Explains why the kernel may have rejected an nftables request.
 
-/// The expressions that need a module. The description of a rejected rule lists its expressions.
-const MODULES: [(&str, &str); 8] = [
-    ("ct", "nft_ct"),
-    ("notrack", "nft_ct"),
-    ("fib", "nft_fib_inet"),
-    ("nat", "nft_nat"),
-    ("masq", "nft_masq"),
-    ("objref", "nft_objref"),
-    ("flow_offload", "nft_flow_offload"),
-    ("match", "nft_compat or xt_mark"),
-];
+use overlay_protocols::nftables::Component;
 
-/// Returns the text that follows the error for `action`, which is empty if `errno` has no typical
-/// cause.
-pub(super) fn hint(action: &str, errno: i32) -> String {
+/// Returns the name of the module that provides `component`, and the alias by which the kernel
+/// requests that module.
+pub(crate) const fn module(component: Component) -> (&'static str, &'static str) {
+    match component {
+        Component::Conntrack => ("nft_ct", "nft-expr-ct"),
+        Component::Fib => ("nft_fib_inet", "nft-expr-1-fib"),
+        Component::Nat => ("nft_nat", "nft-expr-nat"),
+        Component::Masquerade => ("nft_masq", "nft-expr-masq"),
+        Component::NamedCounter => ("nft_objref", "nft-expr-objref"),
+        Component::FlowOffload => ("nft_flow_offload", "nft-expr-flow_offload"),
+        Component::Xtables => ("nft_compat", "nft-expr-match"),
+        Component::MarkMatch => ("xt_mark", "ipt_mark"),
+        Component::NatChain => ("nft_chain_nat", "nft-chain-1-nat"),
+        Component::Flowtable => ("nf_flow_table_inet", "nf-flowtable-1"),
+    }
+}
+
+/// Returns the text that follows the error for a request that needs `components`. It is empty if
+/// `errno` has no typical cause.
+pub(super) fn hint(components: &[Component], errno: i32) -> String {
     match errno {
         libc::EPERM => {
             " (this requires root, or CAP_NET_ADMIN in this network namespace; a table that is \
@@ -23,7 +30,8 @@ pub(super) fn hint(action: &str, errno: i32) -> String {
         }
         // The kernel does not say which expression it lacks.
         libc::ENOENT | libc::EOPNOTSUPP => {
-            let modules = match needed_modules(action).join(" or ").as_str() {
+            let names: Vec<_> = components.iter().map(|it| module(*it).0).collect();
+            let modules = match names.join(" or ").as_str() {
                 "" => "an nftables module".to_owned(),
                 names => format!("the module {names}"),
             };
@@ -33,29 +41,10 @@ pub(super) fn hint(action: &str, errno: i32) -> String {
     }
 }
 
-fn needed_modules(action: &str) -> Vec<&'static str> {
-    if action.starts_with("create chain ") {
-        // The other chain types are part of `nf_tables`.
-        return vec!["nft_chain_nat"];
-    }
-    if action.starts_with("create flowtable ") {
-        return vec!["nf_flow_table_inet"];
-    }
-    let rule = action.strip_prefix("add a rule (");
-    let Some((expressions, _)) = rule.and_then(|it| it.split_once(')')) else {
-        return Vec::new();
-    };
-    let used = MODULES.into_iter();
-    let used = used.filter(|(name, _)| expressions.split(' ').any(|it| it == *name));
-    let mut modules: Vec<_> = used.map(|(_, module)| module).collect();
-    modules.dedup();
-    modules
-}
-
 #[cfg(test)]
 mod tests {
     use overlay_protocols::nftables::{
-        Batch, Chain, Expression, Family, Position, Register, RuleBuilder, TableId,
+        BaseChain, Batch, Chain, Expression, Family, Hook, Position, Register, RuleBuilder, TableId,
     };
 
     use super::*;
@@ -72,7 +61,7 @@ mod tests {
         let rule = rule.then(Expression::Masquerade).build("nat");
         let chain = Chain {
             name: "nat".to_owned(),
-            base: None,
+            base: Some(BaseChain::new("nat", Hook::POSTROUTING, 0)),
         };
         let mut batch = Batch::default();
         batch.add_chain(&table, &chain);
@@ -83,7 +72,7 @@ mod tests {
             (2, "lack the module nft_fib_inet or nft_masq,"),
             (3, "lack an nftables module,"),
         ] {
-            let text = hint(batch.action(sequence), libc::ENOENT);
+            let text = hint(&batch.components(sequence), libc::ENOENT);
             assert!(text.contains(expected), "{text}");
         }
     }

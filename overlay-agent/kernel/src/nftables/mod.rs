@@ -14,10 +14,11 @@ mod tables;
 use std::{io, sync::Arc, time::Duration};
 
 use overlay_primitives::diagnostic::REMEDY;
-use overlay_protocols::nftables::Batch;
+use overlay_protocols::nftables::{Batch, Component};
 use tokio::{runtime::Handle, sync::Mutex, task::spawn_blocking, time::timeout};
 
 use self::hint::hint;
+pub(crate) use self::hint::module;
 pub use self::{
     socket::NftablesSocket,
     tables::{DesiredTable, TableSnapshot, replace_tables},
@@ -32,8 +33,13 @@ pub enum NftablesError {
     #[error("cannot use the nftables netlink socket: {0}")]
     Socket(#[from] io::Error),
     /// The kernel rejected a query, or one change and with it the whole batch.
-    #[error("nftables failed to {action}: {}{}", io::Error::from_raw_os_error(*.errno), hint(.action, *.errno))]
-    Rejected { action: String, errno: i32 },
+    #[error("nftables failed to {action}: {}{}", io::Error::from_raw_os_error(*.errno), hint(.components, *.errno))]
+    Rejected {
+        action: String,
+        /// The optional parts of nftables that the request needs.
+        components: Vec<Component>,
+        errno: i32,
+    },
     #[error("cannot read the nftables ruleset, because another program keeps changing it")]
     Interrupted,
     #[error(

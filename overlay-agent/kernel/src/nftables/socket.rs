@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, io, thread, time::Duration};
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use overlay_protocols::nftables::{
-    Batch, Decode, Element, Generation, Malformed, Query, Set, TableId,
+    Batch, Component, Decode, Element, Generation, Malformed, Query, Set, TableId,
 };
 use rustix::net::sockopt;
 
@@ -69,8 +69,10 @@ impl NftablesSocket {
         let first = first
             .filter(|it| it.kind == NLMSG_ERROR)
             .ok_or_else(malformed)?;
-        status(&first).map_err(|error| rejected(batch.action(first.sequence), error))?;
-        match first.sequence == batch.last_sequence() {
+        let sequence = first.sequence;
+        status(&first)
+            .map_err(|error| rejected(batch.action(sequence), batch.components(sequence), error))?;
+        match sequence == batch.last_sequence() {
             true => Ok(()),
             false => Err(malformed().into()),
         }
@@ -180,7 +182,9 @@ impl NftablesSocket {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
                 Ok(!response.is_interrupted && !has_objects)
             }
-            Err(error) if response.is_complete => Err(rejected("list the ruleset", error)),
+            Err(error) if response.is_complete => {
+                Err(rejected("list the ruleset", Vec::new(), error))
+            }
             Err(error) => Err(error.source.into()),
         }
     }
@@ -213,7 +217,7 @@ fn retry<T>(mut read: impl FnMut() -> Result<T, NftablesError>) -> Result<T, Nft
     read()
 }
 
-fn rejected(action: &str, error: NetlinkError) -> NftablesError {
+fn rejected(action: &str, components: Vec<Component>, error: NetlinkError) -> NftablesError {
     let Some(errno) = error.raw_os_error() else {
         return error.source.into();
     };
@@ -221,7 +225,11 @@ fn rejected(action: &str, error: NetlinkError) -> NftablesError {
         Some(reason) => format!("{action} ({reason})"),
         None => action.to_owned(),
     };
-    NftablesError::Rejected { action, errno }
+    NftablesError::Rejected {
+        action,
+        components,
+        errno,
+    }
 }
 
 fn malformed() -> io::Error {

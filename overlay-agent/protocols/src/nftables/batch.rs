@@ -1,9 +1,12 @@
 //! Encodes changes that the kernel applies in one transaction.
 
+use std::collections::BTreeSet;
+
 use overlay_primitives::text::visible::escape_line;
 
 use super::{
     attribute::{LIST_ENTRY, Writer},
+    component::Component,
     expression::{ANONYMOUS_SET, Expression, SetReference},
     message::{RequestHeader, flag, kind},
     object::{COUNTER_OBJECT, Chain, Family, Flowtable, Rule, TableId},
@@ -32,6 +35,8 @@ pub struct Batch {
     last_start: usize,
     /// A description of each message. The first message has the sequence number 1.
     actions: Vec<String>,
+    /// The optional components that the messages need, each with the message's sequence number.
+    components: BTreeSet<(u32, Component)>,
     generation: Option<Generation>,
 }
 
@@ -80,6 +85,9 @@ impl Batch {
                 writer.string(7, &base.kind);
             }
         });
+        if chain.base.as_ref().is_some_and(|base| base.kind == "nat") {
+            self.require(&[Component::NatChain]);
+        }
     }
 
     /// Adds a rule and its anonymous sets.
@@ -114,6 +122,9 @@ impl Batch {
                 writer.bytes(7, &user_data);
             }
         });
+        for expression in &rule.expressions {
+            self.require(Component::needed_by(expression));
+        }
     }
 
     pub fn delete_rule(&mut self, table: &TableId, chain: &str, handle: u64) {
@@ -223,6 +234,14 @@ impl Batch {
                 });
             });
         });
+        self.require(&[Component::Flowtable]);
+    }
+
+    /// Records that the last message needs `components`.
+    fn require(&mut self, components: &[Component]) {
+        let sequence = self.last_sequence();
+        self.components
+            .extend(components.iter().map(|it| (sequence, *it)));
     }
 
     fn push(
@@ -256,6 +275,12 @@ impl Batch {
         let index = (sequence as usize).checked_sub(1);
         let action = index.and_then(|index| self.actions.get(index));
         action.map_or("commit the transaction", String::as_str)
+    }
+
+    /// Returns the optional components that the message with this sequence number needs.
+    pub fn components(&self, sequence: u32) -> Vec<Component> {
+        let needed = self.components.iter().filter(|it| it.0 == sequence);
+        needed.map(|it| it.1).collect()
     }
 
     /// Returns the datagram for the kernel.

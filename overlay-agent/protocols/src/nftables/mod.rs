@@ -21,6 +21,7 @@
 mod attribute;
 mod batch;
 mod builder;
+mod component;
 mod contents;
 mod expression;
 mod message;
@@ -34,6 +35,7 @@ mod tests;
 pub use self::{
     batch::{Batch, Position},
     builder::{RuleBuilder, Side, TCP, UDP, octets},
+    component::Component,
     contents::TableContents,
     expression::{
         Comparison, CtKey, Expression, Extension, Header, MetaKey, Register, SetReference, Verdict,
