@@ -137,23 +137,26 @@ impl Module {
         }
     }
 
-    /// Returns the first of `rules` that forbids the module.
-    fn forbidding_rule<'a>(&self, rules: &'a [Rule]) -> Option<&'a Rule> {
-        rules.iter().find(|it| it.forbids(self.name, self.alias))
-    }
-
-    fn forbidden_by(&self, rule: &Rule) -> ForbiddenModule {
-        ForbiddenModule {
-            name: self.name.to_owned(),
-            rule: rule.text.clone(),
-            source: rule.source.clone(),
-            for_ipsec: self.is_for_ipsec(),
-        }
+    fn forbidden_by(&self, rules: &[Rule]) -> Option<ForbiddenModule> {
+        find_forbidding_rule(rules, self.name, self.alias)
     }
 
     fn is_in_kernel(&self) -> bool {
         is_loaded(self) || check_in_kernel(&[*self], &built_in_modules()) == [true]
     }
+}
+
+/// Describes the first of `rules` that forbids the module with this name and alias.
+fn find_forbidding_rule(rules: &[Rule], name: &str, alias: &str) -> Option<ForbiddenModule> {
+    let rule = rules.iter().find(|it| it.forbids(name, alias))?;
+    Some(ForbiddenModule {
+        name: name.to_owned(),
+        rule: rule.text.clone(),
+        source: rule.source.clone(),
+        for_ipsec: MODULES
+            .iter()
+            .any(|it| it.name == name && it.is_for_ipsec()),
+    })
 }
 
 /// Whether a kernel module is available on this host.
@@ -187,9 +190,7 @@ pub fn inspect(families: &BTreeSet<Family>) -> Vec<ModuleStatus> {
             false if installed.contains(module.name) => ModulePresence::Installed,
             false => ModulePresence::Missing,
         },
-        forbidden: module
-            .forbidding_rule(&rules)
-            .map(|rule| module.forbidden_by(rule)),
+        forbidden: module.forbidden_by(&rules),
     };
     let in_kernel = check_in_kernel(&modules, &built_in_modules());
     modules.iter().zip(in_kernel).map(status).collect()

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path};
 use overlay_dataplane::underlay::ForbiddenModule;
 use overlay_protocols::modprobe::Rule;
 
-use super::{built_in_modules, host_rules, read_module_list};
+use super::{built_in_modules, find_forbidding_rule, host_rules, read_module_list};
 use crate::sysctl;
 
 /// The running kernel's modules, and the host's rules for them.
@@ -37,15 +37,7 @@ impl Inventory {
     /// kernel and that a rule forbids.
     pub(crate) fn forbidden(&self, modules: &[(&str, &str)]) -> Option<ForbiddenModule> {
         let mut absent = modules.iter().filter(|(name, _)| !self.is_in_kernel(name));
-        absent.find_map(|(name, alias)| {
-            let rule = self.rules.iter().find(|it| it.forbids(name, alias))?;
-            Some(ForbiddenModule {
-                name: (*name).to_owned(),
-                rule: rule.text.clone(),
-                source: rule.source.clone(),
-                for_ipsec: false,
-            })
-        })
+        absent.find_map(|(name, alias)| find_forbidding_rule(&self.rules, name, alias))
     }
 
     /// Returns whether some of the modules are not in the kernel, and all of those are installed.

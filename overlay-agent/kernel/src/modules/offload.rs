@@ -91,7 +91,7 @@ fn load(families: &BTreeSet<Family>) -> Vec<Module> {
             [ModuleRole::Esp(*family), ModuleRole::Offload(*family)].map(Module::with_role);
         let is_forbidden = [esp, offload]
             .iter()
-            .any(|it| it.forbidding_rule(&rules).is_some());
+            .any(|it| it.forbidden_by(&rules).is_some());
         if is_forbidden || is_present(&offload) || !esp.is_in_kernel() {
             continue;
         }

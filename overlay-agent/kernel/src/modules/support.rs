@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use overlay_dataplane::{desired::DataPlane, underlay::ForbiddenModule};
 use overlay_primitives::address::family::Family;
-use overlay_protocols::{api::status::EspOffload, modprobe::Rule};
+use overlay_protocols::api::status::EspOffload;
 
 use super::{MODULES, Module, host_rules, is_loaded, offload};
 use crate::features;
@@ -28,13 +28,13 @@ pub struct ModuleSupport {
 #[derive(Debug, PartialEq, Eq)]
 struct ModuleInput {
     module: Module,
-    rule: Option<Rule>,
+    rule: Option<ForbiddenModule>,
     /// Whether the module is loaded, or `None` if that cannot affect the result.
     is_loaded: Option<bool>,
 }
 
 impl ModuleInput {
-    fn new(module: Module, rule: Option<Rule>) -> Self {
+    fn new(module: Module, rule: Option<ForbiddenModule>) -> Self {
         let matters = module.is_for_ipsec() || module.is_offload() || rule.is_some();
         Self {
             module,
@@ -69,8 +69,7 @@ impl SupportCache {
             .iter()
             .filter(|input| !input.module.is_offload())
             .filter_map(|ModuleInput { module, rule, .. }| {
-                let rule = rule.as_ref().filter(|_| !module.is_in_kernel())?;
-                Some(module.forbidden_by(rule))
+                rule.as_ref().filter(|_| !module.is_in_kernel()).cloned()
             });
         let mut support = ModuleSupport {
             ipsec: false,
@@ -104,6 +103,6 @@ fn read_inputs(families: &BTreeSet<Family>, reported: &[ForbiddenModule]) -> Vec
         module.is_used_with(families) || reported.iter().any(|it| it.name == module.name)
     });
     needed
-        .map(|module| ModuleInput::new(module, module.forbidding_rule(&rules).cloned()))
+        .map(|module| ModuleInput::new(module, module.forbidden_by(&rules)))
         .collect()
 }
