@@ -20,7 +20,7 @@ use overlay_protocols::nftables::{Family, Query, TableId};
 
 pub use self::foreign::has_prerouting_rules as has_legacy_prerouting_rules;
 use self::{
-    foreign::{ForeignFirewalls, ForeignState},
+    foreign::{ForeignFirewalls, ForeignState, port_drops},
     own::{OwnSnapshot, OwnTables},
 };
 use super::nftables::{Nftables, NftablesError, replace_tables};
@@ -34,7 +34,6 @@ pub mod gateway;
 mod gateway_rules;
 mod own;
 mod owned_rules;
-mod port_drops;
 pub(super) mod probe;
 mod published_rules;
 mod table;

@@ -258,6 +258,30 @@ fn accept_rules_survive_nft_list_and_reload() {
 }
 
 #[test]
+fn port_drops_are_found_only_in_chains_that_filter_the_hosts_packets() {
+    in_new_netns(|| async {
+        nft("table inet t {
+            chain unused { udp dport 4789 drop; }
+            chain routed { type filter hook forward priority 0; udp dport 4789 drop; }
+            chain ranges { udp dport 4000-5000 drop; udp dport 1-4788 drop; }
+            chain sets { udp dport { 53, 4700-4800 } drop; udp dport != { 53, 4789 } drop; goto ranges; }
+            chain local { type filter hook input priority 0; jump sets; }
+        }");
+        restore(
+            "*filter\n-A INPUT -p udp -m multiport --dports 53,4700:4800 -j DROP\n\
+             -A INPUT -p udp -m multiport --sports 53,4789 -j DROP\nCOMMIT\n",
+        );
+        let found = FirewallView::default().port_drops(4789).await.unwrap();
+        let chains = found.iter().filter_map(|it| it.split(' ').nth(4));
+        assert_eq!(
+            Vec::from_iter(chains),
+            ["sets", "ranges", "INPUT"],
+            "{found:?}"
+        );
+    });
+}
+
+#[test]
 fn base_chains_are_followed_through_renames_and_reloads() {
     in_new_netns(|| async {
         let view = FirewallView::default();

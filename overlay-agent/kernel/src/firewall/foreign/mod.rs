@@ -13,6 +13,7 @@ mod base_chains;
 mod legacy;
 mod legacy_size;
 mod nftables;
+pub(super) mod port_drops;
 mod rule_cache;
 mod state;
 mod worker;

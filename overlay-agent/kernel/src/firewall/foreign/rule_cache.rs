@@ -150,24 +150,37 @@ fn translate(
 ) -> Result<Chain, NftablesError> {
     let header = socket.get(&Query::chain(table, name))?;
     let base = header.and_then(|header| header.base);
-    let mut resolver = KernelResolver {
-        socket,
-        table,
-        reads_named_sets,
-        error: None,
-    };
+    let mut resolver = KernelResolver::new(socket, table, reads_named_sets);
     let chain = nftables::parse(table.family, base.as_ref(), rules, &mut resolver);
-    resolver.error.map_or(Ok(chain), Err)
+    resolver.finish(chain)
 }
 
-struct KernelResolver<'a> {
+pub(super) struct KernelResolver<'a> {
     socket: &'a NftablesSocket,
     table: &'a TableId,
     reads_named_sets: bool,
     error: Option<NftablesError>,
 }
 
-impl KernelResolver<'_> {
+impl<'a> KernelResolver<'a> {
+    pub(super) const fn new(
+        socket: &'a NftablesSocket,
+        table: &'a TableId,
+        reads_named_sets: bool,
+    ) -> Self {
+        Self {
+            socket,
+            table,
+            reads_named_sets,
+            error: None,
+        }
+    }
+
+    /// Returns `result`, unless a lookup has failed.
+    pub(super) fn finish<T>(self, result: T) -> Result<T, NftablesError> {
+        self.error.map_or(Ok(result), Err)
+    }
+
     fn read_set(&self, name: &str) -> Result<Option<Set>, NftablesError> {
         let set = self.socket.get(&Query::set(self.table, name))?;
         // Named sets of addresses are often blocklists that are large and change all the time.
