@@ -11,6 +11,8 @@ use overlay_tests::{
     lab::{ApplyOutput, Family, NodeSpec, Spec, command, eventually, in_test_vm, overlay_binary},
 };
 
+use super::vm_kernel_options::check_reported_without;
+
 const MODPROBE_CONF: &str = "/etc/modprobe.d/overlay-test-withheld.conf";
 const ESP_MODULES: [&str; 4] = ["esp4_offload", "esp4", "esp6_offload", "esp6"];
 
@@ -185,6 +187,12 @@ fn network_works_without_flowtables() -> Result<()> {
         unload_when_released(MODULE)
     });
     fixture.finish()
+}
+
+/// `vm_kernel_options` takes away the options that are built into user-mode Linux.
+#[test]
+fn missing_kernel_option_is_named_by_doctor_and_status() -> Result<()> {
+    check_reported_without("vxlan", "CONFIG_VXLAN", "of type vxlan")
 }
 
 fn loaded_esp_modules() -> Vec<&'static str> {

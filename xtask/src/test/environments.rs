@@ -220,9 +220,10 @@ fn unsorted_environments(
         "vm_docker_overlay" => {
             return vec![TestEnvironment::Guest(Flavour::UserMode, Kernel::Ipvs)];
         }
-        // User-mode Linux has most options built in, so a test cannot take them away.
+        // User-mode Linux has most options built in, so a test cannot take them away. The oldest
+        // kernel needs every module that the newer ones need.
         "vm_kernel_options" => {
-            let kernels = oldest.into_iter().chain(newest);
+            let kernels = oldest.into_iter().chain(newest.filter(|_| all_kernels));
             return kernels.map(guest(Flavour::Debian)).collect();
         }
         // This module needs QEMU, because user-mode Linux has only one CPU and no NIC.
