@@ -76,10 +76,6 @@ impl Query<Generation> {
 }
 
 impl Query<Table> {
-    pub fn tables(family: Family) -> Self {
-        Self::new(kind::GET_TABLE, flag::DUMP, family, |_| {})
-    }
-
     pub fn table(table: &TableId) -> Self {
         Self::in_table(kind::GET_TABLE, 0, table, None)
     }
