@@ -101,6 +101,12 @@ impl LiveMembers {
 }
 
 impl TrustSource for LiveMembers {
+    fn catch_up(&self, log: &ClusterState) {
+        if log.version() > self.version() {
+            self.update_from_log(log);
+        }
+    }
+
     fn trust(&self) -> Arc<TrustBundle> {
         self.read(|snapshot| snapshot.trust.clone())
     }

@@ -22,6 +22,7 @@ use overlay_cluster::{
         revocation::MemberStatus,
         trust::{RootDigest, TrustBundle},
     },
+    replicated::state::ClusterState,
 };
 use overlay_primitives::time::Timestamp;
 use rustls::{
@@ -45,6 +46,10 @@ pub trait TrustSource: fmt::Debug + Send + Sync {
     fn trust(&self) -> Arc<TrustBundle>;
     /// Returns the status of `node` in the member list.
     fn member_status(&self, node: NodeId) -> MemberStatus;
+    /// Adopts the roots and members of `log` if it is newer than this source.
+    fn catch_up(&self, log: &ClusterState) {
+        let _ = log;
+    }
 }
 
 /// The purpose of a control connection, which the client selects with ALPN.

@@ -598,6 +598,14 @@ fn to_join_error(rejection: CommandProposalError) -> JoinAdmissionError {
 }
 
 impl ControlService for RequestHandler {
+    fn refresh_members(&self) {
+        self.backend.with_log(&mut |log| {
+            if let Some(log) = log {
+                self.client.tls().members().catch_up(log);
+            }
+        });
+    }
+
     fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, JoinResponse> {
         Box::pin(async move {
             let (join, identity) = match request {

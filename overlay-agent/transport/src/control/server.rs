@@ -47,6 +47,9 @@ use crate::tls::{AlpnError, AlpnService, ConnectedPeer, PeerError, Tls};
 /// Handles the requests that the control server receives. A handler's future is cancelled if it
 /// does not complete within [`ServerLimits::handler_timeout`].
 pub trait ControlService: Send + Sync + 'static {
+    /// Updates the roots and members that TLS accepts. The server calls it before each TCP
+    /// handshake, so that a manager accepts a certificate as soon as it has issued it.
+    fn refresh_members(&self);
     fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, JoinResponse>;
     fn renew(&self, caller: Caller, request: RenewRequest) -> BoxFuture<'_, RenewResponse>;
     fn member(&self, caller: Caller, request: MemberRequest) -> BoxFuture<'_, MemberResponse>;
@@ -335,6 +338,7 @@ impl ControlServer {
                 return Err(error.into());
             }
         };
+        self.service.refresh_members();
         let config = match service {
             AlpnService::Member => &self.member,
             AlpnService::Join => &self.join,

@@ -64,7 +64,10 @@ use super::{
     request_handler::{ControlBackend, LONG_POLL_TIMEOUT, RequestHandler},
     server::{ControlServer, ControlService as _},
 };
-use crate::tls::{AlpnService, Tls, TlsIdentity, TrustSource, server_name};
+use crate::{
+    members::LiveMembers,
+    tls::{AlpnService, Tls, TlsIdentity, TrustSource, server_name},
+};
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 const SHORT_DELAY: Duration = Duration::from_millis(300);
@@ -279,6 +282,19 @@ impl ControlChannelFixture {
             stop,
             serving: tokio::spawn(server.serve(listener, stopped)),
         }
+    }
+
+    /// Builds another server for the manager of cluster 1, which accepts the peers in `members`.
+    fn another_server(&self, members: Arc<dyn TrustSource>) -> (Tls, Arc<ControlServer>) {
+        let certificate = self
+            .manager
+            .issue_certificate(&key(1).public(), Role::Manager);
+        let own = TlsIdentity::new(key(1), &certificate.expect("issues")).expect("an identity");
+        let tls = Tls::new(Arc::new(own), members, Arc::new(FixedClock(NOW)));
+        let client = ControlClient::new(tls.clone(), client_limits()).expect("a client");
+        let handler = RequestHandler::new(self.id, self.manager.clone(), client);
+        let server = ControlServer::new(tls.clone(), handler, limits()).expect("a server");
+        (tls, server)
     }
 
     fn join_request(&self, n: u8) -> JoinParams {
@@ -695,4 +711,33 @@ async fn waiting_long_poll_holds_little_memory() {
     let poll = handler.member(caller, MemberRequest::WatchView { have });
     let bytes = size_of_val(&*poll);
     assert!(bytes <= 2048, "the future has {bytes} bytes");
+}
+
+#[tokio::test]
+async fn listener_accepts_a_node_as_soon_as_the_cluster_state_has_its_join() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let first = fixture
+        .manager
+        .state
+        .read()
+        .cluster()
+        .unwrap()
+        .view_update(&fixture.id, None);
+    let Ok(ViewUpdate::Full(first)) = first else {
+        panic!("expected a full view")
+    };
+    // No task updates these members, as on a manager that is too busy to run it.
+    let (_, server) = fixture.another_server(Arc::new(LiveMembers::new(&first)));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+        .await
+        .expect("a port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(server.serve(listener, fixture.stop.subscribe()));
+
+    let client = fixture.join(2).await;
+    let mut connection = client.connect(address, fixture.id).await.expect("connects");
+    connection
+        .pull_view(None)
+        .await
+        .expect("the listener accepts the new node");
 }

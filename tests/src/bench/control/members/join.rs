@@ -3,7 +3,7 @@
 use std::{
     net::IpAddr,
     sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context as _, Result, bail};
@@ -31,7 +31,6 @@ use super::{
 /// Number of nodes that join at the same time. The manager limits the unauthenticated connections
 /// per source address, and all fake nodes have the same one.
 const CONCURRENT_JOINS: usize = 12;
-const LEASE_RETRIES: u32 = 3;
 /// Number of lines that report the progress of the joins.
 const PROGRESS_STEPS: usize = 5;
 
@@ -104,17 +103,7 @@ impl Joiner {
         if let Some(watchers) = &self.watchers {
             watchers.add(credentials.clone(), grant.version)?;
         }
-        // A busy manager can grant a join before its listener accepts the new certificate. An agent
-        // retries in that case too.
-        let mut leased = self.lease_addresses(&credentials).await;
-        for _ in 0..LEASE_RETRIES {
-            if leased.is_ok() {
-                break;
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            leased = self.lease_addresses(&credentials).await;
-        }
-        let addresses = leased?;
+        let addresses = self.lease_addresses(&credentials).await?;
         Ok(FakeNode {
             number,
             index: grant.index,
