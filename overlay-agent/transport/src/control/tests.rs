@@ -45,8 +45,10 @@ use overlay_control::{
     permission::PermissionError,
 };
 use overlay_gossip::anti_entropy::SyncError;
+use overlay_paths::traversal::{PeerRoute, RouteReason, StoredRoutes};
 use overlay_primitives::time::Timestamp;
 use parking_lot::{Mutex, RwLock};
+use quinn::{Runtime as _, TokioRuntime};
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{AlertDescription, pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::{
@@ -61,6 +63,7 @@ use super::{
     client::{ClientError, ControlClient, exchange, join},
     frame::FrameError,
     limits::{ClientLimits, ServerLimits, TransferTimeout},
+    quic,
     request_handler::{ControlBackend, LONG_POLL_TIMEOUT, RequestHandler},
     server::{ControlServer, ControlService as _},
 };
@@ -740,4 +743,43 @@ async fn listener_accepts_a_node_as_soon_as_the_cluster_state_has_its_join() {
         .pull_view(None)
         .await
         .expect("the listener accepts the new node");
+}
+
+fn quic_endpoint(tls: &Tls) -> quinn::Endpoint {
+    let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
+    socket.set_nonblocking(true).expect("a non-blocking socket");
+    let socket = TokioRuntime.wrap_udp_socket(socket).expect("a socket");
+    quic::endpoint(tls, socket).expect("an endpoint")
+}
+
+#[tokio::test]
+async fn hidden_worker_is_reached_if_its_route_appears_during_the_connection_attempt() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let client = fixture.join(2).await;
+    client.dialer.set_quic_endpoint(quic_endpoint(client.tls()));
+    // The client uses QUIC only for workers.
+    fixture.set_member_status(fixture.id, member(Role::Worker));
+    let (tls, server) = fixture.another_server(fixture.members.clone());
+    let endpoint = quic_endpoint(&tls);
+    let route = PeerRoute {
+        reason: RouteReason::Nat,
+        ..PeerRoute::direct(endpoint.local_addr().expect("an address"))
+    };
+    tokio::spawn(server.serve_quic(endpoint, fixture.stop.subscribe()));
+
+    // The worker's listed address never responds.
+    let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+        .await
+        .expect("a port");
+    let listed = silent.local_addr().expect("an address");
+    let add_route = async {
+        let attempt = silent.accept().await.expect("a TCP connection");
+        let mut routes = StoredRoutes::default();
+        routes.routes.insert(fixture.id, route);
+        client.dialer.set_routes(routes);
+        attempt
+    };
+    let (connected, _attempt) = tokio::join!(client.connect(listed, fixture.id), add_route);
+    let mut connection = connected.expect("connects over QUIC");
+    assert_eq!(connection.sync(vec![1, 2]).await.expect("syncs"), [2, 1]);
 }
