@@ -1,13 +1,14 @@
 //! Tasks that run only on the Raft leader: publishing the join Secret, creating the pod network,
 //! and storing its policy mode.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use overlay_api::status::Severity;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
 use overlay_daemon::agent::MembershipState;
+use overlay_ebpf::abi::Vni;
 use overlay_policy::pod_mode;
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_protocols::config::pod_network;
@@ -19,12 +20,16 @@ use super::{
     problem_error,
 };
 
+/// Interval at which the leader reads the state of a migration from the ConfigMap.
+const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The content of the Secret when this leader last checked it, and the time of that check.
 type Published = Option<(JoinSecret, Instant)>;
 
 impl Controller {
     pub(super) async fn run_leader_tasks(&self) {
         let mut published = None;
+        let mut migration_checked = None;
         loop {
             let MembershipState::Member {
                 cluster,
@@ -40,7 +45,7 @@ impl Controller {
             let result = async {
                 self.sync_join_secret(cluster, &mut published).await?;
                 self.ensure_pod_network().await?;
-                self.sync_migration_mode().await
+                self.sync_migration_mode(&mut migration_checked).await
             };
             self.report_and_sleep("duties", result.await).await;
         }
@@ -121,19 +126,30 @@ impl Controller {
     }
 
     /// Audits the policies of the pod network during a migration, and enforces them afterwards.
-    async fn sync_migration_mode(&self) -> Result<()> {
+    /// `checked` holds the pod network and the time of the last successful call.
+    async fn sync_migration_mode(&self, checked: &mut Option<(Vni, Instant)>) -> Result<()> {
         let Some(network) = self.pod_network() else {
             return Ok(());
         };
-        if pod_network::is_migration_complete(&self.settings, &network.labels) {
+        let pods = network.vni;
+        if checked.is_some_and(|(vni, at)| vni == pods && at.elapsed() < MIGRATION_CHECK_INTERVAL) {
+            return Ok(());
+        }
+        // During a rollout, this agent's own settings can be outdated. They would start the
+        // enforcement too early, or end it again.
+        let current = self.read_current_settings().await?;
+        let settings = current.as_ref().unwrap_or(&self.settings);
+        if pod_network::is_migration_complete(settings, &network.labels) {
             self.enforce_policies_by_default().await?;
         }
-        let (pods, is_migrating) = (network.vni, !self.settings.former_subnets.is_empty());
+        let is_migrating = !settings.former_subnets.is_empty();
         let stored = (self.agent)
             .write_policy_modes(move |rows| pod_mode::audit_migration(rows, pods, is_migrating));
         stored
             .await
-            .context("failed to store the policy mode for the migration")
+            .context("failed to store the policy mode for the migration")?;
+        *checked = Some((pods, Instant::now()));
+        Ok(())
     }
 
     async fn enforce_policies_by_default(&self) -> Result<()> {

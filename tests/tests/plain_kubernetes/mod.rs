@@ -298,15 +298,22 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
         cluster.kubectl("delete networkpolicy web")?;
         helm::check_values(cluster)?;
         helm::check_test(cluster)?;
-        helm::check_upgrade(cluster)?;
-        wait_until(|| {
+        let check_enforced = || {
             let modes = cluster.overlay(2, "policy mode")?.to_string();
             ensure!(
                 modes.contains("enforce") && !modes.contains("audit"),
                 "{modes}"
             );
-            Ok(())
-        })?;
+            anyhow::Ok(())
+        };
+        // The leader follows the ConfigMap, although its own settings still describe a migration.
+        cluster.kubectl(
+            "-n kube-system get configmap/overlay -o json \
+             | sed 's/former_subnets = [[][^]]*]/former_subnets = []/' | kubectl replace -f -",
+        )?;
+        wait_until(check_enforced)?;
+        helm::check_upgrade(cluster)?;
+        wait_until(check_enforced)?;
         helm::check_uninstall(cluster)
     })
 }
