@@ -296,12 +296,8 @@ impl Controller {
                 && let Some(worker) = members.iter().find(|it| it.node == *node && !it.is_manager)
             {
                 if !self.agent.accepts_tcp(worker.id).await {
-                    let failed = worker.failed_checks.saturating_add(1);
-                    sync.failed_checks.insert(worker.id, failed);
-                    // The plan prefers the workers with the fewest failures, so none is left.
-                    if failed >= MAX_FAILED_CHECKS {
-                        result = Err(unreachable_candidate(node));
-                    }
+                    result =
+                        result.and(count_failed_check(&mut sync.failed_checks, worker.id, node));
                     continue;
                 }
                 sync.failed_checks.remove(&worker.id);
@@ -328,6 +324,21 @@ impl Controller {
     }
 }
 
+/// Counts a failed TCP check of the worker that was chosen as a manager. Fails from
+/// [`MAX_FAILED_CHECKS`] on: the plan prefers the workers with the fewest failures, so none is left.
+fn count_failed_check(
+    counts: &mut BTreeMap<NodeId, u32>,
+    worker: NodeId,
+    node: &str,
+) -> Result<()> {
+    let failed = counts.entry(worker).or_default();
+    *failed = failed.saturating_add(1);
+    if *failed >= MAX_FAILED_CHECKS {
+        return Err(unreachable_candidate(node));
+    }
+    Ok(())
+}
+
 fn unreachable_candidate(node: &str) -> anyhow::Error {
     problem_error(
         Severity::Warning,
@@ -338,4 +349,24 @@ fn unreachable_candidate(node: &str) -> anyhow::Error {
         ),
         "allow TCP connections from the managers to the control port of the Nodes",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ProblemError;
+
+    #[test]
+    fn fifth_failed_tcp_check_of_one_candidate_raises_a_warning() {
+        let mut counts = BTreeMap::new();
+        let mut fail = |n: u8| count_failed_check(&mut counts, NodeId::from_bytes([n; 16]), "edge");
+        for _ in 0..4 {
+            assert!(fail(1).is_ok() && fail(2).is_ok());
+        }
+        for _ in 0..2 {
+            let ProblemError(problem) = fail(1).unwrap_err().downcast::<ProblemError>().unwrap();
+            assert_eq!(problem.severity, Severity::Warning);
+            assert!(problem.message.contains("cannot connect to node edge"));
+        }
+    }
 }
