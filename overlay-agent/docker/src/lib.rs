@@ -99,8 +99,8 @@ pub struct Driver {
     /// Cluster networks that were recently removed from this Docker daemon only, and when. The
     /// network sync waits before it recreates them.
     recently_removed: Mutex<BTreeMap<Vni, Instant>>,
-    /// Held while a placeholder network is created, deleted or renamed. A rename briefly frees the
-    /// network's subnet and VNI, which another new network must not take.
+    /// Held while a placeholder network is created, deleted or renamed. With a leader of release
+    /// 0.5, a rename briefly frees the subnet and VNI, which another new network must not take.
     naming: tokio::sync::Mutex<()>,
     /// Problems to report for containers that have a restart policy but fail to start.
     restart_problems: Mutex<Vec<Problem>>,

@@ -241,8 +241,8 @@ impl Driver {
         }
     }
 
-    /// Deletes the placeholder network and creates it again under the Docker network's name.
-    /// Returns the VNI of the new network.
+    /// Replaces the placeholder network by a network with the Docker network's name. Returns the
+    /// VNI of the new network.
     async fn recreate_with_name(
         &self,
         unnamed: &ClusterNetwork,
@@ -250,19 +250,17 @@ impl Driver {
     ) -> Result<Vni, ApiError> {
         let mut request = named_request(unnamed, docker_network, &self.agent.node_id()?)?;
         let mut attempts = 0;
+        // Separate proposals free the subnet in between, but a leader of release 0.5 needs them.
+        let mut is_one_proposal = true;
         loop {
-            let removed = match self
-                .agent
-                .networks
-                .remove_network(unnamed.name.to_string())
-                .await
-            {
-                Err(error) if error.code != Code::NotFound => Err(error),
-                _ => Ok(()),
-            };
-            let created = match removed {
-                Ok(()) => self.agent.networks.create_network(request.clone()).await,
-                Err(error) => Err(error),
+            let api = &self.agent.networks;
+            let created = if is_one_proposal {
+                api.replace_placeholder(unnamed, request.clone()).await
+            } else {
+                match api.remove_network(unnamed.name.to_string()).await {
+                    Err(error) if error.code != Code::NotFound => Err(error),
+                    _ => api.create_network(request.clone()).await,
+                }
             };
             match created {
                 Ok(created) => return Ok(created.vni),
@@ -280,6 +278,10 @@ impl Driver {
                             .create_declared_services(created)
                             .await?;
                         return Ok(created.vni);
+                    }
+                    if is_one_proposal {
+                        is_one_proposal = false;
+                        continue;
                     }
                     request.vni = None;
                 }

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_cluster::network::networks::ClusterNetwork;
+pub use overlay_control::prepare::placeholder::{UNNAMED_LABEL, is_unnamed};
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::text::visible;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
@@ -185,14 +186,6 @@ impl DockerId {
     pub fn short(&self) -> &str {
         &self.0[..self.0.len().min(12)]
     }
-}
-
-/// Label that marks a network which still has a placeholder name. Its value is Docker's network ID.
-pub const UNNAMED_LABEL: &str = "overlay.engine";
-
-/// Returns whether the network was just created through Docker and still has its placeholder name.
-pub fn is_unnamed(network: &ClusterNetwork) -> bool {
-    network.labels.get(UNNAMED_LABEL).is_some()
 }
 
 /// Label that marks a network which belongs to Docker Swarm.

@@ -5,6 +5,8 @@
 //! releases must reach the same state. New behaviour is therefore implemented here: the leader
 //! expresses it as a sequence of commands that all releases understand.
 
+pub mod placeholder;
+
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
@@ -112,7 +114,7 @@ pub fn prepare(
         }
         Command::CreateNetwork(request) => {
             check_network_name(log, &request)?;
-            vec![Command::CreateNetwork(request)]
+            placeholder::creation_commands(log, request)
         }
         command => vec![command],
     };

@@ -12,6 +12,7 @@ use overlay_api::{
 };
 use overlay_cluster::{
     id::NodeId,
+    names::NetworkName,
     network::{
         networks::{ClusterNetwork, NetworkError, NetworkRequest},
         row::NetworkAttributes,
@@ -22,6 +23,7 @@ use overlay_cluster::{
         state::ClusterState,
     },
 };
+use overlay_control::prepare::placeholder;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::subnet;
 use overlay_protocols::docker::is_swarm_network;
@@ -81,6 +83,42 @@ impl NetworkApi {
             let command = Command::CreateNetwork(NetworkRequest::from(request));
             runtime.upstream.propose(command).await?
         };
+        self.finish_creation(&runtime, &name, created).await
+    }
+
+    /// Replaces the placeholder network `unnamed` in one proposal. Fails with [`Code::Conflict`] if
+    /// that is impossible, as with a leader of release 0.5.
+    pub async fn replace_placeholder(
+        &self,
+        unnamed: &ClusterNetwork,
+        request: NetworkCreate,
+    ) -> Result<Network, ApiError> {
+        let runtime = self.current.runtime()?;
+        let name = request.name.clone();
+        services::check_declared_ports(&runtime, &request)?;
+        if let Some(endpoints) = runtime.endpoint_counts().remove(&unnamed.vni) {
+            let name = unnamed.name.clone();
+            return Err(ApiError::conflict(&NetworkError::HasEndpoints {
+                name,
+                endpoints,
+            }));
+        }
+        let request = placeholder::replacing(NetworkRequest::from(request), unnamed)
+            .map_err(|error| ApiError::conflict(&error))?;
+        let created = runtime
+            .upstream
+            .propose(Command::CreateNetwork(request))
+            .await?;
+        self.finish_creation(&runtime, &name, created).await
+    }
+
+    /// Waits until this node knows the new network `name`, and creates its declared services.
+    async fn finish_creation(
+        &self,
+        runtime: &NodeRuntime,
+        name: &NetworkName,
+        created: CommandOutcome,
+    ) -> Result<Network, ApiError> {
         let vni = match created {
             CommandOutcome::Created { vni } => vni,
             _ => {
@@ -89,8 +127,13 @@ impl NetworkApi {
                 )));
             }
         };
-        let network =
-            wait_until_visible(&runtime, || visible_networks(&runtime).remove(&vni)).await;
+        // A replaced placeholder has the same VNI.
+        let find = || {
+            visible_networks(runtime)
+                .remove(&vni)
+                .filter(|it| it.name == *name)
+        };
+        let network = wait_until_visible(runtime, find).await;
         let network = network.ok_or_else(|| {
             ApiError::unavailable(format!(
                 "network {name} was created, but this manager has not received the update yet"

@@ -329,3 +329,62 @@ fn member_cannot_claim_an_incompatible_release() {
     let peers = state.cluster().expect("a cluster").peers();
     assert!(peers[&node].contact.software.is_compatible());
 }
+
+/// Returns a cluster state whose only network is a placeholder, and the request that names it `web`.
+fn state_with_placeholder() -> (LogState, NetworkRequest) {
+    let mut unnamed = network("engine-a", "10.0.0.0/24");
+    let label = (placeholder::UNNAMED_LABEL.to_owned(), "a".to_owned());
+    unnamed.labels = overlay_cluster::names::Labels::new([label].into()).expect("labels");
+    let mut state = initial_state();
+    apply(&mut state, 0, Command::CreateNetwork(unnamed));
+    let mut named = network("web", "10.0.0.0/24");
+    named.vni = Some(vni());
+    let unnamed = state.cluster().expect("a cluster").networks().get(vni());
+    let named = placeholder::replacing(named, unnamed.expect("a network")).expect("a request");
+    (state, named)
+}
+
+#[test]
+fn one_proposal_replaces_a_placeholder_network() {
+    for has_gateway in [false, true] {
+        let (mut state, named) = state_with_placeholder();
+        if has_gateway {
+            propose(&mut state, lease(1, 0), &[]).expect("a block");
+        }
+        let command = Command::CreateNetwork(named);
+        assert!(depends_on_log(&command), "the leader must hold its lock");
+        let outcome = propose(&mut state, command, &[]).expect("accepted");
+        let networks = Vec::from_iter(state.cluster().expect("a cluster").networks().iter());
+        let [web] = networks[..] else {
+            panic!("{networks:?}")
+        };
+        assert_eq!(outcome, CommandOutcome::Created { vni: web.vni });
+        assert_eq!(web.name.as_str(), "web");
+        assert!(web.labels.is_empty(), "{:?}", web.labels);
+        assert_eq!(web.vni == vni(), !has_gateway);
+    }
+}
+
+#[test]
+fn only_a_placeholder_is_replaced_and_only_on_request() {
+    let is_only_created = |state: &LogState, request| {
+        let commands = placeholder::creation_commands(state.cluster().expect("a cluster"), request);
+        matches!(commands[..], [Command::CreateNetwork(_)])
+    };
+    let (mut with_placeholder, named) = state_with_placeholder();
+    assert!(is_only_created(
+        &with_placeholder,
+        network("other", "10.0.0.0/24")
+    ));
+    // A leader of release 0.5 appends the request unchanged.
+    assert!(
+        with_placeholder
+            .apply(now(0), Command::CreateNetwork(named.clone()))
+            .is_err()
+    );
+
+    let mut with_namesake = initial_state();
+    let namesake = network("engine-a", "10.0.0.0/24");
+    apply(&mut with_namesake, 0, Command::CreateNetwork(namesake));
+    assert!(is_only_created(&with_namesake, named));
+}
