@@ -28,6 +28,9 @@ const RECREATE_DELAY: Duration = Duration::from_secs(10);
 /// How long a network may keep its placeholder name before it is deleted. After that time, the
 /// Docker daemon that created it, or that host's agent, is presumed to be down.
 const UNNAMED_NETWORK_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long only the Docker network that created a placeholder may name it. It is shorter than
+/// [`super::networks::NAMING_TIMEOUT`], for which the containers of another network wait.
+const CREATOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between syncs when nothing triggers one earlier.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of retries when the managers temporarily fail to recreate a network under its
@@ -197,11 +200,13 @@ impl Driver {
             // Another node's Docker daemon created the network, so that node names it.
             return Ok(true);
         }
-        // A later Docker network with the same subnet maps to the same placeholder.
         let listed = docker_networks.iter();
         let listed = listed.filter(|it| stored.iter().any(|(id, _)| *id == it.id));
-        let creator = unnamed.labels.get(UNNAMED_LABEL);
-        let Some(docker_network) = listed.max_by_key(|it| creator == Some(it.id.as_str())) else {
+        let Some(docker_network) = choose_name_source(
+            listed.map(|it| (it.id.as_str(), it)),
+            unnamed.labels.get(UNNAMED_LABEL),
+            Time(unnamed.created).age(overlay_program::clock::now()),
+        ) else {
             return Ok(false);
         };
         let id = &docker_network.id;
@@ -368,6 +373,21 @@ impl Driver {
     }
 }
 
+/// Chooses the Docker network whose name a placeholder of this `age` gets. `mapped` has the IDs of
+/// this host's networks that map to the placeholder.
+///
+/// A later Docker network with the same subnet also maps to it, on any manager. That network is
+/// chosen only if the `creator` seems to have failed.
+fn choose_name_source<'a, T>(
+    mapped: impl IntoIterator<Item = (&'a str, T)>,
+    creator: Option<&str>,
+    age: Duration,
+) -> Option<T> {
+    let is_creator = |id: &str| creator == Some(id);
+    let (id, network) = mapped.into_iter().max_by_key(|(id, _)| is_creator(id))?;
+    (is_creator(id) || age > CREATOR_TIMEOUT).then_some(network)
+}
+
 /// Returns a problem that explains why a Docker network of this driver has no cluster network, or
 /// `None` if that is reported elsewhere.
 fn orphan_network_problem(
@@ -438,5 +458,24 @@ fn name_conflict_problem(name: &str, detail: &str) -> Problem {
             "remove the Docker network with `docker network rm {name}`, so that Docker \
              containers can use the cluster network"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholder_gets_the_name_of_its_creator_unless_that_has_failed() {
+        let (first, later) = (("a", "first"), ("b", "later"));
+        let (new, old) = (Duration::ZERO, CREATOR_TIMEOUT * 2);
+        for age in [new, old] {
+            for mapped in [[first, later], [later, first]] {
+                assert_eq!(choose_name_source(mapped, Some("a"), age), Some("first"));
+            }
+        }
+        // The creator is on another manager, or Docker does not list it yet.
+        assert_eq!(choose_name_source([later], Some("a"), new), None);
+        assert_eq!(choose_name_source([later], Some("a"), old), Some("later"));
     }
 }
