@@ -896,6 +896,34 @@ fn second_loader_times_out_and_reports_the_lock_holder() {
     });
 }
 
+#[test]
+fn missing_pins_are_no_error_while_another_process_loads() {
+    with_fixture("loading", |fixture| {
+        let bpf = fixture.load(TcHook::Auto);
+        fs::remove_file(fixture.pin_dir("maps").join(map::PEERS)).unwrap();
+        let open = || PinnedBpf::open(&fixture.root).map(|it| it.is_some());
+        assert!(matches!(open(), Err(BpfError::NotPinned { .. })));
+
+        // The lock file is all that a reader knows about the loading process.
+        let name = fixture.root.to_str().unwrap().replace('/', "-");
+        fs::write(format!("/run/overlay/bpf{name}.lock"), "1\nloading\n").unwrap();
+        assert!(matches!(open(), Ok(false)));
+        drop(bpf);
+        assert!(matches!(open(), Err(BpfError::NotPinned { .. })));
+
+        // The loader must announce itself before it pins anything.
+        bpf::clear(&fixture.root).unwrap();
+        thread::scope(|scope| {
+            let loading = scope.spawn(|| fixture.load(TcHook::Auto));
+            while !loading.is_finished() {
+                open().unwrap();
+            }
+            loading.join().unwrap();
+        });
+        assert!(open().unwrap());
+    });
+}
+
 /// The environment variable that passes the pin directory to the child process that the test kills.
 const VICTIM_ENV: &str = "OVERLAY_TEST_VICTIM_OF";
 

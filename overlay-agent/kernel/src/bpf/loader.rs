@@ -130,6 +130,7 @@ impl<'a> Loader<'a> {
         let pins = PinRoot::new(&self.root);
         let lock = PinLock::acquire(&self.root, self.lock_timeout)?;
         let _loading = pinned::LOADING.read();
+        lock.set_loading(true)?;
         pins.ensure_mounted()?;
         pins.check_owner()?;
         pins.check_version()?;
@@ -159,6 +160,7 @@ impl<'a> Loader<'a> {
             pin_all(&ebpf, &pins, &pinned, programs)?;
             pins.set_object(Some(&name))?;
         }
+        lock.set_loading(false)?;
 
         let mut bpf = Bpf {
             generation: GenerationMap::open(&pins)?,

@@ -2,8 +2,8 @@
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
-    io::{self, Read as _, Seek as _, Write as _},
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _},
+    io::{self, Read as _},
+    os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Component, Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -16,11 +16,14 @@ const DIRECTORY: &str = "/run/overlay";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The line that follows the holder's PID in the lock file during a load.
+const LOADING_LINE: &str = "loading\n";
+
 /// An exclusive lock on a pin directory, released when this value is dropped or the process exits.
 #[derive(Debug)]
 pub(super) struct PinLock {
     path: PathBuf,
-    _file: File,
+    file: File,
 }
 
 impl PinLock {
@@ -32,11 +35,9 @@ impl PinLock {
             let mut file = open(&path)?;
             match file.try_lock() {
                 Ok(()) if is_same_file(&file, &path)? => {
-                    file.set_len(0)
-                        .and_then(|()| file.rewind())
-                        .and_then(|()| writeln!(file, "{}", std::process::id()))
-                        .map_err(BpfError::io("write to the lock file", &path))?;
-                    return Ok(Self { path, _file: file });
+                    let lock = Self { path, file };
+                    lock.set_loading(false)?;
+                    return Ok(lock);
                 }
                 // The previous holder deleted the file, so locking it excludes no other process.
                 // Retry with a new file.
@@ -51,7 +52,7 @@ impl PinLock {
                     return Err(BpfError::Locked {
                         root: root.to_path_buf(),
                         lock: path,
-                        holder: holder.trim().parse().ok(),
+                        holder: holder.lines().next().and_then(|it| it.parse().ok()),
                         waited: timeout,
                     });
                 }
@@ -62,6 +63,15 @@ impl PinLock {
         }
     }
 
+    /// Writes this process's PID to the lock file, and sets the result of [`is_loading`].
+    pub(super) fn set_loading(&self, is_loading: bool) -> Result<(), BpfError> {
+        let state = if is_loading { LOADING_LINE } else { "" };
+        let content = format!("{}\n{state}", std::process::id());
+        (self.file.set_len(0))
+            .and_then(|()| self.file.write_all_at(content.as_bytes(), 0))
+            .map_err(BpfError::io("write to the lock file", &self.path))
+    }
+
     /// Deletes the lock file and releases the lock.
     pub(super) fn remove(self) -> Result<(), BpfError> {
         fs::remove_file(&self.path).map_err(BpfError::io("remove the lock file", &self.path))?;
@@ -69,6 +79,16 @@ impl PinLock {
         let _ = fs::remove_dir(DIRECTORY);
         Ok(())
     }
+}
+
+/// Returns whether any process is loading the data plane at `root`, whose pins do not appear
+/// atomically.
+pub(super) fn is_loading(root: &Path) -> bool {
+    File::open(Path::new(DIRECTORY).join(file_name(root))).is_ok_and(|file| {
+        io::read_to_string(&file).is_ok_and(|it| it.ends_with(LOADING_LINE))
+            // A load that has failed or was killed leaves the line, but not the lock.
+            && matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
+    })
 }
 
 fn open(path: &Path) -> Result<File, BpfError> {

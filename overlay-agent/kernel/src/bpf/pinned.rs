@@ -21,13 +21,14 @@ use super::{
     error::{BpfError, ForeignProgram},
     events::DropEvents,
     hook::{self, BRIDGE_PROGRAMS, Hook, PROGRAMS, XdpMode},
+    lock,
     maps::{Maps, ObservedMaps},
     netlink::Netlink,
     pin_root::{self, PinRoot},
     sys::{self, LinkInfo},
 };
 
-/// Each loader in this process holds a read lock, because its pins do not appear atomically.
+/// Each loader in this process holds a read lock, for which [`PinnedBpf::open_when_loaded`] waits.
 pub(super) static LOADING: RwLock<()> = RwLock::new(());
 
 /// Read access to a loaded data plane. Use [`super::Bpf`] to change the data plane.
@@ -108,15 +109,15 @@ impl AttachmentScan {
 
 impl PinnedBpf {
     /// Opens the data plane pinned at `root` without modifying it. Returns `None` if there is no
-    /// data plane, or if this process is still loading it.
+    /// data plane, or if a process is still loading it.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
-        let was_loading = LOADING.is_locked();
+        let was_loading = lock::is_loading(root);
         let pins = PinRoot::checked(root)?;
         if !pins.maps_dir().exists() {
             return Ok(None);
         }
         match Self::from_pins(pins) {
-            Err(BpfError::NotPinned { .. }) if was_loading || LOADING.is_locked() => Ok(None),
+            Err(BpfError::NotPinned { .. }) if was_loading || lock::is_loading(root) => Ok(None),
             opened => opened.map(Some),
         }
     }
