@@ -151,7 +151,18 @@ fn eviction_survives_the_restore_of_an_older_backup() -> Result<()> {
     cluster.agent_mut(1)?.kill()?;
     cluster.overlay(4, &[&restore[..], &["--advertise", "192.0.2.4"]].concat())?;
     wait_for_problem(&cluster, 2, "managers_unreachable")?;
-    cluster.join(2, 4, "worker")?;
+    // The rejoin stores the new membership, but the node cannot start until it can raise its
+    // generation. The agent must then repeat the start.
+    let obstacle = cluster.agent(2)?.state_dir().join("cluster/generation.new");
+    fs::create_dir(&obstacle)?;
+    let rejoined = cluster.join(2, 4, "worker");
+    fs::remove_dir(&obstacle)?;
+    ensure!(
+        rejoined
+            .as_ref()
+            .is_err_and(|it| it.to_string().contains("generation.new")),
+        "{rejoined:?}"
+    );
     let remedy = wait_for_problem(&cluster, 2, "eviction_lost")?;
     ensure_invariant!(!has_peer(&cluster, 2, 3)?, "the worker readmitted node 3");
     let command = remedy
