@@ -111,11 +111,11 @@ impl PinnedBpf {
     /// Opens the data plane pinned at `root` without modifying it. Returns `None` if there is no
     /// data plane, or if a process is still loading it.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
-        let was_loading = lock::is_loading(root);
         let pins = PinRoot::checked(root)?;
         if !pins.maps_dir().exists() {
             return Ok(None);
         }
+        let was_loading = lock::is_loading(root);
         match Self::from_pins(pins) {
             Err(BpfError::NotPinned { .. }) if was_loading || lock::is_loading(root) => Ok(None),
             opened => opened.map(Some),
