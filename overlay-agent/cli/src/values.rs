@@ -13,7 +13,7 @@ use overlay_api::{DEFAULT_PORT, cluster::SubnetPool};
 use overlay_cluster::{
     key::epochs::RotationPolicy,
     member::{Contact, Vteps},
-    names::{Labels, NameError, SoftwareVersion, check_label},
+    names::{Labels, SoftwareVersion, check_new_label},
 };
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::{
@@ -21,7 +21,6 @@ use overlay_primitives::{
     text::{
         parse_error,
         subnet::{self, SubnetParseError},
-        visible,
     },
 };
 use overlay_protocols::config::HostPort;
@@ -120,11 +119,7 @@ pub fn parse_pool(text: &str) -> Result<SubnetPool, String> {
 /// Parses `KEY=VALUE`, or a bare `KEY` with an empty value.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    check_label(key, value).map_err(|error| error.to_string())?;
-    // `check_label` accepts bidirectional overrides, because stored labels may contain them.
-    if value.contains(visible::is_control) {
-        return Err(NameError::LabelValue(key.to_owned()).to_string());
-    }
+    check_new_label(key, value).map_err(|error| error.to_string())?;
     Ok((key.to_owned(), value.to_owned()))
 }
 

@@ -10,13 +10,12 @@ use overlay_api::{
 };
 use overlay_cluster::{
     id::NodeId,
-    names::{Labels, NetworkName},
+    names::{Labels, NetworkName, is_bidi_override},
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
 };
 use overlay_daemon::agent::DOCKER_IPAM_LABEL;
 use overlay_docker_client::DockerNetwork;
 use overlay_ebpf::abi::Vni;
-use overlay_primitives::text::visible::is_control;
 use overlay_protocols::docker::{
     ADDRESS_SPACE, CreateNetwork, DRIVER, DockerId, PoolData, UNNAMED_LABEL, is_swarm_network,
 };
@@ -268,7 +267,7 @@ pub fn named_request(
 ) -> Result<NetworkCreate, ApiError> {
     let mut labels = docker_network.labels.clone();
     // Docker has already accepted these labels, so omit the values that could mislead a reader.
-    labels.retain(|_, value| !value.contains(is_control));
+    labels.retain(|_, value| !value.contains(|it: char| it.is_control() || is_bidi_override(it)));
     for key in [INITIAL_SERVICES_LABEL]
         .into_iter()
         .chain(DeclaredPorts::LABELS)

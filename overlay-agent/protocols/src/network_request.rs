@@ -80,6 +80,9 @@ pub fn validate_request(request: &NetworkCreate) -> Result<(), String> {
         }
         families.push(subnet.family());
     }
+    for rule in &request.rules {
+        rule.check_new().map_err(|error| error.to_string())?;
+    }
     if request.rules.len() > ClusterNetwork::MAX_RULES {
         return Err(format!(
             "too many constraints ({}, the maximum is {}): remove some of them",

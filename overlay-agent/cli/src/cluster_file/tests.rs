@@ -256,6 +256,21 @@ fn cluster_file_accepts_many_aliases_but_no_alias_bomb() {
 }
 
 #[test]
+fn new_constraint_may_contain_a_directional_mark_but_no_override() {
+    use overlay_api::network::NetworkCreate;
+    use overlay_cluster::network::rules::Rule;
+
+    for (rule, is_valid) in [("node.a==b\u{200f}", true), ("node.a!=b\u{202e}", false)] {
+        assert!(rule.parse::<Rule>().is_ok(), "a stored rule stays readable");
+        let file = json!({"networks": [{"name": "a", "constraints": [rule]}]});
+        assert_eq!(parse(&file.to_string()).is_ok(), is_valid, "{rule:?}");
+        let body = json!({"name": "a", "rules": [rule]});
+        let request = serde_json::from_value::<NetworkCreate>(body);
+        assert_eq!(request.is_ok(), is_valid, "{rule:?}");
+    }
+}
+
+#[test]
 fn cluster_file_ignores_custom_tags() {
     let file = parse("services: [{name: a, network: b, selector: {app: !unsafe web}}]").unwrap();
     assert_eq!(file.services[0].selector.get("app"), Some("web"));

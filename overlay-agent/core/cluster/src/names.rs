@@ -35,7 +35,8 @@ pub enum NameError {
     /// The value of a label is too long or has control characters.
     #[error(
         "the value of label `{0}` is longer than {max} bytes or contains control \
-         characters{REMEDY}shorten the value and remove any control characters",
+         characters{REMEDY}shorten the value and remove any control characters and \
+         bidirectional overrides",
         max = Labels::MAX_VALUE
     )]
     LabelValue(String),
@@ -201,13 +202,12 @@ impl Labels {
         Ok(Self(labels.into_iter().collect()))
     }
 
-    /// Checks labels that a user has just given. Their values must not contain bidirectional
-    /// overrides, which [`Self::new`] accepts because stored labels may contain them.
+    /// Applies [`check_new_label`] to labels that a user has just given.
     pub fn check_new(self) -> Result<Self, NameError> {
-        match self.0.iter().find(|(_, value)| value.contains(is_control)) {
-            Some((key, _)) => Err(NameError::LabelValue(sanitize_for_error(key))),
-            None => Ok(self),
+        for (key, value) in self.iter() {
+            check_new_label(key, value)?;
         }
+        Ok(self)
     }
 
     /// Deserializes `Labels` or `Option<Labels>`, and applies [`Self::check_new`].
@@ -258,6 +258,22 @@ pub fn check_label(key: &str, value: &str) -> Result<(), NameError> {
         return Err(NameError::LabelValue(sanitize_for_error(key)));
     }
     Ok(())
+}
+
+/// Returns whether `character` starts or ends a bidirectional embedding, override or isolate (UAX 9
+/// section 2). The implicit marks, such as U+200F, are part of ordinary Hebrew and Arabic text.
+pub const fn is_bidi_override(character: char) -> bool {
+    matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Checks a label that a user has just given. Its value must not contain bidirectional overrides,
+/// which [`check_label`] accepts because stored labels may contain them.
+pub fn check_new_label(key: &str, value: &str) -> Result<(), NameError> {
+    check_label(key, value)?;
+    match value.contains(is_bidi_override) {
+        true => Err(NameError::LabelValue(sanitize_for_error(key))),
+        false => Ok(()),
+    }
 }
 
 impl TryFrom<BTreeMap<String, String>> for Labels {
@@ -341,6 +357,16 @@ mod tests {
             Labels::new(many.collect()),
             Err(NameError::TooManyLabels(Labels::MAX + 1))
         );
+    }
+
+    #[test]
+    fn new_label_may_contain_directional_marks_and_joiners_but_no_overrides() {
+        for mark in "\u{61c}\u{200c}\u{200d}\u{200e}\u{200f}".chars() {
+            assert_eq!(check_new_label("a", &format!("b{mark}")), Ok(()));
+        }
+        for control in ('\u{202a}'..='\u{202e}').chain('\u{2066}'..='\u{2069}') {
+            assert!(check_new_label("a", &format!("b{control}")).is_err());
+        }
     }
 
     #[test]

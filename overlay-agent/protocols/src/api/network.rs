@@ -48,7 +48,7 @@ pub struct NetworkCreate {
     /// cluster's pools.
     #[serde(default)]
     pub subnets: Vec<SubnetSpec>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "Rule::deserialize_new")]
     pub rules: Vec<Rule>,
     #[serde(default, deserialize_with = "Labels::deserialize_new")]
     pub labels: Labels,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_cluster::names::{Labels, check_label};
+use overlay_cluster::names::{Labels, check_label, is_bidi_override};
 use overlay_node::kubernetes::NamespacedName;
 
 /// Label with the container ID. Together with [`CONFIGURATION_LABEL`], it identifies the endpoint
@@ -33,8 +33,15 @@ const NAMESPACE_LABEL_PREFIX: &str = "namespace:";
 
 /// Returns whether a CNI call may request the label `key`. With Multus, a pod's author writes that
 /// request, and must not be able to forge the labels of the pod's namespace.
-pub(super) fn may_request(key: &str) -> bool {
+fn may_request(key: &str) -> bool {
     !is_reserved(key) && !key.starts_with(NAMESPACE_LABEL_PREFIX)
+}
+
+/// Returns the label that a CNI call gets for the one that it requests, if any. Bidirectional
+/// overrides become U+FFFD, because an error or a missing label could stop the container's start.
+pub(super) fn accept_requested(key: &str, value: &str) -> Option<(String, String)> {
+    let value = value.replace(is_bidi_override, "\u{fffd}");
+    (may_request(key) && check_label(key, &value).is_ok()).then(|| (key.to_owned(), value))
 }
 
 /// Truncates a pod name to the maximum length of a label value.
@@ -96,6 +103,16 @@ mod tests {
         for key in [DNS_LABEL, NAMESPACE_LABEL, "namespace:team"] {
             assert!(!may_request(key), "{key}");
         }
+    }
+
+    #[test]
+    fn requested_label_keeps_its_marks_and_loses_its_overrides() {
+        assert_eq!(
+            accept_requested("tier", "a\u{200f}\u{202e}b"),
+            Some(("tier".into(), "a\u{200f}\u{fffd}b".into()))
+        );
+        assert_eq!(accept_requested("tier", "a\n"), None);
+        assert_eq!(accept_requested(DNS_LABEL, "a"), None);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_cluster::names::{Labels, check_label};
+use overlay_cluster::names::Labels;
 use overlay_dataplane::{
     chained::ChainedPlugins,
     desired::{ContainerPorts, Exposure, LocalEndpoint, NetnsRef, Route},
@@ -281,9 +281,8 @@ impl AddRequest {
         let namespace = self.namespace.iter();
         let pod_labels =
             namespace.flat_map(|namespace| labels::pod_identity_labels(namespace, &self.name));
-        let requested = self.labels.iter().cloned();
-        let requested = requested
-            .filter(|(key, value)| labels::may_request(key) && check_label(key, value).is_ok());
+        let requested = self.labels.iter();
+        let requested = requested.filter_map(|(key, value)| labels::accept_requested(key, value));
         let labels = pod_labels
             .chain(labels)
             .chain(dns::to_label(&self.dns.servers));

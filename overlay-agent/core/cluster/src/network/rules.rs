@@ -6,9 +6,9 @@
 use std::{fmt, str::FromStr};
 
 use overlay_primitives::diagnostic::REMEDY;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
-use crate::names::{Labels, check_label, sanitize_for_error};
+use crate::names::{Labels, NameError, check_label, check_new_label, sanitize_for_error};
 
 /// The kind of object whose labels a rule checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,12 +56,27 @@ pub enum RuleError {
     Syntax(String),
     /// The label in the rule is not valid.
     #[error(transparent)]
-    Label(#[from] crate::names::NameError),
+    Label(#[from] NameError),
 }
 
 impl Rule {
     pub const fn subject(&self) -> RuleSubject {
         self.subject
+    }
+
+    /// Applies [`check_new_label`] to a rule that a user has just given.
+    pub fn check_new(&self) -> Result<(), NameError> {
+        match &self.condition {
+            Condition::Is(value) | Condition::IsNot(value) => check_new_label(&self.key, value),
+            Condition::Present | Condition::Absent => Ok(()),
+        }
+    }
+
+    /// Deserializes a list of rules, and applies [`Self::check_new`].
+    pub fn deserialize_new<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Self>, D::Error> {
+        let rules = Vec::<Self>::deserialize(from)?;
+        let checked = rules.iter().try_for_each(Self::check_new);
+        checked.map(|()| rules).map_err(D::Error::custom)
     }
 
     pub fn holds(&self, labels: &Labels) -> bool {
