@@ -112,10 +112,7 @@ impl Driver {
             Ok(endpoint) => Ok(to_response(endpoint)),
             Err(error) => {
                 let _ignored = self.ids.remove_endpoint(id).await;
-                Err(match self.scope == Scope::Swarm {
-                    true => with_swarm_remedy(error),
-                    false => error,
-                })
+                Err(error)
             }
         }
     }
@@ -545,16 +542,6 @@ pub fn sandbox_path(named: &str) -> PathBuf {
     }
 }
 
-/// Replaces the advice for a taken address, because the swarm chooses a task's address.
-fn with_swarm_remedy(mut error: ApiError) -> ApiError {
-    if error.remedy.starts_with("choose another address") {
-        error.remedy = "create the Swarm network with `--ip-range`, so that the swarm and the \
-                        overlay assign different addresses"
-            .into();
-    }
-    error
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -579,22 +566,5 @@ mod tests {
             Path::new("/run/docker/netns/07ab")
         );
         assert_eq!(sandbox_path("/x/07ab"), Path::new("/x/07ab"));
-    }
-
-    #[test]
-    fn swarm_task_with_a_taken_address_is_advised_to_use_an_ip_range() {
-        use overlay_cluster::network::pool::PoolError;
-        use overlay_endpoint::attach::EndpointError;
-        let address = IpAddr::from([10, 0, 9, 5]);
-        let (owner, service) = (String::new(), String::new());
-        for (error, is_taken) in [
-            (EndpointError::Reserved { address, owner }, true),
-            (EndpointError::Service { address, service }, true),
-            (EndpointError::Address(PoolError::InUse { address }), true),
-            (EndpointError::Drained, false),
-        ] {
-            let remedy = with_swarm_remedy(ApiError::from(&error)).remedy;
-            assert_eq!(remedy.contains("--ip-range"), is_taken, "{error}");
-        }
     }
 }

@@ -8,7 +8,7 @@ use overlay_cluster::{key::rotation::Alarm, replicated::view::ClusterView};
 use overlay_dataplane as dataplane;
 use overlay_endpoint::claims::RejectedEndpoint;
 use overlay_paths::probe::cause::PathProblem;
-use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject};
 
 /// A problem that some part of the agent has found. It prints as one line that includes the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,30 +58,23 @@ impl Finding {
     }
 
     pub fn from_alarm(alarm: &Alarm, view: &ClusterView) -> Self {
-        let (code, index) = match alarm {
-            Alarm::Cloned { .. } => (ProblemCode::NODE_CLONED, None),
-            Alarm::GenerationBehind { .. } => (ProblemCode::NODE_STATE_OUTDATED, None),
-            Alarm::PeerCloned { peer, .. } => (ProblemCode::PEER_CLONED, Some(*peer)),
-            Alarm::OldIncarnation { .. } => (ProblemCode::MANAGER_STATE_OUTDATED, None),
-            Alarm::ConflictingSecrets { .. } => (ProblemCode::EPOCH_SECRETS_CONFLICT, None),
-            Alarm::TooManyEpochs(_) => (ProblemCode::TOO_MANY_EPOCHS, None),
-            Alarm::InvalidPeerKey { peer, .. } => (ProblemCode::PEER_KEY_INVALID, Some(*peer)),
-            Alarm::SaInstallFailed { peer, .. } => (ProblemCode::SA_INSTALL_FAILED, Some(*peer)),
-            Alarm::Evicted => (ProblemCode::NODE_REMOVED, None),
+        let code = match alarm {
+            Alarm::Cloned { .. } => ProblemCode::NODE_CLONED,
+            Alarm::GenerationBehind { .. } => ProblemCode::NODE_STATE_OUTDATED,
+            Alarm::PeerCloned { .. } => ProblemCode::PEER_CLONED,
+            Alarm::OldIncarnation { .. } => ProblemCode::MANAGER_STATE_OUTDATED,
+            Alarm::ConflictingSecrets { .. } => ProblemCode::EPOCH_SECRETS_CONFLICT,
+            Alarm::TooManyEpochs(_) => ProblemCode::TOO_MANY_EPOCHS,
+            Alarm::InvalidPeerKey { .. } => ProblemCode::PEER_KEY_INVALID,
+            Alarm::SaInstallFailed { .. } => ProblemCode::SA_INSTALL_FAILED,
+            Alarm::Evicted => ProblemCode::NODE_REMOVED,
         };
-        let peer = view.peers.values().find(|peer| Some(peer.index) == index);
-        let mut finding = Self::error(code, alarm);
-        if let Some(peer) = peer {
-            // The key rotation knows a peer only by its index.
-            let (old, new) = (
-                format!("node {} ", peer.index),
-                format!("node {} ", peer.name),
-            );
-            let description = finding.message.description().replacen(&old, &new, 1);
-            let remedy = finding.message.remedy().to_owned();
-            finding = Self::error(finding.code, format_args!("{description}{REMEDY}{remedy}"))
-                .with_subjects([Subject::node(&peer.name)]);
-        }
+        let index = alarm.peer();
+        let finding = match view.peers.values().find(|peer| Some(peer.index) == index) {
+            Some(peer) => Self::error(code, alarm.with_peer_name(&peer.name))
+                .with_subjects([Subject::node(&peer.name)]),
+            None => Self::error(code, alarm),
+        };
         Self {
             severity: Severity::Alarm,
             ..finding
@@ -155,6 +148,8 @@ mod tests {
             "{problem:?}"
         );
         assert_eq!(problem.remedy, "treat the node as compromised and evict it");
+        let with_index = format!("node {} published", testing::index(2));
+        assert!(alarm.to_string().starts_with(&with_index), "{alarm}");
     }
 
     #[test]

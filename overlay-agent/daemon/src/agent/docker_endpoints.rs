@@ -18,18 +18,19 @@ use overlay_cluster::{
     id::NodeId,
     identity::Role,
     names::Labels,
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    replicated::view::ClusterView,
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork, pool::PoolError},
+    replicated::{error::LogCommandError, row_error::RowWriteError, view::ClusterView},
 };
 use overlay_dataplane::{
     desired::{Exposure, LocalEndpoint, NetnsRef},
     endpoint_name::{host_device_name, pending_device_name},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_endpoint::attach;
+use overlay_endpoint::attach::{self, EndpointError};
 use overlay_kernel::{endpoint_link, host::Directories};
+use overlay_node::NodeAttachError;
 use overlay_policy::EndpointIdentity;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_runtime::{AttachError, NodeRuntime, api_errors as errors};
 use tokio::{sync::watch, time::timeout};
 
 use super::{
@@ -70,7 +71,7 @@ pub struct DockerAttachRequest {
     /// The MAC address of the endpoint. If `None`, it is derived from the first IP address.
     pub mac: Option<MacAddr>,
     pub labels: Labels,
-    /// Whether the request comes from an orchestrator, such as Docker Swarm.
+    /// Whether the request comes from Docker Swarm.
     pub managed: bool,
 }
 
@@ -213,8 +214,9 @@ impl DockerHandle {
                 ..Exposure::default()
             },
         };
+        let is_swarm = request.managed;
         let attached = runtime.attach(request).await;
-        let endpoint = attached.map_err(|error| errors::attach_error(&error))?;
+        let endpoint = attached.map_err(|error| attach_error(&error, is_swarm))?;
         let device = host_device_name(endpoint.vni, endpoint.mac);
         if let Some(problem) = runtime.endpoint_problem(endpoint.vni, &device) {
             self.endpoints
@@ -352,5 +354,56 @@ impl DockerHandle {
         runtime.set_aliases(vni, endpoint, names);
         self.resolvers.update_dns_names(&runtime);
         Ok(())
+    }
+}
+
+/// Converts `error`. The swarm chooses a task's address, so its user cannot choose another one.
+fn attach_error(error: &AttachError, is_swarm: bool) -> ApiError {
+    let is_address_taken = match error {
+        AttachError::Machine(NodeAttachError::Endpoint(error)) => matches!(
+            error,
+            EndpointError::Reserved { .. }
+                | EndpointError::Service { .. }
+                | EndpointError::Floating { .. }
+                | EndpointError::Address(PoolError::InUse { .. })
+        ),
+        // The leader refuses a block that contains a service address or a floating address.
+        AttachError::Lease { error, .. } => matches!(
+            error.command_error(),
+            Some(LogCommandError::Row(RowWriteError::Service(_)))
+        ),
+        _ => false,
+    };
+    let mut response = errors::attach_error(error);
+    if is_swarm && is_address_taken {
+        response.remedy = "create the Swarm network with `--ip-range`, so that the swarm and the \
+                           overlay assign different addresses"
+            .into();
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn swarm_task_with_a_taken_address_is_advised_to_use_an_ip_range() {
+        let address = IpAddr::from([10, 0, 9, 5]);
+        let (owner, service) = (String::new(), String::new());
+        for (error, is_taken) in [
+            (EndpointError::Reserved { address, owner }, true),
+            (EndpointError::Service { address, service }, true),
+            (EndpointError::Address(PoolError::InUse { address }), true),
+            (EndpointError::Drained, false),
+        ] {
+            let error = AttachError::Machine(error.into());
+            let advises = |is_swarm| attach_error(&error, is_swarm).remedy.contains("--ip-range");
+            assert_eq!(
+                (advises(true), advises(false)),
+                (is_taken, false),
+                "{error}"
+            );
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! Alarms for key rotation faults that require an operator's attention. The rotation remains secure
 //! in each of these states.
 
+use std::fmt;
+
 use overlay_ebpf::abi::{PeerIndex, Slot};
 use overlay_primitives::diagnostic::REMEDY;
 
@@ -34,11 +36,7 @@ pub enum Alarm {
     GenerationBehind { ours: Generation, known: Generation },
     /// A peer published two different ephemeral keys for the same epoch and generation. This node
     /// keeps using the first key.
-    #[error(
-        "node {peer} published two different keys ({kept} and {refused}) without restarting its \
-         agent, which means that its disk was cloned and two copies are running{REMEDY}stop one \
-         of the two copies"
-    )]
+    #[error("{}", self.with_peer_name(.peer))]
     PeerCloned {
         peer: PeerIndex,
         kept: PublicKey,
@@ -67,17 +65,10 @@ pub enum Alarm {
     TooManyEpochs(usize),
     /// A peer's ephemeral public key is a point of small order, so no shared secret can be derived
     /// from it.
-    #[error(
-        "node {peer} published the invalid public key {public}, from which no encryption keys \
-         can be derived{REMEDY}treat the node as compromised and evict it"
-    )]
+    #[error("{}", self.with_peer_name(.peer))]
     InvalidPeerKey { peer: PeerIndex, public: PublicKey },
     /// The kernel failed to install a peer's SAs several times in a row.
-    #[error(
-        "the kernel rejected the IPsec keys for encrypted traffic with node {peer} {failures} \
-         times in a row ({direction:?}, key set {slot}){REMEDY}check the agent's log for data \
-         plane errors"
-    )]
+    #[error("{}", self.with_peer_name(.peer))]
     SaInstallFailed {
         peer: PeerIndex,
         direction: Direction,
@@ -93,6 +84,36 @@ pub enum Alarm {
 }
 
 impl Alarm {
+    /// Displays the alarm with `name` for its [peer](Self::peer). The key rotation knows a peer only
+    /// by its index.
+    pub fn with_peer_name(self, name: impl fmt::Display) -> impl fmt::Display {
+        fmt::from_fn(move |f| match self {
+            Self::PeerCloned { kept, refused, .. } => write!(
+                f,
+                "node {name} published two different keys ({kept} and {refused}) without \
+                 restarting its agent, which means that its disk was cloned and two copies are \
+                 running{REMEDY}stop one of the two copies"
+            ),
+            Self::InvalidPeerKey { public, .. } => write!(
+                f,
+                "node {name} published the invalid public key {public}, from which no encryption \
+                 keys can be derived{REMEDY}treat the node as compromised and evict it"
+            ),
+            Self::SaInstallFailed {
+                direction,
+                slot,
+                failures,
+                ..
+            } => write!(
+                f,
+                "the kernel rejected the IPsec keys for encrypted traffic with node {name} \
+                 {failures} times in a row ({direction:?}, key set {slot}){REMEDY}check the \
+                 agent's log for data plane errors"
+            ),
+            _ => fmt::Display::fmt(&self, f),
+        })
+    }
+
     /// Returns the peer that the alarm concerns, or `None` if it concerns this node or the
     /// managers.
     pub const fn peer(&self) -> Option<PeerIndex> {
