@@ -20,6 +20,7 @@ use overlay_cluster::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
+        row_error::RowWriteError,
         state::ClusterState,
     },
 };
@@ -27,7 +28,7 @@ use overlay_control::prepare::placeholder;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::subnet;
 use overlay_protocols::docker::is_swarm_network;
-use overlay_runtime::NodeRuntime;
+use overlay_runtime::{NodeRuntime, UpstreamError};
 use tokio::sync::watch;
 
 use super::{
@@ -285,7 +286,7 @@ impl NetworkApi {
                 {
                     discard = *blocks;
                 }
-                _ => return Err(error.into()),
+                _ => return Err(removal_error(error, network.name.as_str())),
             }
         }
         let _ignored = runtime.pull_view().await;
@@ -318,11 +319,11 @@ impl NetworkApi {
         if candidates.is_empty() {
             return Ok(Pruned::default());
         }
-        let pruned = match runtime
+        let proposal = runtime
             .upstream
-            .propose(Command::PruneNetworks { candidates })
-            .await?
-        {
+            .propose(Command::PruneNetworks { candidates });
+        let outcome = proposal.await;
+        let pruned = match outcome.map_err(|error| removal_error(error, "NETWORK"))? {
             CommandOutcome::Pruned { networks } => networks,
             _ => Vec::new(),
         };
@@ -336,6 +337,22 @@ impl NetworkApi {
 
 /// Maximum number of attempts to remove a network while nodes are releasing its address blocks.
 const MAX_REMOVE_ATTEMPTS: u32 = 5;
+
+/// Converts the failure to remove `network`. Only the copies of its policies can fill the cluster
+/// state, and the general error does not mention them.
+fn removal_error(error: UpstreamError, network: &str) -> ApiError {
+    match error.command_error() {
+        Some(LogCommandError::Row(RowWriteError::Full)) => ApiError::new(
+            Code::Conflict,
+            "the cluster state is too full to retain the policies of a removed network",
+            format!(
+                "first remove them with `overlay policy rm --network {network}` and `overlay \
+                 policy mode --unset --network {network}`, or remove other objects, such as services"
+            ),
+        ),
+        _ => error.into(),
+    }
+}
 
 fn blocks_by_node(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
     let mut blocks: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -378,4 +395,21 @@ fn find_free_subnet(runtime: &NodeRuntime, taken: &[IpNet]) -> Result<SubnetSpec
         ip_range: None,
         block_prefix: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_control::member::{CommandProposalError, MemberRequestError};
+
+    use super::*;
+
+    #[test]
+    fn removal_in_a_full_table_advises_removing_the_policies_of_the_network() {
+        let remedy = |error: LogCommandError| {
+            let rejection = MemberRequestError::Proposal(CommandProposalError::Log(error));
+            removal_error(UpstreamError::Rejected(Box::new(rejection)), "blue").remedy
+        };
+        assert!(remedy(RowWriteError::Full.into()).contains("policy rm --network blue"));
+        assert!(!remedy(LogCommandError::NotInitialised).contains("policy"));
+    }
 }

@@ -32,6 +32,14 @@ async fn add_rows(cluster: &RaftTestCluster, keys: &[RowKey]) {
     cluster.propose(Command::WriteRows(write)).await;
 }
 
+async fn remove_row(cluster: &RaftTestCluster, key: &RowKey) {
+    let mut write = RowWrite::default();
+    let version = cluster.with_log(1, |log| log.rows().get(key).unwrap().version);
+    write.expected_versions.insert(key.clone(), version);
+    write.rows.insert(key.clone(), None);
+    cluster.propose(Command::WriteRows(write)).await;
+}
+
 async fn create_network(cluster: &RaftTestCluster) -> Vni {
     let command = Command::CreateNetwork(network("a", "10.0.1.0/24"));
     match cluster.propose(command).await {
@@ -69,12 +77,22 @@ async fn leader_restores_retained_policies_without_a_request_and_loses_none_in_a
     assert!(error.to_string().contains("reached its limit"), "{error}");
     assert!(has_row(&cluster, &original));
 
-    let mut write = RowWrite::default();
-    let version = cluster.with_log(1, |log| log.rows().get(&fillers[0]).unwrap().version);
-    write.expected_versions.insert(fillers[0].clone(), version);
-    write.rows.insert(fillers[0].clone(), None);
-    cluster.propose(Command::WriteRows(write)).await;
+    remove_row(&cluster, &fillers[0]).await;
     assert_eq!(cluster.propose(removal).await, CommandOutcome::Done);
     assert!(has_row(&cluster, &copy) && !has_row(&cluster, &original));
+
+    // The removal of a network's policies is always a way out of a full table.
+    remove_row(&cluster, &copy).await;
+    let vni = create_network(&cluster).await;
+    let original = key(RowSubject::Network(vni), "policy_future", 0);
+    add_rows(&cluster, &[original.clone(), fillers[0].clone()]).await;
+    let removal = Command::RemoveNetwork {
+        vni,
+        endpoints: 0,
+        discard: 0,
+    };
+    assert!(cluster.try_propose(removal.clone()).await.is_err());
+    remove_row(&cluster, &original).await;
+    assert_eq!(cluster.propose(removal).await, CommandOutcome::Done);
     cluster.stop().await;
 }
