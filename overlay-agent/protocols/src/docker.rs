@@ -188,6 +188,10 @@ impl DockerId {
     }
 }
 
+/// The label of a network in which the Docker daemon that created it allocates the lowest
+/// addresses. The label's value identifies that daemon's node. Release 0.3 wrote `true` instead.
+pub const DOCKER_IPAM_LABEL: &str = "overlay.engine-addresses";
+
 /// Label that marks a network which belongs to Docker Swarm.
 pub const SWARM_LABEL: &str = "overlay.swarm";
 

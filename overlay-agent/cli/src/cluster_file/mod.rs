@@ -17,13 +17,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use overlay_api::{
-    Code,
-    client::ApiClient,
-    network::{Allocations, NetworkCreate},
-    policy::PolicyQuery,
-};
-use overlay_ebpf::abi::Vni;
+use overlay_api::{Code, client::ApiClient, network::Allocations, policy::PolicyQuery};
 use overlay_primitives::text::{encoding, visible::escape_line};
 use overlay_program::text_file::{self, FileSpec};
 use overlay_protocols::{cluster_file, policy::MAX_FILE_BYTES};
@@ -81,9 +75,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     if let Some(error) = refusal.filter(|_| !steps.is_empty()) {
         return Err(error.into());
     }
-    if arguments.dry_run {
-        check_policies(client, &cluster, &steps).await?;
-    }
+    check_policies(client, &cluster, &steps).await?;
     let mut report = Report::default();
     let mut result = Ok(Outcome::Success);
     for step in steps {
@@ -130,8 +122,8 @@ async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<Strin
             wait_for_voters(client).await?;
             client.update_node(node, update).await?;
         }
-        Request::CreateNetwork(network, avoided) => {
-            create_network(client, network, avoided).await?;
+        Request::CreateNetwork(network) => {
+            client.create_network(network).await?;
         }
         Request::RemoveNetwork(network) => {
             client.remove_network(network).await?;
@@ -153,23 +145,6 @@ async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<Strin
         }
     }
     Ok(Vec::new())
-}
-
-/// Creates a network whose VNI is not in `avoided`. The managers allocate VNIs in ascending order,
-/// so each attempt gets another one.
-async fn create_network(
-    client: &ApiClient,
-    request: &NetworkCreate,
-    avoided: &[Vni],
-) -> anyhow::Result<()> {
-    let name = request.name.to_string();
-    for _ in 0..=avoided.len() {
-        if !avoided.contains(&client.create_network(request).await?.vni) {
-            return Ok(());
-        }
-        client.remove_network(&name).await?;
-    }
-    bail!("the other networks of the file need all free VNIs: remove a network")
 }
 
 /// Has the agent validate the policies, because only the agent knows their limits.

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{anyhow, bail, ensure};
 use ipnet::IpNet;
-use overlay_api::network::{Allocations, Network, NetworkCreate};
+use overlay_api::network::{Allocations, Network, NetworkCreate, SubnetSpec};
 use overlay_cluster::{
+    log::settings::check_mtu,
     names::Labels,
     network::{
         connectivity::ConnectivityOptions,
@@ -65,11 +66,11 @@ pub fn plan(
         subnets.insert(network.name.to_string(), own?);
         vnis.insert(network.vni, &network.name);
     }
-    // An allocated subnet or VNI must not be one that a later network specifies. No order protects
-    // the VNI of a network that specifies no subnet, so the requests list those VNIs.
-    created.sort_by_key(|it| (it.subnets.is_empty(), it.vni.is_none()));
-    let late = created.iter().filter(|it| it.subnets.is_empty());
-    let late_vnis = Vec::from_iter(late.filter_map(|it| it.vni));
+    // An allocated subnet or VNI must not be one that a later network specifies.
+    let order = |it: &NetworkCreate| (it.subnets.is_empty(), it.vni.is_none());
+    created.sort_by_key(|it| order(it));
+    let allocates_vni_early = created.iter().any(|it| order(it) == (false, true));
+    let mut creations = Vec::new();
     for request in created {
         let name = &request.name;
         if let Some(vni) = request.vni {
@@ -87,14 +88,24 @@ pub fn plan(
         }
         let own = check_creation(request, &subnets, &allocations)
             .map_err(|error| anyhow!("cannot create network {name}: {error}"))?;
-        subnets.insert(name.to_string(), own);
-        let avoided = match request.vni {
-            Some(_) => Vec::new(),
-            None => late_vnis.clone(),
-        };
         let change = Change::new("network", name, Value::Null, json!(request));
-        let request = Request::CreateNetwork(request.clone(), avoided);
-        steps.push(Step::new(request, change));
+        let mut request = request.clone();
+        // If one network specifies only its subnet and another only its VNI, no order protects both.
+        // The second one therefore requests the subnet that it would get, and is created first.
+        if allocates_vni_early && order(&request) == (true, false) {
+            request.subnets.extend(own.iter().map(|it| SubnetSpec {
+                subnet: it.net(),
+                gateway: None,
+                ip_range: None,
+                block_prefix: None,
+            }));
+        }
+        subnets.insert(name.to_string(), own);
+        creations.push((request, change));
+    }
+    creations.sort_by_key(|(request, _)| order(request));
+    for (request, change) in creations {
+        steps.push(Step::new(Request::CreateNetwork(request), change));
     }
     Ok(subnets)
 }
@@ -153,6 +164,11 @@ fn check_creation(
         }
         check_route_conflicts(&subnet, &allocations.routes)?;
         subnets.push(Subnet::new(request)?);
+    }
+    if let Some(mtu) = request.mtu {
+        for subnet in &subnets {
+            check_mtu(mtu, subnet.family())?;
+        }
     }
     Ok(subnets)
 }

@@ -9,13 +9,21 @@ use overlay_api::{
     policy::{PolicyAction, PolicyApply, PolicyDetail, PolicyFile, PolicyRemove, PolicySource},
     service::{Service, ServiceCreate, ServiceUpdate},
 };
-use overlay_cluster::identity::Role;
-use overlay_ebpf::abi::Vni;
+use overlay_cluster::{
+    identity::Role,
+    network::{networks::AttachPolicyError, rules::RuleSubject},
+    replicated::{command::Command, error::LogCommandError},
+};
+use overlay_policy::retained::retained_name;
 use overlay_protocols::cluster_file::{ClusterFile, PolicyEntry, State};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{super::listing::join_with_commas, networks, services};
+
+/// Maximum total size of the manifests that one request applies or removes, in bytes. The request
+/// must fit in one Raft command, which also holds the keys of the rows.
+const MAX_POLICY_BATCH: usize = Command::MAX_LEN / 2;
 
 /// The current objects of the cluster.
 #[derive(Debug, Default)]
@@ -60,8 +68,7 @@ impl Change {
 pub enum Request {
     UpdateNode(String, NodeUpdate),
     DemoteNode(String, NodeUpdate),
-    /// The network must not get one of the VNIs, because later steps need them.
-    CreateNetwork(NetworkCreate, Vec<Vni>),
+    CreateNetwork(NetworkCreate),
     RemoveNetwork(String),
     CreateService(ServiceCreate),
     UpdateService(String, String, ServiceUpdate),
@@ -92,17 +99,23 @@ impl Step {
         format!("cannot change {}", join_with_commas(objects))
     }
 
-    /// The position of the step in the plan. Steps of the same rank keep their order.
-    fn rank(&self, own_name: Option<&str>) -> u8 {
+    /// The position of the step in the plan. Steps of the same rank keep their order. `is_kept`
+    /// returns whether a network exists both before and after the plan.
+    fn rank(&self, own_name: Option<&str>, is_kept: impl Fn(&str) -> bool) -> u8 {
         match &self.request {
-            Request::UpdateNode(..) => 0,
             // Removals free the ports and subnets that new objects may need.
-            Request::RemoveService(..) => 1,
-            Request::RemovePolicies(policies) if policies.network.is_some() => 2,
-            Request::RemoveNetwork(_) => 3,
-            Request::CreateNetwork(..) => 4,
+            Request::RemoveService(..) => 0,
+            Request::RemovePolicies(PolicyRemove {
+                network: Some(network),
+                ..
+            }) if !is_kept(network.as_str()) => 1,
+            Request::RemoveNetwork(_) => 2,
+            // The constraints of a removed network no longer restrict a node's labels.
+            Request::UpdateNode(..) => 3,
+            Request::CreateNetwork(_) => 4,
             // Policies are in place before a service exposes their endpoints.
             Request::ApplyPolicies(_) => 5,
+            // An endpoint stays isolated while one policy replaces another.
             Request::RemovePolicies(_) => 6,
             Request::UpdateService(..) => 7,
             Request::CreateService(_) => 8,
@@ -116,6 +129,7 @@ impl Step {
 pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> {
     let mut steps = plan_nodes(file, &cluster.nodes)?;
     let subnets = networks::plan(file, cluster, &mut steps)?;
+    check_constraints(file, cluster, &subnets)?;
     steps.extend(services::plan(file, cluster, &subnets)?);
     for policy in &file.policies {
         if let (Some(network), State::Present) = (&policy.network, policy.state) {
@@ -128,7 +142,10 @@ pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> 
     }
     steps.extend(plan_policies(&file.policies, &cluster.policies));
     let own = cluster.nodes.iter().find(|it| it.is_self);
-    steps.sort_by_key(|step| step.rank(own.map(|it| it.name.as_str())));
+    let is_kept = |name: &str| {
+        subnets.contains_key(name) && cluster.networks.iter().any(|it| it.name.as_str() == name)
+    };
+    steps.sort_by_cached_key(|step| step.rank(own.map(|it| it.name.as_str()), is_kept));
     Ok(steps)
 }
 
@@ -187,16 +204,63 @@ fn plan_nodes(file: &ClusterFile, nodes: &[Node]) -> anyhow::Result<Vec<Step>> {
     Ok(steps)
 }
 
+/// Rejects labels that would exclude a node from a remaining network in which it holds addresses.
+fn check_constraints(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    remaining: &networks::Subnets,
+) -> anyhow::Result<()> {
+    let entries = file.nodes.iter();
+    let desired: BTreeMap<_, _> = entries
+        .filter_map(|it| Some((&it.name, it.labels.as_ref()?)))
+        .collect();
+    let changed = cluster.nodes.iter().filter_map(|node| {
+        let labels = *desired.get(&node.name)?;
+        (*labels != node.labels).then_some((node, labels))
+    });
+    for (node, labels) in changed {
+        for network in &cluster.networks {
+            let name = network.name.as_str();
+            let used = cluster.allocations.networks.get(name);
+            let mut rules = network.rules.iter();
+            if let Some(rule) =
+                rules.find(|it| it.subject() == RuleSubject::Node && !it.holds(labels))
+                && remaining.contains_key(name)
+                && used.is_some_and(|it| it.holders.contains(&node.id))
+            {
+                let (network, rule) = (network.name.clone(), rule.clone());
+                let broken = AttachPolicyError::Rule { network, rule };
+                let name = node.name.clone();
+                return Err(LogCommandError::LabelsExclude { name, broken }.into());
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Returns one step for each network and state, because the agent commits such a group atomically.
+/// A group above [`MAX_POLICY_BATCH`] takes several steps.
 fn plan_policies(entries: &[PolicyEntry], policies: &[PolicyDetail]) -> Vec<Step> {
+    // The agent lists the policies of a removed network under its retained name.
+    let scope = |network: Option<&str>| network.map(retained_name);
     let stored = policies.iter();
     let stored: BTreeMap<_, _> = stored
         .filter(|it| it.source == PolicySource::Cluster)
-        .map(|it| ((&it.namespace, &it.name, &it.network), &it.manifest))
+        .map(|it| {
+            (
+                (&it.namespace, &it.name, scope(it.network.as_deref())),
+                &it.manifest,
+            )
+        })
         .collect();
     let mut groups = BTreeMap::<_, Vec<_>>::new();
+    let mut batches = BTreeMap::<_, (usize, usize)>::new();
     for entry in entries {
-        let before = stored.get(&(&entry.namespace, &entry.name, &entry.network));
+        let before = stored.get(&(
+            &entry.namespace,
+            &entry.name,
+            scope(entry.network.as_deref()),
+        ));
         let before = before.map_or(Value::Null, |it| Value::clone(it));
         let is_present = entry.state == State::Present;
         let after = match is_present {
@@ -204,12 +268,20 @@ fn plan_policies(entries: &[PolicyEntry], policies: &[PolicyDetail]) -> Vec<Step
             false => Value::Null,
         };
         if before != after {
+            let manifest = if is_present { &after } else { &before };
+            let len = manifest.to_string().len();
+            let (batch, used) = batches.entry((&entry.network, is_present)).or_default();
+            if *used + len > MAX_POLICY_BATCH {
+                *batch += 1;
+                *used = 0;
+            }
+            *used += len;
             let change = Change::new("policy", entry.label(), before, after);
-            let group = groups.entry((entry.network.clone(), is_present));
+            let group = groups.entry((entry.network.clone(), is_present, *batch));
             group.or_default().push((entry, change));
         }
     }
-    let steps = groups.into_iter().map(|((network, is_present), group)| {
+    let steps = groups.into_iter().map(|((network, is_present, _), group)| {
         let (entries, changes): (Vec<&PolicyEntry>, Vec<Change>) = group.into_iter().unzip();
         let file = |it: &PolicyEntry| PolicyFile {
             name: it.label(),

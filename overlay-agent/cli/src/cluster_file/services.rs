@@ -13,8 +13,9 @@ use overlay_api::{
     network::{Allocations, NetworkAllocations},
     service::{Service, ServiceCreate, ServiceUpdate},
 };
-use overlay_cluster::replicated::row_error::{
-    MAX_SERVICE_ENTRIES, MAX_SERVICE_RANGES, ServiceError,
+use overlay_cluster::{
+    replicated::row_error::{MAX_SERVICE_ENTRIES, MAX_SERVICE_RANGES, ServiceError},
+    rows::{RowFields, log::MAX_VALUE_LEN},
 };
 use overlay_primitives::address::{
     family::{Family, address_from_u128, bounds},
@@ -26,7 +27,6 @@ use overlay_service::row::{MapEntryCount, ServiceAttributes};
 use serde_json::{Value, json};
 
 use super::{
-    super::listing::join_with_commas,
     networks::Subnets,
     plan::{Change, Cluster, Request, Step},
 };
@@ -45,35 +45,34 @@ pub fn plan(
     networks: &Subnets,
 ) -> anyhow::Result<Vec<Step>> {
     let stored = cluster.services.iter().filter(|it| it.kubernetes.is_none());
-    let before: Services<'_> = stored
+    let mut before: Services<'_> = stored
         .map(|it| ((it.network.as_str(), it.name.as_str()), current(it)))
         .collect();
+    let (mut steps, mut updated) = (Vec::new(), Vec::new());
+    for entry in &file.services {
+        // An update cannot change an address, so a service with other addresses is recreated.
+        let is_removed = before.get(&key(entry)).is_some_and(|old| {
+            let is_moved = entry.addresses.iter().any(|it| !old.addresses.contains(it));
+            entry.state == State::Absent || is_moved
+        });
+        if is_removed && let Some(old) = before.remove(&key(entry)) {
+            let request = Request::RemoveService(entry.network.to_string(), entry.name.clone());
+            let change = Change::new("service", entry.label(), describe(&old), Value::Null);
+            steps.push(Step::new(request, change));
+        }
+    }
     let mut after = before.clone();
     // The services of a network are removed with it.
     after.retain(|(network, _), _| networks.contains_key(*network));
-    let (mut steps, mut updated) = (Vec::new(), Vec::new());
     let mut created = BTreeMap::<&str, Vec<&ServiceEntry>>::new();
     for entry in &file.services {
         let (network, name) = key(entry);
         match (entry.state, before.get(&key(entry))) {
-            (State::Absent, None) => {}
-            (State::Absent, Some(old)) => {
-                after.remove(&key(entry));
-                let request = Request::RemoveService(network.to_owned(), name.to_owned());
-                let change = Change::new("service", entry.label(), describe(old), Value::Null);
-                steps.push(Step::new(request, change));
-            }
+            (State::Absent, _) => {}
             (State::Present, _) if !networks.contains_key(network) => bail!(
                 "service {name} needs network {network}, which does not exist: add it to `networks`"
             ),
             (State::Present, Some(old)) => {
-                ensure!(
-                    entry.addresses.iter().all(|it| old.addresses.contains(it)),
-                    "service {} exists with other addresses ({}), which cannot be changed: use \
-                     those addresses, or remove the service first",
-                    entry.label(),
-                    join_with_commas(&old.addresses)
-                );
                 let new = desired(entry, old.addresses.clone());
                 if new != *old {
                     after.insert(key(entry), new);
@@ -94,6 +93,13 @@ pub fn plan(
     }
     check_capacity(&after)?;
     for entry in updated.iter().chain(created.values().flatten()) {
+        let len = RowFields::from_value(&after[&key(entry)]).len();
+        ensure!(
+            len <= MAX_VALUE_LEN,
+            "service {} takes {len} bytes in the cluster state, and the limit is {MAX_VALUE_LEN}: \
+             use fewer ports or labels",
+            entry.label()
+        );
         check_published(entry, &before, &after, &cluster.allocations)
             .map_err(|error| anyhow!("service {}: {error}", entry.label()))?;
     }

@@ -79,9 +79,9 @@ fn cluster_file_removes_before_it_creates_and_demotes_last() {
     assert_eq!(
         changes(&text, &cluster()).unwrap(),
         [
-            "node n2 configured",
             "service my-net/web removed",
             "network my-net removed",
+            "node n2 configured",
             "network new created",
             "policy default/db in network new created",
             "policy default/db removed",
@@ -135,6 +135,70 @@ fn cluster_file_changes_no_role_while_a_remaining_manager_is_down() {
 }
 
 #[test]
+fn cluster_file_recreates_a_service_with_another_address() {
+    let text = "services: [{name: web, network: my-net, addresses: [10.0.9.9]}]";
+    assert_eq!(
+        changes(text, &cluster()).unwrap(),
+        ["service my-net/web removed", "service my-net/web created"]
+    );
+}
+
+#[test]
+fn cluster_file_keeps_a_node_within_the_constraints_of_its_networks() {
+    let mut cluster = cluster();
+    cluster.networks[0].rules.push("node.zone".parse().unwrap());
+    let used = NetworkAllocations {
+        holders: [cluster.nodes[1].id].into(),
+        ..NetworkAllocations::default()
+    };
+    cluster.allocations.networks.insert("my-net".into(), used);
+    let text = "nodes: [{name: n2, labels: {}}]";
+    let error = changes(text, &cluster).unwrap_err();
+    assert!(error.contains("node.zone"), "{error}");
+    assert!(changes("nodes: [{name: n3, labels: {}}]", &cluster).is_ok());
+    let text = format!("{text}\nnetworks: [{{name: my-net, state: absent}}]");
+    assert_eq!(
+        changes(&text, &cluster).unwrap(),
+        ["network my-net removed", "node n2 configured"]
+    );
+}
+
+#[test]
+fn cluster_file_applies_a_policy_before_it_removes_its_predecessor() {
+    let mut cluster = cluster();
+    cluster.policies[0].network = Some("my-net".into());
+    let old = format!("{POLICY}, spec: {{podSelector: {{}}}}, network: my-net");
+    let new = old.replace("name: db", "name: new");
+    let text = format!("policies: [{{{old}, state: absent}}, {{{new}}}]");
+    assert_eq!(
+        changes(&text, &cluster).unwrap(),
+        [
+            "policy default/new in network my-net created",
+            "policy default/db in network my-net removed",
+        ]
+    );
+}
+
+#[test]
+fn cluster_file_removes_a_retained_policy_of_a_network_with_a_long_name() {
+    let (mut cluster, name) = (cluster(), "x".repeat(100));
+    cluster.policies[0].network = Some(overlay_policy::retained::retained_name(&name));
+    let fields = format!("spec: {{podSelector: {{}}}}, network: {name}, state: absent");
+    let text = format!("policies: [{{{POLICY}, {fields}}}]");
+    assert_eq!(changes(&text, &cluster).unwrap().len(), 1);
+}
+
+#[test]
+fn cluster_file_divides_policies_that_exceed_one_raft_command() {
+    let item = format!("- {{{POLICY}, spec: {{podSelector: {{}}}}}}\n");
+    let items = (0..1000).map(|it| item.replace("name: db", &format!("name: p{it}")));
+    let file = parse(&format!("policies:\n{}", items.collect::<String>())).unwrap();
+    let steps = plan(&file, &cluster()).unwrap();
+    assert_eq!(steps.len(), 2);
+    assert_eq!(steps[0].changes.len() + steps[1].changes.len(), 1000);
+}
+
+#[test]
 fn invalid_cluster_file_is_rejected_with_a_reason() {
     for (text, reason) in [
         ("network: []", "unknown field"),
@@ -162,10 +226,6 @@ fn invalid_cluster_file_is_rejected_with_a_reason() {
             "(subnets)",
         ),
         ("services: [{name: a, network: b}]", "needs network b"),
-        (
-            "services: [{name: web, network: my-net, addresses: [10.0.9.9]}]",
-            "other addresses",
-        ),
         ("policies: [{kind: Pod}]", "item 1 of `policies`"),
         ("nodes: [{name: n9}]", "n9 is not in the cluster"),
         ("nodes: [{name: n1, role: worker}]", "no manager"),
@@ -199,6 +259,7 @@ fn cluster_file_is_rejected_before_a_step_that_the_managers_would_reject() {
         ("{name: a, subnets: [172.17.1.0/24]}", "docker0"),
         ("{name: a, subnets: [10.7.0.0/24]}", "node n1"),
         ("{name: a}, {name: b}", "no free subnet"),
+        ("{name: a, options: [mtu=60]}", "MTU"),
         ("{name: a, options: [vni=4097]}", "network my-net"),
         (
             "{name: a, options: [vni=4097]}, {name: my-net, state: absent}",

@@ -1,91 +1,162 @@
-//! Runs the plans between random valid states on a model of the managers.
+//! Runs the plans for random files on the leader's checks and the managers' state machine.
 //!
-//! The model panics on a request that the managers reject. It allocates the very subnets, VNIs and
-//! addresses that the files specify, so a wrong order fails.
+//! The files specify the very subnets, VNIs and addresses that the managers allocate first, so a
+//! wrong order fails.
 
-use std::net::IpAddr;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 use overlay_api::{
-    network::{Network, NetworkCreate},
+    network::{Allocations, Network, NetworkCreate, SubnetSpec},
     service::{Service, ServiceCreate},
 };
-use overlay_api_server::testing::{network, service};
-use overlay_cluster::log::settings::ClusterSettings;
-use overlay_ebpf::abi::Vni;
-use overlay_primitives::address::{
-    family::{Family, address_from_u128, bounds},
-    subnet::{Subnet, SubnetRequest, find_free_subnet},
+use overlay_cluster::{
+    network::{blocks::AddressBlocks, networks::ClusterNetwork},
+    replicated::{
+        command::Command,
+        fixtures::{apply, initial_state},
+        state::{ClusterState, LogState},
+    },
 };
+use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::subnet::{Subnet, SubnetRequest, find_free_subnet};
 use overlay_protocols::cluster_file::parse;
+use overlay_service::{
+    admission::allocate_addresses,
+    index::ServiceIndex,
+    row::{ClusterService, ServiceAttributes, all_services},
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde_json::{Value, json};
 
 use super::plan::{Cluster, Request, plan};
 
-/// Returns the addresses of `net` in the order in which the model allocates them.
-fn addresses(net: IpNet) -> impl Iterator<Item = IpAddr> {
-    let ((first, last), family) = (bounds(&net), Family::from_address(net.addr()));
-    let numbers = (first..last).rev();
-    numbers.map(move |it| address_from_u128(family, it))
-}
-
-fn create_network(cluster: &mut Cluster, request: &NetworkCreate, avoided: &[Vni]) {
-    let others = &cluster.networks;
-    let taken = others.iter().flat_map(|it| &it.subnets);
-    let taken = Vec::from_iter(taken.map(|it| it.subnet));
-    let mut nets = Vec::from_iter(request.subnets.iter().map(|it| it.subnet));
-    if nets.is_empty() {
-        let pool = cluster.allocations.subnet_pools[0];
-        nets.extend(find_free_subnet(&pool.net, pool.prefix, &taken));
+/// Returns the address that service number `number` of an empty network gets in `net`.
+fn allocated_address(net: IpNet, number: usize) -> IpAddr {
+    let request = SubnetRequest {
+        net,
+        gateway: None,
+        range: None,
+        block_prefix: None,
+    };
+    let (subnet, blocks) = (Subnet::new(&request).unwrap(), AddressBlocks::default());
+    let choose = |used: &BTreeSet<IpAddr>| {
+        let address = blocks.choose_service_address(Vni::PLAIN_PROBES, &subnet, used, &[]);
+        address.unwrap()
+    };
+    let mut used = BTreeSet::new();
+    for _ in 0..number {
+        let address = choose(&used);
+        used.insert(address);
     }
-    let is_free = |vni: &Vni| others.iter().all(|it| it.vni != *vni);
-    let mut vnis = (Vni::MIN..Vni::MAX).map(|it| Vni::new(it).unwrap());
-    let allocated = vnis.find(|it| is_free(it) && !avoided.contains(it));
-    let vni = request.vni.or(allocated).unwrap();
-    assert!(is_free(&vni), "{request:?}");
-    assert!(nets.iter().all(|it| !taken.contains(it)), "{request:?}");
-    let subnets = nets.into_iter().map(|net| {
-        let request = SubnetRequest {
-            net,
+    choose(&used)
+}
+
+/// Returns the objects that the agent of a manager reports.
+fn observe(state: &LogState) -> Cluster {
+    let log = state.cluster().unwrap();
+    let services = all_services(log.rows());
+    let services = services.map(|it| Service::of(&it, log.networks().get(it.network).unwrap()));
+    Cluster {
+        networks: log.networks().iter().map(Network::from).collect(),
+        services: services.collect(),
+        allocations: Allocations::from_state(log, &BTreeMap::new()),
+        ..Cluster::default()
+    }
+}
+
+fn find_network<'a>(log: &'a ClusterState, name: &str) -> &'a ClusterNetwork {
+    log.networks().by_name(&name.parse().unwrap()).unwrap()
+}
+
+fn find_service(log: &ClusterState, network: &str, name: &str) -> ClusterService {
+    ClusterService::by_name(log.rows(), find_network(log, network).vni, name).unwrap()
+}
+
+fn create_network(log: &ClusterState, mut request: NetworkCreate) -> Command {
+    if request.subnets.is_empty() {
+        let taken = Vec::from_iter(log.networks().subnets().map(|(_, it)| it.net()));
+        let pool = log.settings().subnet_pools[0];
+        request.subnets.push(SubnetSpec {
+            subnet: find_free_subnet(&pool.net, pool.prefix, &taken).unwrap(),
             gateway: None,
-            range: None,
+            ip_range: None,
             block_prefix: None,
+        });
+    }
+    Command::CreateNetwork(request.into())
+}
+
+fn create_service(log: &ClusterState, request: ServiceCreate) -> Command {
+    let network = find_network(log, &request.network);
+    assert!(ClusterService::by_name(log.rows(), network.vni, &request.name).is_none());
+    let index = ServiceIndex::default().for_rows(log.rows());
+    let addresses = allocate_addresses(log, &index, network, &request.addresses, BTreeSet::new());
+    let service = ClusterService {
+        network: network.vni,
+        name: request.name,
+        attributes: ServiceAttributes {
+            addresses: addresses.unwrap(),
+            selector: request.selector,
+            published: request.published.into_iter().collect(),
+            publish_on: request.publish_on,
+            ..ServiceAttributes::default()
+        },
+    };
+    Command::WriteRows(service.to_row_write(log.rows()))
+}
+
+/// Returns the command that the agent proposes for `request`.
+fn to_command(log: &ClusterState, request: Request) -> Command {
+    match request {
+        Request::CreateNetwork(request) => create_network(log, request),
+        Request::RemoveNetwork(name) => Command::RemoveNetwork {
+            vni: find_network(log, &name).vni,
+            endpoints: 0,
+            discard: 0,
+        },
+        Request::CreateService(request) => create_service(log, request),
+        Request::UpdateService(network, name, update) => {
+            let mut service = find_service(log, &network, &name);
+            service.attributes.published = update.published.unwrap().into_iter().collect();
+            if let Some(labels) = update.selector {
+                service.attributes.selector = labels;
+            }
+            if let Some(labels) = update.publish_on {
+                service.attributes.publish_on = labels;
+            }
+            Command::WriteRows(service.to_row_write(log.rows()))
+        }
+        Request::RemoveService(network, name) => {
+            Command::WriteRows(find_service(log, &network, &name).to_row_removal(log.rows()))
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Applies a file, and fails if the dry run rejects it. Panics if the managers reject a step that the
+/// dry run has accepted, or if the result differs from the file.
+fn apply_file(state: &mut LogState, file: &Value) -> anyhow::Result<()> {
+    println!("{file}");
+    let file = parse(&file.to_string())?;
+    for step in plan(&file, &observe(state))? {
+        let log = state.cluster().unwrap();
+        let command = to_command(log, step.request);
+        let prepared = prepare(log, command, &GossipObservations::default());
+        let PreparedCommand::Write(commands) = prepared.unwrap() else {
+            panic!("{:?} changes nothing", step.changes);
         };
-        overlay_api::network::Subnet::from(&Subnet::new(&request).unwrap())
-    });
-    cluster.networks.push(Network {
-        attachable: true,
-        subnets: subnets.collect(),
-        rules: Vec::new(),
-        labels: request.labels.clone(),
-        ..network(request.name.as_str(), vni.get(), true)
-    });
-}
-
-fn is_held(cluster: &Cluster, address: &IpAddr) -> bool {
-    (cluster.services.iter()).any(|it| it.addresses.contains(address))
-}
-
-fn create_service(cluster: &mut Cluster, request: ServiceCreate) {
-    let mut networks = cluster.networks.iter();
-    let network = networks.find(|it| it.name.as_str() == request.network);
-    let mut chosen = request.addresses;
-    assert!(!chosen.iter().any(|it| is_held(cluster, it)), "{chosen:?}");
-    for subnet in &network.unwrap().subnets {
-        if !chosen.iter().any(|it| subnet.subnet.contains(it)) {
-            chosen.extend(addresses(subnet.subnet).find(|it| !is_held(cluster, it)));
+        for command in commands {
+            apply(state, 0, command);
         }
     }
-    cluster.services.push(Service {
-        name: request.name,
-        network: request.network,
-        addresses: chosen,
-        ports: request.ports,
-        published: request.published,
-        publish_on: request.publish_on,
-        ..service()
-    });
+    let left = plan(&file, &observe(state)).unwrap();
+    assert!(left.is_empty(), "{left:?}");
+    Ok(())
 }
 
 fn zones_meet(one: Option<&str>, other: Option<&str>) -> bool {
@@ -123,9 +194,9 @@ fn execute(cluster: &mut Cluster, request: Request) {
     }
 }
 
-/// Returns a file with a random valid state, in random order. Subnets, VNIs and addresses cannot be
-/// changed, so an object whose values may differ from the last file has `round` in its name.
-fn random_file(cluster: &Cluster, round: u32, rng: &mut StdRng) -> Value {
+/// Returns a file with a random valid state, in random order. An object keeps the values that were
+/// allocated for it, so it has `round` in its name if a later file may specify those values.
+fn random_file(cluster: &Cluster, round: usize, rng: &mut StdRng) -> Value {
     let (mut networks, mut services) = (Vec::<Value>::new(), Vec::<Value>::new());
     let mut ports = Vec::<(u16, Option<&str>)>::new();
     for slot in 0..3_u32 {
@@ -139,16 +210,19 @@ fn random_file(cluster: &Cluster, round: u32, rng: &mut StdRng) -> Value {
         let options = Vec::from_iter(has_vni.then(|| format!("vni={}", Vni::MIN + slot)));
         networks.push(json!({"name": network, "subnets": nets, "options": options}));
         for number in 0..3_usize {
-            let wanted = nets.iter().filter(|_| rng.random_bool(0.3));
-            let wanted = wanted.filter_map(|it| addresses(it.parse().unwrap()).nth(number));
+            let wanted = nets.iter().filter(|_| rng.random_bool(0.5));
+            // The services of a network swap their addresses in each round.
+            let position = (number + round) % 3;
+            let wanted = wanted.map(|it| allocated_address(it.parse().unwrap(), position));
             let may_stay = |address: &IpAddr| {
                 let mut kept = cluster.services.iter().filter(|it| !it.name.contains('-'));
                 kept.any(|it| it.addresses.contains(address))
             };
             let wanted = Vec::from_iter(wanted.filter(|it| !may_stay(it)));
-            let name = match wanted.is_empty() {
-                true => format!("web{number}"),
-                false => format!("web{number}-{round}"),
+            let name = match wanted.len() {
+                0 => format!("web{number}"),
+                1 => format!("web{number}-{round}"),
+                _ => format!("web{number}-fixed"),
             };
             let mut service = json!({"name": name, "network": network, "addresses": wanted});
             let port = rng.random_range(8000..8004_u16);
@@ -180,17 +254,41 @@ fn random_file(cluster: &Cluster, round: u32, rng: &mut StdRng) -> Value {
 #[test]
 fn cluster_file_leads_from_any_valid_state_to_any_other() {
     for seed in 0..40 {
-        let (mut rng, mut cluster) = (StdRng::seed_from_u64(seed), Cluster::default());
-        cluster.allocations.subnet_pools = ClusterSettings::default().subnet_pools;
+        let (mut rng, mut state) = (StdRng::seed_from_u64(seed), initial_state());
         for round in 0..6 {
-            let text = random_file(&cluster, round, &mut rng).to_string();
-            println!("seed {seed}, round {round}: {text}");
-            let file = parse(&text).unwrap();
-            for step in plan(&file, &cluster).unwrap() {
-                execute(&mut cluster, step.request);
-            }
-            let left = plan(&file, &cluster).unwrap();
-            assert!(left.is_empty(), "{left:?}");
+            let file = random_file(&observe(&state), round, &mut rng);
+            apply_file(&mut state, &file).unwrap();
         }
     }
+}
+
+#[test]
+fn managers_accept_every_cluster_file_that_the_dry_run_accepts() {
+    let labels = (0..32).map(|it| (format!("key{it}"), "x".repeat(128)));
+    let changes = [
+        ("networks", "subnets", json!(["10.0.0.0/23"])),
+        ("networks", "subnets", json!(["192.0.2.0/24"])),
+        ("networks", "options", json!(["vni=4097"])),
+        ("networks", "options", json!(["mtu=60"])),
+        ("services", "addresses", json!(["10.0.1.1"])),
+        ("services", "addresses", json!(["10.0.1.254"])),
+        ("services", "published", json!(["8000:80"])),
+        ("services", "published", json!(["7946:80"])),
+        ("services", "published", json!(["4789:80/udp"])),
+        ("services", "selector", json!(BTreeMap::from_iter(labels))),
+    ];
+    let mut outcomes = BTreeSet::new();
+    for seed in 0..10 {
+        let (mut rng, mut state) = (StdRng::seed_from_u64(seed), initial_state());
+        for round in 0..2 {
+            let file = random_file(&observe(&state), round, &mut rng);
+            for (list, field, value) in &changes {
+                let mut changed = file.clone();
+                changed[*list][0][*field] = value.clone();
+                outcomes.insert(apply_file(&mut state.clone(), &changed).is_ok());
+            }
+            apply_file(&mut state, &file).unwrap();
+        }
+    }
+    assert_eq!(Vec::from_iter(outcomes), [false, true]);
 }

@@ -4,11 +4,8 @@ use std::net::IpAddr;
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::network::networks::ClusterNetwork;
+pub use overlay_protocols::docker::DOCKER_IPAM_LABEL;
 use overlay_runtime::NodeRuntime;
-
-/// The label of a network in which the Docker daemon that created it allocates the lowest
-/// addresses. The label's value identifies that daemon's node. Release 0.3 wrote `true` instead.
-pub const DOCKER_IPAM_LABEL: &str = "overlay.engine-addresses";
 
 /// Rejects an address in the range that the network's Docker daemon allocates from. Docker does not
 /// check whether such an address is already in use.

@@ -73,7 +73,12 @@ impl NetworkApi {
         let runtime = self.current.runtime()?;
         let name = request.name.clone();
         services::check_declared_ports(&runtime, &request)?;
-        let routes = host_routes().await?;
+        let mut routes = host_routes().await?;
+        if (request.subnets.iter()).any(|it| check_routes(it.subnet, &routes).is_err()) {
+            // The route may lead through the gateway of a network that has just been removed.
+            runtime.wait_until_applied().await;
+            routes = host_routes().await?;
+        }
         for subnet in &request.subnets {
             check_routes(subnet.subnet, &routes)?;
         }

@@ -7,12 +7,15 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_cluster::{
+    id::NodeId,
     log::settings::SubnetPool,
     names::{Labels, NetworkName, NodeName},
     network::{
+        floating::floating_addresses,
         networks::{ClusterNetwork, NetworkRequest},
         rules::Rule,
     },
+    replicated::state::ClusterState,
 };
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::{
@@ -22,6 +25,7 @@ use overlay_primitives::{
 use serde::{Deserialize, Serialize};
 
 use super::{Time, endpoint::Endpoint};
+use crate::docker::DOCKER_IPAM_LABEL;
 
 /// Request body of `POST /v1/networks`. The response is a [`Network`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,6 +212,48 @@ pub struct Allocations {
     pub networks: BTreeMap<String, NetworkAllocations>,
 }
 
+impl Allocations {
+    /// Returns the allocations in `log`, without this host's routes and the swarm's subnets.
+    /// `endpoints` has the number of endpoints in each network.
+    pub fn from_state(log: &ClusterState, endpoints: &BTreeMap<Vni, u32>) -> Self {
+        let mut blocks = BTreeMap::<Vni, Vec<IpNet>>::new();
+        let mut holders = BTreeMap::<Vni, BTreeSet<NodeId>>::new();
+        for (vni, node, block) in log.blocks().held() {
+            blocks.entry(vni).or_default().push(block);
+            holders.entry(vni).or_default().insert(node);
+        }
+        let networks = log.networks().iter().map(|network| {
+            let vni = network.vni;
+            let floating = floating_addresses(log.rows(), vni);
+            let allocations = NetworkAllocations {
+                endpoints: endpoints.get(&vni).copied().unwrap_or(0),
+                blocks: blocks.remove(&vni).unwrap_or_default(),
+                holders: holders.remove(&vni).unwrap_or_default(),
+                vni_closes: log.blocks().count(vni) > 0,
+                floating_addresses: floating.map(|(address, _)| address).collect(),
+                docker_allocates: network.labels.get(DOCKER_IPAM_LABEL).is_some(),
+            };
+            (network.name.to_string(), allocations)
+        });
+        let settings = log.settings();
+        let tunnel_ports = [Some(settings.port), settings.esp_in_udp_port];
+        let mut allocations = Self {
+            subnet_pools: settings.subnet_pools.clone(),
+            closing_vnis: log.networks().closing().collect(),
+            tunnel_ports: tunnel_ports.into_iter().flatten().collect(),
+            networks: networks.collect(),
+            ..Self::default()
+        };
+        for (_, member) in log.member_list().iter().filter(|(_, it)| it.is_present()) {
+            let contact = &member.contact;
+            let addresses = contact.addresses().map(|it| (it, member.name.clone()));
+            allocations.node_addresses.extend(addresses);
+            allocations.control_ports.insert(contact.control.port());
+        }
+        allocations
+    }
+}
+
 /// The part of [`Allocations`] for one network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -216,6 +262,8 @@ pub struct NetworkAllocations {
     pub endpoints: u32,
     /// The address blocks that nodes have leased.
     pub blocks: Vec<IpNet>,
+    /// The nodes that hold the blocks. Their labels must keep satisfying the network's constraints.
+    pub holders: BTreeSet<NodeId>,
     /// Whether the VNI would stay reserved after the network's removal.
     pub vni_closes: bool,
     pub floating_addresses: Vec<IpAddr>,
