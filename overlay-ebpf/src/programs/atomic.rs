@@ -1,6 +1,7 @@
 //! Access to map values that several CPUs read and write.
 
 use core::{
+    arch::asm,
     intrinsics::{
         AtomicOrdering::{Relaxed, SeqCst},
         atomic_cxchg, atomic_xadd,
@@ -13,6 +14,31 @@ use core::{
 pub fn load(word: &u64) -> u64 {
     // SAFETY: the pointer comes from a reference, so it is valid and aligned.
     unsafe { ptr::read_volatile(word) }
+}
+
+/// Like [`load`], but also returns a 0 that the CPU computes from the word. A read whose address
+/// includes that 0 cannot precede this one, even on arm64. This address dependency replaces a
+/// load-acquire, which BPF lacks before Linux 6.15.
+///
+/// The verifier knows that the number is 0, but neither it nor the JIT compiler removes the
+/// instructions.
+#[inline(always)]
+pub fn load_with_dependency(word: &u64) -> (u64, usize) {
+    let (value, zero);
+    // SAFETY: the pointer comes from a reference, so it is valid and aligned. The assembly only
+    // reads that word.
+    unsafe {
+        asm!(
+            "{value} = *(u64 *)({word} + 0)",
+            "{zero} = {value}",
+            "{zero} &= 0",
+            word = in(reg) ptr::from_ref(word),
+            value = lateout(reg) value,
+            zero = lateout(reg) zero,
+            options(readonly, nostack),
+        );
+    }
+    (value, zero)
 }
 
 /// Writes a word that other CPUs read, with a single store.

@@ -372,3 +372,34 @@ fn has_same_constants(old: &BTreeSet<u32>, new: &BTreeSet<u32>) -> Option<bool> 
     };
     Some(read(old, new)? == read(new, old)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// x86 never reorders loads, so only the instructions show that arm64 cannot either.
+    #[test]
+    fn connection_fields_are_read_after_the_timestamp() {
+        use crate::bpf::instruction::{LOAD_U64, MOV_REGISTER};
+        const AND: u8 = 0x57;
+        let object = parse(crate::bpf_object::BPF_OBJECT).unwrap();
+        for name in [
+            "match_connection",
+            "fast_path_to_backend",
+            "fast_path_from_backend",
+            "fast_path_from_ingress",
+            "fast_path_to_ingress",
+            "fast_path_to_published",
+            "fast_path_from_published",
+            "find_last_flow",
+            "prepare_related_flow",
+        ] {
+            let function = object.functions.values().find(|it| it.name == name);
+            let has_dependency = function.unwrap().instructions.windows(3).any(|it| {
+                [it[0].code, it[1].code, it[2].code] == [LOAD_U64, MOV_REGISTER, AND]
+                    && it[2].imm == 0
+            });
+            assert!(has_dependency, "{name} lacks the address dependency");
+        }
+    }
+}

@@ -4,23 +4,18 @@
 //! entry's connection refreshes that timestamp, and a new connection can claim the entry after it
 //! has expired.
 //!
-//! Readers use no barrier, because BPF has no load-acquire before Linux 6.15. They compute an entry's
-//! address from its key, and that dependency orders their reads after the writes that preceded the
-//! key's compare-and-swap. Those writes cover the whole tuple of the key's side. On a weakly ordered
-//! CPU, a packet that races with the creation of a connection can still combine the new timestamp
-//! with older fields, in two cases:
-//!
-//! - A client's packet reads the previous source port, which is replaced after the client's key is
-//!   added.
-//! - A packet has the tuple of the entry's previous connection, and arrives through a stale key.
-//!
-//! Either case mistranslates only that packet, and only between addresses of the two connections.
+//! A new connection's timestamp is swapped in after all other fields are written. A reader must
+//! therefore load the timestamp first, and reach the fields through an address that
+//! [depends on that load](load_with_dependency). It then sees no field of the entry's previous
+//! connection, even on a weakly ordered CPU. [`ConnectionRef`]s carry the same dependency.
 //!
 //! This module looks connections up. [`open`] creates one from an entry that [`claim`] provides.
 
 mod claim;
 mod open;
 mod share;
+
+use core::ptr;
 
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
 use overlay_ebpf::{
@@ -34,7 +29,7 @@ use overlay_ebpf::{
 
 pub use self::open::open;
 use super::{
-    atomic::{compare_and_swap, load},
+    atomic::{compare_and_swap, load, load_with_dependency},
     device_flags, maps,
     subprog::{Bool, scratch_mut, without_unrolling},
     words,
@@ -359,10 +354,11 @@ extern "C" fn match_connection(scratch: *mut Translation, number: u32, refresh: 
     let (Some(scratch), Some(connection)) = (scratch_mut(scratch), entry(number)) else {
         return ConnectionRef::NONE.0;
     };
-    let seen = load(&connection.seen);
+    let (seen, zero) = load_with_dependency(&connection.seen);
     if seen <= Connection::CLAIMED {
         return ConnectionRef::NONE.0;
     }
+    let (connection, number) = (ordered(connection, zero), number | zero as u32);
     let Some(side) = connection.sender_of(&scratch.wanted) else {
         return ConnectionRef::NONE.0;
     };
@@ -388,11 +384,33 @@ extern "C" fn match_connection(scratch: *mut Translation, number: u32, refresh: 
     ConnectionRef::new(number, side).0
 }
 
-/// Whether an entry holds a connection that has not expired.
+/// Makes the entry's address depend on `zero`, which comes from [`load_with_dependency`].
 #[inline(always)]
-pub fn is_live(connection: &Connection, now: u64) -> bool {
-    let seen = load(&connection.seen);
-    seen != Connection::CLAIMED && !connection.has_expired(seen, now)
+fn ordered(connection: &mut Connection, zero: usize) -> &mut Connection {
+    // SAFETY: the offset is 0, so the result is the same entry.
+    unsafe { &mut *ptr::from_mut(connection).byte_add(zero) }
+}
+
+/// Returns the entry if its connection has already had a packet in this tick.
+#[inline(always)]
+pub fn if_refreshed(connection: &mut Connection) -> Option<&mut Connection> {
+    let now = now();
+    let (seen, zero) = load_with_dependency(&connection.seen);
+    (seen == now).then_some(ordered(connection, zero))
+}
+
+/// Returns `found` if its entry holds a connection that has not expired, and otherwise
+/// [`ConnectionRef::NONE`].
+#[inline(always)]
+pub fn if_live(found: ConnectionRef, now: u64) -> ConnectionRef {
+    let Some(connection) = found.connection() else {
+        return ConnectionRef::NONE;
+    };
+    let (seen, zero) = load_with_dependency(&connection.seen);
+    if seen == Connection::CLAIMED || ordered(connection, zero).has_expired(seen, now) {
+        return ConnectionRef::NONE;
+    }
+    ConnectionRef(found.0 | zero as i32)
 }
 
 /// Frees the entry of a connection that [`find`] has returned.

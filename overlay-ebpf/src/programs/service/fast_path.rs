@@ -19,7 +19,6 @@ use overlay_ebpf::{
 
 use super::{action::Action, handshake, parse::L3, rewrite};
 use crate::programs::{
-    atomic,
     connection_table::{self, Table},
     frame::{Frame as _, SkBuffFields as _, copy_words, store_words, words},
     maps, recent,
@@ -74,16 +73,12 @@ fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<Action> {
             side == Side::Backend && recent::get(packet.tuple.hash(), Table::Internal).is_none();
         return is_unrelated.then_some(Action::NO_CONNECTION);
     };
+    let connection = connection_table::if_refreshed(connection)?;
     translate_known(ctx, &packet, connection, side)
 }
 
-/// Whether the connection has already had a packet in this tick.
-#[inline(always)]
-pub fn is_refreshed(connection: &Connection) -> bool {
-    atomic::load(&connection.seen) == connection_table::now()
-}
-
 /// Translates a packet from `side`, if it belongs to `connection` and needs no further checks.
+/// `connection` must come from [`connection_table::if_refreshed`].
 #[inline(always)]
 pub fn translate_known(
     ctx: &TcContext,
@@ -98,7 +93,7 @@ pub fn translate_known(
         Side::Client => connection.is_validated(maps::generation() as u32),
         Side::Backend => !handshake::is_unexpected(connection, packet.flags as u8),
     };
-    (is_usable && is_refreshed(connection)).then_some(())?;
+    is_usable.then_some(())?;
     rewrite::update_state(packet, connection, side);
     Some(match write(ctx, packet, connection, side) {
         Some(()) => Action::CONTINUE,

@@ -59,11 +59,8 @@ extern "C" fn find_last_flow(scratch: *mut Translation, table: Table) -> i32 {
     let Some(record) = recent::get(recent::hash_wanted(scratch), table) else {
         return ConnectionRef::NONE.0;
     };
-    let found = ConnectionRef(record.value() as i32);
-    if !found
-        .connection()
-        .is_some_and(|it| connection_table::is_live(it, scratch.now))
-    {
+    let found = connection_table::if_live(ConnectionRef(record.value() as i32), scratch.now);
+    if found.is_none() {
         return ConnectionRef::NONE.0;
     }
     // The entry may have been reused since the record was written.

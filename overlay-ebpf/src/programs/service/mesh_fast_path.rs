@@ -31,6 +31,7 @@ fn run(
 #[inline(always)]
 fn candidate(packet: &Packet) -> Option<&'static mut Connection> {
     connection_table::first_candidate(Table::External, packet.tuple.hash())
+        .and_then(connection_table::if_refreshed)
 }
 
 /// Translates a frame that the ingress node's gateway sends to a service.
@@ -84,7 +85,7 @@ fn pass_unchanged(packet: &Packet, connection: &mut Connection, side: Side) -> O
     let is_match = connection.source_port == connection.client_port
         && connection.hairpin == 0
         && connection.sent_by(side).is(&packet.tuple);
-    (is_match && fast_path::is_refreshed(connection)).then_some(())?;
+    is_match.then_some(())?;
     rewrite::update_state(packet, connection, side);
     Some(Action::CONTINUE)
 }

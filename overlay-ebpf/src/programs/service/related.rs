@@ -48,12 +48,12 @@ extern "C" fn prepare_related_flow(scratch: *mut Translation) -> Status {
     let Some(record) = record.filter(|it| it.age(scratch.now) <= REPLY_TICKS) else {
         return Status::Failed;
     };
-    let Some(request) = ConnectionRef(record.value() as i32).connection() else {
+    let found = connection_table::if_live(ConnectionRef(record.value() as i32), scratch.now);
+    let Some(request) = found.connection() else {
         return Status::Failed;
     };
     let reply = &scratch.packet.tuple;
-    let is_awaited = connection_table::is_live(request, scratch.now)
-        && request.protocol == UDP
+    let is_awaited = request.protocol == UDP
         && request.states[Side::Backend as usize] == 0
         && request.device == reply.device
         && request.source_port == reply.destination_port
