@@ -195,7 +195,22 @@ one_cluster! {
 fn only_backends_that_listen_receive_connections(cluster: &mut Cluster) -> Result<()> {
     const CLOSED: &str = "unreachable: not_listening: not listening on 8080/tcp";
     let fixture = Fixture::new(cluster)?;
+    let problems = || anyhow::Ok(fixture.cluster.status(1)?["problems"].to_string());
+    let (client, to) = (
+        fixture.netns("client")?,
+        SocketAddr::new(fixture.addresses[0], 80),
+    );
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(client.enter(|| Session::open(to).is_err())?, "no refusal");
+        let reported = problems()?;
+        ensure!(
+            reported.contains("make its containers listen"),
+            "{reported}"
+        );
+        Ok(())
+    })?;
     let _a = fixture.serve("a")?;
+    ensure!(!problems()?.contains("service_no_backend"));
     fixture.wait_for_traffic(&["a"])?;
     let listed = fixture.service("ls")?;
     ensure!(

@@ -82,6 +82,9 @@ pub const ABI_VERSION: u32 = 1;
 /// of one datagram.
 pub const HOST_FRAGMENTS: usize = 1 << 13;
 
+/// Number of entries in `refusals`.
+pub const REFUSALS_LEN: usize = 1 << 12;
+
 /// Names of the maps, as pinned under the versioned directory.
 pub mod map {
     pub const CONFIG: &str = "config";
@@ -118,6 +121,7 @@ pub mod map {
     pub const SERVICES: &str = "services";
     pub const BACKENDS: &str = "backends";
     pub const BACKEND_STATS: &str = "backend_stats";
+    pub const REFUSALS: &str = "refusals";
     pub const COUNTING: &str = "counting";
     pub const COUNTED_PACKET: &str = "counted_packet";
     pub const COUNTED_FLOWS: &str = "counted_flows";
@@ -148,7 +152,7 @@ pub mod map {
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 62] = [
+    pub const ALL: [&str; 63] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -161,6 +165,7 @@ pub mod map {
         SERVICES,
         BACKENDS,
         BACKEND_STATS,
+        REFUSALS,
         DEVICE_FLAGS,
         CLIENT_USAGE,
         TOTAL_USAGE,

@@ -8,7 +8,8 @@ use core::ptr;
 use aya_ebpf::{
     bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST, xdp_action::XDP_PASS},
     btf_maps::{
-        Array, CpuMap, HashMap, LpmTrie, PerCpuArray, PerCpuHashMap, RingBuf, lpm_trie::Key,
+        Array, CpuMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf,
+        lpm_trie::Key,
     },
     helpers::bpf_ktime_get_coarse_ns,
     macros::btf_map,
@@ -21,7 +22,7 @@ use overlay_ebpf::abi::{
     NEXT_HOPS, Network, NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer,
     PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket,
     PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey,
-    PrefixKey, Quota, ReceivedFlow, RecentTuples, ReportUser, SecurityAssociation,
+    PrefixKey, Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples, ReportUser, SecurityAssociation,
     SecurityAssociationKey, SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep,
     VtepKey, Watch,
 };
@@ -60,6 +61,8 @@ static BACKENDS: HashMap<BackendKey, Ip, { BackendKey::MOST }, NO_PREALLOC> = Ha
 #[btf_map(name = "backend_stats")]
 static BACKEND_STATS: HashMap<BackendStatsKey, u64, { BackendKey::MOST / 2 }, NO_PREALLOC> =
     HashMap::new();
+#[btf_map(name = "refusals")]
+static REFUSALS: LruHashMap<AddressKey, u64, REFUSALS_LEN> = LruHashMap::new();
 #[btf_map(name = "device_flags")]
 static DEVICE_FLAGS: Array<u64, { DeviceFlags::SLOTS }> = Array::new();
 #[btf_map(name = "client_usage")]
@@ -405,6 +408,13 @@ fn trie_key(key: &PortRangeKey) -> &Key<PortRange> {
 pub fn backend_stats(key: &BackendStatsKey) -> Option<&'static mut u64> {
     // SAFETY: other CPUs also write this entry, always atomically.
     get_or_insert!(BACKEND_STATS, key, 0).map(|count| unsafe { &mut *count })
+}
+
+/// Returns the tick of a service address's last refusal, and creates the entry on first use.
+#[inline(always)]
+pub fn last_refusal(key: &AddressKey) -> Option<&'static mut u64> {
+    // SAFETY: other CPUs also write this entry, always with a single store.
+    get_or_insert!(REFUSALS, key, 0).map(|tick| unsafe { &mut *tick })
 }
 
 macro_rules! lookup {

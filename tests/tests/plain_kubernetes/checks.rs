@@ -102,6 +102,27 @@ pub fn wait_for_output(
 
 pub const BOTH_BACKENDS: &str = "pod of node-2, pod of node-3";
 
+/// Checks that a Service is reported once it refuses a client, unlike the idle Service `empty`.
+fn check_service_without_backends(cluster: &Kubernetes, client: &Pod) -> Result<()> {
+    cluster.apply(
+        "{apiVersion: v1, kind: Service, metadata: {name: refusing}, spec: {clusterIP: 10.96.1.44, \
+         selector: {app: none}, ports: [{port: 80}]}}",
+    )?;
+    wait_until(|| {
+        let output = client.shell(cluster, "timeout 2 wget -qO- 10.96.1.44 2>&1 || true")?;
+        ensure!(output.contains("refused"), "{output}");
+        let reported = super::problems(cluster, 2)?;
+        let expected = "service default/refusing in network pods has no ready backend";
+        ensure!(
+            reported.contains(expected) && !reported.contains("default/empty"),
+            "{reported}"
+        );
+        Ok(())
+    })?;
+    cluster.kubectl("delete service refusing")?;
+    Ok(())
+}
+
 pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
     cluster.apply(&[DNS_MANIFEST, PODS_MANIFEST, include_str!("services.yaml")].join("---\n"))?;
     cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
@@ -183,11 +204,6 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
             here,
         ),
         (
-            "no backend",
-            format!("{WGET} 10.96.1.4 2>&1 | grep -o refused"),
-            "refused",
-        ),
-        (
             "a backend in its host's network",
             format!("{WGET} 10.96.1.5"),
             "a host",
@@ -217,6 +233,7 @@ pub fn check_pod_network(cluster: &Kubernetes) -> Result<()> {
             client.shell(cluster, &line)
         })?;
     }
+    check_service_without_backends(cluster, &client)?;
     wait_for_output("a pod and itself", BOTH_BACKENDS, || {
         near.shell(
             cluster,

@@ -12,7 +12,7 @@ use overlay_api::status::Drop;
 use overlay_ebpf::abi::DropReason;
 
 /// A drop counts as recent if it occurred within this period.
-const RECENT_WINDOW: Duration = Duration::from_secs(3600);
+pub(super) const RECENT_WINDOW: Duration = Duration::from_secs(3600);
 /// Minimum interval between two stored samples of the drop counters.
 pub const DROP_SAMPLE_INTERVAL: Duration = Duration::from_secs(300);
 

@@ -167,7 +167,11 @@ impl StatusReporter {
             Err(error) => problems.push(unreadable_counters(&error)),
         }
         problems.extend(super::policy_shortages::problem(&status.drops));
-        problems.extend(super::empty_services::problems(&runtime, &status.drops));
+        let pins = self.counters.pins().to_owned();
+        match super::empty_services::problems(&runtime, pins).await {
+            Ok(empty) => problems.extend(empty),
+            Err(error) => problems.push(unreadable_counters(&error)),
+        }
         status.encryption = encryption_status(&runtime, &view, &node, &status.drops);
         status.epoch = Some(epoch_status(&view));
         let managers = managers_status(&runtime, &view, &node);

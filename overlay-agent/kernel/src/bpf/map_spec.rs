@@ -26,8 +26,9 @@ pub(super) struct MapSpec {
 fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
     use bpf_map_type::{
         BPF_MAP_TYPE_ARRAY as ARRAY, BPF_MAP_TYPE_CPUMAP as CPUMAP, BPF_MAP_TYPE_HASH as HASH,
-        BPF_MAP_TYPE_LPM_TRIE as LPM_TRIE, BPF_MAP_TYPE_PERCPU_ARRAY as PERCPU_ARRAY,
-        BPF_MAP_TYPE_PERCPU_HASH as PERCPU_HASH, BPF_MAP_TYPE_RINGBUF as RINGBUF,
+        BPF_MAP_TYPE_LPM_TRIE as LPM_TRIE, BPF_MAP_TYPE_LRU_HASH as LRU_HASH,
+        BPF_MAP_TYPE_PERCPU_ARRAY as PERCPU_ARRAY, BPF_MAP_TYPE_PERCPU_HASH as PERCPU_HASH,
+        BPF_MAP_TYPE_RINGBUF as RINGBUF,
     };
     const fn hash<K, V>() -> (bpf_map_type, usize, usize) {
         (HASH, size_of::<K>(), size_of::<V>())
@@ -82,6 +83,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::SERVICES => hash::<abi::ServiceKey, abi::Service>(),
         map::BACKENDS => hash::<abi::BackendKey, abi::Ip>(),
         map::BACKEND_STATS => hash::<abi::BackendStatsKey, u64>(),
+        map::REFUSALS => (LRU_HASH, size_of::<abi::AddressKey>(), size_of::<u64>()),
         map::DEVICE_FLAGS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::CLIENT_USAGE => hash::<abi::LocalPortKey, u64>(),
         map::TOTAL_USAGE => (ARRAY, size_of::<u32>(), size_of::<abi::TotalUsage>()),
@@ -287,6 +289,7 @@ mod tests {
                 map::SERVICES,
                 map::BACKENDS,
                 map::BACKEND_STATS,
+                map::REFUSALS,
                 map::DEVICE_FLAGS,
                 map::CLIENT_USAGE,
                 map::TOTAL_USAGE,

@@ -44,6 +44,7 @@ mod policy_denials;
 mod policy_usage;
 mod probe;
 mod qdiscs;
+mod refusals;
 mod report_usage;
 mod services;
 mod single;
@@ -79,6 +80,7 @@ pub use self::{
     policy_usage::PolicyUsage,
     probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},
     qdiscs::configured_qdiscs,
+    refusals::recent_refusals,
     report_usage::ReportUsage,
     table::Table,
     verify::{ProgramReport, ProgramVerdict},

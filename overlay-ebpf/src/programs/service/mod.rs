@@ -13,6 +13,7 @@
 //! - [`cluster_ip`] recognizes services whose address is outside the network's subnet.
 //! - [`direct`] keeps direct connections to a backend apart from connections through a service.
 //! - [`handshake`] retries connections that a backend refuses or mistakes for an earlier one.
+//! - [`refusal`] records the services that refuse their clients.
 //! - [`related`] translates UDP replies that come from a new port.
 //! - [`fragment`] translates fragments that arrive before the first fragment.
 //! - [`mesh`] runs on the backend's node, and returns replies to an external client's ingress node.
@@ -27,6 +28,7 @@ mod lookup;
 mod mesh;
 mod mesh_fast_path;
 mod parse;
+mod refusal;
 mod reject;
 mod related;
 mod rewrite;

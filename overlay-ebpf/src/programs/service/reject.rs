@@ -22,6 +22,7 @@ use super::{
     lookup::{self, Owner},
     mesh,
     parse::L3,
+    refusal,
 };
 use crate::programs::{
     TC_DROP,
@@ -65,6 +66,10 @@ extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, reje
             return Action::CONTINUE.0;
         }
         Owner::None | Owner::Service => {}
+    }
+    if reason == DropReason::ServiceNoBackend {
+        let tuple = &scratch.packet.tuple;
+        refusal::record(&tuple.destination, tuple.device);
     }
     let drop = Drop::new(reason, Direction::FromEndpoint);
     report::count(&drop, ctx.len());

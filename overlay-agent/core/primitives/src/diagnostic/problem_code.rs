@@ -99,7 +99,7 @@ super::code::codes! {
         POLICY_RULES_FULL = "policy_rules_full", Subjects, "The network policies of a container need more rules than the kernel table (BPF map) on its host can hold, so all of its connections in one direction are denied.";
         POLICY_BLOCKS_FULL = "policy_blocks_full", Subjects, "The network policies on this host have more address ranges (`ipBlock`) than the kernel table (BPF map) can hold. The ranges of the largest policies allow no connections.";
         POLICY_SELECTORS_FULL = "policy_selectors_full", Subjects, "An address matches more peers of this host's network policies than the data plane supports, so some allowed connections with that address are denied.";
-        SERVICE_NO_BACKEND = "service_no_backend", Subjects, "A service has no ready backend, and within the last hour this node has refused connections to a service for that reason.";
+        SERVICE_NO_BACKEND = "service_no_backend", Subjects, "A service or ClusterIP has refused a client of this node within the last hour, and has no ready backend.";
         SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
         PUBLISHED_PORT_IN_USE = "published_port_in_use", Subjects, "A process or an endpoint on this node uses a port that a service publishes. The process or endpoint keeps the port, so clients cannot reach the service there.";
         PUBLISHED_PORTS_UNCHECKED = "published_ports_unchecked", Node, "The agent cannot list the host's sockets, so it does not open newly published ports of services.";
