@@ -137,6 +137,8 @@ pub struct PolicyRule {
 impl PolicyRule {
     pub const DENY: u32 = 0;
     pub const ALLOW: u32 = 1;
+    /// A rule that allows with this order also records the connection as in audit mode.
+    pub const AUDITED_ORDER: u32 = 1;
 }
 
 /// Value of `policy_state`.

@@ -50,6 +50,9 @@ impl PolicyConnection {
     pub const FROM_HOST: u8 = 2;
     /// The connection passes only because it leads to this host, and such connections are audited.
     pub const HOST_ONLY: u8 = 4;
+    /// A rule with [`AUDITED_ORDER`](super::PolicyRule::AUDITED_ORDER) allows the connection. Entries
+    /// do not store this flag.
+    pub const AUDITED: u8 = 8;
     /// The connection uses the container's port on [Docker's bridge](super::BridgePort).
     pub const BRIDGE: u8 = 64;
     /// The container has addressed the frame to another MAC than that of Docker's bridge.

@@ -18,7 +18,7 @@ use super::{
     table::{self, Way},
 };
 use crate::programs::{
-    frame::{self, store, store_words},
+    frame::{self, Frame as _, store, store_words},
     maps,
     subprog::Unit,
 };
@@ -26,6 +26,9 @@ use crate::programs::{
 /// How long the entry of a UDP flow that is no longer allowed outlives the client's last packet, in
 /// ticks. During this time, the server cannot reopen the flow in the other direction.
 const REVOKED_TICKS: u32 = 30;
+/// The ICMP types for "time exceeded" (RFC 792, and RFC 4443 section 3.3).
+const TIME_EXCEEDED_V4: u8 = 11;
+const TIME_EXCEEDED_V6: u8 = 3;
 
 /// Checks a packet for which [`table::search`] has been called.
 #[inline(always)]
@@ -54,7 +57,39 @@ pub fn pass_error(skb: *mut __sk_buff, packet: &mut PolicyPacket) -> bool {
         true => Some(entry.flags),
         false => rules::evaluate(entry.flags),
     };
-    flags.inspect(|&it| confine(skb, packet, it)).is_some()
+    let Some(flags) = flags else {
+        return false;
+    };
+    if flags & Flags::HOST_ONLY != 0 {
+        confine(skb, packet, flags);
+        record_unforwarded_packet(skb);
+    }
+    true
+}
+
+/// Global function that records an enforced denial if an error about a [`Flags::HOST_ONLY`]
+/// connection is this host's "time exceeded". The host has then dropped a [confined](confine) packet
+/// instead of forwarding it.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn record_unforwarded_packet(skb: *mut __sk_buff) -> Unit {
+    let Some(packet) = maps::policy_packet(0) else {
+        return Unit::Unit;
+    };
+    let ctx = TcContext::new(skb);
+    let is_time_exceeded = match packet.tuple.has(PolicyTuple::IPV6) {
+        true => matches!(ctx.bytes::<1>(14 + 40), Some(&[TIME_EXCEEDED_V6])),
+        false => matches!(ctx.bytes::<1>(14 + 20), Some(&[TIME_EXCEEDED_V4])),
+    };
+    if is_time_exceeded
+        && packet.flags & Flags::INBOUND != 0
+        && !denial::is_audit(packet)
+        && rules::is_local_gateway(packet.next_hop)
+    {
+        // A connection without flags is one that the endpoint has opened.
+        denial::record(0);
+    }
+    Unit::Unit
 }
 
 /// Global function that checks a packet of a known connection.
@@ -153,11 +188,15 @@ pub(super) extern "C" fn check_untracked(skb: *mut __sk_buff) -> Verdict {
 #[inline(always)]
 fn admit(flags: u8) -> Option<u8> {
     let flags = match rules::evaluate(flags) {
-        Some(allowed) if allowed & Flags::HOST_ONLY == 0 => return Some(allowed),
-        Some(host_only) => host_only,
+        Some(allowed) if allowed & (Flags::HOST_ONLY | Flags::AUDITED) == 0 => {
+            return Some(allowed);
+        }
+        Some(audited) => audited,
         None => flags & !Flags::HOST_ONLY,
     };
-    denial::record(flags.into()).is_true().then_some(flags)
+    denial::record(flags.into())
+        .is_true()
+        .then_some(flags & !Flags::AUDITED)
 }
 
 /// Keeps a sent packet on this host, if its connection has [`Flags::HOST_ONLY`].

@@ -20,7 +20,7 @@ pub extern "C" fn record(flags: u32) -> Bool {
     let Some(packet) = maps::policy_packet(0) else {
         return Bool::False;
     };
-    let is_audit = is_audit(packet) | (flags as u8 & Flags::HOST_ONLY != 0);
+    let is_audit = is_audit(packet) | (flags as u8 & (Flags::HOST_ONLY | Flags::AUDITED) != 0);
     let (ends, key) = (&packet.tuple.ends, &mut packet.denial);
     let (local, remote) = (&ends[PolicyTuple::LOCAL], &ends[PolicyTuple::REMOTE]);
     let (port, direction) = match flags as u8 & Flags::INBOUND {

@@ -185,7 +185,8 @@ extern "C" fn evaluate_policy_rules(flags: u32) -> i32 {
         }
     }
     if packet.best_rule & 1 == u64::from(PolicyRule::ALLOW) {
-        flags.into()
+        let is_audited = packet.best_rule >> 1 == u64::from(PolicyRule::AUDITED_ORDER);
+        (flags | u8::from(is_audited) * Flags::AUDITED).into()
     } else if flags & Flags::INBOUND == 0
         && packet.is_own_node != 0
         && packet.target.flags & PolicyTarget::ENFORCE_HOST == 0

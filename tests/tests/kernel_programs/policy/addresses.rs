@@ -228,6 +228,17 @@ fn audited_packets_for_the_own_host_cannot_be_forwarded(node: &mut Node<'_>) {
         node.passes(&denied.reply());
         assert_eq!(node.send(&data), Ok(with_last_hop(data)));
 
+        // The denial is enforced only if the host reports that it could not forward the packet.
+        let (at, time_exceeded) = if is_ipv6 { (14 + 40, 3) } else { (14 + 20, 11) };
+        let error = |from| frames::patch8(denied.error(from, A), at, time_exceeded);
+        node.harness.policy_tables.take_denials().unwrap();
+        node.passes(&denied.error(GATEWAY, A));
+        node.passes(&error(B));
+        node.passes(&error(GATEWAY));
+        let denials = node.harness.policy_tables.take_denials().unwrap();
+        let denials = Vec::from_iter(denials.iter().map(|(key, n)| (key.port, key.flags, *n)));
+        assert_eq!(denials, [(80, 0, 1)]);
+
         node.drops(&flow(FAR_GATEWAY, 80).request(), Reason::PolicyEgress);
         // Every host has the gateway address, so the MAC address decides which one is reached.
         let other_host = flow(via(GATEWAY, FAR_GATEWAY), 80);

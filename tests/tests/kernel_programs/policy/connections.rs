@@ -26,6 +26,7 @@ fn only_packets_of_allowed_connections_pass() {
         connections_older_than_the_first_policy_keep_their_direction,
         change_ends_only_the_connections_that_it_denies,
         rule_with_the_lowest_order_decides,
+        audited_rule_allows_and_records,
     ]);
 }
 
@@ -224,6 +225,19 @@ fn uninitialized_state_drops_the_traffic_of_selected_endpoints(node: &mut Node<'
     let (ingress, egress) = (Reason::PolicyIngress, Reason::PolicyEgress);
     assert_eq!(drops, [Some(ingress), Some(egress), None]);
     node.continues(inbound);
+}
+
+fn audited_rule_allows_and_records(node: &mut Node<'_>) {
+    let policies = [isolate("a", &[], &[allow("c", &[80])])];
+    let mut entries = cluster::compile(cluster::policy_set(&policies));
+    for rule in entries.rules.values_mut() {
+        rule.order = PolicyRule::AUDITED_ORDER;
+    }
+    node.set_entries(entries);
+    node.opens(Flow::new(A, C, TCP, 80));
+    let denials = node.harness.policy_tables.take_denials().unwrap();
+    let denials = Vec::from_iter(denials.iter().map(|(key, n)| (key.port, key.flags, *n)));
+    assert_eq!(denials, [(80, PolicyDenialKey::AUDIT, 1)]);
 }
 
 fn full_table_drops_only_new_connections(node: &mut Node<'_>) {

@@ -68,6 +68,8 @@ struct ClassifiedPort {
     is_held: bool,
     /// The backends that the rules must allow, without repetitions.
     backends: Vec<Destination>,
+    /// The backends on this host that are only audited.
+    audited: Vec<Destination>,
 }
 
 impl Delegated {
@@ -153,9 +155,14 @@ impl Delegated {
                 let is_remote = |it: &&SocketAddr| !self.host_addresses.contains(&it.ip());
                 let skips_host =
                     !self.enforces_host_paths && backends.iter().any(|it| is_remote(&it));
-                let judged = backends.iter().filter(|it| !skips_host || is_remote(it));
-                let distinct: BTreeSet<_> =
-                    judged.map(|it| (classes(it.ip()), it.port())).collect();
+                let distinct = |is_audited: bool| -> Vec<Destination> {
+                    let chosen = backends
+                        .iter()
+                        .filter(|it| is_audited == (skips_host && !is_remote(it)));
+                    let distinct: BTreeSet<_> =
+                        chosen.map(|it| (classes(it.ip()), it.port())).collect();
+                    distinct.into_iter().map(destination).collect()
+                };
                 classified.push(ClassifiedPort {
                     vni,
                     selector: cluster_ip_selector(address),
@@ -164,8 +171,9 @@ impl Delegated {
                     backends: match backends.is_empty() {
                         // kube-proxy may know any backend, so only a rule for everything suffices.
                         true => vec![(Vec::new(), PortPrefix::ALL)],
-                        false => distinct.into_iter().map(destination).collect(),
+                        false => distinct(false),
                     },
+                    audited: distinct(true),
                 });
             }
         }
@@ -180,13 +188,18 @@ impl Delegated {
         let allows = |(selectors, port): &Destination| set.allows(selectors, *port);
         let ports = self.classified.iter().filter(|it| it.vni == vni);
         let corrections = ports.filter_map(|port| {
-            let action = match (port.backends.iter().all(allows), allows(&port.cluster_ip)) {
-                (true, false) => PolicyRule::ALLOW,
-                (false, true) if !port.is_held => PolicyRule::DENY,
+            let (order, action) = match (port.backends.iter().all(allows), allows(&port.cluster_ip))
+            {
+                (_, true) if port.is_held => return None,
+                (true, _) if !port.audited.iter().all(allows) => {
+                    (PolicyRule::AUDITED_ORDER, PolicyRule::ALLOW)
+                }
+                (true, false) => (DELEGATED_ORDER, PolicyRule::ALLOW),
+                (false, true) => (DELEGATED_ORDER, PolicyRule::DENY),
                 _ => return None,
             };
             Some(Rule::new(
-                DELEGATED_ORDER,
+                order,
                 action,
                 [port.selector],
                 [port.cluster_ip.1],

@@ -69,6 +69,25 @@ fn backend_on_the_own_node_needs_a_rule_or_is_audited() {
 }
 
 #[test]
+fn denied_backend_on_the_own_node_is_audited_beside_allowed_ones() {
+    for (cidr, is_enforced, expected) in [
+        ("192.0.2.2/32", false, true),
+        ("192.0.2.2/32", true, false),
+        ("192.0.2.0/24", false, false),
+        ("192.0.2.3/32", false, false),
+    ] {
+        let mut desired = with_egress(vec![tcp_rule([block(cidr, &[])], [6443])]);
+        desired.policies.modes.enforces_host_paths = is_enforced;
+        let backends = ["192.0.2.1:6443", "192.0.2.2:6443"].map(|it| it.parse().unwrap());
+        delegate(&mut desired, vni(NETWORK), backends.into());
+        let entries = compile_policies(&desired);
+        let is_audited =
+            (entries.rules.values()).any(|it| it.order == abi::PolicyRule::AUDITED_ORDER);
+        assert_eq!(is_audited, expected, "{cidr}, {is_enforced}");
+    }
+}
+
+#[test]
 fn cluster_ip_that_the_host_holds_needs_a_rule_for_itself_or_for_its_backends() {
     for (peer, expected) in [
         (app_peer("web"), true),
