@@ -148,6 +148,7 @@ fn abi_page_lists_key_and_value_sizes() {
         ),
         ("policy_conns", 4, size_of::<abi::PolicyBucket>()),
         ("policy_owners", 4, size_of::<abi::PolicyOwners>()),
+        ("policy_evicted", 4, size_of::<abi::EvictedConnection>()),
         ("policy_ports", 4, size_of::<abi::PolicyPorts>()),
         ("policy_denials", size_of::<abi::PolicyDenialKey>(), 8),
         ("report_usage", size_of::<abi::ReportUser>(), 8),

@@ -59,7 +59,7 @@ pub use policy::{
     MAX_POLICY_BLOCKS, PolicyClassKey, PolicyPeer, PolicyRule, PolicyRuleKey, PolicyState,
     PolicyTarget,
 };
-pub use policy_sharing::{EvictionCandidate, PolicyOwners};
+pub use policy_sharing::{EvictedConnection, EvictionCandidate, PolicyOwners};
 pub use policy_tracking::{
     POLICY_BUCKETS, POLICY_FRAGMENTS, PolicyBucket, PolicyConnection, PolicyDenialKey,
     PolicyPacket, PolicyPorts,
@@ -143,6 +143,7 @@ pub mod map {
     pub const POLICY_RULES: &str = "policy_rules";
     pub const POLICY_CONNS: &str = "policy_conns";
     pub const POLICY_OWNERS: &str = "policy_owners";
+    pub const POLICY_EVICTED: &str = "policy_evicted";
     pub const POLICY_PORTS: &str = "policy_ports";
     pub const POLICY_FRAGS: &str = "policy_frags";
     pub const POLICY_DENIALS: &str = "policy_denials";
@@ -152,7 +153,7 @@ pub mod map {
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 63] = [
+    pub const ALL: [&str; 64] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -187,6 +188,7 @@ pub mod map {
         POLICY_RULES,
         POLICY_CONNS,
         POLICY_OWNERS,
+        POLICY_EVICTED,
         POLICY_PORTS,
         POLICY_FRAGS,
         POLICY_DENIALS,

@@ -7,6 +7,7 @@
 use bytemuck::{Pod, Zeroable};
 
 use super::{PolicyBucket, PolicyConnection};
+use crate::packet::flow;
 
 /// Value of `policy_owners`: the interface index of the endpoint that holds each entry in the same
 /// bucket of `policy_conns`. Read it with [`PolicyConnection::owner`].
@@ -19,6 +20,30 @@ pub struct PolicyOwners {
 impl PolicyOwners {
     /// The owner of the entries that release 0.5 has written.
     pub const UNKNOWN: u32 = 0;
+}
+
+/// Value of `policy_evicted`: a connection that has lost its entry in `policy_conns`. The record
+/// explains the denial of a reply, and never affects a verdict.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
+pub struct EvictedConnection {
+    pub fingerprint: u64,
+    /// The tick at which the entry would have expired.
+    pub expires: u32,
+    /// The entry's [flags](PolicyConnection::flags).
+    pub flags: u32,
+}
+
+impl EvictedConnection {
+    /// Number of entries in `policy_evicted`.
+    pub const LEN: usize = 1 << 14;
+
+    /// Returns the index of a connection's record.
+    #[inline(always)]
+    pub const fn index(fingerprint: u64) -> u32 {
+        // Consecutive ports give evenly spaced fingerprints, which could share an index.
+        flow::mix(fingerprint, 0) % Self::LEN as u32
+    }
 }
 
 /// An entry of a full bucket, which a new connection of the endpoint `claimant` might replace.

@@ -191,7 +191,7 @@ pub struct PolicyDenialKey {
     pub port: u16,
     /// IP protocol number.
     pub protocol: u8,
-    /// A bitwise OR of [`Self::INGRESS`] and [`Self::AUDIT`].
+    /// A bitwise OR of [`Self::INGRESS`], [`Self::AUDIT`] and [`Self::EVICTED`].
     pub flags: u8,
 }
 
@@ -201,6 +201,8 @@ impl PolicyDenialKey {
     pub const INGRESS: u8 = 1;
     /// The endpoint is in audit mode, so the packets passed.
     pub const AUDIT: u8 = 2;
+    /// The packets are replies on an [evicted connection](super::EvictedConnection). The port is 0.
+    pub const EVICTED: u8 = 4;
     /// Capacity of `policy_denials`.
     pub const CAPACITY: usize = 8_192;
 

@@ -17,14 +17,14 @@ use aya_ebpf::{
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, BridgePort, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
-    Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, GATEWAY_MAC,
-    HOST_FRAGMENTS, Ip, LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey,
-    NEXT_HOPS, Network, NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer,
-    PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket,
-    PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey,
-    PrefixKey, Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples, ReportUser, SecurityAssociation,
-    SecurityAssociationKey, SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep,
-    VtepKey, Watch,
+    Endpoint, EndpointKey, EvictedConnection, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease,
+    GATEWAY_MAC, HOST_FRAGMENTS, Ip, LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership,
+    MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS,
+    PacketCount, Peer, PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey,
+    PolicyOwners, PolicyPacket, PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState,
+    PolicyTarget, PortRangeKey, PrefixKey, Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples,
+    ReportUser, SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey,
+    TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
 };
 
 use super::mac::{SERVICE_MAC_WORDS, mac_eq, mac_words};
@@ -125,6 +125,8 @@ static POLICY_RULES: LpmTrie<RulePrefix, PolicyRule, { PolicyRuleKey::CAPACITY }
 static POLICY_CONNS: Array<PolicyBucket, 64> = Array::new();
 #[btf_map(name = "policy_owners")]
 static POLICY_OWNERS: Array<PolicyOwners, 64> = Array::new();
+#[btf_map(name = "policy_evicted")]
+static POLICY_EVICTED: Array<EvictedConnection, { EvictedConnection::LEN }> = Array::new();
 /// Number of entries in `policy_conns`. The loader overwrites it when it sets the map's size.
 #[unsafe(no_mangle)]
 static POLICY_BUCKETS: u32 = 64;
@@ -278,6 +280,7 @@ shared_entry!(total_usage, TOTAL_USAGE, TotalUsage);
 shared_entry!(recent_tuples, RECENT_TUPLES, RecentTuples);
 shared_entry!(policy_bucket, POLICY_CONNS, PolicyBucket);
 shared_entry!(policy_owners, POLICY_OWNERS, PolicyOwners);
+shared_entry!(policy_evicted, POLICY_EVICTED, EvictedConnection);
 shared_entry!(policy_ports, POLICY_PORTS, PolicyPorts);
 shared_entry!(policy_fragment, POLICY_FRAGS, u64);
 shared_entry!(host_fragment, HOST_DATAGRAMS, u64);

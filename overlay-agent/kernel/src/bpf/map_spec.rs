@@ -109,6 +109,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         ),
         map::POLICY_CONNS => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyBucket>()),
         map::POLICY_OWNERS => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyOwners>()),
+        map::POLICY_EVICTED => (ARRAY, size_of::<u32>(), size_of::<abi::EvictedConnection>()),
         map::POLICY_PORTS => (ARRAY, size_of::<u32>(), size_of::<abi::PolicyPorts>()),
         map::POLICY_FRAGS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::POLICY_DENIALS => hash::<abi::PolicyDenialKey, u64>(),
@@ -310,6 +311,7 @@ mod tests {
                 map::POLICY_RULES,
                 // This map's size is derived from the `policy_connections` setting.
                 map::POLICY_OWNERS,
+                map::POLICY_EVICTED,
                 map::POLICY_PORTS,
                 map::POLICY_FRAGS,
                 map::POLICY_DENIALS,

@@ -5,6 +5,7 @@ use overlay_ebpf::{
     packet::policy_tuple::PolicyTuple,
 };
 
+use super::eviction;
 use crate::programs::{atomic, maps, report_quota, subprog::Bool, words};
 
 #[inline(always)]
@@ -17,6 +18,7 @@ pub const fn is_audit(packet: &PolicyPacket) -> bool {
 #[unsafe(export_name = "record_policy_denial")]
 #[inline(never)]
 pub extern "C" fn record(flags: u32) -> Bool {
+    let is_evicted = eviction::is_evicted_reply(flags).is_true();
     let Some(packet) = maps::policy_packet(0) else {
         return Bool::False;
     };
@@ -29,10 +31,14 @@ pub extern "C" fn record(flags: u32) -> Bool {
     };
     words::copy(&local.address, &mut key.local);
     words::copy(&remote.address, &mut key.remote);
-    // The port of an echo reply is an identifier, which would give each ping its own entry.
-    key.port = port as u16 * u16::from(!packet.tuple.has(PolicyTuple::ECHO_REPLY));
+    // The port of an echo reply is an identifier, which would give each ping its own entry. The
+    // port of any other reply is ephemeral.
+    let is_reply = is_evicted | packet.tuple.has(PolicyTuple::ECHO_REPLY);
+    key.port = port as u16 * u16::from(!is_reply);
     key.protocol = packet.tuple.protocol;
-    key.flags = direction | u8::from(is_audit) * PolicyDenialKey::AUDIT;
+    key.flags = direction
+        | u8::from(is_audit) * PolicyDenialKey::AUDIT
+        | u8::from(is_evicted) * PolicyDenialKey::EVICTED;
     let count = maps::known_denial(key).or_else(|| {
         report_quota::charge(ReportTable::Denials, key.endpoint.vni, key.sender())?;
         maps::policy_denial(key)

@@ -3,13 +3,17 @@
 //!
 //! A set of entries is a mask with one bit for each position in the bucket.
 
-use overlay_ebpf::abi::{
-    EvictionCandidate, LocalPortKey, PolicyBucket, PolicyConnection, PolicyOwners, PolicyPacket,
+use overlay_ebpf::{
+    abi::{
+        EvictedConnection, EvictionCandidate, LocalPortKey, PolicyBucket, PolicyConnection,
+        PolicyOwners, PolicyPacket,
+    },
+    packet::{policy_tuple::PolicyTuple, tcp},
 };
 
 use crate::programs::{
     maps,
-    subprog::{argument, opaque, without_unrolling},
+    subprog::{Bool, Unit, argument, opaque, without_unrolling},
 };
 
 const WAYS: u32 = PolicyBucket::WAYS as u32;
@@ -53,7 +57,46 @@ pub fn choose(packet: &PolicyPacket) -> Victim {
     for way in without_unrolling(WAYS) {
         best = min(best, weigh_policy_connection(packet, way, pool));
     }
+    if Victim(best).way() < WAYS {
+        record_policy_eviction(packet.bucket, Victim(best).way());
+    }
     Victim(best)
+}
+
+/// Global function that copies an entry to `policy_evicted`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn record_policy_eviction(bucket: u32, way: u32) -> Unit {
+    let Some(bucket) = maps::policy_bucket(bucket) else {
+        return Unit::Unit;
+    };
+    let entry = &bucket.connections[(way % WAYS) as usize];
+    if let Some(record) = maps::policy_evicted(EvictedConnection::index(entry.fingerprint)) {
+        record.fingerprint = entry.fingerprint;
+        record.expires = entry.expires;
+        record.flags = entry.flags.into();
+    }
+    Unit::Unit
+}
+
+/// Global function that checks whether the packet, which counts as a connection with these flags,
+/// is a reply on an evicted connection that would still be live.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_evicted_reply(flags: u32) -> Bool {
+    let Some(packet) = maps::policy_packet(0) else {
+        return Bool::False;
+    };
+    // An untracked packet has no fingerprint of its own.
+    if packet.tuple.has(PolicyTuple::UNTRACKED) || tcp::is_initial_syn(packet.tuple.flags) {
+        return Bool::False;
+    }
+    let record = maps::policy_evicted(EvictedConnection::index(packet.fingerprint));
+    Bool::from(record.is_some_and(|it| {
+        it.fingerprint == packet.fingerprint
+            && it.expires > packet.now
+            && (it.flags ^ flags) & u32::from(PolicyConnection::INBOUND) != 0
+    }))
 }
 
 /// Global function that returns the entry with the lowest rank as a [`Victim`].

@@ -43,6 +43,7 @@ fn denials_are_recorded_and_enforcement_fails_closed() {
 fn endpoints_share_the_connection_table() {
     node::run(&[
         flood_of_datagrams_does_not_evict_a_neighbours_flows,
+        replies_on_evicted_flows_are_told_apart_from_other_denials,
         leaked_connections_do_not_block_a_neighbour,
         port_scan_does_not_evict_a_neighbours_port,
         entries_of_a_removed_endpoint_are_reused,
@@ -295,6 +296,31 @@ fn check_neighbour_of_greedy_endpoint(node: &mut Node<'_>, greedy_protocol: u8) 
 
 fn flood_of_datagrams_does_not_evict_a_neighbours_flows(node: &mut Node<'_>) {
     check_neighbour_of_greedy_endpoint(node, UDP);
+}
+
+fn replies_on_evicted_flows_are_told_apart_from_other_denials(node: &mut Node<'_>) {
+    node.set_policies(&[isolate_ingress("a", &[])]);
+    let capacity = u16::try_from(node.harness.policy_tables.capacity()).unwrap();
+    let flow = |number: u16| Flow::new(A, C, UDP, 53).with_source_port(20_000 + number);
+    for number in 0..2 * capacity {
+        node.passes(&flow(number).request());
+    }
+    let denied = (0..2 * capacity).filter(|it| node.send(&flow(*it).reply()).is_err());
+    let denied = denied.count() as u64;
+    let unsolicited = flow(2 * capacity);
+    node.drops(&unsolicited.reply(), Reason::PolicyIngress);
+    let denials = node.harness.policy_tables.take_denials().unwrap();
+    let count = |port: u16, flags: u8| -> u64 {
+        let matching = denials
+            .iter()
+            .filter(|(key, _)| (key.port, key.flags) == (port, flags));
+        matching.map(|(_, count)| count).sum()
+    };
+    // Two records can have the same index, and the older one is then lost.
+    let evicted = count(0, PolicyDenialKey::INGRESS | PolicyDenialKey::EVICTED);
+    assert!(evicted > denied / 2, "{evicted} of {denied}");
+    assert_eq!(count(unsolicited.source_port, PolicyDenialKey::INGRESS), 1);
+    assert_eq!(denials.values().sum::<u64>(), denied + 1);
 }
 
 fn leaked_connections_do_not_block_a_neighbour(node: &mut Node<'_>) {

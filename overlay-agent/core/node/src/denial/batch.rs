@@ -75,6 +75,7 @@ pub fn decode_key(key: &PolicyDenialKey) -> Option<DenialKey> {
     };
     let target = match [key.local.bytes, key.remote.bytes] == [[0; 16]; 2] {
         true => DeniedTarget::NotIp,
+        false if key.flags & PolicyDenialKey::EVICTED != 0 => DeniedTarget::EvictedReply,
         false => DeniedTarget::new(key.protocol, key.port),
     };
     Some((pair, target))
@@ -98,7 +99,10 @@ impl DenialBatch {
             }
         }
         let mut named: Vec<(DenialKey, u64)> = Vec::new();
-        for (pair, targets) in pairs {
+        for (pair, mut targets) in pairs {
+            if let Some((target, count)) = targets.remove_entry(&DeniedTarget::EvictedReply) {
+                named.push(((pair, target), count));
+            }
             if targets.len() > MAX_PORTS_PER_PAIR {
                 named.push(((pair, DeniedTarget::ManyPorts), targets.values().sum()));
             } else {
@@ -149,6 +153,22 @@ mod tests {
         assert!(
             matches!(named[..], [((_, DeniedTarget::ManyPorts), 10_000)]),
             "{named:?}"
+        );
+    }
+
+    #[test]
+    fn replies_on_evicted_connections_are_not_part_of_a_port_scan() {
+        let mut evicted = map_key(0);
+        evicted.flags |= PolicyDenialKey::EVICTED;
+        let scan = (1..=100).map(|port| (map_key(port), 1));
+        let increments: Vec<_> = scan.chain([(evicted, 7)]).collect();
+        let named = DenialBatch::new(&increments).named;
+        assert_eq!(
+            Vec::from_iter(named.iter().map(|((_, target), count)| (*target, *count))),
+            [
+                (DeniedTarget::ManyPorts, 100),
+                (DeniedTarget::EvictedReply, 7)
+            ]
         );
     }
 

@@ -65,6 +65,8 @@ pub enum DeniedTarget {
     ManyPorts,
     /// A frame that is not IP.
     NotIp,
+    /// Replies on allowed connections that a full connection table has evicted.
+    EvictedReply,
 }
 
 /// The reason why the local endpoint is isolated.
@@ -157,7 +159,14 @@ impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (source, destination) = (&self.source, &self.destination);
         let (target, verdict) = (self.target, self.verdict());
-        write!(f, "{source} to {destination} ({target}) {verdict}")
+        write!(f, "{source} to {destination} ({target}) {verdict}")?;
+        if target == DeniedTarget::EvictedReply {
+            f.write_str(
+                ", because the connection table was full: increase \
+                 `data_plane.map_sizes.policy_connections`",
+            )?;
+        }
+        Ok(())
     }
 }
 
@@ -193,6 +202,7 @@ impl fmt::Display for DeniedTarget {
                 other => write!(f, "ip {other}"),
             },
             Self::ManyPorts => f.write_str("many ports"),
+            Self::EvictedReply => f.write_str("reply on an evicted connection"),
             Self::NotIp => f.write_str("not IP"),
         }
     }
@@ -207,6 +217,8 @@ mod tests {
         let mut denial = testing::denial();
         let text = "web to db (tcp 5432) denied by ingress policy default/db";
         assert_eq!(denial.to_string(), text);
+        denial.target = DeniedTarget::EvictedReply;
+        assert!(denial.to_string().contains("the connection table was full"));
         denial.mode = PolicyMode::Audit;
         denial.cause = DenialCause::Policies((1..=5).map(|n| format!("a/{n}")).collect());
         assert_eq!(

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Denial, DenialCause, batch::DeniedPair};
+use super::{Denial, DenialCause, DeniedTarget, batch::DeniedPair};
 
 /// Maximum number of series with names. There are up to four overflow series in addition.
 const MAX_SERIES: usize = 1000;
@@ -42,6 +42,7 @@ impl DenialTotals {
             direction: direction.clone(),
             mode: mode.clone(),
             policy: match denial.cause {
+                _ if denial.target == DeniedTarget::EvictedReply => "(evicted)".into(),
                 DenialCause::Policies(_) => denial.policy_list(),
                 DenialCause::UnknownIdentity => "(labels unknown)".into(),
                 DenialCause::Outdated => "(unknown)".into(),
