@@ -20,15 +20,15 @@ use super::{
 use crate::programs::{
     frame::{self, Frame as _, store, store_words},
     maps,
-    subprog::Unit,
+    subprog::{Unit, opaque},
 };
 
 /// How long the entry of a UDP flow that is no longer allowed outlives the client's last packet, in
 /// ticks. During this time, the server cannot reopen the flow in the other direction.
 const REVOKED_TICKS: u32 = 30;
 /// The ICMP types for "time exceeded" (RFC 792, and RFC 4443 section 3.3).
-const TIME_EXCEEDED_V4: u8 = 11;
-const TIME_EXCEEDED_V6: u8 = 3;
+const TIME_EXCEEDED_V4: u64 = 11;
+const TIME_EXCEEDED_V6: u64 = 3;
 
 /// Checks a packet for which [`table::search`] has been called.
 #[inline(always)]
@@ -77,9 +77,15 @@ extern "C" fn record_unforwarded_packet(skb: *mut __sk_buff) -> Unit {
         return Unit::Unit;
     };
     let ctx = TcContext::new(skb);
+    let Some(headers) = ctx.bytes::<{ 14 + 40 + 1 }>(0) else {
+        return Unit::Unit;
+    };
+    // LLVM must not merge the two loads into one with a variable offset, which the verifier rejects.
+    let type_v4 = opaque(headers[14 + 20].into());
+    let type_v6 = opaque(headers[14 + 40].into());
     let is_time_exceeded = match packet.tuple.has(PolicyTuple::IPV6) {
-        true => matches!(ctx.bytes::<1>(14 + 40), Some(&[TIME_EXCEEDED_V6])),
-        false => matches!(ctx.bytes::<1>(14 + 20), Some(&[TIME_EXCEEDED_V4])),
+        true => type_v6 == TIME_EXCEEDED_V6,
+        false => type_v4 == TIME_EXCEEDED_V4,
     };
     if is_time_exceeded
         && packet.flags & Flags::INBOUND != 0
