@@ -39,7 +39,7 @@ pub(super) async fn problems(
     }
     let counts = ConnectionCounts::default();
     let mut services: Vec<Service> = runtime.services(&counts, |service| {
-        let mut addresses = service.addresses.iter();
+        let mut addresses = service.attributes.addresses.iter();
         addresses.any(|it| refused.contains(&(service.network, *it)))
     });
     let mut names = BTreeSet::new();
