@@ -55,6 +55,9 @@ impl LiveEpochs {
     /// An SA that a previous agent left in the kernel has no epoch `name`, so it is matched by
     /// `number` alone.
     pub fn role(&self, number: Epoch, name: Option<EpochName>) -> Option<EpochRole> {
+        if self.is_missing_from_backup(number, name) {
+            return Some(EpochRole::Retiring);
+        }
         if let Some(name) = name {
             return self.live.get(&name).map(|epoch| epoch.role);
         }
@@ -72,6 +75,21 @@ impl LiveEpochs {
             .rev()
             .find(|(name, _)| name.number == number.get())
             .map(|(_, epoch)| epoch.role)
+    }
+
+    /// Whether the cluster was restored from a backup, and the epoch started between the backup and
+    /// the restore. Such an epoch retires together with the backup's epoch, because the peers that
+    /// have not learned of the restore have no other SAs.
+    fn is_missing_from_backup(&self, number: Epoch, name: Option<EpochName>) -> bool {
+        let mut names = self.live.keys();
+        let (Some(old), Some(new)) = (names.next(), names.next_back()) else {
+            return false;
+        };
+        old.incarnation < new.incarnation
+            && match name {
+                Some(name) => *old < name && name.incarnation < new.incarnation,
+                None => old.number < number.get() && number.get() < new.number,
+            }
     }
 
     /// Returns the newest epoch that is not retiring. This is the epoch for which SAs are being set
@@ -134,6 +152,22 @@ mod tests {
             Some(EpochRole::Staged),
             "the local cluster state is lagging"
         );
+    }
+
+    #[test]
+    fn epochs_that_a_backup_lacks_retire_together_with_its_epoch() {
+        let current = (name(1, 100), EpochRole::Active);
+        let restoring = epochs(&[(name(0, 4), EpochRole::Retiring), current]);
+        let restored = epochs(&[current]);
+        for (number, role) in [(3, None), (7, Some(EpochRole::Retiring))] {
+            // A node restarts when it rejoins, and then knows only the epoch numbers of its SAs.
+            for known in [Some(name(0, number)), None] {
+                assert_eq!(restoring.role(Epoch::new(number), known), role);
+                assert_eq!(restored.role(Epoch::new(number), known), None);
+            }
+        }
+        let role = restoring.role(Epoch::new(100), None);
+        assert_eq!(role, Some(EpochRole::Active));
     }
 
     #[test]
