@@ -154,7 +154,10 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
     }
     let file = |name| cluster.lab.directory().join(name).display().to_string();
     let (backup, key) = (file("backup"), file("key"));
+    // The nodes need longer than the grace period to rejoin, and use keys that the backup lacks.
+    cluster.overlay(1, &["keys", "policy", "--grace", GRACE_PERIOD])?;
     cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key])?;
+    cluster.overlay(1, &["keys", "rotate", "--wait"])?;
     let restore = ["restore", "--yes", "--key-file", &key, &backup];
     let restore = [
         &restore[..],
@@ -172,8 +175,6 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
         output.contains("overlay join --token-file - 192.0.2.4"),
         "{output}"
     );
-    // The manual's step for nodes that need more than a minute to rejoin, as in a busy guest.
-    cluster.overlay(4, &["keys", "policy", "--grace", "30m"])?;
     let token = cluster.token(4, "worker")?;
     for node in [2, 3] {
         let before = cluster.json(node, &["endpoint", "ls"])?;
@@ -189,7 +190,6 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
         ensure!(before == after, "{before} {after}");
     }
     cluster.overlay(4, &["network", "create", "later"])?;
-    cluster.overlay(4, &["keys", "policy", "--grace", "1m"])?;
     for node in [2, 3] {
         cluster.wait_for_network(node, "later")?;
         // The lost manager is still a member, so it is reported after two minutes.

@@ -163,6 +163,8 @@ fn eviction_survives_the_restore_of_an_older_backup() -> Result<()> {
             .is_err_and(|it| it.to_string().contains("generation.new")),
         "{rejoined:?}"
     );
+    let remedy = wait_for_problem(&cluster, 4, "rejoin_pending")?;
+    ensure!(remedy.contains("`overlay node rm NODE`"), "{remedy}");
     let remedy = wait_for_problem(&cluster, 2, "eviction_lost")?;
     ensure_invariant!(!has_peer(&cluster, 2, 3)?, "the worker readmitted node 3");
     let command = remedy
@@ -176,6 +178,8 @@ fn eviction_survives_the_restore_of_an_older_backup() -> Result<()> {
         ensure!(!status.contains("eviction_lost"), "{status}");
         Ok(())
     })?;
+    let status = cluster.status(4)?.to_string();
+    ensure!(!status.contains("rejoin_pending"), "{status}");
 
     // A host that has seen the eviction repeats it in its restore.
     cluster.agent_mut(2)?.kill()?;

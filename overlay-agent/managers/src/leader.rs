@@ -10,13 +10,19 @@ use overlay_cluster::{
         epochs::{NewEpoch, RotationReason},
         rotation::schedule::{self, RotationStep, ScheduleInput},
     },
-    replicated::{command::Command, state::ClusterState},
+    replicated::{
+        command::Command,
+        rejoin::{self, RejoinWait},
+        state::ClusterState,
+    },
 };
 use overlay_control::{
     member::CommandProposalError,
     raft::{RaftRequest, RaftResponse},
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::diagnostic::ProblemCode;
+use overlay_program::finding::Finding;
 use tokio::{sync::watch, time::sleep};
 
 use super::{
@@ -49,6 +55,7 @@ impl Inner {
         let mut last_error = String::new();
         // Whether the last decision was to wait, and the state and digests are unchanged since.
         let mut is_waiting = false;
+        let mut rejoins = RejoinWait::default();
         loop {
             let digest = self.digests.received.notified();
             if self.wait_for_work(&mut changes, digest).await {
@@ -60,7 +67,7 @@ impl Inner {
                 self.compare_clocks().await;
             }
             while self.is_established_leader()
-                && let Some(command) = self.next_rotation_command(&mut is_waiting)
+                && let Some(command) = self.next_rotation_command(&mut is_waiting, &mut rejoins)
             {
                 if matches!(command, Command::StageEpoch { .. })
                     && self.eviction_lock.try_lock().is_err()
@@ -87,7 +94,11 @@ impl Inner {
         }
     }
 
-    fn next_rotation_command(&self, is_waiting: &mut bool) -> Option<Command> {
+    fn next_rotation_command(
+        &self,
+        is_waiting: &mut bool,
+        rejoins: &mut RejoinWait,
+    ) -> Option<Command> {
         // The nodes that have seen the lost changes would not follow a rotation.
         self.check_not_outdated().ok()?;
         let clock = self.now()?;
@@ -102,14 +113,16 @@ impl Inner {
             let log = log?;
             let live = live_peers(log, alive.as_ref(), self.context.setup.index);
             let now = log.now(clock);
-            Some(self.digests.with_digests(log, |digests| {
-                schedule::next_step(&ScheduleInput {
+            self.digests.with_digests(log, |digests| {
+                let input = ScheduleInput {
                     epochs: log.epochs(),
                     now,
                     live: &live,
                     digests,
-                })
-            }))
+                };
+                let is_delayed = rejoins.delays_retirement(log, digests, now);
+                (!is_delayed).then(|| schedule::next_step(&input))
+            })
         })?;
         *is_waiting = matches!(step, RotationStep::Wait { .. });
         match step {
@@ -127,6 +140,17 @@ impl Inner {
             RotationStep::Retire(expected) => Some(Command::RetireEpoch { expected }),
             RotationStep::Wait { .. } => None,
         }
+    }
+
+    /// Reports the nodes that the leader waits for after a restore.
+    pub(super) fn rejoin_finding(&self) -> Option<Finding> {
+        let clock = self.now()?;
+        let message = self.with_log(|log| {
+            let log = log.filter(|it| it.epochs().restoring().is_some())?;
+            let now = log.now(clock);
+            (self.digests).with_digests(log, |digests| rejoin::wait_message(log, digests, now))
+        })?;
+        Some(Finding::warning(ProblemCode::REJOIN_PENDING, message))
     }
 
     /// Builds the command that stages the next key epoch, with newly generated secrets.

@@ -239,6 +239,7 @@ impl ClusterManager {
         }
         if status.is_leader {
             status.findings.extend(self.0.clocks.findings());
+            status.findings.extend(self.0.rejoin_finding());
         }
         status
     }

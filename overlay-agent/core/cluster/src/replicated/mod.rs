@@ -35,6 +35,7 @@ mod former_managers;
 pub mod history;
 pub mod issue;
 pub mod recovery;
+pub mod rejoin;
 pub mod row_error;
 pub mod snapshot;
 pub mod state;

@@ -4,6 +4,7 @@
 use super::{
     command::Command,
     error::LogCommandError,
+    rejoin::expect_rejoins_command,
     state::{ClusterState, LogState},
 };
 use crate::{
@@ -14,7 +15,8 @@ use crate::{
     names::NodeName,
 };
 
-/// Makes `host` a manager in the state from a backup.
+/// Makes `host` a manager in the state from a backup. The other nodes must then
+/// [rejoin](super::rejoin).
 ///
 /// A host that is already a member keeps its index. Any other host joins as a new node, using
 /// `token`. Members that have the host's name or address are assumed to be lost, and get a
@@ -26,6 +28,7 @@ pub fn admit_manager(
 ) -> Result<(), LogCommandError> {
     let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
     let (at, node) = (log.time(), host.key.id());
+    let expect_rejoins = expect_rejoins_command(log);
     let mut commands = displace_address_holders(log, node, &host.contact);
     match log.member_list().present_member(&node) {
         Ok(_) => commands.extend([
@@ -53,6 +56,8 @@ pub fn admit_manager(
     for command in commands {
         state.apply(at, command)?;
     }
+    // A full table of rows must not prevent the restore. The nodes then have one grace period.
+    let _unwritten = state.apply(at, expect_rejoins);
     Ok(())
 }
 

@@ -40,6 +40,7 @@ super::code::codes! {
         PEER_KEY_INVALID = "peer_key_invalid", Node, "Another node published an invalid public key, from which no encryption keys can be derived. Treat that node as compromised and evict it.";
         MANAGER_STATE_OUTDATED = "manager_state_outdated", Node, "The managers were started from an old copy of their state, such as a disk snapshot. They lack changes that a node has already seen.";
         EVICTION_LOST = "eviction_lost", Node, "The managers list a node as a member although this node has seen its eviction, usually after an older backup was restored. This node does not accept that node.";
+        REJOIN_PENDING = "rejoin_pending", Node, "The cluster was restored on a new host, and some nodes have not rejoined. The managers keep the old keys for these nodes, and lease no address blocks.";
         EPOCH_SECRETS_CONFLICT = "epoch_secrets_conflict", Node, "This node received two different secrets for the same key rotation. This means that two groups of managers are running independently of each other.";
         TOO_MANY_EPOCHS = "too_many_epochs", Node, "The cluster state lists more sets of encryption keys in use at the same time than this release supports. The managers run a different release.";
         SA_INSTALL_FAILED = "sa_install_failed", Node, "The kernel repeatedly refused to install the IPsec keys (security associations) for another node. Encrypted traffic with that node needs those keys.";

@@ -64,7 +64,9 @@ pub fn next_step(input: &ScheduleInput<'_>) -> RotationStep {
         EpochAction::Wait { until } => until,
     };
     match epochs.phase() {
-        RotationPhase::Stable if is_exhausted(input) => RotationStep::Stage(RotationReason::Volume),
+        RotationPhase::Stable if is_exhausted(epochs, input.digests) => {
+            RotationStep::Stage(RotationReason::Volume)
+        }
         RotationPhase::Staging { next, .. } if is_ready() => {
             RotationStep::Activate(next, Readiness::All)
         }
@@ -82,11 +84,11 @@ pub fn is_between_rotations(epochs: &Epochs, now: Timestamp) -> bool {
 }
 
 /// Returns whether any node reports that an SA of the current epoch is approaching its byte limit.
-fn is_exhausted(input: &ScheduleInput<'_>) -> bool {
-    let current = input.epochs.current().number;
+pub(crate) fn is_exhausted(epochs: &Epochs, digests: &BTreeMap<PeerIndex, RotationDigest>) -> bool {
+    let current = epochs.current().number;
     let exhausted =
         |digest: &RotationDigest| digest.exhausted.is_some_and(|epoch| epoch.get() == current);
-    input.digests.values().any(exhausted)
+    digests.values().any(exhausted)
 }
 
 /// The reason why a node is not ready for the newest epoch.
