@@ -20,7 +20,7 @@ use super::{
 /// Minimum interval between two reports of this node's position.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sends the signed position to the leader whenever a manager offers a state that lacks it. If the
+/// Sends the signed positions to the leader whenever a manager offers a state that lacks one. If the
 /// leader confirms that its state is outdated, also sends all eviction notices.
 pub(super) async fn prove_position(
     machine: Arc<SharedMachine>,
@@ -30,10 +30,7 @@ pub(super) async fn prove_position(
     loop {
         views.update_rejected.notified().await;
         let view = machine.view();
-        if let Some(position) = view.signed_position()
-            && let Err(UpstreamError::Rejected(_)) =
-                send(&upstream, Evidence::Position(position)).await
-        {
+        if let Err(UpstreamError::Rejected(_)) = send_positions(&upstream, &view).await {
             let evicted = view.evicted_nodes().collect();
             send_notices(&upstream, &view, evicted).await;
         }
@@ -57,6 +54,14 @@ pub(super) async fn prove_evictions(machine: Arc<SharedMachine>, upstream: Arc<U
             sleep(backoff.next_delay()).await;
         }
     }
+}
+
+/// Sends each manager's position, because the leader ignores a signer that it does not know.
+async fn send_positions(upstream: &Upstream, view: &ClusterView) -> Result<(), UpstreamError> {
+    for position in view.signed_positions() {
+        send(upstream, Evidence::Position(position)).await?;
+    }
+    Ok(())
 }
 
 async fn send_notices(upstream: &Upstream, view: &ClusterView, nodes: Vec<NodeId>) {

@@ -52,12 +52,12 @@ impl Simulation {
         else {
             return;
         };
-        let log = self.cluster();
-        let seen = view
-            .signed_position()
-            .and_then(|it| it.verify(log).copied());
-        if let Some(command) = seen.and_then(|it| log.mark_outdated_command(&view.node, &it)) {
-            self.commit(command);
+        for signed in view.signed_positions() {
+            let log = self.cluster();
+            let seen = signed.verify(log);
+            if let Some(command) = seen.and_then(|it| log.mark_outdated_command(&view.node, it)) {
+                self.commit(command);
+            }
         }
         for notice in view
             .evicted_nodes()

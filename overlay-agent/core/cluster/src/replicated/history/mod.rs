@@ -9,12 +9,14 @@
 //! | `evidence` | The statements that managers sign, and the rows that carry them in a view |
 //! | `epochs` | The signed statement of the live epochs, which members relay |
 //! | `omitted` | Sets aside the members that a relayed statement omits |
+//! | `positions` | Retains the last position that each manager has signed for a node |
 //! | `signer` | Adds the signed rows to a manager's view updates |
 //! | `witness` | A node's checks of a view update |
 
 mod epochs;
 mod evidence;
 mod omitted;
+mod positions;
 mod signer;
 mod timeline;
 mod witness;

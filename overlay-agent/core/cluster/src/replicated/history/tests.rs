@@ -68,8 +68,12 @@ impl Manager {
     }
 
     fn update(&self, have: Option<ViewVersion>) -> ViewUpdate {
+        self.update_from(1, have)
+    }
+
+    fn update_from(&self, signer: u8, have: Option<ViewVersion>) -> ViewUpdate {
         let mut update = self.log().view_update(&node(2), have).unwrap();
-        ViewSigner::new(key(1)).sign(self.log(), &node(2), have, &mut update);
+        ViewSigner::new(key(signer)).sign(self.log(), &node(2), have, &mut update);
         update
     }
 
@@ -83,11 +87,14 @@ impl Manager {
         Ok(())
     }
 
-    /// Handles the signed position of `view`, and returns whether the state is outdated afterwards.
+    /// Handles the signed positions of `view`, and returns whether the state is outdated afterwards.
     fn is_outdated_by(&mut self, view: &ClusterView) -> bool {
-        let seen = *view.signed_position().unwrap().verify(self.log()).unwrap();
-        if let Some(command) = self.log().mark_outdated_command(&view.node, &seen) {
-            apply(&mut self.0, 0, command);
+        for signed in view.signed_positions() {
+            let seen = signed.verify(self.log());
+            let mark = seen.and_then(|it| self.log().mark_outdated_command(&view.node, it));
+            if let Some(command) = mark {
+                apply(&mut self.0, 0, command);
+            }
         }
         self.log().outdated().is_some()
     }
@@ -119,6 +126,28 @@ fn fork_is_rejected_and_proven_at_every_revision_until_a_restore() {
             assert_eq!(fork.serve(&mut view), Ok(()));
         }
     }
+}
+
+#[test]
+fn fork_is_proven_by_a_node_that_follows_a_manager_from_after_the_snapshot() {
+    let mut original = Manager::new();
+    let (mut fork, mut view) = (original.restarted(1), original.view());
+    let (node, role) = (node(3), Role::Manager);
+    apply(&mut original.0, 0, Command::SetRole { node, role });
+    original.serve(&mut view).unwrap();
+    // The promoted manager sends a delta, a full view and another delta.
+    for changed in [3, 2, 3] {
+        original.change(changed, 0);
+        let update = original.update_from(3, Some(view.version));
+        view.accept(update).unwrap();
+        view = through_disk(&ViewUpdate::Full(Box::new(view)));
+    }
+    assert_eq!(view.signed_position().unwrap().verify(fork.log()), None);
+    assert!(!original.is_outdated_by(&view));
+    assert!(fork.is_outdated_by(&view));
+    fork.restore();
+    assert_eq!(fork.serve(&mut view), Ok(()));
+    assert!(!fork.is_outdated_by(&view));
 }
 
 #[test]

@@ -33,15 +33,22 @@ impl ClusterView {
     /// Applies an update from a manager. A rejected update changes nothing.
     pub fn accept(&mut self, mut update: ViewUpdate) -> Result<(), ViewUpdateError> {
         self.check_history(&update)?;
+        let previous = self.signed_position();
         let mut changed = Vec::new();
         match &mut update {
-            ViewUpdate::Full(view) => view.inherit_evictions(self),
+            ViewUpdate::Full(view) => {
+                view.inherit_evictions(self);
+                view.inherit_positions(self);
+            }
             ViewUpdate::Delta(delta) => {
                 self.restore_omitted(delta);
                 changed.extend(delta.peers.keys().copied());
             }
         }
         self.apply(update)?;
+        if let Some(previous) = previous {
+            self.retain_position(previous);
+        }
         for node in &changed {
             if self.rows.contains_key(&key_for::<EvictionNotice>(node)) {
                 self.exclude(node);

@@ -121,7 +121,7 @@ pub fn view(bytes: &[u8]) -> bool {
         assert_eq!(updated, *VIEW);
     }
     let state = cluster(&STATE);
-    if let Some(position) = updated.signed_position() {
+    for position in updated.signed_positions() {
         let _ = position.verify(state).map(|it| state.lacks(it));
     }
     for node in updated.evicted_nodes() {
