@@ -10,7 +10,7 @@ use overlay_dataplane::{
     desired::{LocalEndpoint, NetnsRef},
     endpoint_name::host_device_name,
 };
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::attach::{
     self,
     reservation::{Reservation, ReservationRequest},
@@ -25,6 +25,7 @@ use super::{
     NodeRuntime,
     error::{AttachError, DetachError, KERNEL_TIMEOUT, ReleaseError},
     events::NodeEventKind,
+    machine::SharedMachine,
 };
 
 /// Returns the temporary name that a Docker endpoint has until its container's name is known. `id`
@@ -48,10 +49,23 @@ fn attached_event(network: String, endpoint: &LocalEndpoint) -> NodeEventKind {
     }
 }
 
+/// Ends the period in which clients cannot find a new endpoint, even if the attach is cancelled.
+struct AttachGuard<'a> {
+    machine: &'a SharedMachine,
+    endpoint: (Vni, MacAddr),
+}
+
+impl Drop for AttachGuard<'_> {
+    fn drop(&mut self) {
+        self.machine
+            .update(|machine, now, _| machine.finish_attaching(self.endpoint, now));
+    }
+}
+
 /// Changes this node's endpoints and address reservations, persists them, and waits for the kernel.
 impl NodeRuntime {
-    /// Attaches an endpoint and waits until it exists in the kernel. On failure, the endpoint is
-    /// rolled back.
+    /// Attaches an endpoint and waits until it exists in the kernel. Clients can find the endpoint
+    /// only afterwards. On failure, the endpoint is rolled back.
     pub async fn attach(
         &self,
         request: attach::EndpointRequest,
@@ -63,9 +77,15 @@ impl NodeRuntime {
         let (endpoint, attempt) = self
             .leaser
             .allocate_with_lease(|machine, skip_cooldown, now, rng| {
-                machine.attach(request.clone(), skip_cooldown, now, rng)
+                let endpoint = machine.attach(request.clone(), skip_cooldown, now, rng)?;
+                machine.start_attaching((endpoint.vni, endpoint.mac), now);
+                Ok(endpoint)
             })
             .await?;
+        let _guard = AttachGuard {
+            machine: &self.machine,
+            endpoint: (endpoint.vni, endpoint.mac),
+        };
         let result = match self.writer.persist_endpoints().await {
             Ok(()) => self.wait_for_kernel(&endpoint, attempt).await,
             Err(error) => Err(error.into()),

@@ -55,7 +55,11 @@ use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::attach;
 use overlay_gossip::anti_entropy::SyncError;
 use overlay_kernel::{host::Directories, probe_netns::ProbeNetns, testing::in_namespace};
-use overlay_node::{InstalledSa, NodeMachine, plan::HostSettings};
+use overlay_node::{
+    InstalledSa, NodeMachine,
+    dns_names::{DnsNames, NameLookup},
+    plan::HostSettings,
+};
 use overlay_primitives::{address::subnet::SubnetRequest, secret::KeyMaterial, time::Timestamp};
 use overlay_reconciler::{
     ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
@@ -106,6 +110,8 @@ struct FakeKernel {
     /// The number of times that a data plane has been applied.
     passes: usize,
     cleared: bool,
+    /// Whether applying a data plane blocks.
+    is_paused: bool,
 }
 
 impl FakeKernel {
@@ -196,6 +202,9 @@ impl DataPath for FakeDataPath {
         _: &PendingChanges,
         _: &mut dyn FnMut(ReconcilerEvent),
     ) -> ApplyOutcome {
+        while self.kernel.lock().is_paused {
+            sleep(Duration::from_millis(20)).await;
+        }
         DesiredRecord::settled(&desired).write(&self.run).unwrap();
         self.kernel.lock().apply(desired)
     }
@@ -1040,6 +1049,40 @@ fn endpoint_rejected_by_kernel_is_rolled_back_with_reason() {
         let error = cluster.node(1).detach("blue", "bad").await.unwrap_err();
         assert!(error.to_string().contains("bad"), "{error}");
         cluster.stop(1).await;
+    });
+}
+
+#[test]
+fn new_endpoint_has_a_return_path_early_and_a_name_once_the_kernel_has_it() {
+    in_namespace(async {
+        let mut cluster = NodeTestCluster::new(2).await;
+        let vni = cluster.attach(1, "a").await.unwrap().vni;
+        cluster.attach(2, "b").await.unwrap();
+        let resolves = |number: u8| {
+            let node = cluster.node(number);
+            let names = node.read(|machine| DnsNames::new(machine, Arc::default()));
+            matches!(
+                names.lookup(&[vni], [b"c".as_slice()]),
+                NameLookup::Found(_)
+            )
+        };
+
+        cluster.host(2).kernel.lock().is_paused = true;
+        let (attached, ()) = tokio::join!(cluster.attach(2, "c"), async {
+            eventually("node 1 installs the return path", || {
+                cluster.plan(1, |plan| plan.remote_endpoints.len()) == Some(2)
+            })
+            .await;
+            let early = [1, 2].map(resolves);
+            cluster.host(2).kernel.lock().is_paused = false;
+            assert_eq!(early, [false, false]);
+        });
+        attached.unwrap();
+        assert!(resolves(2));
+        eventually("node 1 resolves the name", || resolves(1)).await;
+        for number in 1..=2 {
+            cluster.stop(number).await;
+        }
     });
 }
 

@@ -10,6 +10,7 @@ mod absence;
 mod action;
 pub mod address_search;
 mod address_use;
+mod attaching;
 mod attributes;
 pub mod denial;
 mod direct_subnets;
@@ -137,6 +138,7 @@ pub struct NodeMachine {
     relayed_epochs: Option<shared_secrets::RelayedEpochs>,
     endpoints: LocalEndpoints,
     aliases: LocalAliases,
+    attaching: attaching::AttachingEndpoints,
     accepted: AcceptedEndpoints,
     /// The nodes that have an accepted endpoint with an address whose lease has ended.
     unleased_owners: BTreeSet<NodeId>,
@@ -276,6 +278,7 @@ impl NodeMachine {
             relayed_epochs: None,
             endpoints,
             aliases: LocalAliases::default(),
+            attaching: attaching::AttachingEndpoints::default(),
             accepted: AcceptedEndpoints::default(),
             unleased_owners: BTreeSet::new(),
             remote_aliases: RemoteAliases::default(),

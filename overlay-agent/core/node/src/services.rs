@@ -130,7 +130,10 @@ impl NodeMachine {
             }
         }
         let endpoints = self.accepted.endpoints_of(&owner).iter();
-        let endpoints = endpoints.filter(|it| scope.contains(endpoint_key(it)));
+        let endpoints = endpoints.filter(|it| {
+            let key = endpoint_key(it);
+            scope.contains(key) && !self.attaching.contains(&owner, key)
+        });
         let candidates = endpoints.map(|endpoint| {
             let key = (endpoint.vni, endpoint.mac);
             let attributes = attributes.get(&key);

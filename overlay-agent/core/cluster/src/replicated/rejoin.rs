@@ -69,7 +69,7 @@ fn deadline(log: &ClusterState, digests: &Digests, now: Timestamp) -> Option<Tim
 /// Returns the sorted names of the members that have not rejoined.
 fn awaited_nodes<'a>(log: &'a ClusterState, digests: &Digests) -> Vec<&'a str> {
     let current = log.epochs().current();
-    let has_rejoined = |index| digests.get(&index).is_some_and(|it| it.epoch == current);
+    let has_rejoined = |index: PeerIndex| digests.get(&index).is_some_and(|it| it.epoch == current);
     let awaited = log.peers().values().filter(|it| !has_rejoined(it.index));
     let mut names = Vec::from_iter(awaited.map(|it| it.name.as_str()));
     names.sort_unstable();

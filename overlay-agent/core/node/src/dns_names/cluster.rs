@@ -13,10 +13,12 @@ use overlay_primitives::shared_map::{SharedMap, SharedSet};
 use overlay_service::backends::SelectedBackends;
 
 use super::{NameAddresses, is_valid_name};
+use crate::attaching::AttachingEndpoints;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClusterNames {
     pub endpoints: AcceptedEndpoints,
+    pub attaching: AttachingEndpoints,
     pub aliases: RemoteAliases,
     pub services: SelectedBackends,
     pub local_node: Option<NodeId>,
@@ -64,7 +66,9 @@ impl ClusterNames {
         let is_named = |network: Vni, own: &str| network == vni && own.eq_ignore_ascii_case(name);
         for (node, endpoints) in self.endpoints.candidates(LookupKey::Name(vni, name)) {
             for endpoint in endpoints.iter().filter(|it| is_named(it.vni, &it.name)) {
-                add(node, &endpoint.ips);
+                if !self.attaching.contains(node, (endpoint.vni, endpoint.mac)) {
+                    add(node, &endpoint.ips);
+                }
             }
         }
         for (node, aliases) in self.aliases.candidates(LookupKey::Name(vni, name)) {

@@ -143,10 +143,13 @@ impl DnsNames {
     /// `failing_paths` holds the data paths on which probes are failing.
     pub fn new(machine: &NodeMachine, failing_paths: Arc<BTreeSet<PathId>>) -> Self {
         let view = machine.view();
+        let (local, attaching) = (machine.endpoints().iter(), &machine.attaching);
+        let local = local.filter(|it| !attaching.contains(&view.node, (it.vni, it.mac)));
         Self {
-            networks: local_zones(view, machine.endpoints().iter(), machine.local_aliases()),
+            networks: local_zones(view, local, machine.local_aliases()),
             cluster: ClusterNames {
                 endpoints: machine.accepted_endpoints().clone(),
+                attaching: attaching.clone(),
                 aliases: machine.remote_aliases().clone(),
                 services: SelectedBackends::clone(machine.services()),
                 local_node: Some(view.node),

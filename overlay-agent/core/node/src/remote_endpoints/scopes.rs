@@ -14,7 +14,7 @@ use overlay_gossip::record::{RecordBody, RecordKey};
 use overlay_service::readiness::EndpointReadiness;
 
 use crate::{
-    NodeMachine,
+    NodeMachine, attaching,
     attributes::{LABELS_GROUP, NAMES_GROUP},
     pending_validation::Changes,
 };
@@ -75,6 +75,9 @@ impl NodeMachine {
         // A tombstone has only the hash of a row's key. Rows are usually deleted together with their
         // endpoint, so the hash is compared with the keys of the changed endpoints' rows.
         if !deleted_rows.is_empty() {
+            let is_attached =
+                |it: &(Vni, MacAddr)| deleted_rows.contains(&attaching::row_key(*it).hash());
+            endpoints.extend(self.attaching.of(&owner).filter(is_attached));
             let usual: Vec<_> = endpoints.iter().copied().flat_map(usual_rows).collect();
             if !deleted_rows.iter().all(|it| usual.contains(it)) {
                 return Scope::All;
@@ -85,8 +88,9 @@ impl NodeMachine {
 }
 
 /// Returns the key hashes of the rows that an endpoint has unless its attributes are large.
-fn usual_rows((vni, mac): (Vni, MacAddr)) -> [[u8; 16]; 4] {
+fn usual_rows((vni, mac): (Vni, MacAddr)) -> [[u8; 16]; 5] {
     [
+        attaching::row_key((vni, mac)).hash(),
         EndpointAttributes::key(vni, mac, LABELS_GROUP, 0).hash(),
         EndpointAttributes::key(vni, mac, NAMES_GROUP, 0).hash(),
         EndpointReadiness::key((vni, mac), 0).hash(),
