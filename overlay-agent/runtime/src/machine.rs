@@ -121,7 +121,7 @@ impl SharedMachine {
         result
     }
 
-    fn execute(&self, action: NodeAction) {
+    pub(super) fn execute(&self, action: NodeAction) {
         match action {
             NodeAction::Send { to, bytes } => self.queues.outbox.send_datagram(to, bytes),
             NodeAction::SendProbe(probe) if probe.from_temporary_port => {

@@ -5,7 +5,9 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs::{self, Permissions},
     net::SocketAddr,
+    os::unix::fs::PermissionsExt as _,
     sync::{OnceLock, Weak},
     time::Instant,
 };
@@ -56,11 +58,13 @@ use overlay_endpoint::attach;
 use overlay_gossip::anti_entropy::SyncError;
 use overlay_kernel::{host::Directories, probe_netns::ProbeNetns, testing::in_namespace};
 use overlay_node::{
-    InstalledSa, NodeMachine,
+    InstalledSa, NodeAction, NodeMachine,
     dns_names::{DnsNames, NameLookup},
     plan::HostSettings,
 };
-use overlay_primitives::{address::subnet::SubnetRequest, secret::KeyMaterial, time::Timestamp};
+use overlay_primitives::{
+    address::subnet::SubnetRequest, diagnostic::ProblemCode, secret::KeyMaterial, time::Timestamp,
+};
 use overlay_reconciler::{
     ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
 };
@@ -797,6 +801,30 @@ fn attach_persists_the_network_of_the_endpoint() {
         for number in 1..=2 {
             cluster.stop(number).await;
         }
+    });
+}
+
+#[test]
+fn raised_generation_is_written_again_after_a_failed_write() {
+    in_namespace(async {
+        let mut cluster = NodeTestCluster::new(1).await;
+        let node = cluster.node(1);
+        let file = (cluster.host(1).directory.path()).join("state/cluster/generation");
+        let set_mode = |mode| fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+        let has_failed = || {
+            let code = ProblemCode::STATE_WRITE_FAILED;
+            node.reporter.problem_message(&code).is_some()
+        };
+
+        // The agent refuses a state file that other users can read.
+        set_mode(0o644);
+        let generation = overlay_cluster::id::Generation(41);
+        node.machine.execute(NodeAction::SaveGeneration(generation));
+        eventually("the write fails", has_failed).await;
+        set_mode(0o600);
+        eventually("the write is repeated", || !has_failed()).await;
+        assert_eq!(fs::read_to_string(&file).unwrap(), "41\n");
+        cluster.stop(1).await;
     });
 }
 
