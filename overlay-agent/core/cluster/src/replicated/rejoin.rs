@@ -3,6 +3,9 @@
 //! A node that has not rejoined has only the old keys, and may use address blocks that the backup
 //! lacks. The leader therefore does not propose to retire the old epoch, which also keeps leases
 //! suspended. A node has rejoined once it has sent a digest for the new epoch.
+//!
+//! The leader does not wait for the backup's managers. Their loss is the reason for the restore, so
+//! every restore would otherwise suspend leases until an administrator removed them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -36,6 +39,8 @@ type Digests = BTreeMap<PeerIndex, RotationDigest>;
 struct Rejoin {
     /// The incarnation that the restore has started.
     incarnation: u32,
+    /// The managers in the backup.
+    managers: Vec<PeerIndex>,
 }
 
 impl RowValue for Rejoin {
@@ -47,7 +52,11 @@ impl ManagerRowValue for Rejoin {}
 /// Returns the command that makes the leader wait for the nodes after the next restore of `log`.
 pub(super) fn expect_rejoins_command(log: &ClusterState) -> Command {
     let incarnation = log.epochs().current().incarnation.saturating_add(1);
-    let row = Rejoin { incarnation };
+    let managers = log.member_list().managers();
+    let row = Rejoin {
+        incarnation,
+        managers: managers.map(|(_, it)| it.index).collect(),
+    };
     Command::WriteRows(RowWrite::set(log.rows(), RowSubject::Cluster, "", &row))
 }
 
@@ -66,11 +75,13 @@ fn deadline(log: &ClusterState, digests: &Digests, now: Timestamp) -> Option<Tim
     may_wait.then_some(until)
 }
 
-/// Returns the sorted names of the members that have not rejoined.
+/// Returns the sorted names of the backup's workers that have not rejoined.
 fn awaited_nodes<'a>(log: &'a ClusterState, digests: &Digests) -> Vec<&'a str> {
     let current = log.epochs().current();
     let has_rejoined = |index: PeerIndex| digests.get(&index).is_some_and(|it| it.epoch == current);
-    let awaited = log.peers().values().filter(|it| !has_rejoined(it.index));
+    let row: Rejoin = read(log.rows(), RowSubject::Cluster, "");
+    let is_awaited = |index| !has_rejoined(index) && !row.managers.contains(&index);
+    let awaited = log.peers().values().filter(|it| is_awaited(it.index));
     let mut names = Vec::from_iter(awaited.map(|it| it.name.as_str()));
     names.sort_unstable();
     names
@@ -130,7 +141,7 @@ mod tests {
         },
     };
 
-    /// A cluster that had the manager 1 and the worker 2, and was restored at time 0.
+    /// A cluster that had the manager 1 and the workers 2 and 3, and was restored at time 0.
     struct Fixture {
         state: LogState,
         digests: Digests,
@@ -141,6 +152,7 @@ mod tests {
         fn restored_on(host: u8) -> Self {
             let mut state = initial_state();
             join(&mut state, 2);
+            join(&mut state, 3);
             if host != 1 {
                 admit_manager(&mut state, applicant(host), tokens(40).manager).unwrap();
             }
@@ -184,15 +196,15 @@ mod tests {
     }
 
     #[test]
-    fn old_keys_stay_until_every_node_has_rejoined_or_was_removed() {
+    fn old_keys_stay_until_every_worker_has_rejoined_or_was_removed() {
         let mut cluster = Fixture::restored_on(9);
         assert!(cluster.waits(600));
-        assert!(cluster.message(600).unwrap().contains(": node-1, node-2;"));
+        assert!(cluster.message(600).unwrap().contains(": node-2, node-3;"));
         cluster.report(2, None);
         assert!(cluster.waits(900));
-        assert!(cluster.message(900).unwrap().contains(": node-1;"));
+        assert!(cluster.message(900).unwrap().contains(": node-3;"));
 
-        let (node, down) = (node(1), true);
+        let (node, down) = (node(3), true);
         apply(&mut cluster.state, 900, Command::Remove { node, down });
         assert_eq!(cluster.message(900), None);
         assert!(cluster.waits(960), "the grace period starts again");
