@@ -73,10 +73,10 @@ fn ipv6_key(ctx: &TcContext, origin: u32) -> Option<FlowKey> {
     FlowKey::ipv6(frame::words(ctx, outer::V4_LEN)?, origin)
 }
 
-/// Returns the outer source and destination addresses.
+/// Returns the outer IPv4 source and destination addresses.
 #[inline(always)]
-fn vteps(ctx: &TcContext) -> Option<u64> {
-    Some(flow_key::pack_words(*frame::words(ctx, 14 + 12)?))
+pub fn vteps(packet: &impl frame::Frame) -> Option<u64> {
+    Some(flow_key::pack_words(*frame::words(packet, 14 + 12)?))
 }
 
 /// Returns the cache entry for a flow. The connections between two endpoints have the same key but

@@ -14,12 +14,7 @@ use aya_ebpf::{
 };
 use overlay_ebpf::{
     abi::{Config, Direction, DropReason, FLOWS, ReceivedFlow},
-    packet::{
-        checksum,
-        ethernet::ether_type,
-        flow_key::{self, FlowKey},
-        ip_protocol, ipv4, udp,
-    },
+    packet::{checksum, ethernet::ether_type, flow_key::FlowKey, ip_protocol, ipv4, udp},
 };
 
 use super::{
@@ -27,12 +22,12 @@ use super::{
     frame::{self, Frame},
     maps, outer,
     report::{self, Drop},
+    rx_cache,
     subprog::argument,
-    udp_tx::{L3, V4_L4, V6_L4},
+    udp_tx::{L3, UDP_LEN, V4_L4, V6_L4, esp_bytes},
     words,
 };
 
-const UDP_LEN: u16 = udp::HEADER_LEN as u16;
 const DECAP_FAILED: Drop = Drop::new(DropReason::DecapFailed, Direction::FromUnderlay);
 
 /// Returns the result of [`check_source`] if the packet is well-formed ESP in UDP over IPv4, and an
@@ -59,7 +54,7 @@ pub fn cached_mark(frame: &impl Frame, config: &Config, length: u32) -> Option<u
     let entry = cache_entry(spi)?;
     let is_valid = entry.key == FlowKey::NONE
         && entry.spi == spi
-        && Some(entry.vteps) == ipv4_addresses(frame)
+        && Some(entry.vteps) == rx_cache::vteps(frame)
         && entry.generation != 0
         && entry.generation == maps::generation();
     is_valid.then_some(entry.ifindex)
@@ -77,7 +72,7 @@ pub fn check_source(frame: &impl Frame, config: &Config) -> Result<u32, Drop> {
     let generation = maps::generation();
     let source = *frame.bytes(L3 + 12).ok_or(DECAP_FAILED)?;
     let mark = outer::check_esp_source(config, &words::mapped(source).bytes, spi)?;
-    if let (Some(entry), Some(vteps)) = (cache_entry(spi), ipv4_addresses(frame)) {
+    if let (Some(entry), Some(vteps)) = (cache_entry(spi), rx_cache::vteps(frame)) {
         (entry.key, entry.vteps, entry.spi) = (FlowKey::NONE, vteps, spi);
         (entry.ifindex, entry.generation) = (mark, generation);
     }
@@ -87,25 +82,13 @@ pub fn check_source(frame: &impl Frame, config: &Config) -> Result<u32, Drop> {
 /// Returns the SPI of an ESP packet whose UDP header has `udp_len` bytes.
 #[inline(always)]
 pub fn spi(frame: &impl Frame, udp_len: usize) -> Option<u32> {
-    match is_ipv6(frame) {
-        true => frame
-            .bytes(V6_L4 + udp_len)
-            .map(|it| u32::from_be_bytes(*it)),
-        false => frame
-            .bytes(V4_L4 + udp_len)
-            .map(|it| u32::from_be_bytes(*it)),
-    }
+    esp_bytes(frame, is_ipv6(frame), udp_len).map(|it| u32::from_be_bytes(*it))
 }
 
 /// The cache shares `received_flows` with the inner flows, whose key is never [`FlowKey::NONE`].
 #[inline(always)]
 fn cache_entry(spi: u32) -> Option<&'static mut ReceivedFlow> {
     maps::received_flow((spi.wrapping_mul(0x9e37_79b1) >> 16) % FLOWS as u32)
-}
-
-#[inline(always)]
-fn ipv4_addresses(frame: &impl Frame) -> Option<u64> {
-    Some(flow_key::pack_words(*frame::words(frame, L3 + 12)?))
 }
 
 #[inline(always)]

@@ -28,7 +28,7 @@ use overlay_ebpf::{
 
 use super::{
     TC_CONTINUE,
-    frame::{self, Frame as _, SkBuffFields as _},
+    frame::{self, Frame, SkBuffFields as _},
     maps, origin, outer,
     subprog::{Status, scratch_mut},
     words,
@@ -38,7 +38,7 @@ use super::{
 pub const L3: usize = ethernet::HEADER_LEN;
 pub const V4_L4: usize = L3 + ipv4::HEADER_LEN;
 pub const V6_L4: usize = L3 + ipv6::HEADER_LEN;
-const UDP_LEN: u16 = udp::HEADER_LEN as u16;
+pub const UDP_LEN: u16 = udp::HEADER_LEN as u16;
 /// The offset of the VXLAN header in ESP that is not encrypted yet. It follows the ESP header, the
 /// 8-byte IV and a UDP header.
 const VXLAN_IN_ESP: usize = esp::HEADER_LEN + 8 + udp::HEADER_LEN;
@@ -131,9 +131,19 @@ fn check_encrypted<const L4: usize>(ctx: &TcContext) -> Result<(), DropReason> {
 
 #[inline(always)]
 fn esp_header(ctx: &TcContext) -> Option<Esp> {
-    match ctx.protocol() {
-        ether_type::IPV4 => ctx.bytes(V4_L4).map(Esp::parse),
-        _ => ctx.bytes(V6_L4).map(Esp::parse),
+    esp_bytes(ctx, ctx.protocol() != ether_type::IPV4, 0).map(Esp::parse)
+}
+
+/// Returns the first `N` bytes of the ESP header, which follows a UDP header of `udp_len` bytes.
+#[inline(always)]
+pub fn esp_bytes<const N: usize>(
+    packet: &impl Frame,
+    is_ipv6: bool,
+    udp_len: usize,
+) -> Option<&[u8; N]> {
+    match is_ipv6 {
+        true => packet.bytes(V6_L4 + udp_len),
+        false => packet.bytes(V4_L4 + udp_len),
     }
 }
 
