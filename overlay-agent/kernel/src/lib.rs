@@ -56,6 +56,7 @@ mod policy_routing;
 pub mod probe_netns;
 mod probe_sa;
 pub mod probe_thread;
+mod queued_devices;
 mod reconcilable;
 pub mod redirect_peer;
 mod reentry_route;

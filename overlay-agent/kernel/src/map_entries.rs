@@ -1,7 +1,7 @@
 //! Translates between BPF map entries, which identify devices by ifindex, and the reconciler's
 //! entries, which identify devices by name.
 
-use std::{collections::BTreeMap, convert::identity, time::Duration};
+use std::{collections::BTreeMap, convert::identity, sync::Arc, time::Duration};
 
 use overlay_dataplane::objects::{
     Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
@@ -9,7 +9,7 @@ use overlay_dataplane::objects::{
 };
 use overlay_ebpf::abi::{
     self, BackendKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, Ip,
-    LocalPort, LocalPortKey, Location, Peer, PeerKey,
+    LocalPort, LocalPortKey, Location, Peer, PeerKey, QueuedDevices,
 };
 
 use super::{
@@ -30,11 +30,15 @@ pub(super) fn observe(
     };
     let maps = pinned.maps();
     let own = OwnDevices::from_devices(devices);
+    let queued = maps.read_queued_devices()?;
     let large = LargeMaps::new(maps, &host.devices);
     let ports = maps.local_ports.read()?.into_iter();
     let ports = ports.map(|(key, value)| (large.name(key.ifindex), value));
     let mut entries = MapEntries {
-        config: maps.config.get()?.and_then(|config| own.to_entry(&config)),
+        config: maps
+            .config
+            .get()?
+            .and_then(|config| own.to_entry(&config, &queued)),
         networks: maps.networks.read()?,
         local_ports: ports.collect(),
         prefixes: maps.prefixes.read()?,
@@ -230,7 +234,7 @@ impl OwnDevices {
 
     /// Converts the `config` map's value into the reconciler's entry. Returns `None` if the value
     /// does not refer to the current devices.
-    fn to_entry(&self, config: &Config) -> Option<ConfigEntry> {
+    fn to_entry(&self, config: &Config, queued: &QueuedDevices) -> Option<ConfigEntry> {
         let entry = ConfigEntry {
             node: config.node,
             flags: config.flags,
@@ -239,6 +243,7 @@ impl OwnDevices {
             port: config.port,
             esp_in_udp_port: config.esp_in_udp_port,
             steering_cpus: config.processors,
+            queued_devices: Arc::new(*queued),
         };
         (self.to_config(&entry) == *config).then_some(entry)
     }
@@ -261,6 +266,7 @@ pub(super) async fn apply_config(
     let config = OwnDevices::from_devices(&devices).to_config(entry);
     host.change_maps(|maps| {
         maps.cpus.enable_cpus(config.processors)?;
+        maps.set_queued_devices(&entry.queued_devices)?;
         maps.config.put(&config)
     })
 }

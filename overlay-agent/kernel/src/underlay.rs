@@ -24,7 +24,7 @@ use super::{
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
-    owned_subnets, packet_copies, route_conflicts,
+    owned_subnets, packet_copies, queued_devices, route_conflicts,
     routes::{self, RouteResolver},
     rtnl, shaping, shared_port, sysctl, udp_sockets, unreachable, uplinks,
     xfrm::{self, ConflictSeverity},
@@ -97,6 +97,9 @@ pub async fn gather_within(
         docker_bridge: docker_bridge::read(&host.rtnl, &all).await?,
         ..UnderlayState::default()
     };
+    if features.ipsec {
+        underlay.queued_devices = queued_devices::find(&candidates);
+    }
     if desired.routing.kubernetes.is_some() {
         underlay.local_addresses = local_addresses(host, &all).await?;
     }

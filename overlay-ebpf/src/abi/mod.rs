@@ -26,6 +26,7 @@ pub mod policy;
 pub mod policy_sharing;
 pub mod policy_tracking;
 pub mod port_range;
+mod queued_devices;
 pub mod recent;
 mod report_usage;
 pub mod security_association;
@@ -65,6 +66,7 @@ pub use policy_tracking::{
     PolicyPacket, PolicyPorts,
 };
 pub use port_range::PortRangeKey;
+pub use queued_devices::QueuedDevices;
 pub use recent::{RecentTuples, Record};
 pub use report_usage::{ReportTable, ReportUser};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
@@ -148,12 +150,13 @@ pub mod map {
     pub const POLICY_FRAGS: &str = "policy_frags";
     pub const POLICY_DENIALS: &str = "policy_denials";
     pub const POLICY_PACKET: &str = "policy_packet";
+    pub const QUEUED_DEVICES: &str = "queued_devices";
     pub const HOP_TAIL: &str = "hop_tail";
     pub const HOST_FRAGMENTS: &str = "host_fragments";
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 64] = [
+    pub const ALL: [&str; 65] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -198,6 +201,7 @@ pub mod map {
         FLOOD_LISTS,
         FLOW_LEASE,
         UDP_PATHS,
+        QUEUED_DEVICES,
         HOP_TAIL,
         HOST_FRAGMENTS,
         PROCESSORS,

@@ -22,9 +22,9 @@ use overlay_ebpf::abi::{
     MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS,
     PacketCount, Peer, PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey,
     PolicyOwners, PolicyPacket, PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState,
-    PolicyTarget, PortRangeKey, PrefixKey, Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples,
-    ReportUser, SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey,
-    TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
+    PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices, Quota, REFUSALS_LEN, ReceivedFlow,
+    RecentTuples, ReportUser, SecurityAssociation, SecurityAssociationKey, SentFlow, Service,
+    ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
 };
 
 use super::mac::{SERVICE_MAC_WORDS, mac_eq, mac_words};
@@ -149,6 +149,8 @@ static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, NO_PREALLOC> = HashMap::n
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
 #[btf_map(name = "udp_paths")]
 static UDP_PATHS: HashMap<VtepKey, UdpPath, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "queued_devices")]
+static QUEUED_DEVICES: Array<QueuedDevices, 1> = Array::new();
 #[btf_map(name = "hop_tail")]
 static HOP_TAIL: PerCpuArray<u64, 1> = PerCpuArray::new();
 #[btf_map(name = "host_fragments")]
@@ -210,6 +212,12 @@ pub fn config() -> Option<&'static Config> {
     CONFIG
         .get(0)
         .filter(|config| config.abi_version == ABI_VERSION)
+}
+
+/// Whether the kernel encrypts every ESP packet that it transmits on the device.
+#[inline(always)]
+pub fn is_queued_device(ifindex: u32) -> bool {
+    QUEUED_DEVICES.get(0).is_some_and(|it| it.contains(ifindex))
 }
 
 /// Whether the flow lease is valid, which means that conntrack has an entry for every key slot and

@@ -12,6 +12,7 @@
 //! - [`service`] load-balances connections, which it tracks in [`connection_table`], [`recent`]
 //!   and [`device_flags`].
 //! - [`udp_tx`] wraps ESP in UDP for the peers that need it, and [`udp_rx`] unwraps it.
+//! - [`detour`] lets [`reentry`] check that the kernel has encrypted a packet.
 //! - [`host_datagram`] lets the host's own fragments pass [`underlay_audit`].
 //! - [`policy`] enforces network policies, and [`bridge`] extends them to Docker's bridge.
 //! - [`report`] counts drops, and [`flow_stats`] counts traffic per flow.
@@ -24,6 +25,7 @@ pub mod bridge;
 mod connection_table;
 pub mod decrypted_rx;
 pub mod deliver;
+mod detour;
 mod device_flags;
 pub mod endpoint_tx;
 mod ethernet_header;
@@ -72,6 +74,8 @@ pub mod origin {
     /// ESP that has passed `underlay_audit`, on its way through `ovl-hop` to get its UDP header. The
     /// packet mark holds the ifindex of the output device.
     pub const ADD_UDP: u16 = 0x6f61;
+    /// Like [`ADD_UDP`], but for native ESP, which only needs a check that it was encrypted.
+    pub const CHECK_ENCRYPTED: u16 = 0x6f63;
     /// Encapsulated for a plain network, on its way to the NIC.
     pub const PLAIN: u16 = 0x6f70;
     /// ESP in UDP that has passed `underlay_audit`, so that the next device does not drop it as

@@ -12,7 +12,7 @@
 //! 4. No GSO packet may pass unless the kernel has passed the agent's probe of ESP offload. On other
 //!    kernels, `ovl-hop` segments all packets, and this check is again the safeguard.
 //!
-//! Encrypted packets that need a UDP header pass this program a second time (see [`udp_tx`]).
+//! Encrypted packets pass this program a second time if they take the [`detour`].
 
 use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
@@ -21,7 +21,7 @@ use overlay_ebpf::{
 };
 
 use super::{
-    TC_CONTINUE, TC_DROP,
+    TC_CONTINUE, TC_DROP, detour,
     frame::SkBuffFields as _,
     maps, origin,
     report::{self, Drop},
@@ -41,23 +41,24 @@ pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
         return Ok(unsafe { bpf_redirect(ifindex, 0) } as i32);
     }
     if ctx.tc_index() != origin::ENCRYPT {
-        return Ok(reenter_for_udp(ctx, config));
+        return Ok(reenter_other(ctx, config));
     }
     admit_to_xfrm(ctx, config).map_err(drop)
 }
 
-/// Handles both passes of a packet for a peer that receives ESP in UDP, and drops all other packets.
+/// Handles the packets for ESP in UDP and those on the [`detour`], and drops all other packets.
 /// Returns the TC verdict.
 ///
 /// Not inlined, so that native ESP does not pay for the registers that this path uses.
 #[inline(never)]
-fn reenter_for_udp(ctx: &TcContext, config: &Config) -> i32 {
+fn reenter_other(ctx: &TcContext, config: &Config) -> i32 {
     let verdict = match ctx.tc_index() {
         origin::ENCRYPT_FOR_UDP => {
             udp_tx::exempt_native_probe(ctx);
             admit_to_xfrm(ctx, config)
         }
         origin::ADD_UDP => udp_tx::send(ctx),
+        origin::CHECK_ENCRYPTED => detour::finish(ctx),
         // With IPv6 forwarding, `ovl-hop` joins the all-routers group and reports that to its peer.
         _ if sink::is_membership_report(ctx) => Ok(TC_DROP),
         _ => Err(DropReason::LocalInjection),

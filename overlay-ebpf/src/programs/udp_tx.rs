@@ -11,7 +11,6 @@
 
 use aya_ebpf::{
     bindings::{__sk_buff, bpf_adj_room_mode::BPF_ADJ_ROOM_NET},
-    helpers::bpf_redirect,
     programs::TcContext,
 };
 use overlay_ebpf::{
@@ -27,7 +26,7 @@ use overlay_ebpf::{
 };
 
 use super::{
-    TC_CONTINUE,
+    TC_CONTINUE, detour,
     frame::{self, Frame, SkBuffFields as _},
     maps, origin, outer,
     subprog::{Status, scratch_mut},
@@ -39,9 +38,6 @@ pub const L3: usize = ethernet::HEADER_LEN;
 pub const V4_L4: usize = L3 + ipv4::HEADER_LEN;
 pub const V6_L4: usize = L3 + ipv6::HEADER_LEN;
 pub const UDP_LEN: u16 = udp::HEADER_LEN as u16;
-/// The offset of the VXLAN header in ESP that is not encrypted yet. It follows the ESP header, the
-/// 8-byte IV and a UDP header.
-const VXLAN_IN_ESP: usize = esp::HEADER_LEN + 8 + udp::HEADER_LEN;
 
 /// Keeps a probe of [`UdpPath::NATIVE_PROBE_LEN`] bytes in native ESP. The packet must be VXLAN that
 /// has not been encrypted yet.
@@ -65,7 +61,7 @@ pub fn exempt_native_probe(ctx: &TcContext) {
 pub fn leave(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     let tail = maps::hop_tail(0).ok_or(DropReason::NotConfigured)?;
     // A packet must not overtake the segments that are still waiting behind `ovl-hop`.
-    if ctx.gso_size() == 0 && *tail == 0 {
+    if ctx.gso_size() == 0 && *tail == 0 && !detour::may_skip_encryption(ctx) {
         return wrap(ctx).map(|()| TC_CONTINUE);
     }
     let first = esp_header(ctx).ok_or(DropReason::TooShort)?;
@@ -74,59 +70,21 @@ pub fn leave(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     } else {
         ctx.gso_segs()
     });
-    Ok(divert(ctx, config))
+    Ok(detour::start(ctx, config, origin::ADD_UDP))
 }
 
-/// Redirects an ESP packet from an underlay device to `ovl-hop`. The packet keeps its Ethernet
-/// header, so [`send`] needs no route lookup. The kernel removes that header if [`send`] returns
-/// the packet to a device without one.
-#[inline(always)]
-pub fn divert(ctx: &TcContext, config: &Config) -> i32 {
-    ctx.set_mark(ctx.ifindex());
-    ctx.set_tc_index(origin::ADD_UDP);
-    // SAFETY: the helper has no preconditions.
-    unsafe { bpf_redirect(config.hop_ifindex, 0) as i32 }
-}
-
-/// Adds the UDP header to a diverted packet, and returns the packet to its underlay device. Returns
-/// the TC verdict.
+/// Adds the UDP header to a packet at the end of its [`detour`]. Returns the TC verdict.
 #[inline(always)]
 pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
-    if ctx.gso_size() != 0 {
-        return Err(DropReason::EncapFailed);
-    }
-    frame::make_linear(ctx, V6_L4 + VXLAN_IN_ESP + vxlan::HEADER_LEN);
+    // The kernel performs the redirect only after the program has returned.
+    let verdict = detour::finish(ctx)?;
     // If the awaited packet is lost, the next packet is diverted and takes its place.
     if let (Some(tail), Some(header)) = (maps::hop_tail(0), esp_header(ctx))
         && *tail == header.id_of_last(1)
     {
         *tail = 0;
     }
-    match ctx.protocol() {
-        ether_type::IPV4 => check_encrypted::<V4_L4>(ctx)?,
-        _ => check_encrypted::<V6_L4>(ctx)?,
-    }
-    let ifindex = ctx.mark();
-    wrap(ctx)?;
-    // SAFETY: the helper has no preconditions.
-    Ok(unsafe { bpf_redirect(ifindex, 0) } as i32)
-}
-
-/// Fails if the ESP packet at offset `L4` has crossed `ovl-hop` without being encrypted.
-///
-/// `validate_xmit_xfrm` postpones encryption while packets of an asynchronous cipher wait for a
-/// stopped queue. `__dev_queue_xmit` ignores that on a device without a qdisc, and a veth pair then
-/// discards the packet's SA. Ciphertext matches the 56 bits that are tested here once in 2⁵⁶ packets.
-#[inline(always)]
-fn check_encrypted<const L4: usize>(ctx: &TcContext) -> Result<(), DropReason> {
-    // The UDP checksum precedes the VXLAN header, and is always 0.
-    match ctx.bytes::<{ 2 + vxlan::HEADER_LEN }>(L4 + VXLAN_IN_ESP - 2) {
-        Some([0, 0, header @ ..]) if vxlan::parse_outgoing(header).is_ok() => {
-            Err(DropReason::CleartextEncryptedVni)
-        }
-        Some(_) => Ok(()),
-        None => Err(DropReason::TooShort),
-    }
+    wrap(ctx).map(|()| verdict)
 }
 
 #[inline(always)]

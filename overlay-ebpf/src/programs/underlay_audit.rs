@@ -23,7 +23,7 @@ use overlay_ebpf::{
 };
 
 use super::{
-    TC_CONTINUE, ethernet_header,
+    TC_CONTINUE, detour, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _},
     host_datagram, maps, origin, outer,
     report::Drop,
@@ -51,8 +51,12 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         // again, and the next device must not drop the result.
         if is_esp::<L3>(ctx) {
             sequence_wrap::check::<L3>(ctx, 0)?;
+            if detour::may_skip_encryption(ctx) {
+                return divert::<L3>(ctx, origin::CHECK_ENCRYPTED);
+            }
             ctx.set_tc_index(0);
         } else if is_esp_in_udp::<L3>(ctx) {
+            // XFRM has added the UDP header. It encrypts such packets before TC egress.
             sequence_wrap::check::<L3>(ctx, 8)?;
             ctx.set_tc_index(origin::ESP_IN_UDP);
         } else {
@@ -69,8 +73,7 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         return match maps::config() {
             _ if !is_esp::<L3>(ctx) => drop(DropReason::CleartextEncryptedVni),
             Some(config) if L3 == L3_OFFSET_ETHERNET => udp_tx::leave(ctx, config).or_else(drop),
-            Some(config) if ethernet_header::prepend(ctx) => Ok(udp_tx::divert(ctx, config)),
-            _ => drop(DropReason::EncapFailed),
+            _ => divert::<L3>(ctx, origin::ADD_UDP),
         };
     }
     let Some(config) = maps::config() else {
@@ -141,6 +144,17 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
             }
         }
         _ => Ok(TC_CONTINUE),
+    }
+}
+
+/// Sends an ESP packet on the [`detour`], with the origin tag `tag`.
+#[inline(always)]
+fn divert<const L3: usize>(ctx: &TcContext, tag: u16) -> Result<i32, Drop> {
+    match maps::config() {
+        Some(config) if L3 == L3_OFFSET_ETHERNET || ethernet_header::prepend(ctx) => {
+            Ok(detour::start(ctx, config, tag))
+        }
+        _ => Err(Drop::new(DropReason::EncapFailed, Direction::ToUnderlay)),
     }
 }
 

@@ -93,6 +93,11 @@ pub fn set_flow_lease(node: &Node, until: u64) -> Result<()> {
     })
 }
 
+/// Empties `queued_devices`, as if the host had an asynchronous cipher and no qdisc.
+pub fn clear_queued_devices(node: &Node) -> Result<()> {
+    update_values(node, "queued_devices", |value| value.fill(0))
+}
+
 fn update_values(node: &Node, map: &str, change: impl Fn(&mut [u8])) -> Result<()> {
     let path = node.map_path(map);
     let lines: Vec<String> = dump_entries(node, map)?

@@ -9,14 +9,16 @@ use std::{
     collections::BTreeSet,
     fs,
     net::{SocketAddr, UdpSocket},
+    path::Path,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     ensure_invariant,
+    hostile::maps,
     lab::{
-        CONTROL_PORT, Family, Lab, NetworkSpec, NodeSpec, Spec,
+        CONTROL_PORT, Counters, Family, Lab, NetworkSpec, NodeSpec, Spec,
         checks::{self, Load, MARKER},
         traffic::{Stream, UdpEcho, transfer},
         wire::{Capture, Direction},
@@ -139,6 +141,9 @@ fn check_underlay(lab: &mut Lab, kind: Kind, old: u8, has_new_device: bool) -> R
         .packet_size(MTU)
         .count(1)
         .expect_no_loss()?;
+    if matches!(kind, Kind::Bridge | Kind::Tun | Kind::WireGuard) {
+        check_detour(lab).context("the detour through ovl-hop")?;
+    }
 
     let mut seen = BTreeSet::new();
     for capture in captures {
@@ -180,6 +185,25 @@ fn exchange(lab: &Lab, network: &str, payload: &[u8]) -> Result<()> {
             .with_context(|| format!("TCP from {from} to {ip}"))?;
     }
     Ok(())
+}
+
+/// Checks both transports on a device that could skip encryption. The next apply restores the map.
+fn check_detour(lab: &Lab) -> Result<()> {
+    lab.nodes.iter().try_for_each(maps::clear_queued_devices)?;
+    let count = |node| Counters::read(&lab.node(node)?.netns)?.get("ovl-hop tx_packets");
+    let before = [count(1)?, count(2)?];
+    lab.ping("a", "b", "blue")?.count(3).expect_no_loss()?;
+    let taken = [count(1)? - before[0], count(2)? - before[1]];
+    // Without the offload module, the kernel encrypts before TC egress.
+    let module = match vteps(lab)[0].is_ipv4() {
+        true => "/sys/module/esp4_offload",
+        false => "/sys/module/esp6_offload",
+    };
+    ensure!(
+        !Path::new(module).exists() || taken.iter().all(|it| *it >= 3),
+        "packets through ovl-hop, by node: {taken:?}"
+    );
+    exchange(lab, "blue", MARKER)
 }
 
 /// Checks that a datagram of several fragments passes from one VTEP address to the other.

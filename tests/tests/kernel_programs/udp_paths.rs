@@ -16,6 +16,7 @@ use super::common::*;
 
 const ORIGIN_ENCRYPT_FOR_UDP: u16 = 0x6f77;
 const ORIGIN_ADD_UDP: u16 = 0x6f61;
+const ORIGIN_CHECK_ENCRYPTED: u16 = 0x6f63;
 const MARK: u32 = 0x6120_00a7;
 const OWN_PORT: u16 = 7790;
 const PEER_PORT: u16 = 20_001;
@@ -84,7 +85,24 @@ fn send_rows() -> Vec<Row> {
             .with_maps(add_paths)
             .marked(device::UNDERLAY, ORIGIN_ADD_UDP)
     };
+    let check = |name: &str, packet: &[u8]| {
+        (row(name, program::REENTRY).packet(packet))
+            .marked(device::UNDERLAY, ORIGIN_CHECK_ENCRYPTED)
+    };
     vec![
+        check("native ESP returns from the detour", &native4)
+            .redirects(native4.clone())
+            .leaves_marked(0, 0),
+        check(
+            "unencrypted native ESP over IPv4 does not return",
+            &frame4(&v4, LOCAL4, REMOTE4, ESP, &unencrypted),
+        )
+        .drops(Reason::CleartextEncryptedVni),
+        check(
+            "unencrypted native ESP over IPv6 does not return",
+            &frame6(REMOTE6, ESP, &unencrypted),
+        )
+        .drops(Reason::CleartextEncryptedVni),
         // `encrypted_udp_transport` covers GSO packets, and packets that are not encrypted yet.
         audit("ESP is wrapped without the detour", &native4)
             .bytes(frame4(&v4, LOCAL4, NON_PEER4, UDP, &in_udp4))

@@ -168,7 +168,7 @@ impl Diff<'_> {
     /// Whether the desired state changes a global setting or recreates a shared device. All open
     /// peers and networks depend on these.
     fn changes_shared_config(&self) -> bool {
-        let config = match (self.current.maps.config, self.desired.maps.config) {
+        let config = match (&self.current.maps.config, &self.desired.maps.config) {
             (Some(old), Some(new)) => {
                 (old.port, old.mark, old.node) != (new.port, new.mark, new.node)
             }

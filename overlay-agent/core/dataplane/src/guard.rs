@@ -100,7 +100,7 @@ pub fn peer_block_reason(objects: &Objects, entry: &PeerEntry) -> Option<String>
     if entry.tx.lanes == 0 {
         return None;
     }
-    let Some(config) = objects.maps.config else {
+    let Some(config) = &objects.maps.config else {
         return Some("the data plane is not configured".into());
     };
     let (local, remote) = (
@@ -188,7 +188,7 @@ fn has_outbound_sa(objects: &Objects, source: IpAddr, destination: IpAddr, spi: 
 /// Returns why it is unsafe to open an encrypted network by adding it to the `networks` BPF map, or
 /// `None` if it is safe.
 pub fn encrypted_network_block_reason(objects: &Objects) -> Option<String> {
-    let Some(config) = objects.maps.config else {
+    let Some(config) = &objects.maps.config else {
         return Some("the data plane is not configured".into());
     };
     for (key, vtep) in &objects.maps.vteps {
@@ -284,7 +284,7 @@ impl<'a> StepGuard<'a> {
 
     fn policy_in_use_reason(&self, key: &PolicyKey) -> Option<String> {
         let objects = self.objects;
-        let config = objects.maps.config?;
+        let config = objects.maps.config.as_ref()?;
         let Some(destination) = key.destination else {
             return lost_block_policy_reason(objects, objects.firewall.as_ref(), Some(key));
         };
@@ -347,7 +347,10 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
         // If an encrypted network is already open, a local VTEP may be added only after its XFRM
         // block policy has been installed.
         Step::Vtep(Change::Set(key, vtep)) if vtep.role == VtepRole::Local => {
-            let (address, port) = (from_mapped_bytes(&key.address), objects.maps.config?.port);
+            let (address, port) = (
+                from_mapped_bytes(&key.address),
+                objects.maps.config.as_ref()?.port,
+            );
             (open_network_reason(objects).is_some() && !has_block_policy(objects, address, port))
                 .then(|| format!("the block policy of {address} is missing"))
         }
@@ -394,12 +397,13 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
             !objects
                 .maps
                 .config
+                .as_ref()
                 .is_some_and(|config| covers(config.port))
         })
         .or_else(|| lost_block_policy_reason(objects, new.value(), None)),
         Step::Programs(Change::Remove(())) => open_peer_reason(objects, |_| true),
         Step::Config(new) => {
-            let rekeyed = match (objects.maps.config, new.value()) {
+            let rekeyed = match (&objects.maps.config, new.value()) {
                 (Some(old), Some(new)) => (old.port, old.mark) != (new.port, new.mark),
                 (Some(_), None) => true,
                 (None, _) => false,
@@ -447,7 +451,7 @@ fn lost_block_policy_reason(
     firewall: Option<&Firewall>,
     without: Option<&PolicyKey>,
 ) -> Option<String> {
-    let port = objects.maps.config?.port;
+    let port = objects.maps.config.as_ref()?.port;
     let opens = |vtep| {
         has_block_policy(objects, vtep, port)
             && !has_block_policy_with(objects, firewall, without, vtep, port)

@@ -8,7 +8,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{QueuedDevices, Vni};
 use overlay_primitives::{
     address::{family::Family, subnet::RouteConflict},
     shared_map::SharedMap,
@@ -41,6 +41,8 @@ pub struct UnderlayState {
     /// The subset of `devices` that have a non-Ethernet link-layer header, each with the name of
     /// its link type. The BPF programs cannot parse their packets.
     pub unsupported_link_layers: BTreeMap<String, String>,
+    /// The devices on which the kernel cannot skip the encryption of an ESP packet.
+    pub queued_devices: QueuedDevices,
     /// Base chains of other software through which packets of the overlay pass
     /// ([`Firewall::accepts`](super::objects::Firewall::accepts)).
     pub foreign_chains: BTreeSet<ForeignChain>,

@@ -64,6 +64,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::GENERATION => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::SENT_FLOWS => cache::<abi::SentFlow>(),
         map::RECEIVED_FLOWS => cache::<abi::ReceivedFlow>(),
+        map::QUEUED_DEVICES => (ARRAY, size_of::<u32>(), size_of::<abi::QueuedDevices>()),
         map::HOP_TAIL => cache::<u64>(),
         map::NEXT_HOPS => cache::<abi::NextHop>(),
         // The value is a `struct bpf_cpumap_val`: a queue size and a program.
@@ -318,6 +319,8 @@ mod tests {
                 map::POLICY_PACKET,
                 map::NEXT_HOPS,
                 map::FLOW_LEASE,
+                // A device that does not fit is only slower.
+                map::QUEUED_DEVICES,
                 map::HOP_TAIL,
                 map::HOST_FRAGMENTS,
                 map::PROCESSORS,

@@ -10,7 +10,7 @@ use overlay_dataplane::objects::Change;
 use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey,
     FloodTarget, LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer,
-    PeerKey, PeerStats, PolicyTarget, PortRangeKey, PrefixKey, SecurityAssociation,
+    PeerKey, PeerStats, PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices, SecurityAssociation,
     SecurityAssociationKey, Service, UdpPath, Vtep, VtepKey, map,
 };
 
@@ -55,6 +55,8 @@ pub struct Maps {
     pub policy: Option<PolicyMaps>,
     /// `None` for a data plane of release 0.5 or earlier.
     bridge_ports: Option<table!(LocalPortKey => BridgePort)>,
+    /// `None` for a data plane of release 0.5 or earlier.
+    queued_devices: Option<SingleEntryMap<[u32; QueuedDevices::SLOTS]>>,
     backend_flags: InPlaceWriter,
 }
 
@@ -70,6 +72,7 @@ pub struct SmallMaps {
     policy_targets: BTreeMap<EndpointKey, PolicyTarget>,
     has_stale_revision: bool,
     bridge_ports: BTreeMap<LocalPortKey, BridgePort>,
+    queued_devices: QueuedDevices,
 }
 
 /// A snapshot of the maps' contents. Devices appear as raw ifindexes.
@@ -123,6 +126,9 @@ impl Maps {
             bridge_ports: (pins.map_path(map::BRIDGE_PORTS).exists())
                 .then(|| open_table(pins, map::BRIDGE_PORTS))
                 .transpose()?,
+            queued_devices: (pins.map_path(map::QUEUED_DEVICES).exists())
+                .then(|| SingleEntryMap::open(pins, map::QUEUED_DEVICES))
+                .transpose()?,
             backend_flags: InPlaceWriter::new(offset_of!(Address, reserved)),
         })
     }
@@ -155,6 +161,7 @@ impl Maps {
             published_ports,
             policy,
             bridge_ports: _,
+            queued_devices: _,
             // `map_entries::LargeMaps` reads these maps.
             addresses: _,
             endpoints: _,
@@ -186,6 +193,7 @@ impl Maps {
             policy_targets,
             has_stale_revision,
             bridge_ports: self.read_bridge_ports()?,
+            queued_devices: self.read_queued_devices()?,
         })
     }
 
@@ -240,6 +248,23 @@ impl Maps {
             .as_mut()
             .ok_or(missing)?
             .apply_change(change)
+    }
+
+    pub fn read_queued_devices(&self) -> Result<QueuedDevices, BpfError> {
+        match &self.queued_devices {
+            Some(map) => map.get().map(|ifindexes| QueuedDevices { ifindexes }),
+            None => Ok(QueuedDevices::default()),
+        }
+    }
+
+    /// Writes `queued_devices`. See [`Self::service_maps_mut`].
+    pub fn set_queued_devices(&mut self, devices: &QueuedDevices) -> Result<(), BpfError> {
+        let missing = BpfError::Missing {
+            kind: "map",
+            name: map::QUEUED_DEVICES,
+        };
+        let map = self.queued_devices.as_mut().ok_or(missing)?;
+        map.set(devices.ifindexes)
     }
 
     /// Returns the maps of network policies for writing. See [`Self::service_maps_mut`].

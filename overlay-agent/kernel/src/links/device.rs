@@ -29,6 +29,10 @@ pub struct LinkDevice {
     pub link_layer: LinkLayer,
     /// The ifindex of the bridge, bond or VRF to which the device is enslaved.
     pub master: Option<u32>,
+    /// The ifindex of the device's link (`IFLA_LINK`), such as the parent of a VLAN device.
+    pub(crate) link: Option<u32>,
+    /// The kind of the root qdisc. It is `noop` until the device comes up.
+    pub(crate) qdisc: Option<String>,
     /// The device's alias, as set by `ip link set … alias`.
     pub alias: Option<String>,
     /// The device's group, as set by `ip link set … group`.
@@ -145,7 +149,7 @@ impl LinkDevice {
         self.name.starts_with("bwp") && self.has_kind("ifb")
     }
 
-    fn has_kind(&self, name: &str) -> bool {
+    pub(crate) fn has_kind(&self, name: &str) -> bool {
         matches!(&self.kind, LinkKind::Other(kind) if kind == name)
     }
 
@@ -171,6 +175,8 @@ impl LinkDevice {
             loopback: message.header.link_layer_type == LinkLayerType::Loopback,
             link_layer: LinkLayer::new(message.header.link_layer_type, message.header.flags),
             master: None,
+            link: None,
+            qdisc: None,
             alias: None,
             group: 0,
             gso_max_size: None,
@@ -179,7 +185,6 @@ impl LinkDevice {
             virtio: false,
             addr_gen: None,
         };
-        let mut link = None;
         for attribute in &message.attributes {
             match attribute {
                 LinkAttribute::IfName(name) => device.name.clone_from(name),
@@ -189,7 +194,8 @@ impl LinkDevice {
                 LinkAttribute::Address(address) => {
                     device.mac = address.as_slice().try_into().ok().map(MacAddr);
                 }
-                LinkAttribute::Link(index) => link = Some(*index),
+                LinkAttribute::Link(index) => device.link = Some(*index),
+                LinkAttribute::Qdisc(kind) => device.qdisc = Some(kind.clone()),
                 LinkAttribute::LinkNetNsId(number) => device.peer_netns_id = Some(*number),
                 LinkAttribute::Controller(index) => device.master = Some(*index),
                 LinkAttribute::Xdp(parts) => {
@@ -220,7 +226,7 @@ impl LinkDevice {
             }
         }
         if let LinkKind::Veth { peer } | LinkKind::Netkit { peer, .. } = &mut device.kind {
-            *peer = link;
+            *peer = device.link;
         }
         device
     }

@@ -308,6 +308,7 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         shaping: old.shaping.clone(),
         docker_bridge: old.docker_bridge.clone(),
         steering: old.steering,
+        queued_devices: old.queued_devices,
         ..new.with_routes_of(old)
     };
     old == new

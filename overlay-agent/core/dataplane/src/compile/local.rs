@@ -1,7 +1,7 @@
 //! Compiles the objects whose number does not grow with the cluster: those of the host, the networks
 //! and the local endpoints. They are always compiled together.
 
-use std::{borrow::Cow, collections::BTreeSet};
+use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
 use overlay_ebpf::abi::ConfigFlags;
 use overlay_primitives::diagnostic::ProblemCode;
@@ -181,5 +181,6 @@ fn config_entry(desired: &DataPlane, underlay: &UnderlayState, objects: &Objects
         port: settings.port,
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
         steering_cpus: if native { underlay.steering.cpus } else { 0 },
+        queued_devices: Arc::new(underlay.queued_devices),
     }
 }

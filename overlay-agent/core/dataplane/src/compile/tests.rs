@@ -557,7 +557,7 @@ fn xdp_attachment_follows_xdp_mode() {
     let underlay = underlay_state(&desired);
     let compiled = |desired: &DataPlane, observed: &Objects| {
         let compiled = compile_for(desired, &underlay, observed).unwrap();
-        let flags = compiled.objects.maps.config.unwrap().flags;
+        let flags = compiled.objects.maps.config.as_ref().unwrap().flags;
         assert_eq!(
             !attached(&compiled, Native).is_empty(),
             flags & ConfigFlags::XDP_DECAP != 0
@@ -600,7 +600,7 @@ fn auto_mode_attaches_xdp_only_for_steering_on_hitless_drivers() {
             .extend(hitless.then(|| "eth0".to_owned()));
         underlay.steering.cpus = requested;
         let compiled = compile_for(&desired, &underlay, &observed).unwrap();
-        let config = compiled.objects.maps.config.unwrap();
+        let config = compiled.objects.maps.config.as_ref().unwrap();
         assert_eq!(
             (config.steering_cpus, config.flags & ConfigFlags::XDP_DECAP),
             (cpus, 0)
@@ -759,7 +759,7 @@ fn esp_in_udp_gives_each_outbound_sa_a_port_and_costs_eight_bytes() {
         objects.maps.networks[&abi::NetworkKey { vni: 4097 }].mtu,
         1450
     );
-    let config = objects.maps.config.unwrap();
+    let config = objects.maps.config.as_ref().unwrap();
     assert_eq!((config.port, config.esp_in_udp_port), (4789, 4500));
     let firewall = objects.firewall.as_ref().unwrap();
     assert_eq!(

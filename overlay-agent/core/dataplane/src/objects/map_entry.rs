@@ -39,7 +39,7 @@ pub struct MapEntries {
 }
 
 /// [`abi::Config`] without the fields that the executor fills in, such as ifindexes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigEntry {
     pub node: u32,
     pub flags: u32,
@@ -50,6 +50,8 @@ pub struct ConfigEntry {
     pub esp_in_udp_port: u16,
     /// The number of CPUs across which XDP steers received ESP packets. 0 disables steering.
     pub steering_cpus: u16,
+    /// The value of the map `queued_devices`, which is written together with `config`.
+    pub queued_devices: Arc<abi::QueuedDevices>,
 }
 
 /// [`abi::Endpoint`] and [`abi::FloodTarget`] with the name of the device instead of its index.

@@ -421,7 +421,10 @@ fn changing_esp_in_udp_requires_a_new_key_slot() {
         "{report:?}"
     );
     assert_eq!(outbound(&kernel), [false, false]);
-    assert_eq!(kernel.objects.maps.config.unwrap().esp_in_udp_port, 4500);
+    assert_eq!(
+        kernel.objects.maps.config.as_ref().unwrap().esp_in_udp_port,
+        4500
+    );
     assert_eq!(apply(&mut kernel, &udp), ReconcileReport::default());
 
     let mut kernel = SimulatedKernel::default();
