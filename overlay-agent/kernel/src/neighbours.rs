@@ -140,7 +140,7 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     Ok(())
 }
 
-/// Adds the entries of earlier releases again. Those of release 0.4 lack `NTF_EXT_LEARNED`, so they
+/// Updates the entries of earlier releases. Those of release 0.4 lack `NTF_EXT_LEARNED`, so they
 /// count toward `gc_thresh3`. The permanent IPv6 entries of release 0.5 lack their route.
 pub async fn update_inherited(handle: &Handle) -> Result<(), NeighbourError> {
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
@@ -162,8 +162,13 @@ pub async fn update_inherited(handle: &Handle) -> Result<(), NeighbourError> {
     }
     for device in links::list(handle).await?.into_values() {
         for &(_, address) in entries.iter().filter(|(index, _)| *index == device.index) {
-            let device = device.name.clone();
-            add(handle, &Neighbour { device, address }).await?;
+            if let (REENTRY_DEVICE, IpAddr::V6(vtep)) = (device.name.as_str(), address) {
+                // This changes nothing if the routes exist.
+                reentry_route::add(handle, device.index, vtep).await?;
+            } else {
+                let device = device.name.clone();
+                add(handle, &Neighbour { device, address }).await?;
+            }
         }
     }
     Ok(())
@@ -171,12 +176,13 @@ pub async fn update_inherited(handle: &Handle) -> Result<(), NeighbourError> {
 
 /// Removes a neighbour entry. Succeeds if the entry or its device does not exist.
 pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), NeighbourError> {
-    let Some(device) = links::find(handle, &neighbour.device).await? else {
+    let device = links::find(handle, &neighbour.device).await?;
+    if let (REENTRY_DEVICE, IpAddr::V6(vtep)) = (neighbour.device.as_str(), neighbour.address) {
+        reentry_route::remove(handle, device.as_ref().map(|it| it.index), vtep).await?;
+    }
+    let Some(device) = device else {
         return Ok(());
     };
-    if let (REENTRY_DEVICE, IpAddr::V6(vtep)) = (neighbour.device.as_str(), neighbour.address) {
-        reentry_route::remove(handle, device.index, vtep).await?;
-    }
     let mut message = NeighbourMessage::default();
     message.header.family = if neighbour.address.is_ipv4() {
         rtnetlink::packet_route::AddressFamily::Inet

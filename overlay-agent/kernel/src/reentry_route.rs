@@ -6,41 +6,64 @@
 //! the named device only in a lookup without a source address, which the conntrack entries of
 //! [`crate::conntrack`] arrange. That lookup finds this route. All others find the kernel's local
 //! route, which has a lower metric.
+//!
+//! The address may move to another host while the agent is down. A `throw` route with a metric between
+//! the two then sends the host's lookups on to the next table.
 
 use std::net::Ipv6Addr;
 
 use overlay_dataplane::objects::REENTRY_DEVICE;
-use rtnetlink::{RouteMessageBuilder, packet_route::route::RouteMessage};
+use rtnetlink::{
+    RouteMessageBuilder,
+    packet_route::route::{RouteMessage, RouteType},
+};
 
 use super::{
     route_ownership::{METRIC, PERSISTENT_PROTOCOL},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
-/// Adds the route unless it exists. `index` is the ifindex of [`REENTRY_DEVICE`].
+/// Adds the routes unless they exist. `index` is the ifindex of [`REENTRY_DEVICE`].
 pub(super) async fn add(handle: &Handle, index: u32, vtep: Ipv6Addr) -> Result<(), RtnlError> {
-    let request = handle.inner().route().add(message(index, vtep));
-    let action = || format!("add a route for {vtep} to {REENTRY_DEVICE}");
-    request.execute().await.tolerate(action, &[libc::EEXIST])?;
+    for message in [throw_route(vtep), device_route(index, vtep)] {
+        let request = handle.inner().route().add(message);
+        let action = || format!("add a route for {vtep} to {REENTRY_DEVICE}");
+        request.execute().await.tolerate(action, &[libc::EEXIST])?;
+    }
     Ok(())
 }
 
-/// Removes the route if it exists.
-pub(super) async fn remove(handle: &Handle, index: u32, vtep: Ipv6Addr) -> Result<(), RtnlError> {
-    let request = handle.inner().route().del(message(index, vtep));
-    let action = || format!("remove the route for {vtep} from {REENTRY_DEVICE}");
-    let absent = [libc::ESRCH, libc::ENODEV];
-    request.execute().await.tolerate(action, &absent)?;
+/// Removes the routes if they exist. `index` is `None` if [`REENTRY_DEVICE`] has been deleted.
+pub(super) async fn remove(
+    handle: &Handle,
+    index: Option<u32>,
+    vtep: Ipv6Addr,
+) -> Result<(), RtnlError> {
+    let to_device = index.map(|index| device_route(index, vtep));
+    for message in to_device.into_iter().chain([throw_route(vtep)]) {
+        let request = handle.inner().route().del(message);
+        let action = || format!("remove the route for {vtep} from {REENTRY_DEVICE}");
+        let absent = [libc::ESRCH, libc::ENODEV];
+        request.execute().await.tolerate(action, &absent)?;
+    }
     Ok(())
 }
 
-/// The route is in the local table, so that routing daemons do not announce it.
-fn message(index: u32, vtep: Ipv6Addr) -> RouteMessage {
+fn device_route(index: u32, vtep: Ipv6Addr) -> RouteMessage {
+    route(vtep).output_interface(index).priority(METRIC).build()
+}
+
+fn throw_route(vtep: Ipv6Addr) -> RouteMessage {
+    route(vtep)
+        .kind(RouteType::Throw)
+        .priority(METRIC - 1)
+        .build()
+}
+
+/// The routes are in the local table, so that routing daemons do not announce them.
+fn route(vtep: Ipv6Addr) -> RouteMessageBuilder<Ipv6Addr> {
     RouteMessageBuilder::<Ipv6Addr>::new()
         .destination_prefix(vtep, 128)
-        .output_interface(index)
         .table_id(libc::RT_TABLE_LOCAL.into())
-        .priority(METRIC)
         .protocol(PERSISTENT_PROTOCOL)
-        .build()
 }

@@ -242,10 +242,14 @@ fn managed_neighbours_resolve_and_foreign_entries_are_preserved() {
         command(&format!(
             "ip neigh add fd00::1 dev ovl-in lladdr 2:0:0:0:0:1 proto {protocol}"
         ));
-        let has_route = || json("ip -j -6 route show table local fd00::1")[0]["dev"] == "ovl-in";
+        let has_route = || json("ip -j -6 route show table local fd00::1") != serde_json::json!([]);
         assert!(!has_route());
         neighbours::update_inherited(&handle).await.unwrap();
-        assert!(has_route());
+        // The address is not local, as if it had moved. Only the flowtable's lookup finds the route.
+        command("ip route add fd00::/64 dev up0");
+        let device = |query: &str| json(&format!("ip -j route get {query}"))[0]["dev"].clone();
+        assert_eq!(device("fd00::1 oif ovl-in"), "ovl-in");
+        assert_eq!(device("fd00::1"), "up0");
         let own = Neighbour {
             device: "ovl-in".into(),
             address: "fd00::1".parse().unwrap(),
