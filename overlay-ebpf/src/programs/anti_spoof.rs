@@ -3,6 +3,10 @@
 //!
 //! Addresses are 16-bit words in memory order, which take half the instructions of bytes.
 
+use aya_ebpf::{
+    bindings::{__sk_buff, xdp_md},
+    programs::{TcContext, XdpContext},
+};
 use bytemuck::{Zeroable as _, cast_mut, cast_ref};
 use overlay_ebpf::{
     abi::{DropReason, PrefixKey},
@@ -17,7 +21,7 @@ use overlay_ebpf::{
 };
 
 use super::{
-    frame::{Tail, words},
+    frame::{Frame, Tail, words},
     mac::{mac_eq, mac_words},
     maps,
 };
@@ -25,14 +29,56 @@ use super::{
 /// Offset of the Ethernet payload.
 const L3: usize = 14;
 
+/// The result of [`check`], in a form that a global function can return.
+#[derive(Clone, Copy)]
+#[repr(i32)]
+pub enum Verdict {
+    Valid = 0,
+    TooShort = 1,
+    Spoofed = 2,
+}
+
+impl Verdict {
+    #[inline(always)]
+    pub fn result(self) -> Result<(), DropReason> {
+        match self {
+            Self::Valid => Ok(()),
+            Self::TooShort => Err(DropReason::TooShort),
+            Self::Spoofed => Err(DropReason::SpoofedAddress),
+        }
+    }
+}
+
+/// Global function that [`check`]s the frame at `offset` in an skb.
+#[unsafe(export_name = "check_source_skb")]
+#[inline(never)]
+pub extern "C" fn check_skb(skb: *mut __sk_buff, offset: u32, vni: u32) -> Verdict {
+    check_at(&TcContext::new(skb), offset, vni)
+}
+
+/// Like [`check_skb`], for an XDP buffer.
+#[unsafe(export_name = "check_source_xdp")]
+#[inline(never)]
+pub extern "C" fn check_xdp(xdp: *mut xdp_md, offset: u32, vni: u32) -> Verdict {
+    check_at(&XdpContext::new(xdp), offset, vni)
+}
+
+#[inline(always)]
+fn check_at(packet: &impl Frame, offset: u32, vni: u32) -> Verdict {
+    // The mask proves to the verifier that the offset is small and even.
+    match check(Tail::new(packet, offset as usize & 0x7e), vni) {
+        Ok(()) => Verdict::Valid,
+        Err(DropReason::TooShort) => Verdict::TooShort,
+        Err(_) => Verdict::Spoofed,
+    }
+}
+
 /// Checks the network-layer source address of an Ethernet frame.
 ///
 /// The caller has already checked that the source MAC belongs to the sending endpoint. Frames that
 /// are neither IP nor ARP have no address to check, so they pass.
-///
-/// Not inlined, so that later calls can reuse its stack space.
-#[inline(never)]
-pub fn check(frame: Tail, vni: u32) -> Result<(), DropReason> {
+#[inline(always)]
+fn check(frame: Tail, vni: u32) -> Result<(), DropReason> {
     let frame = &frame;
     let [mac @ .., ethertype] = words::<4>(frame, L3 - 8).ok_or(DropReason::TooShort)?;
     let [high, low] = match u16::from_be(*ethertype) {

@@ -14,7 +14,7 @@ use overlay_ebpf::{
 };
 
 use super::{
-    anti_spoof,
+    anti_spoof::{self, Verdict},
     frame::{Frame, Tail},
     maps,
     outer::{self, Outer},
@@ -89,13 +89,21 @@ pub fn check_xdp(ctx: &XdpContext, outer: &Outer) -> Result<Delivery, DropReason
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn check_inner_skb(skb: *mut __sk_buff, call: *mut Call) -> Status {
-    scratch_mut(call).map_or(Status::Failed, |call| call.run(&TcContext::new(skb)))
+    scratch_mut(call).map_or(Status::Failed, |call| {
+        call.run(&TcContext::new(skb), |offset, vni| {
+            anti_spoof::check_skb(skb, offset, vni)
+        })
+    })
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn check_inner_xdp(xdp: *mut xdp_md, call: *mut Call) -> Status {
-    scratch_mut(call).map_or(Status::Failed, |call| call.run(&XdpContext::new(xdp)))
+    scratch_mut(call).map_or(Status::Failed, |call| {
+        call.run(&XdpContext::new(xdp), |offset, vni| {
+            anti_spoof::check_xdp(xdp, offset, vni)
+        })
+    })
 }
 
 /// The arguments and results of [`check`], in a form that a global function accepts.
@@ -122,10 +130,15 @@ impl Call {
     }
 
     #[inline(always)]
-    fn run(&mut self, packet: &impl Frame) -> Status {
+    fn run(
+        &mut self,
+        packet: &impl Frame,
+        check_source: impl FnOnce(u32, u32) -> Verdict,
+    ) -> Status {
         // The mask proves to the verifier that the offset is small and even.
         let frame = Tail::new(packet, self.offset as usize & 0x7e);
-        match check(frame, self.vni, self.peer, self.path) {
+        let check_source = || check_source(self.offset, self.vni);
+        match check(frame, self.vni, self.peer, self.path, check_source) {
             Ok(delivery) => {
                 self.delivery = delivery;
                 Status::Ok
@@ -144,7 +157,13 @@ impl Call {
 }
 
 #[inline(always)]
-fn check(frame: Tail, vni: u32, peer: u32, path: Path) -> Result<Delivery, DropReason> {
+fn check(
+    frame: Tail,
+    vni: u32,
+    peer: u32,
+    path: Path,
+    check_source: impl FnOnce() -> Verdict,
+) -> Result<Delivery, DropReason> {
     let network = maps::network(&NetworkKey { vni }).ok_or(DropReason::UnknownNetwork)?;
     let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
     match path {
@@ -173,7 +192,7 @@ fn check(frame: Tail, vni: u32, peer: u32, path: Path) -> Result<Delivery, DropR
             });
         }
     }
-    let external = match anti_spoof::check(frame, vni) {
+    let external = match check_source().result() {
         Ok(()) => 0,
         Err(DropReason::SpoofedAddress)
             if network.flags & NetworkFlags::PUBLISHED != 0

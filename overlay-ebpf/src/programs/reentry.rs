@@ -14,7 +14,7 @@
 //!
 //! Encrypted packets pass this program a second time if they take the [`detour`].
 
-use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
     abi::{Config, ConfigFlags, Direction, DropReason},
     packet::ethernet::ether_type,
@@ -25,7 +25,9 @@ use super::{
     frame::SkBuffFields as _,
     maps, origin,
     report::{self, Drop},
-    sa_flow, sink, udp_tx,
+    sa_flow, sink,
+    subprog::argument,
+    udp_tx,
 };
 
 pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
@@ -41,7 +43,7 @@ pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
         return Ok(unsafe { bpf_redirect(ifindex, 0) } as i32);
     }
     if ctx.tc_index() != origin::ENCRYPT {
-        return Ok(reenter_other(ctx, config));
+        return Ok(reenter_other(ctx.skb.skb, config));
     }
     admit_to_xfrm(ctx, config).map_err(drop)
 }
@@ -50,8 +52,13 @@ pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
 /// Returns the TC verdict.
 ///
 /// Not inlined, so that native ESP does not pay for the registers that this path uses.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn reenter_other(ctx: &TcContext, config: &Config) -> i32 {
+extern "C" fn reenter_other(skb: *mut __sk_buff, config: *const Config) -> i32 {
+    let ctx = &TcContext::new(skb);
+    let Some(config) = argument(config) else {
+        return TC_DROP;
+    };
     let verdict = match ctx.tc_index() {
         origin::ENCRYPT_FOR_UDP => {
             udp_tx::exempt_native_probe(ctx);

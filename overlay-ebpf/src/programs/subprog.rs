@@ -9,17 +9,15 @@
 //! - A pointer argument other than the context counts as possibly null, so the function must check
 //!   it.
 //!
-//! Every function that is not inlined, global or not, has a stack frame of its own. The frames of
+//! Every global function has a stack frame of its own. The frames of
 //! one call chain share 512 bytes, and the deepest chains use most of them. A chain has at most
 //! eight frames.
 //!
-//! Prefer a global function to one that is only `#[inline(never)]`. Linux 6.1 can delete a live branch
-//! after a call of the latter. When its verifier prunes a path inside the callee, it traces the
+//! Every function must be global or inlined, which a test checks. Linux 6.1 can delete a live branch
+//! after a call of any other function. When its verifier prunes a path inside the callee, it traces the
 //! caller's registers through the callee's instructions (`propagate_precision` in
 //! kernel/bpf/verifier.c), and forgets that their values matter. It then skips the paths on which those
-//! values differ, and removes the code that only they reach. A branch after such a call must therefore
-//! not test a value that an earlier branch has chosen or bounded. LLVM can move a comparison behind
-//! the call, so only the tests on Linux 6.1 show that an object is unaffected.
+//! values differ, and removes the code that only they reach.
 //!
 //! The verifier follows every iteration of a loop, once for each state in which the loop can start.
 //! A long loop should therefore only call a global function, and few branches should precede it.

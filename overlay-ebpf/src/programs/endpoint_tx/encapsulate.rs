@@ -27,7 +27,7 @@ use super::{
 use crate::programs::{
     frame::{SkBuffFields as _, copy_ethernet, store_words},
     maps, origin,
-    subprog::{OptionalVerdict, argument, scratch_mut},
+    subprog::{Bool, OptionalVerdict, argument, scratch_mut},
     words,
 };
 
@@ -101,9 +101,6 @@ pub fn select_egress(
     peer: &Peer,
     flow: &InnerFlow,
 ) -> Result<Egress, DropReason> {
-    // Computing the length here makes LLVM call `next_hop::lookup` separately for each value of
-    // `can_shrink`. With a shared call, Linux 6.1 deletes the last test of `can_shrink` and
-    // fragments oversized packets (see `subprog`).
     let length = flow.outer_len(config, peer);
     let can_shrink = flow.can_shrink();
     // Probes, whose VNIs are below `Vni::MIN`, may exceed the known MTU. That is how they detect
@@ -120,7 +117,7 @@ pub fn select_egress(
     }
     let mut identification = 0;
     if flow.packet_len > MAX_UNCHECKED_LEN
-        && let Err(RouteError::TooBig { .. }) = next_hop::lookup(ctx, config, peer, length)
+        && let Err(RouteError::TooBig { .. }) = next_hop::check(ctx, config, peer, length)
     {
         if can_shrink {
             return Err(DropReason::FrameTooBig);
@@ -214,10 +211,46 @@ pub fn make_room(ctx: &TcContext, ipv6: bool, keep_offloads: bool) -> Result<(),
 }
 
 /// Writes the outer headers. Returns `false` if the packet has no space for them.
-///
-/// Not inlined, so that later calls can reuse its stack space.
-#[inline(never)]
+#[inline(always)]
 pub fn write(
+    ctx: &TcContext,
+    config: &Config,
+    peer: &Peer,
+    flow: &InnerFlow,
+    egress: &Egress,
+) -> bool {
+    write_outer_headers(ctx.skb.skb, config, peer, flow, egress).is_true()
+}
+
+/// Global function behind [`write`]. Later calls can reuse its stack space.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn write_outer_headers(
+    skb: *mut __sk_buff,
+    config: *const Config,
+    peer: *const Peer,
+    flow: *const InnerFlow,
+    egress: *const Egress,
+) -> Bool {
+    let (Some(config), Some(peer), Some(flow), Some(egress)) = (
+        argument(config),
+        argument(peer),
+        argument(flow),
+        argument(egress),
+    ) else {
+        return Bool::False;
+    };
+    Bool::from(store_headers(
+        &TcContext::new(skb),
+        config,
+        peer,
+        flow,
+        egress,
+    ))
+}
+
+#[inline(always)]
+fn store_headers(
     ctx: &TcContext,
     config: &Config,
     peer: &Peer,

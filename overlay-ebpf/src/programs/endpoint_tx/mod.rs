@@ -198,7 +198,7 @@ extern "C" fn path_mtu(
         return 0;
     };
     let ctx = &TcContext::new(skb);
-    let outer = match next_hop::lookup(ctx, config, peer, u16::MAX) {
+    let outer = match next_hop::check(ctx, config, peer, u16::MAX) {
         Err(RouteError::TooBig { path_mtu }) if u32::from(path_mtu) < peer.underlay_mtu => {
             u32::from(path_mtu)
         }

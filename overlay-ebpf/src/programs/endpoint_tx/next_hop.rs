@@ -65,20 +65,80 @@ impl RouteError {
 ///
 /// A result is cached for at most 17 ms, because BPF programs are not notified when a route or
 /// neighbour changes.
-///
-/// Not inlined, because it has several callers.
-#[inline(never)]
+#[inline(always)]
 pub fn lookup(
     ctx: &TcContext,
     config: &Config,
     peer: &Peer,
     outer_len: u16,
 ) -> Result<Egress, RouteError> {
+    let mut egress = Egress {
+        ifindex: 0,
+        flags_and_identification: 0,
+        macs: Macs {
+            destination: [0; 3],
+            source: [0; 3],
+        },
+    };
+    decode(find_next_hop(
+        ctx.skb.skb,
+        config.reentry_ifindex,
+        peer,
+        outer_len,
+        &mut egress,
+    ))?;
+    Ok(egress)
+}
+
+/// Like [`lookup`], for a caller that needs only the error.
+#[inline(always)]
+pub fn check(
+    ctx: &TcContext,
+    config: &Config,
+    peer: &Peer,
+    outer_len: u16,
+) -> Result<(), RouteError> {
+    decode(find_next_hop(
+        ctx.skb.skb,
+        config.reentry_ifindex,
+        peer,
+        outer_len,
+        ptr::null_mut(),
+    ))
+}
+
+#[inline(always)]
+fn decode(found: u32) -> Result<(), RouteError> {
+    match found {
+        FOUND => Ok(()),
+        NO_ROUTE => Err(RouteError::NoRoute),
+        path_mtu => Err(RouteError::TooBig {
+            path_mtu: path_mtu as u16,
+        }),
+    }
+}
+
+/// Global function behind [`lookup`] and [`check`]. It has the results of [`fib_lookup`], and fills in
+/// `egress` unless that is null.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_next_hop(
+    skb: *mut __sk_buff,
+    ifindex: u32,
+    peer: *const Peer,
+    outer_len: u16,
+    egress: *mut Egress,
+) -> u32 {
+    let Some(peer) = argument(peer) else {
+        return NO_ROUTE;
+    };
     // SAFETY: the helper has no preconditions.
     let time_slice = NextHop::moment_of(unsafe { bpf_ktime_get_coarse_ns() });
     let &[_, _, low, ..] = words::of_peer(peer);
     let slot = flow::mix(low, 0) & (NEXT_HOPS as u32 - 1);
-    let hop = maps::next_hop(slot).ok_or(RouteError::NoRoute)?;
+    let Some(hop) = maps::next_hop(slot) else {
+        return NO_ROUTE;
+    };
     let &[_, a, b, c, d, _] = words::of_peer(peer);
     let [e, f, g, h] = hop.vteps;
     if hop.moment != time_slice
@@ -86,25 +146,20 @@ pub fn lookup(
         || u32::from(outer_len) > hop.mtu
     {
         hop.moment = time_slice;
-        let found = fib_lookup(ctx.skb.skb, config.reentry_ifindex, peer, outer_len, hop);
+        let found = fib_lookup(skb, ifindex, peer, outer_len, hop);
         if found != FOUND {
             hop.moment = 0;
-            return Err(match found {
-                NO_ROUTE => RouteError::NoRoute,
-                path_mtu => RouteError::TooBig {
-                    path_mtu: path_mtu as u16,
-                },
-            });
+            return found;
         }
     }
-    Ok(Egress {
-        ifindex: hop.ifindex,
-        flags_and_identification: 0,
-        macs: Macs {
+    if let Some(egress) = scratch_mut(egress) {
+        egress.ifindex = hop.ifindex;
+        egress.macs = Macs {
             destination: hop.destination_mac,
             source: hop.source_mac,
-        },
-    })
+        };
+    }
+    FOUND
 }
 
 const FOUND: u32 = 0;

@@ -217,7 +217,9 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<Resolution, Drop> {
     if ethernet.source != port.mac {
         return Err(drop(DropReason::SpoofedMac));
     }
-    anti_spoof::check(frame::Tail::new(ctx, 0), vni).map_err(drop)?;
+    anti_spoof::check_skb(ctx.skb.skb, 0, vni)
+        .result()
+        .map_err(drop)?;
 
     let replicates = network.flags & NetworkFlags::REPLICATE != 0;
     match neighbour::reply(ctx, ethernet.ether_type, vni).map_err(drop)? {
