@@ -635,6 +635,8 @@ impl Reconciler {
         let shaping = |known: &KernelSnapshot| known.underlay.shaping.clone();
         let shaping_before = self.known.as_ref().map(shaping);
         let uplinks = |known: &KernelSnapshot| known.underlay.uplinks.clone();
+        let queued = |known: &KernelSnapshot| known.underlay.queued_devices;
+        let queued_before = self.known.as_ref().map(queued);
         let uplinks_before = self.known.as_ref().map(uplinks);
         let addresses_before = self
             .known
@@ -676,6 +678,7 @@ impl Reconciler {
             let underlay = self.known.as_ref().map(|known| &known.underlay);
             let shaping_changed = self.known.as_ref().map(shaping) != shaping_before;
             let uplinks_changed = self.known.as_ref().map(uplinks) != uplinks_before;
+            let queued_changed = self.known.as_ref().map(queued) != queued_before;
             let addresses_changed =
                 underlay.map(|it| &it.local_addresses) != addresses_before.as_ref();
             for step in &report.done {
@@ -695,7 +698,9 @@ impl Reconciler {
                         DriftEvent::Routine(step.to_string())
                     }
                     _ if step.concerns_docker_bridge() => DriftEvent::Routine(step.to_string()),
-                    Step::Config(_) if decided => DriftEvent::Routine(step.to_string()),
+                    Step::Config(_) if decided || queued_changed => {
+                        DriftEvent::Routine(step.to_string())
+                    }
                     Step::Service(_)
                     | Step::Backend(_)
                     | Step::PolicyPeer(_)
