@@ -31,6 +31,13 @@ pub(super) fn row_key((vni, mac): EndpointKey) -> RowKey {
     RowKey::new::<Attaching>(RowSubject::Endpoint { vni, mac }, "")
 }
 
+pub(super) fn to_row(endpoint: EndpointKey) -> NodeRow {
+    NodeRow {
+        key: row_key(endpoint),
+        fields: RowFields::from_value(&Attaching {}),
+    }
+}
+
 /// The endpoints that each node is attaching, including this node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AttachingEndpoints(SharedMap<NodeId, BTreeSet<EndpointKey>>);
@@ -43,33 +50,35 @@ impl AttachingEndpoints {
     pub(super) fn of(&self, owner: &NodeId) -> impl Iterator<Item = EndpointKey> {
         self.0.get(owner).into_iter().flatten().copied()
     }
-
-    /// Replaces the endpoints of another node. `rows` must be all rows of that node.
-    pub(super) fn read(&mut self, owner: NodeId, rows: &[NodeRow]) {
-        let endpoints = rows.iter().filter_map(|row| match row.key.of {
-            RowSubject::Endpoint { vni, mac } if row.key.kind == Attaching::KIND => {
-                Some((vni, mac))
-            }
-            _ => None,
-        });
-        let endpoints = BTreeSet::from_iter(endpoints);
-        self.0
-            .set(owner, Some(endpoints).filter(|it| !it.is_empty()));
-    }
 }
 
 impl NodeMachine {
+    /// Reads the endpoints that another node is attaching. `rows` must be all rows of that node.
+    ///
+    /// The row of a previous agent is ignored, because gossip keeps it for up to a minute.
+    pub(super) fn read_attaching(&mut self, owner: NodeId, rows: &[NodeRow]) {
+        let store = self.gossip.store();
+        let is_current = |row: &NodeRow| {
+            let signed = store.get_signed(owner, &RecordKey::Row(row.key.hash()));
+            let running = store.node_record(owner).map(|it| it.0.generation);
+            signed.map(|it| it.record().version.generation) >= running
+        };
+        let rows = rows.iter().filter(|it| it.key.kind == Attaching::KIND);
+        let endpoints = rows.filter_map(|row| match row.key.of {
+            RowSubject::Endpoint { vni, mac } if is_current(row) => Some((vni, mac)),
+            _ => None,
+        });
+        let endpoints = Some(BTreeSet::from_iter(endpoints)).filter(|it| !it.is_empty());
+        self.attaching.0.set(owner, endpoints);
+    }
+
     /// Hides a new local endpoint from clients until [`Self::finish_attaching`]. Call this directly
     /// after [`Self::attach`], so that gossip sends the row together with the endpoint.
     pub fn start_attaching(&mut self, endpoint: EndpointKey, now: Instant) {
         let own = self.attaching.0.get_or_default(self.view.node);
         own.insert(endpoint);
-        let row = NodeRow {
-            key: row_key(endpoint),
-            fields: RowFields::from_value(&Attaching {}),
-        };
         // Ignore a failure: the peers then use the endpoint as soon as they know it.
-        if let Ok(actions) = self.gossip.publish(now, RecordBody::Row(row)) {
+        if let Ok(actions) = self.gossip.publish(now, RecordBody::Row(to_row(endpoint))) {
             self.handle_gossip_actions(actions, now);
         }
     }

@@ -189,6 +189,10 @@ impl NodeMachine {
             }
             RecordKey::Node => {
                 self.replace_restored(owner, now);
+                // A restart ends the attaches of the previous agent.
+                if owner != self.view.node && self.attaching.of(&owner).next().is_some() {
+                    self.validation.schedule([owner], now);
+                }
                 // A manager's address has changed. Pull the view, which may be available only at
                 // the new address.
                 if self.moved_managers().any(|(manager, _)| manager == owner) {

@@ -119,7 +119,7 @@ impl NodeMachine {
             self.update_exceptions(owner);
 
             let rows = self.gossiped_rows(owner);
-            self.attaching.read(owner, &rows);
+            self.read_attaching(owner, &rows);
             claims.extend((rows.iter()).filter_map(|row| floating::claims::from_row(owner, row)));
             let before = previous.get(&owner).map_or(&[][..], |it| it.as_slice());
             self.update_aliases(owner, scope, before, &rows);

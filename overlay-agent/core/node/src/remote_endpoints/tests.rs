@@ -47,7 +47,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{
-    NodeAction,
+    NodeAction, attaching,
     attributes::tests::{NOW, endpoint, machine},
     policies::tests::{identity, kubernetes_policies, policy_id},
 };
@@ -109,6 +109,7 @@ impl Sample {
 enum RecordKind {
     Node,
     Endpoint,
+    Attaching,
     Attributes,
     Readiness,
     FloatingClaim,
@@ -160,6 +161,7 @@ struct Fixture {
     node: NodeMachine,
     now: Instant,
     rng: StdRng,
+    generation: Generation,
     counter: u64,
     data_plane: Option<DataPlane>,
 }
@@ -173,6 +175,7 @@ impl Fixture {
             node: machine(view),
             now: NOW,
             rng: StdRng::seed_from_u64(3),
+            generation: Generation(1),
             counter: 0,
             data_plane: None,
         };
@@ -205,6 +208,7 @@ impl Fixture {
                 boot: BootNonce::from_bytes([sample.node; 16]),
             }),
             RecordKind::Endpoint => RecordBody::Endpoint(record),
+            RecordKind::Attaching => RecordBody::Row(attaching::to_row(endpoint_key(&record))),
             RecordKind::Attributes => {
                 let attributes = EndpointAttributes::new(endpoint().labels, names);
                 RecordBody::Row(
@@ -242,7 +246,7 @@ impl Fixture {
         let record = Record {
             owner,
             version: RecordVersion {
-                generation: Generation(1),
+                generation: self.generation,
                 counter: self.counter,
             },
             content: match is_live || matches!(kind, RecordKind::Node) {
@@ -822,4 +826,21 @@ fn restored_state_of_a_member_stays_until_it_returns_or_is_removed() {
         fixture.apply(Event::ToggleMember, down);
         assert_eq!(count_routes(&mut fixture), [0; 4]);
     }
+}
+
+#[test]
+fn endpoint_is_hidden_until_its_attach_ends_or_its_agent_restarts() {
+    let sample = Sample::honest(2, BLUE);
+    let is_hidden_after = |fixture: &mut Fixture, kind, is_live| {
+        fixture.gossip(sample, kind, is_live);
+        fixture.settle();
+        let key = endpoint_key(&sample.record());
+        fixture.node.attaching.contains(&id(2), key)
+    };
+    let mut fixture = Fixture::new(&[]);
+    assert!(is_hidden_after(&mut fixture, RecordKind::Attaching, true));
+    assert!(!is_hidden_after(&mut fixture, RecordKind::Attaching, false));
+    assert!(is_hidden_after(&mut fixture, RecordKind::Attaching, true));
+    fixture.generation = Generation(2);
+    assert!(!is_hidden_after(&mut fixture, RecordKind::Node, true));
 }
