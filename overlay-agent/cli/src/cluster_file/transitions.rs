@@ -163,37 +163,6 @@ fn zones_meet(one: Option<&str>, other: Option<&str>) -> bool {
     one.is_none() || other.is_none() || one == other
 }
 
-fn execute(cluster: &mut Cluster, request: Request) {
-    match request {
-        Request::CreateNetwork(request, avoided) => create_network(cluster, &request, &avoided),
-        Request::RemoveNetwork(name) => {
-            cluster.networks.retain(|it| it.name.as_str() != name);
-            cluster.services.retain(|it| it.network != name);
-        }
-        Request::CreateService(request) => create_service(cluster, request),
-        Request::UpdateService(network, name, update) => {
-            let mut services = cluster.services.iter_mut();
-            let service = services.find(|it| it.network == network && it.name == name);
-            let service = service.unwrap();
-            service.published = update.published.unwrap();
-            if let Some(labels) = update.publish_on {
-                service.publish_on = labels;
-            }
-        }
-        Request::RemoveService(network, name) => {
-            (cluster.services).retain(|it| it.network != network || it.name != name);
-        }
-        other => panic!("{other:?}"),
-    }
-    for (at, one) in cluster.services.iter().enumerate() {
-        for other in &cluster.services[..at] {
-            let shares_port = one.published.iter().any(|it| other.published.contains(it));
-            let shares_node = zones_meet(one.publish_on.get("zone"), other.publish_on.get("zone"));
-            assert!(!(shares_port && shares_node), "{one:?}\n{other:?}");
-        }
-    }
-}
-
 /// Returns a file with a random valid state, in random order. An object keeps the values that were
 /// allocated for it, so it has `round` in its name if a later file may specify those values.
 fn random_file(cluster: &Cluster, round: usize, rng: &mut StdRng) -> Value {
