@@ -1,4 +1,7 @@
 //! Records in `refusals` which services have refused a client, so that the agent can name them.
+//!
+//! Only a service without a ready backend gets a record. A client could otherwise displace the other
+//! records by connecting to closed ports. A connection to a last-resort backend counts as refused.
 
 use overlay_ebpf::abi::{AddressKey, Ip, LocalPortKey};
 

@@ -14,6 +14,7 @@ use overlay_ebpf::{
 use super::{
     fragment, handshake,
     lookup::{self, Owner, PortMatch, find_backend_mac},
+    refusal,
 };
 use crate::programs::{
     atomic,
@@ -301,6 +302,10 @@ extern "C" fn count_connection(scratch: *mut Translation) -> Status {
     let Some(scratch) = scratch_mut(scratch) else {
         return Status::Failed;
     };
+    if scratch.service.list & Service::NONE_READY != 0 {
+        let tuple = &scratch.packet.tuple;
+        refusal::record(&tuple.destination, tuple.device);
+    }
     let key = BackendStatsKey {
         service: scratch.packet.tuple.destination,
         backend: scratch.backend,
