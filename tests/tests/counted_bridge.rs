@@ -9,8 +9,7 @@ use std::{
 use anyhow::{Result, ensure};
 use overlay_tests::bench::{HostPath, HostRig, Load};
 
-/// The lowest acceptable rates, as multiples of Docker's. The results are in
-/// docs/development/benchmarks/README.md ("Paths without a tunnel").
+/// The lowest acceptable rates, as multiples of Docker's.
 const MIN_RATIOS: [(HostPath, Load, f64); 6] = [
     (HostPath::SameHost, Load::Udp64, 1.04),
     (HostPath::SameHost, Load::Connections, 1.0),

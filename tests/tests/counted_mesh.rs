@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use overlay_tests::bench::{Cipher, Load, MeshRig};
 
 /// Measures both meshes, and checks that this project's rate of each load is at least the given
-/// multiple of Swarm's. The results are in docs/development/benchmarks/README.md ("Routing mesh").
+/// multiple of Swarm's.
 fn compare_with_swarm(cipher: Cipher, min_ratios: &[(Load, f64)]) -> Result<()> {
     // Build both meshes before any measurement, because the kernel features that one of them
     // enables also affect the other.

@@ -55,8 +55,7 @@ fn service_overhead_is_small_and_below_ipvs_and_iptables() -> Result<()> {
     let with = measure_costs("by a service", &via_service(ours.load_path()?))?;
     let mut missed = Vec::new();
     for (label, ratio, min_ratio) in [
-        // Each entry ends with the lowest acceptable cost ratio. The measured results are in
-        // docs/development/benchmarks/README.md ("Services").
+        // Each entry ends with the lowest acceptable cost ratio.
         ("connections, against none", without[0] / with[0], 0.94),
         ("connections, against IPVS", ipvs[0] / with[0], 1.2),
         ("connections, against iptables", iptables[0] / with[0], 1.3),

@@ -2,9 +2,9 @@
 //! changes. [`overlay_cluster::replicated::history`] has the rules.
 //!
 //! A node that rejects a view update sends its signed position to the leader. The leader commits an
-//! entry to rule out that it merely lags. If it still lacks the position, it writes the row
-//! `outdated`, which blocks changes until a restore. The leader evicts a member again when it
-//! receives a valid eviction notice.
+//! entry to rule out that its own log merely lags. If the log still lacks the position, the leader
+//! writes the row `outdated`, which blocks changes until a restore. The leader evicts a member
+//! again when it receives a valid eviction notice.
 
 use overlay_cluster::{
     id::NodeId,

@@ -1,5 +1,5 @@
-//! Measures the overhead of the pod network. The results are in
-//! docs/development/benchmarks/README.md, under "Kubernetes".
+//! Measures the overhead of the pod network. The limits are in
+//! docs/development/benchmarks/README.md.
 
 use std::{
     fmt::Write as _,

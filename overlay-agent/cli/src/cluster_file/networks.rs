@@ -91,7 +91,8 @@ pub fn plan(
         let change = Change::new("network", name, Value::Null, json!(request));
         let mut request = request.clone();
         // If one network specifies only its subnet and another only its VNI, no order protects both.
-        // The second one therefore requests the subnet that it would get, and is created first.
+        // The network with the VNI therefore requests the subnet that it would get, and is created
+        // first.
         if allocates_vni_early && order(&request) == (true, false) {
             request.subnets.extend(own.iter().map(|it| SubnetSpec {
                 subnet: it.net(),

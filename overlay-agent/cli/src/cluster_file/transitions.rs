@@ -163,8 +163,8 @@ fn zones_meet(one: Option<&str>, other: Option<&str>) -> bool {
     one.is_none() || other.is_none() || one == other
 }
 
-/// Returns a file with a random valid state, in random order. An object keeps the values that were
-/// allocated for it, so it has `round` in its name if a later file may specify those values.
+/// Returns a file with a random valid state, in random order. An object keeps its allocated values.
+/// The object's name therefore contains `round` if a later file may specify those values.
 fn random_file(cluster: &Cluster, round: usize, rng: &mut StdRng) -> Value {
     let (mut networks, mut services) = (Vec::<Value>::new(), Vec::<Value>::new());
     let mut ports = Vec::<(u16, Option<&str>)>::new();

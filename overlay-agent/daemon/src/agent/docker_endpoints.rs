@@ -357,7 +357,7 @@ impl DockerHandle {
     }
 }
 
-/// Converts `error`. The swarm chooses a task's address, so its user cannot choose another one.
+/// Converts `error`. The swarm chooses a task's address, so the user cannot choose another address.
 fn attach_error(error: &AttachError, is_swarm: bool) -> ApiError {
     let is_address_taken = match error {
         AttachError::Machine(NodeAttachError::Endpoint(error)) => matches!(

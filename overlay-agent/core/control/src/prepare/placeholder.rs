@@ -1,8 +1,8 @@
 //! Replaces a placeholder network by a network with its real name.
 //!
 //! Docker reveals a network's name only after it has created the network, and the Raft log has no
-//! command that renames one. The leader therefore appends a removal and a creation. It prepares one
-//! such proposal at a time, so no other network can take the subnet in between.
+//! command that renames a network. The leader therefore appends a removal and a creation. The
+//! leader prepares one such proposal at a time, so no other network can take the subnet in between.
 
 use std::collections::BTreeMap;
 

@@ -9,8 +9,8 @@ use crate::member_keys::MemberKeyLookup;
 /// On average, one in this many exchanges is with a manager. This prevents the cluster from
 /// splitting into groups that never sync with each other.
 const MANAGER_SYNC_RATIO: u32 = 8;
-/// The same ratio while a manager's node record is missing. A manager whose view lags rejects the
-/// catch-up of new members, which may then know only each other.
+/// Replaces [`MANAGER_SYNC_RATIO`] while a manager's node record is missing. A manager whose view
+/// lags rejects the catch-up of new members, which may then know only each other.
 const UNKNOWN_MANAGER_SYNC_RATIO: u32 = 2;
 
 impl<R: MemberKeyLookup> Gossip<R> {

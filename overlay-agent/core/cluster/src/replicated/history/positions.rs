@@ -17,8 +17,8 @@ use crate::{replicated::view::ClusterView, rows::RowValue};
 /// Maximum number of managers whose positions a node retains. The oldest position is dropped first.
 const MAX_SIGNERS: usize = 32;
 
-/// The row that a node puts into its own view when it stops receiving updates from a manager. Its
-/// name is the manager's node ID.
+/// The row that a node puts into its own view when it stops receiving updates from a manager. The
+/// row's name is the manager's node ID.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct LastPosition {
