@@ -227,15 +227,12 @@ impl Bpf {
 
     /// Switches every attachment of a previous agent to the current programs. Each switch is
     /// atomic: a packet is processed by either the old or the new version.
-    ///
-    /// `endpoint_tx` is switched last, so that the receiving programs already understand the
-    /// connections that its new version records.
     pub(super) fn update_attachments(&self) -> Result<(), BpfError> {
-        self.update_attachments_of(|name| name != program::ENDPOINT_TX)?;
-        self.update_attachments_of(|name| name == program::ENDPOINT_TX)
+        (0..=LAST_UPDATE_STAGE).try_for_each(|stage| self.update_attachments_of(stage))
     }
 
-    fn update_attachments_of(&self, is_selected: fn(&str) -> bool) -> Result<(), BpfError> {
+    fn update_attachments_of(&self, stage: u8) -> Result<(), BpfError> {
+        let is_selected = |name: &str| update_stage(name) == stage;
         for link in self.links()? {
             if !is_selected(link.program) || self.program_id(link.program).is_none() {
                 continue;
@@ -281,6 +278,21 @@ pub(super) fn remove_link(link: &PinnedLink) -> Result<(), BpfError> {
     pin_root::unpin(&link.path)
 }
 
+const LAST_UPDATE_STAGE: u8 = 2;
+
+/// Returns the stage of an upgrade in which a program is switched.
+///
+/// `reentry` is first, because its old version drops the packets that the new `underlay_audit` sends
+/// through `ovl-hop`. `endpoint_tx` is last, so that the receiving programs already understand the
+/// connections that its new version records.
+fn update_stage(name: &str) -> u8 {
+    match name {
+        program::REENTRY => 0,
+        program::ENDPOINT_TX => LAST_UPDATE_STAGE,
+        _ => 1,
+    }
+}
+
 /// Returns the sort key for detaching programs. The programs that send overlay traffic are detached
 /// first. The `underlay_audit` programs are detached last, because they are the final check that
 /// stops unencrypted packets from leaving the host.
@@ -305,5 +317,18 @@ fn hint(hook: Hook, error: &io::Error) -> Option<&'static str> {
              `overlay dataplane load --mode`)",
         ),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upgrade_switches_reentry_first_and_endpoint_tx_last() {
+        for audit in [program::UNDERLAY_AUDIT, program::UNDERLAY_AUDIT_L3] {
+            let stages = [program::REENTRY, audit, program::ENDPOINT_TX].map(update_stage);
+            assert_eq!(stages, [0, 1, LAST_UPDATE_STAGE]);
+        }
     }
 }
