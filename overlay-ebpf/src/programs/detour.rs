@@ -7,7 +7,13 @@
 //! qdisc, `__dev_queue_xmit` transmits the cleartext. `ovl-hop` has no qdisc either, but `reentry` can
 //! drop such a packet.
 
-use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
+use core::{mem::MaybeUninit, ptr};
+
+use aya_ebpf::{
+    bindings::{__sk_buff, bpf_tunnel_key},
+    helpers::{bpf_redirect, bpf_redirect_neigh, bpf_skb_get_tunnel_key},
+    programs::TcContext,
+};
 use overlay_ebpf::{
     abi::{Config, DropReason},
     packet::{esp, ethernet::ether_type, udp, vxlan},
@@ -16,12 +22,18 @@ use overlay_ebpf::{
 use super::{
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
+    subprog::Bool,
     udp_tx::{V4_L4, V6_L4},
 };
 
 /// The offset of the VXLAN header in ESP that is not encrypted yet. It follows the ESP header, the
 /// 8-byte IV and a UDP header.
 const VXLAN_IN_ESP: usize = esp::HEADER_LEN + 8 + udp::HEADER_LEN;
+
+/// A flag next to the ifindex in the packet mark. The veth pair discards a packet's route, from which
+/// a tunnel without a fixed remote address takes its destination (`ip_tunnel_xmit` in
+/// net/ipv4/ip_tunnel.c). [`finish`] looks up the route again for packets with this flag.
+const NEEDS_ROUTE: u32 = 1 << 31;
 
 /// Whether an ESP packet at TC egress could leave its device unencrypted.
 #[inline(always)]
@@ -31,14 +43,27 @@ pub fn may_skip_encryption(ctx: &TcContext) -> bool {
 }
 
 /// Redirects an ESP packet from an underlay device to `ovl-hop`, with the origin tag `tag`. The packet
-/// keeps its Ethernet header, so [`finish`] needs no route lookup. The kernel removes that header if
-/// the packet returns to a device without one.
+/// must have an Ethernet header. `is_raw_ip` is true if the device itself uses none.
 #[inline(always)]
-pub fn start(ctx: &TcContext, config: &Config, tag: u16) -> i32 {
-    ctx.set_mark(ctx.ifindex());
+pub fn start(ctx: &TcContext, config: &Config, tag: u16, is_raw_ip: bool) -> i32 {
+    let needs_route = is_raw_ip || has_tunnel_key(ctx.skb.skb).is_true();
+    ctx.set_mark(ctx.ifindex() | if needs_route { NEEDS_ROUTE } else { 0 });
     ctx.set_tc_index(tag);
     // SAFETY: the helper has no preconditions.
     unsafe { bpf_redirect(config.hop_ifindex, 0) as i32 }
+}
+
+/// Global function that tests whether the packet's route has a destination for an `external` tunnel.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn has_tunnel_key(skb: *mut __sk_buff) -> Bool {
+    // The helper's result without a key. A key with an IPv6 address gives `-EPROTO`.
+    const EINVAL: i32 = 22;
+    let mut key = MaybeUninit::<bpf_tunnel_key>::uninit();
+    let size = size_of::<bpf_tunnel_key>() as u32;
+    // SAFETY: the context pointer comes from the kernel, and `key` is writable for `size` bytes.
+    let result = unsafe { bpf_skb_get_tunnel_key(skb, key.as_mut_ptr(), size, 0) };
+    Bool::from(result as i32 != -EINVAL)
 }
 
 /// Returns an encrypted packet to its underlay device. Returns the TC verdict.
@@ -52,11 +77,17 @@ pub fn finish(ctx: &TcContext) -> Result<i32, DropReason> {
         ether_type::IPV4 => check_encrypted::<V4_L4>(ctx)?,
         _ => check_encrypted::<V6_L4>(ctx)?,
     }
-    let ifindex = ctx.mark();
+    let mark = ctx.mark();
     ctx.set_mark(0);
     ctx.set_tc_index(0);
+    if mark & NEEDS_ROUTE != 0 {
+        // SAFETY: the helper accepts a null next hop with the length 0.
+        return Ok(
+            unsafe { bpf_redirect_neigh(mark & !NEEDS_ROUTE, ptr::null_mut(), 0, 0) } as i32,
+        );
+    }
     // SAFETY: the helper has no preconditions.
-    Ok(unsafe { bpf_redirect(ifindex, 0) } as i32)
+    Ok(unsafe { bpf_redirect(mark, 0) } as i32)
 }
 
 /// Fails if the ESP packet at offset `L4` is not encrypted. Only its bytes show that, because the veth

@@ -72,7 +72,7 @@ pub mod origin {
     /// Like [`ENCRYPT`], but for a peer that receives ESP in UDP.
     pub const ENCRYPT_FOR_UDP: u16 = 0x6f77;
     /// ESP that has passed `underlay_audit`, on its way through `ovl-hop` to get its UDP header. The
-    /// packet mark holds the ifindex of the output device.
+    /// packet mark holds the ifindex of the output device, and a flag of the module `detour`.
     pub const ADD_UDP: u16 = 0x6f61;
     /// Like [`ADD_UDP`], but for native ESP, which only needs a check that it was encrypted.
     pub const CHECK_ENCRYPTED: u16 = 0x6f63;

@@ -70,7 +70,7 @@ pub fn leave(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     } else {
         ctx.gso_segs()
     });
-    Ok(detour::start(ctx, config, origin::ADD_UDP))
+    Ok(detour::start(ctx, config, origin::ADD_UDP, false))
 }
 
 /// Adds the UDP header to a packet at the end of its [`detour`]. Returns the TC verdict.

@@ -152,7 +152,7 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
 fn divert<const L3: usize>(ctx: &TcContext, tag: u16) -> Result<i32, Drop> {
     match maps::config() {
         Some(config) if L3 == L3_OFFSET_ETHERNET || ethernet_header::prepend(ctx) => {
-            Ok(detour::start(ctx, config, tag))
+            Ok(detour::start(ctx, config, tag, L3 == L3_OFFSET_RAW_IP))
         }
         _ => Err(Drop::new(DropReason::EncapFailed, Direction::ToUnderlay)),
     }
