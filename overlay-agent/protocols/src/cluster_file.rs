@@ -35,13 +35,15 @@ pub struct ClusterFileError(String);
 /// Why one item of a list is invalid.
 type ItemError = Box<dyn std::error::Error>;
 
+/// A list whose items are all commented out is null. That removes nothing, because `overlay apply`
+/// keeps the objects that a file omits. Inside an item, an empty list could remove a setting.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Document {
-    nodes: Vec<NodeEntry>,
-    networks: Vec<NetworkFields>,
-    services: Vec<ServiceEntry>,
-    policies: Vec<Map<String, Value>>,
+    nodes: Option<Vec<NodeEntry>>,
+    networks: Option<Vec<NetworkFields>>,
+    services: Option<Vec<ServiceEntry>>,
+    policies: Option<Vec<Map<String, Value>>>,
 }
 
 /// A validated cluster file.
@@ -158,10 +160,12 @@ pub fn parse(text: &str) -> Result<ClusterFile, ClusterFileError> {
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: 2 * MAX_VALUES },
         with_snippet: false,
     };
-    let document: Document = serde_saphyr::from_str_with_options(text, options)
+    // The parser skips empty documents, and the check allows only one other document.
+    let mut documents: Vec<Document> = serde_saphyr::from_multiple_with_options(text, options)
         .map_err(|error| ClusterFileError(describe(&error)))?;
+    let document = documents.pop().unwrap_or_default();
     let file = ClusterFile {
-        nodes: document.nodes,
+        nodes: document.nodes.unwrap_or_default(),
         networks: convert_all(document.networks, "networks", convert_network)?,
         services: convert_all(document.services, "services", convert_service)?,
         policies: convert_all(document.policies, "policies", convert_policy)?,
@@ -224,11 +228,11 @@ fn describe(error: &YamlError) -> String {
         YamlError::Unexpected {
             expected: "sequence start",
             ..
-        } => "the value must be a list, such as [a, b]".into(),
+        } => "the value must be a list, such as [a, b]: for no items, write [] or delete the key".into(),
         YamlError::Unexpected {
             expected: "mapping start",
             ..
-        } => "the value must be a mapping, such as {name: a}".into(),
+        } => "the value must be a mapping, such as {name: a}: for no entries, write {} or delete the key".into(),
         _ => {
             "the value does not fit its field: check the indentation, and put text in quotes".into()
         }
@@ -241,14 +245,19 @@ fn describe(error: &YamlError) -> String {
 
 /// Converts the items of the list `list`, and adds the item's position to an error.
 fn convert_all<T, U>(
-    items: Vec<T>,
+    items: Option<Vec<T>>,
     list: &str,
     convert: fn(T) -> Result<U, ItemError>,
 ) -> Result<Vec<U>, ClusterFileError> {
-    let converted = items.into_iter().enumerate().map(|(index, item)| {
-        convert(item)
-            .map_err(|error| ClusterFileError(format!("item {} of `{list}`: {error}", index + 1)))
-    });
+    let converted = items
+        .into_iter()
+        .flatten()
+        .enumerate()
+        .map(|(index, item)| {
+            convert(item).map_err(|error| {
+                ClusterFileError(format!("item {} of `{list}`: {error}", index + 1))
+            })
+        });
     converted.collect()
 }
 

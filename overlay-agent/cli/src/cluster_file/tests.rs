@@ -338,6 +338,40 @@ fn cluster_file_ignores_custom_tags() {
 }
 
 #[test]
+fn cluster_file_may_have_empty_documents() {
+    for before in ["", "---\n", "# a\n---\n# b\n---\n", "---\n...\n---\n"] {
+        for after in ["", "---", "---\n# c\n---\n", "...\n", "...\n---\n"] {
+            let text = format!("{before}nodes:\n- name: n1\n{after}");
+            for text in [text.replace('\n', "\r\n"), text] {
+                assert_eq!(parse(&text).expect(&text).nodes.len(), 1, "{text}");
+            }
+        }
+    }
+    let error = parse("nodes: []\n---\n---\nnodes: []").unwrap_err();
+    assert!(error.to_string().contains("second YAML"), "{error}");
+}
+
+#[test]
+fn commented_out_items_remove_nothing() {
+    for text in [
+        "nodes:\nnetworks:\nservices:\npolicies:\n# - old\n",
+        "nodes:\n- name: n1\n  labels:\n  # zone: a\n",
+    ] {
+        let file = parse(text).expect(text);
+        assert!(file.nodes.iter().all(|it| it.labels.is_none()), "{text}");
+        assert!(plan(&file, &cluster()).unwrap().is_empty(), "{text}");
+    }
+    for (key, remedy) in [
+        ("ports", "write [] or delete the key"),
+        ("selector", "write {} or delete the key"),
+    ] {
+        let text = format!("services:\n- name: web\n  network: my-net\n  {key}:\n  # old\n");
+        let error = parse(&text).expect_err(&text).to_string();
+        assert!(error.contains(remedy), "{error}");
+    }
+}
+
+#[test]
 fn cluster_file_errors_use_the_terms_of_the_file() {
     for (text, expected) in [
         (
