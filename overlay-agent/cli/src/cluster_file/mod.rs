@@ -75,8 +75,11 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     if let Some(error) = refusal.filter(|_| !steps.is_empty()) {
         return Err(error.into());
     }
-    check_policies(client, &cluster, &steps).await?;
+    let expected_warnings = check_policies(client, &cluster, &steps).await?;
     let mut report = Report::default();
+    if arguments.dry_run {
+        report.warnings = expected_warnings;
+    }
     let mut result = Ok(Outcome::Success);
     for step in steps {
         if !arguments.dry_run {
@@ -147,12 +150,14 @@ async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<Strin
     Ok(Vec::new())
 }
 
-/// Has the agent validate the policies, because only the agent knows their limits.
+/// Has the agent validate the policies, because only the agent knows their limits. Returns the
+/// agent's warnings, except for the policies of a network that does not exist yet.
 async fn check_policies(
     client: &ApiClient,
     cluster: &Cluster,
     steps: &[Step],
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<String>> {
+    let mut warnings = Vec::new();
     for step in steps {
         if let Request::ApplyPolicies(policies) = &step.request {
             let mut trial = policies.clone();
@@ -161,10 +166,13 @@ async fn check_policies(
             let exists = |name: &String| cluster.networks.iter().any(|it| it.name.as_str() == name);
             trial.network = trial.network.filter(exists);
             let checked = client.apply_policies(&trial).await;
-            checked.with_context(|| step.describe_failure())?;
+            let checked = checked.with_context(|| step.describe_failure())?;
+            if trial.network == policies.network {
+                warnings.extend(checked.warnings);
+            }
         }
     }
-    Ok(())
+    Ok(warnings)
 }
 
 /// Waits until every manager votes, so that a demotion never relies on a manager that has not

@@ -34,7 +34,8 @@ async fn apply_dry_run_uses_the_checks_of_the_agent() {
     .await;
     assert!(result.err.contains("node n1"), "{result:?}");
 
-    run_with(&running, "apply -f - --dry-run", TestInput::Piped(POLICY)).await;
+    let result = run_with(&running, "apply -f - --dry-run", TestInput::Piped(POLICY)).await;
+    assert!(result.err.contains("selects no endpoint"), "{result:?}");
     let calls = running.fake.calls();
     assert_eq!(
         calls.last().unwrap(),
