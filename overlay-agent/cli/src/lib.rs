@@ -234,8 +234,8 @@ enum Command {
     UnlockKey(lock::UnlockKeyArguments),
     /// Set whether this manager must be unlocked after a restart
     Autolock(lock::AutolockArguments),
-    /// Confirm that this host's clock is correct. After the cluster was shut down for more than a
-    /// week, the managers wait for this confirmation before they resume
+    /// Confirm that this host's clock is correct. After the cluster was shut down for more than
+    /// eight days, the managers wait for this confirmation before they resume
     ConfirmTime(confirm_time::Arguments),
     /// Write an encrypted backup of the cluster state
     Backup(backup::BackupArguments),
