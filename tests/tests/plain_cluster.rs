@@ -289,6 +289,10 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
     // A valid join succeeds, and a second join of the same node is rejected.
     cluster.join_with_token(2, 1, &new)?;
     assert_rejected(2, 1, &new, "already")?;
+    // A join succeeds through a node that was promoted a moment ago.
+    cluster.overlay(3, &["leave", "--force", "--yes"])?;
+    cluster.overlay(1, &["node", "promote", "node-2"])?;
+    cluster.join_with_token(3, 2, &new)?;
     // No token may appear in any agent's log.
     for node in 1..=3 {
         let log = cluster.agent(node)?.log_text();

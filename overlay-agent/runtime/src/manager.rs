@@ -332,7 +332,7 @@ impl ManagerRole {
         Ok(self.files.clear()?)
     }
 
-    pub(super) fn problem(&self) -> Option<Message> {
+    pub fn problem(&self) -> Option<Message> {
         self.problem.lock().clone()
     }
 

@@ -13,7 +13,10 @@ use overlay_api_server::{ApiFuture, Backend, EventStream};
 use overlay_cluster::identity::Role;
 use overlay_runtime::api_errors as errors;
 
-use super::{Agent, handlers, manager_access::require_manager};
+use super::{
+    Agent, handlers,
+    manager_access::{require_manager, wait_for_promotion},
+};
 
 /// Implements the local API's [`Backend`] by forwarding each call to the [`Agent`].
 pub struct AgentBackend(pub Arc<Agent>);
@@ -78,7 +81,11 @@ macro_rules! answers {
                     match taker {
                         Taker::Host => Ok(()),
                         Taker::Node => node.await.map(drop),
-                        Taker::Manager => require_manager(&node.await?.0).map(drop),
+                        Taker::Manager => {
+                            let runtime = node.await?.0;
+                            wait_for_promotion(&runtime).await;
+                            require_manager(&runtime).map(drop)
+                        }
                     }
                 })
             }

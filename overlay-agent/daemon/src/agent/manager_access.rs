@@ -1,11 +1,50 @@
 //! Helpers for API calls that need a manager: the Raft handle, manager addresses and join tokens.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_api::{ApiError, SecretText};
 use overlay_cluster::identity::Role;
 use overlay_managers::ClusterManager;
 use overlay_runtime::{ManagerState, NodeRuntime};
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long a worker waits for the managers to tell it whether it was promoted.
+const PULL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a call waits for a new manager to receive the cluster state.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Waits until a node that has just become a manager can serve as one, so that a script can use it
+/// right after `overlay node promote` or `overlay join`.
+pub(super) async fn wait_for_promotion(runtime: &Arc<NodeRuntime>) {
+    let node = runtime.view().node;
+    let has_manager_role = || {
+        let view = runtime.view();
+        let own = view.peers.get(&node);
+        own.is_some_and(|it| it.role == Role::Manager)
+    };
+    let has_state = || {
+        let role = runtime.manager.cluster_manager().and_then(|manager| {
+            manager.with_log(|log| Some(log?.member_list().member(&node).ok()?.role))
+        });
+        role == Some(Role::Manager)
+    };
+    if !has_manager_role() && !runtime.has_lost_managers() {
+        // The pull is a separate task, so that the timeout does not cancel it halfway.
+        let runtime = Arc::clone(runtime);
+        let pull = tokio::spawn(async move { runtime.pull_view().await.is_ok() });
+        let _ignored = timeout(PULL_TIMEOUT, pull).await;
+    }
+    let deadline = Instant::now() + PROMOTION_TIMEOUT;
+    while has_manager_role()
+        && !has_state()
+        && runtime.manager.state() != ManagerState::Locked
+        && runtime.manager.problem().is_none()
+        && Instant::now() < deadline
+    {
+        sleep(POLL_INTERVAL).await;
+    }
+}
 
 /// Returns this node's Raft manager. Fails if the node is a worker or its manager state is locked.
 pub(super) fn require_manager(runtime: &NodeRuntime) -> Result<ClusterManager, ApiError> {

@@ -28,7 +28,7 @@ use overlay_cluster::{
     },
 };
 use overlay_control::{
-    join::{JoinGrant, JoinParams, JoiningNode},
+    join::{JoinAdmissionError, JoinGrant, JoinParams, JoiningNode},
     new_cluster::{FirstManager, new_cluster},
 };
 use overlay_ebpf::abi::Vni;
@@ -68,7 +68,8 @@ const FIRST_VNI: Vni = match Vni::new(1 << 20) {
     Ok(vni) => vni,
     Err(_) => unreachable!(),
 };
-/// Maximum number of join requests sent to a manager that is busy or has no leader.
+/// Maximum number of join requests sent to a manager that is busy, has no leader, or has
+/// only just become a manager.
 const MAX_JOIN_ATTEMPTS: u32 = 4;
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Backoff for a manager that has too many connections, because many hosts join at the same time.
@@ -532,6 +533,14 @@ async fn send_join(
         .await
         {
             Ok((_, joined)) => return Ok(Ok(joined)),
+            // A new manager responds like a worker until it has received the cluster state.
+            Err(ClientError::JoinRejected(rejection))
+                if *rejection == JoinAdmissionError::NotManager && attempt < MAX_JOIN_ATTEMPTS =>
+            {
+                tracing::info!(%manager, "the node is not a manager, or not yet; retrying");
+                tokio::time::sleep(JOIN_RETRY_DELAY).await;
+                attempt += 1;
+            }
             Err(ClientError::JoinRejected(rejection)) if !rejection.is_transient() => {
                 return Err(ApiError::from_error(Code::Forbidden, &rejection));
             }
