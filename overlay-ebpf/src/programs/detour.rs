@@ -32,7 +32,7 @@ const VXLAN_IN_ESP: usize = esp::HEADER_LEN + 8 + udp::HEADER_LEN;
 
 /// A flag next to the ifindex in the packet mark. The veth pair discards a packet's route, from which
 /// a tunnel without a fixed remote address takes its destination (`ip_tunnel_xmit` in
-/// net/ipv4/ip_tunnel.c). [`finish`] looks up the route again for packets with this flag.
+/// net/ipv4/ip_tunnel.c). [`redirect_back`] looks up the route again for packets with this flag.
 const NEEDS_ROUTE: u32 = 1 << 31;
 
 /// Whether an ESP packet at TC egress could leave its device unencrypted.
@@ -66,28 +66,38 @@ extern "C" fn has_tunnel_key(skb: *mut __sk_buff) -> Bool {
     Bool::from(result as i32 != -EINVAL)
 }
 
-/// Returns an encrypted packet to its underlay device. Returns the TC verdict.
+/// Returns native ESP to its underlay device. Returns the TC verdict.
 #[inline(always)]
 pub fn finish(ctx: &TcContext) -> Result<i32, DropReason> {
+    check(ctx)?;
+    let mark = ctx.mark();
+    ctx.set_mark(0);
+    ctx.set_tc_index(0);
+    Ok(redirect_back(mark))
+}
+
+/// Fails unless the kernel has segmented and encrypted the packet.
+#[inline(always)]
+pub fn check(ctx: &TcContext) -> Result<(), DropReason> {
     if ctx.gso_size() != 0 {
         return Err(DropReason::EncapFailed);
     }
     frame::make_linear(ctx, V6_L4 + VXLAN_IN_ESP + vxlan::HEADER_LEN);
     match ctx.protocol() {
-        ether_type::IPV4 => check_encrypted::<V4_L4>(ctx)?,
-        _ => check_encrypted::<V6_L4>(ctx)?,
+        ether_type::IPV4 => check_encrypted::<V4_L4>(ctx),
+        _ => check_encrypted::<V6_L4>(ctx),
     }
-    let mark = ctx.mark();
-    ctx.set_mark(0);
-    ctx.set_tc_index(0);
+}
+
+/// Redirects the packet to the device that [`start`] recorded in `mark`. Returns the TC verdict.
+#[inline(always)]
+pub fn redirect_back(mark: u32) -> i32 {
     if mark & NEEDS_ROUTE != 0 {
         // SAFETY: the helper accepts a null next hop with the length 0.
-        return Ok(
-            unsafe { bpf_redirect_neigh(mark & !NEEDS_ROUTE, ptr::null_mut(), 0, 0) } as i32,
-        );
+        return unsafe { bpf_redirect_neigh(mark & !NEEDS_ROUTE, ptr::null_mut(), 0, 0) as i32 };
     }
     // SAFETY: the helper has no preconditions.
-    Ok(unsafe { bpf_redirect(mark, 0) } as i32)
+    unsafe { bpf_redirect(mark, 0) as i32 }
 }
 
 /// Fails if the ESP packet at offset `L4` is not encrypted. Only its bytes show that, because the veth

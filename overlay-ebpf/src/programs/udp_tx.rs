@@ -76,15 +76,16 @@ pub fn leave(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
 /// Adds the UDP header to a packet at the end of its [`detour`]. Returns the TC verdict.
 #[inline(always)]
 pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
-    // The kernel performs the redirect only after the program has returned.
-    let verdict = detour::finish(ctx)?;
+    detour::check(ctx)?;
     // If the awaited packet is lost, the next packet is diverted and takes its place.
     if let (Some(tail), Some(header)) = (maps::hop_tail(0), esp_header(ctx))
         && *tail == header.id_of_last(1)
     {
         *tail = 0;
     }
-    wrap(ctx).map(|()| verdict)
+    let mark = ctx.mark();
+    wrap(ctx)?;
+    Ok(detour::redirect_back(mark))
 }
 
 #[inline(always)]
