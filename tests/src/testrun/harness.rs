@@ -19,7 +19,7 @@ use bytemuck::{CheckedBitPattern, Pod, Zeroable};
 use overlay_dataplane::{desired::MapSizes, dropped, objects::PolicyEntries};
 use overlay_ebpf::abi::{
     ABI_VERSION, Config, Direction, DropEvent, DropReason, DroppedPacket, PacketCount, PeerKey,
-    PeerStats, SNAP_LEN, Watch, map, program,
+    PeerStats, QueuedDevices, SNAP_LEN, Watch, map, program,
 };
 use overlay_kernel::bpf::{Bpf, BpfError, CountedFlows, Maps, ObservedMaps, supports_decap_l3};
 
@@ -612,6 +612,8 @@ impl Harness {
             }
             let bytes = expected.config.map_or([0; CONFIG_SIZE], bytemuck::cast);
             config.set(0, bytes, 0)?;
+            // The underlay device stands for a NIC, which has a qdisc.
+            maps.set_queued_devices(&QueuedDevices::ALL)?;
             macro_rules! make_equal {
                 ($($map:ident)+) => {$(
                     for key in actual.$map.keys() {
