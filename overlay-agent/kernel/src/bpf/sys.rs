@@ -402,15 +402,17 @@ pub(super) fn batch_read<const KS: usize, const VS: usize>(
     let mut info = MapInfo::zeroed();
     object_info(map, &mut info)?;
     let is = |kind: bpf_map_type| info.kind == kind as u32;
-    let values_per_entry =
-        if is(bpf_map_type::BPF_MAP_TYPE_HASH) || is(bpf_map_type::BPF_MAP_TYPE_ARRAY) {
-            1
-        } else if is(bpf_map_type::BPF_MAP_TYPE_PERCPU_HASH) && VS.is_multiple_of(8) {
-            // The kernel pads each CPU's value to a multiple of eight bytes.
-            aya::util::nr_cpus().map_err(|(_, error)| error)?
-        } else {
-            return Err(io::ErrorKind::InvalidInput.into());
-        };
+    let values_per_entry = if is(bpf_map_type::BPF_MAP_TYPE_HASH)
+        || is(bpf_map_type::BPF_MAP_TYPE_LRU_HASH)
+        || is(bpf_map_type::BPF_MAP_TYPE_ARRAY)
+    {
+        1
+    } else if is(bpf_map_type::BPF_MAP_TYPE_PERCPU_HASH) && VS.is_multiple_of(8) {
+        // The kernel pads each CPU's value to a multiple of eight bytes.
+        aya::util::nr_cpus().map_err(|(_, error)| error)?
+    } else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
     if (info.key_size as usize, info.value_size as usize) != (KS, VS) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
