@@ -13,7 +13,7 @@ use overlay_kernel::{
     host::Directories,
     links,
     modules::{self, ModulePresence},
-    options, rtnl, shared_port, sysctl,
+    rtnl, shared_port, sysctl,
     xfrm::{self, ConflictSeverity},
 };
 use overlay_primitives::address::family::Family;
@@ -84,7 +84,7 @@ pub async fn gather(
     let capabilities = effective_capabilities();
     let is_privileged = missing_capabilities(capabilities).is_empty();
     let options = match is_privileged {
-        true => options::inspect().await,
+        true => crate::options::inspect().await,
         false => Ok(Vec::new()),
     };
     Findings {

@@ -1,7 +1,7 @@
 //! Evaluates the doctor checks for the kernel's features. No verdict depends on the kernel's
 //! version, because vendors backport features.
 
-use overlay_kernel::options::{KernelOption, OptionState};
+use crate::options::{KernelOption, OptionState};
 
 use super::{
     Check, Findings, Verdict,
@@ -78,7 +78,7 @@ fn option_problem(option: &KernelOption, state: &OptionState) -> Option<Check> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_kernel::options::OPTIONS;
+    use crate::options::OPTIONS;
 
     use super::*;
 

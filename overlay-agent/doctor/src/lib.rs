@@ -14,19 +14,18 @@ pub mod gather;
 mod kernel;
 pub mod keys;
 mod modules;
+pub mod options;
 pub mod paths;
 pub mod ports;
 pub mod tuning;
 
 use std::collections::BTreeMap;
 
+use overlay_kernel::modules::ModuleStatus;
 use overlay_protocols::api::status::EspOffload;
 
 pub use self::check::{Check, Verdict};
-use overlay_kernel::{
-    modules::ModuleStatus,
-    options::{KernelOption, OptionState},
-};
+use self::options::{KernelOption, OptionState};
 
 /// The observed state of the host, from which the checks are evaluated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

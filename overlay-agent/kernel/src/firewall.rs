@@ -34,7 +34,7 @@ pub mod gateway;
 mod gateway_rules;
 mod own;
 mod owned_rules;
-pub(super) mod probe;
+pub mod probe;
 mod published_rules;
 mod table;
 mod uplink_rules;

@@ -48,7 +48,7 @@ pub mod netns_worker;
 pub mod nftables;
 pub mod observe;
 pub mod offload_probe;
-pub mod options;
+pub mod option_probe;
 mod owned_subnets;
 mod packet_copies;
 pub mod packet_socket;

@@ -11,7 +11,7 @@ use overlay_primitives::address::family::Family;
 use overlay_protocols::modprobe::Rule;
 
 mod host_rules;
-pub(super) mod inventory;
+pub mod inventory;
 mod modprobe;
 pub mod offload;
 pub(super) mod support;

@@ -4,7 +4,7 @@ use std::{future::Future, io, thread};
 
 /// Runs `work` on a dedicated thread with its own tokio runtime. `work` may change the thread's
 /// network namespace, because the thread exits afterwards.
-pub(super) async fn run_on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> io::Result<T>
+pub async fn run_on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> io::Result<T>
 where
     T: Send + 'static,
     F: Future<Output = T>,

@@ -11,7 +11,7 @@ use crate::nftables::{NftablesError, NftablesSocket, replace_tables};
 const NAME: &str = "probe";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NftFeature {
+pub enum NftFeature {
     InetFamily,
     Conntrack,
     ConntrackMark,

@@ -10,14 +10,14 @@ use crate::sysctl;
 
 /// The running kernel's modules, and the host's rules for them.
 #[derive(Debug)]
-pub(crate) struct Inventory {
+pub struct Inventory {
     rules: Vec<Rule>,
     built_in: BTreeSet<String>,
     loadable: BTreeSet<String>,
 }
 
 impl Inventory {
-    pub(crate) fn read() -> Self {
+    pub fn read() -> Self {
         let disabled = sysctl::read("kernel/modules_disabled").ok().flatten();
         Self {
             rules: host_rules::read(),
@@ -35,13 +35,13 @@ impl Inventory {
 
     /// Returns the first of `modules`, which are pairs of a name and an alias, that is not in the
     /// kernel and that a rule forbids.
-    pub(crate) fn forbidden(&self, modules: &[(&str, &str)]) -> Option<ForbiddenModule> {
+    pub fn forbidden(&self, modules: &[(&str, &str)]) -> Option<ForbiddenModule> {
         let mut absent = modules.iter().filter(|(name, _)| !self.is_in_kernel(name));
         absent.find_map(|(name, alias)| find_forbidding_rule(&self.rules, name, alias))
     }
 
     /// Returns whether some of the modules are not in the kernel, and all of those are installed.
-    pub(crate) fn needs_loading(&self, names: &[&str]) -> bool {
+    pub fn needs_loading(&self, names: &[&str]) -> bool {
         let absent: Vec<_> = names.iter().filter(|it| !self.is_in_kernel(it)).collect();
         !absent.is_empty() && absent.iter().all(|name| self.loadable.contains(**name))
     }

@@ -4,7 +4,7 @@ use overlay_protocols::nftables::Component;
 
 /// Returns the name of the module that provides `component`, and the alias by which the kernel
 /// requests that module.
-pub(crate) const fn module(component: Component) -> (&'static str, &'static str) {
+pub const fn module(component: Component) -> (&'static str, &'static str) {
     match component {
         Component::Conntrack => ("nft_ct", "nft-expr-ct"),
         Component::Fib => ("nft_fib_inet", "nft-expr-1-fib"),

@@ -18,7 +18,7 @@ use overlay_protocols::nftables::{Batch, Component};
 use tokio::{runtime::Handle, sync::Mutex, task::spawn_blocking, time::timeout};
 
 use self::hint::hint;
-pub(crate) use self::hint::module;
+pub use self::hint::module;
 pub use self::{
     socket::NftablesSocket,
     tables::{DesiredTable, TableSnapshot, replace_tables},

@@ -2,24 +2,21 @@
 //!
 //! Each option is tried in a temporary network namespace, because vendors backport features and
 //! omit options regardless of the version. Encryption and flowtables have their own probes, in
-//! [`crate::features`].
+//! [`overlay_kernel::features`].
 
 use std::{io, path::Path};
 
 use overlay_dataplane::underlay::ForbiddenModule;
-use overlay_primitives::address::{family::Family, port::Protocol};
-use overlay_protocols::nftables::Component;
-
-use self::probe::Probe;
-use crate::{
+use overlay_kernel::{
     bpf,
     firewall::{self, probe::NftFeature},
     modules::inventory::Inventory,
     nftables::module,
+    option_probe::Probe,
     probe_thread::{run_on_thread, unshare_network},
 };
-
-mod probe;
+use overlay_primitives::address::{family::Family, port::Protocol};
+use overlay_protocols::nftables::Component;
 
 /// A feature that a kernel can be built without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -23,7 +23,7 @@ const LOOPBACK: &str = "lo";
 const LOOPBACK_INDEX: u32 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Probe {
+pub enum Probe {
     Veth,
     Vxlan,
     Macvlan,
@@ -40,7 +40,7 @@ pub(super) enum Probe {
 
 impl Probe {
     /// Runs the probe. The calling thread must be in a temporary network namespace.
-    pub(super) async fn run(self) -> Result<()> {
+    pub async fn run(self) -> Result<()> {
         match self {
             Self::Veth => {
                 let message = LinkVeth::new("probe0", "probe1").build();
