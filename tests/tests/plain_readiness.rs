@@ -209,8 +209,14 @@ fn only_backends_that_listen_receive_connections(cluster: &mut Cluster) -> Resul
         );
         Ok(())
     })?;
-    let _a = fixture.serve("a")?;
+    let a = fixture.serve("a")?;
     ensure!(!problems()?.contains("service_no_backend"));
+    fixture.wait_for_traffic(&["a"])?;
+    // A client has been served since the refusal, so an idle service is not reported again.
+    drop(a);
+    fixture.wait_for("a", CLOSED)?;
+    ensure!(!problems()?.contains("service_no_backend"));
+    let _a = fixture.serve("a")?;
     fixture.wait_for_traffic(&["a"])?;
     let listed = fixture.service("ls")?;
     ensure!(

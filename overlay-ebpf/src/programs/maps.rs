@@ -421,11 +421,15 @@ pub fn backend_stats(key: &BackendStatsKey) -> Option<&'static mut u64> {
     get_or_insert!(BACKEND_STATS, key, 0).map(|count| unsafe { &mut *count })
 }
 
-/// Returns the tick of a service address's last refusal, and creates the entry on first use.
+/// Returns the tick of a service address's last refusal. Creates a missing entry if `may_add` is true.
 #[inline(always)]
-pub fn last_refusal(key: &AddressKey) -> Option<&'static mut u64> {
+pub fn last_refusal(key: &AddressKey, may_add: bool) -> Option<&'static mut u64> {
+    let entry = match may_add {
+        true => get_or_insert!(REFUSALS, key, 0),
+        false => REFUSALS.get_ptr_mut(key),
+    };
     // SAFETY: other CPUs also write this entry, always with a single store.
-    get_or_insert!(REFUSALS, key, 0).map(|tick| unsafe { &mut *tick })
+    entry.map(|tick| unsafe { &mut *tick })
 }
 
 macro_rules! lookup {

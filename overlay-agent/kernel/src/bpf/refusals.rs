@@ -22,6 +22,6 @@ pub fn recent_refusals(root: &Path, period: Duration) -> Result<Vec<AddressKey>,
     let refusals: table!(AddressKey => u64) = open_table(&pins, map::REFUSALS)?;
     let start = Connection::tick(monotonic_now().saturating_sub(period).as_nanos() as u64);
     let mut ticks = refusals.read()?;
-    ticks.retain(|_, tick| *tick >= start);
+    ticks.retain(|_, tick| *tick != 0 && *tick >= start);
     Ok(ticks.into_keys().collect())
 }

@@ -12,7 +12,7 @@ use overlay_ebpf::{
     packet::{flow, ip_protocol::TCP, tcp, tuple::Packet},
 };
 
-use super::{lookup::PortMatch, parse::L3};
+use super::{lookup::PortMatch, parse::L3, refusal};
 use crate::programs::{
     connection_table::{self, ConnectionRef, Table},
     frame::{store_words, words},
@@ -102,11 +102,15 @@ pub extern "C" fn check_reply(skb: *mut __sk_buff, scratch: *mut Translation, fo
     let (Some(scratch), Some(connection)) = (scratch_mut(scratch), found.connection()) else {
         return Check::Translate;
     };
+    if scratch.packet.has(Packet::FRAGMENT | Packet::ERROR) {
+        // A backend refuses a UDP flow with an ICMP error.
+        if scratch.packet.has(Packet::ERROR) && !connection.is_return() {
+            refusal::record(&connection.service, connection.device);
+        }
+        return Check::Translate;
+    }
     let flags = scratch.packet.flags as u8;
-    if !is_unexpected(connection, flags)
-        || connection.is_return()
-        || scratch.packet.has(Packet::FRAGMENT | Packet::ERROR)
-    {
+    if !is_unexpected(connection, flags) || connection.is_return() {
         return Check::Translate;
     }
     let is_refusal = flags & tcp::RST != 0;
@@ -118,6 +122,7 @@ pub extern "C" fn check_reply(skb: *mut __sk_buff, scratch: *mut Translation, fo
         );
         recent::put(hash, found.table(), 1, scratch.now);
         if !connection.has_flag(ConnectionFlags::MAY_RETRY) {
+            refusal::record(&connection.service, connection.device);
             return Check::Translate;
         }
     }

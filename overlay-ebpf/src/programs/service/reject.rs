@@ -69,7 +69,7 @@ extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, reje
     }
     if reason == DropReason::ServiceNoBackend {
         let tuple = &scratch.packet.tuple;
-        refusal::record(&tuple.destination, tuple.device);
+        refusal::record_without_backend(&tuple.destination, tuple.device);
     }
     let drop = Drop::new(reason, Direction::FromEndpoint);
     report::count(&drop, ctx.len());

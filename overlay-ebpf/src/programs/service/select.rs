@@ -302,10 +302,8 @@ extern "C" fn count_connection(scratch: *mut Translation) -> Status {
     let Some(scratch) = scratch_mut(scratch) else {
         return Status::Failed;
     };
-    if scratch.service.list & Service::NONE_READY != 0 {
-        let tuple = &scratch.packet.tuple;
-        refusal::record(&tuple.destination, tuple.device);
-    }
+    let has_ready = scratch.service.list & Service::NONE_READY == 0;
+    refusal::clear(&scratch.packet.tuple.destination, scratch.vni, has_ready);
     let key = BackendStatsKey {
         service: scratch.packet.tuple.destination,
         backend: scratch.backend,
