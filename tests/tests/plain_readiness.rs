@@ -214,7 +214,7 @@ fn only_backends_that_listen_receive_connections(cluster: &mut Cluster) -> Resul
     fixture.wait_for_traffic(&["a"])?;
     // A client has been served since the refusal, so an idle service is not reported again.
     drop(a);
-    fixture.wait_for("a", CLOSED)?;
+    fixture.wait_for("a", &format!("{CLOSED}, 8080/udp"))?;
     ensure!(!problems()?.contains("service_no_backend"));
     let _a = fixture.serve("a")?;
     fixture.wait_for_traffic(&["a"])?;
