@@ -77,10 +77,19 @@ fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
 
 /// Runs the documented command, and returns its output.
 fn uninstall(cluster: &Kubernetes, node: u32, image: &str) -> Result<String> {
-    cluster.kubectl(&format!(
+    let attached = cluster.kubectl(&format!(
         "debug node/node-{node} -n kube-system --profile=sysadmin --attach --image={image} -- \
          overlay uninstall --root /host --yes 2>&1"
-    ))
+    ))?;
+    // kubectl can detach before the container has ended.
+    let mut words = attached.split_whitespace();
+    let pod = words.find(|it| it.starts_with("node-debugger-"));
+    let pod = format!("-n kube-system {}", pod.context(attached.clone())?);
+    wait_until(|| {
+        let phase = cluster.kubectl(&format!("get pod {pod} -o jsonpath='{{.status.phase}}'"))?;
+        ensure!(matches!(phase.trim(), "Succeeded" | "Failed"), "{phase}");
+        cluster.kubectl(&format!("logs {pod}"))
+    })
 }
 
 /// Starts a pod with a bandwidth limit on each Node, and pings one from the other. Returns the
