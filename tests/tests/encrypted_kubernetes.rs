@@ -68,6 +68,7 @@ fn follow_quick_start(cluster: &Kubernetes) -> Result<()> {
 #[ignore = "takes minutes: `cargo xtask test encrypted_kubernetes --long`"]
 fn traffic_of_every_service_type_is_encrypted() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+        label_as_control_plane(cluster, 2)?;
         follow_quick_start(cluster)?;
         let capture = cluster.lab.capture()?;
         check_pod_network(cluster)?;
