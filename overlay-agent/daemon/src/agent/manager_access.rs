@@ -8,7 +8,7 @@ use overlay_managers::ClusterManager;
 use overlay_runtime::{ManagerState, NodeRuntime};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a worker waits for the managers to tell it whether it was promoted.
+/// Timeout for the view update that shows whether this worker was promoted.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call waits for a new manager to receive the cluster state.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,7 +14,8 @@ use overlay_api::{
 use overlay_cluster::{
     id::ClusterId,
     identity::{
-        Role, authority::Validity, node_key::NodeKey, trust::TrustBundle, unlock::LockKind,
+        Role, authority::Validity, certificate::CertificateError, node_key::NodeKey,
+        trust::TrustBundle, unlock::LockKind,
     },
     key::epochs::RotationPolicy,
     log::settings::ClusterSettings,
@@ -44,9 +45,12 @@ use overlay_storage::{
     manager::ManagerFiles,
     membership::{MembershipFiles, StoredMembership},
 };
-use overlay_transport::control::{
-    client::{self, ClientError, JoinOrigin},
-    limits::ClientLimits,
+use overlay_transport::{
+    control::{
+        client::{self, ClientError, JoinOrigin},
+        limits::ClientLimits,
+    },
+    tls::PeerError,
 };
 use rustls::time_provider::DefaultTimeProvider;
 
@@ -533,10 +537,7 @@ async fn send_join(
         .await
         {
             Ok((_, joined)) => return Ok(Ok(joined)),
-            // A new manager responds like a worker until it has received the cluster state.
-            Err(ClientError::JoinRejected(rejection))
-                if *rejection == JoinAdmissionError::NotManager && attempt < MAX_JOIN_ATTEMPTS =>
-            {
+            Err(error) if is_from_worker(&error) && attempt < MAX_JOIN_ATTEMPTS => {
                 tracing::info!(%manager, "the node is not a manager, or not yet; retrying");
                 tokio::time::sleep(JOIN_RETRY_DELAY).await;
                 attempt += 1;
@@ -558,6 +559,21 @@ async fn send_join(
                 return Ok(Err(error));
             }
         }
+    }
+}
+
+/// Whether a join failed because the other node responded like a worker. A new manager does that
+/// until it has renewed its certificate and has received the cluster state.
+fn is_from_worker(error: &ClientError) -> bool {
+    match error {
+        ClientError::JoinRejected(rejection) => **rejection == JoinAdmissionError::NotManager,
+        ClientError::Handshake { error, .. } => matches!(
+            error.get_ref().and_then(|it| it.downcast_ref()),
+            Some(PeerError::Certificate(
+                CertificateError::UnexpectedRole { .. }
+            ))
+        ),
+        _ => false,
     }
 }
 
