@@ -77,7 +77,7 @@ kind: KubeletConfiguration
 authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
 authorization: {mode: AlwaysAllow}
 cgroupsPerQOS: false
-enforceNodeAllocatable: [none]
+enforceNodeAllocatable: []
 failSwapOn: false
 clusterDNS: [10.96.0.10]
 clusterDomain: cluster.local

@@ -148,6 +148,8 @@ impl Kubernetes {
             },
         });
         let kubelet = without_keys(components::KUBELET_CONFIG, &["auth", "clusterDNS", "tls"]);
+        // kubeadm omits an empty list, and the kubelet would then use its default.
+        let kubelet = kubelet.replace("Allocatable: []", "Allocatable: [none]");
         let documents = [
             init.to_string(),
             cluster.to_string(),
