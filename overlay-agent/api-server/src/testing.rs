@@ -807,6 +807,10 @@ impl Backend for FakeBackend {
         self.respond(format!("update_node {text} {update:?}"), node(2, role))
     }
 
+    fn check_promotion(&self, text: String) -> ApiFuture<'_, Empty> {
+        self.respond(format!("check_promotion {text}"), Empty {})
+    }
+
     fn remove_node(
         &self,
         text: String,

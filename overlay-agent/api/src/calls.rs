@@ -182,6 +182,8 @@ macro_rules! each_call {
             Node GET "/v1/nodes/{node}/diagnostics": async node_diagnostics([node: String]) -> Diagnostics, NotFound;
             /// Update the name, role, availability or labels of a node
             Manager PATCH "/v1/nodes/{node}": async update_node([node: String] update: NodeUpdate) -> Node, NotFound Conflict;
+            /// Check that a node can become a manager, without changing its role
+            Manager GET "/v1/nodes/{node}/promotion": async check_promotion([node: String]) -> Empty, NotFound Conflict;
             /// Remove a node that has left or is down; with `force`, evict the node
             Manager DELETE "/v1/nodes/{node}": async remove_node([node: String] ?query: RemoveQuery) -> Removed, NotFound Conflict;
             /// Get the ranges in which endpoints on workers may own subnets

@@ -72,6 +72,11 @@ fn only_a_node_that_accepts_tcp_can_become_a_manager() -> Result<()> {
             refused.contains("forward TCP and UDP port 7790"),
             "{refused}"
         );
+        let file = cluster.lab.directory().join("cluster.yaml");
+        std::fs::write(&file, "nodes: [{name: node-2, role: manager}]")?;
+        let dry_run = ["apply", "--dry-run", "-f", &file.to_string_lossy()];
+        let (_, refused) = cluster.expect_failure(1, &dry_run)?;
+        ensure!(refused.contains("forward TCP and UDP"), "{refused}");
         cluster.join(3, 1, "worker")?;
         cluster.overlay(1, &["node", "promote", "node-3"])?;
         cluster.wait_for_voters(1, 2)?;

@@ -75,6 +75,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     if let Some(error) = refusal.filter(|_| !steps.is_empty()) {
         return Err(error.into());
     }
+    check_promotions(client, &steps).await?;
     let expected_warnings = check_policies(client, &cluster, &steps).await?;
     let mut report = Report::default();
     if arguments.dry_run {
@@ -148,6 +149,21 @@ async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<Strin
         }
     }
     Ok(Vec::new())
+}
+
+/// Has the agent connect to each new manager, because NAT may hide it.
+async fn check_promotions(client: &ApiClient, steps: &[Step]) -> anyhow::Result<()> {
+    for step in steps {
+        if let Request::UpdateNode(node, update) = &step.request
+            && update.role.is_some()
+            && let Err(error) = client.check_promotion(node).await
+            // An agent of release 0.5 lacks the call.
+            && error.code() != Some(Code::NotFound)
+        {
+            return Err(error).context(step.describe_failure());
+        }
+    }
+    Ok(())
 }
 
 /// Has the agent validate the policies, because only the agent knows their limits. Returns the

@@ -77,7 +77,7 @@ handlers! { |agent|
     ownable_subnets, set_ownable_subnets
         => OwnableApi = OwnableApi { runtime: agent.current.runtime()? };
     ping => PathApi = PathApi { runtime: agent.current.runtime()? };
-    nodes, node, update_node, remove_node => NodeApi = NodeApi {
+    nodes, node, update_node, check_promotion, remove_node => NodeApi = NodeApi {
         runtime: agent.current.runtime()?,
         is_kubernetes: agent.lifecycle.options.join_policy.is_some(),
     };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use overlay_api::{
-    ApiError, Code, Time,
+    ApiError, Code, Empty, Time,
     node::{ManagerStatus, Node, NodeStatus, NodeUpdate, RemoveQuery, Removed},
 };
 use overlay_cluster::{
@@ -114,6 +114,12 @@ impl NodeApi {
         }
         let _ignored = runtime.pull_view().await;
         find_node(runtime, &id.to_string())
+    }
+
+    pub(super) async fn check_promotion(&self, name_or_id: String) -> Result<Empty, ApiError> {
+        let node = find_node(&self.runtime, &name_or_id)?;
+        check_can_be_manager(&self.runtime, &node).await?;
+        Ok(Empty {})
     }
 
     pub(super) async fn remove_node(
