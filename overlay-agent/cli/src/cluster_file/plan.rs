@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use overlay_api::{
     network::{Allocations, Network, NetworkCreate},
     node::{ManagerStatus, Node, NodeStatus, NodeUpdate},
@@ -12,7 +12,8 @@ use overlay_api::{
 use overlay_cluster::{
     identity::Role,
     network::{networks::AttachPolicyError, rules::RuleSubject},
-    replicated::{command::Command, error::LogCommandError},
+    replicated::{command::Command, error::LogCommandError, row_error::RowWriteError},
+    rows::log::MAX_ROWS,
 };
 use overlay_policy::retained::retained_name;
 use overlay_protocols::cluster_file::{ClusterFile, PolicyEntry, State};
@@ -146,7 +147,28 @@ pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> 
         subnets.contains_key(name) && cluster.networks.iter().any(|it| it.name.as_str() == name)
     };
     steps.sort_by_cached_key(|step| step.rank(own.map(|it| it.name.as_str()), is_kept));
+    check_row_count(&steps, &cluster.allocations)?;
     Ok(steps)
+}
+
+/// Fails if a step would exceed the cluster's limit of records. Each service and policy counts as one.
+fn check_row_count(steps: &[Step], allocations: &Allocations) -> anyhow::Result<()> {
+    let mut rows = allocations.rows;
+    for step in steps {
+        let count = |action| step.changes.iter().filter(|it| it.action == action).count();
+        let (added, removed) = match &step.request {
+            Request::CreateNetwork(_) => (0, 0),
+            Request::RemoveNetwork(name) => {
+                (0, allocations.networks.get(name).map_or(0, |it| it.rows))
+            }
+            _ => (count(PolicyAction::Created), count(PolicyAction::Removed)),
+        };
+        rows = (rows + added).saturating_sub(removed);
+        if rows > MAX_ROWS {
+            return Err(RowWriteError::Full).context(step.describe_failure());
+        }
+    }
+    Ok(())
 }
 
 fn plan_nodes(file: &ClusterFile, nodes: &[Node]) -> anyhow::Result<Vec<Step>> {

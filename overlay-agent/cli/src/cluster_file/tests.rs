@@ -292,6 +292,18 @@ fn cluster_file_is_rejected_before_a_step_that_the_managers_would_reject() {
 }
 
 #[test]
+fn cluster_file_must_fit_into_the_cluster_state() {
+    let mut cluster = cluster();
+    cluster.allocations.rows = overlay_cluster::rows::log::MAX_ROWS - 1;
+    let two = "services: [{name: a, network: my-net}, {name: b, network: my-net}]";
+    let error = plan(&parse(two).unwrap(), &cluster).unwrap_err();
+    let error = format!("{error:#}");
+    assert!(error.contains("my-net/b: the cluster state has"), "{error}");
+    let with_removal = two.replace(']', ", {name: web, network: my-net, state: absent}]");
+    assert_eq!(changes(&with_removal, &cluster).unwrap().len(), 3);
+}
+
+#[test]
 fn cluster_file_accepts_many_aliases_but_no_alias_bomb() {
     let items = (0..120).map(|it| format!("- {{<<: *web, name: s{it}, selector: *app}}\n"));
     let first = "- &web {name: web, network: a, selector: &app {app: web}}";

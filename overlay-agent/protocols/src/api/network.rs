@@ -16,6 +16,7 @@ use overlay_cluster::{
         rules::Rule,
     },
     replicated::state::ClusterState,
+    rows::{RowSubject, log::for_subject},
 };
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::{
@@ -208,6 +209,8 @@ pub struct Allocations {
     /// The UDP ports of the tunnels.
     pub tunnel_ports: Vec<u16>,
     pub control_ports: BTreeSet<u16>,
+    /// The number of records in the cluster state, such as services and policies.
+    pub rows: usize,
     /// The allocations in each network, by the network's name.
     pub networks: BTreeMap<String, NetworkAllocations>,
 }
@@ -229,6 +232,7 @@ impl Allocations {
                 endpoints: endpoints.get(&vni).copied().unwrap_or(0),
                 blocks: blocks.remove(&vni).unwrap_or_default(),
                 holders: holders.remove(&vni).unwrap_or_default(),
+                rows: for_subject(log.rows(), RowSubject::Network(vni)).count(),
                 vni_closes: log.blocks().count(vni) > 0,
                 floating_addresses: floating.map(|(address, _)| address).collect(),
                 docker_allocates: network.labels.get(DOCKER_IPAM_LABEL).is_some(),
@@ -241,6 +245,7 @@ impl Allocations {
             subnet_pools: settings.subnet_pools.clone(),
             closing_vnis: log.networks().closing().collect(),
             tunnel_ports: tunnel_ports.into_iter().flatten().collect(),
+            rows: log.rows().len(),
             networks: networks.collect(),
             ..Self::default()
         };
@@ -264,6 +269,8 @@ pub struct NetworkAllocations {
     pub blocks: Vec<IpNet>,
     /// The nodes that hold the blocks. Their labels must keep satisfying the network's constraints.
     pub holders: BTreeSet<NodeId>,
+    /// The number of records that would be removed with the network.
+    pub rows: usize,
     /// Whether the VNI would stay reserved after the network's removal.
     pub vni_closes: bool,
     pub floating_addresses: Vec<IpAddr>,
