@@ -1,7 +1,7 @@
 //! Finds the devices on which the kernel cannot skip the encryption of an ESP packet. The BPF module
 //! `detour` describes the kernel bug, and protects all other devices.
 
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
 use overlay_ebpf::abi::QueuedDevices;
 
@@ -10,19 +10,27 @@ use super::links::LinkDevice;
 /// The kernel's limit for stacked devices (`MAX_NEST_DEV`).
 const MAX_DEPTH: u8 = 8;
 
-pub(super) fn find(devices: &[&LinkDevice]) -> QueuedDevices {
-    select(devices, fs::read_to_string("/proc/crypto").ok().as_deref())
+/// `noqueue` has the devices on which at least one transmit queue lacks a qdisc.
+pub(super) fn find(devices: &[&LinkDevice], noqueue: &BTreeSet<u32>) -> QueuedDevices {
+    let algorithms = fs::read_to_string("/proc/crypto").ok();
+    select(devices, noqueue, algorithms.as_deref())
 }
 
 /// `algorithms` is the content of /proc/crypto, if it is readable.
-fn select(devices: &[&LinkDevice], algorithms: Option<&str>) -> QueuedDevices {
+fn select(
+    devices: &[&LinkDevice],
+    noqueue: &BTreeSet<u32>,
+    algorithms: Option<&str>,
+) -> QueuedDevices {
     // Only an asynchronous cipher can fill the backlog. The list covers all network namespaces, and
     // includes the algorithms from which other software could build its next SA.
     let is_async = |line: &str| line.starts_with("async") && line.ends_with("yes");
     if algorithms.is_some_and(|text| !text.lines().any(is_async)) {
         return QueuedDevices::ALL;
     }
-    let queued = devices.iter().filter(|it| is_queued(it, devices, 0));
+    let queued = devices
+        .iter()
+        .filter(|it| is_queued(it, devices, noqueue, 0));
     let mut ifindexes: Vec<_> = queued.map(|it| it.index).collect();
     // The host's NICs are usually the oldest devices, so they keep their slots.
     ifindexes.sort_unstable();
@@ -37,12 +45,13 @@ fn select(devices: &[&LinkDevice], algorithms: Option<&str>) -> QueuedDevices {
 ///
 /// VLAN devices and bonds pass the SA on. Veth devices, tunnels and ipvlan discard it. Bridges and
 /// macvlan can copy a packet, or deliver it to a container.
-fn is_queued(device: &LinkDevice, all: &[&LinkDevice], depth: u8) -> bool {
+fn is_queued(device: &LinkDevice, all: &[&LinkDevice], noqueue: &BTreeSet<u32>, depth: u8) -> bool {
     if !matches!(device.qdisc.as_deref(), None | Some("noqueue" | "noop")) {
-        return true;
+        // With `net.core.default_qdisc=noqueue`, the queues below `mq` have no qdisc.
+        return !noqueue.contains(&device.index);
     }
     let is_lower_queued =
-        |lower: &&LinkDevice| depth < MAX_DEPTH && is_queued(lower, all, depth + 1);
+        |lower: &&LinkDevice| depth < MAX_DEPTH && is_queued(lower, all, noqueue, depth + 1);
     if device.has_kind("vlan") && device.peer_netns_id.is_none() {
         let parent = all.iter().find(|it| Some(it.index) == device.link);
         return parent.is_some_and(is_lower_queued);
@@ -74,6 +83,9 @@ mod tests {
             (10, "bridge", "noqueue", None, None),
             (11, "ipvlan", "noqueue", Some(2), None),
             (12, "wireguard", "noqueue", None, None),
+            // This device has `noqueue` below its root.
+            (13, "nic", "mq", None, None),
+            (14, "vlan", "noqueue", Some(13), None),
             // This device has the same slot as the NIC.
             (66, "vxlan", "noqueue", Some(2), None),
         ];
@@ -87,7 +99,7 @@ mod tests {
             ..LinkDevice::from_message(&LinkMessage::default())
         });
         let trusted = |algorithms: Option<&str>| {
-            let found = select(&devices.each_ref(), algorithms);
+            let found = select(&devices.each_ref(), &[13].into(), algorithms);
             let ifindexes = devices.iter().map(|it| it.index);
             Vec::from_iter(ifindexes.filter(|it| found.contains(*it)))
         };

@@ -11,8 +11,8 @@ use overlay_dataplane::{
 };
 
 use super::{
-    bpf, endpoint_link,
-    host::HostError,
+    bpf::ConfiguredQdiscs,
+    endpoint_link,
     links::{LinkDevice, LinkKind},
 };
 
@@ -20,11 +20,11 @@ use super::{
 /// if `may_load_modules` is set.
 pub(super) async fn gather(
     devices: &BTreeMap<String, LinkDevice>,
+    qdiscs: &ConfiguredQdiscs,
     desired: &DataPlane,
     may_load_modules: bool,
     underlay: &mut UnderlayState,
-) -> Result<(), HostError> {
-    let qdiscs = bpf::configured_qdiscs()?;
+) {
     let pairs = devices.values();
     for device in pairs.filter(|it| it.name.starts_with(ENDPOINT_PREFIX) && it.kind.is_pair()) {
         // On a netkit device, `endpoint_tx` runs before the frame reaches the host side.
@@ -43,5 +43,4 @@ pub(super) async fn gather(
     if may_load_modules && endpoints.any(|it| needs_upper_device(desired, underlay, it)) {
         underlay.lacks_macvlan = !endpoint_link::has_macvlan().await;
     }
-    Ok(())
 }

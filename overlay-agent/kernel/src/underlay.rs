@@ -20,7 +20,7 @@ use overlay_primitives::{address::family::Family, shared_map::SharedMap};
 
 pub use self::new_peers::add_routes;
 use super::{
-    addresses, cpu_load, docker_bridge, egress, features,
+    addresses, bpf, cpu_load, docker_bridge, egress, features,
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
@@ -97,13 +97,14 @@ pub async fn gather_within(
         docker_bridge: docker_bridge::read(&host.rtnl, &all).await?,
         ..UnderlayState::default()
     };
+    let qdiscs = bpf::configured_qdiscs()?;
     if features.ipsec {
-        underlay.queued_devices = queued_devices::find(&candidates);
+        underlay.queued_devices = queued_devices::find(&candidates, &qdiscs.noqueue);
     }
     if desired.routing.kubernetes.is_some() {
         underlay.local_addresses = local_addresses(host, &all).await?;
     }
-    shaping::gather(&all, desired, host.may_change_host, &mut underlay).await?;
+    shaping::gather(&all, &qdiscs, desired, host.may_change_host, &mut underlay).await;
     let routes = RouteResolver::new(&host.rtnl, &all);
     let mut refresh = scope.routes;
     if let Some(known) = known {

@@ -79,7 +79,7 @@ pub use self::{
     policy_denials::PolicyDenials,
     policy_usage::PolicyUsage,
     probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},
-    qdiscs::configured_qdiscs,
+    qdiscs::{ConfiguredQdiscs, configured_qdiscs},
     refusals::recent_refusals,
     report_usage::ReportUsage,
     table::Table,

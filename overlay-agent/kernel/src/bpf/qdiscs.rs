@@ -12,6 +12,8 @@ pub struct ConfiguredQdiscs {
     pub root: BTreeSet<u32>,
     /// The devices with an `ingress` qdisc. A clsact qdisc does not count.
     pub ingress: BTreeSet<u32>,
+    /// The devices on which some transmit queue has `noqueue`, also below a root such as `mq`.
+    pub noqueue: BTreeSet<u32>,
 }
 
 pub fn configured_qdiscs() -> Result<ConfiguredQdiscs, BpfError> {
@@ -19,6 +21,9 @@ pub fn configured_qdiscs() -> Result<ConfiguredQdiscs, BpfError> {
     let mut found = ConfiguredQdiscs::default();
     for (header, kind) in qdiscs.map_err(BpfError::netlink("list the qdiscs"))? {
         let ifindex = header.index.unsigned_abs();
+        if kind == "noqueue" {
+            found.noqueue.insert(ifindex);
+        }
         if kind == "ingress" {
             found.ingress.insert(ifindex);
         // The kernel's default qdiscs have no handle.
