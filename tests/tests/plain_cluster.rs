@@ -293,6 +293,14 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
     cluster.overlay(3, &["leave", "--force", "--yes"])?;
     cluster.overlay(1, &["node", "promote", "node-2"])?;
     cluster.join_with_token(3, 2, &new)?;
+    // A new root CA invalidates the tokens before the command returns. The members stay.
+    cluster.overlay(3, &["leave", "--yes"])?;
+    cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
+    let before = cluster.token(1, "worker")?;
+    cluster.overlay(2, &["ca", "rotate"])?;
+    assert_rejected(3, 2, &before, "token")?;
+    cluster.join_with_token(3, 1, &cluster.token(2, "worker")?)?;
+    cluster.overlay(2, &["network", "create", "blue"])?;
     // No token may appear in any agent's log.
     for node in 1..=3 {
         let log = cluster.agent(node)?.log_text();

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
-use overlay_api::{cluster::RestoreRequest, secret::Blob};
+use overlay_api::{cluster::RestoreRequest, node::NodeStatus, secret::Blob};
 use overlay_cluster::{identity::Role, names::NodeName};
 
 use super::{
@@ -198,6 +198,16 @@ fn read_backup(path: &Path) -> Result<Vec<u8>, CliError> {
 pub async fn ca(context: &mut Context, ca: &CaCommand) -> Result<Outcome, CliError> {
     match ca {
         CaCommand::Rotate => {
+            let nodes = context.client.nodes().await?;
+            for node in nodes.iter().filter(|it| it.status == NodeStatus::Down) {
+                context.terminal.eprint_line(format!(
+                    "warning: node {} is down, and must join again after this rotation",
+                    node.name
+                ))?;
+            }
+            context.terminal.eprint_line(
+                "Waiting 20 seconds until all running nodes trust the new root certificate.",
+            )?;
             let rotation = context.client.rotate_ca().await?;
             let until = rotation.old_until.map_or(String::new(), |until| {
                 format!("\nThe old root certificate is trusted until {until}.")

@@ -31,11 +31,10 @@ use overlay_transport::control::{client, limits::ClientLimits};
 use rustls::time_provider::DefaultTimeProvider;
 
 use super::{
-    cluster::introduce_root,
+    cluster::{introduce_root, promote_pending_root},
     current_node::HostState,
     etcd_restore, host_addresses,
     lifecycle::NodeLifecycle,
-    manager_access::require_manager,
     membership::{build_view, load_or_create_key, local_membership, save_credentials},
     store,
     system::{now, rng},
@@ -395,17 +394,7 @@ async fn check_old_managers_down(
 /// previous managers do not know. New join tokens identify the new root.
 async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
     introduce_root(runtime).await?;
-    let managers = require_manager(runtime)?;
-    let (now, mut rng) = (now()?, rng()?);
-    let promote = managers.with_log(|log| {
-        let log = log?;
-        let (root, _) = log.authorities().pending_root()?;
-        Some(log.promote_root_command(root, true, now, &mut rng))
-    });
-    if let Some(promote) = promote {
-        runtime.upstream.propose(promote).await?;
-    }
-    Ok(())
+    promote_pending_root(runtime).await
 }
 
 /// Updates the addresses and control port of `node` in `state` to those given in `request`.

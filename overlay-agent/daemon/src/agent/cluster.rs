@@ -12,11 +12,12 @@ use overlay_cluster::{
         authority::{Authority, Validity},
         trust::MAX_ROOTS,
     },
-    log::tokens::Token,
+    log::{authorities::Authorities, tokens::Token},
     replicated::{command::Command, state::ClusterState},
 };
 use overlay_paths::traversal::HostPort;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
+use tokio::time::sleep;
 
 use super::{
     manager_access::{manager_addresses as addresses, require_manager, token_text},
@@ -121,15 +122,34 @@ impl ClusterApi {
         })
     }
 
-    /// Starts a rotation of the root CA. The leader promotes the new root once every node trusts
-    /// it, and retires the old root once the new root has issued every certificate.
+    /// Switches to a new root CA. The leader retires the old root once the new root has issued every
+    /// certificate.
     pub(super) async fn rotate_ca(&self) -> Result<CaRotation, ApiError> {
-        let root = introduce_root(&self.runtime).await?;
-        Ok(CaRotation {
-            root,
-            old_until: None,
-        })
+        let runtime = Arc::clone(&self.runtime);
+        // The task completes the rotation even if the client disconnects.
+        let rotation = tokio::spawn(async move {
+            let root = introduce_root(&runtime).await?;
+            sleep(ClusterState::ROOT_PROPAGATION_DELAY).await;
+            promote_pending_root(&runtime).await?;
+            let old_until = Some(Time(now()?.saturating_add(Authorities::RETIRE_AFTER)));
+            Ok(CaRotation { root, old_until })
+        });
+        rotation.await.map_err(|it| errors::internal(&it))?
     }
+}
+
+/// Makes the newest root CA the issuer, and replaces the join tokens. A node that does not trust
+/// that root yet must join again.
+pub(super) async fn promote_pending_root(runtime: &NodeRuntime) -> Result<(), ApiError> {
+    let (now, mut rng) = (now()?, rng()?);
+    let promote = require_manager(runtime)?.with_log(|log| {
+        let (root, _) = log?.authorities().pending_root()?;
+        Some(log?.promote_root_command(root, true, now, &mut rng))
+    });
+    if let Some(promote) = promote {
+        runtime.upstream.propose(promote).await?;
+    }
+    Ok(())
 }
 
 /// Generates a new root CA, adds it to the cluster's trusted roots, and returns its digest.
@@ -149,7 +169,13 @@ pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<String, ApiE
             root,
             force,
         };
-        runtime.upstream.propose(retire).await?;
+        if let Err(error) = runtime.upstream.propose(retire).await {
+            let mut error = ApiError::from(error);
+            if error.code == Code::Conflict {
+                "run `overlay ca rotate` again in an hour".clone_into(&mut error.remedy);
+            }
+            return Err(error);
+        }
     }
     let generated = manager.with_log(|log| {
         let log = log?;
