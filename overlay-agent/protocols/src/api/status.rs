@@ -369,7 +369,9 @@ impl Problem {
     /// Returns whether the problem only recalls a choice of the operator or limits a report, so that
     /// the node still counts as healthy.
     pub fn is_reminder(&self) -> bool {
-        self.code == ProblemCode::POLICY_AUDIT_MODE || self.code == ProblemCode::REPORT_TABLE_HIGH
+        self.code == ProblemCode::POLICY_AUDIT_MODE
+            || self.code == ProblemCode::POLICY_HOST_PATHS_AUDITED
+            || self.code == ProblemCode::REPORT_TABLE_HIGH
     }
 
     /// Returns whether both problems report the same condition, even if numbers in their messages
