@@ -302,9 +302,10 @@ class HostTest(unittest.TestCase):
 
     def test_only_native_input_chains_that_drop_are_selected(self) -> None:
         chain = {"family": "inet", "table": "t", "name": "c", "hook": "input", "policy": "drop"}
-        variants = [{}, {"name": "INPUT"}, {"policy": "accept"}, {"hook": "forward"}, {"family": "bridge"}]
+        variants = [{}, {"policy": "accept"}, {"hook": "forward"}, {"family": "bridge"}]
+        variants += [{"name": "INPUT", "family": it} for it in ("inet", "ip", "ip6")]
         listing = {"nftables": [{"metainfo": {}}] + [{"chain": {**chain, **it}} for it in variants]}
-        self.assertEqual(overlay_host.dropping_chains(listing), ["inet t c"])
+        self.assertEqual(overlay_host.dropping_chains(listing), ["inet t c", "inet t INPUT"])
         self.assertEqual(overlay_host.dropping_chains(None), [])
 
     def test_ufw_rule_counts_only_for_its_incoming_port_and_protocol(self) -> None:

@@ -107,8 +107,9 @@ def dropping_chains(listing: dict[str, Any] | None) -> list[str]:
         for chain in chains
         if (chain.get("hook"), chain.get("policy")) == ("input", "drop")
         and chain["family"] in ("inet", "ip", "ip6")
-        # iptables-nft owns the chains named INPUT, and rejects a table with foreign rules.
-        and chain["name"] != "INPUT"
+        # iptables-nft owns the chains named INPUT, and rejects a table with foreign rules. It does
+        # not use the family inet.
+        and (chain["name"] != "INPUT" or chain["family"] == "inet")
     ]
 
 
