@@ -132,7 +132,12 @@ impl BackgroundProcess {
     }
 
     /// Waits for the process to exit. After `timeout`, kills the process and fails.
-    pub fn wait(mut self, timeout: Duration) -> Result<Output> {
+    pub fn wait(mut self, mut timeout: Duration) -> Result<Output> {
+        // A clock that counts instructions jumps ahead while the guest waits for the host's files.
+        // The test runner's own time limit still applies.
+        if std::env::var_os("OVERLAY_COUNTED").is_some() {
+            timeout = timeout.max(Duration::from_secs(86_400));
+        }
         let started = Instant::now();
         let status = loop {
             match self.child.try_wait() {
