@@ -78,6 +78,35 @@ fn new_leak_guard_precedes_an_existing_jump_to_the_main_table() {
 }
 
 #[test]
+fn subnet_without_its_owner_never_follows_a_foreign_default_route() {
+    for (has_own_default, has_foreign_default) in [(false, true), (true, true), (true, false)] {
+        in_new_netns(move || async move {
+            let (handle, container) = (Handle::open().unwrap(), Namespace::new());
+            let route = |to: &str, length| Route {
+                to: (to.parse().unwrap(), length),
+                via: Some([10, 0, 9, 1].into()),
+            };
+            let mut desired = endpoint(container.netns_ref());
+            desired.implied_routes.insert(route("10.20.0.0", 24));
+            (desired.implied_routes).extend(has_own_default.then(|| route("0.0.0.0", 0)));
+            create(&handle, &desired).await;
+            if has_foreign_default {
+                container.command("ip link add bridged up type veth peer name other");
+                container.command("ip route add default dev bridged");
+            }
+            desired.implied_routes.remove(&route("10.20.0.0", 24));
+            create(&handle, &desired).await;
+            let rules = container.command("ip rule show to 10.20.0.0/24");
+            assert_eq!(
+                rules.contains("unreachable"),
+                has_foreign_default,
+                "{rules}"
+            );
+        });
+    }
+}
+
+#[test]
 fn veth_pair_is_created_observed_and_detached() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();

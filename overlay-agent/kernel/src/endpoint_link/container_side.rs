@@ -326,19 +326,18 @@ async fn set_routes(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let interface = &desired.interface;
+    let ([explicit, implied], tables) = routes::list_owned(handle, index).await?;
     // The route to a subnet behind another endpoint is removed together with that endpoint. Unless
-    // the default route also uses the overlay, the subnet's traffic would then leave through
+    // the overlay has the only default route, the subnet's traffic would then leave through
     // another interface. Add routing rules that prevent this.
-    if desired.implied_routes.iter().all(|route| route.to.1 > 0) {
-        for &Route {
-            to: (address, length),
-            ..
-        } in &desired.implied_routes
-        {
+    let has_own_default = desired.implied_routes.iter().any(|route| route.to.1 == 0);
+    let destinations = desired.implied_routes.union(&implied).map(|route| route.to);
+    let subnets = Vec::from_iter(destinations.filter(|(_, length)| *length > 0));
+    if !subnets.is_empty() && (!has_own_default || routes::has_foreign_default(handle).await?) {
+        for (address, length) in subnets {
             leak_guard::add_rules(handle, &IpNet::new_assert(address, length)).await?;
         }
     }
-    let ([explicit, implied], tables) = routes::list_owned(handle, index).await?;
     replies::set(handle, index, &tables, &desired.reply_routes).await?;
     for (implied, found, desired) in [
         (false, explicit, &desired.routes),

@@ -66,6 +66,28 @@ pub(super) async fn list_owned(
     Ok((found, tables))
 }
 
+/// Returns whether the main table has a default route that the agent did not add.
+pub(super) async fn has_foreign_default(handle: &Handle) -> Result<bool, rtnl::RtnlError> {
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        let request = RouteNetlinkMessage::GetRoute(request);
+        let foreign = |object| match object {
+            RouteNetlinkMessage::NewRoute(RouteMessage { header, .. }) => {
+                let is_default = header.destination_prefix_length == 0
+                    && header.table == RouteHeader::RT_TABLE_MAIN
+                    && header.kind == RouteType::Unicast;
+                (is_default && header.protocol != PROTOCOL).then_some(())
+            }
+            _ => None,
+        };
+        if !handle.dump("routes", request, foreign).await?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Adds a route. Returns `false` if a route to the same destination already exists.
 pub(super) async fn add(
     handle: &Handle,
