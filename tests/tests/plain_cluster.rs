@@ -298,7 +298,7 @@ fn rejected_join_is_explained_on_both_sides() -> Result<()> {
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
     let before = cluster.token(1, "worker")?;
     cluster.overlay(2, &["ca", "rotate"])?;
-    assert_rejected(3, 2, &before, "token")?;
+    assert_rejected(3, 2, &before, "current token")?;
     cluster.join_with_token(3, 1, &cluster.token(2, "worker")?)?;
     cluster.overlay(2, &["network", "create", "blue"])?;
     // No token may appear in any agent's log.

@@ -31,7 +31,7 @@ use overlay_transport::control::{client, limits::ClientLimits};
 use rustls::time_provider::DefaultTimeProvider;
 
 use super::{
-    cluster::{introduce_root, promote_pending_root},
+    cluster::{introduce_root, promote_root},
     current_node::HostState,
     etcd_restore, host_addresses,
     lifecycle::NodeLifecycle,
@@ -393,8 +393,7 @@ async fn check_old_managers_down(
 /// Switches to a new root CA immediately, so that certificates are issued with a key that the
 /// previous managers do not know. New join tokens identify the new root.
 async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
-    introduce_root(runtime).await?;
-    promote_pending_root(runtime).await
+    promote_root(runtime, introduce_root(runtime).await?).await
 }
 
 /// Updates the addresses and control port of `node` in `state` to those given in `request`.

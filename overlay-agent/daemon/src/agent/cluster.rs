@@ -10,14 +10,14 @@ use overlay_cluster::{
     identity::{
         Role,
         authority::{Authority, Validity},
-        trust::MAX_ROOTS,
+        trust::{MAX_ROOTS, RootDigest},
     },
     log::{authorities::Authorities, tokens::Token},
     replicated::{command::Command, state::ClusterState},
 };
 use overlay_paths::traversal::HostPort;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{
     manager_access::{manager_addresses as addresses, require_manager, token_text},
@@ -77,19 +77,7 @@ impl ClusterApi {
             .upstream
             .propose(Command::RotateToken { role, token })
             .await?;
-        // The leader has committed the new token, but this manager may apply it slightly later.
-        let manager = require_manager(runtime)?;
-        let mut changes = manager.changes();
-        let seen = async {
-            while manager.with_log(|log| Some(log?.tokens().for_role(role).secret != hash))
-                != Some(false)
-            {
-                if changes.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        let _late = tokio::time::timeout(Duration::from_secs(5), seen).await;
+        wait_until_applied(runtime, |log| log.tokens().for_role(role).secret == hash).await?;
         self.token(role)
     }
 
@@ -130,30 +118,64 @@ impl ClusterApi {
         let rotation = tokio::spawn(async move {
             let root = introduce_root(&runtime).await?;
             sleep(ClusterState::ROOT_PROPAGATION_DELAY).await;
-            promote_pending_root(&runtime).await?;
-            let old_until = Some(Time(now()?.saturating_add(Authorities::RETIRE_AFTER)));
-            Ok(CaRotation { root, old_until })
+            promote_root(&runtime, root).await?;
+            Ok(CaRotation {
+                root: root.to_string(),
+                old_until: Some(Time(now()?.saturating_add(Authorities::RETIRE_AFTER))),
+            })
         });
         rotation.await.map_err(|it| errors::internal(&it))?
     }
 }
 
-/// Makes the newest root CA the issuer, and replaces the join tokens. A node that does not trust
-/// that root yet must join again.
-pub(super) async fn promote_pending_root(runtime: &NodeRuntime) -> Result<(), ApiError> {
+/// Makes `root` the issuer, and replaces the join tokens. A node that does not trust that root yet
+/// must join again.
+pub(super) async fn promote_root(runtime: &NodeRuntime, root: RootDigest) -> Result<(), ApiError> {
+    let manager = require_manager(runtime)?;
     let (now, mut rng) = (now()?, rng()?);
-    let promote = require_manager(runtime)?.with_log(|log| {
-        let (root, _) = log?.authorities().pending_root()?;
-        Some(log?.promote_root_command(root, true, now, &mut rng))
+    let is_issuer = |log: &ClusterState| log.trust().issuer().digest() == root;
+    let promote = manager.with_log(|log| {
+        let log =
+            log.filter(|log| log.authorities().pending_root().map(|it| it.0) == Some(root))?;
+        Some(log.promote_root_command(root, true, now, &mut rng))
     });
-    if let Some(promote) = promote {
-        runtime.upstream.propose(promote).await?;
+    let proposed = match promote {
+        Some(command) => runtime.upstream.propose(command).await.map(drop),
+        None => Ok(()),
+    };
+    // After an eviction, the leader may promote the root first, so the state decides the result.
+    if wait_until_applied(runtime, is_issuer).await? {
+        return Ok(());
     }
-    Ok(())
+    proposed?;
+    Err(ApiError::new(
+        Code::Conflict,
+        "the new root CA does not issue certificates, because another rotation has started",
+        "wait one minute, and run `overlay token show` to see whether the tokens have changed",
+    ))
+}
+
+/// Waits briefly for a committed change, which this manager may apply later than the leader. Returns
+/// whether `is_applied` holds.
+async fn wait_until_applied(
+    runtime: &NodeRuntime,
+    is_applied: impl Fn(&ClusterState) -> bool,
+) -> Result<bool, ApiError> {
+    let manager = require_manager(runtime)?;
+    let mut changes = manager.changes();
+    let seen = async {
+        while !manager.with_log(|log| log.is_some_and(&is_applied)) {
+            if changes.changed().await.is_err() {
+                return false;
+            }
+        }
+        true
+    };
+    Ok(timeout(Duration::from_secs(5), seen).await == Ok(true))
 }
 
 /// Generates a new root CA, adds it to the cluster's trusted roots, and returns its digest.
-pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<String, ApiError> {
+pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<RootDigest, ApiError> {
     let manager = require_manager(runtime)?;
     let (clock, mut rng) = (now()?, rng()?);
     // At most `MAX_ROOTS` root CAs can be trusted. At that limit, first retire the oldest root that
@@ -187,11 +209,12 @@ pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<String, ApiE
         ApiError::unavailable("this manager has not received the cluster state yet")
     })?;
     let authority = authority.map_err(|error| errors::internal(&error))?;
-    let root = authority.root().digest().to_string();
+    let root = authority.root().digest();
     let command = Command::IntroduceRoot {
         expected,
         authority: Box::new(authority),
     };
     runtime.upstream.propose(command).await?;
+    wait_until_applied(runtime, |log| log.trust().get(root).is_some()).await?;
     Ok(root)
 }

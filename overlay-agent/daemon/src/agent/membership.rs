@@ -537,8 +537,8 @@ async fn send_join(
         .await
         {
             Ok((_, joined)) => return Ok(Ok(joined)),
-            Err(error) if is_from_worker(&error) && attempt < MAX_JOIN_ATTEMPTS => {
-                tracing::info!(%manager, "the node is not a manager, or not yet; retrying");
+            Err(error) if may_be_unready(&error) && attempt < MAX_JOIN_ATTEMPTS => {
+                tracing::info!(%manager, %error, "the node does not admit this host yet; retrying");
                 tokio::time::sleep(JOIN_RETRY_DELAY).await;
                 attempt += 1;
             }
@@ -562,15 +562,15 @@ async fn send_join(
     }
 }
 
-/// Whether a join failed because the other node responded like a worker. A new manager does that
-/// until it has renewed its certificate and has received the cluster state.
-fn is_from_worker(error: &ClientError) -> bool {
+/// Whether a join may have failed because the manager has not renewed its certificate or received the
+/// cluster state yet. That takes a moment after a promotion or a CA rotation.
+fn may_be_unready(error: &ClientError) -> bool {
     match error {
         ClientError::JoinRejected(rejection) => **rejection == JoinAdmissionError::NotManager,
         ClientError::Handshake { error, .. } => matches!(
             error.get_ref().and_then(|it| it.downcast_ref()),
             Some(PeerError::Certificate(
-                CertificateError::UnexpectedRole { .. }
+                CertificateError::UnexpectedRole { .. } | CertificateError::StalePin { .. }
             ))
         ),
         _ => false,
