@@ -96,7 +96,7 @@ fn custom_values() -> Value {
         "tolerations": [{"key": "edge", "operator": "Exists"}],
         "podAnnotations": {"note": format!("{AWKWARD_TEXT}\n---\nkind: Pod")},
         "podLabels": {"team": "null"},
-        "extraConfig": {"log": {"format": "text"}, "data_plane": {"xdp": "off", "map_sizes": {"connections": 20_000_000}}},
+        "extraConfig": {"log": {"format": "text"}, "data_plane": {"xdp": "off", "map_sizes": {"connections": 4_000_000}}},
     })
 }
 
@@ -185,7 +185,7 @@ fn values_reach_the_agent_and_the_workloads_unchanged() -> Result<()> {
         r#"level = "warn,overlay_agent::daemon=debug""#,
         r#"format = "text""#,
         r#"xdp = "off""#,
-        "connections = 20000000",
+        "connections = 4000000",
     ])?;
     ensure!(
         objects.host_path("plugins")? == AWKWARD_TEXT && objects.host_path("lists")? == "/conf"
@@ -284,6 +284,10 @@ fn invalid_values_are_rejected_by_name() -> Result<()> {
         (
             json!({"subnets": ["10.0.0.0/33", "10.256.0.0/16", "fd00::/129"]}),
             "/subnets/0 /subnets/1 /subnets/2",
+        ),
+        (
+            json!({"extraConfig": {"data_plane": {"map_sizes": {"connections": 5_000_000, "events": 10_000}}}}),
+            "/map_sizes/connections /map_sizes/events",
         ),
         (json!({"encrypted": null}), "'encrypted'"),
         (json!({"ports": {"vxlan": 7790}}), "ports.vxlan"),

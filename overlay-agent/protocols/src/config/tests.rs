@@ -293,12 +293,18 @@ fn unusable_and_join_only_settings_are_reported() {
         config.unusable_settings()
     };
     assert_eq!(faults(""), [""; 0]);
+    let limits = "[data_plane.map_sizes]\nconnections = 4194304\nsas = 1\nevents = 4096";
+    assert_eq!(faults(limits), [""; 0]);
     for (text, named) in [
         ("[control]\nport = 4789", "`control.port` is 4789"),
         (
             "[data_plane.map_sizes]\nsas = 300000000",
             "`data_plane.map_sizes.sas` is 300000000",
         ),
+        ("data_plane.map_sizes.peers = 0", "peers` is 0"),
+        ("data_plane.map_sizes.connections = 4194305", "to 4194304"),
+        ("data_plane.map_sizes.events = 1000000", "a power of two"),
+        ("data_plane.map_sizes.events = 2048", "at least 4096"),
     ] {
         let message = faults(text);
         assert!(
