@@ -87,7 +87,8 @@ pub struct RestoreArguments {
 pub enum CaCommand {
     /// Rotate the root certificate of the cluster
     ///
-    /// Nodes receive new certificates. They trust both root certificates until the old one expires.
+    /// Nodes receive new certificates, and the join tokens change. A node that is down during the
+    /// rotation must join again.
     Rotate,
 }
 
