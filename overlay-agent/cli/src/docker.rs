@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::Subcommand;
 use overlay_docker_client::DockerClient;
 use overlay_kernel::host::Directories;
@@ -83,12 +83,35 @@ pub async fn run(
         }
         DockerCommand::DisableSwarm(DockerSocketArguments { engine: docker }) => {
             let docker = DockerClient::new(docker);
-            docker.disable_plugin(DRIVER).await.map_err(runtime_error)?;
+            check_plugin_unused(&docker)
+                .await
+                .map_err(CliError::Runtime)?;
             docker.remove_plugin(DRIVER).await.map_err(runtime_error)?;
         }
         DockerCommand::Relay => relay().await.map_err(CliError::Runtime)?,
     }
     Ok(Outcome::Success)
+}
+
+/// Fails if a container on this host is connected through the managed plugin.
+///
+/// Docker's own check cannot be used. It also counts the networks with the driver `ovl`, which do
+/// not need the plugin, and which the agent recreates when they are removed.
+async fn check_plugin_unused(docker: &DockerClient) -> anyhow::Result<()> {
+    let plugin = format!("{DRIVER}:latest");
+    let networks = docker.networks().await?;
+    for listed in networks.iter().filter(|it| it.driver == plugin) {
+        match docker.network(&listed.id).await {
+            Err(error) if error.is_not_found() => {}
+            result => ensure!(
+                result?.containers.is_empty(),
+                "containers on this host use the plugin in network {}: remove their services, or \
+                 drain this host with `docker node update --availability drain`",
+                listed.name
+            ),
+        }
+    }
+    Ok(())
 }
 
 fn runtime_error(error: impl Into<anyhow::Error>) -> CliError {

@@ -527,13 +527,7 @@ impl DockerClient {
             .await
     }
 
-    /// Disables a managed plugin. Docker rejects this while a network uses the plugin.
-    pub async fn disable_plugin(&self, name: &str) -> Result<()> {
-        let path = format!("/plugins/{name}/disable");
-        self.request_without_timeout(Method::POST, &path, (JSON, Bytes::new()))
-            .await
-    }
-
+    /// Stops and removes a managed plugin, even if it is in use.
     pub async fn remove_plugin(&self, name: &str) -> Result<()> {
         let path = format!("/plugins/{name}?force=1");
         self.request_without_timeout(Method::DELETE, &path, (JSON, Bytes::new()))

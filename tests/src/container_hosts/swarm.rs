@@ -43,6 +43,13 @@ impl DockerHosts {
         Ok(())
     }
 
+    /// Runs `overlay docker disable-swarm` on a node, after [`Self::enable_swarm`].
+    pub fn disable_swarm(&self, cluster: &Cluster, node: u32) -> Result<()> {
+        let overlay = cluster.lab.directory().join("overlay");
+        let mut disable = self.command(node, &overlay.display().to_string())?;
+        command::capture(disable.args(["docker", "disable-swarm"]), SETTLE_TIMEOUT).map(drop)
+    }
+
     /// Creates a swarm on the first of `nodes`. The others join it as managers.
     pub fn form_swarm(&self, cluster: &Cluster, nodes: &[u32]) -> Result<()> {
         let (&leader, others) = nodes.split_first().context("no nodes")?;

@@ -59,6 +59,21 @@ fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
         SERVER,
     ];
     docker(&hosts, 2, CREATE, &service)?;
+    wait_for_published_port(&cluster)?;
+
+    // The plugin is recreated as after an upgrade. A task prevents that, but an `ovl` network does not.
+    let create_plain = "network create -d ovl --subnet=10.0.99.0/24 plain";
+    docker(&hosts, 1, create_plain, &[])?;
+    hosts.wait_for_task(1, "web")?;
+    let refusal = hosts.disable_swarm(&cluster, 1).err();
+    let refusal = format!("{:#}", refusal.context("a plugin in use was removed")?);
+    ensure!(refusal.contains("in network blue"), "{refusal}");
+    docker(&hosts, 2, "service rm web", &[])?;
+    for node in [1, 2] {
+        eventually(SETTLE_TIMEOUT, || hosts.disable_swarm(&cluster, node))?;
+        hosts.enable_swarm(&cluster, node)?;
+    }
+    docker(&hosts, 2, CREATE, &service)?;
     wait_for_published_port(&cluster)
 }
 
