@@ -103,7 +103,10 @@ fn unsupported_flag_error(arguments: &Arguments) -> Option<String> {
         );
     }
     if arguments.ingress {
-        return reject("ingress", "there is no routing mesh, so omit this flag");
+        return reject(
+            "ingress",
+            "the routing mesh needs no ingress network, so omit this flag",
+        );
     }
     if arguments.ipv6 && !arguments.subnets.iter().any(|net| net.addr().is_ipv6()) {
         return Some("--ipv6 requires an IPv6 subnet: add one with --subnet".into());
@@ -276,7 +279,7 @@ mod tests {
             ("--driver bridge n", "docker network create"),
             ("--driver weave n", "use `overlay`"),
             ("--internal n", "use `--opt egress=false`"),
-            ("--ingress n", "routing mesh"),
+            ("--ingress n", "needs no ingress network"),
             ("--ipv6 n", "--subnet"),
             ("--scope local n", "whole cluster"),
             ("--ipam-driver x n", "lease"),

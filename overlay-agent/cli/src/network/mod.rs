@@ -39,7 +39,7 @@ pub enum NetworkCommand {
     Connect(Box<ConnectArguments>),
     /// Disconnect a network namespace on this host from a network
     Disconnect(DisconnectArguments),
-    /// Remove all networks that have no endpoints
+    /// Remove all networks that have had no endpoints for about a minute, except Swarm's networks
     Prune(PruneArguments),
 }
 
