@@ -77,6 +77,8 @@ pub struct FakeBackend {
     calls: Mutex<Vec<String>>,
     /// Counts down with each `keys` call, to step through the phases of a simulated key rotation.
     rotation_polls: Mutex<u32>,
+    /// The error with which the next `rotate_keys` call fails.
+    rotation_error: Mutex<Option<ApiError>>,
     error: Option<ApiError>,
     hangs: bool,
     worker: bool,
@@ -88,6 +90,14 @@ impl FakeBackend {
     pub fn failing(error: ApiError) -> Self {
         Self {
             error: Some(error),
+            ..Self::default()
+        }
+    }
+
+    /// Creates a backend whose first key rotation fails with `error`, as if another had just started.
+    pub fn rotating(error: ApiError) -> Self {
+        Self {
+            rotation_error: Mutex::new(Some(error)),
             ..Self::default()
         }
     }
@@ -841,6 +851,10 @@ impl Backend for FakeBackend {
 
     fn rotate_keys(&self) -> ApiFuture<'_, RotationBegun> {
         *self.rotation_polls.lock() = 4;
+        let rejection = self.rotation_error.lock().take();
+        if let Some(error) = rejection {
+            return ready(Err(error)).boxed();
+        }
         self.respond("rotate_keys", RotationBegun { epoch: epoch(13) })
     }
 

@@ -1,11 +1,11 @@
 //! `overlay keys`: shows the key status, starts a key rotation, and sets the rotation policy.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use clap::Subcommand;
 use overlay_api::{
-    Time,
+    Code, Time,
     keys::{ClusterKeys, KeysStatus, PeerKeys, Phase, PolicyRequest},
 };
 
@@ -190,8 +190,22 @@ fn peer_row(peer: &PeerKeys) -> [String; 8] {
 }
 
 async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Outcome, CliError> {
-    let started = context.client.rotate_keys().await?;
-    let target = started.epoch.number;
+    let since = Instant::now();
+    let mut started = context.client.rotate_keys().await;
+    let is_conflict = matches!(&started, Err(error) if error.code() == Some(Code::Conflict));
+    // Rotations never overlap. The running rotation does not satisfy the request, because its keys
+    // are older than the request.
+    if arguments.wait && is_conflict {
+        let cluster = context.client.keys().await?.cluster;
+        if let Some(running) = cluster.as_ref().and_then(running_rotation) {
+            context.terminal.print_line(format!(
+                "Waiting for the key rotation to epoch {running}, which is already in progress."
+            ))?;
+            wait_until_timeout(context, arguments, running, since).await?;
+            started = context.client.rotate_keys().await;
+        }
+    }
+    let target = started?.epoch.number;
     if !arguments.wait {
         context.terminal.print_line(format!(
             "Key rotation to epoch {target} has started. Run `overlay keys status` to see its \
@@ -199,8 +213,24 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
         ))?;
         return Ok(Outcome::Success);
     }
-    let waiting = wait_for_rotation(context, target);
-    match tokio::time::timeout(arguments.timeout, waiting).await {
+    wait_until_timeout(context, arguments, target, since).await
+}
+
+/// Returns the target epoch of the rotation that prevents another one from starting.
+fn running_rotation(cluster: &ClusterKeys) -> Option<u32> {
+    let activated = (cluster.phase == Phase::Activated).then_some(&cluster.epoch);
+    cluster.next.as_ref().or(activated).map(|it| it.number)
+}
+
+/// Waits for the rotation to epoch `target`. The command's timeout counts from `since`.
+async fn wait_until_timeout(
+    context: &mut Context,
+    arguments: &RotateArguments,
+    target: u32,
+    since: Instant,
+) -> Result<Outcome, CliError> {
+    let remaining = arguments.timeout.saturating_sub(since.elapsed());
+    match tokio::time::timeout(remaining, wait_for_rotation(context, target)).await {
         Ok(done) => done,
         Err(_) => Err(CliError::Runtime(anyhow!(
             "the key rotation to epoch {target} did not finish within {} and is still in \

@@ -476,6 +476,15 @@ async fn connect_and_disconnect_map_to_attach_and_detach() {
 }
 
 #[tokio::test]
+async fn keys_rotate_with_wait_starts_after_the_running_rotation() {
+    let error = ApiError::new(Code::Conflict, "a key rotation is in progress", "wait");
+    let running = TestApiServer::start(FakeBackend::rotating(error)).await;
+    let out = run_ok(&running, "keys rotate --wait").await;
+    assert!(out.starts_with("Waiting for the key rotation"), "{out}");
+    assert_eq!(out.matches("the old keys have been removed").count(), 2);
+}
+
+#[tokio::test]
 async fn keys_rotate_with_wait_prints_each_rotation_phase() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     assert_eq!(
