@@ -13,7 +13,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -641,11 +641,13 @@ fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Res
     // An evicted manager knows the CA's private key, so the CA root in the join tokens must change.
     let before = cluster.token(1, "worker")?;
     let evict = ["node", "rm", "--force", "--yes", "node-3"];
+    // The replacement takes up to 30 seconds, and the printed time is rounded down.
+    let earliest = SystemTime::now() + Duration::from_secs(29);
     let output = command::run(&mut cluster.command(1, &evict)?, SETTLE_TIMEOUT)?;
-    ensure!(
-        output.stderr.contains("Do not join any hosts before"),
-        "{output:?}"
-    );
+    let advice = output.stderr.split_once("Do not join any hosts before ");
+    let until = advice.and_then(|(_, rest)| rest.split_once(". "));
+    let (until, _) = until.with_context(|| format!("{output:?}"))?;
+    ensure!(humantime::parse_rfc3339(until)? >= earliest, "{output:?}");
     let root = |token: &str| token.split('-').nth(2).map(str::to_owned);
     eventually(SETTLE_TIMEOUT, || {
         let now = cluster.token(1, "worker")?;
