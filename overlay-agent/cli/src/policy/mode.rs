@@ -87,7 +87,10 @@ async fn list(
     network: Option<String>,
     namespace: Option<String>,
 ) -> Result<Vec<PolicyModeEntry>, CliError> {
+    let mut modes = context.client.policy_modes().await?;
     let network = match network {
+        // A removed network keeps its modes, but cannot be looked up.
+        Some(name) if modes.iter().any(|it| it.network.as_ref() == Some(&name)) => Some(name),
         Some(given) => Some(
             context
                 .client
@@ -100,7 +103,6 @@ async fn list(
         None => None,
     };
     let overlaps = |a: &Option<String>, b: &Option<String>| a.is_none() || b.is_none() || a == b;
-    let mut modes = context.client.policy_modes().await?;
     modes.retain(|it| overlaps(&it.network, &network) && overlaps(&it.namespace, &namespace));
     Ok(modes)
 }

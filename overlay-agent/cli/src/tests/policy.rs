@@ -121,6 +121,14 @@ async fn policy_mode_sets_unsets_and_lists() {
 }
 
 #[tokio::test]
+async fn policy_mode_lists_the_modes_of_a_network_that_may_be_removed() {
+    let running = TestApiServer::start(FakeBackend::default()).await;
+    let listed = run_ok(&running, "policy mode --network lab").await;
+    assert!(listed.contains("audit"), "{listed}");
+    assert_eq!(running.fake.calls(), ["policy_modes"]);
+}
+
+#[tokio::test]
 async fn policy_explain_starts_with_the_verdict_and_exits_0() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     assert_eq!(
