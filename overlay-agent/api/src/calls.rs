@@ -108,7 +108,7 @@ macro_rules! each_call {
             Manager PATCH "/v1/networks/{network}": async update_network([network: String] update: NetworkUpdate) -> NetworkDetail, NotFound Conflict;
             /// Remove a network that has no endpoints
             Manager DELETE "/v1/networks/{network}": async remove_network([network: String]) -> Empty, NotFound Conflict;
-            /// Remove all networks that have no endpoints
+            /// Remove the networks that have had no endpoints for about a minute, except those of Swarm
             Manager POST "/v1/prune/networks": async prune_networks(request: PruneRequest) -> Pruned, Conflict;
             /// Get the subnets, VNIs, addresses and ports that new networks and services must avoid
             Manager GET "/v1/allocations": async allocations() -> Allocations;

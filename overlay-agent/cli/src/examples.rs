@@ -73,7 +73,7 @@ const EXAMPLES: [&str; 93] = [
     "ca rotate",
     "autolock on",
     "unlock",
-    "unlock-key",
+    "unlock-key --rotate",
     "backup --out cluster.backup --key-out backup.key",
     "restore cluster.backup --key-file backup.key",
     "store show",
