@@ -53,10 +53,14 @@ fn manager_with_a_placeholder_admits_nodes_and_prevents_a_restore() -> Result<()
         cluster.init(1, &[])?;
         cluster.join(2, 1, "manager")?;
         cluster.wait_for_voters(1, 2)?;
-        let shown = cluster.json(1, &["token", "show", "worker"])?;
         let public = format!("{}:{CONTROL_PORT}", cluster.address_seen_by(1, 2)?);
-        let managers = Vec::<String>::deserialize(&shown["managers"])?;
-        ensure!(managers.contains(&public), "{managers:?} lacks {public}");
+        // The address is listed once a probe has confirmed it, which can be after the promotion.
+        eventually(TIMEOUT, || {
+            let shown = cluster.json(1, &["token", "show", "worker"])?;
+            let managers = Vec::<String>::deserialize(&shown["managers"])?;
+            ensure!(managers.contains(&public), "{managers:?} lacks {public}");
+            Ok(())
+        })?;
 
         // The host has no IPv6 route, so it must try the second address.
         let token = cluster.token(1, "worker")?;
