@@ -133,7 +133,7 @@ pub fn check_egress(fixture: &PolicyFixture) -> Result<()> {
     let status = fixture.cluster.status(1)?["problems"].to_string();
     ensure!(status.contains("policy_host_paths_audited"), "{status}");
     // Upgrade scripts wait for the exit status 0.
-    fixture.run("status")?;
+    fixture.cluster.overlay(1, &["status"])?;
     fixture.run("policy mode enforce --host-paths")?;
     probes::wait_for(&[(guest, "10.0.9.1:9", false)])?;
     fixture.run("policy rm guests").map(drop)
