@@ -205,7 +205,8 @@ impl Cluster {
         self.lab.underlay.address_seen_by(observer, node, family)
     }
 
-    fn advertise_addresses(&self, node: u32) -> Result<String> {
+    /// Returns a node's underlay addresses as the value of `--advertise`.
+    pub fn advertise_addresses(&self, node: u32) -> Result<String> {
         let spec = &self.lab.spec.nodes[usize::try_from(node)? - 1];
         let all = spec
             .families()

@@ -241,8 +241,13 @@ impl Underlay {
         Ok(())
     }
 
-    /// Gives the switch an address in the nodes' subnet, for a server in its namespace.
+    /// Gives the switch or router an address for a server in its namespace. On a switch, the address
+    /// must be in the nodes' subnet.
     pub fn add_switch_address(&self, address: Ipv4Addr) -> Result<()> {
+        if self.topology == Topology::Router {
+            let arguments = format!("addr replace {address}/32 dev lo");
+            return self.netns.ip(&arguments).map(drop);
+        }
         // Without a MAC address of its own, a bridge changes its address when it loses a port.
         self.netns
             .ip(&format!("link set {BRIDGE} address 02:00:00:00:00:01"))?;

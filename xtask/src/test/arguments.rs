@@ -69,7 +69,7 @@ const SEED_ENV: &str = "PROPTEST_RNG_SEED";
 
 /// The environment variables that control how long some tests run, each with the value that
 /// `--long` sets and the start of those tests' names.
-const LONG_RUN_ENV: [(&str, &str, &str); 4] = [
+const LONG_RUN_ENV: [(&str, &str, &str); 6] = [
     (
         "OVERLAY_ROTATIONS",
         "10",
@@ -82,6 +82,8 @@ const LONG_RUN_ENV: [(&str, &str, &str); 4] = [
     ),
     ("OVERLAY_FLOOD_SECONDS", "180", "encrypted_floods"),
     ("OVERLAY_SOAK_MINUTES", "30", "vm_soak"),
+    ("OVERLAY_RANDOM_SEEDS", "1-3", "plain_random::chosen_seeds"),
+    ("OVERLAY_RANDOM_WITHOUT", "", "plain_random::chosen_seeds"),
 ];
 
 /// The variable that makes [`FULL_SIZE_BINARIES`] use more hosts, seeds and inputs.

@@ -81,9 +81,9 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_releases",
             "vm_netkit",
         ],
+        long_tests: &["encrypted_random", "plain_random"],
         requires: Some(SkipReason::PreviousRelease),
         prepare: previous_binary_if_available,
-        ..NONE
     },
     // Most tests of these modules also work without the previous release.
     Dependency {
@@ -217,6 +217,7 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_releases",
             "plain_stored_state",
         ],
+        long_tests: &["encrypted_random", "plain_random"],
         prepare: etcd::fetch,
         ..NONE
     },

@@ -1,0 +1,107 @@
+//! The table of an operator's actions and of faults. A new feature adds its operations here.
+//!
+//! An operation runs its commands through the [`World`], and passes their effects to the model. It
+//! calls [`World::disturb`] for each host whose traffic it may interrupt.
+
+mod containers;
+mod disks;
+mod faults;
+mod membership;
+mod objects;
+mod restores;
+
+use anyhow::Result;
+
+pub use self::{
+    containers::attach_bystander,
+    objects::{EGRESS_NETWORK, PUBLISHED_PORTS, SERVICE_PORT},
+    restores::Backup,
+};
+use super::{variant::Variant, world::World};
+
+pub struct Operation {
+    pub name: &'static str,
+    /// The operation's frequency, relative to the other operations.
+    pub weight: u32,
+    /// Whether the runner may pause afterwards, so that the cluster notices the fault.
+    pub is_fault: bool,
+    pub applies_to: fn(&Variant) -> bool,
+    pub run: fn(&mut World) -> Result<()>,
+}
+
+const fn action(name: &'static str, weight: u32, run: fn(&mut World) -> Result<()>) -> Operation {
+    Operation {
+        name,
+        weight,
+        is_fault: false,
+        applies_to: |_| true,
+        run,
+    }
+}
+
+const fn fault(name: &'static str, weight: u32, run: fn(&mut World) -> Result<()>) -> Operation {
+    Operation {
+        is_fault: true,
+        ..action(name, weight, run)
+    }
+}
+
+impl Operation {
+    const fn only_if(self, applies_to: fn(&Variant) -> bool) -> Self {
+        Self { applies_to, ..self }
+    }
+}
+
+pub static OPERATIONS: &[Operation] = &[
+    action("create_network", 4, objects::create_network),
+    action("remove_network", 3, objects::remove_network),
+    action("service", 5, objects::change_service),
+    action("policy", 4, objects::change_policy),
+    action("apply", 3, objects::apply_cluster_file),
+    action("attach", 12, containers::attach),
+    action("detach", 3, containers::detach),
+    action("exit_container", 2, containers::exit),
+    action("move_address", 4, containers::move_address),
+    action("change_role", 6, membership::change_role),
+    action("remove_node", 2, membership::remove_node),
+    action("evict_node", 2, membership::evict_node),
+    action("leave", 2, membership::leave),
+    action("rotate_keys", 3, membership::rotate_keys),
+    action("rotate_ca", 2, membership::rotate_ca),
+    action("rotate_token", 1, membership::rotate_token),
+    action("autolock", 2, membership::change_autolock),
+    action("rolling_restart", 1, membership::rolling_restart),
+    action("upgrade", 8, membership::upgrade).only_if(|it| it.mixed_releases),
+    action("backup", 2, restores::back_up),
+    action("restore", 1, restores::restore_on_manager),
+    action("restore_on_new_host", 1, restores::restore_on_new_host),
+    action("clone_disk", 1, disks::clone_disk),
+    action("revert_disk", 1, disks::revert_disk),
+    action("revert_managers", 1, disks::revert_managers).only_if(|it| !it.etcd),
+    action("revert_etcd", 2, disks::revert_etcd).only_if(|it| it.etcd),
+    fault("kill", 4, faults::kill),
+    fault("restart", 3, faults::restart),
+    fault("freeze", 3, faults::freeze),
+    fault("reboot", 3, faults::reboot),
+    fault("power_off", 1, faults::power_off),
+    fault("blackout", 1, faults::blackout),
+    fault("partition", 4, faults::partition),
+    fault("one_way", 3, faults::one_way),
+    fault("packet_loss", 2, faults::packet_loss),
+    fault("link_flap", 2, faults::link_flap),
+    fault("stop_etcd", 3, faults::stop_etcd).only_if(|it| it.etcd),
+];
+
+/// Gives a new cluster some networks and containers for the first steps to act on.
+pub fn populate(world: &mut World) -> Result<()> {
+    for _ in 0..2 {
+        objects::create_network(world)?;
+        world.finish_commands()?;
+    }
+    // Both creations may have been interrupted.
+    while world.networks().is_empty() && world.commands.unacknowledged < 10 {
+        objects::create_network(world)?;
+        world.finish_commands()?;
+    }
+    (0..6).try_for_each(|_| containers::attach(world))
+}
