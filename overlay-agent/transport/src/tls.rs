@@ -1,6 +1,6 @@
 //! TLS configuration for connections between nodes.
 //!
-//! Connections use TLS 1.3 with X25519, and Ed25519 certificates from the cluster's CA on both
+//! Connections use TLS 1.3 with X25519, and Ed25519 certificates on both
 //! sides. Session resumption and early data are disabled. [`overlay_cluster::identity`]
 //! decides which peers to accept, and this module adapts those rules to rustls.
 //!
@@ -230,6 +230,17 @@ pub fn join_client_config(
         .with_custom_certificate_verifier(Arc::new(peer::PinnedRootVerifier { root }))
         .with_no_client_auth();
     Ok(finish_client_config(config, AlpnService::Join))
+}
+
+/// Builds the rustls client configuration that accepts any server with the key of the node that
+/// [`server_name`] identifies. The client has no certificate, so the server accepts no request.
+pub fn key_proof_client_config() -> Result<ClientConfig, rustls::Error> {
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(peer::NodeKeyVerifier))
+        .with_no_client_auth();
+    Ok(finish_client_config(config, AlpnService::Member))
 }
 
 fn finish_client_config(mut config: ClientConfig, service: AlpnService) -> ClientConfig {

@@ -101,6 +101,19 @@ impl HostAddresses {
     }
 }
 
+impl NodeLocation<'_> {
+    /// Returns the node's control addresses that `host` lacks. If the host is a clone, the original
+    /// runs at one of them. The public address of a node that has not moved is not lost.
+    pub fn lost_addresses(&self, host: &HostAddresses) -> Vec<SocketAddr> {
+        let has_private = self.private.is_some_and(|it| host.contains(it.ip()));
+        let is_foreign =
+            self.listed.is_placeholder(&self.node) || (self.listens_on_all && has_private);
+        let listed = (!is_foreign).then_some(self.listed.control);
+        let addresses = self.private.into_iter().chain(listed);
+        addresses.filter(|it| !host.contains(it.ip())).collect()
+    }
+}
+
 impl RelocationDetector {
     /// Decides how the node follows `host`. `is_shared` returns whether a member in another site may
     /// have an address in the member list.
@@ -304,6 +317,38 @@ mod tests {
 
     fn private(address: &str) -> Option<SocketAddr> {
         Some(contact(&[address]).control)
+    }
+
+    #[test]
+    fn lost_addresses_omit_placeholders_and_the_public_address_of_an_unmoved_host() {
+        let (own, other, public) = ("192.0.2.2", "192.0.2.3", "203.0.113.1");
+        let placeholder = contact(&[own]).to_placeholder(&NODE);
+        for (listed, stored, listens_on_all, present, expected) in [
+            (contact(&[own]), None, false, own, &[][..]),
+            (contact(&[own]), None, false, other, &[own]),
+            (contact(&[own]), None, true, other, &[own]),
+            (contact(&[own]), private(other), false, other, &[own]),
+            (contact(&[public]), private(own), true, own, &[]),
+            (
+                contact(&[public]),
+                private(own),
+                true,
+                other,
+                &[own, public],
+            ),
+            (placeholder, private(own), false, other, &[own]),
+        ] {
+            let location = NodeLocation {
+                node: NODE,
+                listed: &listed,
+                private: stored,
+                listens_on_all,
+                crosses_nat: false,
+            };
+            let expected = Vec::from_iter(expected.iter().filter_map(|it| private(it)));
+            let lost = location.lost_addresses(&host(&[(present, 2)]));
+            assert_eq!(lost, expected, "{location:?} at {present}");
+        }
     }
 
     #[test]

@@ -49,6 +49,12 @@ impl NodeLifecycle {
     /// returns to its previous state.
     pub(super) async fn restore(&self, request: RestoreRequest) -> Result<Restored, ApiError> {
         let _guard = self.membership_lock.lock().await;
+        // The check for running managers skips this host's own node, which the original still runs.
+        if let HostState::Failed(reason) = self.current.state()
+            && self.current.is_clone()
+        {
+            return Err(ApiError::from_error(Code::Conflict, &reason));
+        }
         let files = self.files();
         let before = files.load().map_err(|error| errors::internal(&error))?;
         let own_view = before.as_ref().map(|before| &before.view);

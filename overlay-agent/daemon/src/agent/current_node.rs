@@ -13,7 +13,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::host_addresses;
+use super::{clone_check::CloneEvidence, host_addresses};
 
 /// Maximum time that a request waits for the node to restart after the host's IP address changes.
 const RELOCATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -51,6 +51,7 @@ pub struct CurrentNode {
     kubernetes_policies: Mutex<Option<KubernetesPolicies>>,
     /// The data plane error that made the last `init` or `join` fail, until a node starts.
     pub(super) data_plane_failure: Mutex<Option<Message>>,
+    pub(super) clone_evidence: Mutex<CloneEvidence>,
 }
 
 impl CurrentNode {
@@ -60,6 +61,7 @@ impl CurrentNode {
             requests: tokio::sync::RwLock::default(),
             kubernetes_policies: Mutex::default(),
             data_plane_failure: Mutex::default(),
+            clone_evidence: Mutex::default(),
         }
     }
 
@@ -67,9 +69,17 @@ impl CurrentNode {
         self.state.read().clone()
     }
 
+    /// Whether the node has failed to start because another host runs it.
+    pub(super) fn is_clone(&self) -> bool {
+        matches!(*self.clone_evidence.lock(), CloneEvidence::Confirmed(_))
+    }
+
     pub(super) fn set_state(&self, state: HostState) {
         if !matches!(state, HostState::NotMember) {
             *self.data_plane_failure.lock() = None;
+        }
+        if matches!(state, HostState::NotMember | HostState::Running(_)) {
+            *self.clone_evidence.lock() = CloneEvidence::None;
         }
         // The lock stays held, so that a concurrent change of the policies finds the new node.
         let policies = self.kubernetes_policies.lock();

@@ -377,7 +377,7 @@ impl NodeLifecycle {
     async fn leave_cluster(&self, force: bool) -> Result<(), ApiError> {
         match self.current.state() {
             HostState::NotMember | HostState::Stopped => return Err(ApiError::not_member()),
-            HostState::Failed(reason) if !force => {
+            HostState::Failed(reason) if !force && !self.current.is_clone() => {
                 return Err(errors::start_failed(&reason));
             }
             HostState::Restarting(reason) => return Err(errors::restarting(reason)),

@@ -26,6 +26,7 @@ mod addresses;
 mod allocations;
 mod backend;
 mod backup;
+mod clone_check;
 mod cluster;
 mod cni;
 mod connection_shortages;

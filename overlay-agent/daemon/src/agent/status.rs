@@ -125,10 +125,13 @@ impl StatusReporter {
             }
             HostState::Failed(why) => {
                 status.state = State::Stopped;
-                problems.push(
-                    Finding::error(ProblemCode::AGENT_START_FAILED, errors::start_failed(&why))
-                        .into(),
-                );
+                let finding = match self.current.is_clone() {
+                    true => Finding::error(ProblemCode::NODE_CLONED, &why),
+                    false => {
+                        Finding::error(ProblemCode::AGENT_START_FAILED, errors::start_failed(&why))
+                    }
+                };
+                problems.push(finding.into());
                 status.problems = problems;
                 return status;
             }

@@ -17,11 +17,16 @@ use overlay_node::{
 };
 use overlay_primitives::{diagnostic::Message, time::Instant};
 use overlay_runtime::{NodeRuntime, UpstreamError};
-use tokio::time::{sleep, timeout};
+use tokio::time::{error::Elapsed, sleep, timeout};
 
 use super::{
-    current_node::HostState, default_route, drop_history::DROP_SAMPLE_INTERVAL, host_addresses,
-    lifecycle::NodeLifecycle, status::StatusReporter,
+    clone_check::{CloneEvidence, find_node_key},
+    current_node::HostState,
+    default_route,
+    drop_history::DROP_SAMPLE_INTERVAL,
+    host_addresses,
+    lifecycle::NodeLifecycle,
+    status::StatusReporter,
 };
 
 /// Interval between the supervisor's checks of the node and of the host's addresses.
@@ -29,12 +34,20 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the managers may take to record a new address, before the node moves without them.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The result of a request to the managers that is limited to [`PROPOSAL_TIMEOUT`].
+type ManagerResult = Result<Result<(), UpstreamError>, Elapsed>;
+
 /// The supervisor's memory of the host's addresses and routes.
 #[derive(Default)]
 struct HostHistory {
     relocation: RelocationDetector,
     failover: FailoverDetector,
     routes: RouteChangeDetector,
+    /// The lost address at which a probe has found this node's key. If the node still runs after the
+    /// next check, that address is forwarded to this host.
+    forwarded: Option<SocketAddr>,
+    /// Whether the managers have left the last proposal of an address undecided.
+    is_undecided: bool,
 }
 
 impl NodeLifecycle {
@@ -52,7 +65,8 @@ impl NodeLifecycle {
                 };
                 match lifecycle.current.state() {
                     HostState::Stopped => return,
-                    HostState::NotMember | HostState::Restarting(_) => {}
+                    HostState::NotMember => history.forwarded = None,
+                    HostState::Restarting(_) => {}
                     HostState::Failed(_) => lifecycle.retry_failed_start().await,
                     HostState::Running(runtime) => {
                         let now = Instant::from_start(started.elapsed());
@@ -142,7 +156,8 @@ impl NodeLifecycle {
             return;
         };
         let route = default_route::read(&handle, vtep, own.index).await;
-        if history.routes.poll(&host, route) {
+        let routes_changed = history.routes.poll(&host, route);
+        if routes_changed {
             tracing::debug!(?route, "this host's routes have changed");
             runtime.update(|machine, now, rng| machine.on_host_routes_changed(now, rng));
         }
@@ -154,11 +169,32 @@ impl NodeLifecycle {
             spans_sites && addresses.any(|it| it == address)
         };
         let relocation = history.relocation.poll(&location, &host, is_shared, now);
+        // A clone that is cut off must not send a proposal if its connectivity returns just after the
+        // probe, so a repeated proposal first requires a response from a manager.
+        let is_repeated =
+            std::mem::take(&mut history.is_undecided) && relocation.proposal.is_some();
+        let reached = match is_repeated {
+            true => reach_managers(&runtime).await,
+            false => Ok(Ok(())),
+        };
+        let mut lost = location.lost_addresses(&host);
+        history.forwarded.take_if(|it| !lost.contains(it));
+        lost.retain(|it| Some(*it) != history.forwarded);
+        let is_moving = relocation.proposal.is_some() || relocation.private != private;
+        // A clone that listens on all addresses never moves, but gets routes when it gets an address.
+        if (is_moving || routes_changed)
+            && let Some(address) = find_node_key(view.node, &lost).await
+        {
+            history.forwarded = Some(address);
+            *self.current.clone_evidence.lock() = CloneEvidence::Suspected;
+            return self.restart_node(runtime, listed, private, uplink).await;
+        }
         match relocation.proposal {
             Some(contact) => {
-                if propose_contact(&runtime, view.node, contact).await {
+                if propose_contact(&runtime, view.node, contact, reached).await {
                     return;
                 }
+                history.is_undecided = true;
             }
             None => runtime.set_address_problem(None),
         }
@@ -220,13 +256,28 @@ impl NodeLifecycle {
     }
 }
 
-/// Requests that the member list has `contact` for `node`. Returns whether the managers have
-/// decided on the request.
-async fn propose_contact(runtime: &NodeRuntime, node: NodeId, contact: Contact) -> bool {
+async fn reach_managers(runtime: &NodeRuntime) -> ManagerResult {
+    let pulling = runtime.upstream.pull_view(Some(runtime.view().version));
+    let pulled = timeout(PROPOSAL_TIMEOUT, pulling).await;
+    pulled.map(|result| result.map(drop))
+}
+
+/// Requests that the member list has `contact` for `node`, unless `reached` is a failure. Returns
+/// whether the managers have decided on the request.
+async fn propose_contact(
+    runtime: &NodeRuntime,
+    node: NodeId,
+    contact: Contact,
+    reached: ManagerResult,
+) -> bool {
     let (old, new) = (runtime.contact.control.ip(), contact.control.ip());
     let proposing = (runtime.upstream).propose(Command::SetContact { node, contact });
-    let (is_decided, error) = match timeout(PROPOSAL_TIMEOUT, proposing).await {
-        Ok(Ok(_)) => {
+    let result = match reached {
+        Ok(Ok(())) => (timeout(PROPOSAL_TIMEOUT, proposing).await).map(|it| it.map(drop)),
+        failed => failed,
+    };
+    let (is_decided, error) = match result {
+        Ok(Ok(())) => {
             tracing::info!(
                 "this host's address changed from {old} to {new}; the managers recorded the change"
             );

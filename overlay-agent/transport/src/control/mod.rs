@@ -12,12 +12,14 @@
 //! | [`keepalive`] | Detects dead peers with TCP keepalive |
 //! | [`client`] | Connects to a node by its ID and validates its responses |
 //! | [`reachability`] | Tests whether a future manager accepts TCP connections |
+//! | [`clone_probe`] | Tests whether another host runs with this node's key |
 //! | [`raft`] | Client for Raft RPCs between managers |
 //!
 //! [`super::tls`] verifies the peer during the handshake and again on every request, because a node
 //! can be evicted while it is connected.
 
 pub mod client;
+pub mod clone_probe;
 pub mod connection_permits;
 pub mod dialer;
 pub mod frame;

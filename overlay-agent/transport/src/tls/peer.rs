@@ -183,6 +183,10 @@ pub(super) struct PinnedRootVerifier {
     pub(super) root: RootDigest,
 }
 
+/// Verifies only that a server has the key of the node that was dialed.
+#[derive(Debug)]
+pub(super) struct NodeKeyVerifier;
+
 impl MemberServerVerifier {
     fn check(
         &self,
@@ -294,6 +298,26 @@ impl ServerCertVerifier for PinnedRootVerifier {
         certificate::verify_pinned(certificate, roots, self.root, timestamp(now))
             .map_err(|error| reject_server(error.into()))?;
         Ok(ServerCertVerified::assertion())
+    }
+
+    handshake_signatures!();
+}
+
+impl ServerCertVerifier for NodeKeyVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let key = certificate::unverified_key(certificate);
+        let key = key.map_err(|error| reject_server(error.into()))?;
+        match parse_server_name(name) == Some(NodeId::of(&key)) {
+            true => Ok(ServerCertVerified::assertion()),
+            false => Err(TlsCertificateError::NotValidForName.into()),
+        }
     }
 
     handshake_signatures!();
