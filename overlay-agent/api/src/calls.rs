@@ -80,7 +80,7 @@ macro_rules! each_call {
             Manager GET "/v1/cluster/tokens/{role}": sync token([role: Role]) -> JoinToken;
             /// Create a new join token and revoke the old one
             Manager POST "/v1/cluster/tokens/{role}/rotate": async rotate_token([role: Role] request: RotateToken) -> JoinToken, Conflict;
-            /// Replace the cluster's root CA certificate and the join tokens; returns after 20 s
+            /// Replace the cluster's root CA certificate and the join tokens; returns when the new root issues certificates
             Manager POST "/v1/cluster/ca/rotate": async rotate_ca() -> CaRotation, Conflict;
             /// Confirm the current time, so that the managers accept changes again after the cluster was down for more than a week
             Manager POST "/v1/cluster/confirm-time": async confirm_time() -> ConfirmedTime, Conflict;

@@ -6,7 +6,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use overlay_cluster::{
     id::NodeId,
     identity::{Role, node_key::NodeKey, unlock::UnlockKey},
-    replicated::command::Command,
+    replicated::{command::Command, state::ClusterState},
 };
 use overlay_control::renew::RenewedCertificate;
 use overlay_managers::{Clock as _, ClusterManager, HostClock, HostRandom, RngSource as _};
@@ -28,9 +28,6 @@ const SUPERVISOR_LOG_TARGET: &str = "overlay_agent::daemon::agent::keep_manager"
 
 /// Delay before retrying a failed step of a root CA rotation.
 const ROOT_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Interval at which the leader checks whether a root CA rotation is due, if the cluster state does
-/// not change.
-const ROOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between health checks of the Raft manager. A Raft entry that was applied at one check
 /// is assumed to be on disk by the next check.
 const SUPERVISOR_INTERVAL: Duration = Duration::from_secs(2);
@@ -154,8 +151,8 @@ impl RoleController {
         }
     }
 
-    /// While this manager is the leader, proposes the steps that replace the root CA before it
-    /// expires.
+    /// While this manager is the leader, proposes the steps that replace the root CA: before it
+    /// expires, after a manager's eviction, and at an operator's request.
     pub(super) async fn drive_root_rotation(self: Arc<Self>) {
         let mut changed = self.manager.changed.subscribe();
         loop {
@@ -169,7 +166,7 @@ impl RoleController {
                 tracing::warn!(refused = %rejection, "failed to advance the root CA rotation; retrying");
                 sleep(ROOT_RETRY_DELAY).await;
             }
-            if timeout(ROOT_CHECK_INTERVAL, changed.changed())
+            if timeout(ClusterState::ROOT_CHECK_INTERVAL, changed.changed())
                 .await
                 .is_ok_and(|it| it.is_err())
             {

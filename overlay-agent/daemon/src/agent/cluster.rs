@@ -17,7 +17,7 @@ use overlay_cluster::{
 };
 use overlay_paths::traversal::HostPort;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{
     manager_access::{manager_addresses as addresses, require_manager, token_text},
@@ -26,6 +26,8 @@ use super::{
 
 /// Maximum lifetime of a join token that has an expiry time: 100 years.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// How long a manager may take to apply a change that the leader has committed.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles one API call about joining, the cluster time or the root CA.
 pub struct ClusterApi {
@@ -110,26 +112,24 @@ impl ClusterApi {
         })
     }
 
-    /// Switches to a new root CA. The leader retires the old root once the new root has issued every
-    /// certificate.
+    /// Introduces a new root CA, and waits until the leader has promoted it. The leader also retires
+    /// the old root, so the rotation does not depend on this call or on this agent.
     pub(super) async fn rotate_ca(&self) -> Result<CaRotation, ApiError> {
-        let runtime = Arc::clone(&self.runtime);
-        // The task completes the rotation even if the client disconnects.
-        let rotation = tokio::spawn(async move {
-            let root = introduce_root(&runtime).await?;
-            sleep(ClusterState::ROOT_PROPAGATION_DELAY).await;
-            promote_root(&runtime, root).await?;
-            Ok(CaRotation {
-                root: root.to_string(),
-                old_until: Some(Time(now()?.saturating_add(Authorities::RETIRE_AFTER))),
-            })
-        });
-        rotation.await.map_err(|it| errors::internal(&it))?
+        let runtime = &self.runtime;
+        let root = introduce_root(runtime).await?;
+        let is_issuer = |log: &ClusterState| log.trust().issuer().digest() == root;
+        if !wait_for_state(runtime, ClusterState::ROOT_PROMOTION_TIME, is_issuer).await? {
+            // A leader of release 0.6 would wait for a week.
+            promote_root(runtime, root).await?;
+        }
+        Ok(CaRotation {
+            root: root.to_string(),
+            old_until: Some(Time(now()?.saturating_add(Authorities::RETIRE_AFTER))),
+        })
     }
 }
 
-/// Makes `root` the issuer, and replaces the join tokens. A node that does not trust that root yet
-/// must join again.
+/// Makes `root` the issuer, and replaces the join tokens.
 pub(super) async fn promote_root(runtime: &NodeRuntime, root: RootDigest) -> Result<(), ApiError> {
     let manager = require_manager(runtime)?;
     let (now, mut rng) = (now()?, rng()?);
@@ -143,7 +143,7 @@ pub(super) async fn promote_root(runtime: &NodeRuntime, root: RootDigest) -> Res
         Some(command) => runtime.upstream.propose(command).await.map(drop),
         None => Ok(()),
     };
-    // After an eviction, the leader may promote the root first, so the state decides the result.
+    // The leader may promote the root first, so the state decides the result.
     if wait_until_applied(runtime, is_issuer).await? {
         return Ok(());
     }
@@ -161,17 +161,30 @@ async fn wait_until_applied(
     runtime: &NodeRuntime,
     is_applied: impl Fn(&ClusterState) -> bool,
 ) -> Result<bool, ApiError> {
-    let manager = require_manager(runtime)?;
-    let mut changes = manager.changes();
+    wait_for_state(runtime, APPLY_TIMEOUT, is_applied).await
+}
+
+/// Waits up to `limit` for `condition`, and returns whether it holds.
+async fn wait_for_state(
+    runtime: &NodeRuntime,
+    limit: Duration,
+    condition: impl Fn(&ClusterState) -> bool,
+) -> Result<bool, ApiError> {
+    let mut changes = require_manager(runtime)?.changes();
+    // The handle is not held during the wait, because the Raft store stays open while one exists.
+    let holds = || {
+        let manager = runtime.manager.cluster_manager();
+        manager.is_some_and(|it| it.with_log(|log| log.is_some_and(&condition)))
+    };
     let seen = async {
-        while !manager.with_log(|log| log.is_some_and(&is_applied)) {
+        while !holds() {
             if changes.changed().await.is_err() {
                 return false;
             }
         }
         true
     };
-    Ok(timeout(Duration::from_secs(5), seen).await == Ok(true))
+    Ok(timeout(limit, seen).await == Ok(true))
 }
 
 /// Generates a new root CA, adds it to the cluster's trusted roots, and returns its digest.
@@ -191,13 +204,7 @@ pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<RootDigest, 
             root,
             force,
         };
-        if let Err(error) = runtime.upstream.propose(retire).await {
-            let mut error = ApiError::from(error);
-            if error.code == Code::Conflict {
-                "run `overlay ca rotate` again in an hour".clone_into(&mut error.remedy);
-            }
-            return Err(error);
-        }
+        runtime.upstream.propose(retire).await?;
     }
     let generated = manager.with_log(|log| {
         let log = log?;

@@ -31,8 +31,6 @@ use super::{
 
 /// How long a promotion waits for a route to a node that has just joined from another site.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How late the leader can promote a new root CA, because it checks only every ten seconds.
-const ROOT_PROMOTION_MARGIN: Duration = Duration::from_secs(10);
 
 /// Handles one API call about nodes.
 pub struct NodeApi {
@@ -171,8 +169,9 @@ impl NodeApi {
             })?;
             // The delay starts with the new root. The eviction may have waited for an election.
             let introduced = super::system::now()?;
-            let delay = ClusterState::ROOT_PROPAGATION_DELAY + ROOT_PROMOTION_MARGIN;
-            Some(Time(introduced.saturating_add(delay)))
+            Some(Time(
+                introduced.saturating_add(ClusterState::ROOT_PROMOTION_TIME),
+            ))
         } else {
             None
         };

@@ -14,7 +14,7 @@ use crate::{
     id::ClusterId,
     identity::{
         authority::{Authority, AuthorityError},
-        renewal::ROOT_CHANGE_RENEWAL_WINDOW,
+        renewal::{ROOT_CHANGE_RENEWAL_WINDOW, replace_after},
         trust::{MAX_ROOTS, RootDigest, TrustBundle, TrustError},
     },
 };
@@ -76,8 +76,7 @@ pub enum RootRotationError {
     /// a certificate from it.
     #[error(
         "root CA {root} cannot be {what} before {due}, because the nodes need time to apply the \
-         previous step of the CA rotation{REMEDY}wait, or force this step and then rejoin the \
-         nodes that missed the rotation"
+         previous step of the CA rotation{REMEDY}run `overlay ca rotate` again after that time"
     )]
     TooEarly {
         root: RootDigest,
@@ -263,6 +262,16 @@ impl Authorities {
         is_pending.then_some((root, introduced))
     }
 
+    /// Like [`Self::pending_root`], but omits the root of the automatic rotation. That is the first
+    /// root to be introduced after the issuer has become due for replacement.
+    pub fn requested_root(&self) -> Option<(RootDigest, Timestamp)> {
+        let (root, introduced) = self.pending_root()?;
+        let due = replace_after(self.trust.issuer());
+        let mut others = self.keys.iter().filter(|(other, _)| **other != root);
+        let is_requested = introduced < due || others.any(|(_, it)| it.introduced >= due);
+        is_requested.then_some((root, introduced))
+    }
+
     /// Returns the step of the automatic CA rotation that is due at `now`, if any.
     pub fn due_action(&self, now: Timestamp) -> Option<RootAction> {
         let issuer = self.trust.issuer();
@@ -277,9 +286,7 @@ impl Authorities {
             let promote = now >= introduced.saturating_add(Self::PROMOTE_AFTER);
             return promote.then_some(RootAction::Promote(newest));
         }
-        if now >= crate::identity::renewal::replace_after(issuer)
-            && self.trust.roots().len() < MAX_ROOTS
-        {
+        if now >= replace_after(issuer) && self.trust.roots().len() < MAX_ROOTS {
             return Some(RootAction::Introduce);
         }
         let old = self
@@ -434,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn root_ca_introduced_after_an_eviction_becomes_the_issuer_early() {
+    fn leader_promotes_a_requested_root_ca_and_replaces_the_tokens() {
         use rand::{SeedableRng as _, rngs::StdRng};
 
         let step = |state: &LogState, at| {
@@ -442,27 +449,16 @@ mod tests {
             cluster(state).next_root_step(now(at), rng).expect("keys")
         };
         let mut state = initial_state();
-        join(&mut state, 2);
-        let ordinary = {
-            let mut state = state.clone();
-            apply(&mut state, 10, introduce(1, 2));
-            state
-        };
-        assert_eq!(
-            step(&ordinary, 1000),
-            None,
-            "a routine rotation waits a week"
-        );
-        let evict = Command::Evict {
-            node: node(2),
-            tokens: tokens(9),
-        };
-        apply(&mut state, 10, evict);
+        let token = cluster(&state).join_token(Role::Worker);
         apply(&mut state, 11, introduce(1, 2));
         assert_eq!(step(&state, 30), None);
-        let promote = step(&state, 31).expect("promotion is due early after an eviction");
+        let promote = step(&state, 31).expect("the promotion is due");
         apply(&mut state, 31, promote);
         assert_eq!(cluster(&state).join_token(Role::Worker).root, root(2));
+        assert_ne!(
+            cluster(&state).join_token(Role::Worker).secret,
+            token.secret
+        );
         assert_eq!(step(&state, 32), None);
     }
 
@@ -637,6 +633,11 @@ mod tests {
             .introduce(root(1), &next, days(2434))
             .expect("introduced");
         assert_eq!(roots.due_action(days(2440)), None);
+        // An operator's rotation does not wait for the automatic one.
+        assert_eq!(roots.requested_root(), None);
+        let mut hurried = roots.clone();
+        (hurried.introduce(root(1), &authority(2), days(2435))).expect("introduced");
+        assert_eq!(hurried.requested_root(), Some((root(2), days(2435))));
         assert_eq!(
             roots.due_action(days(2441)),
             Some(RootAction::Promote(digest))

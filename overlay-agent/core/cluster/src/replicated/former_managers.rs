@@ -121,7 +121,7 @@ impl ClusterState {
     }
 
     /// Returns the time of the earliest eviction of a node that knows the key of `root`, if any.
-    fn exposed_since(&self, root: RootDigest) -> Option<Timestamp> {
+    pub(super) fn exposed_since(&self, root: RootDigest) -> Option<Timestamp> {
         let holders = self
             .former_managers()
             .filter(|(_, _, it)| it.knows_root_key(root));

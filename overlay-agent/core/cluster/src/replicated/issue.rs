@@ -41,12 +41,14 @@ pub enum IssueError {
 }
 
 impl ClusterState {
-    /// A root CA that is introduced within this time after an eviction is considered a response to
-    /// the eviction, and becomes the issuer earlier than usual.
-    const EVICTION_ROOT_WINDOW: Duration = Duration::from_secs(60);
     /// The time within which all running nodes learn of a new root CA. Each node pulls view updates
     /// at least every ten seconds.
     pub const ROOT_PROPAGATION_DELAY: Duration = Duration::from_secs(20);
+    /// The interval at which the leader calls [`Self::next_root_step`] if the state does not change.
+    pub const ROOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+    /// The time within which the leader promotes a root that an operator or an eviction has caused.
+    pub const ROOT_PROMOTION_TIME: Duration =
+        Self::ROOT_PROPAGATION_DELAY.saturating_add(Self::ROOT_CHECK_INTERVAL);
 
     /// Returns the currently trusted root certificates.
     pub const fn trust(&self) -> &TrustBundle {
@@ -91,12 +93,8 @@ impl ClusterState {
         let now = self.now(clock);
         let issuer = self.trust().issuer();
         let expected = issuer.digest();
-        let urgent = self.root_after_eviction().filter(|(_, due)| now >= *due);
-        if let Some((root, _)) = urgent {
-            return Ok(Some(self.promote_root_command(root, true, clock, rng)));
-        }
-        let exposed = self.exposed_root_step(now);
-        let Some(due) = exposed.or_else(|| self.authorities().due_action(now)) else {
+        let urgent = (self.exposed_root_step(now)).or_else(|| self.requested_root_step(now));
+        let Some(due) = urgent.or_else(|| self.authorities().due_action(now)) else {
             return Ok(None);
         };
         Ok(Some(match due {
@@ -112,7 +110,7 @@ impl ClusterState {
                 }
             }
             RootAction::Promote(root) => {
-                self.promote_root_command(root, exposed.is_some(), clock, rng)
+                self.promote_root_command(root, urgent.is_some(), clock, rng)
             }
             RootAction::Retire(root) => Command::RetireRoot {
                 expected,
@@ -139,21 +137,12 @@ impl ClusterState {
         }
     }
 
-    /// Returns the pending root that was introduced in response to a manager's eviction, and the
-    /// time at which to promote it. By that time, all running nodes trust the root. A node that is
-    /// down during this period must join again.
-    fn root_after_eviction(&self) -> Option<(RootDigest, Timestamp)> {
-        let (root, introduced) = self.authorities().pending_root()?;
-        let mut evicted = self.member_list().evicted().values();
-        let is_urgent = evicted.any(|evicted| {
-            introduced >= evicted.at && introduced.since(evicted.at) <= Self::EVICTION_ROOT_WINDOW
-        });
-        is_urgent.then(|| {
-            (
-                root,
-                introduced.saturating_add(Self::ROOT_PROPAGATION_DELAY),
-            )
-        })
+    /// Returns the promotion of a root that an operator has introduced, once all running nodes trust
+    /// that root. A root whose key an evicted node knows is not promoted.
+    fn requested_root_step(&self, now: Timestamp) -> Option<RootAction> {
+        let (root, introduced) = self.authorities().requested_root()?;
+        let is_due = now.since(introduced) >= Self::ROOT_PROPAGATION_DELAY;
+        (is_due && self.exposed_since(root).is_none()).then_some(RootAction::Promote(root))
     }
 
     /// Returns the join token for a role, including the digest of the current issuer. Use
