@@ -10,7 +10,10 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
 use overlay_api::{cluster::RestoreRequest, node::NodeStatus, secret::Blob};
-use overlay_cluster::{identity::Role, names::NodeName};
+use overlay_cluster::{
+    identity::Role,
+    names::{NodeName, SoftwareVersion},
+};
 
 use super::{
     CliError, Context, Outcome,
@@ -87,8 +90,8 @@ pub struct RestoreArguments {
 pub enum CaCommand {
     /// Rotate the root certificate of the cluster
     ///
-    /// Nodes receive new certificates, and the join tokens change. A node that is down during the
-    /// rotation must join again.
+    /// Nodes receive new certificates, and the join tokens change. The leader completes the rotation
+    /// even if this command is interrupted. A node that is down catches up when it starts.
     Rotate,
 }
 
@@ -196,19 +199,26 @@ fn read_backup(path: &Path) -> Result<Vec<u8>, CliError> {
     Ok(bytes)
 }
 
+/// Whether a node of this release reaches its managers after it has missed a change of root.
+fn accepts_unknown_roots(software: &str) -> bool {
+    SoftwareVersion::new(software).is_ok_and(|it| it.release() >= Some((0, 7)))
+}
+
 pub async fn ca(context: &mut Context, ca: &CaCommand) -> Result<Outcome, CliError> {
     match ca {
         CaCommand::Rotate => {
             let nodes = context.client.nodes().await?;
-            for node in nodes.iter().filter(|it| it.status == NodeStatus::Down) {
+            let down = nodes.iter().filter(|it| it.status == NodeStatus::Down);
+            for node in down.filter(|it| !accepts_unknown_roots(&it.software)) {
                 context.terminal.eprint_line(format!(
-                    "warning: node {} is down, and must join again after this rotation",
-                    node.name
+                    "warning: node {} is down and runs release {}, so it must be upgraded or join \
+                     again after this rotation",
+                    node.name, node.software
                 ))?;
             }
-            context.terminal.eprint_line(
-                "Waiting 20 seconds until all running nodes trust the new root certificate.",
-            )?;
+            context
+                .terminal
+                .eprint_line("Waiting until all running nodes trust the new root certificate.")?;
             let rotation = context.client.rotate_ca().await?;
             let until = rotation.old_until.map_or(String::new(), |until| {
                 format!("\nThe old root certificate is trusted until {until}.")

@@ -440,7 +440,7 @@ mod tests {
     #[tokio::test]
     async fn manager_renews_immediately_after_root_promotion() {
         let mut fixture = RenewalFixture::new(1);
-        let issuer = fixture.current_identity().issuer;
+        let issuer = fixture.current_identity().issuer.unwrap();
         let cluster = fixture.current_identity().cluster;
         let validity = Validity::default();
         let next = Authority::generate(cluster, &validity, NOW, &mut rng(9)).unwrap();
@@ -457,7 +457,7 @@ mod tests {
             force: true,
         });
         fixture.assert_renews().await;
-        assert_eq!(fixture.current_identity().issuer, root);
+        assert_eq!(fixture.current_identity().issuer, Some(root));
     }
 
     #[tokio::test]

@@ -134,7 +134,9 @@ fn verify_certificate(
 ) -> Result<TlsPeer, PeerError> {
     let trust = members.trust();
     let identity = match service {
-        AlpnService::Member | AlpnService::Raft => certificate::verify(certificate, &trust, now)?,
+        AlpnService::Member | AlpnService::Raft => {
+            certificate::verify_member(certificate, &trust, now)?
+        }
         AlpnService::Renew => certificate::verify_for_renewal(certificate, &trust, now)?,
         AlpnService::Join => return Err(PeerError::NoCertificate),
     };

@@ -456,6 +456,8 @@ fn repeated_verification_of_a_connection_equals_a_full_one() {
     assert!(is_accepted(NOW));
     let other_root = authority(CLUSTER, 7).root().clone();
     cluster.change_trust(|trust| *trust = TrustBundle::new(other_root));
+    assert!(is_accepted(NOW));
+    cluster.set_member_status(a.id, MemberStatus::Evicted);
     assert!(!is_accepted(NOW));
 }
 
@@ -604,7 +606,7 @@ fn handshakes_succeed_during_root_rotation() {
             &mut server.server(AlpnService::Member, NOW),
         )
     };
-    assert!(connect(&old, &new).0.is_err());
+    assert_eq!(connect(&old, &new), (Ok(()), Ok(())));
     cluster.change_trust(|trust| {
         trust
             .introduce(next.root().clone())
@@ -632,11 +634,59 @@ fn handshakes_succeed_during_root_rotation() {
         trust.promote(new_root, NOW).expect("known");
         trust.retire(old_root).expect("known");
     });
-    assert!(rejection_message(connect(&new, &old).0).contains("does not trust"));
+    assert_eq!(connect(&new, &old), (Ok(()), Ok(())));
+    assert!(rejection_message(join(new_root, &old)).contains("get the current token"));
     old.identity
         .set_certificate(&issue(&next, &old.key, Role::Manager, NOW))
         .expect("the certificate matches the key");
     assert_eq!(connect(&new, &old), (Ok(()), Ok(())));
+}
+
+#[test]
+fn unknown_root_admits_only_listed_keys_in_their_listed_role() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
+    let manager = cluster.join(1, Role::Manager);
+    let peer = cluster.join_under(&authority(CLUSTER, 2), 2, Role::Manager);
+    let accepts = |service| {
+        let as_server = handshake(
+            &mut peer.client(service, &manager, NOW),
+            &mut manager.server(service, NOW),
+        );
+        as_server.1.is_ok()
+    };
+    let trusts = || {
+        let as_client = handshake(
+            &mut manager.client(AlpnService::Member, &peer, NOW),
+            &mut peer.server(AlpnService::Member, NOW),
+        );
+        as_client.0.is_ok()
+    };
+    for (status, is_member, is_manager) in [
+        (member(Role::Manager), true, true),
+        (member(Role::Worker), true, false),
+        (MemberStatus::Unknown, false, false),
+        (MemberStatus::Left, false, false),
+        (MemberStatus::Evicted, false, false),
+    ] {
+        cluster.set_member_status(peer.id, status);
+        assert_eq!(accepts(AlpnService::Member), is_member, "{status:?}");
+        assert_eq!(trusts(), is_member, "{status:?}");
+        assert_eq!(accepts(AlpnService::Raft), is_manager, "{status:?}");
+    }
+}
+
+#[test]
+fn key_proof_accepts_only_the_holder_of_the_node_key() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
+    let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
+    for (server, expected) in [(&a, true), (&b, false)] {
+        let config = key_proof_client_config().expect("a config");
+        let mut client = client_connection(config, server_name(a.id));
+        let (at_client, _) = handshake(&mut client, &mut server.server(AlpnService::Member, NOW));
+        // The server rejects the anonymous client only after it has proved its key.
+        let is_proved = matches!(at_client, Err(Error::AlertReceived(_)));
+        assert_eq!(is_proved, expected, "{at_client:?}");
+    }
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Verifies the certificates with which peers prove their identity.
 //!
-//! A node certificate must be signed directly by a root in the [`TrustBundle`]. It must also have
-//! exactly the form that [`authority`](super::authority) issues:
+//! A node certificate must be signed directly by a root in the [`TrustBundle`], unless the member
+//! list vouches for its key ([`verify_member`]). It must also have exactly the form that
+//! [`authority`](super::authority) issues:
 //!
 //! - an Ed25519 key and signature,
 //! - the canonical outer DER encoding, because unused signature bits would give one certificate two
@@ -41,8 +42,9 @@ pub struct CertificateIdentity {
     pub role: Role,
     pub cluster: ClusterId,
     pub key: VerifyingKey,
-    /// The digest of the root certificate that issued this certificate.
-    pub issuer: RootDigest,
+    /// The digest of the root certificate that issued this certificate. `None` if the issuer is not a
+    /// trusted root, in which case only `node` and `key` are authentic.
+    pub issuer: Option<RootDigest>,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
 }
@@ -77,10 +79,21 @@ impl CertificateIdentity {
     /// checks only what can change: the trusted roots and the time.
     pub fn is_still_valid(&self, trust: &TrustBundle, now: Timestamp) -> bool {
         let mut roots = trust.roots().iter();
-        let root = roots.find(|root| root.digest() == self.issuer);
+        let root = roots.find(|root| Some(root.digest()) == self.issuer);
         trust.cluster() == self.cluster
-            && root.is_some_and(|root| check_time(root, self.not_before, now).is_ok())
+            && root.is_some_and(|root| check_time(Some(root), self.not_before, now).is_ok())
             && !self.is_expired(now)
+    }
+
+    fn expect_unexpired(self, now: Timestamp) -> Result<Self, CertificateError> {
+        if self.is_expired(now) {
+            return Err(CertificateError::Expired {
+                node: self.node,
+                ended: self.not_after,
+                now,
+            });
+        }
+        Ok(self)
     }
 
     fn is_expired(&self, now: Timestamp) -> bool {
@@ -96,32 +109,34 @@ pub fn verify(
     trust: &TrustBundle,
     now: Timestamp,
 ) -> Result<CertificateIdentity, CertificateError> {
-    let identity = verify_ignoring_expiry(der, trust, now)?;
-    if identity.is_expired(now) {
-        return Err(CertificateError::Expired {
-            node: identity.node,
-            ended: identity.not_after,
-            now,
-        });
-    }
-    Ok(identity)
+    verify_ignoring_expiry(der, trust, Issuers::Trusted, now)?.expect_unexpired(now)
 }
 
-/// Verifies a certificate that has expired but is otherwise valid. An unexpired certificate is
-/// rejected.
+/// Like [`verify`], but also accepts a certificate whose issuer is not in `trust`. The caller must
+/// check that the holder is in the member list.
+///
+/// A node ID is the hash of the node's key, so the member list identifies a member without a CA.
+/// Two members therefore authenticate each other even if one of them has missed a change of root,
+/// or was reverted to a state from before that change.
+pub fn verify_member(
+    der: &[u8],
+    trust: &TrustBundle,
+    now: Timestamp,
+) -> Result<CertificateIdentity, CertificateError> {
+    verify_ignoring_expiry(der, trust, Issuers::Any, now)?.expect_unexpired(now)
+}
+
+/// Verifies a certificate that [`verify_member`] rejects only because it has expired. An unexpired
+/// certificate is rejected.
 ///
 /// The caller must allow the holder nothing but renewal, and must check that the holder is in the
 /// member list.
-///
-/// A node that was offline during a CA rotation presents a certificate from a retired root. To
-/// accept such a node without a join token, a manager passes a bundle that still contains that
-/// root.
 pub fn verify_for_renewal(
     der: &[u8],
     trust: &TrustBundle,
     now: Timestamp,
 ) -> Result<CertificateIdentity, CertificateError> {
-    let identity = verify_ignoring_expiry(der, trust, now)?;
+    let identity = verify_ignoring_expiry(der, trust, Issuers::Any, now)?;
     if identity.is_expired(now) {
         Ok(identity)
     } else {
@@ -174,10 +189,18 @@ pub fn unverified_key(der: &[u8]) -> Result<VerifyingKey, CertificateError> {
     X509::parse(der).map(|certificate| certificate.key)
 }
 
+/// The issuers that a verification accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Issuers {
+    Trusted,
+    Any,
+}
+
 /// Performs all checks of [`verify`] except for the expiry of the node certificate.
 fn verify_ignoring_expiry(
     der: &[u8],
     trust: &TrustBundle,
+    issuers: Issuers,
     now: Timestamp,
 ) -> Result<CertificateIdentity, CertificateError> {
     let certificate = X509::parse(der)?;
@@ -186,16 +209,18 @@ fn verify_ignoring_expiry(
     if theirs != ours {
         return Err(CertificateError::ForeignCluster { theirs, ours });
     }
-    let root = trust
-        .roots()
-        .iter()
-        .find(|root| root.is_issuer_of(&certificate))
-        .ok_or_else(|| CertificateError::UnknownIssuer {
-            issuer: certificate.issuer_key(),
-        })?;
-    let digest = root.digest();
-    if !certificate.is_signed_by(root.key()) {
-        return Err(CertificateError::Signature { root: digest });
+    let mut roots = trust.roots().iter();
+    let root = roots.find(|root| root.is_issuer_of(&certificate));
+    match root {
+        Some(root) if !certificate.is_signed_by(root.key()) => {
+            let root = root.digest();
+            return Err(CertificateError::Signature { root });
+        }
+        None if issuers == Issuers::Trusted => {
+            let issuer = certificate.issuer_key();
+            return Err(CertificateError::UnknownIssuer { issuer });
+        }
+        Some(_) | None => {}
     }
     certificate.expect_purpose(CertificatePurpose::Node)?;
     let (named, actual) = (certificate.node()?, NodeId::of(&certificate.key));
@@ -209,24 +234,31 @@ fn verify_ignoring_expiry(
         role,
         cluster: ours,
         key: certificate.key,
-        issuer: digest,
+        issuer: root.map(RootCertificate::digest),
         not_before: certificate.not_before,
         not_after: certificate.not_after,
     })
 }
 
-/// Checks that `root` is valid at `now`, and that a certificate's validity period has begun.
+/// Checks that `root`, if known, is valid at `now`, and that a certificate's validity period has
+/// begun.
 fn check_time(
-    root: &RootCertificate,
+    root: Option<&RootCertificate>,
     not_before: Timestamp,
     now: Timestamp,
 ) -> Result<(), CertificateError> {
-    for begins in [root.not_before(), not_before] {
+    for begins in root
+        .map(RootCertificate::not_before)
+        .into_iter()
+        .chain([not_before])
+    {
         if now.saturating_add(CLOCK_TOLERANCE) < begins {
             return Err(CertificateError::NotYetValid { begins, now });
         }
     }
-    if now > root.not_after().saturating_add(CLOCK_TOLERANCE) {
+    if let Some(root) = root
+        && now > root.not_after().saturating_add(CLOCK_TOLERANCE)
+    {
         return Err(CertificateError::RootExpired {
             root: root.digest(),
             ended: root.not_after(),

@@ -48,8 +48,7 @@ pub enum CertificateError {
     /// roots.
     #[error(
         "the certificate was issued by root CA {issuer}, which this cluster does not trust: the \
-         CA was retired, or this node has not received it yet{REMEDY}if a node was down while \
-         the root CA was rotated, join that node again"
+         CA was retired, or this node has not received it yet"
     )]
     UnknownIssuer {
         /// The hash of the issuer's key, taken from the certificate's issuer name.

@@ -36,17 +36,19 @@ pub enum RenewalDecision {
 /// Decides whether this node must renew its certificate `der`. `role` is the node's role in the
 /// member list.
 ///
-/// A node renews immediately if its role has changed. A manager also renews immediately if the
-/// issuing root has changed, because join tokens pin the new root and joining nodes would reject
-/// the old certificate. Workers renew within [`ROOT_CHANGE_RENEWAL_WINDOW`] of a root change.
+/// A node renews immediately if its role has changed, or if its root is no longer trusted. A manager
+/// also renews immediately if the issuing root has changed, because join tokens pin the new root and
+/// joining nodes would reject the old certificate. Workers renew within
+/// [`ROOT_CHANGE_RENEWAL_WINDOW`] of a root change.
 pub fn decide(der: &[u8], role: Role, trust: &TrustBundle, now: Timestamp) -> RenewalDecision {
-    let identity = match certificate::verify(der, trust, now) {
+    let identity = match certificate::verify_member(der, trust, now) {
         Ok(identity) => identity,
         Err(CertificateError::Expired { .. }) => return RenewalDecision::Expired,
         Err(error) => return RenewalDecision::Invalid(error),
     };
     let is_current = identity.role == role
-        && (role == Role::Worker || identity.issuer == trust.issuer().digest());
+        && (identity.issuer)
+            .is_some_and(|it| role == Role::Worker || it == trust.issuer().digest());
     let after = renew_after(&identity, trust);
     if is_current && now < after {
         RenewalDecision::At(after)
@@ -77,7 +79,7 @@ pub fn renew_after(identity: &CertificateIdentity, trust: &TrustBundle) -> Times
         .not_before
         .saturating_add(lifetime / 3 * 2)
         .saturating_add(node_jitter(lifetime / 12, identity.node));
-    if identity.issuer == trust.issuer().digest() {
+    if identity.issuer == Some(trust.issuer().digest()) {
         return regular;
     }
     let crossover = trust
@@ -172,10 +174,12 @@ mod tests {
             RenewalDecision::Invalid(CertificateError::NotYetValid { .. })
         ));
         let other = Pki::new(5).trust;
-        assert!(matches!(
-            decide(&der, Role::Worker, &other, NOW),
-            RenewalDecision::Invalid(CertificateError::UnknownIssuer { .. })
-        ));
+        let untrusted = |now| decide(&der, Role::Worker, &other, now);
+        assert_eq!(untrusted(NOW), RenewalDecision::Due);
+        assert_eq!(
+            untrusted(NOW.saturating_add(91 * DAY)),
+            RenewalDecision::Expired
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Checks the holder of a valid certificate against the member list.
 //!
-//! There are no certificate revocation lists. A certificate only binds a key to a node. Membership
+//! There are no certificate revocation lists. A certificate only presents a node's key. Membership
 //! is determined by the member list, which every node receives from the Raft log. A node rejects an
 //! evicted peer as soon as it learns of the eviction. A node that left and rejoined needs a
 //! certificate that was issued after it rejoined.

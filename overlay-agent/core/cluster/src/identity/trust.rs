@@ -10,6 +10,9 @@
 //!    pin the root.
 //! 3. [`TrustBundle::retire`]: the old root is removed, once every member has a certificate from
 //!    the new root.
+//!
+//! A member that misses these steps catches up, because
+//! [members accept each other by their keys](super::certificate::verify_member).
 
 use std::fmt;
 
@@ -219,7 +222,7 @@ impl TrustBundle {
         Ok(())
     }
 
-    /// Removes a trusted root, which invalidates all certificates that it issued.
+    /// Removes a trusted root.
     pub fn retire(&mut self, root: RootDigest) -> Result<(), TrustError> {
         let index = self.index_of(root)?;
         if index == self.issuer {
@@ -376,11 +379,10 @@ mod tests {
         pki.trust.retire(old.digest()).expect("retired");
         assert_eq!(pki.trust.issuer(), &next);
         assert!(!good(&pki.trust, &by_old) && good(&pki.trust, &by_next));
-        // A node that was offline during the rotation can renew only if the manager's bundle still
-        // contains the old root.
+        // A node that was offline during the rotation can renew, even if its root is retired.
         let much_later = NOW.saturating_add(100 * DAY);
         let renewal = |trust| certificate::verify_for_renewal(&by_old, trust, much_later);
-        assert!(renewal(&pki.trust).is_err());
+        assert_eq!(renewal(&pki.trust).expect("expired").issuer, None);
         assert_eq!(renewal(&with_both).expect("expired").node, key.node_id());
     }
 

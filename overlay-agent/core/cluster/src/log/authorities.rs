@@ -431,6 +431,7 @@ mod tests {
         certificate::verify(der, trust, now(at))
             .expect("valid certificate")
             .issuer
+            .expect("a trusted root")
     }
 
     fn full_view(state: &LogState) -> ClusterView {

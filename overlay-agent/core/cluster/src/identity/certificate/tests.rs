@@ -63,7 +63,7 @@ fn issued_certificate_verifies_and_yields_identity() {
         assert_eq!(identity.role, role);
         assert_eq!(identity.cluster, CLUSTER);
         assert_eq!(identity.key, key.public());
-        assert_eq!(identity.issuer, pki.trust.issuer().digest());
+        assert_eq!(identity.issuer, Some(pki.trust.issuer().digest()));
     }
     // The unmodified parameters must verify, or the other tests could fail for the wrong reason.
     let der = sign(&pki, &key, &params(&key, "worker"));
@@ -149,8 +149,14 @@ fn expired_certificate_check_accepts_only_expired_but_otherwise_valid_ones() {
         Err(CertificateError::ForeignCluster { .. })
     ));
     for (bit, changed) in bit_flips(&der).filter(|(bit, _)| bit % 7 == 0) {
-        let rejected = verify_for_renewal(&changed, &pki.trust, later);
-        assert!(rejected.is_err(), "bit {bit}");
+        // A changed issuer name leaves a certificate that proves only its key.
+        if let Ok(identity) = verify_for_renewal(&changed, &pki.trust, later) {
+            assert_eq!(
+                (identity.issuer, identity.node),
+                (None, key.node_id()),
+                "bit {bit}"
+            );
+        }
     }
 }
 

@@ -164,7 +164,7 @@ pub fn certificate(der: &[u8]) -> bool {
     let accepted = verify_certificate(der);
     // An expired certificate is valid only for renewal.
     let renewal = certificate::verify_for_renewal(der, &TRUST, expired);
-    let ordinary = certificate::verify(der, &TRUST, expired);
+    let ordinary = certificate::verify_member(der, &TRUST, expired);
     assert!(!(renewal.is_ok() && ordinary.is_ok()));
     if let Ok(identity) = renewal {
         assert_eq!(identity.node, NodeId::of(&identity.key));
@@ -180,7 +180,7 @@ fn verify_certificate(der: &[u8]) -> bool {
     };
     assert_eq!(identity.node, NodeId::of(&identity.key));
     assert_eq!(identity.cluster, CLUSTER);
-    assert_eq!(identity.issuer, TRUST.issuer().digest());
+    assert_eq!(identity.issuer, Some(TRUST.issuer().digest()));
     let tolerance = certificate::CLOCK_TOLERANCE;
     assert!(identity.not_before <= NOW.saturating_add(tolerance));
     assert!(identity.not_after >= NOW.saturating_sub(tolerance));
