@@ -58,6 +58,7 @@ mod key_safety;
 mod key_sync;
 mod leases;
 pub mod listeners;
+mod lockout;
 mod lookups;
 mod machine;
 mod manager;

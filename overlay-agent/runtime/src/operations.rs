@@ -105,7 +105,7 @@ impl NodeRuntime {
     }
 
     pub fn has_lost_managers(&self) -> bool {
-        self.role.has_lost_managers()
+        self.role.has_lost_managers() || (!self.is_evicted() && self.upstream.lockout().is_some())
     }
 }
 

@@ -100,8 +100,13 @@ pub struct ManagersStatus {
 impl NodeRuntime {
     pub fn status(&self) -> RuntimeStatus {
         let outcome = self.machine.outcome();
-        self.machine
-            .inspect(|machine, state| self.build_status(machine, state, &outcome))
+        let mut status = self
+            .machine
+            .inspect(|machine, state| self.build_status(machine, state, &outcome));
+        if let Some(lockout) = self.upstream.lockout() {
+            status.managers.error = Some(lockout);
+        }
+        status
     }
 
     /// Returns [`GossipStatus::tcp_reachable`] without building the whole status.

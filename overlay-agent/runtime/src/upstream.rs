@@ -37,7 +37,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::clock::Backoff;
+use super::{clock::Backoff, lockout::LockoutDetector};
 
 /// Maximum number of concurrent requests to remote managers, excluding long polls.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
@@ -159,6 +159,7 @@ struct State {
     idle: Vec<(ControlConnection, Instant)>,
     /// The addresses that gossip reports for managers whose address in the view is outdated.
     moved: BTreeMap<NodeId, SocketAddr>,
+    lockouts: LockoutDetector,
 }
 
 /// The result of sending a request to one manager.
@@ -255,6 +256,14 @@ impl Upstream {
     /// Returns whether a manager runs on this host and is up to date.
     pub fn has_current_manager(&self) -> bool {
         self.handler.is_current() == Some(true)
+    }
+
+    /// Describes the rejected certificates if they keep this node from all managers.
+    pub(super) fn lockout(&self) -> Option<Message> {
+        let state = self.state.lock();
+        let lockout = (state.lockouts).lockout(state.managers.iter().map(|it| it.0));
+        drop(state);
+        lockout.filter(|_| !self.has_current_manager())
     }
 
     /// Fetches the changes to the view since version `have`, or the full view if `have` is `None`.
@@ -479,7 +488,10 @@ impl Upstream {
                 let result = connection.request_from_manager(request).await;
                 self.finish_attempt(connection, result, request)
             }
-            Err(error) => classify_client_error(error),
+            Err(error) => {
+                self.state.lock().lockouts.record(node, Some(&error));
+                classify_client_error(error)
+            }
         }
     }
 
@@ -489,6 +501,7 @@ impl Upstream {
         result: Result<MemberResponse, ClientError>,
         request: &MemberRequest,
     ) -> Attempt {
+        (self.state.lock().lockouts).record(connection.node(), result.as_ref().err());
         let attempt = match result {
             Ok(response) => Attempt::Response(response),
             Err(ClientError::Rejected(rejection)) => classify_rejection(rejection, request),
