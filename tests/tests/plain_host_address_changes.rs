@@ -1,13 +1,21 @@
 //! Tests that nodes recover when their hosts boot without an address, change their address or swap
-//! addresses. Also tests the errors for a wrong advertised address and a wrong clock.
+//! addresses, and that a cloned disk does not count as such a change. Also tests the errors for a
+//! wrong advertised address and a wrong clock.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    thread,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{Family, NodeSpec, Spec, WIRE, eventually},
 };
+
+use crate::{plain_etcd::wait_for_problem, plain_reverted_disks::clone_disk};
 
 fn connected_cluster(containers: &[&str]) -> Result<Cluster> {
     let mut cluster = Cluster::up(spec_with_containers(containers))?;
@@ -98,6 +106,50 @@ fn two_hosts_recover_after_swapping_addresses() -> Result<()> {
     cluster.wait_for_ping("c", "a", "green")?;
     println!("both are back after {:?}", started.elapsed());
     Ok(())
+}
+
+#[test]
+fn cloned_disk_does_not_take_over_the_running_original() -> Result<()> {
+    const COPY: u32 = 3;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
+    (1..=2).try_for_each(|node| cluster.agent_mut(node)?.start())?;
+    cluster.init(1, &[])?;
+    cluster.join(2, 1, "worker")?;
+    cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
+    // The last copy starts while it cannot reach the original, so its node is already running.
+    for (original, starts_isolated) in [(1, false), (2, false), (2, true)] {
+        let address = cluster.address(original)?.to_string();
+        clone_disk(&mut cluster, original, COPY)?;
+        let rule = |cluster: &Cluster, verb: &str| -> Result<()> {
+            let netns = &cluster.lab.node(COPY)?.netns;
+            if starts_isolated {
+                netns.ip(&format!("rule {verb} ipproto tcp prohibit"))?;
+            }
+            Ok(())
+        };
+        rule(&cluster, "add")?;
+        cluster.agent_mut(COPY)?.start()?;
+        rule(&cluster, "del")?;
+        let remedy = wait_for_problem(&cluster, COPY, "node_cloned")?;
+        ensure!(remedy.contains("`overlay leave --force`"), "{remedy}");
+        if original == 1 {
+            let (_, error) = cluster.expect_failure(COPY, &["restore", "--yes"])?;
+            ensure!(error.contains("same node key"), "{error}");
+            // The agent of the copy retries its start every second.
+            cluster.agent_mut(original)?.stop()?;
+            thread::sleep(Duration::from_secs(2));
+            cluster.agent_mut(original)?.start()?;
+        }
+        ensure!(cluster.status(COPY)?["state"] == "stopped");
+        cluster.overlay(COPY, &["leave", "--force", "--yes"])?;
+        ensure!(cluster.vtep_of(&format!("node-{original}"), 2)? == address);
+        cluster.wait_for_ping("a", "b", "green")?;
+    }
+    cluster.join(COPY, 1, "worker")?;
+    cluster.wait_for_network(COPY, "green")?;
+    cluster.attach("c", "green", &[])?;
+    cluster.wait_for_ping("c", "b", "green")?;
+    cluster.wait_until_healthy()
 }
 
 #[test]

@@ -39,6 +39,36 @@ pub(crate) fn revert(cluster: &mut Cluster, node: u32) -> Result<()> {
     Ok(fs::rename(snapshot_path(cluster, node), state)?)
 }
 
+/// Stops the agent of `copy` if it runs, and gives it the state directory of `original`.
+pub(crate) fn clone_disk(cluster: &mut Cluster, original: u32, copy: u32) -> Result<()> {
+    if cluster.agent(copy)?.pid().is_ok() {
+        cluster.agent_mut(copy)?.stop()?;
+    }
+    snapshot(cluster, original)?;
+    let state = cluster.agent(copy)?.state_dir();
+    if state.exists() {
+        fs::remove_dir_all(&state)?;
+    }
+    Ok(fs::rename(snapshot_path(cluster, original), state)?)
+}
+
+/// Waits until the node has replaced the certificate `old`.
+fn wait_for_renewal(cluster: &Cluster, node: u32, old: &[u8]) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(
+            certificate(cluster, node)? != old,
+            "node {node} has not renewed"
+        );
+        Ok(())
+    })
+}
+
+fn certificate(cluster: &Cluster, node: u32) -> Result<Vec<u8>> {
+    Ok(fs::read(
+        cluster.agent(node)?.state_dir().join("cluster/node.crt"),
+    )?)
+}
+
 fn commit(cluster: &Cluster, manager: u32, network: &str, witness: u32) -> Result<()> {
     cluster.create_network_with_retry(manager, network, &[])?;
     cluster.wait_for_network(witness, network)
@@ -103,6 +133,36 @@ fn reverted_manager_that_overtakes_a_stopped_worker_is_rejected_until_a_restore(
     cluster.agent_mut(3)?.kill()?;
     cluster.wait_for_ping("a", "b", NETWORK)?;
     cluster.wait_until_healthy()
+}
+
+#[test]
+fn stopped_node_and_proof_of_a_revert_both_cross_a_change_of_root() -> Result<()> {
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
+    cluster.overlay(1, &["node", "promote", "node-3"])?;
+    cluster.wait_for_voters(1, 2)?;
+    cluster.overlay(1, &["node", "demote", "node-3"])?;
+    cluster.wait_for_voters(1, 1)?;
+    snapshot(&cluster, 1)?;
+    let (manager, worker) = (certificate(&cluster, 1)?, certificate(&cluster, 2)?);
+    (2..=3).try_for_each(|node| cluster.agent_mut(node)?.kill())?;
+
+    // Evicting the former manager introduces a root, which the restarted leader must promote.
+    cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
+    cluster.agent_mut(1)?.kill()?;
+    // Workers renew within an hour of the promotion.
+    cluster.agent_mut(1)?.set_clock_offset(60);
+    cluster.agent_mut(1)?.start()?;
+    wait_for_renewal(&cluster, 1, &manager)?;
+    cluster.agent_mut(2)?.set_clock_offset(4200);
+    cluster.agent_mut(2)?.start()?;
+    commit(&cluster, 1, "later", 2)?;
+    wait_for_renewal(&cluster, 2, &worker)?;
+
+    revert(&mut cluster, 1)?;
+    cluster.agent_mut(1)?.start()?;
+    check_outdated(&cluster, 1)?;
+    wait_for_eviction(&cluster, 1, 3)?;
+    recover(&cluster, 2)
 }
 
 #[test]
@@ -194,13 +254,30 @@ fn eviction_survives_the_restore_of_an_older_backup() -> Result<()> {
 
 #[test]
 fn manager_reverted_to_before_a_restore_recovers_with_one_restore() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
+    cluster.overlay(3, &["leave", "--yes"])?;
+    cluster.overlay(1, &["node", "rm", "--yes", "node-3"])?;
     snapshot(&cluster, 1)?;
+    cluster.join(3, 1, "worker")?;
     cluster.overlay(1, &["restore", "--yes"])?;
     commit(&cluster, 1, "lost", 2)?;
     revert(&mut cluster, 1)?;
     cluster.agent_mut(1)?.start()?;
     check_outdated(&cluster, 1)?;
     recover(&cluster, 2)?;
+
+    // The restored state lacks node 3, so the manager rejects its certificate.
+    eventually(SETTLE_TIMEOUT, || {
+        let status = cluster.overlay_allowing_problems(3, &["status"])?;
+        ensure!(
+            status.contains("rejects this node's certificate"),
+            "{status}"
+        );
+        Ok(())
+    })?;
+    let remedy = wait_for_problem(&cluster, 3, "managers_unreachable")?;
+    ensure!(remedy.contains("`overlay leave --force`"), "{remedy}");
+    cluster.overlay(3, &["leave", "--force", "--yes"])?;
+    cluster.join(3, 1, "worker")?;
     cluster.wait_until_healthy()
 }
