@@ -152,7 +152,6 @@ fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
         .map(|(from, to)| cluster.start_stream(from, to, "green"))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
-    ensure!(!second.path("/usr/bin/overlay").is_symlink());
     second.apt(&format!("install {}", second.package_path(&current)?))?;
     ensure!(second.path("/usr/bin/overlay").is_symlink());
     second.run("/usr/bin/overlay-agent-kubernetes", "--version")?;

@@ -201,11 +201,6 @@ fn node_joins_managers_of_an_older_or_newer_release() -> Result<()> {
                 "{test:#}"
             );
             ensure!(history["problems"][0].is_null(), "{history:#}");
-            let (_, message) = cluster.expect_failure(1, &["connectivity-test", "--throughput"])?;
-            ensure!(
-                message.contains("node-2 cannot measure throughput, because it runs release"),
-                "{message}"
-            );
         }
         cluster.overlay(1, &["node", "promote", "node-2"])?;
         cluster.wait_for_voters(1, 2)?;

@@ -29,8 +29,8 @@ use serde_json::{Value, json};
 
 /// The releases that have fixtures. The files `fields.txt` and `names.txt` of each later release
 /// list only what that release added.
-const RELEASES: [&str; 4] = ["0.2.0", "0.3.0", "0.4.0", LATEST_RELEASE];
-const LATEST_RELEASE: &str = "0.5.0";
+const RELEASES: [&str; 5] = ["0.2.0", "0.3.0", "0.4.0", "0.5.0", LATEST_RELEASE];
+const LATEST_RELEASE: &str = "0.6.0";
 
 /// The prefix of the containers' network namespace names when the fixtures were recorded.
 const NETNS_PREFIX: &str = "r97ed-";
@@ -289,15 +289,23 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
     if !RELEASES[..2].contains(&release) {
         check_rows_services_and_gateways(&stored, release)?;
     }
+    if !RELEASES[..3].contains(&release) {
+        check_network_policies_and_floating_addresses(&stored)?;
+    }
+    // Only a cluster that release 0.6 created enforces policies on the host paths.
+    let host_paths = stored.cluster.json(1, &["policy", "mode", "--host-paths"])?;
+    ensure!(
+        (host_paths["mode"] == "enforce") == (release == "0.6.0"),
+        "{host_paths}"
+    );
     if release != LATEST_RELEASE {
         return Ok(());
     }
-    check_network_policies_and_floating_addresses(&stored)?;
     for (command, file) in [
         (&["apply"][..], "cluster.yaml"),
         (&["policy", "apply"], "policy.yaml"),
     ] {
-        let file = fixture_path(release, file).display().to_string();
+        let file = fixture_path("0.5.0", file).display().to_string();
         stored
             .cluster
             .overlay(1, &[command, &["--dry-run", "--file", &file]].concat())?;

@@ -15,7 +15,7 @@ use crate::workspace::Workspace;
 use crate::{bpf_object, command, ui};
 
 /// The binaries of the previous release that are cached.
-const PROGRAMS: [&str; 3] = ["overlay", "overlay-agent", "overlay-agent-kubernetes"];
+const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
 
 /// Builds the previous release into the shared cache, and returns the path of its `overlay` binary.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
@@ -45,8 +45,7 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
     cargo
         .current_dir(&source)
         .args(["build", "--package=overlay-agent", "--bins", "--locked"])
-        // For these test binaries, build time matters more than run-time speed.
-        .args(["--config", "profile.dev.package.overlay-core.opt-level=0"])
+        .args(unoptimized_core(&source)?)
         .env("CARGO_INCREMENTAL", "0")
         .env("CARGO_TARGET_DIR", root.join("target"))
         .env("CARGO_BUILD_BUILD_DIR", &workspace.build)
@@ -60,6 +59,19 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
             .with_context(|| format!("failed to copy {}", built.display()))?;
     }
     fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))
+}
+
+/// Returns the cargo options that turn off the optimization of the core crates in `source`. For
+/// test binaries, build time matters more than run-time speed.
+fn unoptimized_core(source: &Path) -> Result<Vec<String>> {
+    let core = source.join("overlay-agent/core");
+    let mut options = Vec::new();
+    for entry in fs::read_dir(&core).with_context(|| format!("failed to read {}", core.display()))? {
+        let name = entry?.file_name();
+        let package = format!("overlay-{}", name.display());
+        options.push(format!("--config=profile.dev.package.{package}.opt-level=0"));
+    }
+    Ok(options)
 }
 
 fn git(workspace: &Workspace) -> Command {

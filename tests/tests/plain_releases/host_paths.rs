@@ -1,4 +1,5 @@
-//! Checks that an upgrade from 0.5 only audits the host paths of an endpoint without egress.
+//! Checks that an upgrade keeps the audit mode of the host paths, which a cluster has if it was
+//! created before release 0.6.
 
 use anyhow::{Result, ensure};
 use hickory_proto::op::ResponseCode;
@@ -25,10 +26,11 @@ const NO_EGRESS: &str = "
     matchLabels: {app: jailed}
   policyTypes: [Egress]";
 
-/// Isolates the container `jailed` while all nodes run 0.5. Returns the upstream DNS server.
+/// Isolates the container `jailed` before the upgrade. Returns the upstream DNS server.
 pub fn isolate(cluster: &mut Cluster) -> Result<MockDns> {
     let upstream = MockDns::start(&cluster.lab.node(NODE)?.netns)?;
     forward_to_mock(cluster.agent(NODE)?)?;
+    cluster.overlay(1, &["policy", "mode", "audit", "--host-paths"])?;
     cluster.create_network("jail", &["--opt=gateway", "--subnet=10.0.9.0/24"])?;
     cluster.attach("neighbour", "jail", &["--ip=10.0.9.21"])?;
     cluster.attach("jailed", "jail", &["--label=app=jailed"])?;

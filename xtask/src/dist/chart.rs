@@ -12,7 +12,7 @@ use crate::atomic::create_dir_atomically;
 use crate::workspace::Workspace;
 use crate::{command, helm};
 
-const SOURCE_DIR: &str = "overlay-agent/packaging/helm";
+pub(super) const SOURCE_DIR: &str = "overlay-agent/packaging/helm";
 /// The name of the chart. Helm requires the package's top directory to have this name.
 const NAME: &str = "overlay";
 const MANIFEST_HEADER: &str = "\

@@ -200,7 +200,7 @@ fn strip_for_image(
 
 /// Collects the files of a package, for tests, with the existing binaries in `programs`.
 ///
-/// `previous_configuration` is set for the previous release, whose CLI is a separate binary.
+/// `previous_configuration` is set for the previous release.
 pub fn collect_test_files(
     workspace: &Workspace,
     release: &Release,
@@ -209,9 +209,7 @@ pub fn collect_test_files(
 ) -> Result<InstallTree> {
     tools::ensure(workspace, TOOLS)?;
     let native = Target::native()?;
-    let mut names = binaries::ALL.to_vec();
-    names.extend(previous_configuration.is_some().then_some(tree::CLI));
-    let programs = binaries::copy_stripped(workspace, native, programs, &names)?;
+    let programs = binaries::copy_stripped(workspace, native, programs, &binaries::ALL)?;
     let sources = Sources {
         programs: &programs,
         native_programs: &programs,

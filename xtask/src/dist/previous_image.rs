@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-use super::tree::{AGENT, KUBERNETES_AGENT, PLUGIN};
+use super::tree::{AGENT, PLUGIN};
 use super::{Compression, Release, binaries, chart, kubernetes};
 use crate::atomic::create_dir_atomically;
 use crate::previous_release;
@@ -13,8 +13,6 @@ use crate::target::Target;
 use crate::workspace::Workspace;
 
 const IMAGE_NAME: &str = "localhost/overlay:previous";
-/// The chart's directory in the source tree of release 0.5.
-const CHART_DIR: &str = "xtask/src/dist/chart";
 
 /// Writes `image.tar` and `overlay.yaml` into `out`. `overlay` is the previous release's binary.
 ///
@@ -25,10 +23,7 @@ pub fn build(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<()> {
         .parent()
         .context("the path of the binary has no parent directory")?;
     let (release, target) = (Release::for_tests(workspace), Target::native()?);
-    let programs = binaries::copy_stripped(workspace, target, programs, &[KUBERNETES_AGENT])?;
-    // In release 0.5, only this binary contains the Kubernetes client and the CLI.
-    fs::rename(programs.join(KUBERNETES_AGENT), programs.join(AGENT))
-        .context("failed to rename the previous release's agent")?;
+    let programs = binaries::copy_stripped(workspace, target, programs, &[AGENT])?;
     let plugin = workspace.overlay_binary(false).with_file_name(PLUGIN);
     fs::copy(plugin, programs.join(PLUGIN)).context("failed to copy the CNI plugin")?;
     let builds = [(target, programs)];
@@ -46,7 +41,7 @@ pub fn build(workspace: &Workspace, overlay: &Path, out: &Path) -> Result<()> {
     create_dir_atomically(&source, |partial| {
         previous_release::extract(workspace, &workspace.previous_release, partial)
     })?;
-    let package = chart::package_from(&source.join(CHART_DIR), &release, IMAGE_NAME, out)?;
+    let package = chart::package_from(&source.join(chart::SOURCE_DIR), &release, IMAGE_NAME, out)?;
     chart::render_manifest(workspace, &package)?;
     fs::remove_dir_all(&source).with_context(|| format!("failed to remove {}", source.display()))
 }

@@ -21,8 +21,8 @@ pub const CONFIG_PATH: &str = "etc/overlay/overlay-agent.toml";
 
 /// The binary that every package installs in `usr/bin`. It also acts as the programs in [`LINKS`].
 pub const AGENT: &str = "overlay-agent";
-pub const CLI: &str = "overlay";
-pub const KUBERNETES_AGENT: &str = "overlay-agent-kubernetes";
+const CLI: &str = "overlay";
+const KUBERNETES_AGENT: &str = "overlay-agent-kubernetes";
 
 /// The names in `usr/bin` that are links to [`AGENT`].
 const LINKS: [&str; 2] = [CLI, KUBERNETES_AGENT];
@@ -148,10 +148,6 @@ pub fn collect(
     let mut files = InstallTree::default();
     files.add_program(AGENT, programs.join(AGENT));
     files.add_links();
-    // The package tests also pack release 0.5, whose agent cannot act as the CLI.
-    if programs.join(CLI).exists() {
-        files.add_program(CLI, programs.join(CLI));
-    }
     let mut copied = STATIC_FILES.to_vec();
     if programs.join(PLUGIN).exists() {
         copied.extend(PLUGIN_FILES);
