@@ -123,6 +123,20 @@ pub fn start_etcd(machine: &mut KubernetesHost) -> Result<()> {
     )
 }
 
+/// Copies the files of the running etcd, as a disk snapshot does.
+pub fn save_etcd(machine: &KubernetesHost) -> Result<()> {
+    let copy = "etcd=$(busybox pidof etcd); kill -STOP $etcd
+                cp -a /run/etcd/member /run/etcd/saved; kill -CONT $etcd";
+    machine.shell(copy).map(drop)
+}
+
+/// Restarts etcd with the files from [`save_etcd`].
+pub fn restore_etcd(machine: &mut KubernetesHost) -> Result<()> {
+    let line = machine.kill("etcd")?;
+    machine.shell("rm -r /run/etcd/member; mv /run/etcd/saved /run/etcd/member")?;
+    machine.start(&line)
+}
+
 /// Starts the API server and waits until it is ready.
 pub fn start_api_server(machine: &mut KubernetesHost, release: KubernetesRelease) -> Result<()> {
     let subnets = release.join_families(["10.96.0.0/16", "fd00:96::/112"]);

@@ -245,6 +245,18 @@ impl Kubernetes {
         components::start_api_server(self.host_mut(1)?, release).and(result)
     }
 
+    /// Runs `action`, and then restores etcd to its state before `action`. Only etcd and the API
+    /// server restart, and the revision is not raised.
+    pub fn revert_etcd(&mut self, action: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
+        components::save_etcd(self.host(1)?)?;
+        action(self)?;
+        let release = self.release;
+        let machine = self.host_mut(1)?;
+        machine.kill("kube-apiserver")?;
+        components::restore_etcd(machine)?;
+        components::start_api_server(machine, release)
+    }
+
     pub const fn release(&self) -> KubernetesRelease {
         self.release
     }

@@ -73,6 +73,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         cluster_ips::check_dropped_from_node(cluster)?;
         policies::check_policies(cluster, || check_rolling_restart_is_lossless(cluster))?;
         policy_paths::check_random_and_suggested_policies(cluster)?;
+        policies::check_etcd_restore(cluster)?;
         check_api_server_outage(cluster)
     })
 }

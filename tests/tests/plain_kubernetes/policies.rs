@@ -93,6 +93,36 @@ pub fn check_policies(
     other.shell(cluster, "kill $(cat /pid)").map(drop)
 }
 
+/// Checks that running agents follow a restore of etcd, and the changes after it.
+pub fn check_etcd_restore(cluster: &mut Kubernetes) -> Result<()> {
+    let client = wait_for_pod(cluster, "client", 2)?;
+    let far = wait_for_pod(cluster, "client", 3)?;
+    let wait_for_ping = |cluster: &Kubernetes, expected| {
+        let ping = format!("ping -c1 -W1 {} >/dev/null", far.addresses[0]);
+        wait_for_output("a ping between clients", expected, || {
+            client.shell(cluster, &format!("{ping} && echo allowed || echo denied"))
+        })
+    };
+    let isolate_clients = |cluster: &Kubernetes| {
+        cluster.apply(
+            "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed}, \
+             spec: {podSelector: {matchLabels: {app: client}}}}",
+        )?;
+        wait_for_ping(cluster, "denied")
+    };
+    cluster.revert_etcd(|cluster| {
+        // The restored etcd does not reach these revisions again during the test.
+        for revision in 0..200 {
+            cluster.label("nodes/node-2", "revision", Some(&revision.to_string()))?;
+        }
+        isolate_clients(cluster)
+    })?;
+    wait_for_ping(cluster, "allowed").context("the policy is not in the snapshot")?;
+    isolate_clients(cluster).context("a policy after the restore")?;
+    cluster.kubectl("delete networkpolicy closed")?;
+    wait_for_ping(cluster, "allowed")
+}
+
 /// Checks the egress rules for NodeLocal DNSCache, which must be running on the Node of `client`.
 /// The cache resolves every name to `answer`, and responds to HTTP on TCP port 53.
 pub fn check_node_local_dns(cluster: &Kubernetes, client: &Pod, answer: Ipv4Addr) -> Result<()> {

@@ -5,6 +5,12 @@
 //! memory, and its second list can be older than its first.
 //!
 //! A watch lasts five minutes, because each restart costs the API server a request from every Node.
+//!
+//! A watch cannot detect that etcd was restored from a backup: the API server accepts a resource
+//! version of the discarded history, and silently omits all changes up to it. [`relist`] therefore
+//! decides when an interruption requires a new list.
+
+mod relist;
 
 use std::{
     collections::BTreeMap,
@@ -15,11 +21,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::{AsyncReadExt as _, StreamExt as _};
+use futures_util::{AsyncReadExt as _, StreamExt as _, stream::BoxStream};
 use kube::{
     Api, Error, Resource, ResourceExt as _,
     api::{ListParams, VersionMatch, WatchEvent, WatchParams},
-    core::Request,
+    core::{Request, Status},
     runtime::watcher::DefaultBackoff,
 };
 use overlay_node::kubernetes::NamespacedName;
@@ -30,6 +36,8 @@ use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
+
+use self::relist::{Relist, WatchEnd};
 
 /// The API server ends a watch after this many seconds.
 const WATCH_TIMEOUT_SECONDS: u32 = 300;
@@ -66,7 +74,7 @@ pub struct Reflector<K, T> {
     transform: Arc<dyn Fn(K) -> Option<T> + Send + Sync>,
     /// The newest resource version that was received. `None` makes the next list a consistent read.
     version: Option<String>,
-    needs_list: bool,
+    relist: Relist,
 }
 
 impl<K, T> Reflector<K, T>
@@ -85,7 +93,7 @@ where
             fields: fields.to_owned(),
             transform: Arc::new(transform),
             version: Some(ANY_VERSION.to_owned()),
-            needs_list: true,
+            relist: Relist::default(),
         }
     }
 
@@ -93,34 +101,56 @@ where
     pub async fn run(mut self, mut publish: impl FnMut(Update<T>)) {
         let mut backoff = DefaultBackoff::default();
         loop {
-            let started = Instant::now();
-            match self.list_and_watch(&mut publish).await {
-                Ok(()) if started.elapsed() >= MIN_WATCH_DURATION => {
-                    backoff = DefaultBackoff::default();
-                    continue;
+            let (end, result) = match self.start_watch(&mut publish).await {
+                Ok(events) => {
+                    let started = Instant::now();
+                    let result = self.follow(events, &mut publish).await;
+                    (watch_end(&result, started.elapsed()), result)
                 }
-                Ok(()) => {}
-                Err(Error::Api(status)) if status.code == GONE => self.needs_list = true,
+                Err(error) => (WatchEnd::Refused, Err(error)),
+            };
+            self.relist.on_watch_end(end, Instant::now());
+            match result {
+                Err(Error::Api(status)) if status.code == GONE => {}
                 Err(error) => publish(Update::Failed(error)),
+                Ok(()) => {}
             }
-            sleep(backoff.next().unwrap_or(IDLE_TIMEOUT)).await;
+            match end {
+                WatchEnd::After(duration) if duration >= MIN_WATCH_DURATION => {
+                    backoff = DefaultBackoff::default();
+                }
+                _ => sleep(backoff.next().unwrap_or(IDLE_TIMEOUT)).await,
+            }
         }
     }
 
-    async fn list_and_watch(&mut self, publish: &mut impl FnMut(Update<T>)) -> kube::Result<()> {
-        if self.needs_list {
-            let listed = self.list().await;
-            // The version may never be reached, for example after etcd was restored from a backup.
-            if let Err(Error::Api(status)) = &listed
-                && matches!(status.code, GONE | GATEWAY_TIMEOUT)
-            {
-                self.version.take_if(|it| it.as_str() != ANY_VERSION);
-            }
-            let (version, objects) = listed?;
-            (self.version, self.needs_list) = (Some(version), false);
+    /// Lists the objects if that is due, and returns the events of a new watch.
+    async fn start_watch(
+        &mut self,
+        publish: &mut impl FnMut(Update<T>),
+    ) -> kube::Result<BoxStream<'static, kube::Result<WatchEvent<K>>>> {
+        if self.relist.is_due() {
+            let (version, objects) = match self.list().await {
+                // The watch cache may never reach the version, for example after a restore of etcd.
+                Err(Error::Api(status))
+                    if is_unknown_version(&status)
+                        && self.version.take_if(|it| it != ANY_VERSION).is_some() =>
+                {
+                    self.list().await
+                }
+                listed => listed,
+            }?;
+            self.version = Some(version);
+            self.relist.on_list(Instant::now());
             publish(Update::Listed(objects));
         }
-        self.watch(publish).await
+        let parameters = WatchParams::default()
+            .fields(&self.fields)
+            .timeout(WATCH_TIMEOUT_SECONDS);
+        let version = self.version.as_deref().unwrap_or_default();
+        let events = unless_idle(self.api.watch(&parameters, version)).await??;
+        publish(Update::Watching);
+        Ok(events.boxed())
     }
 
     /// Returns a list that is at least as new as all earlier updates, and its resource version.
@@ -162,13 +192,11 @@ where
     }
 
     /// Reports changes until the API server ends the watch.
-    async fn watch(&mut self, publish: &mut impl FnMut(Update<T>)) -> kube::Result<()> {
-        let parameters = WatchParams::default()
-            .fields(&self.fields)
-            .timeout(WATCH_TIMEOUT_SECONDS);
-        let (api, from) = (self.api.clone(), self.version.clone().unwrap_or_default());
-        let mut events = pin!(unless_idle(api.watch(&parameters, &from)).await??);
-        publish(Update::Watching);
+    async fn follow(
+        &mut self,
+        mut events: BoxStream<'static, kube::Result<WatchEvent<K>>>,
+        publish: &mut impl FnMut(Update<T>),
+    ) -> kube::Result<()> {
         // A silent connection is not reported. If the API server is down, the next request fails.
         let mut limit = SILENCE_TIMEOUT;
         while let Ok(Some(event)) = timeout(limit, events.next()).await {
@@ -185,14 +213,22 @@ where
                     self.version = Some(it.metadata.resource_version);
                     limit = BOOKMARK_TIMEOUT;
                 }
-                WatchEvent::Error(status) => {
-                    self.needs_list = status.code == GATEWAY_TIMEOUT;
-                    return Err(Error::Api(status));
-                }
+                WatchEvent::Error(status) => return Err(Error::Api(status)),
             }
         }
         Ok(())
     }
+}
+
+fn watch_end(result: &kube::Result<()>, duration: Duration) -> WatchEnd {
+    match result {
+        Err(Error::Api(_)) => WatchEnd::Refused,
+        _ => WatchEnd::After(duration),
+    }
+}
+
+fn is_unknown_version(status: &Status) -> bool {
+    matches!(status.code, GONE | GATEWAY_TIMEOUT)
 }
 
 fn name_of(object: &impl Resource) -> NamespacedName {
@@ -274,7 +310,8 @@ mod tests {
                 sender.send(objects.len()).unwrap();
             }
         }));
-        let sizes = vec![sizes.recv().await.unwrap(), sizes.recv().await.unwrap()];
+        let lists = async { vec![sizes.recv().await.unwrap(), sizes.recv().await.unwrap()] };
+        let sizes = timeout(IDLE_TIMEOUT, lists).await.expect("a second list");
         task.abort();
         (requests.lock().clone(), sizes)
     }
@@ -298,6 +335,20 @@ mod tests {
         .await;
         assert_eq!(requests, ["list 0", "watch 5", "list 8", "list 8"]);
         assert_eq!(sizes, [2000, 3]);
+    }
+
+    /// The restored cluster may have fallen behind the version of the watch, or have passed it again.
+    #[tokio::test]
+    async fn objects_are_listed_again_after_an_outage_of_the_api_server() {
+        let outage = [(200, list("5000", 3)), (503, "Service Unavailable".into())];
+        let too_large = (GATEWAY_TIMEOUT, "Too large resource version".into());
+        let behind = [&outage[..], &[too_large, (200, list("7", 2))]].concat();
+        let ahead = [&outage[..], &[(200, list("5009", 2))]].concat();
+        let (behind, ahead) = tokio::join!(exchange(behind), exchange(ahead));
+        let requests = ["list 0", "watch 5000", "list 5000", "list etcd"];
+        assert_eq!(behind.0, requests);
+        assert_eq!(ahead.0, requests[..3]);
+        assert_eq!([behind.1, ahead.1], [[3, 2]; 2]);
     }
 
     #[tokio::test]
