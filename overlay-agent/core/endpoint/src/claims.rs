@@ -9,6 +9,10 @@
 //! MAC addresses are not leased. A default MAC ends in an IPv4 address, and belongs to the endpoint
 //! with that address. Any other MAC belongs to the endpoint that already has it or, failing that,
 //! to the claimant with the lowest peer index.
+//!
+//! The data plane has one endpoint for each address, and rejects every change while it has two. A
+//! local endpoint therefore keeps its addresses, and [`superseded`](super::superseded) decides
+//! between the records of one node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,6 +21,7 @@ use std::{
 };
 
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_gossip::record::EndpointRecord;
 use overlay_policy::link_scope::link_local_address;
@@ -37,6 +42,25 @@ impl Indexed for EndpointRecord {
         let name = (!self.name.is_empty()).then(|| LookupKey::Name(self.vni, &self.name));
         let mac = LookupKey::Mac(self.vni, self.mac);
         addresses.chain(name).chain([mac])
+    }
+}
+
+/// The MAC and IP addresses of this node's endpoints, which no remote endpoint may have.
+#[derive(Debug, Default)]
+pub struct LocalClaims {
+    pub macs: BTreeSet<(Vni, MacAddr)>,
+    pub addresses: BTreeSet<(Vni, IpAddr)>,
+}
+
+impl<'a> FromIterator<&'a LocalEndpoint> for LocalClaims {
+    fn from_iter<I: IntoIterator<Item = &'a LocalEndpoint>>(endpoints: I) -> Self {
+        let mut claims = Self::default();
+        for endpoint in endpoints {
+            claims.macs.insert((endpoint.vni, endpoint.mac));
+            let addresses = endpoint.addresses.iter();
+            (claims.addresses).extend(addresses.map(|(address, _)| (endpoint.vni, *address)));
+        }
+        claims
     }
 }
 
@@ -108,8 +132,7 @@ impl AcceptedEndpoints {
     }
 
     /// Replaces the endpoints in `scopes` with the valid ones that `announced` returns for each
-    /// scope, and returns the rejected ones. `local_macs` holds the MAC addresses of this node's
-    /// endpoints.
+    /// scope, and returns the rejected ones.
     ///
     /// A MAC address that is in one scope must be in the scope of every node that competes for it.
     /// The result is then the same as that of validating all endpoints.
@@ -120,7 +143,7 @@ impl AcceptedEndpoints {
     pub fn revalidate(
         &mut self,
         view: &ClusterView,
-        local_macs: &BTreeSet<(Vni, MacAddr)>,
+        local: &LocalClaims,
         scopes: &Scopes,
         mut announced: impl FnMut(NodeId, &Scope) -> Vec<EndpointRecord>,
     ) -> Vec<RejectedEndpoint> {
@@ -138,9 +161,13 @@ impl AcceptedEndpoints {
                 {
                     endpoint.ips = Default::default();
                 }
-                let Err(reason) =
-                    check_endpoint(view, &owner, endpoint, previous(&owner, (vni, mac)))
-                else {
+                let is_local = |it: &&IpAddr| local.addresses.contains(&(vni, **it));
+                let checked = match endpoint.ips.iter().find(is_local) {
+                    Some(&address) => check_endpoint(view, &owner, endpoint, None)
+                        .and(Err(RejectionReason::AddressTaken(address))),
+                    None => check_endpoint(view, &owner, endpoint, previous(&owner, (vni, mac))),
+                };
+                let Err(reason) = checked else {
                     return true;
                 };
                 rejected.push(RejectedEndpoint {
@@ -167,7 +194,7 @@ impl AcceptedEndpoints {
                     let held = previous(claimant, key).is_some();
                     (!default, !held, view.peers.get(claimant).map(|it| it.index))
                 };
-                let winner = self.holders(key).filter(|_| !local_macs.contains(&key));
+                let winner = self.holders(key).filter(|_| !local.macs.contains(&key));
                 let winner = winner.reduce(|a, b| std::cmp::min_by_key(a, b, rank));
                 let holder = winner.unwrap_or(view.node);
                 if holder != owner {
@@ -222,6 +249,9 @@ pub enum RejectionReason {
     BadMac,
     /// An endpoint on the given node, which may be this node, already has the MAC address.
     MacTaken(NodeId),
+    /// An endpoint on this node has the address although the owner holds its lease. A restore from
+    /// a backup can cause this.
+    AddressTaken(IpAddr),
 }
 
 impl fmt::Display for RejectedEndpoint {
@@ -247,6 +277,9 @@ impl fmt::Display for RejectedEndpoint {
             RejectionReason::MacTaken(holder) => {
                 write!(f, "node {holder} already has that MAC address")
             }
+            RejectionReason::AddressTaken(address) => {
+                write!(f, "an endpoint on this node also has the address {address}")
+            }
         }
     }
 }
@@ -257,7 +290,7 @@ impl fmt::Display for RejectedEndpoint {
 pub fn validate_claims(
     view: &ClusterView,
     previous: &AcceptedEndpoints,
-    local_macs: &BTreeSet<(Vni, MacAddr)>,
+    local: &LocalClaims,
     announced: impl IntoIterator<Item = (NodeId, EndpointRecord)>,
 ) -> (AcceptedEndpoints, Vec<RejectedEndpoint>) {
     let mut announced = group_by_owner(announced);
@@ -265,7 +298,7 @@ pub fn validate_claims(
     let scopes: Scopes = owners.map(|it| (*it, Scope::All)).collect();
     let mut accepted = previous.clone();
     let announced = |owner: NodeId, _: &Scope| announced.remove(&owner).unwrap_or_default();
-    let rejected = accepted.revalidate(view, local_macs, &scopes, announced);
+    let rejected = accepted.revalidate(view, local, &scopes, announced);
     (accepted, rejected)
 }
 

@@ -14,3 +14,4 @@ pub mod owner_table;
 pub mod pending_rejections;
 pub mod row;
 pub mod scope;
+pub mod superseded;

@@ -49,7 +49,7 @@ use std::{
 };
 
 use ed25519_dalek::SigningKey;
-use overlay_ebpf::abi::PeerIndex;
+use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 
 pub use self::{
     action::NodeAction,
@@ -142,6 +142,8 @@ pub struct NodeMachine {
     accepted: AcceptedEndpoints,
     /// The nodes that have an accepted endpoint with an address whose lease has ended.
     unleased_owners: BTreeSet<NodeId>,
+    /// The records of each node that a newer record has replaced at the same address.
+    superseded: BTreeMap<NodeId, BTreeSet<(Vni, MacAddr)>>,
     remote_aliases: RemoteAliases,
     spare_addresses: SpareAddresses,
     topology: PeerTopology,
@@ -281,6 +283,7 @@ impl NodeMachine {
             attaching: attaching::AttachingEndpoints::default(),
             accepted: AcceptedEndpoints::default(),
             unleased_owners: BTreeSet::new(),
+            superseded: BTreeMap::new(),
             remote_aliases: RemoteAliases::default(),
             spare_addresses: SpareAddresses::default(),
             topology: PeerTopology::default(),

@@ -231,12 +231,12 @@ impl NodeMachine {
     }
 
     /// Updates the derived state after a local endpoint was attached or detached. The nodes that
-    /// claim the same MAC address are validated again.
+    /// claim the same MAC or IP address are validated again.
     fn on_local_endpoint_changed(&mut self, endpoint: &LocalEndpoint) {
         for (address, _) in &endpoint.addresses {
             self.services.remove_restored(endpoint.vni, *address);
         }
-        let rivals: Vec<_> = self.mac_claimants((endpoint.vni, endpoint.mac)).collect();
+        let rivals = self.rivals_of(endpoint);
         if !rivals.is_empty() {
             self.validation.request(rivals);
         }

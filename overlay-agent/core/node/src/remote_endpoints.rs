@@ -13,11 +13,13 @@ use overlay_cluster::{
     replicated::view::Leases,
     rows::{NodeRow, RowSubject},
 };
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
-    claims::{AcceptedEndpoints, RejectedEndpoint, endpoint_key},
+    claims::{AcceptedEndpoints, RejectedEndpoint, RejectionReason, endpoint_key},
     floating,
     scope::Scope,
+    superseded::superseded,
 };
 use overlay_gossip::record::{EndpointRecord, RecordBody, RecordKey};
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
@@ -89,20 +91,34 @@ impl NodeMachine {
 
     /// Iterates over the nodes that have announced an accepted or rejected endpoint with the given
     /// VNI and MAC address.
-    pub(super) fn mac_claimants(&self, key: (Vni, MacAddr)) -> impl Iterator<Item = NodeId> {
+    fn mac_claimants(&self, key: (Vni, MacAddr)) -> impl Iterator<Item = NodeId> {
         let holders = self.accepted.holders(key);
         holders.chain(self.rejections.claimants(key))
     }
 
+    /// Returns the nodes whose endpoints compete with a local endpoint for a MAC or IP address.
+    pub(super) fn rivals_of(&self, local: &LocalEndpoint) -> BTreeSet<NodeId> {
+        let mut rivals = BTreeSet::from_iter(self.mac_claimants((local.vni, local.mac)));
+        for &(address, _) in &local.addresses {
+            let holder = self.accepted.by_address(local.vni, address);
+            rivals.extend(holder.map(|(owner, _)| *owner));
+            let taken = RejectionReason::AddressTaken(address);
+            let rejected = self.rejections.all().filter(|it| it.reason == taken);
+            rivals.extend(rejected.map(|it| it.owner));
+        }
+        rivals
+    }
+
     /// Validates the endpoints that `changes` affect, and updates everything that is derived from
     /// their records.
-    pub(super) fn validate_remote_endpoints(&mut self, changes: Changes, now: Instant) {
+    pub(super) fn validate_remote_endpoints(&mut self, mut changes: Changes, now: Instant) {
+        self.update_superseded(&mut changes);
         let scopes = self.scopes_of(changes);
-        let local_macs = self.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
+        let local = self.endpoints.iter().collect();
         let previous = self.accepted.lists().clone();
         let mut accepted = std::mem::take(&mut self.accepted);
         let announced = |owner: NodeId, scope: &Scope| self.announced_endpoints(owner, scope);
-        let mut rejected = accepted.revalidate(&self.view, &local_macs, &scopes, announced);
+        let mut rejected = accepted.revalidate(&self.view, &local, &scopes, announced);
         self.accepted = accepted;
 
         let is_bulk_sync = self.validation.is_bulk_sync(now);
@@ -136,8 +152,30 @@ impl NodeMachine {
         self.validation.set_deferred_backends(has_deferred, now);
     }
 
+    /// Finds the superseded records of the nodes in `changes`. If they differ from the known ones,
+    /// adds all endpoints of their node to `changes`.
+    fn update_superseded(&mut self, changes: &mut Changes) {
+        let owners = changes.owners.iter().chain(changes.records.keys());
+        for owner in BTreeSet::from_iter(owners.copied()) {
+            let stored = self.gossip.store().records_of(owner);
+            let gossiped = stored
+                .filter(|it| matches!(it.key(), RecordKey::Endpoint { .. }))
+                .filter_map(|it| {
+                    let record = it.record();
+                    let endpoint = into_endpoint(record.content.into_body()?)?;
+                    Some((Some(record.version), endpoint))
+                });
+            let restored = self.restored_endpoints(owner).map(|it| (None, it.clone()));
+            let found = Some(superseded(gossiped.chain(restored))).filter(|it| !it.is_empty());
+            if self.superseded.remove(&owner) != found {
+                changes.owners.insert(owner);
+            }
+            self.superseded.extend(found.map(|it| (owner, it)));
+        }
+    }
+
     /// Returns the endpoint records of `owner` in `scope`, and the restored endpoints that replace
-    /// those that have not arrived.
+    /// those that have not arrived. Superseded records count as deleted.
     fn announced_endpoints(&self, owner: NodeId, scope: &Scope) -> Vec<EndpointRecord> {
         let store = self.gossip.store();
         let mut endpoints: Vec<_> = match scope {
@@ -157,6 +195,9 @@ impl NodeMachine {
         let restored = self.restored_endpoints(owner);
         let restored = restored.filter(|it| scope.contains(endpoint_key(it)));
         endpoints.extend(restored.cloned());
+        if let Some(superseded) = self.superseded.get(&owner) {
+            endpoints.retain(|it| !superseded.contains(&endpoint_key(it)));
+        }
         endpoints
     }
 
@@ -193,7 +234,7 @@ impl NodeMachine {
         before: &[EndpointRecord],
         rows: &[NodeRow],
     ) {
-        // An alias identifies its endpoint only by its addresses, which several endpoints can have.
+        // An alias identifies its endpoint only by its addresses, which a successor can have too.
         let endpoints = before.iter().chain(self.accepted.endpoints_of(&owner));
         let covered = endpoints.filter(|it| scope.contains(endpoint_key(it)));
         let stale: BTreeSet<_> = covered.map(|it| (it.vni, &it.ips)).collect();

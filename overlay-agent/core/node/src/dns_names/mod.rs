@@ -416,7 +416,7 @@ mod tests {
         let (accepted, rejected) = claims::validate_claims(
             &view,
             &AcceptedEndpoints::default(),
-            &BTreeSet::new(),
+            &claims::LocalClaims::default(),
             announced,
         );
         assert_eq!(rejected, []);

@@ -64,7 +64,7 @@ fn validate(
     records: &[(NodeId, EndpointRecord)],
 ) -> (AcceptedEndpoints, Vec<RejectedEndpoint>) {
     let records = records.iter().cloned();
-    validate_claims(&view(), before, &BTreeSet::new(), records)
+    validate_claims(&view(), before, &claims::LocalClaims::default(), records)
 }
 
 fn rejection_reasons(records: &[(NodeId, EndpointRecord)]) -> Vec<RejectionReason> {
@@ -335,7 +335,7 @@ fn accepted_endpoint_keeps_address_while_it_is_unleased() {
     let lease = view.leases.remove(&id(2)).unwrap();
     let accepted_in = |view: &ClusterView, before: &AcceptedEndpoints| {
         let records = [endpoint.clone()];
-        claims::validate_claims(view, before, &BTreeSet::new(), records).0
+        claims::validate_claims(view, before, &claims::LocalClaims::default(), records).0
     };
     assert_eq!(accepted_in(&view, &before), before);
     assert!(
@@ -384,7 +384,10 @@ fn custom_mac_stays_with_current_holder() {
 fn remote_endpoint_cannot_take_mac_of_local_endpoint() {
     let mac = MacAddr([2, 9, 9, 9, 9, 9]);
     let impostor = (id(2), endpoint(BLUE, ip(BLUE, 2, 1), mac));
-    let own = BTreeSet::from([(vni(BLUE), mac)]);
+    let own = claims::LocalClaims {
+        macs: [(vni(BLUE), mac)].into(),
+        addresses: BTreeSet::new(),
+    };
     let records = [impostor];
     let (accepted, rejected) =
         validate_claims(&view(), &AcceptedEndpoints::default(), &own, records);

@@ -20,6 +20,7 @@ use overlay_cluster::{
 use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
     routing::FloatingClaim,
+    validate::{ValidationError, validate},
 };
 use overlay_endpoint::{
     aliases::RemoteAliases,
@@ -66,6 +67,8 @@ struct Sample {
     node: u8,
     network: u32,
     block: u8,
+    /// The last byte of the address.
+    host: u8,
     mac: MacAddr,
 }
 
@@ -76,7 +79,17 @@ impl Sample {
             node,
             network,
             block: node,
+            host: 1,
             mac,
+        }
+    }
+
+    /// Another endpoint of `node`. All such endpoints have the same MAC address.
+    fn second(node: u8) -> Self {
+        Self {
+            host: 2,
+            mac: MacAddr([2, 9, 9, 9, 9, 9]),
+            ..Self::honest(node, BLUE)
         }
     }
 
@@ -84,7 +97,7 @@ impl Sample {
         EndpointRecord {
             vni: vni(self.network),
             mac: self.mac,
-            ips: [ip(self.network, self.block, 1)].into(),
+            ips: [ip(self.network, self.block, self.host)].into(),
             name: "app".into(),
         }
     }
@@ -333,6 +346,11 @@ impl Fixture {
     fn derived(&mut self) -> Derived {
         for action in self.node.take_actions() {
             if let NodeAction::Apply { data_plane, .. } = action {
+                // An invalid data plane would stop all changes on this node.
+                let errors = validate(&data_plane).err().unwrap_or_default();
+                // Unlike the managers, `Event::MoveVtep` can give two nodes the same address.
+                let is_vtep = |it: &_| matches!(it, ValidationError::DuplicateVtep { .. });
+                assert!(errors.iter().all(is_vtep), "{errors:?}");
                 self.data_plane = Some(*data_plane);
             }
         }
@@ -362,6 +380,7 @@ impl Fixture {
         node.rejections = Default::default();
         node.remote_aliases = Default::default();
         node.unleased_owners.clear();
+        node.superseded.clear();
         node.restored_owners.clear();
         node.floating = Default::default();
         node.floating.sync_with_rows(&node.view.rows);
@@ -498,6 +517,7 @@ fn any_sample() -> impl Strategy<Value = Sample> {
         let block = if variant % 3 == 1 { other } else { node };
         Sample {
             block,
+            host: if matches!(variant, 2 | 3) { 2 } else { 1 },
             mac,
             ..honest
         }
@@ -622,7 +642,7 @@ proptest! {
                     let announced = node.announced_endpoints(owner, &Scope::All);
                     announced.into_iter().map(move |it| (owner, it))
                 });
-                let local = node.endpoints.iter().map(|it| (it.vni, it.mac)).collect();
+                let local = node.endpoints.iter().collect();
                 let (accepted, mut rejected) = validate_claims(&node.view, &previous, &local, all);
                 rejected.sort();
                 prop_assert_eq!(&incremental.accepted, &accepted);
@@ -690,10 +710,7 @@ fn common_changes_do_not_validate_unrelated_nodes() {
     let mut fixture = node_with_three_peers();
     // A validation of node 4 would bring its endpoint back.
     fixture.node.accepted.set(id(4), Vec::new());
-    let second = |node| Sample {
-        mac: MacAddr([2, 9, 9, 9, 9, 9]),
-        ..Sample::honest(node, BLUE)
-    };
+    let second = Sample::second;
     fixture.gossip(second(2), RecordKind::Endpoint, true);
     fixture.gossip(second(3), RecordKind::Endpoint, true);
     for (event, sample) in [
@@ -719,10 +736,7 @@ fn changed_records_do_not_validate_other_endpoints_of_their_owner() {
     let mut fixture = node_with_three_peers();
     // A validation of all endpoints of node 2 would bring its first endpoint back.
     fixture.node.accepted.set(id(2), Vec::new());
-    let second = Sample {
-        mac: MacAddr([2, 9, 9, 9, 9, 9]),
-        ..Sample::honest(2, BLUE)
-    };
+    let second = Sample::second(2);
     for is_live in [true, false] {
         for kind in [
             RecordKind::Attributes,
@@ -744,10 +758,7 @@ fn endpoint_in_an_already_shared_network_leaves_the_peers_untouched() {
     let mut fixture = node_with_three_peers();
     let before = fixture.settle().data_plane.unwrap();
     let peers = fixture.node.topology.peers().clone();
-    let second = Sample {
-        mac: MacAddr([2, 9, 9, 9, 9, 9]),
-        ..Sample::honest(2, BLUE)
-    };
+    let second = Sample::second(2);
     fixture.gossip(second, RecordKind::Endpoint, true);
     let after = fixture.settle().data_plane.unwrap();
     assert_eq!(
@@ -759,6 +770,46 @@ fn endpoint_in_an_already_shared_network_leaves_the_peers_untouched() {
     );
     assert!(peers.ptr_eq(fixture.node.topology.peers()));
     assert!(before.peers.ptr_eq(&after.peers));
+}
+
+#[test]
+fn successor_at_the_same_address_replaces_an_endpoint_whose_tombstone_is_late() {
+    let old = Sample::honest(2, BLUE);
+    let new = Sample {
+        host: old.host,
+        ..Sample::second(2)
+    };
+    // The old endpoint is known from gossip, or from the previous agent process.
+    for mut fixture in [node_with_three_peers(), restarted_without(old, true)] {
+        fixture.gossip(new, RecordKind::Endpoint, true);
+        let derived = fixture.settle();
+        assert_eq!(derived.accepted.endpoints_of(&id(2)), [new.record()]);
+        assert_eq!(derived.rejected, []);
+    }
+}
+
+#[test]
+fn local_endpoint_keeps_an_address_that_was_leased_to_another_node() {
+    let mut fixture = node_with_three_peers();
+    let local = fixture.node.endpoints.to_vec().remove(0);
+    let IpAddr::V4(address) = local.addresses[0].0 else {
+        panic!("{local:?}");
+    };
+    let rival = Sample {
+        block: 1,
+        host: address.octets()[3],
+        ..Sample::second(2)
+    };
+    fixture.apply(Event::TakeLeases, rival);
+    fixture.gossip(rival, RecordKind::Endpoint, true);
+    let reasons = Vec::from_iter(fixture.settle().rejected.iter().map(|it| it.reason));
+    assert!(
+        reasons.contains(&RejectionReason::AddressTaken(address.into())),
+        "{reasons:?}"
+    );
+    fixture.toggle_local(local);
+    let accepted = fixture.settle().accepted;
+    assert!(accepted.endpoints_of(&id(2)).contains(&rival.record()));
 }
 
 /// Returns a node that restarted ten minutes ago, while the agent of `down` was not running. The
