@@ -293,7 +293,9 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
         check_network_policies_and_floating_addresses(&stored)?;
     }
     // Only a cluster that release 0.6 created enforces policies on the host paths.
-    let host_paths = stored.cluster.json(1, &["policy", "mode", "--host-paths"])?;
+    let host_paths = stored
+        .cluster
+        .json(1, &["policy", "mode", "--host-paths"])?;
     ensure!(
         (host_paths["mode"] == "enforce") == (release == "0.6.0"),
         "{host_paths}"

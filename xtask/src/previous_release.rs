@@ -66,10 +66,14 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
 fn unoptimized_core(source: &Path) -> Result<Vec<String>> {
     let core = source.join("overlay-agent/core");
     let mut options = Vec::new();
-    for entry in fs::read_dir(&core).with_context(|| format!("failed to read {}", core.display()))? {
+    for entry in
+        fs::read_dir(&core).with_context(|| format!("failed to read {}", core.display()))?
+    {
         let name = entry?.file_name();
         let package = format!("overlay-{}", name.display());
-        options.push(format!("--config=profile.dev.package.{package}.opt-level=0"));
+        options.push(format!(
+            "--config=profile.dev.package.{package}.opt-level=0"
+        ));
     }
     Ok(options)
 }

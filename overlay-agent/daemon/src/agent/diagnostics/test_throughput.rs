@@ -201,3 +201,22 @@ fn select_pair(runtime: &NodeRuntime, names: &[String]) -> Result<[TestNode; 2],
         _ => Err(invalid(Code::Conflict)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use overlay_api_server::testing::node;
+    use overlay_cluster::identity::Role;
+
+    use super::*;
+
+    #[test]
+    fn node_of_an_earlier_release_cannot_measure_throughput() {
+        let with_release = |software: &str| Node {
+            software: software.into(),
+            ..node(2, Role::Worker)
+        };
+        let error = check_node(&with_release("0.5.0")).unwrap_err();
+        assert!(error.message.contains("runs release 0.5.0"), "{error:?}");
+        assert!(check_node(&with_release("0.6.0")).is_ok());
+    }
+}
