@@ -9,7 +9,7 @@ use overlay_kernel::bpf::PinnedBpf;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, resolve, spec_with_containers},
     lab::{
-        NodeSpec, Spec, WIRE, checks::MARKER, eventually, eventually_without_backoff,
+        Family, NodeSpec, Spec, WIRE, checks::MARKER, eventually, eventually_without_backoff,
         traffic::transfer,
     },
 };
@@ -39,7 +39,7 @@ fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
     }
     check_path_mtu_discovery(&cluster)?;
     cluster.assert_blocked_path_is_reported("plain", &["udp dport 4789"], "UDP 4789", || {
-        // TCP passes to the same address, which is evidence of a firewall.
+        // TCP passes to the same address, so the remedy names the tunnel's port.
         eventually(SETTLE_TIMEOUT, || {
             let problems = cluster.status(1)?["problems"].to_string();
             ensure!(problems.contains("allow UDP 4789"), "{problems}");
@@ -67,6 +67,58 @@ fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
         ensure!(status == 1 && error.contains(expected), "{status}: {error}");
     }
     Ok(())
+}
+
+#[test]
+fn status_names_different_ip_families_and_a_removal() -> Result<()> {
+    let nodes = [
+        NodeSpec::new().dual(),
+        NodeSpec::new().container("a", &[]),
+        NodeSpec::new().dual().container("b", &[]),
+    ];
+    let mut cluster = Cluster::new(nodes.into_iter().fold(Spec::new(), Spec::node))?;
+    for node in 1..=3 {
+        cluster.agent_mut(node)?.start()?;
+    }
+    cluster.init(1, &[])?;
+    cluster.join(2, 1, "worker")?;
+    let address = |node, family| cluster.lab.underlay.vtep(node, family);
+    let (v4, v6) = (address(3, Family::V4)?, address(3, Family::V6)?);
+    let (manager, token) = (address(1, Family::V6)?, cluster.token(1, "worker")?);
+    let only_v6 = format!("--advertise={v6}");
+    cluster.join_with_options(3, &manager.to_string(), &token, &[&only_v6])?;
+    cluster.create_network("green", &[])?;
+    for container in ["a", "b"] {
+        cluster.attach(container, "green", &[])?;
+    }
+    let wait_for_only_problem = |cluster: &Cluster, node, code: &str| {
+        eventually(SETTLE_TIMEOUT, || {
+            let problems = cluster.status(node)?["problems"].clone();
+            let is_alone = problems[0]["code"] == code && problems[1].is_null();
+            ensure!(is_alone, "node {node}: {problems}");
+            Ok(())
+        })
+    };
+    for node in [2, 3] {
+        wait_for_only_problem(&cluster, node, "peer_family_mismatch")?;
+    }
+    let both = format!("--advertise={v4},{v6}");
+    cluster.overlay(1, &["node", "update", &both, "node-3"])?;
+    cluster.wait_for_ping("a", "b", "green")?;
+    cluster.wait_until_healthy()?;
+
+    // A removed node has no use for a manager, also after a restart.
+    cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-2"])?;
+    wait_for_only_problem(&cluster, 2, "node_removed")?;
+    for node in [1, 2] {
+        cluster.agent_mut(node)?.stop()?;
+    }
+    cluster.agent_mut(2)?.start()?;
+    wait_for_only_problem(&cluster, 2, "node_removed")?;
+    cluster.overlay(2, &["leave", "--force", "--yes"])?;
+    cluster.agent_mut(1)?.start()?;
+    eventually(SETTLE_TIMEOUT, || cluster.join(2, 1, "worker"))?;
+    cluster.wait_until_healthy()
 }
 
 /// Waits until container `a` resolves the name `web` to exactly the addresses in `web`, in any

@@ -88,7 +88,9 @@ fn render(status: &DetailedStatus, now: Time) -> String {
     if let Some(current) = &status.epoch {
         row("Epoch", &describe_epoch(current, now));
     }
-    if let Some(managers) = &status.managers {
+    if let Some(managers) = &status.managers
+        && status.state != State::Evicted
+    {
         let quorum = match (managers.quorum, has_keys(status)) {
             (true, _) => "",
             (false, true) => {

@@ -21,6 +21,8 @@ pub(super) struct ActionQueues {
     pub secrets_requested: Notify,
     pub report_requested: Notify,
     pub generation_changed: Notify,
+    /// Notified when a manager reports that it has removed this node.
+    pub evicted: Notify,
     pub routes_changed: Notify,
     pub probes_queued: Notify,
     pub lookups: LookupQueues,
@@ -41,6 +43,7 @@ impl ActionQueues {
             secrets_requested: Notify::default(),
             report_requested: Notify::default(),
             generation_changed: Notify::default(),
+            evicted: Notify::default(),
             routes_changed: Notify::default(),
             probes_queued: Notify::default(),
             lookups: LookupQueues::default(),

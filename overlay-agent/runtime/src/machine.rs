@@ -316,6 +316,7 @@ impl SharedMachine {
         if is_new {
             self.reporter.emit(NodeEventKind::Evicted { reason });
             self.update(|machine, now, rng| machine.handle_removal(now, rng));
+            self.queues.evicted.notify_one();
         }
     }
 

@@ -12,7 +12,10 @@ use std::{
     time::Duration,
 };
 
-use overlay_cluster::{id::Generation, replicated::view::ClusterView};
+use overlay_cluster::{
+    id::Generation,
+    replicated::view::{ClusterView, ViewVersion},
+};
 use overlay_dataplane::{desired::LocalEndpoint, path_mtu::MeasuredMtus};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
@@ -165,6 +168,10 @@ pub(super) struct StateWriter {
     machine: Arc<SharedMachine>,
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
+    /// Whether the managers had removed this node before it started.
+    pub was_removed: bool,
+    /// The version of the stored view with which the node started.
+    first_version: ViewVersion,
     /// Numbers the snapshots of the endpoint list, so that an older one does not overwrite a newer
     /// one.
     endpoints_version: AtomicU64,
@@ -177,7 +184,10 @@ impl StateWriter {
         queues: Arc<ActionQueues>,
         reporter: Arc<Reporter>,
     ) -> Self {
+        let was_removed = files.membership.lock().is_removed();
         Self {
+            was_removed,
+            first_version: machine.view().version,
             files,
             machine,
             queues,
@@ -198,6 +208,10 @@ impl StateWriter {
                 })?;
             }
             let view = writer.machine.view();
+            let is_removed = writer.machine.is_evicted();
+            if is_removed || view.version != writer.first_version {
+                (writer.files).with_membership(|files| files.set_removed(is_removed))?;
+            }
             if view.peers.contains_key(&view.node) {
                 writer.write_routes()?;
                 writer.files.save_view_or_changes(&view)?;
@@ -247,6 +261,7 @@ impl StateWriter {
                     let _is_removed = timeout(PERSIST_DELAY, removal).await.is_ok();
                 }
                 () = self.queues.generation_changed.notified() => {}
+                () = self.queues.evicted.notified() => {}
                 () = self.queues.routes_changed.notified() => sleep(ROUTES_PERSIST_DELAY).await,
             }
             peers = views.borrow_and_update().peers.clone();

@@ -94,18 +94,20 @@ pub(super) async fn report_routes(
 
 fn describe(machine: &NodeMachine, unreachable: &[NodeId]) -> Option<Message> {
     let view = machine.view();
-    let peers = unreachable.iter().filter_map(|node| view.peers.get(node));
+    // A peer in another IP family has a problem of its own.
+    let peers = (unreachable.iter()).filter(|node| !machine.is_in_another_family(node));
+    let peers = peers.filter_map(|node| view.peers.get(node));
     let mut names = Vec::from_iter(peers.map(|peer| peer.name.as_str()));
     names.first()?;
     names.sort_unstable();
     let names = name_list::abbreviate(&names, MAX_LISTED_NODES);
     let port = view.peers.get(&view.node)?.contact.control.port();
     let message = Message::from(format!(
-        "this node cannot reach {names}: neither side accepts incoming UDP at a known public address"
+        "this node cannot reach {names}: its UDP probes get no response at any known address"
     ));
     Some(message.with_remedy(format!(
-        "forward UDP port {port} on the router of one of the two nodes to that node; if that \
-         node is already reachable, or the outside port differs, add the outside address and port \
-         to `public_addresses` in that node's configuration"
+        "if both nodes are behind NAT, forward UDP port {port} on the router of one of them to that \
+         node; if that node is already reachable, or the outside port differs, add the outside \
+         address and port to `public_addresses` in that node's configuration"
     )))
 }

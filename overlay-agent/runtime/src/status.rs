@@ -125,6 +125,12 @@ impl NodeRuntime {
         self.peers.reachable_over_tcp()
     }
 
+    /// Describes a removal that the previous agent process saw, until a manager responds.
+    fn earlier_removal(&self) -> Option<Message> {
+        (self.writer.was_removed && self.views.last_response().is_none())
+            .then(|| "the managers removed or evicted this node before the agent started".into())
+    }
+
     fn build_status(
         &self,
         machine: &NodeMachine,
@@ -187,7 +193,7 @@ impl NodeRuntime {
                 last_seen: self.views.last_response(),
                 error: problems.remove(&ProblemCode::MANAGERS_UNREACHABLE),
             },
-            eviction_reason: state.eviction_reason.clone(),
+            eviction_reason: (state.eviction_reason.clone()).or_else(|| self.earlier_removal()),
             alarms: alarms
                 .take(MAX_ALARMS)
                 .map(|it| Finding::from_alarm(it, view))

@@ -40,6 +40,7 @@ const PRIVATE_ADDRESS: &str = "private-address";
 const UPLINK: &str = "uplink-address";
 const RESERVATIONS: &str = "reservations.json";
 const PATH_MTUS: &str = "path-mtus.json";
+const REMOVED: &str = "removed";
 
 const REJOIN_REMEDY: &str =
     "restore the file from a backup of this node, or leave the cluster and join again";
@@ -299,6 +300,16 @@ impl MembershipFiles {
         }
     }
 
+    /// Whether the managers last reported that they have removed this node.
+    pub fn is_removed(&self) -> bool {
+        self.path(REMOVED).exists()
+    }
+
+    /// Records the result of [`Self::is_removed`], unless the node has left and deleted its files.
+    pub fn set_removed(&self, is_removed: bool) -> Result<(), StateError> {
+        atomic_file::set_marker(&self.path(REMOVED), is_removed && self.path(KEY).exists())
+    }
+
     /// Returns the routes of the previous agent process. Without them, the node searches again.
     pub fn routes(&self) -> StoredRoutes {
         let stored = self.read_or_recover(ROUTES, |bytes| {
@@ -386,6 +397,7 @@ impl MembershipFiles {
             UPLINK,
             RESERVATIONS,
             PATH_MTUS,
+            REMOVED,
             KEY,
         ] {
             self.remove_with_copy(name)?;

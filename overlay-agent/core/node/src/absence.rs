@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use overlay_cluster::{
@@ -43,6 +43,23 @@ impl NodeMachine {
         routes
             .filter(|(node, route)| route.address.is_some() || self.needs_route(node))
             .collect()
+    }
+
+    /// Whether this node and `node` have no IP family in common.
+    pub fn is_in_another_family(&self, node: &NodeId) -> bool {
+        self.traversal.is_in_another_family(node)
+    }
+
+    /// Returns the members that share a network with this node, but to which it has no tunnel.
+    pub fn peers_without_tunnel(&self) -> impl Iterator<Item = NodeId> {
+        let peers = self.topology.peers().values();
+        peers.filter(|it| it.vtep.is_none()).map(|it| it.node)
+    }
+
+    /// Returns the source addresses of this node's tunnel packets and route probes.
+    pub fn tunnel_sources(&self) -> Vec<IpAddr> {
+        let vteps = self.local_node.vteps.iter().copied();
+        vteps.chain(self.uplink).collect()
     }
 
     /// Two workers need a route to each other only if they share a network.

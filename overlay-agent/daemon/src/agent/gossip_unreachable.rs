@@ -14,6 +14,9 @@ use overlay_runtime::status::GossipStatus;
 
 /// Maximum number of node names listed in a problem. Further nodes are only counted.
 const MAX_LISTED_NODES: usize = 5;
+/// The other node may know a cause that this node cannot observe, such as a wrong source address.
+const UDP_REMEDY: &str = "run `overlay status` on both nodes; if neither names a cause, check that \
+                          this UDP port passes in both directions";
 
 /// Explains why gossip reports `node` as down, if the node is reachable over TCP at `control`.
 /// Returns `None` otherwise.
@@ -79,8 +82,7 @@ pub fn cut_off_problem(
 }
 
 fn udp_blocked_message(port: u16) -> Message {
-    Message::from(format!("on TCP {port} but not on UDP {port}"))
-        .with_remedy("allow this UDP port in both directions")
+    Message::from(format!("on TCP {port} but not on UDP {port}")).with_remedy(UDP_REMEDY)
 }
 
 #[cfg(test)]
@@ -125,14 +127,14 @@ mod tests {
         gossip.tcp_reachable = [id(2)].into();
         let port = control.port();
         let text = format!("on TCP {port} but not on UDP {port}");
-        let reason = format!("responds {text}: allow this UDP port in both directions");
+        let reason = format!("responds {text}: {UDP_REMEDY}");
         assert_eq!(down_reason(&gossip, &id(2), control), Some(reason));
         let name = |n| view.peers[&id(n)].name.as_str();
         let [problem] = &problems(&gossip.tcp_reachable, &view)[..] else {
             panic!("one problem");
         };
         assert_eq!(problem.message, format!("{} responds {text}", name(2)));
-        assert_eq!(problem.remedy, "allow this UDP port in both directions");
+        assert_eq!(problem.remedy, UDP_REMEDY);
 
         gossip.tcp_reachable = [id(2), id(3)].into();
         let [problem] = &problems(&gossip.tcp_reachable, &view)[..] else {

@@ -22,6 +22,7 @@
 //! | [`OverviewResponder`], [`OverviewSampler`] | Respond to overview requests |
 //! | [`DiagnosticResponder`], [`TestRunner`], [`BundleCollector`] | Serve the history, traces, connectivity tests and support bundles |
 
+mod address_mismatch;
 mod addresses;
 mod allocations;
 mod backend;

@@ -33,13 +33,13 @@ use overlay_kernel::{
     shared_port,
 };
 use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_program::finding::Finding;
 use overlay_runtime::{self as node, ManagerState, NodeRuntime, api_errors as errors};
 use tokio::sync::broadcast;
 
 use super::{
-    connection_shortages,
+    address_mismatch, connection_shortages,
     counters::{CounterReader, Detail, DropCounts, read_kernel_drops, unreadable_counters},
     current_node::{CurrentNode, HostState},
     endpoint_listing::list_endpoints,
@@ -137,7 +137,8 @@ impl StatusReporter {
             }
             HostState::Running(runtime) => runtime,
         };
-        let node = runtime.status();
+        let host_problems = problems.len();
+        let mut node = runtime.status();
         let view = runtime.view();
         status.state = match runtime.manager.state() {
             _ if node.eviction_reason.is_some() => State::Evicted,
@@ -180,6 +181,7 @@ impl StatusReporter {
         let managers = managers_status(&runtime, &view, &node);
         problems.extend(no_quorum_problem(&runtime, &node, &managers));
         problems.extend(super::default_route::carrier_problem(&runtime).await);
+        problems.extend(address_mismatch::problems(&runtime, &mut node.gossip));
         problems.extend(gossip_unreachable::problems(
             &node.gossip.tcp_reachable,
             &view,
@@ -208,6 +210,12 @@ impl StatusReporter {
         });
         self.collect_problems(&runtime, &node, &mut problems);
         problems.extend(self.problems.docker_problems());
+        if let Some(reason) = &node.eviction_reason {
+            // The cluster's managers and nodes no longer matter here, and only a new join helps.
+            problems.truncate(host_problems);
+            problems.push(removal_problem(reason));
+            problems.extend(node.kernel.problems.into_iter().map(Problem::from));
+        }
         status.problems = problems;
         status
     }
@@ -218,8 +226,6 @@ impl StatusReporter {
         node: &node::RuntimeStatus,
         problems: &mut Vec<Problem>,
     ) {
-        let removed = node.eviction_reason.iter();
-        let removed = removed.map(|reason| Finding::error(ProblemCode::NODE_REMOVED, reason));
         let unreachable = node.managers.error.iter();
         let unreachable =
             unreachable.map(|reason| Finding::error(ProblemCode::MANAGERS_UNREACHABLE, reason));
@@ -228,7 +234,6 @@ impl StatusReporter {
             .cluster_manager()
             .map(|own| own.status().findings);
         let findings = (node.alarms.iter().cloned())
-            .chain(removed)
             .chain(runtime.findings())
             .chain(runtime.read(ingress::findings))
             .chain(unreachable)
@@ -343,6 +348,21 @@ impl StatusReporter {
             stream::empty().right_stream()
         };
         Ok(before.chain(live).map(super::event::to_api))
+    }
+}
+
+fn removal_problem(reason: &Message) -> Problem {
+    Problem {
+        severity: Severity::Error,
+        code: ProblemCode::NODE_REMOVED,
+        subjects: Vec::new(),
+        message: format!(
+            "this node is no longer a member, so its containers are disconnected ({})",
+            reason.description()
+        ),
+        remedy: "run `overlay leave --force`; to use the cluster again, then run `overlay join` \
+                 with a token from `overlay token show worker`"
+            .into(),
     }
 }
 

@@ -11,6 +11,10 @@ use super::PathReport;
 
 /// Maximum number of node names listed in a message. Longer lists are shortened.
 const MAX_LISTED_NODES: usize = 3;
+/// Tunnel packets have no UDP checksum, which IPv6 permits only by exception (RFC 6936).
+const ZERO_CHECKSUM_REMEDY: &str = "; if the port is open, a device may drop IPv6 datagrams whose \
+    UDP checksum is zero: permit them, or give both nodes an IPv4 address with `overlay node \
+    update --advertise`";
 
 /// The underlay protocol and port that carry a path's packets, in the terms used by firewall rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +56,7 @@ pub enum Evidence {
     Inconclusive,
     /// The two nodes have not agreed on their newest encryption keys.
     KeysPending,
-    /// The peer responds on this TCP port at the same address, so a filter drops the probes.
+    /// The peer responds on this TCP port at the same address, so the address and the link work.
     RespondsOnTcp(u16),
 }
 
@@ -154,7 +158,7 @@ impl Fault {
                 } else {
                     "receive"
                 };
-                let (symptom, remedy) = match evidence {
+                let (symptom, mut remedy) = match evidence {
                     Evidence::Inconclusive => (lost, inconclusive_remedy(protocol)),
                     Evidence::KeysPending => (
                         format!("{lost}, and the newest encryption keys are not in place"),
@@ -165,11 +169,17 @@ impl Fault {
                             "{nodes} {verb} this node's traffic on TCP {port} but not on {protocol}"
                         ),
                         format!(
-                            "allow {protocol} {direction} {tried}, in the host firewalls and in \
-                             any firewall between the hosts"
+                            "check that the hosts and all devices between them allow {protocol} \
+                             {direction} {tried}"
                         ),
                     ),
                 };
+                let has_zero_checksum = protocol != WireProtocol::Esp
+                    && evidence != Evidence::KeysPending
+                    && paths.iter().any(|it| it.address.is_ipv6());
+                if has_zero_checksum {
+                    remedy.push_str(ZERO_CHECKSUM_REMEDY);
+                }
                 PathProblem {
                     code: ProblemCode::PATH_BLOCKED,
                     subjects,

@@ -18,7 +18,7 @@ super::code::codes! {
         NODE_ADDRESS_STALE = "node_address_stale", Any, "The host's IP address has changed, and the managers have not accepted the new address. The member list still has the old one.";
         NODE_UNREACHABLE = "node_unreachable", Node, "Other nodes do not respond to this node. Their hosts or agents are stopped, their addresses have changed, or the network between the nodes is down.";
         UPLINK_NO_CARRIER = "uplink_no_carrier", Node, "The host's default route uses a device that has no carrier, so this node cannot reach the nodes behind that route.";
-        GOSSIP_BLOCKED = "gossip_blocked", Node, "Other nodes respond on the cluster's control port over TCP, but not over UDP, usually because of a firewall. Nodes use UDP to announce endpoints and to detect failed nodes (gossip).";
+        GOSSIP_BLOCKED = "gossip_blocked", Node, "Other nodes respond on the cluster's control port over TCP, but not over UDP. A firewall or an unreachable source address can cause this. Nodes use UDP to announce endpoints and to detect failed nodes (gossip).";
         MANAGERS_UNREACHABLE = "managers_unreachable", Node, "This node cannot get the cluster state from any manager, so it does not learn of changes such as new networks or nodes.";
         NO_QUORUM = "no_quorum", Node, "This node cannot confirm that a majority of the managers is reachable (no quorum). Changes to the cluster, such as creating a network, fail until a majority is reachable.";
         MANAGER_ROLE_FAILED = "manager_role_failed", Node, "This node was given the manager role but cannot start acting as a manager, or lost the role but cannot stop.";
@@ -69,9 +69,11 @@ super::code::codes! {
         PEER_ROUTE_MISSING = "peer_route_missing", Node, "This host has no route to the IP address of another node, so it cannot send container traffic to that node.";
         PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, "The host's route to another node uses a network interface that cannot carry the overlay's packets.";
         XFRM_DISABLED = "xfrm_disabled", Node, "The `disable_xfrm` sysctl turns off IPsec on the network interface through which this host reaches another node, so traffic to that node cannot be encrypted.";
-        PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. If it responds over TCP at the same address, a firewall blocks VXLAN (unencrypted networks) or IPsec ESP (encrypted networks). Otherwise the address may be outdated, or the network may be down.";
+        PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. If it responds over TCP at the same address, a host or a device between the hosts drops VXLAN (unencrypted networks) or IPsec ESP (encrypted networks). Otherwise the address may be outdated, or the network may be down.";
         PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
-        PEER_BEHIND_NAT = "peer_behind_nat", Node, "Another node is behind NAT and responds at none of its addresses. This happens if both nodes are behind NAT routers in different sites, and neither router forwards the UDP port.";
+        PEER_BEHIND_NAT = "peer_behind_nat", Node, "Another node responds to UDP at none of its addresses. This happens if both nodes are behind NAT routers in different sites, and neither router forwards the UDP port.";
+        PEER_FAMILY_MISMATCH = "peer_family_mismatch", Node, "Another node has only IPv4 addresses and this node only IPv6 addresses, or the reverse. The two nodes cannot exchange traffic.";
+        SOURCE_ADDRESS_MISMATCH = "source_address_mismatch", Node, "Another node does not respond, and this host's route to it has a source address other than the one from which this node sends. The advertised address may be unreachable from that node.";
         PLAIN_NETWORK_ACROSS_NAT = "plain_network_across_nat", Node, "This node shares an unencrypted network with a node that it reaches through NAT. Only encrypted networks cross NAT.";
         PATH_MTU_TOO_SMALL = "path_mtu_too_small", Node, "The MTU of the path to another node is too small for the overlay network's MTU, so large packets from containers are lost.";
 

@@ -298,7 +298,15 @@ fn same_fault_on_many_paths_is_reported_as_one_problem() {
         "host-3 receives this node's traffic on TCP 7790 but not on UDP 4789 (VXLAN): containers \
          on this host and containers there cannot reach each other"
     );
-    assert!(found[0].remedy.starts_with("allow UDP 4789"), "{found:?}");
+    assert!(found[0].remedy.contains("allow UDP 4789"), "{found:?}");
+    assert!(!found[0].remedy.contains("checksum"), "{found:?}");
+    for (kind, is_udp) in [(PathKind::Plain, true), (PathKind::Encrypted, false)] {
+        let found = problems([ObservedPath {
+            address: "[2001:db8::3]:7790".parse().unwrap(),
+            ..observed("host-3", kind, unreachable)
+        }]);
+        assert_eq!(found[0].remedy.contains("checksum"), is_udp, "{found:?}");
+    }
     // Without a response at the same address, nothing points to a firewall.
     for (evidence, advice) in [
         (Evidence::Inconclusive, "the address is current"),

@@ -115,6 +115,18 @@ impl Traversal {
         candidates
     }
 
+    /// Whether all known addresses of `node` are in an IP family in which this node has no address.
+    pub fn is_in_another_family(&self, node: &NodeId) -> bool {
+        let contact = self.members.get(node).map(|it| &it.contact);
+        let listed = contact.filter(|it| !it.is_placeholder(node));
+        let listed = listed.into_iter().flat_map(|it| it.addresses());
+        let listed = listed.map(|ip| HostPort::Address((ip, 0).into()));
+        let mut hosts = listed.chain(self.hosts(node, false)).peekable();
+        hosts.peek().is_some()
+            && !self.responds(node)
+            && hosts.all(|it| matches!(it, HostPort::Address(to) if self.source_for(to).is_none()))
+    }
+
     /// Whether `address` is assigned to the host of `node`, so that no router of that peer
     /// translates it.
     pub(super) fn is_host_address(&self, node: &NodeId, address: SocketAddr) -> bool {
