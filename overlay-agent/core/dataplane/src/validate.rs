@@ -16,8 +16,8 @@ use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 
 use super::{
     desired::{
-        DataPlane, DataPlaneSettings, Direction, Keying, LocalEndpoint, NetnsRef, Peer,
-        RemoteEndpoint, Route, SecurityAssociation,
+        DataPlane, DataPlaneSettings, Direction, Keying, LocalEndpoint, MapSettings, NetnsRef,
+        Peer, RemoteEndpoint, Route, SecurityAssociation,
     },
     key_id::KeyId,
     problem::{Problem, ProblemSubject},
@@ -278,25 +278,19 @@ fn check_settings(settings: &DataPlaneSettings, errors: &mut Vec<ValidationError
             settings.policy_priority, settings.block_priority
         ));
     }
-    let sizes = &settings.map_sizes.initial();
-    if sizes.events < 4096 || !sizes.events.is_power_of_two() {
-        reject(format!(
-            "map_sizes.events = {} bytes must be a power of two and at least 4096 (one page)",
-            sizes.events
-        ));
-    }
-    for (name, size) in [
-        ("connections", sizes.connections),
-        ("external_connections", sizes.external_connections),
-        ("policy_connections", sizes.policy_connections),
-    ] {
-        if size > Connection::MOST {
-            reject(format!(
-                "map_sizes.{name} = {size} is too large: the maximum is {}",
-                Connection::MOST
-            ));
-        }
-    }
+    map_size_faults(&settings.map_sizes, "map_sizes")
+        .into_iter()
+        .for_each(reject);
+}
+
+/// Returns a message for each size that the kernel or the BPF programs cannot use. `table` is the
+/// name under which the user's file has the sizes.
+pub fn map_size_faults(settings: &MapSettings, table: &str) -> Vec<String> {
+    /// Each bucket of a BPF hash map takes 16 bytes, and all buckets must fit in 4 GiB.
+    const MAX_ENTRIES: u32 = 1 << 28;
+    /// The event buffer needs at least one page.
+    const MIN_EVENT_BYTES: u32 = 4096;
+    let (sizes, mut faults) = (settings.initial(), Vec::new());
     for (name, size) in [
         ("networks", sizes.networks),
         ("local_ports", sizes.local_ports),
@@ -309,13 +303,25 @@ fn check_settings(settings: &DataPlaneSettings, errors: &mut Vec<ValidationError
         ("connections", sizes.connections),
         ("external_connections", sizes.external_connections),
         ("policy_connections", sizes.policy_connections),
+        ("events", sizes.events),
     ] {
-        if size == 0 {
-            reject(format!(
-                "map_sizes.{name} = 0 is too small: a map needs at least one entry"
+        let max = match name.ends_with("connections") {
+            true => Connection::MOST,
+            false => MAX_ENTRIES,
+        };
+        if !(1..=max).contains(&size) {
+            faults.push(format!(
+                "`{table}.{name}` is {size}: use a size from 1 to {max}"
             ));
         }
     }
+    if sizes.events < MIN_EVENT_BYTES || !sizes.events.is_power_of_two() {
+        faults.push(format!(
+            "`{table}.events` is {}: use a power of two that is at least {MIN_EVENT_BYTES}",
+            sizes.events
+        ));
+    }
+    faults
 }
 
 fn is_unicast_vtep(address: IpAddr) -> bool {

@@ -16,12 +16,12 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_cluster::names::NodeName;
+use overlay_dataplane::validate::map_size_faults;
 use overlay_dataplane::{
     desired,
     desired::MapSettings,
     file::{self, XdpMode},
 };
-use overlay_ebpf::abi::Connection;
 use overlay_node::plan::HostSettings;
 use overlay_paths::traversal::TransportPolicy;
 use overlay_primitives::{
@@ -29,7 +29,6 @@ use overlay_primitives::{
     text::{parse_error, subnet},
 };
 use serde::{Deserialize, Serialize};
-use toml::Value;
 
 pub use self::{
     public_address::{PublicAddress, PublicAddressError},
@@ -49,11 +48,6 @@ pub const DEFAULT_RUN_DIR: &str = "/run/overlay";
 
 /// Maximum size of the configuration file.
 pub const MAX_CONFIG_BYTES: usize = 1 << 20;
-/// The kernel's limit on the entries of a BPF hash map: each bucket takes 16 bytes, and all buckets
-/// must fit in 4 GiB.
-const MAX_MAP_ENTRIES: i64 = 1 << 28;
-/// Minimum size of the event buffer, which is one page.
-const MIN_EVENT_BYTES: u32 = 4096;
 
 /// Error from parsing or validating the configuration.
 #[derive(Debug, thiserror::Error)]
@@ -395,24 +389,8 @@ impl Config {
                 "`control.port` is {vxlan}, which is the VXLAN port: choose another port"
             ));
         }
-        let is_map_size = |(name, _): &(String, Value)| name.starts_with("data_plane.map_sizes");
-        for (name, size) in self.settings().into_iter().filter(is_map_size) {
-            let max = if name.ends_with("connections") {
-                i64::from(Connection::MOST)
-            } else {
-                MAX_MAP_ENTRIES
-            };
-            if size.as_integer().is_some_and(|it| !(1..=max).contains(&it)) {
-                problems.push(format!("`{name}` is {size}: use a size from 1 to {max}"));
-            }
-        }
-        let events = self.data_plane.map_sizes.events;
-        if events < MIN_EVENT_BYTES || !events.is_power_of_two() {
-            problems.push(format!(
-                "`data_plane.map_sizes.events` is {events}: use a power of two that is at least \
-                 {MIN_EVENT_BYTES}"
-            ));
-        }
+        let sizes = &self.data_plane.map_sizes;
+        problems.extend(map_size_faults(sizes, "data_plane.map_sizes"));
         problems
     }
 
