@@ -57,8 +57,12 @@ pub(super) async fn inspect(
             let Some(device) = find_peer(&handle, &host_side).await? else {
                 return Ok(None);
             };
-            let ([routes, implied_routes], tables) =
-                routes::list_owned(&handle, device.index).await?;
+            let routes::FoundRoutes {
+                explicit: routes,
+                implied: implied_routes,
+                tables,
+                ..
+            } = routes::list(&handle, device.index).await?;
             let reply_routes = replies::observe(&handle, device.index, &tables).await?;
             let altered = if !device.up {
                 Some(format!("{} is down in its namespace", device.name))
@@ -326,14 +330,19 @@ async fn set_routes(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let interface = &desired.interface;
-    let ([explicit, implied], tables) = routes::list_owned(handle, index).await?;
+    let routes::FoundRoutes {
+        explicit,
+        implied,
+        tables,
+        has_foreign_default,
+    } = routes::list(handle, index).await?;
     // The route to a subnet behind another endpoint is removed together with that endpoint. Unless
     // the overlay has the only default route, the subnet's traffic would then leave through
     // another interface. Add routing rules that prevent this.
     let has_own_default = desired.implied_routes.iter().any(|route| route.to.1 == 0);
     let destinations = desired.implied_routes.union(&implied).map(|route| route.to);
     let subnets = Vec::from_iter(destinations.filter(|(_, length)| *length > 0));
-    if !subnets.is_empty() && (!has_own_default || routes::has_foreign_default(handle).await?) {
+    if !subnets.is_empty() && (!has_own_default || has_foreign_default) {
         for (address, length) in subnets {
             leak_guard::add_rules(handle, &IpNet::new_assert(address, length)).await?;
         }

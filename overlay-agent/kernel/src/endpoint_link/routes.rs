@@ -38,54 +38,53 @@ pub(super) struct RouteTarget {
     pub(super) implied: bool,
 }
 
-/// Returns the routes that the agent added on a device, as `[explicit, implied]`. Also returns the
-/// routes in the overlay's own tables, for all devices.
-pub(super) async fn list_owned(
-    handle: &Handle,
-    index: u32,
-) -> Result<([BTreeSet<Route>; 2], Vec<DeviceRoute>), rtnl::RtnlError> {
-    let mut tables = Vec::new();
-    let mut found = [BTreeSet::new(), BTreeSet::new()];
+/// The routes of a network namespace, as far as they concern one device.
+#[derive(Debug, Default)]
+pub(super) struct FoundRoutes {
+    /// The requested routes that the agent added on the device.
+    pub(super) explicit: BTreeSet<Route>,
+    /// The routes that the agent derived from the endpoint's network.
+    pub(super) implied: BTreeSet<Route>,
+    /// The routes in the overlay's own tables, for all devices.
+    pub(super) tables: Vec<DeviceRoute>,
+    /// Whether the main table has a default route that the agent did not add.
+    pub(super) has_foreign_default: bool,
+}
+
+pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtnl::RtnlError> {
+    let mut found = FoundRoutes::default();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut request = RouteMessage::default();
         request.header.address_family = family;
         let request = RouteNetlinkMessage::GetRoute(request);
         let route = |object| match object {
-            RouteNetlinkMessage::NewRoute(message) if message.header.protocol == PROTOCOL => {
+            RouteNetlinkMessage::NewRoute(message)
+                if message.header.protocol == PROTOCOL || is_main_default(&message.header) =>
+            {
                 Some(message)
             }
             _ => None,
         };
         for message in handle.dump("routes", request, route).await? {
-            tables.extend(device_routes::parse(&message));
-            if let Some((route, implied)) = parse_owned_route(&message, index) {
-                found[usize::from(implied)].insert(route);
+            if message.header.protocol != PROTOCOL {
+                found.has_foreign_default = true;
+                continue;
             }
+            found.tables.extend(device_routes::parse(&message));
+            match parse_owned_route(&message, index) {
+                Some((route, true)) => found.implied.insert(route),
+                Some((route, false)) => found.explicit.insert(route),
+                None => continue,
+            };
         }
     }
-    Ok((found, tables))
+    Ok(found)
 }
 
-/// Returns whether the main table has a default route that the agent did not add.
-pub(super) async fn has_foreign_default(handle: &Handle) -> Result<bool, rtnl::RtnlError> {
-    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        let request = RouteNetlinkMessage::GetRoute(request);
-        let foreign = |object| match object {
-            RouteNetlinkMessage::NewRoute(RouteMessage { header, .. }) => {
-                let is_default = header.destination_prefix_length == 0
-                    && header.table == RouteHeader::RT_TABLE_MAIN
-                    && header.kind == RouteType::Unicast;
-                (is_default && header.protocol != PROTOCOL).then_some(())
-            }
-            _ => None,
-        };
-        if !handle.dump("routes", request, foreign).await?.is_empty() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+fn is_main_default(header: &RouteHeader) -> bool {
+    header.destination_prefix_length == 0
+        && header.table == RouteHeader::RT_TABLE_MAIN
+        && header.kind == RouteType::Unicast
 }
 
 /// Adds a route. Returns `false` if a route to the same destination already exists.
