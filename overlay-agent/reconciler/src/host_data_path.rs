@@ -73,7 +73,7 @@ pub struct HostDataPath {
     /// All data plane settings under which objects may have been created in the kernel.
     previous_settings: Vec<DataPlaneSettings>,
     /// The oldest epoch among the SAs of the last desired state.
-    oldest_epoch: Option<Epoch>,
+    live_epochs: Option<(Epoch, Epoch)>,
     installed_sas: InstalledSas,
     installed_paths: InstalledPaths,
     problem: Option<Message>,
@@ -116,7 +116,7 @@ impl HostDataPath {
             memory: MemoryRelease::new(now),
             may_have_stale_objects: true,
             previous_settings: Vec::new(),
-            oldest_epoch: None,
+            live_epochs: None,
             installed_sas: InstalledSas::default(),
             installed_paths: InstalledPaths::default(),
             problem: None,
@@ -328,23 +328,23 @@ impl HostDataPath {
     }
 
     /// Erases from the desired state the SA keys that the kernel has installed or rejected. If the
-    /// oldest key epoch in the desired state has advanced, also prunes the ledger of used keys.
+    /// oldest live epoch in the desired state has advanced, also prunes the ledger of used keys.
     fn erase_keys(&mut self) {
         let Some(reconciler) = &mut self.reconciler else {
             return;
         };
         reconciler.erase_keys();
-        let oldest = reconciler.peer_usage().oldest_epoch();
-        if oldest.is_none() || oldest == self.oldest_epoch {
+        let Some((oldest, newest)) = reconciler.peer_usage().live_epochs() else {
             return;
-        }
-        if oldest > self.oldest_epoch
-            && self.oldest_epoch.is_some()
+        };
+        // A pass that adds an epoch has recorded its first keys, which must outlast the next pruning.
+        if let Some((was_oldest, was_newest)) = self.live_epochs.replace((oldest, newest))
+            && oldest > was_oldest
+            && newest == was_newest
             && let Err(error) = reconciler.host().retire_epoch()
         {
             tracing::warn!(%error, "failed to prune the ledger of used keys; it will be larger than necessary");
         }
-        self.oldest_epoch = oldest;
     }
 
     /// Builds the outcome of an attempt from the current state and the pass's report. `report` is

@@ -96,7 +96,7 @@ impl UsedKeys {
     }
 
     /// Discards the epoch keys that were recorded before the previous call. Call this when the last
-    /// SA of an epoch has left the desired state.
+    /// SA of an epoch has left the desired state, except for those that overdue pairs keep.
     pub fn retire_epoch(&self) -> Result<(), StateError> {
         let recent = self.directory.join(RECENT_EPOCH_FILE);
         match fs::rename(&recent, self.directory.join(PREVIOUS_EPOCH_FILE)) {

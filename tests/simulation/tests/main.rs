@@ -6,6 +6,7 @@ mod catch_up;
 mod chaos;
 mod gossip;
 mod hostile;
+mod kept_sas;
 mod membership;
 mod months;
 mod restarts;

@@ -82,8 +82,8 @@ fn eviction_at_any_rotation_step_loses_no_packets() {
 }
 
 /// Installing the new keys takes longer than the urgent rotation after an eviction waits. Nodes
-/// that lack the new keys keep sending with the previous epoch's keys, which receivers accept for a
-/// while after that epoch is retired.
+/// that lack the new keys keep sending with the previous epoch's keys, which receivers accept
+/// although that epoch is retired.
 #[test]
 fn eviction_with_slow_kernels_loses_no_packets() {
     // Both sizes take about the same time to install the SAs of all peers.

@@ -162,12 +162,7 @@ fn rotate_with_node_down(epochs: u32, reboots: bool) -> Simulation {
     }
     sim.run(seconds(30));
     for host in &sim.hosts[..4] {
-        let open = host.kernel.peers.contains_key(&offline_peer);
-        assert_eq!(
-            open,
-            epochs == 0,
-            "SAs must remain until the epoch is retired"
-        );
+        assert!(host.kernel.peers.contains_key(&offline_peer));
     }
     sim.start(4);
     if reboots {
@@ -185,10 +180,7 @@ fn rotate_with_node_down(epochs: u32, reboots: bool) -> Simulation {
 fn node_recovers_after_missing_several_epochs() {
     for epochs in [0, 1, 2, 6] {
         let sim = rotate_with_node_down(epochs, false);
-        assert!(
-            epochs > 0 || sim.expected_losses == 0,
-            "packets were lost without a rotation"
-        );
+        assert_eq!(sim.expected_losses, 0, "{epochs} epochs");
         rotate_with_node_down(epochs, true);
     }
 }

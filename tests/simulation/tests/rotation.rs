@@ -206,17 +206,19 @@ fn intermittent_sa_install_failures_lose_no_packets() {
 }
 
 #[test]
-fn a_rotation_costs_two_short_messages_per_peer() {
+fn a_rotation_costs_at_most_four_short_messages_per_peer() {
     let mut sim = start_encrypted_cluster(1, 20, NetworkConditions::default());
     sim.run(seconds(20));
     sim.hosts
         .iter_mut()
         .for_each(|host| host.traffic = Default::default());
     sim.rotate();
+    // Include the messages that end the old SAs.
+    sim.run(seconds(60));
     let sent = sim.traffic();
     let pairs = 20 * 19;
-    assert!(sent.acknowledgements <= pairs * 5 / 2, "{sent:?}");
-    assert!(sent.acknowledgement_bytes <= pairs * 600, "{sent:?}");
+    assert!(sent.acknowledgements <= pairs * 4, "{sent:?}");
+    assert!(sent.acknowledgement_bytes <= pairs * 1000, "{sent:?}");
     assert!(
         sent.digests <= 20 * 60 && sent.digest_bytes <= 20 * 4000,
         "{sent:?}"

@@ -49,9 +49,13 @@ impl PeerUsage {
         }
     }
 
-    /// Returns the oldest epoch among the desired SAs.
-    pub fn oldest_epoch(&self) -> Option<Epoch> {
-        self.epochs.values().next().copied()
+    /// Returns the oldest and the newest epoch among the desired SAs that may be live. Rotations
+    /// never overlap, so an SA that is two epochs behind was kept for an overdue pair.
+    pub fn live_epochs(&self) -> Option<(Epoch, Epoch)> {
+        let newest = *self.epochs.values().last()?;
+        let mut epochs = self.epochs.values();
+        let oldest = epochs.find(|epoch| newest.get() - epoch.get() <= 1)?;
+        Some((*oldest, newest))
     }
 
     /// Returns the kinds of network (plain or encrypted) that this node shares with any peer.
@@ -71,6 +75,18 @@ mod tests {
     use super::*;
     use crate::testing::any_data_plane;
 
+    #[test]
+    fn kept_sas_do_not_count_as_a_live_epoch() {
+        for (epochs, oldest) in [(&[3, 9][..], 9), (&[3, 8, 9], 8), (&[9], 9)] {
+            let mut usage = PeerUsage::default();
+            for epoch in epochs {
+                usage.epochs.count(Epoch::new(*epoch), true);
+            }
+            let expected = (Epoch::new(oldest), Epoch::new(9));
+            assert_eq!(usage.live_epochs(), Some(expected));
+        }
+    }
+
     proptest! {
         #[test]
         fn updated_usage_describes_the_new_peers(old in any_data_plane(), new in any_data_plane()) {
@@ -78,7 +94,8 @@ mod tests {
             let moved = usage.update(&old.peers, &new.peers);
             let peers = || new.peers.values();
             let epochs = peers().flat_map(|peer| &peer.sas).map(|sa| sa.epoch);
-            prop_assert_eq!(usage.oldest_epoch(), epochs.min());
+            prop_assert_eq!(usage.live_epochs().map(|(_, newest)| newest), epochs.max());
+            prop_assert_eq!(usage.live_epochs(), PeerUsage::new(&new.peers).live_epochs());
             let networks = peers().flat_map(|peer| &peer.networks);
             let kinds = networks.map(|vni| PathKind::from_encrypted(new.networks[vni].encrypted));
             prop_assert_eq!(usage.path_kinds(&new), kinds.collect::<BTreeSet<_>>());

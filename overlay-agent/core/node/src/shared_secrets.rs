@@ -134,8 +134,8 @@ impl NodeMachine {
     /// lacks the secrets of its own current epoch. Also removes the nodes that are no longer members
     /// from the view, whose version stays the same.
     ///
-    /// The move ends the traffic with members that still use the earlier epoch. Call this only after
-    /// [`Self::accept_shared_secrets`] has seen all responses of a round.
+    /// After the move, this node can create no SAs with members that still use the earlier epoch. Call
+    /// this only after [`Self::accept_shared_secrets`] has seen all responses of a round.
     pub fn adopt_shared_epochs(
         &mut self,
         shared: &SharedSecrets,

@@ -119,6 +119,8 @@ pub fn measure(bench: &mut Bench<'_>) -> Result<()> {
     let policy = ["keys", "policy", "--deadline", "2s"];
     bench.cluster.overlay(MANAGER, &policy)?;
     wait_for_transmit_epoch(bench, epoch)?;
+    // The worker keeps a peer's old inbound SAs until the peer reports that it has left the epoch.
+    acknowledge_all(bench, WORKER)?;
     let policy = ["keys", "policy", "--grace", "10s"];
     bench.cluster.overlay(MANAGER, &policy)?;
     let expected = sas_per_epoch(bench);
@@ -309,7 +311,8 @@ async fn acknowledge(sender: &FakeNode, node: u32, live: &[EphemeralRecord]) -> 
         to,
         index: sender.index,
         generation: GENERATION,
-        sequence: sender.ephemerals.len() as u64,
+        // The number rises with each new epoch, and again when the old epoch is no longer listed.
+        sequence: (2 * sender.ephemerals.len() + 2 - live.len()) as u64,
         seen: Some(MessageId {
             generation,
             sequence: 0,

@@ -53,7 +53,7 @@ pub struct RotationDigest {
     /// The peers that are not ready, sorted by index. Empty if there are more than
     /// [`Self::MAX_LAGGARDS`].
     pub laggards: Vec<(PeerIndex, LagReason)>,
-    /// The oldest epoch for which the node still has an SA in its kernel.
+    /// The oldest epoch for which the node still has an SA in its kernel, except for overdue SAs.
     pub oldest: Option<Epoch>,
     /// The newest epoch in which an SA is approaching its packet or byte limit, if any.
     pub exhausted: Option<Epoch>,

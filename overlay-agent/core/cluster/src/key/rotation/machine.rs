@@ -574,6 +574,12 @@ impl Rotation {
         self.peers.get(&peer)?.transmit()
     }
 
+    /// Returns whether traffic with `peer` depends on SAs whose epoch retired more than
+    /// [`RotationSettings::overdue_after`] ago.
+    pub fn is_overdue(&self, peer: PeerIndex) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| peer.is_overdue())
+    }
+
     /// Iterates over the current peers.
     ///
     /// Each item has the peer's index, the key slot used for transmitting and the time of its

@@ -13,9 +13,9 @@
 //! 3. Once the SAs are in its kernel, the receiver sends an [`Acknowledgement`].
 //! 4. The sender installs outbound SAs with the same keys. When the managers activate the epoch,
 //!    the sender switches to these SAs with a single write to the peer's BPF map entry.
-//! 5. When the managers retire the old epoch, the sender removes its old outbound SAs after
-//!    [`RotationSettings::drain`]. The receiver removes its old inbound SAs once the sender reports
-//!    this, or after [`RotationSettings::linger`].
+//! 5. When the managers retire the old epoch, the sender removes its old outbound SAs, unless it
+//!    still transmits with them. The receiver asks the sender for its state, and removes its old
+//!    inbound SAs once the sender has removed its own.
 //!
 //! When either agent restarts with a new generation, steps 1 to 4 are repeated within the same
 //! epoch, and the old SAs are removed once they are replaced. Either node can also repeat steps 2
@@ -32,6 +32,9 @@
 //!   and a sender removes its old SAs before it installs new ones in the same slot.
 //! - Each peer has at most four slots per direction, including those being removed.
 //! - An epoch's secrets are dropped as soon as the epoch starts retiring.
+//! - No rotation ends the traffic between two members. A pair keeps its last SAs until it has new
+//!   ones, and is *overdue* meanwhile. A kept SA that leaves the kernel is never installed again.
+//! - The SAs of a peer that the cluster state no longer lists are removed immediately.
 //!
 //! # On the managers
 //!

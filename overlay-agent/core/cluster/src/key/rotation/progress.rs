@@ -15,7 +15,8 @@ pub(crate) struct Progress {
     peers: u32,
     /// The listed peers that are not ready in the target epoch.
     laggards: BTreeMap<PeerIndex, LagReason>,
-    /// The number of key slots of each epoch that has any.
+    /// The number of key slots of each epoch that has any. Overdue slots are omitted, because the
+    /// end of a rotation must not wait for an agent that is down.
     slots: BTreeMap<Epoch, usize>,
 }
 
@@ -26,7 +27,7 @@ impl Progress {
             self.peers += 1;
             self.laggards.extend(lag.map(|lag| (peer.index, lag)));
         }
-        for state in peer.slots.iter() {
+        for state in peer.slots.iter().filter(|state| !state.is_overdue) {
             *self.slots.entry(state.epoch).or_default() += 1;
         }
     }
@@ -37,7 +38,7 @@ impl Progress {
             self.peers -= 1;
             self.laggards.remove(&peer.index);
         }
-        for state in peer.slots.iter() {
+        for state in peer.slots.iter().filter(|state| !state.is_overdue) {
             self.slots
                 .entry(state.epoch)
                 .and_modify(|count| *count -= 1);
@@ -64,7 +65,7 @@ impl Progress {
             .collect()
     }
 
-    /// Returns the oldest epoch that has a key slot.
+    /// Returns the oldest epoch that has a key slot that is not overdue.
     pub fn oldest_epoch(&self) -> Option<Epoch> {
         self.slots.keys().next().copied()
     }

@@ -135,7 +135,7 @@ pub fn laggards(input: &ScheduleInput<'_>) -> BTreeMap<PeerIndex, Laggard> {
 }
 
 /// Returns the number of live nodes that still report SAs from before the current epoch. Inbound
-/// SAs linger for a while after their epoch has retired.
+/// SAs stay for a few seconds after their epoch has retired. Overdue SAs do not count.
 pub fn count_old_sa_holders(input: &ScheduleInput<'_>) -> usize {
     let current = input.epochs.current().number;
     let has_old_sas = |index: &&PeerIndex| {

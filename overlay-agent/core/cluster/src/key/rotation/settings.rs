@@ -14,14 +14,9 @@ pub struct RotationSettings {
     /// How long outbound SAs are kept after traffic has switched to another slot. Queued packets
     /// may still carry the old slot's mark.
     pub drain: Duration,
-    /// How long inbound SAs are kept after their epoch has retired, unless the sender reports
-    /// earlier that it has removed its own. The sender may learn of the retirement later than the
-    /// receiver.
-    pub linger: Duration,
-    /// How long a node keeps transmitting with a retired epoch if it has no newer SAs for the peer,
-    /// for example because the peer is slow or restarting. After that, encrypted traffic to the
-    /// peer is dropped. Must be less than [`Self::linger`].
-    pub transmit_grace: Duration,
+    /// How long SAs may stay in use after their epoch has retired before the pair counts as
+    /// overdue. The two nodes may learn of the retirement at different times.
+    pub overdue_after: Duration,
     /// The initial retransmission delay for an unconfirmed acknowledgement. It doubles up to
     /// [`Self::resend_max`].
     pub resend: Duration,
@@ -64,8 +59,7 @@ impl Default for RotationSettings {
             lanes: 4,
             max_peers_for_double_lanes: 500,
             drain: Duration::from_secs(2),
-            linger: Duration::from_secs(15),
-            transmit_grace: Duration::from_secs(10),
+            overdue_after: Duration::from_secs(15),
             resend: Duration::from_millis(500),
             resend_max: Duration::from_secs(60),
             retry: Duration::from_secs(1),

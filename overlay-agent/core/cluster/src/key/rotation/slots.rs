@@ -50,8 +50,10 @@ pub(crate) struct SlotState {
     /// The time since which the key slot has carried no packets, as far as this node knows. `None`
     /// while it may be in use.
     pub idle_since: Option<Instant>,
-    /// The time at which a key slot of a retired epoch is released, even if it has not become idle.
-    pub expires: Option<Instant>,
+    /// The time at which the key slot becomes overdue. `None` while its epoch is known to be live.
+    pub overdue_at: Option<Instant>,
+    /// Whether the key slot has outlived its epoch beyond `overdue_at`.
+    pub is_overdue: bool,
     /// Whether the pair must replace these SAs. They carry traffic until the new SAs are ready.
     pub needs_replacement: bool,
 }
@@ -76,6 +78,10 @@ impl SlotState {
 
     pub fn is_ready(&self) -> bool {
         self.progress == SlotProgress::Ready
+    }
+
+    pub fn may_be_in_use(&self) -> bool {
+        self.is_ready() && self.idle_since.is_none()
     }
 }
 
@@ -217,7 +223,8 @@ mod tests {
             progress: SlotProgress::Ready,
             since: Instant::default(),
             idle_since: None,
-            expires: None,
+            overdue_at: None,
+            is_overdue: false,
             needs_replacement: false,
         }
     }

@@ -2,6 +2,7 @@
 //! events itself.
 
 mod alarms;
+mod kept_sas;
 
 use std::time::Duration;
 
@@ -156,6 +157,29 @@ impl Pair {
             self.advance(Duration::from_millis(200));
         }
     }
+
+    /// Like [`Self::run`], for `seconds`. The kernels also confirm the removal of released slots.
+    fn run_with_removals(&mut self, seconds: u32) {
+        for _ in 0..5 * seconds {
+            for node in 0..2 {
+                let (_, messages) = self.install(node);
+                self.deliver_messages(1 - node, &messages);
+                let slots = self.nodes[node].peers[&index(1 - node)].slots.iter();
+                let released = slots.filter(|state| state.is_released());
+                for key in Vec::from_iter(released.map(|state| state.key)) {
+                    self.report(node, key, KernelEvent::Removed);
+                }
+            }
+            self.advance(Duration::from_millis(200));
+        }
+    }
+
+    /// Returns the epoch number of each key slot that a node has not released.
+    fn epochs_of_slots(&self, node: usize) -> Vec<u32> {
+        let slots = self.nodes[node].peers[&index(1 - node)].slots.iter();
+        let held = slots.filter(|state| !state.is_released());
+        held.map(|state| state.epoch.get()).collect()
+    }
 }
 
 fn new(sas: Option<&PeerSas>) -> Vec<SlotKey> {
@@ -278,10 +302,10 @@ fn traffic_changes_to_the_staged_epoch_when_the_log_activates_it() {
     );
     pair.epochs.remove(&old);
     (0..2).for_each(|node| pair.deliver_log_view(node));
-    pair.advance(Duration::from_secs(16));
-    let (sas, _) = pair.actions(0);
-    let sas = sas.expect("the old SAs are released");
-    assert!(sas.sas.iter().all(|sa| sa.epoch.get() == 2));
+    pair.run_with_removals(6);
+    for node in 0..2 {
+        assert_eq!(pair.epochs_of_slots(node), [2, 2]);
+    }
 }
 
 #[test]
@@ -312,31 +336,6 @@ fn pair_changes_to_the_active_epoch_without_gossip() {
         let transmit = pair.nodes[node].transmit(index(1 - node)).expect("open");
         assert_eq!(transmit.epoch.get(), 2);
     }
-}
-
-#[test]
-fn traffic_to_a_slow_peer_continues_briefly_after_its_key_epoch_retires() {
-    let mut pair = Pair::new();
-    pair.run();
-    let next = pair.add_epoch(2, EpochRole::Active);
-    pair.epochs = [(next, EpochRole::Active)].into();
-    // Only node 0 learns of the new epoch.
-    pair.deliver_log_view(0);
-    let epoch = |pair: &Pair| pair.nodes[0].transmit(index(1)).map(|now| now.epoch.get());
-    let settings = RotationSettings::default();
-    assert!(
-        settings.transmit_grace < settings.linger,
-        "the peer still receives"
-    );
-    pair.advance(settings.transmit_grace - Duration::from_millis(1));
-    assert_eq!(epoch(&pair), Some(1));
-    pair.advance(Duration::from_millis(1));
-    assert_eq!(epoch(&pair), None);
-    // The slow peer catches up, and traffic resumes in the new epoch.
-    pair.deliver_log_view(1);
-    pair.exchange_records();
-    pair.run();
-    assert_eq!(epoch(&pair), Some(2));
 }
 
 #[test]

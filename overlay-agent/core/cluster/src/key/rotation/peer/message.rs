@@ -7,7 +7,7 @@ use crate::key::rotation::{
     acknowledgement::{Acknowledgement, EpochState, MessageId, RejectedStaging, StagedSas},
     alarm::Alarm,
     log_view::EpochRole,
-    sa::Direction,
+    sa::{Direction, SlotKey},
     slots::SlotState,
 };
 
@@ -107,7 +107,7 @@ impl PeerRotation {
             .seen
             .is_some_and(|seen| seen.generation == ctx.generation);
         self.peer_transmit = message.transmit;
-        self.mark_idle_inbound_slots(ctx.now);
+        self.mark_idle_inbound_slots(message, ctx.now);
     }
 
     fn handle_epoch_state(&mut self, state: &EpochState, ctx: &mut PeerContext<'_>) {
@@ -126,22 +126,18 @@ impl PeerRotation {
         }
     }
 
-    /// Marks an inbound key slot as idle if the peer transmits in a newer slot and has removed its
-    /// outbound SAs for the older slot.
-    fn mark_idle_inbound_slots(&mut self, now: Instant) {
-        let Some((slot, _)) = self.peer_transmit else {
-            return;
-        };
-        let Some(order) = self
-            .slots
-            .in_direction(Direction::In)
-            .find(|state| state.key.slot == slot)
-            .map(|state| state.order)
-        else {
-            return;
-        };
+    /// Marks an inbound key slot as idle if the peer has no outbound SAs for it and will install
+    /// none, because the peer transmits in a newer slot or has only the secrets of later epochs.
+    fn mark_idle_inbound_slots(&mut self, message: &Acknowledgement, now: Instant) {
+        let transmit_order = message.transmit.and_then(|(slot, _)| {
+            let direction = Direction::In;
+            Some(self.slots.get(SlotKey { direction, slot })?.order)
+        });
+        let oldest_epoch = message.epochs.first().map(|state| state.epoch.number);
         for state in self.slots.in_direction_mut(Direction::In) {
-            if state.order < order && !self.peer_outbound_slots.contains(&state.key.slot) {
+            let is_superseded = transmit_order.is_some_and(|order| state.order < order)
+                || oldest_epoch.is_some_and(|number| state.epoch.get() < number);
+            if is_superseded && !message.outbound_slots.contains(&state.key.slot) {
                 state.idle_since.get_or_insert(now);
             } else {
                 state.idle_since = None;

@@ -3,6 +3,7 @@
 mod message;
 mod reconcile;
 mod replace;
+mod retire;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -176,6 +177,9 @@ pub(crate) struct PeerRotation {
     reconcile_at: Option<Instant>,
     /// The time at which a suspected regression last caused new SAs.
     suspected_at: Option<Instant>,
+    /// When to ask the peer whether it still uses SAs of a retired epoch, and the current delay
+    /// between two such queries.
+    next_query: Option<(Instant, Duration)>,
 }
 
 impl PeerRotation {
@@ -207,6 +211,7 @@ impl PeerRotation {
             sas_changed: false,
             reconcile_at: None,
             suspected_at: None,
+            next_query: None,
         }
     }
 
@@ -271,7 +276,9 @@ impl PeerRotation {
                 progress: SlotProgress::Ready,
                 since: ctx.now,
                 idle_since: (sa.direction == Direction::Out && !sends(sa)).then_some(ctx.now),
-                expires: None,
+                // If the first view lacks the epoch, the previous agent has already waited.
+                overdue_at: Some(ctx.now),
+                is_overdue: false,
                 needs_replacement: false,
             });
             if sa.lane.get() != 0
@@ -315,7 +322,7 @@ impl PeerRotation {
     ///
     /// If the pair lacks SAs for the active epoch, an acknowledgement is scheduled to carry this
     /// node's ephemeral key. After a partition, gossip or a retransmission with a long backoff may
-    /// arrive only after the old SAs have expired.
+    /// take long enough to make the pair overdue.
     pub fn epochs_changed(&mut self, ctx: &PeerContext<'_>) {
         self.outbox.dirty = true;
         let lacks_active_sas = ctx.epochs.live.iter().any(|(name, epoch)| {
@@ -362,6 +369,7 @@ impl PeerRotation {
         self.seen = None;
         self.peer_knows_generation = false;
         self.peer_epochs.clear();
+        self.next_query = None;
         self.inbound_retry = RetryBackoff::default();
         self.outbound_retry = RetryBackoff::default();
         self.outbox.confirmed = false;
@@ -477,8 +485,8 @@ impl PeerRotation {
                 if self.slots.confirm_removal(key) && !inbound {
                     self.outbox.dirty = true;
                     if live {
-                        // Report the removal promptly. The peer expires the SAs of a retired epoch
-                        // by itself, but would keep those of a live epoch until that epoch retires.
+                        // Report the removal promptly. The peer asks about the SAs of a retired
+                        // epoch, but would keep those of a live epoch until that epoch retires.
                         self.outbox.resend_delay = ctx.settings.resend;
                         self.outbox.schedule(ctx.now + ctx.settings.resend);
                     }

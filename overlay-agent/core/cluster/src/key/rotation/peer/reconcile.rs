@@ -43,15 +43,12 @@ impl PeerRotation {
             }
         }
         self.select_transmit_slot(ctx);
-        if self.retire_slots(ctx) {
-            // Select the key slot for transmitting again, because the selected slot may have just
-            // been released.
-            self.select_transmit_slot(ctx);
-        }
+        self.retire_slots(ctx);
+        self.query_retired_slots(ctx);
         self.slots.drop_cancelled();
     }
 
-    fn schedule_reconcile(&mut self, at: Instant) {
+    pub(super) fn schedule_reconcile(&mut self, at: Instant) {
         self.reconcile_at = Some(self.reconcile_at.map_or(at, |set| set.min(at)));
     }
 
@@ -340,7 +337,8 @@ impl PeerRotation {
             progress: SlotProgress::New(keys),
             since: ctx.now,
             idle_since: (direction == Direction::Out).then_some(ctx.now),
-            expires: None,
+            overdue_at: None,
+            is_overdue: false,
             needs_replacement: false,
         });
         self.sas_changed = true;
@@ -350,8 +348,7 @@ impl PeerRotation {
     /// Selects the outbound key slot that carries traffic to the peer.
     ///
     /// The active epoch is preferred, then a staged epoch, then a retiring epoch. Within an epoch,
-    /// the newest installed slot wins. If no live epoch has a slot, the current slot stays selected
-    /// until [`Self::retire_slots`] releases it.
+    /// the newest installed slot wins. If no live epoch has a slot, the current slot stays selected.
     fn select_transmit_slot(&mut self, ctx: &mut PeerContext<'_>) {
         let sends = self.transmit.and_then(|slot| self.outbound(slot));
         if !ctx.epochs.is_synced && sends.is_some_and(SlotState::is_ready) {
@@ -392,6 +389,8 @@ impl PeerRotation {
             }
         }
         self.transmit = best;
+        // The peer has probably switched too, so end the backoff of the queries.
+        self.next_query = None;
         self.sas_changed = true;
         self.outbox.dirty = true;
         if before == self.transmit_epoch() {
@@ -403,56 +402,6 @@ impl PeerRotation {
 
     fn transmit_epoch(&self) -> Option<Epoch> {
         Some(self.outbound(self.transmit?)?.epoch)
-    }
-
-    /// Releases the key slots that were replaced or whose epoch has retired, once they have drained
-    /// or expired. Returns whether any slot was released.
-    fn retire_slots(&mut self, ctx: &mut PeerContext<'_>) -> bool {
-        let (drain, linger, transmit_grace) = (
-            ctx.settings.drain,
-            ctx.settings.linger,
-            ctx.settings.transmit_grace,
-        );
-        // For each key slot, determine whether its epoch is live and whether a newer slot of the
-        // same epoch is installed.
-        let slot_status: Vec<_> = self
-            .slots
-            .iter()
-            .map(|state| {
-                let live = ctx.epochs.role(state.epoch, state.name).is_some();
-                let replaced = self.slots.in_direction(state.key.direction).any(|newer| {
-                    newer.order > state.order && newer.epoch == state.epoch && newer.is_ready()
-                });
-                (live, replaced)
-            })
-            .collect();
-        let mut wake = None;
-        let mut changed = false;
-        for (state, (live, replaced)) in self.slots.iter_mut().zip(slot_status) {
-            if state.is_released() || (live && !replaced) {
-                continue;
-            }
-            if !live && state.expires.is_none() {
-                state.expires = Some(match state.key.direction {
-                    Direction::In => ctx.now + linger,
-                    Direction::Out => ctx.now + transmit_grace,
-                });
-            }
-            let unused = !live && !state.is_ready();
-            let drained = state.idle_since.map(|idle| idle + drain);
-            let end = [drained, state.expires].into_iter().flatten().min();
-            if unused || end.is_some_and(|end| end <= ctx.now) {
-                state.release();
-                changed = true;
-            } else if let Some(end) = end {
-                wake = Some(wake.map_or(end, |set: Instant| set.min(end)));
-            }
-        }
-        self.sas_changed |= changed;
-        if let Some(at) = wake {
-            self.schedule_reconcile(at);
-        }
-        changed
     }
 }
 
