@@ -32,6 +32,7 @@ pub(super) fn generate(
         reqid: settings.reqid,
         replay_window: REPLAY_WINDOW,
         hard_byte_limit: settings.hard_byte_limit,
+        hard_age_limit: settings.hard_age_limit,
         encap: None,
         keying: Keying::Keyed(KeyMaterial::new(material)),
     };

@@ -72,7 +72,7 @@ pub struct HostDataPath {
     may_have_stale_objects: bool,
     /// All data plane settings under which objects may have been created in the kernel.
     previous_settings: Vec<DataPlaneSettings>,
-    /// The oldest epoch among the SAs of the last desired state.
+    /// The oldest and the newest live epoch among the SAs of the last desired state.
     live_epochs: Option<(Epoch, Epoch)>,
     installed_sas: InstalledSas,
     installed_paths: InstalledPaths,

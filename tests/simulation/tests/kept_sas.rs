@@ -137,3 +137,23 @@ fn eviction_cuts_off_only_the_evicted_node_while_an_agent_is_stopped() {
     assert!(!knows(&sim, ABSENT));
     assert_recovery(&mut sim, "return");
 }
+
+#[test]
+fn running_pair_replaces_its_sas_before_the_maximum_age_that_ends_kept_sas() {
+    let mut sim = start_encrypted_cluster(5, 4, NetworkConditions::default());
+    // One side's limit is enough, and the pair needs no manager.
+    sim.hosts[1].settings.max_key_age = seconds(60);
+    sim.kill(1);
+    sim.start(1);
+    sim.run(seconds(10));
+    sim.kill(0);
+    sim.run(seconds(25));
+    assert!(sim.tx_slot(1, 0).is_some());
+    let is_closed = |sim: &mut Simulation| !sim.broken_pairs().is_empty();
+    assert!(!sim.run_until(seconds(300), ms(50), is_closed));
+    assert_eq!(sim.lost, []);
+    assert_eq!(sim.tx_slot(1, 0), None);
+    assert!(sim.tx_slot(2, 0).is_some());
+    sim.start(0);
+    sim.wait_for_convergence(seconds(60));
+}

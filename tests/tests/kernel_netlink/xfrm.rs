@@ -1,7 +1,11 @@
 //! Tests the management of XFRM states and policies. A kernel without ESP accepts only policies and
 //! larval states, so tests that need an SA print a message and return early.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Instant};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 use overlay_dataplane::{
     desired::{DataPlaneSettings, Keying},
@@ -45,6 +49,7 @@ fn state(mode: StateMode) -> XfrmState {
         reqid: REQID,
         replay_window: 1024,
         hard_byte_limit: Some(1 << 46),
+        hard_age_limit: Some(3600),
         encap: None,
         keying: Keying::Keyed(KeyMaterial::new([KEY; KeyMaterial::LEN])),
     }
@@ -305,6 +310,36 @@ fn larval_xfrm_state_is_ignored_and_replaced_by_installing_the_sa() {
 }
 
 #[test]
+fn kernel_deletes_an_sa_at_its_maximum_age() {
+    in_new_netns(|| async {
+        let handle = Handle::open(default_ownership()).unwrap();
+        if !supports_esp(&handle).await {
+            return;
+        }
+        let [young, old] = [0x1001, 0x1002].map(|spi| state_key(address_pairs()[0], spi));
+        let lasting = state(StateMode::Transport);
+        let expiring = XfrmState {
+            hard_age_limit: Some(1),
+            ..lasting.clone()
+        };
+        for added in handle
+            .add_states(&[(young, &lasting), (old, &expiring)])
+            .await
+        {
+            added.unwrap();
+        }
+        let started = Instant::now();
+        while handle.observe_states().await.unwrap() != [(young, adopted(&lasting))].into() {
+            assert!(
+                started.elapsed() < Duration::from_secs(20),
+                "the SA remains"
+            );
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+}
+
+#[test]
 fn xfrm_states_are_added_observed_and_deleted() {
     in_new_netns(|| async {
         let handle = Handle::open(default_ownership()).unwrap();
@@ -319,6 +354,7 @@ fn xfrm_states_are_added_observed_and_deleted() {
             desired.insert(state_key(back, 0x2001), state(beet));
             let mut unlimited = state(beet);
             unlimited.hard_byte_limit = None;
+            unlimited.hard_age_limit = None;
             unlimited.replay_window = 33;
             desired.insert(state_key(back, 0x2002), unlimited);
         }

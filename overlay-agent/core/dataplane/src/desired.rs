@@ -102,6 +102,9 @@ pub struct DataPlaneSettings {
     /// Hard limit of an SA in bytes, enforced by the kernel; `None` is unlimited. The default of
     /// 2⁴⁶ keeps an attacker's advantage from GCM's birthday bound below 2⁻⁴⁰ per SA.
     pub hard_byte_limit: Option<u64>,
+    /// Hard limit of an SA in seconds since its installation, enforced by the kernel. The default is
+    /// `None` (unlimited), because nothing replaces the keys of a keys file automatically.
+    pub hard_age_limit: Option<u64>,
     pub xdp: XdpMode,
     /// One in this many dropped packets is reported to the `events` BPF map. 0 disables the
     /// reports.
@@ -381,6 +384,7 @@ impl Default for DataPlaneSettings {
             policy_priority: 1000,
             block_priority: u32::MAX >> 1,
             hard_byte_limit: Some(1 << 46),
+            hard_age_limit: None,
             xdp: XdpMode::Auto,
             event_sample: 64,
             map_sizes: MapSettings::default(),

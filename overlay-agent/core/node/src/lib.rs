@@ -253,6 +253,7 @@ impl NodeMachine {
             managers: managers.map(|(node, _)| *node).collect(),
         };
         let mut rotation = Rotation::new(rotation, identity, now);
+        rotation.set_max_age(host.max_key_age);
         if let Some(newest_epoch) = newest_epoch {
             rotation.restore_newest_epoch(newest_epoch);
         }

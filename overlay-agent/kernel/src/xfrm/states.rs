@@ -179,6 +179,7 @@ impl KernelSa {
                 == LifetimeConfig {
                     hard_byte_limit: limits.hard_byte_limit,
                     hard_packet_limit: limits.hard_packet_limit,
+                    hard_add_expires_seconds: limits.hard_add_expires_seconds,
                     ..LifetimeConfig::default()
                 };
         let pair = selector(source, destination);
@@ -206,6 +207,7 @@ impl KernelSa {
                 replay_window: window.unwrap_or(0),
                 hard_byte_limit: (limits.hard_byte_limit != nl::XFRM_INF)
                     .then_some(limits.hard_byte_limit),
+                hard_age_limit: Some(limits.hard_add_expires_seconds).filter(|it| *it != 0),
                 encap,
                 keying: Keying::Adopted,
             },
@@ -310,6 +312,7 @@ pub(super) fn install_request(
     if let Some(limit) = state.hard_byte_limit {
         info.lifetime_cfg.hard_byte_limit = limit;
     }
+    info.lifetime_cfg.hard_add_expires_seconds = state.hard_age_limit.unwrap_or(0);
     let if_id = match state.mode {
         StateMode::Transport => {
             info.mode = nl::XFRM_MODE_TRANSPORT;
@@ -411,6 +414,7 @@ mod tests {
             reqid: 7,
             replay_window: 1000,
             hard_byte_limit: Some(1 << 40),
+            hard_age_limit: Some(3600),
             encap: None,
             keying: Keying::Keyed(KeyMaterial::new([0x5a; KeyMaterial::LEN])),
         }

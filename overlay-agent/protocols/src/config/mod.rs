@@ -11,11 +11,13 @@ mod values;
 
 use std::{
     net::{IpAddr, Ipv6Addr},
+    ops::RangeInclusive,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use ipnet::IpNet;
-use overlay_cluster::names::NodeName;
+use overlay_cluster::{key::DEFAULT_MAX_AGE, names::NodeName};
 use overlay_dataplane::validate::map_size_faults;
 use overlay_dataplane::{
     desired,
@@ -191,7 +193,14 @@ pub struct DataPlane {
     /// that peers observe.
     #[serde(deserialize_with = "public_address::deserialize_list")]
     pub public_addresses: Vec<PublicAddress>,
+    /// The age at which the kernel deletes an IPsec key.
+    pub max_key_age_seconds: u64,
     pub map_sizes: MapSettings,
+}
+
+impl DataPlane {
+    /// One minute to one year. A pair needs half of the age to replace its keys.
+    const MAX_KEY_AGES: RangeInclusive<u64> = 60..=365 * 24 * 3600;
 }
 
 impl Default for DataPlane {
@@ -202,6 +211,7 @@ impl Default for DataPlane {
             event_sample: defaults.event_sample,
             transport: TransportPolicy::default(),
             public_addresses: Vec::new(),
+            max_key_age_seconds: DEFAULT_MAX_AGE.as_secs(),
             map_sizes: defaults.map_sizes,
         }
     }
@@ -370,6 +380,14 @@ impl Config {
                     .into(),
             );
         }
+        let (age, ages) = (self.data_plane.max_key_age_seconds, DataPlane::MAX_KEY_AGES);
+        if !ages.contains(&age) {
+            return Some(format!(
+                "`data_plane.max_key_age_seconds` is {age}: use {} to {} seconds",
+                ages.start(),
+                ages.end()
+            ));
+        }
         let upstream = self.dns.upstream.len();
         (upstream > Dns::MAX_UPSTREAM).then(|| {
             format!(
@@ -417,6 +435,7 @@ impl Config {
             event_sample,
             transport,
             ref public_addresses,
+            max_key_age_seconds,
             map_sizes,
         } = self.data_plane;
         let settings = desired::DataPlaneSettings::from(file::SettingsSection {
@@ -427,6 +446,7 @@ impl Config {
         });
         HostSettings {
             transport,
+            max_key_age: Duration::from_secs(max_key_age_seconds),
             public_addresses: public_addresses.iter().map(PublicAddress::get).collect(),
             xdp: settings.xdp,
             event_sample: settings.event_sample,

@@ -145,6 +145,17 @@ fn config_error_includes_line_setting_and_remedy() {
 }
 
 #[test]
+fn maximum_key_age_is_bounded() {
+    let text = |age: u64| format!("[data_plane]\nmax_key_age_seconds = {age}\n");
+    let settings = parse(&text(60)).unwrap().host_settings();
+    assert_eq!(settings.max_key_age, Duration::from_secs(60));
+    for age in [0, 59, 31_536_001] {
+        let message = parse_error(&text(age));
+        assert!(message.contains("use 60 to 31536000 seconds"), "{message}");
+    }
+}
+
+#[test]
 fn unknown_setting_error_lists_valid_settings() {
     let message = parse_error("[api]\nsokcet = \"/x\"\n");
     assert!(message.contains("line 2"), "{message}");

@@ -7,6 +7,12 @@ pub mod sas;
 pub mod schedule;
 pub mod shared;
 
+use std::time::Duration;
+
 /// The number of packets after which the kernel deletes an outbound SA. Nodes replace the SA long
 /// before that, unless an agent is down.
 pub const HARD_PACKET_LIMIT: u64 = (1 << 32) - (1 << 24);
+
+/// The default time after which the kernel deletes an SA. Nodes replace the SA at half of that age,
+/// unless an agent is down.
+pub const DEFAULT_MAX_AGE: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -127,6 +127,7 @@ impl<'a> SaPlan<'a> {
             reqid: settings.reqid,
             replay_window: self.replay_window(),
             hard_byte_limit: settings.hard_byte_limit,
+            hard_age_limit: settings.hard_age_limit,
             encap,
             keying: self.sa.keying.clone(),
         };

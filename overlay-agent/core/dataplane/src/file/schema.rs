@@ -77,6 +77,9 @@ pub struct SettingsSection {
     pub block_priority: u32,
     /// The number of bytes after which the kernel expires an SA, or 0 for no limit.
     pub hard_byte_limit: u64,
+    /// The number of seconds after which the kernel expires an SA.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hard_age_limit: Option<u64>,
     pub xdp: XdpMode,
     pub event_sample: u32,
     pub map_sizes: desired::MapSettings,
@@ -488,6 +491,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             policy_priority: settings.policy_priority,
             block_priority: settings.block_priority,
             hard_byte_limit: (settings.hard_byte_limit != 0).then_some(settings.hard_byte_limit),
+            hard_age_limit: settings.hard_age_limit.filter(|seconds| *seconds != 0),
             xdp: settings.xdp.into(),
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,

@@ -143,6 +143,7 @@ impl From<&desired::DataPlaneSettings> for SettingsSection {
             policy_priority: settings.policy_priority,
             block_priority: settings.block_priority,
             hard_byte_limit: settings.hard_byte_limit.unwrap_or(0),
+            hard_age_limit: settings.hard_age_limit,
             xdp: match settings.xdp {
                 desired::XdpMode::Auto => XdpMode::Auto,
                 desired::XdpMode::Native => XdpMode::Native,

@@ -23,6 +23,8 @@ pub struct XfrmState {
     pub replay_window: u32,
     /// The number of bytes after which the kernel expires the SA, or `None` for no limit.
     pub hard_byte_limit: Option<u64>,
+    /// The number of seconds after which the kernel expires the SA, or `None` for no limit.
+    pub hard_age_limit: Option<u64>,
     /// The UDP encapsulation of an outbound SA. An inbound SA never has one, because `underlay_rx`
     /// removes the UDP header before decryption.
     pub encap: Option<Encap>,
@@ -39,6 +41,7 @@ impl XfrmState {
             reqid,
             replay_window,
             hard_byte_limit,
+            hard_age_limit,
             encap,
             keying: _,
         } = self;
@@ -46,6 +49,7 @@ impl XfrmState {
             && *reqid == other.reqid
             && *replay_window == other.replay_window
             && *hard_byte_limit == other.hard_byte_limit
+            && *hard_age_limit == other.hard_age_limit
             && *encap == other.encap
     }
 }

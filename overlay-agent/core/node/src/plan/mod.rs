@@ -17,6 +17,7 @@ pub mod topology;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    time::Duration,
 };
 
 use overlay_ebpf::abi::PeerIndex;
@@ -25,7 +26,7 @@ use overlay_paths::traversal::HostPort;
 pub use self::topology::PeerTopology;
 use overlay_cluster::{
     id::NodeId,
-    key::rotation::PeerSas,
+    key::{DEFAULT_MAX_AGE, rotation::PeerSas},
     log::settings::{ClusterSettings, MtuPolicy},
     network::networks::ClusterNetwork,
     replicated::view::{ClusterView, ViewPeer},
@@ -50,6 +51,8 @@ pub struct HostSettings {
     /// Whether new endpoints get veth pairs even if the kernel supports netkit.
     pub veth_only: bool,
     pub transport: TransportPolicy,
+    /// The age at which the kernel expires an SA. It must not change while the node runs.
+    pub max_key_age: Duration,
     /// The addresses at which NAT forwards UDP to this host's control port. Port 0 stands for the
     /// control port.
     pub public_addresses: Vec<HostPort>,
@@ -69,6 +72,7 @@ impl Default for HostSettings {
             map_sizes,
             veth_only: false,
             transport: TransportPolicy::Auto,
+            max_key_age: DEFAULT_MAX_AGE,
             public_addresses: Vec::new(),
         }
     }
@@ -185,6 +189,7 @@ pub fn data_plane_settings(cluster: &ClusterSettings, host: &HostSettings) -> Da
         esp_in_udp_port: cluster.esp_in_udp_port,
         mark: cluster.mark.layout(),
         hard_byte_limit: cluster.hard_byte_limit,
+        hard_age_limit: Some(host.max_key_age.as_secs()),
         xdp: host.xdp,
         event_sample: host.event_sample,
         map_sizes: host.map_sizes,

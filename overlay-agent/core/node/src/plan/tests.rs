@@ -295,6 +295,7 @@ fn cluster_and_host_settings_are_combined() {
         (8472, XdpMode::Off)
     );
     assert_eq!(plan.networks[&vni(BLUE)].mtu_at_most, Some(1300));
+    assert_eq!(plan.settings.hard_age_limit, Some(7 * 24 * 3600));
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! The sans-I/O key rotation state machine of one node, which turns its inputs into
 //! [`RotationAction`]s.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use overlay_ebpf::abi::{Epoch, PeerIndex};
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
@@ -433,6 +436,12 @@ impl Rotation {
     /// which the kernel expires a new SA. It never rises, because installed SAs keep their limit.
     pub fn lower_byte_limit(&mut self, hard_limit: u64) {
         self.settings.byte_limit = self.settings.byte_limit.min(hard_limit / 2);
+    }
+
+    /// Sets [`RotationSettings::max_age`] to the age at which the kernel expires a new SA. This must
+    /// be called before any SA is adopted or created.
+    pub const fn set_max_age(&mut self, max_age: Duration) {
+        self.settings.max_age = max_age;
     }
 
     /// Processes the kernel's counters for a key slot. The pair replaces SAs that have reached a

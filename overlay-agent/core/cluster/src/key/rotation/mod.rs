@@ -34,6 +34,7 @@
 //! - An epoch's secrets are dropped as soon as the epoch starts retiring.
 //! - No rotation ends the traffic between two members. A pair keeps its last SAs until it has new
 //!   ones, and is *overdue* meanwhile. A kept SA that leaves the kernel is never installed again.
+//! - No SA is used beyond [`RotationSettings::max_age`].
 //! - The SAs of a peer that the cluster state no longer lists are removed immediately.
 //!
 //! # On the managers

@@ -39,6 +39,8 @@ pub struct RotationSettings {
     /// The number of bytes carried by an SA at which a key rotation is requested. The default is
     /// half of the data plane's hard limit.
     pub byte_limit: u64,
+    /// The age at which an SA is removed. The pair starts to replace the SA at half of this age.
+    pub max_age: Duration,
 }
 
 impl RotationSettings {
@@ -68,6 +70,7 @@ impl Default for RotationSettings {
             digest_interval: Duration::from_millis(500),
             sequence_limit: 1 << 30,
             byte_limit: 1 << 45,
+            max_age: crate::key::DEFAULT_MAX_AGE,
         }
     }
 }

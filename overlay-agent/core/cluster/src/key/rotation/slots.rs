@@ -44,6 +44,8 @@ pub(crate) struct SlotState {
     /// The creation order among the peer's key slots. A larger value means a newer slot.
     pub order: u64,
     pub progress: SlotProgress,
+    /// The time at which the keys were derived, or at which this agent adopted the SAs.
+    pub created: Instant,
     /// The time at which the key slot was created, installed or selected for transmitting,
     /// whichever happened last.
     pub since: Instant,
@@ -221,6 +223,7 @@ mod tests {
             session: 0,
             order: u64::from(slot),
             progress: SlotProgress::Ready,
+            created: Instant::default(),
             since: Instant::default(),
             idle_since: None,
             overdue_at: None,

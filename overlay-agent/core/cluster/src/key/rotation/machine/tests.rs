@@ -4,8 +4,6 @@
 mod alarms;
 mod kept_sas;
 
-use std::time::Duration;
-
 use overlay_ebpf::abi::Slot;
 use rand::{SeedableRng as _, rngs::StdRng};
 

@@ -274,6 +274,7 @@ impl PeerRotation {
                 session: 0,
                 order: ctx.next_sequence(),
                 progress: SlotProgress::Ready,
+                created: ctx.now,
                 since: ctx.now,
                 idle_since: (sa.direction == Direction::Out && !sends(sa)).then_some(ctx.now),
                 // If the first view lacks the epoch, the previous agent has already waited.

@@ -29,6 +29,7 @@ impl PeerRotation {
             return;
         }
         self.drop_stale_secrets(ctx);
+        self.limit_ages(ctx);
         let names: Vec<EpochName> = ctx
             .epochs
             .live
@@ -335,12 +336,14 @@ impl PeerRotation {
             session: name.session,
             order: ctx.next_sequence(),
             progress: SlotProgress::New(keys),
+            created: ctx.now,
             since: ctx.now,
             idle_since: (direction == Direction::Out).then_some(ctx.now),
             overdue_at: None,
             is_overdue: false,
             needs_replacement: false,
         });
+        self.schedule_reconcile(ctx.now + ctx.settings.max_age / 2);
         self.sas_changed = true;
         self.outbox.dirty |= direction == Direction::Out;
     }

@@ -46,6 +46,25 @@ impl PeerRotation {
         self.schedule_earliest(deadlines, ctx.now);
     }
 
+    /// Requests the replacement of the key slots that have reached half of the maximum age, and
+    /// releases those that have reached all of it.
+    ///
+    /// The kernel enforces the same limit, except on the SAs that release 0.6 has installed.
+    pub(super) fn limit_ages(&mut self, ctx: &PeerContext<'_>) {
+        let max_age = ctx.settings.max_age;
+        let mut deadlines = Vec::new();
+        for state in self.slots.iter_mut().filter(|state| !state.is_released()) {
+            let (replace_at, release_at) = (state.created + max_age / 2, state.created + max_age);
+            state.needs_replacement |= replace_at <= ctx.now;
+            if release_at <= ctx.now {
+                state.release();
+                self.sas_changed = true;
+            }
+            deadlines.extend([replace_at, release_at]);
+        }
+        self.schedule_earliest(deadlines, ctx.now);
+    }
+
     fn schedule_earliest(&mut self, deadlines: Vec<Instant>, now: Instant) {
         if let Some(at) = deadlines.into_iter().filter(|at| *at > now).min() {
             self.schedule_reconcile(at);

@@ -51,3 +51,13 @@ fn kept_sa_that_leaves_the_kernel_is_not_installed_again() {
     assert_eq!(pair.nodes[0].transmit(index(1)), None);
     assert_eq!(pair.epochs_of_slots(0), [1]);
 }
+
+#[test]
+fn kept_sas_end_at_the_maximum_age() {
+    let mut pair = pair_with_lagging_node();
+    pair.advance(7 * DAY - Duration::from_secs(10));
+    assert_eq!(pair.epochs_of_slots(0), [1, 1]);
+    pair.advance(Duration::from_secs(10));
+    let (sas, _) = pair.actions(0);
+    assert_eq!(sas, Some(PeerSas::default()));
+}
