@@ -91,6 +91,15 @@ groups:
           summary: The keys on {{ $labels.instance }} are {{ $value | humanizeDuration }} old, more than twice the rotation interval.
           remedy: Run `overlay status` on a manager, because keys cannot rotate while the managers have no quorum. To rotate the keys immediately, run `overlay keys rotate --wait`.
 
+      - alert: OverlayKeysOverdue
+        expr: overlay_peer_sa_overdue == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} and {{ $labels.peer }} still use the keys of a retired epoch."
+          remedy: Start the agent on {{ $labels.peer }}, or restore its connection to a manager. The traffic stops when the keys reach their packet limit or maximum age. Remove a node that is permanently lost with `overlay node rm`.
+
       - alert: OverlaySequenceSpace
         expr: overlay_peer_sa_sequence_ratio > 0.6 or overlay_peer_sa_volume_ratio > 0.6
         for: 5m

@@ -198,7 +198,7 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
             let mut problems = status["problems"].as_array().into_iter().flatten();
             let closed = status["encryption"]["closed"].as_array();
             ensure!(
-                problems.all(|it| it["code"] == "node_unreachable")
+                problems.all(|it| it["code"] == "node_unreachable" || it["code"] == "sa_overdue")
                     && closed.is_some_and(Vec::is_empty)
                     && status["state"] == "member",
                 "node {node} is not healthy: {status}"

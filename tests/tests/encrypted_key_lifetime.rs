@@ -1,4 +1,5 @@
-//! Tests that agents replace keys whose sequence numbers approach their limit or go back.
+//! Tests that a pair keeps its keys while an agent is down, and replaces keys whose sequence numbers
+//! approach their limit or go back.
 
 use std::{collections::BTreeSet, net::UdpSocket, time::Duration};
 
@@ -8,25 +9,75 @@ use overlay_storage::membership::MembershipFiles;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     hostile::{outbound_sas, set_sa_counters},
-    lab::eventually,
+    lab::{command, eventually},
 };
 
 use crate::encrypted_cluster::{assert_encrypted, connect_encrypted};
 
-/// The two workers that exchange traffic. Node 1 is the manager, whose agent is down.
+/// The two workers that exchange traffic. Node 1 is the manager, and node 4 is evicted.
 const SENDER: u32 = 2;
 const RECEIVER: u32 = 3;
 /// Time limit for detecting the fault, replacing the SAs and draining the old ones, in a busy guest.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
-fn pair_replaces_aged_and_regressed_keys_without_a_manager() -> Result<()> {
-    let cluster = Cluster::up(spec_with_containers(&["unused", "a", "b"]))?;
-    let mut cluster = connect_encrypted(cluster, &["a", "b"])?;
+fn pair_keeps_overdue_keys_and_replaces_aged_and_regressed_keys() -> Result<()> {
+    let cluster = Cluster::up(spec_with_containers(&["unused", "a", "b", "c"]))?;
+    let mut cluster = connect_encrypted(cluster, &["a", "b", "c"])?;
+    check_stopped_agent(&mut cluster).with_context(|| cluster.diagnostics())?;
+    // The other replacements must need no manager.
     cluster.agent_mut(1)?.kill()?;
     check_aged_keys(&cluster)
         .and_then(|()| check_regressions(&cluster))
         .with_context(|| cluster.diagnostics())
+}
+
+/// Evicts a node, rotates the keys again and restarts the sender while the receiver's agent is down.
+fn check_stopped_agent(cluster: &mut Cluster) -> Result<()> {
+    let capture = cluster.lab.capture()?;
+    let (_echo, stream) = cluster.start_stream("a", "b", "blue")?;
+    let epoch = cluster.epoch(1)?;
+    cluster.agent_mut(RECEIVER)?.kill()?;
+    let evict = ["node", "rm", "--force", "--yes", "node-4"];
+    let output = command::run(&mut cluster.command(1, &evict)?, SETTLE_TIMEOUT)?;
+    let names = |name| output.stderr.contains(name);
+    ensure!(names("node-3") && !names("node-1"), "{output:?}");
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.check_stable_epoch(1, epoch + 1..)
+    })?;
+    let rotated = cluster.overlay(1, &["keys", "rotate", "--wait"])?;
+    ensure!(rotated.contains("old keys: node-3."), "{rotated}");
+    wait_for_problem(cluster, "sa_overdue")?;
+
+    cluster.agent_mut(SENDER)?.kill()?;
+    cluster.agent(SENDER)?.enable_metrics()?;
+    cluster.agent_mut(SENDER)?.start()?;
+    wait_for_problem(cluster, "sa_overdue")?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(SENDER, &["status"])?;
+        let metrics = cluster.scrape(SENDER)?;
+        let overdue = r#"overlay_peer_sa_overdue{peer="node-3"} 1"#;
+        ensure!(metrics.contains(overdue), "{metrics}");
+        Ok(())
+    })?;
+    let sender = &cluster.lab.node(SENDER)?.netns;
+    let sas = sender.run("ip", "-s xfrm state list")?;
+    let count = |text: &str| sas.matches(text).count();
+    ensure!(
+        count("hard 604800(sec)") == count("proto esp"),
+        "an SA has no age limit"
+    );
+    ensure!(
+        count(&cluster.address(4)?.to_string()) == 0,
+        "the evicted node has an SA"
+    );
+
+    cluster.agent_mut(RECEIVER)?.start()?;
+    for node in [SENDER, RECEIVER] {
+        eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))?;
+    }
+    stream.stop()?.expect_no_loss()?;
+    assert_encrypted(&capture.stop()?)
 }
 
 fn check_aged_keys(cluster: &Cluster) -> Result<()> {

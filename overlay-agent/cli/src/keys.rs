@@ -249,9 +249,16 @@ async fn wait_for_rotation(context: &mut Context, target: u32) -> Result<Outcome
         if let Some(cluster) = context.client.keys().await?.cluster {
             let epoch = cluster.epoch.number;
             if epoch > target || (epoch == target && cluster.phase == Phase::Stable) {
-                context.terminal.print_line(format!(
-                    "Epoch {target} is active and the old keys have been removed."
-                ))?;
+                // The laggards of a later rotation say nothing about this one.
+                let laggards = cluster.laggards.iter().filter(|_| epoch == target);
+                let names = Vec::from_iter(laggards.map(|it| it.name.as_str())).join(", ");
+                context.terminal.print_line(match names.is_empty() {
+                    true => format!("Epoch {target} is active and the old keys have been removed."),
+                    false => format!(
+                        "Epoch {target} is active. These nodes are not ready for it, so their \
+                         traffic keeps the old keys: {names}."
+                    ),
+                })?;
                 return Ok(Outcome::Success);
             }
             let phase = cluster.phase;

@@ -27,6 +27,7 @@ mod docs;
 mod doctor;
 mod endpoint;
 mod events;
+mod eviction;
 mod examples;
 mod failure;
 mod filter_keys;

@@ -9,6 +9,7 @@ use overlay_cluster::{identity::Role, names::NodeName};
 use super::{
     CliError, Context, Format, Outcome,
     advertise::warn_about_tunnels,
+    eviction::warn_about_uninformed_hosts,
     filter_keys,
     listing::{ListOptions, format_labels, join_with_commas, to_json},
     ownable, values,
@@ -223,6 +224,7 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
         format!("This will remove {names} from the cluster.")
     };
     context.terminal.confirm(arguments.yes, &warning)?;
+    let mut last_evicted = None;
     for node in &arguments.nodes.nodes {
         let removed = context
             .client
@@ -233,7 +235,7 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
                 },
             )
             .await?;
-        context.terminal.print_line(removed.name)?;
+        context.terminal.print_line(&removed.name)?;
         if let Some(until) = removed.no_joins_until {
             context.terminal.eprint_line(format!(
                 "The evicted manager knew the key of the cluster's root certificate, which is \
@@ -241,6 +243,10 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
                  token (`overlay token show`)."
             ))?;
         }
+        last_evicted = removed.evicted.then_some(removed.name);
+    }
+    if let Some(name) = last_evicted {
+        warn_about_uninformed_hosts(context, name.as_str()).await?;
     }
     Ok(Outcome::Success)
 }

@@ -436,7 +436,12 @@ async fn destructive_commands_prompt_or_require_yes() {
         let result = run_with(&running, line, TestInput::Interactive(confirmed)).await;
         assert_eq!(result.status, 0, "{line}: {}", result.err);
         let result = run_with(&running, &format!("{line} --yes"), TestInput::Piped(input)).await;
-        assert_eq!((result.status, result.err.as_str()), (0, ""), "{line}");
+        assert_eq!(result.status, 0, "{line}");
+        // The fake agent cannot query the hosts, which must not fail an eviction.
+        match line.contains("--force") {
+            true => assert!(result.err.starts_with("Cannot check which hosts"), "{line}"),
+            false => assert_eq!(result.err, "", "{line}"),
+        }
         let all = running.fake.take_calls();
         assert_eq!(all.len(), 2, "{all:?}");
         assert!(all[0].starts_with(expected_call), "{all:?}");

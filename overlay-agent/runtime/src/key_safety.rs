@@ -1,11 +1,13 @@
-//! Runs the check for a resume from a snapshot, and reports keys whose nonces are at risk.
+//! Runs the check for a resume from a snapshot, and reports keys that are overdue or whose nonces
+//! are at risk.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_cluster::key::rotation::status::PeerRotationStatus;
 use overlay_node::{NodeMachine, RESUME_CHECK_INTERVAL};
 use overlay_primitives::{
     diagnostic::{ProblemCode, REMEDY, Subject},
+    text::name_list::abbreviate,
     time::Instant,
 };
 use overlay_program::finding::Finding;
@@ -15,8 +17,10 @@ use super::{machine::SharedMachine, reporter::Reporter};
 
 /// How long the status reports a resume.
 const RESUME_REPORT_TIME: Duration = Duration::from_secs(3600);
-/// The used fraction of the packet limit at which the replacement of a key is overdue.
-const OVERDUE_SHARE: f64 = 0.5;
+/// The used fraction of the packet limit at which the status reports a key.
+const NEAR_LIMIT_SHARE: f64 = 0.5;
+/// Maximum number of node names listed in a message.
+const MAX_LISTED_NODES: usize = 5;
 
 pub(super) async fn check_for_resume(machine: Arc<SharedMachine>, reporter: Arc<Reporter>) {
     loop {
@@ -26,7 +30,7 @@ pub(super) async fn check_for_resume(machine: Arc<SharedMachine>, reporter: Arc<
     }
 }
 
-/// Returns warnings about a recent resume, and about the `peers` whose keys are overdue.
+/// Returns warnings about a recent resume, and about the `peers` whose keys were not replaced.
 pub(super) fn findings(
     machine: &NodeMachine,
     peers: &[PeerRotationStatus],
@@ -42,9 +46,9 @@ pub(super) fn findings(
         );
         Finding::warning(ProblemCode::NODE_RESUMED, text)
     });
-    let overdue = peers.iter().filter_map(|peer| {
+    let near_limit = peers.iter().filter_map(|peer| {
         let sends = peer.transmit.as_ref();
-        sends.filter(|it| it.sequence_share() >= OVERDUE_SHARE)?;
+        sends.filter(|it| it.sequence_share() >= NEAR_LIMIT_SHARE)?;
         let mut members = machine.view().peers.values();
         let name = &members.find(|it| it.index == peer.peer)?.name;
         let text = format_args!(
@@ -55,5 +59,28 @@ pub(super) fn findings(
         let finding = Finding::warning(ProblemCode::SA_NEAR_LIMIT, text);
         Some(finding.with_subjects([Subject::node(name)]))
     });
-    resumed.into_iter().chain(overdue).collect()
+    let findings = resumed.into_iter().chain(near_limit);
+    findings.chain(overdue_finding(machine, peers)).collect()
+}
+
+/// Returns one warning for all `peers` with which this node still uses the SAs of a retired epoch.
+fn overdue_finding(machine: &NodeMachine, peers: &[PeerRotationStatus]) -> Option<Finding> {
+    let is_overdue = |peer: &&PeerRotationStatus| peer.transmit.is_some_and(|it| it.is_overdue);
+    let overdue = BTreeSet::from_iter(peers.iter().filter(is_overdue).map(|it| it.peer));
+    if overdue.is_empty() {
+        return None;
+    }
+    let members = machine.view().peers.values();
+    let members = members.filter(|it| overdue.contains(&it.index));
+    let mut names = Vec::from_iter(members.map(|it| it.name.as_str()));
+    names.sort_unstable();
+    let listed = abbreviate(&names, MAX_LISTED_NODES);
+    let text = format_args!(
+        "the key rotation with {listed} is overdue, so the keys of a retired epoch stay in use \
+         until they reach their packet limit or maximum age{REMEDY}check that the agent runs and \
+         reaches a manager on this host and on {listed}; remove a node that is permanently lost \
+         with `overlay node rm NODE` on a manager"
+    );
+    let finding = Finding::warning(ProblemCode::SA_OVERDUE, text);
+    Some(finding.with_subjects(Subject::nodes(&names)))
 }

@@ -263,6 +263,7 @@ fn peer_readings(
             sas: sas.and_then(|peer| peer.transmit).map(|sends| SaReading {
                 epoch: sends.epoch.get(),
                 age: sends.age,
+                is_overdue: sends.is_overdue,
                 sequence: sends.sequence_share(),
                 volume: limit.map(|limit| sends.bytes as f64 / limit as f64),
             }),

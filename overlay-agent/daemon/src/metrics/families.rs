@@ -153,6 +153,10 @@ families! {
         "Version number (epoch) of the encryption keys with which this node sends to the peer.";
     PEER_SA_AGE: Gauge "overlay_peer_sa_age" "seconds" ["peer"]
         "Time since this node started sending to the peer with the current encryption keys.";
+    PEER_SA_OVERDUE: Gauge "overlay_peer_sa_overdue" "" ["peer"]
+        "1 if traffic with the peer still uses the encryption keys of a retired epoch, usually \
+         because the peer's agent is down. That traffic stops at the keys' packet limit or \
+         maximum age.";
     PEER_SA_SEQUENCE: Gauge "overlay_peer_sa_sequence" "ratio" ["peer"]
         "Each IPsec key may encrypt a limited number of packets. This is the used fraction (0 to \
          1) of that limit for the busiest key to the peer. The agents replace the key at 0.25.";

@@ -31,6 +31,7 @@ pub fn limit_cardinality(peers: Vec<PeerReading>, traffic: Traffic) -> Vec<PeerR
         sas: sas.reduce(|a, b| SaReading {
             epoch: a.epoch.min(b.epoch),
             age: a.age.max(b.age),
+            is_overdue: a.is_overdue || b.is_overdue,
             sequence: a.sequence.max(b.sequence),
             volume: max_option(a.volume, b.volume),
         }),
@@ -66,6 +67,7 @@ mod tests {
             sas: Some(SaReading {
                 epoch: 9 - u32::from(number == 8),
                 age: Duration::from_secs(number as u64),
+                is_overdue: number == 8,
                 sequence: 0.25,
                 volume: None,
             }),
@@ -91,6 +93,7 @@ mod tests {
             sas: Some(SaReading {
                 epoch: 8,
                 age: Duration::from_secs(MAX_PEER_SERIES as u64),
+                is_overdue: true,
                 sequence: 0.25,
                 volume: None,
             }),

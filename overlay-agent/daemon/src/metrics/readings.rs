@@ -90,6 +90,7 @@ pub struct PeerReading {
 pub struct SaReading {
     pub epoch: u32,
     pub age: Duration,
+    pub is_overdue: bool,
     /// Fraction of the packet sequence number space that is used, from 0 to 1.
     pub sequence: f64,
     pub volume: Option<f64>,

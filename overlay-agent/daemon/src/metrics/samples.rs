@@ -190,6 +190,9 @@ impl<'a> Builder<'a> {
             Some(gauge(peer.sas?.epoch.into()))
         });
         add_per_peer(&f::PEER_SA_AGE, &|peer| Some(peer.sas?.age.into()));
+        add_per_peer(&f::PEER_SA_OVERDUE, &|peer| {
+            Some(peer.sas?.is_overdue.into())
+        });
         add_per_peer(&f::PEER_SA_SEQUENCE, &|peer| {
             Some(Value::Gauge(peer.sas?.sequence))
         });

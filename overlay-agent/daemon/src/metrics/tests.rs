@@ -34,6 +34,7 @@ fn full_readings(peers: usize) -> Readings {
         sas: Some(SaReading {
             epoch: 13,
             age: Duration::from_secs(3600),
+            is_overdue: false,
             sequence: 0.000_012,
             volume: Some(0.25),
         }),

@@ -366,12 +366,13 @@ impl Problem {
         }
     }
 
-    /// Returns whether the problem only recalls a choice of the operator or limits a report, so that
-    /// the node still counts as healthy.
+    /// Returns whether the problem only recalls a choice of the operator, limits a report or
+    /// concerns keys that still work, so that the node still counts as healthy.
     pub fn is_reminder(&self) -> bool {
         self.code == ProblemCode::POLICY_AUDIT_MODE
             || self.code == ProblemCode::POLICY_HOST_PATHS_AUDITED
             || self.code == ProblemCode::REPORT_TABLE_HIGH
+            || self.code == ProblemCode::SA_OVERDUE
     }
 
     /// Returns whether both problems report the same condition, even if numbers in their messages

@@ -2,7 +2,8 @@
 //!
 //! A node leases a block once through the Raft log, and then assigns the block's addresses locally.
 //! When a node leaves, is removed or is evicted, its blocks stay unavailable until every key epoch
-//! that it may know has retired, because it could send packets from those addresses until then.
+//! that it may know has retired, so that the running nodes have had time to remove its SAs. A host
+//! whose agent is down keeps routing those addresses to the former holder.
 
 mod allocate;
 mod holdings;

@@ -93,6 +93,8 @@ pub struct TransmitStatus {
     pub bytes: u64,
     /// The highest ESP sequence number among the lanes.
     pub sequence: u64,
+    /// Whether traffic with the peer, in either direction, still depends on SAs of a retired epoch.
+    pub is_overdue: bool,
 }
 
 impl TransmitStatus {
@@ -120,6 +122,7 @@ pub fn peers(
                 age: now.since(since),
                 bytes: used.map_or(0, |used| used.bytes),
                 sequence: used.map_or(0, |used| used.sequence),
+                is_overdue: rotation.is_overdue(peer),
             });
             PeerRotationStatus {
                 peer,
