@@ -569,3 +569,39 @@ fn check_full_external_table(
         Ok(())
     })
 }
+
+#[test]
+fn node_that_rejoins_with_a_new_index_replaces_its_ingress_gateway() -> Result<()> {
+    let mut cluster = Cluster::new((1..=3).fold(Spec::new(), |it, _| it.node(NodeSpec::new())))?;
+    (1..=3).try_for_each(|node| cluster.agent_mut(node)?.start())?;
+    let wait_for_gateway = |cluster: &Cluster, manager: u32| {
+        eventually(SETTLE_TIMEOUT, || {
+            let listed = cluster.json(manager, &["endpoint", "ls", "--all"])?;
+            let mut endpoints = listed.as_array().into_iter().flatten();
+            let has_gateway = endpoints.any(|it| it["node"] == "node-2" && it["gateway"] == true);
+            ensure!(has_gateway, "node 2 has no gateway: {listed}");
+            Ok(())
+        })
+    };
+    cluster.init(1, &[])?;
+    cluster.create_network("blue", &[])?;
+    cluster.overlay(
+        1,
+        &["service", "create", "web", "--port=80", "--publish=8000:80"],
+    )?;
+    let file = |name: &str| cluster.lab.directory().join(name).display().to_string();
+    let (backup, key) = (file("backup"), file("key"));
+    cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key])?;
+    cluster.join(2, 1, "worker")?;
+    wait_for_gateway(&cluster, 1)?;
+
+    // The backup lacks node 2, so the new manager takes that node's index.
+    cluster.agent_mut(1)?.kill()?;
+    let advertise = format!("--advertise={}", cluster.address(3)?);
+    cluster.overlay(
+        3,
+        &["restore", "--yes", "--key-file", &key, &advertise, &backup],
+    )?;
+    eventually(SETTLE_TIMEOUT, || cluster.join(2, 3, "worker"))?;
+    wait_for_gateway(&cluster, 3)
+}

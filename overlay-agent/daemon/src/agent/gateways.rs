@@ -334,10 +334,16 @@ async fn remove_idle_gateways(
         last_used
             .needed
             .extend(needed.iter().map(|vni| (*vni, now)));
+        // Other nodes recognize a gateway by the node index in its MAC address. A node that a
+        // restored backup lacks gets a new index when it rejoins.
+        let has_old_index = |it: &LocalEndpoint| {
+            view.peers.contains_key(&view.node) && !gateway::is_gateway_of(view, &view.node, it.mac)
+        };
         let gateways = endpoints.iter().filter(|it| it.is_gateway());
         gateways
             .filter(|it| {
                 !gateway::has_network(view, it)
+                    || has_old_index(it)
                     || (it.is_ingress_only() && !needed.contains(&it.vni))
                     || now - *last_used.needed.entry(it.vni).or_insert(now) > GATEWAY_IDLE_TIMEOUT
             })
