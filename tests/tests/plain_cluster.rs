@@ -94,33 +94,6 @@ fn attached_containers_reach_and_resolve_each_other(cluster: &mut Cluster) -> Re
 }
 
 #[test]
-fn agent_kill_and_restart_do_not_interrupt_traffic() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
-    connect_plain(&mut cluster, &["a", "b"])?;
-    let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "green")?, 7)?;
-    let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 100, 200, PAYLOAD)?;
-    for node in [1, 2] {
-        cluster.agent_mut(node)?.kill()?;
-        thread::sleep(Duration::from_millis(500));
-        cluster.agent_mut(node)?.start()?;
-        // An in-place upgrade is the same stop and start, only with a different binary.
-        cluster.agent_mut(node)?.stop()?;
-        cluster.agent_mut(node)?.start()?;
-        eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))?;
-    }
-    // Keep the stream running until gossip has converged and the agents have stopped relying on
-    // their restored state.
-    thread::sleep(Duration::from_secs(5));
-    let result = stream.stop()?;
-    result
-        .expect_no_loss()
-        .with_context(|| cluster.diagnostics())?;
-    let ls = cluster.overlay(1, &["endpoint", "ls", "-q"])?;
-    ensure!(ls.contains('a'), "the endpoint was lost: {ls}");
-    Ok(())
-}
-
-#[test]
 fn three_managers_survive_leader_failure_and_recover_quorum() -> Result<()> {
     let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d"]), 3)?;
     connect_plain(&mut cluster, &["a", "d"])?;

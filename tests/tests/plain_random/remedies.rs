@@ -54,7 +54,14 @@ const REMEDIES: &[Remedy] = &[
     Remedy {
         symptom: "managers_unreachable",
         advice: "overlay join",
-        is_expected: |world, host| world.are_rejoins_allowed() || may_be_removed(world, host),
+        is_expected: may_be_locked_out,
+        delay: REJOIN_DELAY,
+        follow: join,
+    },
+    Remedy {
+        symptom: "no_quorum",
+        advice: "overlay join",
+        is_expected: may_be_locked_out,
         delay: REJOIN_DELAY,
         follow: join,
     },
@@ -112,6 +119,10 @@ pub fn problems(status: &Json) -> impl Iterator<Item = &Json> {
 
 fn may_be_removed(world: &World, host: u32) -> bool {
     world.model.may_be_absent(&Key::Node(host))
+}
+
+fn may_be_locked_out(world: &World, host: u32) -> bool {
+    world.are_rejoins_allowed() || may_be_removed(world, host)
 }
 
 /// Returns a manager that has a quorum.

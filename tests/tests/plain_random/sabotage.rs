@@ -70,7 +70,7 @@ fn each_check_detects_its_sabotage() -> Result<()> {
 
     world.outages.cut_off.insert(4);
     let result = status::check_fails_where_broken(world, Duration::from_secs(2));
-    expect_failure(result, "status succeeds on node-4")?;
+    expect_failure(result, "status reports no fault on node-4")?;
     let problem = json!({"remedy": "run `overlay node repair NODE`"});
     expect_failure(status::check_advice(world, 1, &problem), "unknown command")?;
 

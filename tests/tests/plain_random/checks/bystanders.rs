@@ -16,7 +16,9 @@ use crate::plain_random::{
     world::{BYSTANDER_NETWORK, World},
 };
 
-const SEND_INTERVAL: Duration = Duration::from_millis(200);
+const SEND_INTERVAL: Duration = Duration::from_millis(20);
+/// Encrypted runs usually need a guest, whose one CPU cannot keep up with [`SEND_INTERVAL`].
+const ENCRYPTED_SEND_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest time that a datagram is in flight on a busy machine.
 const FLIGHT_TIME: Duration = Duration::from_secs(1);
 
@@ -58,7 +60,11 @@ impl Traffic {
             }
         }
         let (stop, stopped) = mpsc::channel();
-        let thread = thread::spawn(move || exchange(&bystanders, &stopped));
+        let interval = match world.variant.encrypted {
+            true => ENCRYPTED_SEND_INTERVAL,
+            false => SEND_INTERVAL,
+        };
+        let thread = thread::spawn(move || exchange(&bystanders, interval, &stopped));
         Ok(Self { stop, thread })
     }
 
@@ -96,7 +102,7 @@ fn is_excused(datagram: &Datagram, disturbed: &BTreeMap<u32, Instant>) -> bool {
     starts.any(|start| datagram.sent + FLIGHT_TIME >= *start)
 }
 
-fn exchange(bystanders: &[Bystander], stopped: &Receiver<()>) -> Vec<Datagram> {
+fn exchange(bystanders: &[Bystander], interval: Duration, stopped: &Receiver<()>) -> Vec<Datagram> {
     let mut datagrams = Vec::new();
     for tick in 0_usize.. {
         for from in bystanders {
@@ -111,7 +117,7 @@ fn exchange(bystanders: &[Bystander], stopped: &Receiver<()>) -> Vec<Datagram> {
                 });
             }
         }
-        if stopped.recv_timeout(SEND_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+        if stopped.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
             break;
         }
         receive(bystanders, &mut datagrams);

@@ -21,6 +21,8 @@ use crate::plain_random::{
 
 /// The manual promises a report within 30 seconds. The rest is for a busy machine.
 pub const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
+const TWO_MANAGERS: &str = "two_managers";
+const NO_BACKEND: &str = "service_no_backend";
 
 /// Returns whether `overlay status` succeeds, and its output.
 fn run_status(world: &World, host: u32) -> Result<(bool, Json)> {
@@ -42,8 +44,8 @@ fn real_problems(world: &World, view: &View) -> Vec<&'static str> {
         _ => false,
     });
     let codes = [
-        (managers.count() == 2 && world.etcd.is_none()).then_some("two_managers"),
-        lacks_backend.then_some("service_no_backend"),
+        (managers.count() == 2 && world.etcd.is_none()).then_some(TWO_MANAGERS),
+        lacks_backend.then_some(NO_BACKEND),
     ];
     codes.into_iter().flatten().collect()
 }
@@ -161,9 +163,11 @@ pub fn check_fails_where_broken(world: &mut World, timeout: Duration) -> Result<
 pub fn wait_for_failure(world: &World, host: u32, reason: &str, timeout: Duration) -> Result<()> {
     let status = eventually(timeout, || {
         let (succeeds, status) = run_status(world, host)?;
+        let is_unrelated = |it: &Json| it["code"] == TWO_MANAGERS || it["code"] == NO_BACKEND;
+        let reports_fault = status["state"] != "member" || !problems(&status).all(is_unrelated);
         ensure!(
-            !succeeds,
-            "status succeeds on node-{host}, although {reason}"
+            !succeeds && reports_fault,
+            "status reports no fault on node-{host}, although {reason}"
         );
         Ok(status)
     })?;

@@ -76,7 +76,9 @@ pub fn partition(world: &mut World) -> Result<()> {
 
 /// Drops what a host sends, what it receives, or what it sends to one other host.
 pub fn one_way(world: &mut World) -> Result<()> {
-    let (host, other) = (pick_disturbed(world)?, world.pick(&world.members())?);
+    let (host, mut others) = (pick_disturbed(world)?, world.members());
+    others.retain(|other| *other != host);
+    let other = world.pick(&others)?;
     let (port, other_port) = (world.port(host), world.port(other));
     let (expression, is_cut_off) = world.pick(&[
         (format!("iifname {port}"), true),

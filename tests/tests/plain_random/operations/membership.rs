@@ -1,5 +1,7 @@
 //! Operations on members, their credentials and their software.
 
+use std::{thread, time::Duration};
+
 use anyhow::Result;
 use overlay_tests::lab::overlay_binary;
 
@@ -101,6 +103,7 @@ pub fn rolling_restart(world: &mut World) -> Result<()> {
     heal(world)?;
     for host in world.members() {
         world.kill_agent(host)?;
+        thread::sleep(Duration::from_millis(500));
         world.start_agent(host)?;
         world.stop_agent(host)?;
         world.start_agent(host)?;
