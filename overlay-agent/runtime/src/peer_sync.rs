@@ -205,6 +205,12 @@ impl PeerSync {
         self.absent.lock().reachable_over_tcp().collect()
     }
 
+    /// Returns the absent members that have not responded for long enough to count as down.
+    pub fn silent(&self) -> Vec<NodeId> {
+        let now = self.machine.clock.now();
+        self.absent.lock().silent(now).collect()
+    }
+
     /// Returns the absent members that have not responded for longer than a restart takes.
     pub fn unreachable(&self) -> Vec<NodeId> {
         let now = self.machine.clock.now();

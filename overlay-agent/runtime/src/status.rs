@@ -60,6 +60,7 @@ pub struct RuntimeStatus {
 pub struct GossipStatus {
     /// The members that are up, excluding this node.
     pub up: BTreeSet<NodeId>,
+    /// The members that have failed, and those that have been silent since this node started.
     pub down: BTreeSet<NodeId>,
     /// The nodes that do not respond over UDP, but accept TCP connections at the same address.
     pub tcp_reachable: BTreeSet<NodeId>,
@@ -170,7 +171,9 @@ impl NodeRuntime {
             peers,
             gossip: GossipStatus {
                 up: membership.up().clone(),
-                down: membership.down().collect(),
+                down: (membership.down().chain(self.peers.silent()))
+                    .filter(|node| !membership.is_up(*node))
+                    .collect(),
                 tcp_reachable: self.tcp_reachable_peers(),
                 unreachable: (self.peers.unreachable().into_iter())
                     .filter(|node| !machine.is_out_of_service(node))

@@ -24,6 +24,7 @@ mod keys;
 pub mod kubernetes;
 mod local_endpoints;
 mod missed_records;
+mod network_use;
 mod node_rows;
 mod pending_validation;
 pub mod plan;

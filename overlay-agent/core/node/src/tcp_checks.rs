@@ -117,6 +117,14 @@ impl TcpChecks {
         responding.map(|(node, _)| *node)
     }
 
+    /// Returns the suspects that have not responded in any way for [`SILENCE_TIMEOUT`]. The failure
+    /// detector cannot declare such a node down if it has never seen the node up.
+    pub fn silent(&self, now: Instant) -> impl Iterator<Item = NodeId> {
+        self.nodes.iter().filter_map(move |(node, state)| {
+            (state.successes == 0 && now.since(state.since) >= SILENCE_TIMEOUT).then_some(*node)
+        })
+    }
+
     /// Returns the suspects whose agent has not responded for longer than a restart takes.
     pub fn unreachable(&self, now: Instant) -> impl Iterator<Item = NodeId> {
         self.nodes.iter().filter_map(move |(node, state)| {
@@ -200,6 +208,9 @@ mod tests {
                 checks.unreachable(at(*second)).eq([id(1)])
             });
             assert_eq!(reported, expected, "{outcome:?}");
+            let is_silent = !matches!(outcome, Some(ConnectOutcome::AgentUp));
+            assert_eq!(checks.silent(at(14)).count(), 0);
+            assert_eq!(checks.silent(at(15)).count(), usize::from(is_silent));
             // After the node has been up, its next absence starts afresh.
             checks.next_checks(at(300), [], 3, 1, rng);
             checks.next_checks(at(301), [id(1)], 3, 1, rng);

@@ -207,10 +207,11 @@ impl KubernetesHandle {
         by_name(&runtime, name).as_ref().map(Network::from)
     }
 
-    /// Returns whether a node is running, and knows no endpoint in network `vni` except gateways.
+    /// Returns whether a node is running, and knows that network `vni` has only gateways.
     pub fn is_unused(&self, vni: Vni) -> bool {
         let runtime = self.current.runtime();
-        runtime.is_ok_and(|it| !it.endpoint_counts().contains_key(&vni))
+        let usage = runtime.map(|it| super::network_use::NetworkUse::observe(&it, vni));
+        usage.is_ok_and(|it| it.endpoints == 0 && it.unknown_nodes.is_empty())
     }
 
     /// Returns the cluster's VXLAN port and this node's control port, if a node is running.

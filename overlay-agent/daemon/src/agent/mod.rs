@@ -62,6 +62,7 @@ mod lookup;
 mod manager_access;
 mod manager_state;
 mod membership;
+mod network_use;
 mod networks;
 mod nodes;
 mod options;

@@ -34,9 +34,11 @@ use tokio::sync::watch;
 use super::{
     allocations,
     current_node::CurrentNode,
+    diagnostics::is_test,
     endpoint_listing::list_endpoints,
     lookup::{self, find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
+    network_use::{NetworkUse, count_endpoints},
     route_conflicts::{check_routes, host_routes},
     services::{self, ServiceApi},
 };
@@ -268,9 +270,14 @@ impl NetworkApi {
 
     pub async fn remove_found_network(&self, network: &ClusterNetwork) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
-        let manager = require_manager(&runtime)?;
-        let endpoints = runtime.endpoint_counts().remove(&network.vni).unwrap_or(0);
-        let held = manager.with_log(|log| log.map(|log| log.blocks().count(network.vni)));
+        require_manager(&runtime)?;
+        let endpoints = match is_test(&network.labels) {
+            // The network of a connectivity test has no containers, and must not outlast the test.
+            true => NetworkUse::observe(&runtime, network.vni).endpoints,
+            false => count_endpoints(&runtime, network).await?,
+        };
+        let held = require_manager(&runtime)?
+            .with_log(|log| log.map(|log| log.blocks().count(network.vni)));
         let mut discard = held.unwrap_or(0);
         let mut attempts = 0;
         loop {

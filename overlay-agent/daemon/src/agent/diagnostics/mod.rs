@@ -34,6 +34,7 @@ use serde_json::Value;
 pub(super) use self::{
     bundle::{BundleApi, BundleCollector},
     history::HistoryApi,
+    test_endpoints::is_test,
     test_runner::TestRunner,
     trace::TraceApi,
 };
