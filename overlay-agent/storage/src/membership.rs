@@ -41,6 +41,8 @@ const UPLINK: &str = "uplink-address";
 const RESERVATIONS: &str = "reservations.json";
 const PATH_MTUS: &str = "path-mtus.json";
 const REMOVED: &str = "removed";
+/// An empty file that exists from the start of `overlay leave` until its last step.
+const LEAVING: &str = "leaving";
 
 const REJOIN_REMEDY: &str =
     "restore the file from a backup of this node, or leave the cluster and join again";
@@ -372,6 +374,14 @@ impl MembershipFiles {
 
     pub fn save_reservations(&self, reservations: &[Reservation]) -> Result<(), StateError> {
         reservations::write(&self.path(RESERVATIONS), reservations)
+    }
+
+    pub fn is_leaving(&self) -> bool {
+        self.path(LEAVING).exists()
+    }
+
+    pub fn set_leaving(&self, is_leaving: bool) -> Result<(), StateError> {
+        atomic_file::set_marker(&self.path(LEAVING), is_leaving)
     }
 
     pub fn path_mtus(&self) -> MeasuredMtus {

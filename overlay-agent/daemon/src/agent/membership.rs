@@ -37,7 +37,7 @@ use overlay_kernel::removal;
 use overlay_managers as managers;
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{
-    ManagerStart, ManagerState, NodeRuntime, api_errors as errors, clock::Backoff,
+    LeaveError, ManagerStart, ManagerState, NodeRuntime, api_errors as errors, clock::Backoff,
     listeners::NodeSockets,
 };
 use overlay_storage::{
@@ -373,52 +373,77 @@ impl NodeLifecycle {
         self.leave_cluster(request.force).await
     }
 
+    /// Completes a request to leave that the previous agent process did not finish. The managers may
+    /// already have removed the node, and then no longer respond to it.
+    pub(super) async fn finish_interrupted_leave(&self) {
+        let _guard = self.membership_lock.lock().await;
+        if self.files().is_leaving() {
+            tracing::info!("completing an interrupted `overlay leave`");
+            if let Err(error) = self.leave_cluster(true).await {
+                tracing::error!(%error, "failed to leave the cluster");
+            }
+        }
+    }
+
     /// The caller must hold the membership lock.
     async fn leave_cluster(&self, force: bool) -> Result<(), ApiError> {
-        match self.current.state() {
+        let runtime = match self.current.state() {
+            HostState::NotMember if self.files().is_leaving() => None,
             HostState::NotMember | HostState::Stopped => return Err(ApiError::not_member()),
             HostState::Failed(reason) if !force && !self.current.is_clone() => {
                 return Err(errors::start_failed(&reason));
             }
             HostState::Restarting(reason) => return Err(errors::restarting(reason)),
-            HostState::Failed(_) => {}
+            HostState::Failed(_) => None,
             HostState::Running(runtime) => {
                 if !force {
                     check_can_leave(&runtime)?;
                 }
-                self.leave_and_stop(&runtime, force).await?;
+                Some(runtime)
             }
+        };
+        // A full disk must not prevent a node from leaving.
+        if let Err(error) = self.files().set_leaving(true) {
+            tracing::warn!(%error, "failed to record the request to leave; repeat it if the agent exits now");
         }
-        *self.handover.lock() = None;
-        self.clear_data_plane().await?;
-        // Always remove the manager files, whatever the node's recorded role: they contain the CA's
-        // private keys.
-        ManagerFiles::remove(&self.options.directories.state)
-            .map_err(|error| errors::internal(&error))?;
-        // Stored endpoints can remain if the managers did not confirm the request to leave. Remove
-        // them, because their addresses belong to the cluster.
-        endpoints::remove(&self.options.directories.run)
-            .map_err(|error| errors::internal(&error))?;
-        overlay_storage::service_subnets::remove(&self.options.directories.state)
-            .map_err(|error| errors::internal(&error))?;
-        overlay_storage::provisional_address::set(&self.options.directories.state, false)
-            .map_err(|error| errors::internal(&error))?;
-        self.files()
-            .clear()
-            .map_err(|error| errors::internal(&error))?;
+        if let Some(runtime) = runtime {
+            self.leave_and_stop(&runtime, force).await?;
+        }
         self.current.set_state(HostState::NotMember);
-        Ok(())
+        *self.handover.lock() = None;
+        // The files are removed even if the data plane is not, so that the node cannot start again.
+        let cleared = self.clear_data_plane().await;
+        self.remove_node_files()?;
+        cleared
     }
 
+    fn remove_node_files(&self) -> Result<(), ApiError> {
+        let directories = &self.options.directories;
+        // Always remove the manager files, whatever the node's recorded role: they contain the CA's
+        // private keys.
+        ManagerFiles::remove(&directories.state).map_err(|error| errors::internal(&error))?;
+        // Stored endpoints can remain if the managers did not confirm the request to leave. Remove
+        // them, because their addresses belong to the cluster.
+        endpoints::remove(&directories.run)
+            .and_then(|()| overlay_storage::service_subnets::remove(&directories.state))
+            .and_then(|()| overlay_storage::provisional_address::set(&directories.state, false))
+            .and_then(|()| self.files().clear())
+            .and_then(|()| self.files().set_leaving(false))
+            .map_err(|error| errors::internal(&error))
+    }
+
+    /// Fails only if the node stays in the cluster.
     async fn leave_and_stop(
         &self,
         runtime: &Arc<NodeRuntime>,
         force: bool,
     ) -> Result<(), ApiError> {
         self.resolvers.stop_resolvers(runtime).await;
-        let left = runtime.leave().await;
-        if let Err(error) = left {
-            if !force {
+        match runtime.leave().await {
+            Ok(()) => {}
+            Err(error @ LeaveError::Upstream(_)) if !force => {
+                let unmarked = self.files().set_leaving(false);
+                unmarked.map_err(|error| errors::internal(&error))?;
                 return Err(errors::with_advice(
                     Code::Conflict,
                     &error,
@@ -426,15 +451,16 @@ impl NodeLifecycle {
                      confirmation",
                 ));
             }
-            tracing::warn!(%error, "leaving the cluster without the managers' confirmation");
+            Err(error @ LeaveError::Upstream(_)) => {
+                tracing::warn!(%error, "leaving the cluster without the managers' confirmation");
+            }
+            // The caller repeats the cleanup, and reports a second failure.
+            Err(error) => tracing::debug!(%error, "the node's own cleanup failed"),
         }
-        runtime
-            .manager
-            .stop_and_remove_state()
-            .await
-            .map_err(|error| errors::from_start(&error))?;
+        if let Err(error) = runtime.manager.stop_and_remove_state().await {
+            tracing::debug!(%error, "failed to remove the manager state");
+        }
         runtime.stop().await;
-        self.current.set_state(HostState::NotMember);
         Ok(())
     }
 
@@ -648,8 +674,10 @@ pub(super) fn save_credentials(
     trust: &TrustBundle,
     listen: Option<SocketAddr>,
 ) -> Result<(), ApiError> {
+    // A new membership ends an incomplete request to leave the previous one.
     files
-        .save_trust(trust)
+        .set_leaving(false)
+        .and_then(|()| files.save_trust(trust))
         .and_then(|()| files.save_certificate(certificate))
         .and_then(|()| listen.map_or(Ok(()), |listen| files.save_listen_address(listen)))
         .map_err(|error| errors::internal(&error))

@@ -55,6 +55,9 @@ impl NodeLifecycle {
     pub(super) fn spawn_supervisor(self: &Arc<Self>, status: Arc<StatusReporter>) {
         let lifecycle = Arc::downgrade(self);
         tokio::spawn(async move {
+            if let Some(lifecycle) = lifecycle.upgrade() {
+                lifecycle.finish_interrupted_leave().await;
+            }
             let started = std::time::Instant::now();
             let mut history = HostHistory::default();
             let mut sampled = None;
