@@ -34,6 +34,9 @@ macro_rules! backend {
             /// for a node that is restarting.
             fn admits(&self, taker: Taker) -> ApiFuture<'_, ()>;
 
+            /// Returns why this node's copy of the cluster state may be outdated, as ASCII text.
+            fn stale_reason(&self) -> Option<&'static str>;
+
             $(
                 $(#[$about])*
                 fn $name(

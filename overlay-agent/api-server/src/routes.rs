@@ -12,7 +12,7 @@ use axum::{
 };
 use futures_util::StreamExt as _;
 use overlay_api::{
-    ApiError, Code,
+    ApiError, Code, STALE_HEADER,
     calls::{CALLS, Taker, each_call},
     types::*,
 };
@@ -35,12 +35,24 @@ pub struct RouterState {
 
 impl RouterState {
     /// Awaits the result of the API call `name`, subject to the handler timeout, and encodes it as
-    /// an HTTP response.
+    /// an HTTP response. Marks a response that the node has read from outdated state.
     async fn respond<T: serde::Serialize>(&self, name: &str, result: ApiFuture<'_, T>) -> Response {
-        match self.run_with_timeout(name, result).await {
+        let result = self.run_with_timeout(name, result).await;
+        let call = CALLS.iter().find(|call| call.name == name);
+        let is_from_local_state = call.is_some_and(|call| match &result {
+            _ if call.taker != Taker::Node => false,
+            Ok(_) => call.method == "GET" || call.is_query(),
+            Err(error) => error.code == Code::NotFound,
+        });
+        let mut response = match result {
             Ok(value) => json_response(&value),
             Err(error) => ErrorResponse(error).into_response(),
+        };
+        if is_from_local_state && let Some(reason) = self.backend.stale_reason() {
+            let reason = HeaderValue::from_static(reason);
+            response.headers_mut().insert(STALE_HEADER, reason);
         }
+        response
     }
 
     async fn run_with_timeout<T>(

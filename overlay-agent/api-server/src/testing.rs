@@ -83,6 +83,7 @@ pub struct FakeBackend {
     hangs: bool,
     worker: bool,
     degraded: bool,
+    stale: bool,
 }
 
 impl FakeBackend {
@@ -98,6 +99,14 @@ impl FakeBackend {
     pub fn rotating(error: ApiError) -> Self {
         Self {
             rotation_error: Mutex::new(Some(error)),
+            ..Self::default()
+        }
+    }
+
+    /// Creates a backend whose copy of the cluster state is outdated.
+    pub fn stale() -> Self {
+        Self {
+            stale: true,
             ..Self::default()
         }
     }

@@ -77,7 +77,7 @@ macro_rules! each_call {
             /// Enable or disable autolock, which locks this manager whenever it starts
             Manager PUT "/v1/cluster/autolock": async set_autolock(request: AutolockRequest) -> UnlockKey;
             /// Get the join token for the role `worker` or `manager`
-            Manager GET "/v1/cluster/tokens/{role}": sync token([role: Role]) -> JoinToken;
+            Manager GET "/v1/cluster/tokens/{role}": sync token([role: Role]) -> JoinToken, Conflict;
             /// Create a new join token and revoke the old one
             Manager POST "/v1/cluster/tokens/{role}/rotate": async rotate_token([role: Role] request: RotateToken) -> JoinToken, Conflict;
             /// Replace the cluster's root CA certificate and the join tokens; returns when the new root issues certificates
@@ -85,7 +85,7 @@ macro_rules! each_call {
             /// Confirm the current time, so that the managers accept changes again after the cluster was down for more than a week
             Manager POST "/v1/cluster/confirm-time": async confirm_time() -> ConfirmedTime, Conflict;
             /// Create an encrypted backup of the cluster state; its key is returned only once
-            Manager POST "/v1/cluster/backup": sync backup() -> Backup;
+            Manager POST "/v1/cluster/backup": async backup() -> Backup;
             /// Restore a cluster from a backup or from etcd, with this host as its only manager
             Host POST "/v1/cluster/restore": async restore(request: RestoreRequest) -> Restored, NotMember Conflict;
 
@@ -111,7 +111,7 @@ macro_rules! each_call {
             /// Remove the networks that have had no endpoints for about a minute, except those of Swarm
             Manager POST "/v1/prune/networks": async prune_networks(request: PruneRequest) -> Pruned, Conflict;
             /// Get the subnets, VNIs, addresses and ports that new networks and services must avoid
-            Manager GET "/v1/allocations": async allocations() -> Allocations;
+            Manager GET "/v1/allocations": async allocations() -> Allocations, Conflict;
 
             /// List the endpoints on this node or, with `all`, on all nodes
             Node GET "/v1/endpoints": sync endpoints(?query: EndpointQuery) -> Vec<Endpoint>, NotFound;
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn flows_and_identities_are_the_only_read_only_api_calls_that_are_not_a_get() {
+    fn queries_are_the_only_read_only_api_calls_that_are_not_a_get() {
         let queries = CALLS.iter().filter(|call| call.is_query());
         let queries: Vec<_> = queries.map(|call| (call.method, call.path)).collect();
         assert_eq!(

@@ -3,6 +3,7 @@
 use std::{
     io,
     path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -14,7 +15,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, task::JoinHandle, time::timeout};
 use zeroize::Zeroizing;
 
-use super::{ApiError, Code, Empty, GROUP, calls::each_call, path, types::*};
+use super::{ApiError, Code, Empty, GROUP, STALE_HEADER, calls::each_call, path, types::*};
 
 /// An error from a request to the agent.
 #[derive(Debug, thiserror::Error)]
@@ -86,6 +87,7 @@ const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 pub struct ApiClient {
     socket: PathBuf,
     timeout: Duration,
+    stale_reason: Arc<OnceLock<String>>,
 }
 
 impl ApiClient {
@@ -93,15 +95,22 @@ impl ApiClient {
         Self {
             socket: socket.into(),
             timeout: DEFAULT_TIMEOUT,
+            stale_reason: Arc::default(),
         }
     }
 
     /// Returns a copy of this client with the given request timeout.
     pub fn within(&self, timeout: Duration) -> Self {
         Self {
-            socket: self.socket.clone(),
             timeout,
+            ..self.clone()
         }
+    }
+
+    /// Returns why a response to this client or to one of its copies may have come from outdated
+    /// cluster state, or `None` if none did.
+    pub fn stale_reason(&self) -> Option<&str> {
+        self.stale_reason.get().map(String::as_str)
     }
 
     pub fn socket(&self) -> &Path {
@@ -128,6 +137,10 @@ impl ApiClient {
     ) -> Result<T> {
         let exchange = async {
             let (response, _connection) = self.send_request(method, path, body).await?;
+            if let Some(reason) = response.headers().get(STALE_HEADER) {
+                let text = || String::from_utf8_lossy(reason.as_bytes()).into_owned();
+                self.stale_reason.get_or_init(text);
+            }
             if !response.status().is_success() {
                 return Err(error_from_response(response).await);
             }

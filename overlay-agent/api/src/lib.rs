@@ -28,3 +28,6 @@ pub const GROUP: &str = "overlay";
 
 /// The default port on which an agent accepts connections from other nodes.
 pub use overlay_cluster::DEFAULT_PORT;
+
+/// The response header that gives the reason why the response may come from outdated cluster state.
+pub const STALE_HEADER: &str = "overlay-stale";

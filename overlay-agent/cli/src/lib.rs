@@ -476,9 +476,27 @@ async fn run(
     }
 }
 
-/// Runs a command that needs only the agent's API.
+/// Runs a command that needs only the agent's API, and warns if the agent has responded from outdated
+/// cluster state.
 async fn run_agent_command(mut context: Context, command: Command) -> Result<Outcome, CliError> {
-    let context = &mut context;
+    // These commands show the node's problems themselves, or fail on outdated state.
+    let warns = !matches!(
+        command,
+        Command::Status(_) | Command::Web(_) | Command::Apply(_)
+    );
+    let result = dispatch_agent_command(&mut context, command).await;
+    if let Some(reason) = context.client.stale_reason().filter(|_| warns) {
+        context.terminal.eprint_line(format!(
+            "warning: this result may be outdated, because {reason}; see `overlay status`"
+        ))?;
+    }
+    result
+}
+
+async fn dispatch_agent_command(
+    context: &mut Context,
+    command: Command,
+) -> Result<Outcome, CliError> {
     match command {
         Command::Init(arguments) => membership::init(context, arguments).await,
         Command::Join(arguments) => membership::join(context, arguments).await,

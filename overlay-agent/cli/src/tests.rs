@@ -449,6 +449,27 @@ async fn destructive_commands_prompt_or_require_yes() {
 }
 
 #[tokio::test]
+async fn every_listing_warns_of_outdated_state() {
+    let running = TestApiServer::start(FakeBackend::stale()).await;
+    for line in [
+        "network ls",
+        "network inspect my-net",
+        "node ls --format json",
+        "endpoint ls --all",
+        "service ls",
+        "policy ls",
+        "peers",
+        "keys status",
+        "store show",
+    ] {
+        let result = run_with(&running, line, TestInput::Piped("")).await;
+        let warning = "may be outdated, because there is no quorum";
+        assert_eq!(result.err.matches(warning).count(), 1, "{line}: {result:?}");
+        assert!(!result.out.is_empty() && !result.out.contains(warning));
+    }
+}
+
+#[tokio::test]
 async fn connect_and_disconnect_map_to_attach_and_detach() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     let out = run_ok(&running, "network connect --ip 10.0.9.2 my-net web-1").await;

@@ -56,6 +56,8 @@ pub struct RaftConnections {
     reader: StateReader,
     pools: Mutex<HashMap<u64, Arc<ManagerPool>>>,
     last_seen: Mutex<BTreeMap<u64, Instant>>,
+    /// When each manager last responded to log entries, a heartbeat or a snapshot from this one.
+    last_replicated: Mutex<BTreeMap<u64, Instant>>,
     /// The latest error for each manager that is running but rejects connections or requests, for
     /// example because of a wrong clock or a different Raft log.
     rejections: Mutex<BTreeMap<u64, String>>,
@@ -74,6 +76,7 @@ impl RaftConnections {
             reader,
             pools: Mutex::default(),
             last_seen: Mutex::default(),
+            last_replicated: Mutex::default(),
             rejections: Mutex::default(),
         })
     }
@@ -102,9 +105,18 @@ impl RaftConnections {
 
     /// Returns the managers that were seen within the last `time`, including this manager.
     pub fn reachable(&self, time: Duration) -> BTreeSet<u64> {
-        let last_seen = self.last_seen.lock();
+        self.recent(&self.last_seen.lock(), time)
+    }
+
+    /// Returns this manager, and those that have responded to its replication within the last
+    /// `time`. A manager that only sends requests is reachable, but does not replicate.
+    pub fn replicating(&self, time: Duration) -> BTreeSet<u64> {
+        self.recent(&self.last_replicated.lock(), time)
+    }
+
+    fn recent(&self, contacts: &BTreeMap<u64, Instant>, time: Duration) -> BTreeSet<u64> {
         let is_recent = |(_, at): &(&u64, &Instant)| at.elapsed() <= time;
-        let others = last_seen.iter().filter(is_recent).map(|(from, _)| *from);
+        let others = contacts.iter().filter(is_recent).map(|(from, _)| *from);
         others.chain([raft_id(self.own)]).collect()
     }
 
@@ -148,6 +160,10 @@ impl RaftConnections {
                 // A manager that rejects requests contributes nothing to the quorum.
                 Ok(RaftResponse::Rejected(reason)) => {
                     connections.rejections.lock().insert(to, reason.to_string());
+                }
+                Ok(RaftResponse::Append(_) | RaftResponse::Snapshot(_)) => {
+                    (connections.last_replicated.lock()).insert(to, Instant::now());
+                    connections.mark_seen(to);
                 }
                 Ok(_) => connections.mark_seen(to),
                 Err(

@@ -11,8 +11,8 @@ use crate::store::StoreError;
 
 /// Advice for a manager whose Raft log is missing or outdated.
 const REPROMOTE_REMEDY: &str = "on another manager, run `overlay node demote` and then `overlay node promote` for this \
-     node; if the other managers have no quorum, create a backup on any of them and restore it \
-     with `overlay restore`";
+     node; if the other managers have no quorum, run `overlay restore --force` on one of them; if \
+     there is no other manager, restore a backup with `overlay restore FILE --key-file KEY`";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterManagerError {

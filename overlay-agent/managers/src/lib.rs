@@ -14,6 +14,7 @@
 //! | [`digests`] | Collects the nodes' key rotation digests for the leader |
 //! | [`propose`] | Appends commands to the log |
 //! | [`retained`] | Retains and restores the policies of removed networks |
+//! | [`freshness`] | Checks that this manager's state is current |
 //! | [`history`] | Detects that the state was reverted to an old copy |
 //! | [`reseal`] | Re-encrypts the manager's files with a new data key |
 //! | [`serve`] | Handles RPCs from other managers |
@@ -26,6 +27,7 @@ mod connections;
 mod digests;
 mod error;
 pub mod etcd;
+mod freshness;
 mod history;
 mod leader;
 mod log;

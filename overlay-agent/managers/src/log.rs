@@ -42,6 +42,12 @@ pub(super) trait Log: Send + Sync {
     /// Returns a future that completes when the leadership may have changed since this call.
     fn changed(&self) -> BoxFuture<'static, ()>;
 
+    /// On the leader, returns whether a majority still follows it. A log without votes has nothing
+    /// to add to [`Leadership::has_quorum`].
+    fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
     /// Explains why no leader was found.
     fn no_leader_error(&self) -> CommandProposalError;
 

@@ -30,7 +30,7 @@ pub struct RaftMemberStatus {
     pub node: Option<NodeId>,
     pub voting_role: VotingRole,
     /// Whether the reporting manager has recently had contact with this manager. A follower only
-    /// has contact with the leader.
+    /// has contact with the leader. The leader counts only responses to its replication.
     pub is_reachable: bool,
     /// Number of Raft log entries by which this manager lags. Only the leader reports it.
     pub lag: Option<u64>,

@@ -52,6 +52,7 @@ mod error;
 pub mod events;
 mod evidence;
 mod floating;
+mod freshness;
 mod gossip_sockets;
 mod handover;
 mod key_safety;
@@ -102,6 +103,7 @@ pub use self::{
     denials::DenialMonitor,
     error::{AttachError, DetachError, LeaveError, ReleaseError, StartError},
     events::{DropSummary, NodeEvent, NodeEventKind, ServiceAction},
+    freshness::StaleReason,
     handover::Handover,
     manager::{ManagerRole, ManagerStart, ManagerState},
     overview_fanout::OverviewError,

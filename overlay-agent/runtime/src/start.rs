@@ -202,6 +202,7 @@ impl NodeRuntime {
     ) -> Result<Arc<Self>, StartError> {
         let view = &mut setup.stored.view;
         let needs_refresh = needs_refresh(&start, view);
+        let mut is_confirmed = true;
         if let Some(mut first) = manager.bootstrap_or_restore(start, view).await? {
             // The view from the new Raft log is newer than the stored view.
             first.inherit_evictions(view);
@@ -218,7 +219,7 @@ impl NodeRuntime {
             }
             upstream.update_managers(view);
             if needs_refresh {
-                refresh_view(view, &upstream).await;
+                is_confirmed = refresh_view(view, &upstream).await;
             }
         }
         MembershipFiles::new(&setup.directories.state).save_view(view)?;
@@ -227,10 +228,13 @@ impl NodeRuntime {
         let initial = empty_data_plane(&setup)?;
         let probes = ProbeNetns::default();
         let (path_probes, veth_only) = (probes.clone(), setup.host.veth_only);
-        Self::start_with_data_path(setup, members, upstream, manager, probes, move || {
-            HostDataPath::new(directories, initial, path_probes, veth_only)
-        })
-        .await
+        let path = move || HostDataPath::new(directories, initial, path_probes, veth_only);
+        let node =
+            Self::start_with_data_path(setup, members, upstream, manager, probes, path).await?;
+        if !is_confirmed {
+            node.views.polls.lock().record_failure();
+        }
+        Ok(node)
     }
 
     /// Starts the node with the [`DataPath`] that `path` creates, which lets tests simulate the
@@ -567,8 +571,9 @@ fn needs_refresh(start: &ManagerStart, stored: &ClusterView) -> bool {
 }
 
 /// Updates the stored view from the managers, because the previous agent may have configured the
-/// kernel from a newer view. Leaves `view` unchanged if no manager responds in time.
-async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
+/// kernel from a newer view. Returns `false`, and leaves `view` unchanged, if no manager responds in
+/// time.
+async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) -> bool {
     let limit = refresh_timeout(view);
     let started = std::time::Instant::now();
     while started.elapsed() < limit {
@@ -585,12 +590,12 @@ async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
         match timeout(remaining, pulled).await {
             Ok(Ok(update)) => {
                 if view.accept(update).is_ok() {
-                    return;
+                    return true;
                 }
                 // The manager is lagging, so try a different manager first.
                 upstream.rotate_managers();
             }
-            Ok(Err(UpstreamError::Removed(_))) => return,
+            Ok(Err(UpstreamError::Removed(_))) => return false,
             Ok(Err(error)) => {
                 tracing::debug!( %error, "failed to fetch the cluster state; retrying")
             }
@@ -602,6 +607,7 @@ async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
         "the managers are unreachable or have no quorum; this node starts with its stored \
          cluster state"
     );
+    false
 }
 
 /// Returns the time limit of [`refresh_view`]. One of several managers gains nothing by waiting for
@@ -614,8 +620,7 @@ fn refresh_timeout(view: &ClusterView) -> Duration {
 }
 
 fn is_sole_manager(view: &ClusterView) -> bool {
-    let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
-    managers.map(|(node, _)| *node).eq([view.node])
+    super::freshness::managers_in(view).eq([view.node])
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use overlay_primitives::{
 use overlay_program::finding::Finding;
 use overlay_reconciler::ApplyOutcome;
 
-use super::{NodeRuntime, key_safety, machine::NodeState};
+use super::{NodeRuntime, freshness::managers_in, key_safety, machine::NodeState};
 
 /// Maximum number of alarms in the status.
 const MAX_ALARMS: usize = 64;
@@ -96,6 +96,8 @@ pub struct ManagersStatus {
     pub last_seen: Option<Timestamp>,
     /// The reason why no manager is reachable, or `None` if one is.
     pub error: Option<Message>,
+    /// Whether every manager that responds has reported that it has no quorum.
+    pub lack_quorum: bool,
 }
 
 impl NodeRuntime {
@@ -194,6 +196,7 @@ impl NodeRuntime {
             },
             managers: ManagersStatus {
                 last_seen: self.views.last_response(),
+                lack_quorum: (self.views.polls.lock()).lacks_quorum(managers_in(view).count()),
                 error: problems.remove(&ProblemCode::MANAGERS_UNREACHABLE),
             },
             eviction_reason: (state.eviction_reason.clone()).or_else(|| self.earlier_removal()),

@@ -304,6 +304,22 @@ impl Upstream {
         }
     }
 
+    /// Sends a request for the view to the other manager `node`, and to no further one.
+    pub(super) async fn request_view_from(
+        &self,
+        node: NodeId,
+        request: &MemberRequest,
+    ) -> Result<ViewUpdate, UpstreamError> {
+        let managers = self.state.lock().managers.clone();
+        let manager = managers.into_iter().find(|(known, _)| *known == node);
+        let (_, address) = manager.ok_or(UpstreamError::NoManager)?;
+        match self.try_manager(node, address, request).await {
+            Attempt::Response(response) => expect_update(response),
+            Attempt::Failed(error) => Err(error),
+            Attempt::TryNext(reason) => Err(UpstreamError::Unreachable(vec![(address, reason)])),
+        }
+    }
+
     /// Long-polls for changes to the view since version `have`. Returns an empty update if nothing
     /// changes within [`LONG_POLL_TIMEOUT`].
     pub async fn watch_view(&self, have: ViewVersion) -> Result<ViewUpdate, UpstreamError> {

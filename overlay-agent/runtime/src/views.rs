@@ -21,6 +21,7 @@ use tokio::{
 
 use super::{
     action_queues::ActionQueues,
+    freshness::PollHistory,
     machine::SharedMachine,
     reporter::Reporter,
     upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
@@ -46,6 +47,7 @@ pub(super) struct ViewSync {
     managers_last_seen: Mutex<Option<Timestamp>>,
     /// Notified when a manager offers a state that lacks changes of this node's view.
     pub update_rejected: Notify,
+    pub polls: Mutex<PollHistory>,
 }
 
 impl ViewSync {
@@ -63,6 +65,7 @@ impl ViewSync {
             pull_lock: AsyncMutex::default(),
             managers_last_seen: Mutex::default(),
             update_rejected: Notify::new(),
+            polls: Mutex::default(),
         }
     }
 
@@ -123,12 +126,8 @@ impl ViewSync {
         })
     }
 
-    fn apply_update(&self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
-        let view = self.machine.view();
-        let offered = match &update {
-            ViewUpdate::Full(view) => view.version,
-            ViewUpdate::Delta(delta) => delta.to,
-        };
+    pub(super) fn apply_update(&self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
+        let (view, offered) = (self.machine.view(), update.version());
         // Either nothing has changed, or a concurrent request has already delivered this version.
         if offered == view.version {
             return match view.check_history(&update) {
@@ -181,11 +180,19 @@ impl ViewSync {
                 // The manager is reachable, but only another one can have newer changes.
                 Err(UpstreamError::NoQuorum) => {
                     *self.managers_last_seen.lock() = Some(self.reporter.wall_time());
+                    self.polls.lock().record_missing_quorum();
                     self.upstream.rotate_managers();
                     sleep(NO_QUORUM_DELAY).await;
                     Ok(())
                 }
-                update => self.handle_update(update).await,
+                update => {
+                    let result = self.handle_update(update).await;
+                    match result {
+                        Ok(()) => self.polls.lock().record_success(self.machine.clock.now()),
+                        Err(_) => self.polls.lock().record_failure(),
+                    }
+                    result
+                }
             };
             match result {
                 Ok(()) => {

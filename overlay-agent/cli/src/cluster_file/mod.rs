@@ -61,6 +61,9 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         Ok(allocations) => (allocations, None),
         // An agent of release 0.5 lacks the call.
         Err(error) if error.code() == Some(Code::NotFound) => (Allocations::default(), None),
+        Err(error) if matches!(error.code(), Some(Code::NoQuorum | Code::Conflict)) => {
+            return Err(error.into());
+        }
         Err(error) => (Allocations::default(), Some(error)),
     };
     let cluster = Cluster {
@@ -70,8 +73,14 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         services: client.services().await?,
         policies: client.policies(&PolicyQuery::default()).await?,
     };
-    let steps = plan::plan(&file, &cluster)?;
     // A worker or a locked manager can only confirm that nothing has to change.
+    if let Some(reason) = client.stale_reason().filter(|_| refusal.is_some()) {
+        return Err(CliError::Runtime(anyhow!(
+            "cannot compare the file with the cluster, because {reason}: check `overlay status`, \
+             or run the command on a manager"
+        )));
+    }
+    let steps = plan::plan(&file, &cluster)?;
     if let Some(error) = refusal.filter(|_| !steps.is_empty()) {
         return Err(error.into());
     }

@@ -15,7 +15,7 @@ use overlay_runtime::api_errors as errors;
 
 use super::{
     Agent, handlers,
-    manager_access::{require_manager, wait_for_promotion},
+    manager_access::{confirm_state_for, require_manager, wait_for_promotion},
 };
 
 /// Implements the local API's [`Backend`] by forwarding each call to the [`Agent`].
@@ -90,11 +90,19 @@ macro_rules! answers {
                 })
             }
 
+            fn stale_reason(&self) -> Option<&'static str> {
+                Some(self.0.current.runtime().ok()?.stale_reason()?.text())
+            }
+
             $(fn $name(
                 &self
                 $(, $($part: $named),+)? $(, $query: $asked)? $(, $body: $sent)?
             ) -> ApiFuture<'_, $answer> {
-                answer!($kind self $name $answer, $($($part)+)? $($query)? $($body)?)
+                let confirmed = confirm_state_for(&self.0.current, Taker::$taker, stringify!($name));
+                Box::pin(async move {
+                    confirmed.await?;
+                    answer!($kind self $name $answer, $($($part)+)? $($query)? $($body)?).await
+                })
             })*
         }
     };

@@ -2,17 +2,48 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_api::{ApiError, SecretText};
+use overlay_api::{ApiError, SecretText, calls::Taker};
 use overlay_cluster::identity::Role;
 use overlay_managers::ClusterManager;
-use overlay_runtime::{ManagerState, NodeRuntime};
+use overlay_runtime::{ManagerState, NodeRuntime, api_errors as errors};
 use tokio::time::{Instant, sleep, timeout};
+
+use super::current_node::CurrentNode;
 
 /// Timeout for the view update that shows whether this worker was promoted.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call waits for a new manager to receive the cluster state.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a call waits for the managers to elect a leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The calls for managers that must work without a quorum. They concern only this manager's files,
+/// or they repair the store and check it themselves.
+const CALLS_WITHOUT_QUORUM: [&str; 7] = [
+    "backup",
+    "prepare_unlock_key",
+    "rotate_unlock_key",
+    "set_autolock",
+    "move_store",
+    "repair_store",
+    "rotate_cluster_key",
+];
+
+/// Fails if `call` is for managers and this manager's state may be outdated. Such a call could
+/// otherwise return a revoked token, or skip a change that only the old state already has.
+pub(super) async fn confirm_state_for(
+    current: &CurrentNode,
+    taker: Taker,
+    call: &str,
+) -> Result<(), ApiError> {
+    if taker != Taker::Manager || CALLS_WITHOUT_QUORUM.contains(&call) {
+        return Ok(());
+    }
+    let runtime = current.runtime()?;
+    let confirmed = Box::pin(runtime.confirm_state(ELECTION_TIMEOUT)).await;
+    confirmed.map_err(|error| errors::from_proposal(&error))
+}
 
 /// Waits until a node that has just become a manager can serve as one, so that a script can use it
 /// right after `overlay node promote` or `overlay join`.

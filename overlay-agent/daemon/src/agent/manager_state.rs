@@ -1,6 +1,6 @@
 //! API handlers that lock, unlock and back up the cluster state stored on this manager.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use overlay_api::{
     ApiError, Code,
@@ -22,6 +22,9 @@ use super::{
     manager_access::{manager_unavailable_error, require_manager},
     system::{now, rng},
 };
+
+/// How long a backup waits for a quorum before it uses the unconfirmed state.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles one API call about the state that this manager stores.
 pub struct ManagerStateApi {
@@ -121,17 +124,21 @@ impl ManagerStateApi {
     }
 
     /// Returns the cluster state, encrypted with a new backup key that cannot be retrieved again.
-    pub(super) fn backup(&self) -> Result<Backup, ApiError> {
+    /// Without a quorum, the backup is marked as unconfirmed.
+    pub(super) async fn backup(&self) -> Result<Backup, ApiError> {
         let runtime = &self.runtime;
+        let is_unconfirmed = runtime.confirm_state(QUORUM_TIMEOUT).await.is_err();
         let manager = require_manager(runtime)?;
         let state = manager.state();
         let (now, mut rng) = (now()?, rng()?);
         let key = BackupKey::generate(&mut rng);
-        let sealed = SealedBackup::seal(&state, now, &key, &mut rng)
-            .map_err(|error| errors::internal(&error))?;
+        let text = key.to_text();
+        let seal = move || SealedBackup::seal(&state, now, is_unconfirmed, &key, &mut rng);
+        let sealed = tokio::task::spawn_blocking(seal).await;
+        let sealed = sealed.map_err(|error| errors::internal(&error))?;
         Ok(Backup {
-            backup: Blob(sealed),
-            key: key.to_text().into(),
+            backup: Blob(sealed.map_err(|error| errors::internal(&error))?),
+            key: text.into(),
         })
     }
 }

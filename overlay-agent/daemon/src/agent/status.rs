@@ -470,22 +470,40 @@ fn managers_status(
     let leader = own.as_ref().and_then(|own| view.peers.get(&own.leader?));
     let has_vote = |manager: &&RaftMemberStatus| manager.voting_role == VotingRole::Voter;
     let voters = |own: &RaftStatus| own.managers.iter().filter(has_vote).count();
+    let is_up = |id: &NodeId| node.gossip.up.contains(id);
+    let is_served = any_reachable && !node.managers.lack_quorum;
     Managers {
         total: all.len(),
-        reachable: match any_reachable || own.is_some() {
-            true => count(&|id| node.gossip.up.contains(id)),
-            false => 0,
+        reachable: match &own {
+            Some(own) => working_voters(own, is_up),
+            // This node's own manager is locked or has failed, if it has that role.
+            None if any_reachable => {
+                let up = all.iter().filter(|(id, _)| is_up(id));
+                up.count().max(min_reachable)
+            }
+            None => 0,
         },
         voters: own.as_ref().map(voters),
-        quorum: has_quorum(own.as_ref(), any_reachable, missing, all.len()),
+        quorum: has_quorum(own.as_ref(), is_served, missing, all.len()),
         leader: leader.map(|peer| peer.name.to_string()),
     }
+}
+
+/// Counts the voters that work. Only the leader knows which ones replicate, so a follower also
+/// counts those that gossip reports as up.
+fn working_voters(own: &RaftStatus, is_up: impl Fn(&NodeId) -> bool) -> usize {
+    let works = |manager: &&RaftMemberStatus| {
+        manager.voting_role == VotingRole::Voter
+            && (manager.is_reachable || !own.is_leader && manager.node.is_some_and(|it| is_up(&it)))
+    };
+    own.managers.iter().filter(works).count()
 }
 
 /// Estimates whether the managers have a quorum.
 ///
 /// `own` is this node's Raft status, if it is a manager. `any_reachable` is true if some manager
-/// responds to this node. Gossip reports `missing` out of `all` managers as down.
+/// responds to this node and does not report a lost quorum.
+/// Gossip reports `missing` out of `all` managers as down.
 ///
 /// Only the leader knows which managers respond. A follower communicates only with the leader,
 /// which keeps its role after losing the majority, and a worker may reach any single manager.
@@ -513,6 +531,13 @@ fn no_quorum_problem(
     let Managers {
         total, reachable, ..
     } = managers;
+    let remedy = match reachable * 2 > *total {
+        true => "run `overlay status` on each manager to see why they do not reach each other",
+        false => {
+            "start the managers that are down; if they are permanently lost, run `overlay restore` \
+             on a remaining manager"
+        }
+    };
     (!managers.quorum && !already_reported).then(|| Problem {
         severity: Severity::Error,
         code: ProblemCode::NO_QUORUM,
@@ -520,9 +545,9 @@ fn no_quorum_problem(
         message: format!(
             "the managers have no quorum: {reachable} of {total} appear to be up. The data plane \
              keeps running, but key rotation and cluster changes are paused until more than half \
-             of the managers are up"
+             of the managers are connected"
         ),
-        remedy: "start the managers that are down".into(),
+        remedy: remedy.into(),
     })
 }
 

@@ -112,6 +112,10 @@ impl Log for RaftLog {
         })
     }
 
+    fn confirm_leadership(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.exchange_heartbeats())
+    }
+
     fn no_leader_error(&self) -> CommandProposalError {
         CommandProposalError::NoLeader(self.describe_unreachable())
     }

@@ -1,10 +1,11 @@
 //! Derives the state of the Raft group from openraft's metrics.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use openraft::{RaftMetrics, ServerState};
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
+use tokio::time::{Instant, sleep};
 
 use super::RaftLog;
 use crate::{
@@ -15,6 +16,12 @@ use crate::{
 };
 
 type Metrics = RaftMetrics<u64, openraft::BasicNode>;
+
+/// How long a voter whose agent runs may ignore the leader before it is reported. Gossip detects a
+/// stopped agent in less time.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval between checks for the responses to a heartbeat.
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl RaftLog {
     pub(super) fn is_leader(&self, metrics: &Metrics) -> bool {
@@ -90,6 +97,65 @@ impl RaftLog {
             .all(|voters| has_majority(voters, &reachable))
     }
 
+    /// Sends a heartbeat, and returns whether this manager is the leader after a majority has
+    /// responded. openraft's own check would fail if a response took longer than a heartbeat interval.
+    pub(super) async fn exchange_heartbeats(&self) -> bool {
+        let started = Instant::now();
+        if self.raft.trigger().heartbeat().await.is_err() {
+            return false;
+        }
+        while started.elapsed() < self.context.setup.timing.unreachable_after() {
+            {
+                let responded = self.context.connections.replicating(started.elapsed());
+                let metrics = self.raft.metrics();
+                let metrics = metrics.borrow();
+                let configs = metrics.membership_config.membership().get_joint_config();
+                if configs.iter().all(|it| has_majority(it, &responded)) {
+                    return self.is_leader(&metrics);
+                }
+            }
+            sleep(HEARTBEAT_POLL_INTERVAL).await;
+        }
+        false
+    }
+
+    /// Reports the managers that do not vote. On the leader, also reports the voters whose agent is
+    /// up but does not replicate.
+    fn replication_findings(&self, managers: &[RaftMemberStatus], is_leader: bool) -> Vec<Finding> {
+        let connections = &self.context.connections;
+        let replicating = connections.replicating(STALL_TIMEOUT);
+        let is_stalled = |manager: &RaftMemberStatus| {
+            is_leader
+                && !replicating.contains(&manager.index)
+                && self.context.started.elapsed() >= STALL_TIMEOUT
+                && (manager.node.zip(self.context.setup.liveness.alive()))
+                    .is_some_and(|(node, alive)| alive.contains(&node))
+        };
+        let findings = managers.iter().filter_map(|manager| {
+            let (state, condition) = match manager.voting_role {
+                VotingRole::Learner | VotingRole::Pending => (
+                    "does not vote, because it has not received the Raft log",
+                    "a promotion takes a few seconds; if this lasts, ",
+                ),
+                VotingRole::Voter if is_stalled(manager) => {
+                    ("is running, but does not replicate the Raft log", "")
+                }
+                VotingRole::Voter | VotingRole::Leaving => return None,
+            };
+            let name = self.context.manager_name(manager.index);
+            let rejection = connections.rejection_reason(manager.index);
+            let rejection = rejection.map(|it| format!(" ({it})")).unwrap_or_default();
+            let text = format_args!(
+                "manager {name} {state}{rejection}{LABELLED_REMEDY}{condition}run `overlay status` \
+                 on {name} and follow its remedy, or run `overlay node demote {name}` and promote \
+                 another node"
+            );
+            let finding = Finding::error(ProblemCode::MANAGER_NOT_REPLICATING, text);
+            Some(finding.with_subjects([Subject::node(&name)]))
+        });
+        findings.collect()
+    }
+
     /// Builds the part of an error message that lists the unreachable voters and the quorum size.
     pub(super) fn describe_unreachable(&self) -> String {
         let reachable = self.reachable();
@@ -108,6 +174,9 @@ impl RaftLog {
             })
             .collect();
         let (needed, all) = (voters.len() / 2 + 1, voters.len());
+        if all == 0 {
+            return "no leader has sent the Raft log to this new manager".into();
+        }
         if unreachable.is_empty() {
             return format!("all {all} managers are reachable");
         }
@@ -126,7 +195,11 @@ impl RaftLog {
             .context
             .with_log(|log| log.map(voters::eligible_managers))
             .unwrap_or_default();
-        let reachable = self.reachable();
+        let window = self.context.setup.timing.unreachable_after();
+        let reachable = match self.is_leader(&metrics) {
+            true => self.context.connections.replicating(window),
+            false => self.reachable(),
+        };
         let last = metrics.last_log_index.unwrap_or(0);
         let all = voters.iter().chain(&learners).chain(listed.keys());
         let all: BTreeSet<u64> = all.copied().collect();
@@ -152,7 +225,7 @@ impl RaftLog {
                 lag: matched.map(|matched| last.saturating_sub(matched.map_or(0, |it| it.index))),
             }
         });
-        let managers = managers.collect();
+        let managers: Vec<_> = managers.collect();
         // Do not report a lost quorum right after startup, before the leader has had time to make
         // contact.
         let quorum = self.has_quorum(&metrics)
@@ -176,10 +249,12 @@ impl RaftLog {
                 "the managers have no quorum: {}. The data plane keeps running, but key rotation \
                  and cluster changes are paused until quorum is restored{LABELLED_REMEDY}start \
                  the unreachable managers, or fix this host's connection to them; if they are \
-                 permanently lost, restore a backup",
+                 permanently lost, run `overlay restore` on this manager",
                 self.describe_unreachable()
             );
             findings.push(Finding::error(ProblemCode::NO_QUORUM, text));
+        } else {
+            findings.extend(self.replication_findings(&managers, self.is_leader(&metrics)));
         }
         if self.is_leader(&metrics)
             && let Some(voters::VoterStep::Hold(blocked)) =
@@ -192,16 +267,20 @@ impl RaftLog {
                 }
             };
             let name = self.context.manager_name(manager);
-            let text = format!("manager {name} {state} while too few managers are reachable");
+            let text = format_args!(
+                "manager {name} {state} while too few managers are reachable{REMEDY}start the \
+                 managers that `overlay node ls` shows as unreachable"
+            );
             findings.push(
                 Finding::error(ProblemCode::MANAGER_VOTE_PENDING, text)
-                    .with_subjects([Subject::node(name)]),
+                    .with_subjects([Subject::node(&name)]),
             );
         }
-        if voters.len() == 2 {
+        // With a third manager that does not vote yet, another promotion would not help.
+        if voters.len() == 2 && listed.len() <= 2 {
             let text = format_args!(
                 "a cluster with two managers loses quorum when either one is down{REMEDY}use one \
-                 or three managers"
+                 or three managers: run `overlay node promote NODE` or `overlay node demote NODE`"
             );
             findings.push(Finding::error(ProblemCode::TWO_MANAGERS, text));
         }

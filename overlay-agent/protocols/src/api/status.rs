@@ -213,6 +213,8 @@ pub struct EpochStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Managers {
     pub total: usize,
+    /// Number of managers that are up. A manager counts only the voters, and the leader only those
+    /// that replicate its log.
     pub reachable: usize,
     /// Number of managers that vote. A new manager only votes after it has caught up on the Raft
     /// log. `None` on a worker, which does not have this information.

@@ -4,6 +4,9 @@
 //! state`. Numbers are big-endian, and times are in milliseconds. The state is encrypted ([`seal`])
 //! with a key that the operator keeps. The header is authenticated together with the state, so a
 //! backup with a modified header cannot be opened.
+//!
+//! The highest bit of the creation time marks a state that no quorum has confirmed. Earlier releases
+//! only authenticate that field, so they open a marked backup too.
 
 use std::str::FromStr;
 
@@ -24,6 +27,8 @@ use crate::{
 const MAGIC: &[u8; 8] = b"OVLBACKU";
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = MAGIC.len() + 1 + 16 + 8 + 8;
+/// The bit of the header's creation time that holds [`Backup::is_unconfirmed`].
+const UNCONFIRMED: u64 = 1 << 63;
 
 /// Maximum size of a backup in bytes.
 pub const MAX_LEN: usize = HEADER_LEN + seal::OVERHEAD + snapshot::MAX_LEN;
@@ -133,14 +138,20 @@ pub struct Backup<'a> {
     pub cluster: ClusterId,
     /// The creation time according to the manager's clock.
     pub created_at: Timestamp,
+    /// Whether the manager could not confirm that its state was current.
+    pub is_unconfirmed: bool,
     sealed: &'a [u8],
 }
 
-const fn seal_subject(cluster: ClusterId, created_at: Timestamp) -> SealSubject {
+fn time_field(created_at: Timestamp, is_unconfirmed: bool) -> u64 {
+    (created_at.as_millis() & !UNCONFIRMED) | (u64::from(is_unconfirmed) * UNCONFIRMED)
+}
+
+const fn seal_subject(cluster: ClusterId, time_field: u64) -> SealSubject {
     SealSubject {
         cluster,
         kind: SealKind::Backup,
-        number: created_at.as_millis(),
+        number: time_field,
     }
 }
 
@@ -149,18 +160,20 @@ impl<'a> Backup<'a> {
     pub fn seal(
         state: &LogState,
         created_at: Timestamp,
+        is_unconfirmed: bool,
         key: &BackupKey,
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, BackupError> {
         let cluster = state.cluster().ok_or(BackupError::Empty)?.id();
+        let time = time_field(created_at, is_unconfirmed);
         let sealed = Sealer::new(&key.0, rng)
-            .seal(seal_subject(cluster, created_at), &state.encode(), rng)
+            .seal(seal_subject(cluster, time), &state.encode(), rng)
             .map_err(BackupError::TooLong)?;
         let mut bytes = Vec::with_capacity(HEADER_LEN + sealed.len());
         bytes.extend(MAGIC);
         bytes.push(VERSION);
         bytes.extend(cluster.as_bytes());
-        bytes.extend(created_at.as_millis().to_be_bytes());
+        bytes.extend(time.to_be_bytes());
         bytes.extend((sealed.len() as u64).to_be_bytes());
         bytes.extend(sealed);
         Ok(bytes)
@@ -199,9 +212,11 @@ impl<'a> Backup<'a> {
                 extra: found - expected,
             });
         }
+        let time = u64::from_be_bytes(*created_at);
         Ok(Self {
             cluster: ClusterId::from_bytes(*cluster),
-            created_at: Timestamp::from_millis(u64::from_be_bytes(*created_at)),
+            created_at: Timestamp::from_millis(time & !UNCONFIRMED),
+            is_unconfirmed: time & UNCONFIRMED != 0,
             sealed,
         })
     }
@@ -217,7 +232,8 @@ impl<'a> Backup<'a> {
         if let Some(ours) = expected_cluster.filter(|ours| *ours != theirs) {
             return Err(BackupError::ForeignCluster { theirs, ours });
         }
-        let plain = match seal::open(&key.0, seal_subject(theirs, self.created_at), self.sealed) {
+        let time = time_field(self.created_at, self.is_unconfirmed);
+        let plain = match seal::open(&key.0, seal_subject(theirs, time), self.sealed) {
             Ok(plain) => plain,
             Err(SealError::WrongKey { sealed, given }) => {
                 return Err(BackupError::WrongKey { sealed, given });
@@ -248,7 +264,7 @@ mod tests {
         let mut state = initial_state();
         join(&mut state, 2);
         let rng = &mut StdRng::seed_from_u64(9);
-        let bytes = Backup::seal(&state, now(7), &key(1), rng).expect("seals");
+        let bytes = Backup::seal(&state, now(7), false, &key(1), rng).expect("seals");
         (state, bytes)
     }
 
@@ -259,6 +275,21 @@ mod tests {
         assert_eq!((backup.cluster, backup.created_at), (CLUSTER, now(7)));
         assert_eq!(backup.open(&key(1), Some(CLUSTER)), Ok(state.clone()));
         assert_eq!(backup.open(&key(1), None), Ok(state));
+    }
+
+    #[test]
+    fn unconfirmed_backup_is_marked_and_opens_like_in_earlier_releases() {
+        let (state, confirmed) = backup();
+        assert!(!Backup::parse(&confirmed).expect("a backup").is_unconfirmed);
+        let rng = &mut StdRng::seed_from_u64(9);
+        let bytes = Backup::seal(&state, now(7), true, &key(1), rng).expect("seals");
+        let backup = Backup::parse(&bytes).expect("a backup");
+        assert_eq!((backup.created_at, backup.is_unconfirmed), (now(7), true));
+        assert_eq!(backup.open(&key(1), None), Ok(state));
+        // An earlier release authenticates the header's time field as it is.
+        let field = bytes[HEADER_LEN - 16..].first_chunk().expect("a header");
+        let subject = seal_subject(CLUSTER, u64::from_be_bytes(*field));
+        assert!(seal::open(&key(1).0, subject, backup.sealed).is_ok());
     }
 
     #[test]
@@ -293,7 +324,7 @@ mod tests {
             Err(BackupError::Version { version: 2 })
         );
         let rng = &mut StdRng::seed_from_u64(9);
-        let empty = Backup::seal(&LogState::default(), now(7), &key(1), rng);
+        let empty = Backup::seal(&LogState::default(), now(7), false, &key(1), rng);
         assert_eq!(empty, Err(BackupError::Empty));
     }
 

@@ -187,6 +187,14 @@ impl From<EncodedUpdate<Box<ClusterView>, Box<ViewDelta>, Rows, RowChanges>> for
 }
 
 impl ViewUpdate {
+    /// The version of the cluster state to which the update leads.
+    pub fn version(&self) -> ViewVersion {
+        match self {
+            Self::Full(view) => view.version,
+            Self::Delta(delta) => delta.to,
+        }
+    }
+
     /// Whether the update changes nodes or networks.
     pub fn affects_members_or_networks(&self) -> bool {
         match self {

@@ -24,6 +24,7 @@ super::code::codes! {
         MANAGER_ROLE_FAILED = "manager_role_failed", Node, "This node was given the manager role but cannot start acting as a manager, or lost the role but cannot stop.";
         MANAGER_STOPPED = "manager_stopped", Node, "This manager has stopped replicating the cluster state (Raft), usually because of a disk error.";
         MANAGER_VOTE_PENDING = "manager_vote_pending", Node, "The promotion or demotion of a manager is incomplete, because too few managers respond to change the set of voting managers.";
+        MANAGER_NOT_REPLICATING = "manager_not_replicating", Node, "A node has the manager role, but does not vote or does not accept the leader's Raft log. The cluster tolerates fewer failures than its number of managers suggests.";
         MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, "The system clock of one manager differs too much from the clocks of the majority of managers.";
         TWO_MANAGERS = "two_managers", Node, "The cluster has two voting managers, so it loses its quorum if either one fails.";
         STORE_UNAVAILABLE = "store_unavailable", Node, "This manager cannot use the etcd that holds the cluster state. Traffic continues, but changes to the cluster fail.";

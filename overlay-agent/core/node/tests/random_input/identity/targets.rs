@@ -336,7 +336,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("locked_key", locked.to_bytes().to_vec()),
         (
             "backup",
-            Backup::seal(&state(), NOW, &BACKUP_KEY, rng).expect("seals"),
+            Backup::seal(&state(), NOW, false, &BACKUP_KEY, rng).expect("seals"),
         ),
         ("backup_key", BACKUP_KEY.to_text().as_bytes().to_vec()),
         ("store_head", {
