@@ -15,8 +15,9 @@ use overlay_api::{
     client::ApiClient,
     cluster::{
         AutolockRequest, Backup, CaRotation, ClusterKey, EtcdStore, InitRequest, Initialised,
-        JoinRequest, JoinToken, LeaveRequest, ManagerAddresses, Membership, RestoreRequest,
-        Restored, RotateToken, Store, StoreMoveRequest, StoreMoved, UnlockKey, UnlockRequest,
+        JoinRequest, JoinToken, LeaveRequest, ManagerAddresses, Membership, RestorePreview,
+        RestoreRequest, Restored, RotateToken, Store, StoreMoveRequest, StoreMoved, UnlockKey,
+        UnlockRequest,
     },
     endpoint::{Endpoint, EndpointAttach, EndpointQuery, Netns},
     event::{Event, EventQuery, Kind},
@@ -464,6 +465,14 @@ impl Backend for FakeBackend {
             return ready(Err(ApiError::not_manager())).boxed();
         }
         ready(Ok(())).boxed()
+    }
+
+    fn stale_reason(&self) -> Option<&'static str> {
+        self.stale.then_some("there is no quorum")
+    }
+
+    fn preview_restore(&self, _: RestoreRequest) -> ApiFuture<'_, RestorePreview> {
+        ready(Ok(RestorePreview::default())).boxed()
     }
 
     fn version(&self) -> ApiFuture<'_, Version> {

@@ -88,6 +88,8 @@ macro_rules! each_call {
             Manager POST "/v1/cluster/backup": async backup() -> Backup;
             /// Restore a cluster from a backup or from etcd, with this host as its only manager
             Host POST "/v1/cluster/restore": async restore(request: RestoreRequest) -> Restored, NotMember Conflict;
+            /// List the running containers that a restore would disconnect
+            Host POST "/v1/cluster/restore/preview": query preview_restore(request: RestoreRequest) -> RestorePreview, Conflict;
 
             /// Report whether the cluster state is in the built-in Raft log or in etcd
             Node GET "/v1/store": sync store() -> Store;
@@ -398,7 +400,11 @@ mod tests {
         let queries: Vec<_> = queries.map(|call| (call.method, call.path)).collect();
         assert_eq!(
             queries,
-            [("POST", "/v1/flows"), ("POST", "/v1/policies/identities")]
+            [
+                ("POST", "/v1/flows"),
+                ("POST", "/v1/cluster/restore/preview"),
+                ("POST", "/v1/policies/identities")
+            ]
         );
     }
 

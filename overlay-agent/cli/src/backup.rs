@@ -18,6 +18,7 @@ use overlay_cluster::{
 use super::{
     CliError, Context, Outcome,
     advertise::warn_about_tunnels,
+    backup_warnings::{warn_before_restore, warn_if_unconfirmed},
     membership::manager_arguments,
     secret_file::{self, PendingFile},
     store_options::StoreOptions,
@@ -77,8 +78,8 @@ pub struct RestoreArguments {
     /// Node name for this host, if the host is new to the cluster [default: the hostname]
     #[arg(long)]
     name: Option<NodeName>,
-    /// Restore even if a manager listed in the backup still responds. The old cluster then keeps
-    /// running separately from the restored one
+    /// Restore even if a manager listed in the backup still responds. That manager accepts changes
+    /// until it learns of the restore, and those changes are lost
     #[arg(short, long)]
     force: bool,
     /// Do not prompt for confirmation
@@ -111,6 +112,7 @@ pub async fn backup(
         arguments.out.display(),
         arguments.key_out.display()
     ))?;
+    warn_if_unconfirmed(context, &created.backup.0)?;
     Ok(Outcome::Success)
 }
 
@@ -134,14 +136,6 @@ pub async fn restore(
         }
         (_, None) => None,
     };
-    let source = if from_etcd { "etcd" } else { "the backup" };
-    context.terminal.confirm(
-        arguments.yes,
-        &format!(
-            "This node will become the only manager of the cluster in {source}. Stop any managers \
-             that are still running first. {EVICTION_WARNING}"
-        ),
-    )?;
     let (backup, key) = match from_files {
         Some(from_files) => from_files,
         None => {
@@ -149,18 +143,25 @@ pub async fn restore(
             (created.backup, created.key)
         }
     };
-    let restored = context
-        .client
-        .restore(&RestoreRequest {
-            backup,
-            key,
-            advertise: arguments.advertise,
-            listen: arguments.listen,
-            name: arguments.name,
-            force: arguments.force,
-            store,
-        })
-        .await?;
+    let request = RestoreRequest {
+        backup,
+        key,
+        advertise: arguments.advertise,
+        listen: arguments.listen,
+        name: arguments.name,
+        force: arguments.force,
+        store,
+    };
+    warn_before_restore(context, &request, arguments.file.is_some()).await?;
+    let source = if from_etcd { "etcd" } else { "the backup" };
+    context.terminal.confirm(
+        arguments.yes,
+        &format!(
+            "This node will become the only manager of the cluster in {source}, and the other \
+             managers will become workers. {EVICTION_WARNING}"
+        ),
+    )?;
+    let restored = context.client.restore(&request).await?;
     let node = &restored.membership;
     context.terminal.print_line(format!(
         "Cluster {} restored: current node {} ({}) is now its manager.",

@@ -9,6 +9,7 @@ mod address;
 mod advertise;
 mod apply;
 mod backup;
+mod backup_warnings;
 mod by_name;
 mod capture;
 mod causes;

@@ -6,6 +6,7 @@ use overlay_cluster::{
     network::blocks::BlockError,
     replicated::{
         command::{Command, CommandOutcome},
+        demotions::Demotions,
         error::LogCommandError,
         state::{ClusterState, LogState},
     },
@@ -295,7 +296,17 @@ impl Inner {
         self.dry_run(&command).await?;
         let guard = self.voter_change_lock.lock().await;
         match self.log.exclude(manager).await? {
-            Exclusion::Done => self.prepare_and_write(command).await,
+            Exclusion::Done => {
+                if let Command::SetRole { node, .. } = &command {
+                    let count = |log: &ClusterState| vec![Demotions::increment(log.rows(), *node)];
+                    match self.write_planned(count).await {
+                        // A full table of rows must not prevent the demotion.
+                        Ok(()) | Err(CommandProposalError::Log(_)) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
+                self.prepare_and_write(command).await
+            }
             Exclusion::MustResign => {
                 drop(guard);
                 self.transfer_leadership(command).await

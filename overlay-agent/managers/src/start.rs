@@ -291,8 +291,8 @@ pub(super) fn exists(path: &Path) -> Result<bool, ClusterManagerError> {
 /// Restores the cluster from `backup` under the next incarnation, with this node as its only
 /// manager. The Raft store must be empty.
 ///
-/// The backup's other managers become workers. They delete their stores ([`remove_store`]) and can
-/// then be promoted again.
+/// The backup's other managers become workers. They delete their stores when they learn of the
+/// restore, and can then be promoted again.
 pub async fn restore(
     setup: ManagerSetup,
     backup: &LogState,

@@ -23,6 +23,8 @@
 //! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets |
 //! | [`key_safety`] | Detects a resume from a snapshot, and reports keys that are at risk |
 //! | [`manager`], [`role`] | Run the manager role while the node is a manager |
+//! | [`superseded`] | Ends the manager role after another manager has restored the cluster |
+//! | [`freshness`] | Determines whether this node's copy of the cluster state may be outdated |
 //! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
 //! | [`node_files`], [`restored`] | Persist state for the next start, and restore it |
 //! | [`handover`] | Keeps secrets in memory while the node restarts within the agent |
@@ -79,6 +81,7 @@ mod routes;
 mod start;
 pub mod status;
 mod stop_signal;
+mod superseded;
 mod tcp_checks;
 #[cfg(test)]
 mod tests;

@@ -27,6 +27,7 @@ use overlay_cluster::{
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
+        demotions::Demotions,
         history::{Evidence, ViewSigner},
         state::{ClusterState, LogState},
         store::StoreRow,
@@ -123,6 +124,10 @@ pub struct ManagerRole {
     /// The key from [`ManagerStart::Restarted`], until the manager has started with it or the
     /// node is a worker.
     pub(super) inherited_key: Mutex<Option<DataKey>>,
+    /// The cluster incarnation for which [`Self::discard_superseded_state`] has last succeeded.
+    pub(super) incarnation: Mutex<Option<u32>>,
+    /// This node's demotions in the view that was last passed to that method.
+    pub(super) demotions: Mutex<Option<Demotions>>,
     /// The reason why this node cannot run in its assigned role, if any.
     problem: Mutex<Option<Message>>,
     /// A counter that is incremented when the view, the cluster state or the [`ManagerState`]
@@ -148,6 +153,8 @@ impl ManagerRole {
             transition_lock: tokio::sync::Mutex::new(()),
             prepared_key: Mutex::default(),
             inherited_key: Mutex::default(),
+            incarnation: Mutex::default(),
+            demotions: Mutex::default(),
             problem: Mutex::default(),
             changed: watch::Sender::new(0),
         })
@@ -229,7 +236,9 @@ impl ManagerRole {
             let path = files.store_path();
             return Err(ClusterManagerError::NoStore { path }.into());
         } else {
-            ManagerKey::Open(files.create(LockKind::Disk, &mut rng()?)?.key)
+            let created = files.create(LockKind::Disk, &mut rng()?)?;
+            files.record_incarnation(view.version.incarnation)?;
+            ManagerKey::Open(created.key)
         };
         let inherited = self.inherited_key.lock().clone();
         match (opened, inherited) {

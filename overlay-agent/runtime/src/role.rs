@@ -89,7 +89,9 @@ impl RoleController {
         if role == Role::Worker {
             *manager_role.inherited_key.lock() = None;
         }
+        let discarded = manager_role.discard_superseded_state(&view).await;
         let result = match (role, manager_role.state()) {
+            _ if discarded.is_err() => discarded,
             (Role::Manager, ManagerState::Worker) => manager_role.open(&view).await,
             (Role::Manager, ManagerState::Running) => manager_role.follow_move(&view).await,
             (Role::Worker, ManagerState::Running | ManagerState::Locked) => {

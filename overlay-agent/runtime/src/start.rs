@@ -21,6 +21,7 @@ use overlay_node::{
     NodeMachine, NodeMachineConfig, NodeMachineError,
     plan::{self, HostSettings},
 };
+use overlay_primitives::diagnostic::Message;
 use overlay_program::random::KernelRng;
 use overlay_protocols::etcd::EtcdConnector;
 use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
@@ -187,6 +188,12 @@ impl NodeRuntime {
         node.spawn(renewer.run(manager.changed.subscribe()));
         node.spawn(node.role.clone().watch_role());
         node.spawn(node.role.clone().watch_log());
+        node.spawn(super::superseded::watch_for_restore(
+            node.machine.clone(),
+            manager.clone(),
+            node.upstream.clone(),
+            node.views.clone(),
+        ));
         node.spawn(node.role.clone().drive_root_rotation());
         node.spawn(node.role.clone().supervise_manager());
         Ok(node)
@@ -209,10 +216,14 @@ impl NodeRuntime {
             *view = first;
         } else {
             let own = view.peers.get(&view.node);
-            if own.is_some_and(|own| own.role == Role::Manager)
-                && let Err(error) = manager.open(view).await
-            {
-                tracing::error!( %error, "failed to start as a manager; retrying");
+            let mut opened = manager.discard_superseded_state(view).await;
+            if opened.is_ok() && own.is_some_and(|own| own.role == Role::Manager) {
+                opened = manager.open(view).await;
+            }
+            if let Err(error) = opened {
+                tracing::error!(%error, "failed to start as a manager; retrying");
+                // The problem also makes a node that was demoted meanwhile delete its files.
+                manager.set_problem(Some(Message::from_display(&error)));
             }
             if let Some(manager) = manager.cluster_manager().filter(|_| !is_sole_manager(view)) {
                 manager.suspend_elections();

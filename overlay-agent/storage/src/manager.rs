@@ -33,8 +33,8 @@ const PREVIOUS_DIRECTORY: &str = "cluster/manager.before";
 const LOCKED_KEY: &str = "data.key";
 const DISK_KEY: &str = "disk.key";
 const STORE: &str = "store.redb";
-/// A file, present only in the stashed directory, that records the cluster incarnation of the
-/// stashed state.
+/// A file that records the cluster incarnation of the state in its directory. Release 0.6 writes it
+/// only to the stash.
 const INCARNATION: &str = "incarnation";
 
 const REJOIN_REMEDY: &str = "restore it from a backup of this host, or remove this manager from the cluster and join \
@@ -218,14 +218,36 @@ impl ManagerFiles {
         Ok(self.watermark.remove()?)
     }
 
+    /// Returns the cluster incarnation of the manager's files, if it was recorded.
+    pub fn incarnation(&self) -> Result<Option<u32>, ManagerFilesError> {
+        let bytes = private_file::read(&self.path(INCARNATION))?;
+        Ok(bytes.and_then(|bytes| str::from_utf8(&bytes).ok()?.parse().ok()))
+    }
+
+    /// Records the cluster incarnation of the manager's files. Does nothing if there are none.
+    pub fn record_incarnation(&self, incarnation: u32) -> Result<(), ManagerFilesError> {
+        if self.directory.exists() {
+            let text = incarnation.to_string();
+            atomic_file::replace(&self.path(INCARNATION), text.as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Removes a watermark whose Raft log was deleted. Only a worker may do this.
+    pub fn remove_orphaned_watermark(&self) -> Result<(), ManagerFilesError> {
+        if !self.directory.exists() && self.watermark.read()?.is_some() {
+            self.watermark.remove()?;
+        }
+        Ok(())
+    }
+
     /// Moves the manager's files to a stash directory, to make room for the state restored from a
     /// backup. `incarnation` is the cluster incarnation of the moved files. [`Self::restore_stash`]
     /// undoes the move.
     pub fn stash(&self, incarnation: u32) -> Result<(), ManagerFilesError> {
         self.remove_stash()?;
+        self.record_incarnation(incarnation)?;
         if self.directory.exists() {
-            let text = incarnation.to_string();
-            atomic_file::replace(&self.path(INCARNATION), text.as_bytes())?;
             fs::rename(&self.directory, &self.previous_directory)
                 .map_err(StateError::io("rename", &self.directory))?;
         }
@@ -240,7 +262,6 @@ impl ManagerFiles {
             remove_all(&self.directory)?;
             fs::rename(&self.previous_directory, &self.directory)
                 .map_err(StateError::io("rename", &self.previous_directory))?;
-            atomic_file::remove(&self.path(INCARNATION))?;
         }
         Ok(())
     }

@@ -229,7 +229,7 @@ pub enum RaftRequestError {
     /// from a backup.
     #[error(
         "the receiver's Raft log ({here}) differs from the sender's ({there}): the manager with \
-         the older log must delete its state and be promoted again"
+         the older log has missed a restore"
     )]
     LogMismatch {
         here: LogIdentity,

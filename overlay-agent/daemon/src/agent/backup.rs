@@ -311,7 +311,7 @@ struct RestorePlan {
 
 /// Decrypts the backup in `request`. If this host is in a cluster, the backup must be from that
 /// cluster.
-fn decrypt_backup(
+pub(super) fn decrypt_backup(
     request: &RestoreRequest,
     own: Option<&StoredMembership>,
 ) -> Result<LogState, ApiError> {
@@ -391,8 +391,8 @@ async fn check_old_managers_down(
             "managers listed in the backup are still running: {}",
             reachable.join(", ")
         ),
-        "stop those managers first; restoring with `--force` while they run creates two separate \
-         clusters",
+        "stop those managers first, or pass `--force` to replace their cluster state; they accept \
+         changes until they learn of the restore, and those changes are lost",
     ))
 }
 

@@ -51,7 +51,7 @@ handlers! { |agent|
         => &Arc<TestRunner> = &agent.test_runner;
     diagnostics => &BundleCollector = &agent.bundle;
     node_diagnostics => BundleApi = BundleApi { cluster: agent.overview.clone() };
-    init, join, leave, restore => &NodeLifecycle = &agent.lifecycle;
+    init, join, leave, restore, preview_restore => &NodeLifecycle = &agent.lifecycle;
     networks, create_network, network, update_network, remove_network, prune_networks, allocations
         => &NetworkApi = &agent.networks;
     services, create_service, service, update_service, remove_service

@@ -228,13 +228,13 @@ impl NodeLifecycle {
     }
 
     /// Joins a cluster with a join token, through the first manager that responds. A running node
-    /// that has lost its managers [rejoins](Self::rejoin) instead.
+    /// that has lost its managers, or whose cluster was restored elsewhere, [rejoins](Self::rejoin).
     pub(super) async fn join(&self, request: JoinRequest) -> Result<Own, ApiError> {
         let _guard = self.membership_lock.lock().await;
         if let HostState::Running(runtime) = self.current.state()
-            && runtime.has_lost_managers()
+            && let Some(grant) = self.request_rejoin(&runtime, &request).await?
         {
-            return self.rejoin(runtime, &request).await;
+            return self.rejoin(runtime, &request, grant).await;
         }
         self.check_not_member()?;
         if request.managers.is_empty() {

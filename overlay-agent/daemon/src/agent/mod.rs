@@ -79,6 +79,7 @@ mod problems;
 mod rejoin;
 mod report_shortages;
 mod resolvers;
+mod restore_preview;
 mod route_conflicts;
 mod service_drains;
 mod services;

@@ -9,7 +9,8 @@ use overlay_api::{
     ApiError, Code,
     cluster::{JoinRequest, Membership},
 };
-use overlay_control::join::JoiningNode;
+use overlay_cluster::identity::token::JoinToken;
+use overlay_control::join::{JoinGrant, JoiningNode};
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_transport::control::client::JoinOrigin;
@@ -22,16 +23,38 @@ use super::{
 };
 
 impl NodeLifecycle {
-    /// Rejoins this node's cluster with the node's existing key. Endpoints, encryption keys and
-    /// traffic are unaffected.
+    /// Asks the managers in `request` to admit this running node again. Returns `None` if the node
+    /// has no reason to rejoin.
+    ///
+    /// The former managers of a restored cluster may still have a quorum. A node that follows them
+    /// rejoins only a later incarnation. A restore on a new host replaces the root CA, so a token
+    /// with the current root cannot lead to one.
+    pub(super) async fn request_rejoin(
+        &self,
+        runtime: &NodeRuntime,
+        request: &JoinRequest,
+    ) -> Result<Option<JoinGrant>, ApiError> {
+        if runtime.has_lost_managers() {
+            return self.request_grant(runtime, request).await.map(Some);
+        }
+        let view = runtime.view();
+        let root = (request.token.expose().trim().parse()).map(|it: JoinToken| it.root);
+        if runtime.is_evicted() || !root.is_ok_and(|it| it != view.trust.issuer().digest()) {
+            return Ok(None);
+        }
+        let grant = self.request_grant(runtime, request).await.ok();
+        Ok(grant.filter(|it| it.view.version.incarnation > view.version.incarnation))
+    }
+
+    /// Sends a join request with the node's existing key.
     ///
     /// The join token proves that the manager is the one that the operator intends. A cluster
     /// certificate alone is not enough, because an evicted manager could have issued it.
-    pub(super) async fn rejoin(
+    async fn request_grant(
         &self,
-        runtime: Arc<NodeRuntime>,
+        runtime: &NodeRuntime,
         request: &JoinRequest,
-    ) -> Result<Membership, ApiError> {
+    ) -> Result<JoinGrant, ApiError> {
         let view = runtime.view();
         let node = view
             .peers
@@ -60,7 +83,18 @@ impl NodeLifecycle {
                 Err(error) => last_error = Some(error),
             }
         }
-        let mut joined = joined.ok_or_else(|| no_manager_error(last_error))?;
+        joined.ok_or_else(|| no_manager_error(last_error))
+    }
+
+    /// Restarts the node with the membership in `joined`. Endpoints, encryption keys and traffic are
+    /// unaffected.
+    pub(super) async fn rejoin(
+        &self,
+        runtime: Arc<NodeRuntime>,
+        request: &JoinRequest,
+        mut joined: JoinGrant,
+    ) -> Result<Membership, ApiError> {
+        let view = runtime.view();
         joined.view.inherit_evictions(&view);
         let incarnation = joined.view.version.incarnation;
         if incarnation < view.version.incarnation {

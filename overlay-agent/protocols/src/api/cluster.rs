@@ -236,14 +236,39 @@ pub struct RestoreRequest {
     /// The node's name if this host is not in the backup. Defaults to the hostname.
     #[serde(default)]
     pub name: Option<NodeName>,
-    /// Restore even if a manager from the backup is still reachable. This results in two separate
-    /// clusters.
+    /// Restore even if a manager from the backup is still reachable. That manager runs a separate
+    /// cluster until it learns of the restore.
     #[serde(default)]
     pub force: bool,
     /// The etcd from which to read the cluster state, instead of `backup`. The restored cluster
     /// keeps its state there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<EtcdStore>,
+}
+
+/// Response to `POST /v1/cluster/restore/preview`: the effects of a [`RestoreRequest`] on the running
+/// containers, as far as this host knows them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RestorePreview {
+    /// The endpoints that would lose their network.
+    pub disconnected: Vec<DisconnectedEndpoint>,
+    /// The nodes whose current endpoints this host does not know.
+    pub unknown_nodes: Vec<NodeName>,
+}
+
+/// An endpoint that a restore would disconnect.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct DisconnectedEndpoint {
+    /// The endpoint's name, or its first address if it has no name.
+    pub name: String,
+    pub network: String,
+    pub node: String,
+    /// The reason for the disconnection. Its wording can change in any release.
+    pub reason: String,
 }
 
 /// Response to `POST /v1/cluster/restore`.

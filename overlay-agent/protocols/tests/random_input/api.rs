@@ -30,7 +30,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 30] = [
+pub const TARGETS: [Target; 31] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -61,6 +61,7 @@ pub const TARGETS: [Target; 30] = [
     ("start_throughput_test", body::<ThroughputRequest>),
     ("set_ownable_subnets", body::<OwnableSubnets>),
     ("add_manager_addresses", add_manager_addresses),
+    ("preview_restore", body::<RestoreRequest>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

@@ -30,6 +30,7 @@
 pub mod backup;
 mod changes;
 pub mod command;
+pub mod demotions;
 pub mod error;
 mod former_managers;
 pub mod history;

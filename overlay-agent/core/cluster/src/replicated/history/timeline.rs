@@ -186,9 +186,8 @@ impl ClusterState {
         let restore = match self.member_list().managers().nth(1) {
             None => "run `overlay restore` on the manager",
             Some(_) => {
-                "stop the agents of all managers but one, and run `overlay restore` on that \
-                 manager; on the others, delete cluster/manager in the state directory and start \
-                 the agent"
+                "stop the agents of all managers but one, run `overlay restore` on that manager, \
+                 and start the other agents, which return as workers"
             }
         };
         let store = match StoreRow::read(self.rows()).etcd {
