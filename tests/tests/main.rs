@@ -104,6 +104,7 @@ mod plain_port_ranges;
 mod plain_probes;
 mod plain_random;
 mod plain_readiness;
+mod plain_recovery;
 mod plain_releases;
 mod plain_replies;
 mod plain_reverted_disks;

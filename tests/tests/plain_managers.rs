@@ -36,7 +36,7 @@ pub fn network_names(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
 
 /// Returns the entry for node `of` in the node list of `queried`. Fails unless there is exactly one
 /// such entry.
-fn find_node(cluster: &Cluster, queried: u32, of: u32) -> Result<Value> {
+pub fn find_node(cluster: &Cluster, queried: u32, of: u32) -> Result<Value> {
     let all = cluster.json(queried, &["node", "ls"])?;
     let nodes = all.as_array().into_iter().flatten();
     let found: Vec<_> = nodes.filter(|node| node["name"] == node_name(of)).collect();
@@ -44,7 +44,7 @@ fn find_node(cluster: &Cluster, queried: u32, of: u32) -> Result<Value> {
     Ok(found[0].clone())
 }
 
-fn wait_for_quorum_state(cluster: &Cluster, node: u32, expected: bool) -> Result<()> {
+pub fn wait_for_quorum_state(cluster: &Cluster, node: u32, expected: bool) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let status = cluster.status(node)?;
         ensure!(status["managers"]["quorum"] == expected, "{status}");
@@ -166,11 +166,7 @@ pub fn partition_the_leader(mut cluster: Cluster, refusal: &str) -> Result<()> {
     cluster.wait_for_network(WORKER, "red")?;
 
     wait_for_quorum_state(&cluster, leader, false)?;
-    let (status, stderr) = cluster.expect_failure(leader, &["network", "create", "lost"])?;
-    ensure!(
-        status == 1 && stderr.contains(refusal),
-        "{status}: {stderr}"
-    );
+    crate::plain_recovery::check_no_silent_outdated_answer(&cluster, leader, refusal)?;
     let known = network_names(&cluster, leader)?;
     ensure!(
         known.contains("old") && !known.contains("red"),
@@ -620,18 +616,35 @@ fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Res
             ensure!(is_reported, "{status}");
             Ok(())
         })?;
-        cluster.overlay(1, &["node", "demote", "node-3"])?;
-        // The node deletes its Raft log when it learns of the demotion.
-        eventually(SETTLE_TIMEOUT, || {
-            let status = cluster.status(3)?;
-            let has_problem = status["problems"].to_string().contains(reason);
-            ensure!(
-                status["node"]["role"] == "worker" && !has_problem,
-                "{status}"
-            );
-            Ok(())
-        })?;
-        cluster.overlay(1, &["node", "promote", "node-3"])?;
+        if is_older {
+            // The leader reports the voter too, although its agent is up.
+            let remedy = eventually(SETTLE_TIMEOUT, || {
+                let status = cluster.status(cluster.leader(1)?)?;
+                let mut problems = status["problems"].as_array().into_iter().flatten();
+                let found = problems.find(|it| it["code"] == "manager_not_replicating");
+                ensure!(status["managers"]["reachable"] == 2, "{status}");
+                Ok(found.with_context(|| status.to_string())?["remedy"].to_string())
+            })?;
+            ensure!(remedy.contains("`overlay node demote node-3`"), "{remedy}");
+            cluster.overlay(1, &["node", "demote", "node-3"])?;
+            // The node deletes its Raft log when it learns of the demotion.
+            eventually(SETTLE_TIMEOUT, || {
+                let status = cluster.status(3)?;
+                let has_problem = status["problems"].to_string().contains(reason);
+                ensure!(
+                    status["node"]["role"] == "worker" && !has_problem,
+                    "{status}"
+                );
+                Ok(())
+            })?;
+            cluster.overlay(1, &["node", "promote", "node-3"])?;
+        } else {
+            // The remedy also works if the node never sees itself as a worker.
+            cluster.agent_mut(3)?.stop()?;
+            cluster.overlay(1, &["node", "demote", "node-3"])?;
+            cluster.overlay(1, &["node", "promote", "node-3"])?;
+            cluster.agent_mut(3)?.start()?;
+        }
         cluster.wait_for_voters(1, 3)?;
         cluster.wait_for_voters(3, 3)?;
         eventually(SETTLE_TIMEOUT, || marked_log_index(&cluster, 3))?;

@@ -188,11 +188,16 @@ fn reverted_follower_and_worker_catch_up_but_three_reverted_managers_need_a_rest
     (1..=3).try_for_each(|node| check_outdated(&cluster, node))?;
     (2..=3).try_for_each(|node| cluster.agent_mut(node)?.stop())?;
     recover(&cluster, 4)?;
-    for node in 2..=3 {
-        fs::remove_dir_all(cluster.agent(node)?.state_dir().join("cluster/manager"))?;
-        cluster.agent_mut(node)?.start()?;
-        cluster.wait_for_network(node, "recovered")?;
-    }
+    // The manual of release 0.6 had the operator delete this directory.
+    fs::remove_dir_all(cluster.agent(2)?.state_dir().join("cluster/manager"))?;
+    cluster.agent_mut(2)?.start()?;
+    cluster.wait_for_network(2, "recovered")?;
+    // Node 3 never sees itself as a worker, and still has its old Raft log.
+    cluster.overlay(1, &["node", "promote", "node-2", "node-3"])?;
+    let remedy = wait_for_problem(&cluster, 1, "manager_not_replicating")?;
+    ensure!(remedy.contains("`overlay status`"), "{remedy}");
+    cluster.agent_mut(3)?.start()?;
+    (1..=3).try_for_each(|node| cluster.wait_for_voters(node, 3))?;
     cluster.wait_until_healthy()
 }
 
