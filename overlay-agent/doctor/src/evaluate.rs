@@ -5,7 +5,7 @@ use overlay_ebpf::packet::mtu::{Encapsulation, Family, MIN_INNER_MTU_IPV6, inner
 use super::{
     Check, Findings, Jit, Verdict,
     check::{passed_check, problem_check},
-    kernel::{OPTION_CHECK, check_kernel, check_options},
+    kernel::{BTF_REMEDY, OPTION_CHECK, check_kernel, check_options},
     modules::{check_esp_offload, check_ipsec, check_modules},
     tuning::advise,
 };
@@ -121,9 +121,8 @@ fn check_bpf(findings: &Findings) -> Check {
         return problem_check(
             Verdict::Warn,
             "BPF",
-            "the kernel has no BTF (/sys/kernel/btf/vmlinux)",
-            "use a kernel with CONFIG_DEBUG_INFO_BTF, so that tools can show BPF maps with field \
-             names",
+            "the kernel has no BTF (/sys/kernel/btf/vmlinux), which the BPF programs need",
+            BTF_REMEDY,
         );
     }
     if !findings.bpffs {

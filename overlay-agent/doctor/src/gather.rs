@@ -171,6 +171,8 @@ fn programs_error() -> Option<String> {
         bpf::BpfError::Verifier {
             program, source, ..
         } => format!("{program}: {source}"),
+        // The check has its own remedy.
+        bpf::BpfError::NoKernelBtf { program } => format!("{program}: rejected by the verifier"),
         error => error.to_string(),
     })
 }

@@ -9,11 +9,18 @@ use super::{
 };
 
 pub(super) const OPTION_CHECK: &str = "kernel options";
+pub(super) const BTF_REMEDY: &str = "use a kernel that is built with CONFIG_DEBUG_INFO_BTF";
 
 pub(super) fn check_kernel(findings: &Findings) -> Check {
     let release = &findings.kernel_release;
     match &findings.programs_error {
         None => passed_check("kernel", format!("Linux {release}")),
+        Some(_) if !findings.btf => problem_check(
+            Verdict::Fail,
+            "kernel",
+            format!("Linux {release} cannot load the BPF programs, because it has no BTF"),
+            BTF_REMEDY,
+        ),
         Some(error) => problem_check(
             Verdict::Fail,
             "kernel",
@@ -91,7 +98,14 @@ mod tests {
         assert_eq!(check_kernel(&findings).verdict, Verdict::Ok);
         findings.kernel_release = "6.12.30".into();
         findings.programs_error = Some("Invalid argument".into());
-        assert_eq!(check_kernel(&findings).verdict, Verdict::Fail);
+        for has_btf in [true, false] {
+            findings.btf = has_btf;
+            let check = check_kernel(&findings);
+            assert_eq!(check.verdict, Verdict::Fail);
+            let remedy = check.remedy.unwrap();
+            assert_eq!(remedy.contains("CONFIG_DEBUG_INFO_BTF"), !has_btf);
+            assert_eq!(remedy.contains("or later"), has_btf);
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Loads the BPF programs through the kernel's verifier and reports the results.
 
-use std::{collections::BTreeMap, panic::resume_unwind, thread, time::Instant};
+use std::{collections::BTreeMap, panic::resume_unwind, path::Path, thread, time::Instant};
 
 use aya::{
     Ebpf, EbpfLoader,
@@ -84,7 +84,7 @@ fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramRepo
         Program::Xdp(program) => program.load(),
         _ => Err(ProgramError::UnexpectedProgramType),
     }
-    .map_err(|error| load_error(name, error))?;
+    .map_err(|error| load_error(name, error, lacks_btf(Path::new("/sys/kernel"))))?;
     let load_time_us = start.elapsed().as_micros() as u64;
     let info = program.info().map_err(|source| BpfError::Program {
         attempt: "query",
@@ -98,8 +98,20 @@ fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramRepo
     })
 }
 
-fn load_error(program: &'static str, error: ProgramError) -> BpfError {
+/// Whether the directory `/sys/kernel` shows that the kernel has no BTF. A container without sysfs
+/// shows nothing.
+fn lacks_btf(directory: &Path) -> bool {
+    directory.exists() && matches!(directory.join("btf/vmlinux").try_exists(), Ok(false))
+}
+
+fn load_error(program: &'static str, error: ProgramError, lacks_btf: bool) -> BpfError {
     match error {
+        // `EPERM` means that the process may not load programs at all.
+        ProgramError::LoadError { io_error, .. }
+            if lacks_btf && io_error.raw_os_error() != Some(libc::EPERM) =>
+        {
+            BpfError::NoKernelBtf { program }
+        }
         ProgramError::LoadError {
             io_error,
             verifier_log,
@@ -127,6 +139,17 @@ fn log_tail(log: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_btf_is_established_only_where_sysfs_is_mounted() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let kernel = sysfs.path().join("kernel");
+        assert!(!lacks_btf(&kernel));
+        std::fs::create_dir_all(kernel.join("btf")).unwrap();
+        assert!(lacks_btf(&kernel));
+        std::fs::write(kernel.join("btf/vmlinux"), "").unwrap();
+        assert!(!lacks_btf(&kernel));
+    }
 
     #[test]
     fn long_verifier_log_is_truncated_to_its_tail() {
