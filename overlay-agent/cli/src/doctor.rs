@@ -43,11 +43,13 @@ pub async fn run(
         let mut encrypted_peers = peers.filter(|peer| !peer.sas.is_empty()).peekable();
         encrypted_peers.peek().is_some() && encrypted_peers.all(|peer| peer.udp.is_some())
     });
+    let peers = desired.iter().flat_map(|desired| desired.peers.values());
+    let peers: Vec<_> = peers.map(|peer| peer.vtep).collect();
     let (settings, vteps) = match desired {
         Some(desired) => (desired.settings, desired.node.vteps),
         None => (DataPlaneSettings::default(), Vec::new()),
     };
-    let mut findings = gather(directories, &settings, &vteps, encrypted).await;
+    let mut findings = gather(directories, &settings, &vteps, &peers, encrypted).await;
     findings.tuning.esp_in_udp |= all_peers_use_udp;
     // The agent's own test decides the path, and the agent may have unloaded a faulty module since.
     if encrypted && let Ok(status) = context.client.within(AGENT_TIMEOUT).detailed_status().await {

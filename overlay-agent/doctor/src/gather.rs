@@ -24,11 +24,13 @@ use super::{
     tuning::{Nic, TuningSettings},
 };
 
-/// Inspects the host. A feature that cannot be inspected is reported as missing.
+/// Inspects the host. A feature that cannot be inspected is reported as missing. `peers` has the
+/// peers' VTEPs.
 pub async fn gather(
     directories: &Directories,
     settings: &DataPlaneSettings,
     vteps: &[std::net::IpAddr],
+    peers: &[std::net::IpAddr],
     has_encrypted_network: bool,
 ) -> Findings {
     let pins = &directories.pins;
@@ -118,7 +120,7 @@ pub async fn gather(
             true => view.port_drops(settings.port).await.unwrap_or_default(),
             false => Vec::new(),
         },
-        xfrm_conflicts: xfrm_conflicts(settings, vteps).await,
+        xfrm_conflicts: xfrm_conflicts(settings, vteps, peers).await,
         decrypted_bytes: decrypted_bytes_per_cpu(pins),
         preceding_programs: preceding_programs(pins).await,
         rp_filter_all: read_sysctl_u8("net/ipv4/conf/all/rp_filter"),
@@ -281,6 +283,7 @@ async fn underlay_devices(ipv6_underlay: bool) -> BTreeMap<String, DoctorDevice>
 async fn xfrm_conflicts(
     settings: &DataPlaneSettings,
     vteps: &[std::net::IpAddr],
+    peers: &[std::net::IpAddr],
 ) -> Vec<(bool, String)> {
     let Ok(xfrm) = xfrm::Handle::open(xfrm::Ownership::from_settings(settings)) else {
         return Vec::new();
@@ -289,6 +292,7 @@ async fn xfrm_conflicts(
         .await
         .unwrap_or_default()
         .into_iter()
+        .filter(|foreign| foreign.concerns(peers.iter().copied()))
         .map(|foreign| {
             (
                 foreign.severity == ConflictSeverity::LeaksCleartext,

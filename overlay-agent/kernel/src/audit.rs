@@ -52,7 +52,10 @@ pub async fn read_xfrm(desired: &DataPlane, state: &mut KernelSnapshot) -> Resul
     let handle = xfrm::Handle::open(xfrm::Ownership::from_settings(&desired.settings))?;
     (state.objects.policies, state.objects.states) =
         xfrm::observe(&handle, &[], &state.objects).await?;
-    state.underlay.xfrm_conflicts = underlay::xfrm_conflicts(&handle, desired).await?;
+    (
+        state.underlay.xfrm_conflicts,
+        state.underlay.unrelated_xfrm_destinations,
+    ) = underlay::xfrm_conflicts(&handle, desired).await?;
     Ok(())
 }
 

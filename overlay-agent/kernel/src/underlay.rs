@@ -8,6 +8,7 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::IpNet;
 use overlay_dataplane::{
     audit::CheckScope,
     compile::routing::forwarding_sysctl,
@@ -124,8 +125,18 @@ pub async fn gather_within(
         let routes = RouteResolver::new(&host.rtnl, &all);
         egress::gather(&host.firewall, &routes, desired, &mut underlay).await?;
     }
-    underlay.xfrm_conflicts = match known {
-        Some(known) if !scope.xfrm && is_encrypted(desired) => known.xfrm_conflicts.clone(),
+    (
+        underlay.xfrm_conflicts,
+        underlay.unrelated_xfrm_destinations,
+    ) = match known {
+        Some(known)
+            if !scope.xfrm && is_encrypted(desired) && !has_new_xfrm_conflict(known, desired) =>
+        {
+            (
+                known.xfrm_conflicts.clone(),
+                known.unrelated_xfrm_destinations.clone(),
+            )
+        }
         _ => xfrm_conflicts(&host.xfrm, desired).await?,
     };
     if let Some(port) = desired.settings.esp_in_udp_port {
@@ -148,21 +159,32 @@ fn is_encrypted(desired: &DataPlane) -> bool {
     desired.networks.values().any(|network| network.encrypted)
 }
 
-/// Computes [`UnderlayState::xfrm_conflicts`].
+/// Whether an XFRM policy that concerned no peer when `known` was gathered concerns one now.
+fn has_new_xfrm_conflict(known: &UnderlayState, desired: &DataPlane) -> bool {
+    let mut destinations = known.unrelated_xfrm_destinations.iter();
+    destinations.any(|subnet| desired.peers.values().any(|it| subnet.contains(&it.vtep)))
+}
+
+/// Computes [`UnderlayState::xfrm_conflicts`] and [`UnderlayState::unrelated_xfrm_destinations`].
 pub(super) async fn xfrm_conflicts(
     handle: &xfrm::Handle,
     desired: &DataPlane,
-) -> Result<Vec<XfrmConflict>, HostError> {
+) -> Result<(Vec<XfrmConflict>, BTreeSet<IpNet>), HostError> {
     if !is_encrypted(desired) {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
-    let found = handle.find_conflicts(&desired.node.vteps).await?;
+    let mut found = handle.find_conflicts(&desired.node.vteps).await?;
+    found.retain(|it| it.severity != ConflictSeverity::Notice);
+    let unrelated = found.extract_if(.., |it| {
+        !it.concerns(desired.peers.values().map(|it| it.vtep))
+    });
+    let unrelated = unrelated.filter_map(|it| it.destination).collect();
     let conflicts = found.into_iter().map(|foreign| XfrmConflict {
         leaks_cleartext: foreign.severity == ConflictSeverity::LeaksCleartext,
         object: foreign.object,
         effect: foreign.effect.to_owned(),
     });
-    Ok(conflicts.collect())
+    Ok((conflicts.collect(), unrelated))
 }
 
 /// Updates the plain and the marked routes to the peers. The routes that `underlay` already has are

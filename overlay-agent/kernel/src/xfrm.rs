@@ -218,7 +218,7 @@ impl Handle {
     ) -> Result<Vec<ForeignXfrmObject>, XfrmError> {
         let policy = |found| foreign::check_policy(&self.ownership, vteps, &found);
         let mut all = self.dump_policies(policy).await?;
-        let state = |found| foreign::check_state(&self.ownership, vteps, &found);
+        let state = |found| foreign::check_state(&self.ownership, &found);
         all.extend(self.dump_states(state).await?);
         if let Some(defaults) = self.default_policies().await? {
             all.extend(foreign::check_defaults(defaults));

@@ -484,8 +484,7 @@ fn altered_and_foreign_xfrm_states_are_distinguished() {
         );
         let foreign = handle.find_conflicts(&[ip("10.0.0.1")]).await.unwrap();
         let severities: Vec<_> = foreign.iter().map(|foreign| foreign.severity).collect();
-        assert_eq!(severities.len(), 2, "{foreign:?}");
-        assert!(severities.contains(&ConflictSeverity::DropsTraffic));
+        assert_eq!(severities, [ConflictSeverity::DropsTraffic], "{foreign:?}");
     });
 }
 

@@ -92,6 +92,8 @@ pub struct UnderlayState {
     pub owned_subnet_conflicts: BTreeMap<IpNet, Option<IpNet>>,
     /// XFRM objects of other software that affect the traffic of the overlay.
     pub xfrm_conflicts: Vec<XfrmConflict>,
+    /// The destinations of the XFRM policies that would be conflicts if a peer were among them.
+    pub unrelated_xfrm_destinations: BTreeSet<IpNet>,
     /// The other software that uses the overlay's VXLAN UDP port, or `None` if the port is not
     /// shared.
     pub shared_port: Option<SharedPort>,

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Resolves the routes to `peers`. Returns `false` if a route uses a device that `underlay` does not
-/// describe, in which case the caller must gather the whole state.
+/// describe, or if another program's XFRM policy starts to matter, in which case the caller must gather the whole state.
 pub async fn add_routes(
     host: &Host,
     desired: &DataPlane,
@@ -24,6 +24,9 @@ pub async fn add_routes(
 ) -> Result<bool, HostError> {
     if peers.is_empty() {
         return Ok(true);
+    }
+    if super::has_new_xfrm_conflict(underlay, desired) {
+        return Ok(false);
     }
     // Most routes use the device of a local VTEP. Listing all devices is slow on a host with many
     // containers.

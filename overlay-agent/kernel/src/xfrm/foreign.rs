@@ -2,6 +2,7 @@
 
 use std::{fmt, net::IpAddr};
 
+use ipnet::IpNet;
 use netlink_packet_xfrm::{UserPolicyDefault, constants as nl};
 use overlay_dataplane::desired::datagrams_if_id;
 
@@ -18,12 +19,21 @@ pub struct ForeignXfrmObject {
     pub object: String,
     /// A description of the object's effect on the overlay.
     pub effect: &'static str,
+    /// The only destinations whose packets the object affects, or `None` for all.
+    pub destination: Option<IpNet>,
+}
+
+impl ForeignXfrmObject {
+    /// Whether the object can affect the traffic to a peer with one of these VTEPs.
+    pub fn concerns(&self, mut peers: impl Iterator<Item = IpAddr>) -> bool {
+        (self.destination).is_none_or(|subnet| peers.any(|it| subnet.contains(&it)))
+    }
 }
 
 /// The severity of an XFRM conflict, in increasing order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConflictSeverity {
-    /// The object may cause problems, so the operator should review it.
+    /// The object does not disturb overlay traffic, but the operator should review it.
     Notice,
     /// The object causes overlay traffic to be dropped.
     DropsTraffic,
@@ -46,9 +56,14 @@ pub(super) fn check_policy(
     if found.to_own_policy(ownership).is_some() {
         return None;
     }
+    let selector = &found.info.selector;
+    let destination = to_ip_addr(&selector.daddr, selector.family)
+        .filter(|_| selector.prefixlen_d > 0)
+        .and_then(|address| IpNet::new(address, selector.prefixlen_d).ok());
     let conflict = |severity, effect| {
         Some(ForeignXfrmObject {
             severity,
+            destination,
             object: describe_policy(found),
             effect,
         })
@@ -131,6 +146,7 @@ pub(super) fn check_defaults(found: UserPolicyDefault) -> impl Iterator<Item = F
         .filter(|(action, ..)| *action == nl::XFRM_USERPOLICY_BLOCK);
     blocking.map(|(_, direction, effect)| ForeignXfrmObject {
         severity: ConflictSeverity::DropsTraffic,
+        destination: None,
         object: format!("default policy {direction} block"),
         effect,
     })
@@ -185,7 +201,6 @@ fn describe_policy(found: &policies::KernelPolicy) -> String {
 
 pub(super) fn check_state(
     ownership: &Ownership,
-    vteps: &[IpAddr],
     found: &states::KernelSa,
 ) -> Option<ForeignXfrmObject> {
     if found.larval || found.to_own_state(ownership).is_some() {
@@ -205,17 +220,12 @@ pub(super) fn check_state(
             "this SA delivers packets to the overlay's XFRM interface, which drops them: use a \
              different if_id",
         )
-    } else if vteps.contains(&found.source) || vteps.contains(&found.destination) {
-        (
-            ConflictSeverity::Notice,
-            "another IPsec daemon uses this VTEP address: its SPIs must not overlap with the \
-             overlay's SPIs",
-        )
     } else {
         return None;
     };
     Some(ForeignXfrmObject {
         severity: effect.0,
+        destination: None,
         object: format!(
             "state {} → {} protocol {} SPI {:#010x} reqid {} if_id {:#x}",
             found.source, found.destination, found.protocol, found.spi, found.reqid, found.if_id
@@ -278,6 +288,20 @@ mod tests {
         );
         assert_eq!(severity_of(allow_policy("10.0.0.0", 8, 9001)), None);
         assert_eq!(severity_of(allow_policy("192.168.0.0", 16, 1)), None);
+    }
+
+    #[test]
+    fn policy_concerns_only_the_peers_in_its_destination() {
+        let concerns = |found: &policies::KernelPolicy, peer: &str| {
+            let foreign = check_policy(&OWNERSHIP, &[VTEP.parse().unwrap()], found).unwrap();
+            foreign.concerns([peer.parse().unwrap()].into_iter())
+        };
+        let mut found = allow_policy("10.0.0.0", 8, 1);
+        assert!(concerns(&found, "10.0.0.2"));
+        let selector = &mut found.info.selector;
+        selector.destination_prefix(&"172.16.0.0".parse().unwrap(), 12);
+        assert!(!concerns(&found, "10.0.0.2"));
+        assert!(concerns(&found, "172.20.0.2"));
     }
 
     #[test]
