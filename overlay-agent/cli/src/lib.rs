@@ -453,7 +453,7 @@ async fn run(
     match arguments.command {
         Command::Dataplane(command) => run_dataplane_command(directories, command).await,
         Command::Doctor(arguments) => doctor::run(context, &directories, &arguments).await,
-        Command::Docker(command) => docker::run(context, &directories, command).await,
+        Command::Docker(command) => docker::run(context, command).await,
         Command::Cni(command) => cni::run(context, &socket, command),
         Command::Capture(arguments) => capture::run(context, &directories, &arguments).await,
         Command::Uninstall(options) => {

@@ -1,5 +1,6 @@
 //! A minimal client for the HTTP API of this host's Docker daemon.
 
+pub mod plugin;
 pub mod policy_queries;
 pub mod swarm_queries;
 
@@ -49,6 +50,8 @@ pub enum DockerClientError {
     Timeout,
     #[error("the Docker daemon returned an error: {message}")]
     Api { status: u16, message: String },
+    #[error("cannot collect the files of the Docker plugin: {0}")]
+    PluginArchive(std::io::Error),
 }
 
 impl DockerClientError {
@@ -396,6 +399,14 @@ impl DockerClient {
         Ok(())
     }
 
+    /// Disconnects a container from a network, even if the container is not running.
+    pub async fn disconnect(&self, network: &DockerId, container: &str) -> Result<()> {
+        let path = format!("/networks/{}/disconnect", network.as_str());
+        let body = json!({"Container": container, "Force": true});
+        let response = self.request::<Option<Value>>(Method::POST, &path, Some(&body));
+        response.await.map(drop)
+    }
+
     /// Returns the IDs of all containers, running or not.
     pub async fn containers(&self) -> Result<Vec<String>> {
         self.list_containers("").await.map(ids)
@@ -499,39 +510,6 @@ impl DockerClient {
         self.request::<Option<Value>>(Method::POST, &path, None)
             .await?;
         Ok(())
-    }
-
-    /// Creates a managed Docker plugin from a tar archive of its configuration and root file
-    /// system.
-    pub async fn create_plugin(&self, name: &str, archive: Vec<u8>) -> Result<()> {
-        let path = format!("/plugins/create?name={name}");
-        let content = (TAR, Bytes::from(archive));
-        self.request_without_timeout(Method::POST, &path, content)
-            .await
-    }
-
-    /// Enables a managed plugin. Does nothing if it is already enabled.
-    pub async fn enable_plugin(&self, name: &str) -> Result<()> {
-        #[derive(Deserialize)]
-        struct Plugin {
-            #[serde(rename = "Enabled")]
-            enabled: bool,
-        }
-        let inspect_path = format!("/plugins/{name}/json");
-        let plugin: Plugin = self.request(Method::GET, &inspect_path, None).await?;
-        if plugin.enabled {
-            return Ok(());
-        }
-        let path = format!("/plugins/{name}/enable?timeout=30");
-        self.request_without_timeout(Method::POST, &path, (JSON, Bytes::new()))
-            .await
-    }
-
-    /// Stops and removes a managed plugin, even if it is in use.
-    pub async fn remove_plugin(&self, name: &str) -> Result<()> {
-        let path = format!("/plugins/{name}?force=1");
-        self.request_without_timeout(Method::DELETE, &path, (JSON, Bytes::new()))
-            .await
     }
 
     /// Sends a request that may take longer than [`REQUEST_TIMEOUT`], and discards a successful

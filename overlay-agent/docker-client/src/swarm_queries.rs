@@ -6,8 +6,9 @@ use bytes::Bytes;
 use hyper::Method;
 use ipnet::IpNet;
 use overlay_primitives::address::port::PublishedPort;
+use overlay_protocols::docker::DRIVER;
 use serde::{Deserialize, de::IgnoredAny};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{BodyMode, DockerClient, JSON, Result, filter_query, or_default, parse_or_none};
 
@@ -20,6 +21,8 @@ pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SwarmInfo {
+    #[serde(rename = "NodeID")]
+    node_id: String,
     local_node_state: String,
     #[serde(deserialize_with = "or_default")]
     remote_managers: Vec<RemoteManager>,
@@ -288,6 +291,22 @@ impl DockerClient {
         let all: Option<Vec<Plugin>> = self.request(Method::GET, "/plugins", None).await?;
         let mut all = all.into_iter().flatten();
         Ok(all.any(|plugin| plugin.name.strip_suffix(":latest") == Some(name)))
+    }
+
+    /// Returns whether this host manages a swarm in which no other node has the managed plugin. A
+    /// node that is down counts with its last known plugins.
+    pub async fn is_last_plugin_host(&self) -> Result<bool> {
+        let info = self.swarm_info().await?;
+        if info.managed_swarm().is_none() {
+            return Ok(false);
+        }
+        let nodes: Vec<Value> = self.request(Method::GET, "/nodes", None).await?;
+        let others = nodes.iter().filter(|node| node["ID"] != *info.node_id);
+        let plugins = others.filter_map(|node| node["Description"]["Engine"]["Plugins"].as_array());
+        let mut names = plugins
+            .flatten()
+            .filter_map(|plugin| plugin["Name"].as_str());
+        Ok(!names.any(|name| name.strip_suffix(":latest") == Some(DRIVER)))
     }
 
     /// Makes Docker register the drivers of all plugin sockets. That is a side effect of listing

@@ -10,6 +10,7 @@
 //! | [`translate`] | Converts between Docker networks and cluster networks, without I/O |
 //! | [`reservations`] | Keeps Docker from allocating the cluster's subnets |
 //! | [`swarm`] | Applies the networks and services of Docker Swarm |
+//! | [`plugin_repair`] | Replaces the managed plugin of earlier releases |
 //! | [`addresses`] | Assigns container addresses (IPAM) |
 //! | [`endpoints`] | Creates endpoints and tracks their interfaces into containers |
 //! | [`identities`] | Gives endpoints the labels of their containers, for network policies |
@@ -30,6 +31,7 @@ mod id_store;
 mod identities;
 mod network_sync;
 mod networks;
+mod plugin_repair;
 mod policy_bypass;
 mod refusals;
 mod renames;
@@ -53,9 +55,10 @@ use overlay_daemon::agent::{DockerHandle, Networks, ViewReceiver};
 use overlay_docker_client::DockerClient;
 use overlay_ebpf::abi::Vni;
 use overlay_program::config;
-use overlay_protocols::docker::SWARM_SOCKET;
 pub use overlay_protocols::docker::{self as protocol, DRIVER};
-use overlay_protocols::docker::{DriverRequest, ReleaseAddress, response};
+use overlay_protocols::docker::{
+    DriverRequest, RELAY_SOCKET, ReleaseAddress, SWARM_SOCKET, response,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -106,6 +109,8 @@ pub struct Driver {
     restart_problems: Mutex<Vec<Problem>>,
     /// Problems to report for running containers whose overlay interface is missing.
     interface_problems: Mutex<Vec<Problem>>,
+    /// The problem to report while an outdated managed plugin cannot be replaced.
+    plugin_problem: Mutex<Option<Problem>>,
 }
 
 impl Driver {
@@ -226,6 +231,7 @@ impl DockerPlugin {
                 naming: tokio::sync::Mutex::default(),
                 restart_problems: Mutex::default(),
                 interface_problems: Mutex::default(),
+                plugin_problem: Mutex::default(),
             })
         };
         let local = driver(match config.enabled {
@@ -234,7 +240,6 @@ impl DockerPlugin {
         });
         let directory = &config.plugins;
         let plugin = directory.join(format!("{DRIVER}.sock"));
-        let swarm = agent.directories().run.join(SWARM_SOCKET);
         let serve = |driver, path| {
             tokio::spawn(serve(
                 driver,
@@ -245,8 +250,11 @@ impl DockerPlugin {
         };
         let mut tasks = vec![serve(local.clone(), plugin)];
         if config.enabled {
+            let swarm = driver(Scope::Swarm);
             tasks.extend([
-                serve(driver(Scope::Swarm), swarm),
+                serve(swarm.clone(), directory.join(RELAY_SOCKET)),
+                serve(swarm, agent.directories().run.join(SWARM_SOCKET)),
+                tokio::spawn(plugin_repair::run(local.clone(), stopped.clone())),
                 tokio::spawn(run_network_sync(local.clone(), stopped.clone())),
                 tokio::spawn(resync::run(local.clone(), stopped.clone())),
                 tokio::spawn(health::run(local.clone(), stopped.clone())),

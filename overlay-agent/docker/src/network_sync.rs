@@ -110,6 +110,7 @@ impl Driver {
         problems.extend(self.policy_bypass_problems(&docker_networks).await);
         problems.extend_from_slice(&self.restart_problems.lock());
         problems.extend_from_slice(&self.interface_problems.lock());
+        problems.extend(self.plugin_problem.lock().clone());
         problems.extend_from_slice(&self.swarm.problems.borrow());
         problems.extend(self.refusals.problems(Instant::now()));
         self.agent.problems.set_docker_problems(problems);

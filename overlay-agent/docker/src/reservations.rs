@@ -10,19 +10,18 @@ use overlay_daemon::agent::Networks;
 use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
 use overlay_docker_client::DockerNetwork;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::docker::{DRIVER, is_swarm_network, is_unnamed};
+use overlay_protocols::docker::{DRIVER, RESERVED_SUBNET_LABEL, is_swarm_network, is_unnamed};
 use serde_json::{Value, json};
 
 use super::{Driver, endpoints::has_egress, translate::subnets_of};
 
-/// The labels of a reservation, with the reserved subnet and its owner. The owner is the ID of a
-/// cluster, which `/` and the ID of a node follow if the subnet is one of that node's routes.
-const SUBNET_LABEL: &str = "overlay.reserved";
+/// The label with the owner of a reservation. The owner is the ID of a cluster, which `/` and the ID
+/// of a node follow if the subnet is one of that node's routes.
 const OWNER_LABEL: &str = "overlay.reserved-for";
 
 /// Returns the subnet that `network` reserves for any owner.
 pub fn any_reserved_subnet(network: &DockerNetwork) -> Option<IpNet> {
-    network.labels.get(SUBNET_LABEL)?.parse().ok()
+    network.labels.get(RESERVED_SUBNET_LABEL)?.parse().ok()
 }
 
 /// Returns the subnet that `network` reserves for `owner`, if it is such a reservation.
@@ -43,7 +42,7 @@ pub fn swarm_request(subnet: IpNet, owner: &str) -> Value {
         "CheckDuplicate": true,
         "Driver": "overlay",
         "IPAM": {"Driver": "default", "Config": [{"Subnet": subnet}]},
-        "Labels": {SUBNET_LABEL: subnet, OWNER_LABEL: owner},
+        "Labels": {RESERVED_SUBNET_LABEL: subnet, OWNER_LABEL: owner},
     })
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{Request, Response, body::Incoming, header, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use overlay_protocols::docker::{DriverRequest, response};
+use overlay_protocols::docker::{DriverRequest, MEDIA_TYPE, response};
 use serde_json::Value;
 use tokio::{
     net::{UnixListener, UnixStream},
@@ -33,7 +33,6 @@ const SWARM_NETWORK_TIMEOUT: Duration = Duration::from_secs(28);
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a request body. The largest requests list every TCP and UDP port as published.
 const MAX_BODY_BYTES: usize = 24 * 1024 * 1024;
-const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// Serves connections until `stop` becomes true, then lets in-flight calls finish.
 pub async fn serve(driver: Arc<Driver>, listener: &UnixListener, mut stop: watch::Receiver<bool>) {

@@ -17,7 +17,8 @@ use overlay_daemon::agent::DOCKER_IPAM_LABEL;
 use overlay_docker_client::DockerNetwork;
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::docker::{
-    ADDRESS_SPACE, CreateNetwork, DRIVER, DockerId, PoolData, UNNAMED_LABEL, is_swarm_network,
+    ADDRESS_SPACE, CreateNetwork, DRIVER, DockerId, PoolData, UNNAMED_LABEL, is_own_driver,
+    is_swarm_network,
 };
 use overlay_service::{declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL};
 use serde_json::{Value, json};
@@ -192,11 +193,6 @@ pub fn is_compose_network(network: &ClusterNetwork, own: &NodeId) -> bool {
 /// forwards calls to it.
 pub fn uses_overlay_driver(network: &DockerNetwork) -> bool {
     is_own_driver(&network.driver)
-}
-
-/// Returns whether `name` is this network or IPAM driver. A managed plugin's name includes a tag.
-pub fn is_own_driver(name: &str) -> bool {
-    name.split(':').next() == Some(DRIVER)
 }
 
 /// Returns whether a Docker network has the same name and subnets as the cluster network.

@@ -10,7 +10,8 @@ use hyper::{
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    io::{AsyncRead, AsyncWrite},
+    net::TcpListener,
     task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
 };
@@ -64,8 +65,9 @@ pub async fn serve<F>(
     connections.shutdown().await;
 }
 
-async fn serve_connection<F: Future<Output = HttpResponse>>(
-    stream: TcpStream,
+/// Serves one request.
+pub async fn serve_connection<F: Future<Output = HttpResponse>>(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     answer: impl Fn(Request<Incoming>) -> F,
 ) {
     let service = service_fn(move |request| {

@@ -17,9 +17,21 @@ use serde_json::{Map, Value, json};
 /// Name of the driver and of its socket. The name `overlay` is taken by Docker's built-in driver.
 pub const DRIVER: &str = "ovl";
 
-/// Socket of the managed plugin for Docker Swarm, relative to the run directory. Its directory is
-/// mounted into the plugin, so it must contain nothing else.
+/// The agent's socket for the managed plugin, relative to Docker's plugin directory. Docker does not
+/// discover it as a plugin, because its name differs from that of its directory.
+pub const RELAY_SOCKET: &str = "ovl-swarm/agent.sock";
+/// The agent's socket for the managed plugin of releases up to 0.6, relative to the run directory.
+/// Its directory is mounted into that plugin, so it must contain nothing else.
 pub const SWARM_SOCKET: &str = "docker/swarm.sock";
+/// The label of a Docker network that only reserves a subnet. Its value is that subnet.
+pub const RESERVED_SUBNET_LABEL: &str = "overlay.reserved";
+/// The content type of the driver's responses.
+pub const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
+
+/// Returns whether `name` is this network or IPAM driver. A managed plugin's name includes a tag.
+pub fn is_own_driver(name: &str) -> bool {
+    name.split(':').next() == Some(DRIVER)
+}
 
 /// Key under which Docker nests the user's `--opt` values in a network's options.
 const GENERIC_OPTION: &str = "com.docker.network.generic";
@@ -519,6 +531,27 @@ pub mod response {
             joined[field] = json!(gateway);
         }
         joined
+    }
+
+    /// Builds the response to the call at `path` while no agent runs. Docker can then start without
+    /// delay, and remove containers and networks. An agent that starts later finds their endpoints.
+    pub fn without_agent(path: &str, scope: &str) -> Value {
+        match path.trim_start_matches('/') {
+            "Plugin.Activate" => activated(),
+            "NetworkDriver.GetCapabilities" => network_capabilities(scope),
+            "IpamDriver.GetCapabilities" => ipam_capabilities(),
+            "IpamDriver.GetDefaultAddressSpaces" => address_spaces(),
+            "NetworkDriver.DiscoverNew"
+            | "NetworkDriver.DiscoverDelete"
+            | "NetworkDriver.RevokeExternalConnectivity"
+            | "NetworkDriver.Leave"
+            | "NetworkDriver.DeleteEndpoint"
+            | "NetworkDriver.DeleteNetwork"
+            | "NetworkDriver.FreeNetwork"
+            | "IpamDriver.ReleaseAddress"
+            | "IpamDriver.ReleasePool" => json!({}),
+            _ => error(&"the overlay agent is not running on this host: start it, and try again"),
+        }
     }
 
     /// Builds an error response with both `Err` (for network calls) and `Error` (for IPAM calls).

@@ -23,7 +23,7 @@ impl DockerHosts {
                 .arg(cluster.agent(node)?.release());
             command::capture(&mut strip, SETTLE_TIMEOUT)?;
         }
-        // Docker expects the agent's files in `/run/overlay`.
+        // The plugin of release 0.6 expects the agent's files in `/run/overlay`.
         let expected = self.path(node, "/run/overlay")?;
         if !expected.join("docker").exists() {
             fs::create_dir_all(expected)?;
@@ -43,11 +43,17 @@ impl DockerHosts {
         Ok(())
     }
 
-    /// Runs `overlay docker disable-swarm` on a node, after [`Self::enable_swarm`].
+    /// Runs `overlay docker disable-swarm` on a node.
     pub fn disable_swarm(&self, cluster: &Cluster, node: u32) -> Result<()> {
-        let overlay = cluster.lab.directory().join("overlay");
-        let mut disable = self.command(node, &overlay.display().to_string())?;
-        command::capture(disable.args(["docker", "disable-swarm"]), SETTLE_TIMEOUT).map(drop)
+        self.overlay_docker(cluster, node, "disable-swarm")
+            .map(drop)
+    }
+
+    /// Runs `overlay docker VERB` on a node, from the release of that node's agent.
+    pub fn overlay_docker(&self, cluster: &Cluster, node: u32, verb: &str) -> Result<String> {
+        let overlay = cluster.agent(node)?.release().display().to_string();
+        let mut overlay = self.command(node, &overlay)?;
+        command::capture(overlay.args(["docker", verb]), SETTLE_TIMEOUT)
     }
 
     /// Creates a swarm on the first of `nodes`. The others join it as managers.

@@ -9,7 +9,7 @@ use overlay_tests::{
 
 use super::{
     one_cluster_swarm::{SERVER, docker, wait_for_problem},
-    two_hosts, wait_for_ping, wait_for_published_port,
+    run_container, two_hosts, wait_for_ping, wait_for_published_port,
 };
 use crate::plain_managers::network_names;
 
@@ -113,14 +113,10 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
         hosts.wait_for_task(1, "blue")?,
         hosts.wait_for_task(2, "blue")?,
     ];
-    cluster
-        .agent_mut(1)?
-        .restart_with_release(overlay_binary()?)?;
+    upgrade(&mut cluster, &hosts, 1)?;
     deploy("green", &[])?;
     ["blue", "green"].into_iter().try_for_each(check_names)?;
-    cluster
-        .agent_mut(2)?
-        .restart_with_release(overlay_binary()?)?;
+    upgrade(&mut cluster, &hosts, 2)?;
     wait_for_published_port(&cluster)?;
     for (node, task) in (1..).zip(&tasks) {
         eventually(SETTLE_TIMEOUT, || {
@@ -131,6 +127,38 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
         hosts.remove_swarm_objects(1, "ovl:latest")?;
         let left = network_names(&cluster, 1)?;
         ensure!(left.is_empty(), "{left:?}");
+        Ok(())
+    })?;
+
+    // Docker starts on a host whose agent does not, and the overlay can be removed from it.
+    cluster.create_network("red", &["--subnet=10.7.0.0/24"])?;
+    hosts.wait_for_network(2, "red")?;
+    run_container(&hosts, 2, "plain", &["--network=red"])?;
+    cluster.agent_mut(2)?.stop()?;
+    hosts.overlay_docker(&cluster, 2, "clean")?;
+    ensure!(docker(&hosts, 2, "plugin ls -q", &[])?.is_empty());
+    ensure!(!hosts.networks(2)?.contains(&"red".to_owned()));
+    docker(&hosts, 1, "network rm red", &[])?;
+    hosts.power_cycle(&mut cluster, 1)?;
+    hosts.start(1, &[])?;
+    let plugins = docker(&hosts, 1, "plugin ls --format={{.Name}}={{.Enabled}}", &[])?;
+    ensure!(plugins == "ovl:latest=true", "{plugins}");
+    Ok(())
+}
+
+/// Starts this release on a node, and waits until its agent has replaced the plugin.
+fn upgrade(cluster: &mut Cluster, hosts: &DockerHosts, node: u32) -> Result<()> {
+    cluster
+        .agent_mut(node)?
+        .restart_with_release(overlay_binary()?)?;
+    // Docker compresses and hashes the agent's binary, which is large in a debug build.
+    eventually(SETTLE_TIMEOUT * 4, || {
+        let plugin = hosts.api(node, "GET", "/plugins/ovl/json", None)?;
+        let source = &plugin["Settings"]["Mounts"][0]["Source"];
+        ensure!(
+            source == "/run/docker/plugins" && plugin["Enabled"] == true,
+            "{plugin}"
+        );
         Ok(())
     })
 }

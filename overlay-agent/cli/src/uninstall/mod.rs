@@ -1,4 +1,5 @@
-//! `overlay uninstall`: removes the overlay's kernel objects, CNI files and state from this host.
+//! `overlay uninstall`: removes the overlay's kernel objects, CNI files, Docker objects and state
+//! from this host.
 //!
 //! Each step can be repeated. The state is deleted last, because it describes the kernel objects.
 
@@ -18,11 +19,17 @@ use overlay_program::{
     plugin::{self, installed},
     socket::{Socket, SocketError},
 };
-use overlay_protocols::docker::DRIVER;
+use overlay_protocols::docker::{DRIVER, RELAY_SOCKET};
 use overlay_storage::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, purge};
 
 use self::host_root::HostRoot;
-use super::{CliError, Outcome, report, stop::StopSignal, terminal::Terminal};
+use super::{
+    CliError, Outcome,
+    docker::cleanup::{self, SwarmNetworks},
+    report,
+    stop::StopSignal,
+    terminal::Terminal,
+};
 
 /// The plugin directories of most runtimes, of Debian's runtimes, and of current and older k3s.
 const BIN_DIRS: [&str; 5] = [
@@ -36,6 +43,7 @@ const CONF_DIRS: [&str; 2] = [
     plugin::DEFAULT_CONF_DIR,
     "/var/lib/rancher/k3s/agent/etc/cni/net.d",
 ];
+const DOCKER_DATA_DIR: &str = "/var/lib/docker";
 const PODMAN_NETWORKS_DIR: &str = "/etc/containers/networks";
 /// The lists of the files of the Debian package and of the RPM. Each exists while its package is
 /// installed.
@@ -98,6 +106,8 @@ pub async fn run(
     let mut files = FileRemover::new(terminal, &root)?;
     // Without a configuration, the container runtime stops starting containers on the overlay.
     let foreign = files.remove_configurations(arguments)?;
+    // Docker comes before the kernel, because it needs a container's interface to disconnect it.
+    let docker = clean_docker(files.terminal, &root, &config.docker).await;
     let report = removal::remove(&directories, || stop.is_requested()).await?;
     if !report.is_complete() {
         report::print(&report, false);
@@ -111,10 +121,21 @@ pub async fn run(
     }
     removal::remove_bandwidth_queues(&directories.run).await?;
     files.remove_binaries(arguments, foreign.as_deref())?;
-    for extension in ["sock", "sock.lock"] {
-        let path = config.docker.plugins.join(format!("{DRIVER}.{extension}"));
-        files.remove(&root.locate(&path)?)?;
+    // The plugin of release 0.6 mounts a part of the run directory, which must therefore stay.
+    docker.context("the overlay was not removed from Docker: run the command again")?;
+    let relay = config.docker.plugins.join(RELAY_SOCKET);
+    for socket in [
+        &config.docker.plugins.join(format!("{DRIVER}.sock")),
+        &relay,
+    ] {
+        for extension in ["sock", "sock.lock"] {
+            files.remove(&root.locate(&socket.with_extension(extension))?)?;
+        }
     }
+    relay
+        .parent()
+        .map(|it| files.remove_directory(it))
+        .transpose()?;
     purge::purge_state(&directories.state)?;
     purge::purge_run(&directories.run)?;
     if let Some(lock) = lock {
@@ -124,6 +145,25 @@ pub async fn run(
     files.remove_directory(&on_host.run)?;
     terminal.print_line("The overlay is removed from this host.")?;
     Ok(Outcome::Success)
+}
+
+async fn clean_docker(
+    terminal: &mut Terminal,
+    root: &HostRoot,
+    paths: &config::Docker,
+) -> Result<()> {
+    let (engine, plugins) = (
+        root.directory(&paths.engine)?,
+        root.directory(&paths.plugins)?,
+    );
+    let is_running = cleanup::run(terminal, &engine, &plugins, SwarmNetworks::RemoveIfLast).await?;
+    if !is_running && root.find(DOCKER_DATA_DIR)?.is_some() {
+        terminal.print_line(
+            "kept the overlay's Docker networks and plugin, if there are any, because Docker is not \
+             running: start Docker, and run this command again",
+        )?;
+    }
+    Ok(())
 }
 
 /// Rejects paths with which the command would miss a running agent or leave files behind.

@@ -128,6 +128,7 @@ super::code::codes! {
         DOCKER_NETWORK_NAME_TAKEN = "docker_network_name_taken", Subjects, "One of the cluster's networks cannot be added to Docker on this host, because an unrelated Docker network already has the same name.";
         DOCKER_NETWORK_SUBNET_TAKEN = "docker_network_subnet_taken", Subjects, "A Docker network on this host cannot be used, because a cluster network with a different name already has the same subnet.";
         DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, "A running Docker container has lost its interface in an overlay network, so it cannot send or receive traffic on that network.";
+        DOCKER_PLUGIN_OUTDATED = "docker_plugin_outdated", Any, "The agent cannot replace the Docker plugin of release 0.6 or earlier. With that plugin, the Docker daemon cannot start after the overlay has been removed.";
         DOCKER_RESTART_FAILED = "docker_restart_failed", Any, "A Docker container that uses an overlay network should be running according to its restart policy, but it fails to start.";
         DOCKER_REQUEST_REFUSED = "docker_request_refused", Any, "The agent refused a request of the Docker daemon, or cannot apply a network or service of Docker Swarm. Docker does not show such errors to the user.";
         DOCKER_SWARM_UNMANAGED = "docker_swarm_unmanaged", Any, "No manager of the Docker Swarm on this host is also a manager of the cluster, so Swarm services cannot use overlay networks.";

@@ -13,13 +13,13 @@ use overlay_cluster::{
 };
 use overlay_docker_client::DockerNetwork;
 use overlay_primitives::address::family::nets_overlap;
-use overlay_protocols::docker::{SWARM_LABEL, is_unnamed};
+use overlay_protocols::docker::{SWARM_LABEL, is_own_driver, is_unnamed};
 
 use super::{Action, Snapshot, Step};
 use crate::{
     reservations::any_reserved_subnet,
     swarm::identity::{NETWORK_ID_LABEL, SWARM_ID_LABEL, parse_options},
-    translate::{is_own_driver, uses_overlay_driver},
+    translate::uses_overlay_driver,
 };
 
 /// The option in which Docker lists the VNIs of one of its own overlay networks.
