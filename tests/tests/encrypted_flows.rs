@@ -8,8 +8,9 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     hostile::{faults, maps},
     lab::{
-        Counters, Family, Lab, NetworkSpec, NodeSpec, Spec,
+        Counters, Family, Lab, Netns, NetworkSpec, NodeSpec, Spec,
         checks::{self, MARKER},
+        command,
         traffic::{Stream, UdpEcho},
     },
 };
@@ -51,9 +52,46 @@ fn assert_flows_cached(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether the agent uses a flowtable on this kernel.
+fn has_flow_table(lab: &Lab) -> Result<bool> {
+    let tables = lab.node(1)?.netns.run("nft", "list tables")?;
+    Ok(tables.contains("overlay_flows"))
+}
+
+fn is_skipped(lab: &Lab) -> Result<bool> {
+    let is_skipped = !has_flow_table(lab)?;
+    if is_skipped {
+        eprintln!("SKIPPED: the agent uses no flowtable on this kernel");
+    }
+    Ok(is_skipped)
+}
+
+#[test]
+fn flowtable_is_kept_only_if_a_saved_ruleset_loads_at_boot() -> Result<()> {
+    const FLOWS: &str = include_str!("../fixtures/nftables/flows.nft");
+    let lab = pair(Family::V4)?;
+    let load = |netns: &Netns, ruleset: &str| {
+        command::capture_with_input(netns.command("nft").args(["-f", "-"]), ruleset)
+    };
+    // Release 0.6 installed the flowtable on every kernel.
+    let node = lab.node(1)?;
+    faults::delete_flow_table(node)?;
+    load(&node.netns, FLOWS)?;
+    lab.apply()?;
+    lab.wait_for_ping("a", "b", NETWORK)?;
+    // The containers have none of the overlay's devices.
+    load(lab.netns("a")?, &node.netns.run("nft", "list ruleset")?)?;
+    let loads_without_device = load(lab.netns("b")?, FLOWS).is_ok();
+    ensure!(has_flow_table(&lab)? == loads_without_device);
+    Ok(())
+}
+
 #[test]
 fn flows_are_cached_over_an_ipv6_underlay() -> Result<()> {
     let mut lab = pair(Family::V6)?;
+    if is_skipped(&lab)? {
+        return Ok(());
+    }
     lab.wait_for_ping("a", "b", NETWORK)?;
     assert_flows_cached(&lab)?;
     let slot = lab.slot() + 1;
@@ -77,6 +115,9 @@ mod one_cluster {
     fn with_lab(test: impl FnOnce(&mut Lab) -> Result<()>) -> Result<()> {
         static LAB: SharedFixture<Lab> = SharedFixture::new(|| pair(Family::V4));
         LAB.with(|lab| {
+            if is_skipped(lab)? {
+                return Ok(());
+            }
             lab.renew_flow_leases()?;
             test(lab)
         })

@@ -1,7 +1,7 @@
 //! Tests encrypted networks on hosts that filter by reverse path.
 
 use anyhow::{Result, ensure};
-use overlay_tests::{ensure_invariant, lab::traffic::transfer};
+use overlay_tests::{ensure_invariant, hostile::faults, lab::traffic::transfer};
 
 use crate::{
     plain_gateways::namespaces,
@@ -31,7 +31,7 @@ fn encrypted_traffic_passes_with_every_rp_filter_mode() -> Result<()> {
     }
     for node in &cluster.lab.nodes {
         // The flowtable would let established flows bypass the filter.
-        node.netns.run("nft", "delete table inet overlay_flows")?;
+        faults::delete_flow_table(node)?;
     }
     let [a, b, _, _] = namespaces(&cluster)?;
     for mode in ["0", "2", "1"] {

@@ -3,21 +3,23 @@
 
 use std::{
     env, fs,
-    net::{IpAddr, Ipv4Addr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket},
     path::PathBuf,
     process::{self, Command},
     sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
 };
 
 use overlay_dataplane::objects::{
-    Firewall, FirewallLayout, FlowTable, GatewayTable, PacketMark, SharedFirewall,
+    Firewall, FirewallLayout, FlowTable, GatewayTable, PacketMark, SharedFirewall, SubnetFilter,
 };
 use overlay_kernel::{
-    firewall::{self, FirewallView, gateway},
+    features,
+    firewall::{self, FirewallView, gateway, subnets},
     nftables::{NftablesError, NftablesSocket},
 };
 use overlay_protocols::nftables::{Batch, Chain, Family, Position, RuleBuilder, TableId, Verdict};
-use overlay_storage::gateways;
+use overlay_storage::{filtered_subnets, gateways};
 
 use crate::kernel_netlink::namespace::{command, in_new_netns};
 
@@ -25,6 +27,7 @@ const GATEWAY: &str = include_str!("../fixtures/nftables/gateway.json");
 const RULESET: &str = include_str!("../fixtures/nftables/ruleset.nft");
 const PREROUTING_0_4: &str = include_str!("../fixtures/nftables/prerouting-0.4.nft");
 const FLOWS: &str = include_str!("../fixtures/nftables/flows.nft");
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The `nft` program in a root file system.
 struct Nft(PathBuf);
@@ -73,6 +76,7 @@ struct Tables {
     run: PathBuf,
     firewall: Firewall,
     gateway: GatewayTable,
+    filter: SubnetFilter,
     has_flowtable: bool,
 }
 
@@ -107,6 +111,11 @@ impl Tables {
                 ..Firewall::default()
             },
             gateway: serde_json::from_str(GATEWAY).unwrap(),
+            filter: SubnetFilter {
+                subnets: ["10.7.0.0/24", "fd07::/64"]
+                    .map(|it| it.parse().unwrap())
+                    .into(),
+            },
             has_flowtable: false,
         }
     }
@@ -117,6 +126,10 @@ impl Tables {
             .await
             .unwrap();
         gateways::save_table(&self.run, Some(&self.gateway)).unwrap();
+        subnets::install(&self.view, Some(&self.filter))
+            .await
+            .unwrap();
+        filtered_subnets::write(&self.run, Some(&self.filter)).unwrap();
     }
 
     async fn is_gateway_intact(&self) -> bool {
@@ -128,6 +141,8 @@ impl Tables {
         let observed = self.view.observe().await.unwrap();
         assert_eq!(observed.as_ref(), Some(&self.firewall), "{situation}");
         assert!(self.is_gateway_intact().await, "{situation}");
+        let filter = subnets::observe(&self.view, None, &self.run).await.unwrap();
+        assert_eq!(filter.as_ref(), Some(&self.filter), "{situation}");
         let expected = self.has_flowtable.then_some(FlowTable::Installed);
         assert_eq!(
             self.view.flow_table().await.unwrap(),
@@ -152,40 +167,113 @@ fn generation() -> u32 {
     NftablesSocket::open().unwrap().generation().unwrap().0
 }
 
+/// Creates the devices that the rules of [`Tables`] name, and a default route.
+fn add_devices() {
+    command("ip link add ovl-in type veth peer name ovl-hop");
+    command("ip link add eth0 up type veth peer name eth1");
+    command("ip link set eth1 up");
+    command("ip link set lo up");
+    command("ip address add 192.0.2.1/24 dev eth0");
+    command("ip route add default via 192.0.2.254");
+}
+
+/// Returns whether the host's own traffic passes: to the VXLAN port, to a subnet of the overlay, to
+/// a ClusterIP, and to its own server on a published port.
+fn host_traffic_passes() -> [bool; 4] {
+    let sends = |to| {
+        UdpSocket::bind("0.0.0.0:0")
+            .unwrap()
+            .send_to(b"x", to)
+            .is_ok()
+    };
+    let server = TcpListener::bind("192.0.2.1:8080").unwrap();
+    let connected = TcpStream::connect_timeout(&server.local_addr().unwrap(), CONNECT_TIMEOUT);
+    [
+        sends("192.0.2.9:4789"),
+        sends("10.7.0.9:9"),
+        sends("10.96.0.9:9"),
+        connected.is_ok(),
+    ]
+}
+
+/// Checks that each rule that drops or redirects packets is limited to the overlay's own devices or
+/// marks, or is inactive in a restored copy.
+fn assert_harmless(listing: &str) {
+    // Only rules that are checked here lead to these chains.
+    let inner = ["from_endpoints", "from_owned", "published"];
+    let limits = [
+        "ifname \"ovl",
+        "0x4f000000",
+        "0x600000a7",
+        "meta nfproto . meta nfproto != ",
+    ];
+    let mut chain = "";
+    for line in listing.lines().map(str::trim) {
+        let words: Vec<_> = line.split(' ').collect();
+        if let ["chain", name, ..] = words[..] {
+            chain = name;
+            continue;
+        }
+        let has_effect = |pair: &[&str]| {
+            ["drop", "masquerade", "redirect"].contains(&pair[1])
+                || (pair[0] == "dnat" && pair[1].starts_with("ip"))
+                || (["jump", "goto"].contains(&pair[0]) && inner.contains(&pair[1]))
+        };
+        if words.windows(2).any(has_effect) && !inner.contains(&chain) {
+            assert!(limits.iter().any(|it| line.contains(it)), "{chain}: {line}");
+        }
+    }
+}
+
 fn check_against(nft: Nft) {
     in_new_netns(|| async move {
-        command("ip link add ovl-in type veth peer name ovl-hop");
+        add_devices();
         let mut tables = Tables::new();
         tables.install().await;
-        // Some kernels have no flowtables. The table exists exactly if `nft` can create it below.
-        tables.has_flowtable = firewall::set_flow_table().await.is_ok();
+        tables.has_flowtable = features::flow_table_error().await.is_none();
+        if tables.has_flowtable {
+            firewall::set_flow_table().await.unwrap();
+        }
         tables.assert_intact("as installed").await;
-        let (listing, saved) = (nft.listing(), nft.run("list ruleset"));
+        let listing = nft.listing();
+        assert_harmless(&listing);
         serde_json::from_str::<serde_json::Value>(&command("nft -j list ruleset")).unwrap();
-
-        nft.run(&format!("flush ruleset\n{saved}"));
-        tables
-            .assert_intact("after saving and restoring the ruleset")
-            .await;
 
         let flows = if tables.has_flowtable { FLOWS } else { "" };
         nft.run(&format!("flush ruleset\n{RULESET}{flows}"));
         for (ours, expected) in listing.lines().zip(nft.listing().lines()) {
             assert_eq!(ours, expected);
         }
-        // The agent recognizes tables that `nft` created, and leaves them as they are.
-        tables.assert_intact("as nft installs the rules").await;
+
+        // Without a shared port, the table drops every local packet to the VXLAN port.
+        tables.firewall.shared = None;
+        tables.install().await;
+        let saved = nft.run("list ruleset");
+        assert_harmless(&saved);
+        assert_eq!(host_traffic_passes(), [false; 4]);
+
+        // At boot, none of the devices may exist yet.
+        nft.run("flush ruleset");
+        command("ip link delete ovl-in");
+        command("ip link delete eth0");
+        let accepts_flowtable = Command::new("nft")
+            .arg(FLOWS)
+            .output()
+            .unwrap()
+            .status
+            .success();
+        assert_eq!(accepts_flowtable, tables.has_flowtable);
+        nft.run(&format!("flush ruleset\n{saved}"));
+        add_devices();
+        assert_eq!(host_traffic_passes(), [true; 4]);
+
+        assert!(!tables.is_gateway_intact().await);
+        tables.install().await;
+        tables.assert_intact("after replacing the copy").await;
+        assert_eq!(host_traffic_passes(), [false; 4]);
         let before = generation();
         tables.install().await;
         assert_eq!(generation(), before);
-
-        if !tables.has_flowtable {
-            let output = Command::new("nft").arg(FLOWS).output().unwrap();
-            assert!(
-                !output.status.success(),
-                "only the agent cannot create a flowtable"
-            );
-        }
     });
 }
 
@@ -249,7 +337,9 @@ fn changes_to_the_gateway_table_are_detected_and_repaired() {
     in_new_netns(|| async {
         let (nft, tables) = (Nft::of_this_machine(), Tables::new());
         tables.install().await;
-        let intact = nft.listing();
+        // A replaced table moves to the end of the whole listing.
+        let listing = || nft.run("list table inet overlay_gateway");
+        let intact = listing();
         for change in [
             "flush chain inet overlay_gateway forward",
             "insert rule inet overlay_gateway forward accept",
@@ -266,19 +356,47 @@ fn changes_to_the_gateway_table_are_detected_and_repaired() {
             nft.run(change);
             assert!(!tables.is_gateway_intact().await, "{change}");
             tables.install().await;
-            assert_eq!(nft.listing(), intact, "{change}");
+            assert_eq!(listing(), intact, "{change}");
         }
         // These edits leave the number and the kinds of all objects the same.
-        for (from, to) in [
-            ("172.22.1.1/32", "172.22.1.2/32"),
-            ("9001 : 101", "9001 : 22"),
-            ("\"ovlg5007\" masquerade", "\"ovlg5007\" masquerade random"),
-            ("priority -310", "priority 310"),
-        ] {
-            nft.run(&format!("flush ruleset\n{}", RULESET.replace(from, to)));
-            assert!(!tables.is_gateway_intact().await, "{to}");
+        let table = "inet overlay_gateway";
+        let edit_rule = |chain: &str, from: &str, to: &str| {
+            let listed = command(&format!("nft -a list chain {table} {chain}"));
+            let line = listed.lines().find(|line| line.contains(from)).unwrap();
+            let (rule, handle) = line.split_once('#').unwrap();
+            let (at, rule) = (format!("{table} {chain} {handle}"), rule.replace(from, to));
+            // `replace rule` crashes nft 1.0.6 if the rule has a set of ranges.
+            format!("insert rule {at} {rule}\ndelete rule {at}")
+        };
+        let edits: [&dyn Fn() -> String; 4] = [
+            &|| edit_rule("forward", "172.22.1.1", "172.22.1.2"),
+            &|| {
+                edit_rule(
+                    "postrouting",
+                    "\"ovlg5007\" masquerade",
+                    "\"ovlg5007\" masquerade random",
+                )
+            },
+            &|| {
+                let map = format!("element {table} ports_9000_9002_to_100");
+                nft.run(&format!("delete {map} {{ 9001 }}"));
+                format!("add {map} {{ 9001 : 22 }}")
+            },
+            &|| {
+                let listed = nft.run(&format!("list chain {table} mark_replies"));
+                let chain = format!("chain {table} mark_replies");
+                format!(
+                    "flush {chain}\ndelete {chain}\n{}",
+                    listed.replace("-400", "400")
+                )
+            },
+        ];
+        for edit in edits {
+            let edit = edit();
+            nft.run(&edit);
+            assert!(!tables.is_gateway_intact().await, "{edit}");
             tables.install().await;
-            assert_eq!(nft.listing(), intact, "{to}");
+            assert_eq!(listing(), intact, "{edit}");
         }
     });
 }
@@ -362,7 +480,7 @@ fn large_tables_are_installed_while_other_tables_change() {
         let (stop, stopped) = std::sync::mpsc::channel::<()>();
         let changer = std::thread::spawn(move || {
             let socket = NftablesSocket::open().unwrap();
-            let pause = std::time::Duration::from_millis(20);
+            let pause = Duration::from_millis(20);
             while stopped.recv_timeout(pause) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
                 let mut batch = Batch::default();
                 batch.destroy_table(&TableId::new(Family::IPV4, "busy"));

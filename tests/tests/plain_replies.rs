@@ -93,7 +93,7 @@ fn wait_for_warning(cluster: &Cluster, is_expected: bool) -> Result<()> {
 
 /// Connects two namespaces with a veth pair named `name`. They get the addresses 1 and 2 of
 /// 198.19.`number`.0/24 and 2001:db8:19:`number`::/64.
-fn connect(first: &Netns, second: &Netns, name: &str, number: u8) -> Result<()> {
+pub fn connect(first: &Netns, second: &Netns, name: &str, number: u8) -> Result<()> {
     let peer = second.name();
     first.ip(&format!(
         "link add {name} type veth peer name {name} netns {peer}"

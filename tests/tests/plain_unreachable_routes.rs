@@ -1,7 +1,7 @@
 //! Tests the `unreachable` routes that keep a host's packets for containers off its default route,
 //! even after the host loses its gateway, its agent or its membership.
 
-use std::fs;
+use std::{fs, net::UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -16,7 +16,10 @@ use overlay_tests::{
     },
 };
 
-use crate::plain_gateways::{attach_both, cluster, single_node_cluster};
+use crate::plain_gateways::{
+    attach_both, cluster, datagram_arrives, namespaces, single_node_cluster,
+};
+use crate::plain_replies::connect;
 
 const PACKAGED_UNIT: &str = "../overlay-agent/packaging/systemd/overlay-routes.service";
 const KUBERNETES_UNIT: &str = "examples/overlay-routes.service";
@@ -146,6 +149,109 @@ fn owned_subnet_stays_blocked_after_gateway_and_owner_are_removed() -> Result<()
         cluster.overlay(1, &["network", "rm", "--yes", "blue"])
     })?;
     wait_for_unreachable_routes(&cluster, 2, &[])
+}
+
+/// Each item is the IP family's option, the router's address, and the address of container `b`.
+const FAMILIES: [(&str, &str, &str); 2] = [
+    ("-4", "198.18.1.254", "10.0.9.3"),
+    ("-6", "2001:db8:0:1::ffff", "fd00:9::3"),
+];
+
+/// Checks that node 1 routes packets for `b` to its uplink, and that the packets are dropped.
+fn check_filtered(host: &Netns) -> Result<()> {
+    for (_, router, b) in FAMILIES {
+        let route = host.ip(&format!("route get {b}"))?;
+        ensure!(route.contains(router), "{route}");
+        let sent = host.enter(|| UdpSocket::bind("[::]:0")?.send_to(b"secret", (b, 9)))?;
+        ensure_invariant!(sent.is_err(), "a packet for {b} left through the uplink");
+    }
+    Ok(())
+}
+
+#[test]
+fn routing_rules_of_other_software_take_no_packet_for_a_container_outside() -> Result<()> {
+    let mut cluster = cluster(&["--opt=egress"])?;
+    attach_both(&mut cluster, &[])?;
+    let [a, b, host, outside] = namespaces(&cluster)?;
+    let change_rule = |host: &Netns, verb: &str, rule: &str| {
+        let mut families = FAMILIES.iter();
+        families.try_for_each(|it| host.ip(&format!("{} rule {verb} {rule}", it.0)).map(drop))
+    };
+    for (_, router, _) in FAMILIES {
+        host.ip(&format!("route add default via {router} table 52"))?;
+    }
+    let without_vpn = host.ip("rule")?;
+    // The rules of Tailscale's exit nodes, of VPNs that exempt their own packets, and of one user.
+    for rule in [
+        "pref 5270 lookup 52",
+        "pref 100 not fwmark 0xca6c lookup 52",
+        "pref 1 uidrange 0-0 lookup 52",
+    ] {
+        change_rule(host, "add", rule)?;
+        wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
+        wait_for_source(host, "[fd00:9::3]:80", b, "fd00:9::ffff:ffff:ffff:fffe")?;
+        wait_for_source(a, "198.18.1.254:80", outside, "198.18.1.1")?;
+        wait_for_source(a, "[2001:db8:0:1::ffff]:80", outside, "2001:db8:0:1::1")?;
+        cluster.wait_until_healthy()?;
+        change_rule(host, "delete", rule)?;
+        eventually(SETTLE_TIMEOUT, || {
+            let rules = host.ip("rule")?;
+            ensure!(rules == without_vpn, "{rules}");
+            Ok(())
+        })?;
+    }
+
+    // The traffic also passes if the agent takes its rules for mark rules, and keeps removing them.
+    let log = cluster.agent(1)?.log_text();
+    ensure!(!log.contains("for mark 0x0/0x0"), "{log}");
+
+    // No rule can precede one with priority 0.
+    change_rule(host, "add", "pref 0 lookup 52")?;
+    check_filtered(host)?;
+    eventually(SETTLE_TIMEOUT, || {
+        let status = cluster.overlay_allowing_problems(1, &["status"])?;
+        let remedy = |subnet| format!("route replace throw {subnet} table");
+        let words = Vec::from_iter(status.split_whitespace()).join(" ");
+        ensure!(
+            NETWORK_SUBNETS.iter().all(|it| words.contains(&remedy(it))),
+            "{status}"
+        );
+        Ok(())
+    })?;
+    for subnet in NETWORK_SUBNETS {
+        host.ip(&format!("route replace throw {subnet} table 52"))?;
+    }
+    wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
+    cluster.wait_until_healthy()?;
+    for subnet in NETWORK_SUBNETS {
+        host.ip(&format!("route delete throw {subnet} table 52"))?;
+    }
+
+    // The filter holds after a boot without the agent, also for forwarded packets.
+    cluster.agent_mut(1)?.kill()?;
+    power::clear_volatile_state(&cluster, 1)?;
+    RoutesUnit::Packaged.run(&cluster, 1)?;
+    let [_, _, host, outside] = namespaces(&cluster)?;
+    check_filtered(host)?;
+    let client = cluster.lab.netns("c")?;
+    connect(host, client, "lan", 2)?;
+    client.ip("route add default via 198.19.2.1")?;
+    host.set_sysctl("net/ipv4/ip_forward", "1")?;
+    outside.ip("route add 198.19.2.0/24 via 198.18.1.1")?;
+    host.ip("route add throw 198.19.2.0/24 table 52")?;
+    for (address, is_forwarded) in [("10.0.8.3", true), ("10.0.9.3", false)] {
+        outside.ip(&format!("address add {address} dev lo"))?;
+        eventually(SETTLE_TIMEOUT, || {
+            let has_arrived = datagram_arrives(client, "198.19.2.2", outside, address)?;
+            ensure!(has_arrived == is_forwarded, "{address}");
+            Ok(())
+        })?;
+    }
+    cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
+    RoutesUnit::Packaged.run(&cluster, 1)?;
+    let left = host.run("nft", "list tables")?;
+    ensure!(!left.contains("overlay"), "{left}");
+    Ok(())
 }
 
 #[test]

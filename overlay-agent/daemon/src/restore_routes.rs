@@ -1,10 +1,15 @@
-//! `overlay-agent restore-routes`: restores the stored `unreachable` routes at boot, before the network comes up.
+//! `overlay-agent restore-routes`: restores the stored `unreachable` routes and the subnet filter at
+//! boot, before the network comes up.
 
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use overlay_kernel::host::Directories;
-use overlay_kernel::{rtnl::Handle, unreachable};
+use overlay_kernel::{
+    firewall::{self, FirewallView},
+    rtnl::Handle,
+    unreachable,
+};
 use overlay_program::config::{self, Config};
 use overlay_storage as state;
 
@@ -46,6 +51,9 @@ fn restore(state_dir: &Path, errors: &mut Vec<anyhow::Error>) -> Result<()> {
             if !(is_unsupported && subnet.addr().is_ipv6()) {
                 errors.push(error.into());
             }
+        }
+        if let Some(filter) = state::filtered_subnets::read(state_dir)? {
+            firewall::subnets::install(&FirewallView::default(), Some(&filter)).await?;
         }
         Ok(())
     })

@@ -1,6 +1,7 @@
 //! Converts the host's [`Findings`] into verdicts and remedies, without accessing the system.
 
 use overlay_ebpf::packet::mtu::{Encapsulation, Family, MIN_INNER_MTU_IPV6, inner_mtu};
+use overlay_kernel::firewall::FlowTableError;
 
 use super::{
     Check, Findings, Jit, Verdict,
@@ -300,6 +301,14 @@ fn check_flow_table(findings: &Findings) -> Check {
             "flowtable",
             "not checked: the kernel's nftables is not available",
             "run as root, on a kernel with the module nf_tables",
+        ),
+        // Most distributions have such a kernel, so this is no reason for a warning.
+        Some(reason @ FlowTableError::NeedsDevice) => passed_check(
+            "flowtable",
+            format!(
+                "the agent uses no flowtable for encrypted traffic, so small packets take about \
+                 25% longer to process: {reason}"
+            ),
         ),
         Some(error) => problem_check(
             Verdict::Warn,
@@ -658,7 +667,7 @@ mod tests {
                 f.firewall_error = Some("missing".into());
             }),
             ("flowtable", Verdict::Warn, |f| {
-                f.flow_table_error = Some("No such file or directory".into());
+                f.flow_table_error = Some(FlowTableError::Unsupported("No such file".into()));
             }),
             ("FORWARD", Verdict::Warn, |f| {
                 let table = ("table firewalld".into(), "tell it".into());

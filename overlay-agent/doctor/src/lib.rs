@@ -82,7 +82,7 @@ pub struct Findings {
     pub owned_tables: Vec<(String, String)>,
     pub nft: bool,
     /// The error from creating a test flowtable, which accelerates encrypted traffic.
-    pub flow_table_error: Option<String>,
+    pub flow_table_error: Option<overlay_kernel::firewall::FlowTableError>,
     /// Whether the flowtable probe was skipped, because it would load modules that no network
     /// needs.
     pub flow_table_skipped: bool,

@@ -6,6 +6,7 @@ use overlay_dataplane::{
     objects::{Change, StateKey, XfrmState},
     step::Step,
 };
+use overlay_storage::filtered_subnets;
 
 use super::{
     addresses, attachments, endpoint_link, firewall, gateway_table,
@@ -27,6 +28,11 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::GatewayTable(change) => gateway_table::apply(host, change.value()).await?,
         Step::Unreachable(change) => {
             single_result(unreachable::apply_changes(host, &[change]).await)?
+        }
+        Step::SubnetFilter(change) => {
+            // The kernel comes first, so that a full disk cannot cause a packet leak.
+            firewall::subnets::install(&host.firewall, change.value()).await?;
+            filtered_subnets::write(&host.directories.state, change.value())?;
         }
         Step::MarkRule(change) => policy_routing::apply_rule(&host.rtnl, change).await?,
         Step::TableRoute(change) => policy_routing::apply_route(&host.rtnl, change).await?,

@@ -11,7 +11,9 @@ use overlay_primitives::address::family::Family;
 use tokio::sync::OnceCell;
 
 use super::{
-    bpf, endpoint_link, firewall, links, probe_sa,
+    bpf, endpoint_link,
+    firewall::{self, FlowTableError},
+    links, probe_sa,
     probe_thread::{run_on_thread, unshare_network},
     redirect_peer, rtnl, xfrm,
 };
@@ -51,17 +53,16 @@ fn supported_or_log(feature: &str, result: Result<bool, impl std::fmt::Display>)
     })
 }
 
-/// Tries to create the nftables flowtable in a temporary network namespace. Returns the error
-/// message, or `None` on success.
-pub async fn flow_table_error() -> Option<String> {
+/// Tries to create the nftables flowtable in a temporary network namespace. Returns `None` if the
+/// agent may use it.
+pub async fn flow_table_error() -> Option<FlowTableError> {
     let result = run_on_thread(async || {
-        unshare_network().map_err(|error| error.to_string())?;
-        let result = firewall::probe_flow_table().await;
-        result.map_err(|error| error.to_string())
+        unshare_network().map_err(|error| FlowTableError::Unsupported(error.to_string()))?;
+        firewall::probe_flow_table().await
     });
     match result.await {
         Ok(result) => result.err(),
-        Err(error) => Some(error.to_string()),
+        Err(error) => Some(FlowTableError::Unsupported(error.to_string())),
     }
 }
 

@@ -36,6 +36,7 @@ mod own;
 mod owned_rules;
 pub mod probe;
 mod published_rules;
+pub mod subnets;
 mod table;
 mod uplink_rules;
 
@@ -77,6 +78,19 @@ pub enum FirewallError {
     /// An error of such a thread, which several callers can receive.
     #[error(transparent)]
     Shared(Arc<Self>),
+}
+
+/// The reason why the agent does not use a flowtable.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FlowTableError {
+    /// `nft -f` loads all of a file or nothing, so the host would boot without its firewall.
+    #[error(
+        "this kernel would reject a saved ruleset with that flowtable at boot, when the \
+         flowtable's device does not exist yet"
+    )]
+    NeedsDevice,
+    #[error("{0}")]
+    Unsupported(String),
 }
 
 /// An nftables counter. The byte count includes the IP header.
@@ -232,10 +246,17 @@ pub async fn set_flow_table() -> Result<(), FirewallError> {
     replace_flow_table(Some(REENTRY_DEVICE)).await
 }
 
-/// Tests whether the kernel supports the flowtable, by installing it on the loopback device. The
-/// calling thread must be in a temporary network namespace.
-pub async fn probe_flow_table() -> Result<(), FirewallError> {
-    replace_flow_table(Some("lo")).await
+/// Tests whether the kernel accepts the flowtable although its device does not exist, as it must
+/// when a saved ruleset is loaded at boot. The calling thread must be in a new network namespace.
+pub async fn probe_flow_table() -> Result<(), FlowTableError> {
+    let supported = replace_flow_table(Some("lo")).await;
+    supported.map_err(|error| FlowTableError::Unsupported(error.to_string()))?;
+    match set_flow_table().await {
+        Err(FirewallError::Nftables(error)) if error.is_not_found() => {
+            Err(FlowTableError::NeedsDevice)
+        }
+        result => result.map_err(|error| FlowTableError::Unsupported(error.to_string())),
+    }
 }
 
 /// Removes the table `inet overlay_flows`. Succeeds if it does not exist.

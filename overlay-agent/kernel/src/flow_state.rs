@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::features;
+
 /// Time to wait before retrying after the kernel has rejected the flowtable.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
@@ -10,6 +12,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(600);
 pub(super) struct FlowLeaseState {
     /// Time at which the kernel last rejected the flowtable.
     pub(super) rejected_at: Option<Instant>,
+    /// Whether a probe has shown that the agent may use the flowtable.
+    is_usable: bool,
     /// Whether the lease may still be active.
     pub(super) leased: bool,
 }
@@ -18,6 +22,7 @@ impl Default for FlowLeaseState {
     fn default() -> Self {
         Self {
             rejected_at: None,
+            is_usable: false,
             // A previous agent's lease may still be active.
             leased: true,
         }
@@ -25,6 +30,20 @@ impl Default for FlowLeaseState {
 }
 
 impl FlowLeaseState {
+    /// Probes the kernel, unless the result is known. The probe loads the flowtable's modules.
+    pub(super) async fn probe(&mut self) {
+        if self.is_usable || self.is_table_rejected() {
+            return;
+        }
+        match features::flow_table_error().await {
+            None => self.is_usable = true,
+            Some(error) => {
+                tracing::debug!(%error, "encrypted traffic uses no flowtable");
+                self.rejected_at = Some(Instant::now());
+            }
+        }
+    }
+
     pub(super) fn is_table_rejected(&self) -> bool {
         self.rejected_at
             .is_some_and(|since| since.elapsed() < RETRY_DELAY)

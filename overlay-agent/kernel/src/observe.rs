@@ -57,6 +57,12 @@ pub async fn observe(
         )
         .await?,
         unreachable: unreachable::observe(host).await?,
+        subnet_filter: firewall::subnets::observe(
+            &host.firewall,
+            host.features,
+            &host.directories.state,
+        )
+        .await?,
         table_routes: policy_routing::observe_routes(&host.rtnl, &devices, &mark_rules).await?,
         mark_rules,
         return_paths: return_paths::observe(&host.rtnl, &rules).await?,

@@ -151,7 +151,9 @@ fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
                 suppress_length = Some(value);
             }
             // These selectors belong to the rules of `return_paths`.
-            RuleAttribute::Iifname(_) | RuleAttribute::Source(_) => return None,
+            RuleAttribute::Iifname(_)
+            | RuleAttribute::Source(_)
+            | RuleAttribute::Destination(_) => return None,
             _ => {}
         }
     }

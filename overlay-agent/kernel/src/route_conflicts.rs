@@ -7,7 +7,10 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
+use overlay_dataplane::{
+    desired::{DataPlane, LocalEndpoint},
+    underlay::Fallbacks,
+};
 use overlay_primitives::address::subnet::{self, RouteConflict};
 
 use super::{links::LinkDevice, routes, rtnl::Handle};
@@ -23,7 +26,31 @@ pub(super) struct RouteScan {
     subnets: BTreeSet<IpNet>,
     started: Instant,
     duration: Duration,
-    conflicts: Vec<RouteConflict>,
+    /// The destination and the device of each route that overlaps one of `subnets`.
+    routes: Vec<(IpNet, String)>,
+}
+
+/// The routes of the main table that overlap the overlay's subnets.
+#[derive(Debug, Default)]
+pub(super) struct Overlaps {
+    /// One route for each subnet of a local endpoint or gateway that has a conflict.
+    pub(super) conflicts: Vec<RouteConflict>,
+    /// The destinations of all routes that forward packets.
+    pub(super) forwarded: BTreeSet<IpNet>,
+}
+
+impl Overlaps {
+    fn new(networks: &BTreeSet<IpNet>, routes: &[(IpNet, String)]) -> Self {
+        let conflict = |subnet| subnet::check_route_conflicts(subnet, routes).err();
+        // A route that rejects packets has no device in IPv4, and the loopback device in IPv6.
+        let forwarding = routes
+            .iter()
+            .filter(|(_, it)| it != routes::NO_DEVICE && it != "lo");
+        Self {
+            conflicts: networks.iter().filter_map(conflict).collect(),
+            forwarded: forwarding.map(|(to, _)| *to).collect(),
+        }
+    }
 }
 
 impl RouteScan {
@@ -32,27 +59,27 @@ impl RouteScan {
     }
 }
 
-/// Returns one conflicting host route for each subnet of a local endpoint or gateway that has a
-/// conflict.
 pub(super) async fn find(
     handle: &Handle,
     cached: &mut Option<RouteScan>,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
-) -> Vec<RouteConflict> {
+    fallbacks: &Fallbacks,
+) -> Overlaps {
     let local = desired.local_endpoints.iter();
-    let subnets: BTreeSet<IpNet> = local
+    let networks: BTreeSet<IpNet> = local
         .flat_map(LocalEndpoint::subnets)
         .chain(desired.routing.gateway_subnets.iter().copied())
         .collect();
+    let subnets: BTreeSet<IpNet> = networks.iter().chain(fallbacks.keys()).copied().collect();
     let started = Instant::now();
     if subnets.is_empty() {
-        return Vec::new();
+        return Overlaps::default();
     }
     if let Some(scan) = cached
         && scan.is_valid_for(&subnets, started)
     {
-        return scan.conflicts.clone();
+        return Overlaps::new(&networks, &scan.routes);
     }
     let overlaps = |route: &IpNet| {
         let mut subnets = subnets.iter();
@@ -63,20 +90,17 @@ pub(super) async fn find(
         Err(error) => {
             tracing::warn!(%error, "failed to read the routing table; cannot check whether host routes overlap the \
                  subnets of overlay networks");
-            return Vec::new();
+            return Overlaps::default();
         }
     };
-    let conflicts: Vec<RouteConflict> = subnets
-        .iter()
-        .filter_map(|subnet| subnet::check_route_conflicts(subnet, &routes).err())
-        .collect();
+    let found = Overlaps::new(&networks, &routes);
     *cached = Some(RouteScan {
         subnets,
         started,
         duration: started.elapsed(),
-        conflicts: conflicts.clone(),
+        routes,
     });
-    conflicts
+    found
 }
 
 #[cfg(test)]
@@ -91,7 +115,7 @@ mod tests {
             subnets: subnets.clone(),
             started,
             duration: Duration::from_secs(1),
-            conflicts: Vec::new(),
+            routes: Vec::new(),
         };
         assert!(scan.is_valid_for(&subnets, started + Duration::from_secs(19)));
         assert!(!scan.is_valid_for(&subnets, started + Duration::from_secs(20)));

@@ -123,12 +123,8 @@ impl<'a> RouteResolver<'a> {
     /// Returns the output device for `destination`, or `None` if there is no route or the route
     /// uses several devices.
     pub async fn egress_device(&self, destination: IpAddr) -> Option<String> {
-        let mut request = lookup_request(destination, destination, None);
+        let mut request = lookup_request_without_source(destination);
         request.header.flags = RouteFlags::FibMatch;
-        request.header.source_prefix_length = 0;
-        request
-            .attributes
-            .retain(|attribute| !matches!(attribute, RouteAttribute::Source(_)));
         let next_hops = self.query(&request).await.ok()?.next_hops;
         let device = next_hops.first()?.device;
         let is_single = next_hops.iter().all(|hop| hop.device == device);
@@ -160,6 +156,32 @@ pub async fn next_hop(handle: &Handle, destination: IpAddr, source: IpAddr) -> O
     let route = routes.try_next().await.ok()??;
     let hop = hops(&route).into_iter().next();
     hop.filter(|_| route.header.kind == RouteType::Unicast)
+}
+
+/// Where the host sends its own packets for a subnet.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SubnetLookup {
+    /// Through the device with this ifindex.
+    Device(u32),
+    Rejected,
+    Unknown,
+}
+
+/// Looks up the route to one of the first addresses of `subnet` that do not belong to the host.
+pub(super) async fn lookup_subnet(handle: &Handle, subnet: IpNet) -> SubnetLookup {
+    for address in subnet.hosts().skip(1).take(3) {
+        let request = lookup_request_without_source(address);
+        let mut routes = pin!(handle.inner().route().get(request).execute());
+        match routes.try_next().await {
+            Ok(Some(route)) if route.header.kind == RouteType::Unicast => {
+                let device = hops(&route).first().map(|hop| hop.ifindex);
+                return device.map_or(SubnetLookup::Unknown, SubnetLookup::Device);
+            }
+            Err(rtnetlink::Error::NetlinkError(_)) => return SubnetLookup::Rejected,
+            _ => {}
+        }
+    }
+    SubnetLookup::Unknown
 }
 
 /// Returns whether any of the host's policy routing rules matches on a firewall mark.
@@ -211,6 +233,13 @@ fn lookup_request(vtep: IpAddr, source: IpAddr, mark: Option<u32>) -> RouteMessa
     message
 }
 
+fn lookup_request_without_source(destination: IpAddr) -> RouteMessage {
+    let mut request = lookup_request(destination, destination, None);
+    request.header.source_prefix_length = 0;
+    (request.attributes).retain(|attribute| !matches!(attribute, RouteAttribute::Source(_)));
+    request
+}
+
 fn describe_lookup_error(error: rtnetlink::Error) -> String {
     match error {
         rtnetlink::Error::NetlinkError(message) => {
@@ -228,6 +257,9 @@ fn describe_lookup_error(error: rtnetlink::Error) -> String {
         other => rtnl::RtnlError::new("resolve the route", other).to_string(),
     }
 }
+
+/// Stands for the device of a route that has none. No device can have this name.
+pub(super) const NO_DEVICE: &str = "no device";
 
 /// Lists the IPv4 and IPv6 routes of the main table whose destination passes `filter`, each with
 /// its device. Default routes and the overlay's own routes are omitted.
@@ -251,7 +283,7 @@ pub async fn list_main_table(
             let net = destination(&route).filter(&filter)?;
             let hop = RouteInfo::from_message(&route).next_hops.into_iter().next();
             let device = hop.and_then(|hop| names.get(&hop.device));
-            let device = device.copied().unwrap_or("no device");
+            let device = device.copied().unwrap_or(NO_DEVICE);
             let is_ours = links::OWN_DEVICES.contains(&device)
                 || device.starts_with(GATEWAY_PREFIX)
                 || route_ownership::is_own_route(&route);

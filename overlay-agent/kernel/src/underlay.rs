@@ -53,6 +53,9 @@ pub async fn gather_within(
     let support = host.module_support.get(desired, host.may_change_host).await;
     features.ipsec = support.ipsec;
     features.esp_gso = support.esp_gso && !packet_copies::are_possible();
+    if features.nft && features.ipsec && is_encrypted(desired) {
+        host.flow_lease.probe().await;
+    }
     let all = links::list(&host.rtnl).await?;
     let candidates: Vec<_> = links::underlay_candidates(&all).collect();
     let layer3 = candidates
@@ -70,6 +73,9 @@ pub async fn gather_within(
     let shared_port = shared_port::detect(host, &all, desired.settings.port).await?;
     let devices = candidates.iter().map(|device| device.name.clone());
     let devices: BTreeSet<String> = devices.collect();
+    let fallbacks = unreachable::fallbacks(host, &all, desired).await?;
+    let scan = &mut host.route_scan;
+    let overlaps = route_conflicts::find(&host.rtnl, scan, &all, desired, &fallbacks).await;
     let mut underlay = UnderlayState {
         features,
         forbidden_modules: support.forbidden,
@@ -85,10 +91,10 @@ pub async fn gather_within(
             .map(|device| device.name.clone())
             .collect(),
         xdp_errors: host.xdp_rejections.current_reasons(&all),
-        route_conflicts: route_conflicts::find(&host.rtnl, &mut host.route_scan, &all, desired)
-            .await,
+        route_conflicts: overlaps.conflicts,
+        overlapping_routes: overlaps.forwarded,
         owned_subnet_conflicts: owned_subnets::find_conflicts(&host.rtnl, &all, desired).await?,
-        fallbacks: unreachable::fallbacks(host, &all, desired).await?,
+        fallbacks,
         devices,
         layer3,
         unsupported_link_layers,
@@ -115,8 +121,9 @@ pub async fn gather_within(
         refresh |= known.vteps != underlay.vteps || deleted.any(|it| known.is_underlay_device(it));
     }
     update_peer_routes(&host.rtnl, &routes, desired, &mut underlay, refresh).await?;
-    for family in desired.routing.forwarded_families() {
-        let found = uplinks::gather(&host.rtnl, &all, family, &desired.routing).await?;
+    for family in desired.routing.gateway_families() {
+        let (routing, fallbacks) = (&desired.routing, &underlay.fallbacks);
+        let found = uplinks::gather(&host.rtnl, &all, family, routing, fallbacks).await?;
         underlay.uplinks.insert(family, found);
     }
     let can_steer = cpu_steering::is_possible(desired.settings.xdp, &underlay);
@@ -269,8 +276,8 @@ fn non_forwarding_devices(
     host: &Host,
     devices: &[&LinkDevice],
     desired: &DataPlane,
-) -> Result<BTreeMap<(Family, String), u32>, HostError> {
-    let mut found = BTreeMap::new();
+) -> Result<BTreeSet<(Family, String)>, HostError> {
+    let mut found = BTreeSet::new();
     for family in desired.routing.forwarded_families() {
         let all = match family {
             Family::V4 => sysctl::IPV4_FORWARDING,
@@ -284,7 +291,7 @@ fn non_forwarding_devices(
             let path = forwarding_sysctl(family, &device.name);
             let before = sysctl::read(&path)?.map(|now| originals.remove(&path).unwrap_or(now));
             if before.as_deref() == Some("0") {
-                found.insert((family, device.name.clone()), device.index);
+                found.insert((family, device.name.clone()));
             }
         }
     }

@@ -1,13 +1,14 @@
-//! Reads the host's default routes and source rules.
+//! Reads the host's default routes, and the routing rules of other software.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_dataplane::{
-    endpoint_name::GATEWAY_PREFIX,
-    objects::routing_rule::{MAIN_TABLE, RoutingRule},
+    endpoint_name::{GATEWAY_PREFIX, gateway_name},
+    objects::routing_rule::{MAIN_TABLE, RouteHop, RoutingRule},
     routing::Routing,
-    uplinks::{MAX_SOURCE_RULES, RouteAction, SubnetRoute, Uplinks},
+    underlay::Fallbacks,
+    uplinks::{Diversion, MAX_SOURCE_RULES, RouteAction, SubnetRoute, TableRule, Uplinks},
 };
 use overlay_primitives::address::family::{Family, address_from_u128, nets_overlap};
 use rtnetlink::packet_route::{
@@ -19,27 +20,48 @@ use rtnetlink::packet_route::{
 use super::{
     host::HostError,
     links::LinkDevice,
-    routes, routing_rules,
+    routes::{self, SubnetLookup},
+    routing_rules,
     rtnl::Handle,
     sysctl::{self, SysctlError},
 };
+
+/// `RT_TABLE_DEFAULT`, which `RT_TABLE_MAIN` and `RT_TABLE_LOCAL` follow. A rule's header has a
+/// lower number for every other table.
+const DEFAULT_TABLE: u8 = 253;
 
 pub(super) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     family: Family,
     routing: &Routing,
+    fallbacks: &Fallbacks,
 ) -> Result<Uplinks, HostError> {
     let mut rules = routing_rules::list(handle, family).await?;
+    let own = routing_rules::parse_own(&rules);
     rules.retain(|rule| !routing_rules::is_own(rule));
+    let diversions = match rules.iter().all(is_default_rule) {
+        true => BTreeMap::new(),
+        false => find_diversions(handle, devices, family, routing, &own).await,
+    };
+    let earlier = rules.iter().take_while(|rule| !always_selects_main(rule));
+    let table_rules: Vec<_> = earlier
+        .filter_map(table_rule)
+        .take(MAX_SOURCE_RULES)
+        .collect();
     let source_rules = rules.iter().filter_map(source_rule).take(MAX_SOURCE_RULES);
     let source_rules: Vec<_> = source_rules.collect();
     // Skip the route dump if nothing depends on it, because a host may have a million routes.
-    if source_rules.is_empty() && !routing.publishes_ports() {
-        return Ok(Uplinks::default());
+    if source_rules.is_empty() && table_rules.is_empty() && !routing.publishes_ports() {
+        return Ok(Uplinks {
+            diversions,
+            ..Uplinks::default()
+        });
     }
     let mut uplinks = Uplinks {
         source_rules,
+        table_rules,
+        diversions,
         reject_rules: rules.iter().filter_map(reject_rule).collect(),
         tested_marks: rules.iter().filter_map(tested_mark).collect(),
         ..Uplinks::default()
@@ -49,8 +71,14 @@ pub(super) async fn gather(
         .filter(|it| !it.loopback && !it.name.starts_with(GATEWAY_PREFIX))
         .map(|it| (it.index, &it.name))
         .collect();
-    let tables: BTreeSet<_> = uplinks.source_rules.iter().map(|it| it.table).collect();
-    let subnets = &routing.gateway_subnets | &routing.cluster_subnets;
+    let source_tables: BTreeSet<_> = uplinks.source_rules.iter().map(|it| it.table).collect();
+    let tables: BTreeSet<_> = uplinks.lookups().map(|(it, _)| it.table).collect();
+    let mut subnets = &routing.gateway_subnets | &routing.cluster_subnets;
+    subnets.extend(
+        fallbacks
+            .keys()
+            .chain(routing.owned.iter().map(|it| &it.subnet)),
+    );
     let mut request = RouteMessage::default();
     request.header.address_family = routing_rules::address_family(family);
     let relevant = |object| {
@@ -79,19 +107,91 @@ pub(super) async fn gather(
         let hops = hops.filter(|hop| names.contains_key(&hop.ifindex));
         match table {
             MAIN_TABLE => uplinks.default_routes.extend(hops.map(|hop| (metric, hop))),
-            _ => uplinks.table_hops.entry(table).or_default().extend(hops),
+            _ if source_tables.contains(&table) => {
+                uplinks.table_hops.entry(table).or_default().extend(hops);
+            }
+            _ => {}
         }
     }
-    if family == Family::V4 && uplinks.has_several() {
-        for ifindex in BTreeSet::from_iter(uplinks.hops().map(|hop| hop.ifindex)) {
-            if let Some(&name) = names.get(&ifindex)
-                && (has_rp_filter("all")? || has_rp_filter(name)?)
-            {
-                uplinks.filtering_devices.insert(ifindex, name.clone());
-            }
+    if uplinks.has_several() {
+        let named = |hop: &RouteHop| Some((hop.ifindex, (*names.get(&hop.ifindex)?).clone()));
+        uplinks.device_names = uplinks.hops().filter_map(named).collect();
+    }
+    for (ifindex, name) in &uplinks.device_names {
+        if family == Family::V4 && (has_rp_filter("all")? || has_rp_filter(name)?) {
+            uplinks.filtering_devices.insert(*ifindex);
         }
     }
     Ok(uplinks)
+}
+
+/// Looks up the route to each subnet whose gateway exists. `own` has the agent's installed rules.
+async fn find_diversions(
+    handle: &Handle,
+    devices: &BTreeMap<String, LinkDevice>,
+    family: Family,
+    routing: &Routing,
+    own: &[RoutingRule],
+) -> BTreeMap<IpNet, Diversion> {
+    let mut found = BTreeMap::new();
+    for gateway in &routing.gateways {
+        let Some(expected) = devices.get(&gateway_name(gateway.vni)) else {
+            continue;
+        };
+        let mut subnets: Vec<_> = routing.connected_subnets(gateway).collect();
+        subnets.retain(|it| Family::from_address(it.addr()) == family);
+        for subnet in subnets {
+            let device = match routes::lookup_subnet(handle, subnet).await {
+                SubnetLookup::Unknown => continue,
+                SubnetLookup::Device(index) if index == expected.index => continue,
+                SubnetLookup::Device(index) => devices.values().find(|it| it.index == index),
+                SubnetLookup::Rejected => None,
+            };
+            let own_rules = own.iter().filter(|it| it.destination == Some(subnet));
+            let diversion = Diversion {
+                device: device.map(|it| it.name.clone()),
+                own_rules: own_rules.cloned().collect(),
+            };
+            found.insert(subnet, diversion);
+        }
+    }
+    found
+}
+
+/// Whether the rule selects one of the kernel's own tables `default`, `main` and `local`.
+fn is_default_rule(message: &RuleMessage) -> bool {
+    message.header.action == RuleAction::ToTable && message.header.table >= DEFAULT_TABLE
+}
+
+/// Whether the rule looks up every packet in the main table, and ignores at most a default route.
+fn always_selects_main(message: &RuleMessage) -> bool {
+    routing_rules::parse(message).is_some_and(|mut rule| {
+        rule.suppress_prefix_length.take_if(|length| *length == 0);
+        rule == RoutingRule::lookup(rule.family, rule.priority, MAIN_TABLE)
+    })
+}
+
+/// Returns the rule if it selects a table of other software, and is not a source rule.
+fn table_rule(message: &RuleMessage) -> Option<TableRule> {
+    if message.header.action != RuleAction::ToTable
+        || is_default_rule(message)
+        || source_rule(message).is_some()
+    {
+        return None;
+    }
+    // A copy with a mark would be mistaken for one of the agent's own mark rules.
+    if let Some(rule) = routing_rules::parse(message).filter(|it| it.mark.is_none()) {
+        let is_exact = true;
+        return Some(TableRule { rule, is_exact });
+    }
+    let mut bare = RuleMessage::default();
+    bare.header.family = message.header.family;
+    bare.header.action = RuleAction::ToTable;
+    bare.attributes.clone_from(&message.attributes);
+    (bare.attributes)
+        .retain(|it| matches!(it, RuleAttribute::Priority(_) | RuleAttribute::Table(_)));
+    let (rule, is_exact) = (routing_rules::parse(&bare)?, false);
+    Some(TableRule { rule, is_exact })
 }
 
 /// Returns the route if it overlaps one of `subnets` and is not in the main table.

@@ -206,6 +206,7 @@ struct UnderlayScope {
     encrypted: bool,
     has_cluster_ips: bool,
     forwarded: BTreeSet<Family>,
+    connected: BTreeSet<Family>,
     gateway_subnets: BTreeSet<ipnet::IpNet>,
     /// Whether the `bandwidth` plugin may shape an endpoint, and whether it is certain to.
     shaping: [bool; 2],
@@ -226,6 +227,7 @@ impl UnderlayScope {
             encrypted: desired.networks.values().any(|network| network.encrypted),
             has_cluster_ips: desired.routing.kubernetes.is_some(),
             forwarded: desired.routing.forwarded_families(),
+            connected: desired.routing.gateway_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
             publishable_subnets: (desired.routing.cluster_subnets.iter().copied())
                 .filter(|_| publishes)
@@ -242,6 +244,7 @@ impl UnderlayScope {
             && (self.has_cluster_ips || !now.has_cluster_ips)
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
+            && now.connected.is_subset(&self.connected)
             && now.gateway_subnets.is_subset(&self.gateway_subnets)
             && now.owned_subnets.is_subset(&self.owned_subnets)
             && now.publishable_subnets.is_subset(&self.publishable_subnets)
@@ -634,7 +637,12 @@ impl Reconciler {
         let cached_scope = &mut self.underlay_scope;
         let shaping = |known: &KernelSnapshot| known.underlay.shaping.clone();
         let shaping_before = self.known.as_ref().map(shaping);
-        let uplinks = |known: &KernelSnapshot| known.underlay.uplinks.clone();
+        let uplinks = |known: &KernelSnapshot| {
+            (
+                known.underlay.uplinks.clone(),
+                known.underlay.overlapping_routes.clone(),
+            )
+        };
         let queued = |known: &KernelSnapshot| known.underlay.queued_devices;
         let queued_before = self.known.as_ref().map(queued);
         let uplinks_before = self.known.as_ref().map(uplinks);
@@ -881,10 +889,13 @@ fn adapts_to_shaping(step: &Step) -> bool {
     }
 }
 
-/// Whether a change of the host's default routes or source rules can cause this step.
+/// Whether a change of the host's routes or routing rules can cause this step.
 fn adapts_to_uplinks(step: &Step) -> bool {
     match step {
-        Step::ReturnPaths(_) | Step::GatewayTable(_) => true,
+        Step::ReturnPaths(_)
+        | Step::GatewayTable(_)
+        | Step::MarkRule(_)
+        | Step::SubnetFilter(_) => true,
         Step::Sysctl(change) => change.key().ends_with("/src_valid_mark"),
         _ => false,
     }

@@ -9,6 +9,7 @@ pub mod docker_ids;
 #[path = "../../../tests/src/docs.rs"]
 mod docs;
 pub mod endpoints;
+pub mod filtered_subnets;
 pub mod gateways;
 pub mod key_file;
 pub mod last_desired;

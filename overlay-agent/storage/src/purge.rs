@@ -23,6 +23,7 @@ const STATE_ENTRIES: &[&str] = &[
     DELETED_MEMBERSHIP,
     "engine-endpoints.json",
     "engine-networks.json",
+    "filtered-subnets.json",
     "provisional-address",
     "service-subnets.json",
     "shared-ports",

@@ -113,8 +113,9 @@ pub fn flush_conntrack(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the nftables table that contains the flowtable.
+/// Deletes the nftables table that contains the flowtable, if the agent uses one on this kernel.
 pub fn delete_flow_table(node: &Node) -> Result<()> {
+    node.netns.run("nft", "add table inet overlay_flows")?;
     node.netns
         .run("nft", "delete table inet overlay_flows")
         .map(drop)

@@ -82,7 +82,8 @@ const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
         &[
             "encrypted_policies::policies_apply_to_decrypted_frames_across_a_key_rotation",
             "encrypted_frames::frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
-            // Unlike some hosts, the guest has flowtables.
+            // This kernel rejects a flowtable whose device is missing.
+            "encrypted_flows::flowtable_is_kept_only_if_a_saved_ruleset_loads_at_boot",
             "plain_nftables::tables_equal_those_of_nft_and_survive_save_and_restore",
             // Without TCX, `endpoint_tx` needs a qdisc at the position of the `bandwidth` plugin's.
             "plain_chained_cni::bandwidth_limits_all_traffic_of_an_endpoint",
@@ -92,7 +93,6 @@ const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
     (
         Kernel::V6_12,
         &[
-            "encrypted_flows::slow_path_is_taken_once_per_key_slot_and_sa_lane",
             "encrypted_gateways::host_and_owned_subnet_traffic_is_always_encrypted",
             "encrypted_services::service_traffic_is_always_encrypted",
             "encrypted_no_cleartext::deleting_policies_and_sas_leaks_nothing_and_is_repaired",
@@ -350,7 +350,7 @@ mod tests {
             ("docker_daemon", IPSEC, &[Host]),
             ("encrypted_drift", NO_IPSEC, &[newest]),
             ("encrypted_drift", IPSEC, &[Host]),
-            ("encrypted_flows", IPSEC, &[Guest(UserMode, V6_12), Host]),
+            ("encrypted_flows", IPSEC, &[Guest(UserMode, V6_1), Host]),
             ("plain_nftables", NO_IPSEC, &[oldest, Host]),
             ("encrypted_frames", NO_IPSEC, &[oldest, newest]),
             ("kernel_netlink", NO_IPSEC, &[Guest(UserMode, V6_12), Host]),

@@ -193,6 +193,7 @@ impl Diff<'_> {
         opened.retain(|path| is_foreign_forwarding_sysctl(path));
         self.remove_all(Step::Sysctl, opened);
         self.set(Step::Unreachable, |it| &it.unreachable);
+        self.set(Step::SubnetFilter, |it| &it.subnet_filter);
         self.set(Step::ReturnPaths, |it| &it.return_paths);
         self.set(
             |it| Step::GatewayTable(Box::new(it)),
@@ -395,6 +396,7 @@ impl Diff<'_> {
             |it| &it.gateway_table,
         );
         self.remove(Step::ReturnPaths, |it| &it.return_paths);
+        self.remove(Step::SubnetFilter, |it| &it.subnet_filter);
         self.remove(Step::Unreachable, |it| &it.unreachable);
         self.remove(Step::Config, |it| &it.maps.config);
         self.remove(Step::Policy, |it| &it.policies);

@@ -12,7 +12,7 @@ use super::{
     objects::{
         Change, EndpointLink, ObjectTable as _, Objects, address, attachment, endpoint_link,
         firewall, flow_table, gateway, link, map_entry, neighbour, policy, policy_routing,
-        return_paths, state, sysctl,
+        return_paths, state, subnet_filter, sysctl,
     },
     step::Step,
     underlay::UnderlayState,
@@ -44,6 +44,9 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         expected
             .unreachable
             .alarms(&observed.unreachable, gateway::route_alarm),
+        expected
+            .subnet_filter
+            .alarms(&observed.subnet_filter, subnet_filter::alarm),
         expected
             .mark_rules
             .alarms(&observed.mark_rules, policy_routing::rule_alarm),

@@ -297,6 +297,18 @@ impl Routing {
             .map(Family::from_address)
             .collect()
     }
+
+    /// Returns the IP families in which this host has a gateway.
+    pub fn gateway_families(&self) -> BTreeSet<Family> {
+        let addresses = self.gateways.iter().flat_map(Gateway::network_addresses);
+        addresses.map(Family::from_address).collect()
+    }
+
+    /// Returns the subnets to which `gateway` connects the host.
+    pub fn connected_subnets(&self, gateway: &Gateway) -> impl Iterator<Item = IpNet> {
+        let subnets = self.cluster_subnets.iter().copied();
+        subnets.filter(|subnet| gateway.addresses.iter().any(|it| subnet.contains(it)))
+    }
 }
 
 impl Gateway {

@@ -10,8 +10,8 @@ use super::{
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
         FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _, Objects,
-        PeerEntry, Policy, PolicyKey, ReturnPaths, StaleRevision, StateKey, TableNextHop,
-        TableRoute, UnreachableRoute, UnreachableState, XfrmState,
+        PeerEntry, Policy, PolicyKey, ReturnPaths, StaleRevision, StateKey, SubnetFilter,
+        TableNextHop, TableRoute, UnreachableRoute, UnreachableState, XfrmState,
     },
 };
 
@@ -53,6 +53,7 @@ kinds! {
     FlowTable(Change<(), FlowTable>) in flow_table,
     GatewayTable(Box<Change<(), GatewayTable>>) in gateway_table,
     Unreachable(Change<UnreachableRoute, UnreachableState>) in unreachable,
+    SubnetFilter(Change<(), SubnetFilter>) in subnet_filter,
     MarkRule(Change<MarkRule>) in mark_rules,
     TableRoute(Box<Change<TableRoute, TableNextHop>>) in table_routes,
     ReturnPaths(Change<(), ReturnPaths>) in return_paths,

@@ -53,10 +53,10 @@ pub struct UnderlayState {
     pub egress_blocks: Vec<EgressBlock>,
     /// Kernel modules that the data plane needs and the host forbids.
     pub forbidden_modules: Vec<ForbiddenModule>,
-    /// The ifindex of each device that needs forwarding enabled for the gateways and would not
-    /// forward otherwise, keyed by IP family and device name.
-    pub not_forwarding: BTreeMap<(Family, String), u32>,
-    /// The uplinks of each IP family in which a gateway forwards traffic.
+    /// The IP family and name of each device that needs forwarding enabled for the gateways and
+    /// would not forward otherwise.
+    pub not_forwarding: BTreeSet<(Family, String)>,
+    /// The uplinks of each IP family in which the host has a gateway.
     pub uplinks: BTreeMap<Family, Uplinks>,
     /// Firewall tables of other software that may drop overlay packets and that only their owner
     /// can change.
@@ -74,7 +74,8 @@ pub struct UnderlayState {
     /// Devices on which `disable_xfrm` is in effect, so that outgoing packets bypass all XFRM
     /// policies.
     pub disable_xfrm: BTreeSet<String>,
-    /// Whether the kernel recently rejected the [`FlowTable`](super::objects::FlowTable).
+    /// Whether the kernel recently rejected the [`FlowTable`](super::objects::FlowTable), or would
+    /// reject a saved copy of it at boot.
     pub flow_table_rejected: bool,
     /// Whether XDP should steer received ESP packets across CPUs, and why.
     pub steering: SteeringState,
@@ -84,6 +85,9 @@ pub struct UnderlayState {
     pub xdp_errors: BTreeMap<String, String>,
     /// Host routes that overlap the subnet of a local endpoint or of a network with gateways.
     pub route_conflicts: Vec<RouteConflict>,
+    /// The destinations that the main table forwards through other devices than the gateways, if
+    /// they overlap such a subnet or one of `fallbacks`.
+    pub overlapping_routes: BTreeSet<IpNet>,
     /// Destinations that the administrator routes, or has routed, through a gateway. Each gets an
     /// `unreachable` fallback route.
     pub fallbacks: Fallbacks,

@@ -8,17 +8,19 @@
 //! Owning a subnet does not add a route by itself. Otherwise, an endpoint could cut every host off
 //! from any address by claiming it.
 //!
-//! An nftables table in place of the routes would not survive `flush ruleset`.
+//! The routes are in the main table, which a routing rule of other software can bypass. A
+//! [`SubnetFilter`] therefore covers the same subnets. It cannot replace the routes, because it
+//! does not survive `nft flush ruleset`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_primitives::address::family::nets_overlap;
 
 use super::{
     desired::{DataPlane, LocalEndpoint},
-    objects::{UnreachableRoute, UnreachableState},
-    routing::Gateway,
+    objects::{SubnetFilter, UnreachableRoute, UnreachableState},
+    routing::{Gateway, Routing},
     underlay::{Fallbacks, UnderlayState},
 };
 
@@ -100,8 +102,52 @@ pub fn desired_routes(
         .collect()
 }
 
+/// Returns the filter for the subnets of `routes` and of the networks with gateways. It leaves out
+/// the destinations that the main table forwards through another device.
+pub fn subnet_filter(
+    routing: &Routing,
+    underlay: &UnderlayState,
+    routes: &BTreeMap<UnreachableRoute, UnreachableState>,
+) -> Option<SubnetFilter> {
+    let others = &underlay.overlapping_routes;
+    let networks = routing.gateway_subnets.iter().copied();
+    let networks = networks.filter(|subnet| !others.iter().any(|it| it.contains(subnet)));
+    let mut subnets = BTreeSet::new();
+    for subnet in networks.chain(routes.keys().map(|it| it.0)) {
+        let holes: Vec<_> = others
+            .iter()
+            .copied()
+            .filter(|it| subnet.contains(it))
+            .collect();
+        insert_without(subnet, &holes, &mut subnets);
+    }
+    (!subnets.is_empty()).then_some(SubnetFilter { subnets })
+}
+
+/// Inserts the largest prefixes within `subnet` that overlap none of `holes`.
+fn insert_without(subnet: IpNet, holes: &[IpNet], prefixes: &mut BTreeSet<IpNet>) {
+    let holes: Vec<_> = holes
+        .iter()
+        .copied()
+        .filter(|it| nets_overlap(it, &subnet))
+        .collect();
+    if holes.is_empty() {
+        prefixes.insert(subnet);
+    } else if !holes.iter().any(|it| it.contains(&subnet)) {
+        for half in subnet
+            .subnets(subnet.prefix_len() + 1)
+            .into_iter()
+            .flatten()
+        {
+            insert_without(half, &holes, prefixes);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use overlay_primitives::address::subnet::RouteConflict;
+
     use super::*;
     use crate::{
         desired::NetnsRef,
@@ -146,6 +192,30 @@ mod tests {
         underlay.fallbacks = update_fallbacks(host, stored, &routes);
         let all = desired_routes(host, &underlay).into_keys();
         Vec::from_iter(all.map(|it| it.0.to_string())).join(" ")
+    }
+
+    #[test]
+    fn subnet_filter_leaves_out_what_the_main_table_forwards_elsewhere() {
+        let filtered = |host: &DataPlane, route: &str| {
+            let mut underlay = underlay_state(host);
+            underlay.overlapping_routes.insert(net(route));
+            underlay.route_conflicts.push(RouteConflict {
+                subnet: net(NETWORK),
+                route: net(route),
+                what: "eth1".into(),
+            });
+            let filter = subnet_filter(&host.routing, &underlay, &desired_routes(host, &underlay));
+            let subnets = filter.unwrap_or_default().subnets;
+            Vec::from_iter(subnets.iter().map(ToString::to_string)).join(" ")
+        };
+        let mut host = host(&[]);
+        assert_eq!(filtered(&host, "10.0.0.0/8"), NETWORK);
+        assert_eq!(filtered(&host, NETWORK), "");
+        assert_eq!(filtered(&host, "10.0.9.64/26"), "10.0.9.0/26 10.0.9.128/25");
+        host.local_endpoints.clear();
+        host.routing.gateways.clear();
+        assert_eq!(filtered(&host, "10.0.0.0/8"), "");
+        assert_eq!(filtered(&host, "10.0.9.0/25"), "10.0.9.128/25");
     }
 
     #[test]

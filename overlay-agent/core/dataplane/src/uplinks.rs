@@ -8,9 +8,10 @@ use std::{
 use ipnet::IpNet;
 use overlay_primitives::address::family::nets_overlap;
 
-use super::objects::routing_rule::{RouteHop, RoutingRule};
+use super::objects::routing_rule::{MAIN_PRIORITY, RouteHop, RoutingRule};
 
-/// Maximum number of source rules per IP family that the agent takes into account.
+/// Maximum number of source rules per IP family that the agent takes into account. The same limit
+/// applies to [`Uplinks::table_rules`].
 pub const MAX_SOURCE_RULES: usize = 64;
 
 /// How the host routes to external clients in one IP family.
@@ -21,19 +22,42 @@ pub struct Uplinks {
     /// The rules that select a table by source address (`from ADDRESS lookup TABLE`), in the order
     /// in which the kernel evaluates them.
     pub source_rules: Vec<RoutingRule>,
+    /// The other rules that select a table before the main table is consulted, as those of a VPN.
+    pub table_rules: Vec<TableRule>,
     /// The next hops in the tables of `source_rules`, other than the main table.
     pub table_hops: BTreeMap<u32, BTreeSet<RouteHop>>,
-    /// The routes in those tables that overlap the subnet of an overlay network.
+    /// The routes in the tables of both kinds of rules that overlap the subnet of an overlay network.
     pub subnet_routes: BTreeSet<SubnetRoute>,
     /// The selectors of the `prohibit`, `unreachable` and `blackhole` rules of other software.
     pub reject_rules: Vec<RoutingRule>,
     /// The value and the mask of each packet mark that a rule of other software tests.
     pub tested_marks: BTreeSet<(u32, u32)>,
-    /// The names of the uplinks on which `rp_filter` is in effect, keyed by ifindex.
-    pub filtering_devices: BTreeMap<u32, String>,
+    /// The names of the devices of [`Self::hops`], keyed by ifindex.
+    pub device_names: BTreeMap<u32, String>,
+    /// The ifindexes of the uplinks on which `rp_filter` is in effect.
+    pub filtering_devices: BTreeSet<u32>,
+    /// The connected subnets whose packets the routing rules keep from the gateway.
+    pub diversions: BTreeMap<IpNet, Diversion>,
 }
 
-/// A route in the table of a source rule.
+/// A rule of other software that selects a routing table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TableRule {
+    pub rule: RoutingRule,
+    /// Whether `rule` has all selectors of the real rule. Otherwise, it has none.
+    pub is_exact: bool,
+}
+
+/// The result of a route lookup that should have selected a gateway.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Diversion {
+    /// The device that the lookup selected, or `None` if the host rejects the packets.
+    pub device: Option<String>,
+    /// The agent's rules for the subnet that were installed at the time.
+    pub own_rules: BTreeSet<RoutingRule>,
+}
+
+/// A route in the table of a routing rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SubnetRoute {
     pub table: u32,
@@ -52,14 +76,27 @@ pub enum RouteAction {
 }
 
 impl Uplinks {
-    /// Whether the source rule `rule` forwards the packets for `subnet` along a route of its table,
-    /// and a rule placed just before it would not override a rejection.
-    pub fn diverts(&self, rule: &RoutingRule, subnet: IpNet) -> bool {
+    /// Returns the source rules and the table rules, each with [`TableRule::is_exact`].
+    pub fn lookups(&self) -> impl Iterator<Item = (&RoutingRule, bool)> {
+        let others = self.table_rules.iter().map(|it| (&it.rule, it.is_exact));
+        self.source_rules.iter().map(|it| (it, true)).chain(others)
+    }
+
+    /// Whether `rule` forwards the packets for `subnet` along a route of its table, and a rule placed
+    /// just before it would not override a rejection.
+    pub fn diverts(&self, rule: &RoutingRule, is_exact: bool, subnet: IpNet) -> bool {
         let rejects = |it: &&RoutingRule| self.action(it, subnet) == RouteAction::Reject;
-        let rejecting = self.source_rules.iter().filter(rejects);
+        let exact = self.lookups().filter(|it| it.1).map(|it| it.0);
+        let rejecting = exact.filter(rejects);
+        // Without the real rule's selectors, the copy also takes packets from all later rules.
+        let last = if is_exact {
+            rule.priority
+        } else {
+            MAIN_PRIORITY
+        };
         let is_overridden = rejecting.chain(&self.reject_rules).any(|other| {
             let sources = other.source.zip(rule.source);
-            (rule.priority.saturating_sub(1)..=rule.priority).contains(&other.priority)
+            (rule.priority.saturating_sub(1)..=last).contains(&other.priority)
                 && sources.is_none_or(|(first, second)| nets_overlap(&first, &second))
                 && (other.destination).is_none_or(|it| nets_overlap(&it, &subnet))
         });

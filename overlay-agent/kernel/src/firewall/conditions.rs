@@ -7,7 +7,8 @@ use ipnet::IpNet;
 use overlay_dataplane::endpoint_name::GATEWAY_PREFIX;
 use overlay_primitives::address::family::Family;
 use overlay_protocols::nftables::{
-    BaseChain, CtKey, Expression, Hook, MetaKey, Register, RuleBuilder, Side, Verdict,
+    self as wire, BaseChain, CtKey, DataType, Expression, Hook, MetaKey, Register, RuleBuilder,
+    Side, Verdict,
 };
 
 /// `IPS_CONFIRMED` and `IPS_DST_NAT`.
@@ -77,6 +78,17 @@ pub(super) trait Conditions: Sized {
     fn local(self, side: Side) -> Self;
     /// `fib saddr . iif oif missing`
     fn without_reverse_path(self) -> Self;
+    /// `iif != lo` or `oif != lo`
+    fn not_loopback(self, device: MetaKey) -> Self;
+    /// Matches every packet in the rule that the agent installs, and no packet in a copy that `nft`
+    /// has listed and loaded again. Such a copy can outlive the agent and the package, so every rule
+    /// that drops or redirects packets without naming one of the overlay's devices needs this
+    /// condition. It should be the last one, because it costs a set lookup.
+    ///
+    /// `meta nfproto . meta nfproto != { ipv4 . ipv4, ipv6 . ipv6 }` is never true as written. The
+    /// agent's set elements have a bit set in their padding, so no packet equals them. The syntax
+    /// of `nft` cannot express that bit.
+    fn unless_restored(self) -> Self;
 }
 
 /// `NFTA_FIB_F_*` and `NFT_FIB_RESULT_*`.
@@ -86,6 +98,9 @@ const FIB_INPUT_DEVICE: u32 = 1 << 3;
 const FIB_PRESENT: u32 = 1 << 5;
 const FIB_RESULT_DEVICE: u32 = 1;
 const FIB_RESULT_TYPE: u32 = 3;
+/// The loopback device has this index in every network namespace. No rule may match another device
+/// by index: `nft` lists the index as a name, and rejects the whole ruleset if that device is missing.
+const LOOPBACK_INDEX: u32 = 1;
 /// `NFT_RT_XFRM`.
 const ROUTE_HAS_XFRM: u32 = 4;
 
@@ -156,5 +171,20 @@ impl Conditions for RuleBuilder {
             to: Register::FIRST,
         };
         self.then(load).equals([0; 4])
+    }
+
+    fn not_loopback(self, device: MetaKey) -> Self {
+        self.meta(device).differs_from(LOOPBACK_INDEX.to_ne_bytes())
+    }
+
+    fn unless_restored(self) -> Self {
+        let second = Expression::Meta {
+            key: MetaKey::NFPROTO,
+            to: Register::SECOND_WORD,
+        };
+        let families = [wire::Family::IPV4, wire::Family::IPV6];
+        let elements = families.map(|it| [it.0, 0, 0, 0, it.0, 0, 0, 1]);
+        let pair = self.meta(MetaKey::NFPROTO).then(second);
+        pair.one_of(DataType::FAMILY_PAIR, elements).negated()
     }
 }

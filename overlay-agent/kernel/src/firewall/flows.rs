@@ -3,7 +3,8 @@
 //! same key slot and SA lane skip the firewall and the XFRM lookups.
 //!
 //! This table is only an optimization, so it is separate from `inet overlay`, which is needed to
-//! keep unencrypted packets from leaving the host.
+//! keep unencrypted packets from leaving the host. The agent installs it only on a kernel that
+//! passes [`super::probe_flow_table`].
 
 use overlay_dataplane::objects::{FlowTable, REENTRY_DEVICE};
 use overlay_ebpf::packet::flow::{FIRST_LANE_PORT, LAST_LANE_PORT};

@@ -26,8 +26,6 @@ use super::{
 
 const FROM_ENDPOINTS: &str = "from_endpoints";
 const PUBLISHED: &str = "published";
-/// The loopback device has this index in every network namespace.
-const LOOPBACK_INDEX: u32 = 1;
 /// The bits of `ct state established,related,new`.
 const TRACKED_STATES: u32 = 0b1110;
 
@@ -58,6 +56,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
         let local = || {
             rule()
                 .local(Destination)
+                .unless_restored()
                 .verdict(Verdict::Jump(PUBLISHED.into()))
         };
         contents.add_chain("from_others", nat(Hook::PREROUTING, -101), [local()]);
@@ -78,8 +77,8 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     if table.has_portmap || table.gateways.iter().any(|it| !it.ports.is_empty()) {
         // Drop external packets to loopback addresses here, because after DNAT the kernel would not
         // recognize them as martians.
-        let external = not_loopback_device(rule(), MetaKey::IIF);
-        rules.push(loopback_address(external, Destination).discard());
+        let external = loopback_address(rule().not_loopback(MetaKey::IIF), Destination);
+        rules.push(external.unless_restored().discard());
     }
     // Drop cleartext packets from other interfaces that spoof an endpoint's address or are
     // addressed to a gateway's subnet. A host with an ingress-only gateway may use that subnet
@@ -93,7 +92,7 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     }
     for side in [Source, Destination] {
         let own = with_subnets(rule(), side, &own).into_iter();
-        rules.extend(own.map(|own| not_loopback_device(own, MetaKey::IIF).discard()));
+        rules.extend(own.map(|own| own.not_loopback(MetaKey::IIF).unless_restored().discard()));
     }
     rules
 }
@@ -191,18 +190,13 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         });
     }
     rules.push(from_gateways().discard());
-    for (family, index) in &table.forwarding_devices {
-        let index = index.to_ne_bytes();
-        let opened = rule().family(*family).meta(MetaKey::IIF).equals(index);
+    for (family, device) in &table.forwarding_devices {
+        let opened = rule().family(*family).input(device);
         // With `br_netfilter`, bridged packets also traverse the forward hook and must stay
         // allowed.
-        let kind = opened
-            .clone()
-            .meta(MetaKey::OIF)
-            .equals(index)
-            .meta(MetaKey::IIFKIND);
+        let kind = opened.clone().output(device).meta(MetaKey::IIFKIND);
         rules.push(kind.equals(RuleBuilder::name("bridge")).accept());
-        rules.push(opened.discard());
+        rules.push(opened.unless_restored().discard());
     }
     rules
 }
@@ -227,12 +221,9 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     if let Some((cluster_ip, gateway)) = cluster_ip_rules(table) {
         // Drop packets that the host or a `hostNetwork` pod sends to a ClusterIP that kube-proxy
         // has not translated.
-        let leaving = not_loopback_device(rule(), MetaKey::OIF);
-        rules.extend(drop_subnets(
-            leaving,
-            Destination,
-            &cluster_ip.service_subnets,
-        ));
+        let leaving = rule().not_loopback(MetaKey::OIF);
+        let leaving = with_subnets(leaving, Destination, &cluster_ip.service_subnets).into_iter();
+        rules.extend(leaving.map(|it| it.unless_restored().discard()));
         // The host selects its source address before the service address is translated. Masquerade
         // such packets, because other nodes reject sources outside the network.
         let own = with_subnets(to(gateway), Source, &gateway_subnets(table, gateway));
@@ -262,12 +253,6 @@ fn from(gateway: &Gateway) -> RuleBuilder {
 
 fn to(gateway: &Gateway) -> RuleBuilder {
     rule().output(&gateway_name(gateway.vni))
-}
-
-fn not_loopback_device(start: RuleBuilder, device: MetaKey) -> RuleBuilder {
-    start
-        .meta(device)
-        .differs_from(LOOPBACK_INDEX.to_ne_bytes())
 }
 
 fn loopback_address(start: RuleBuilder, side: Side) -> RuleBuilder {

@@ -9,13 +9,19 @@ use overlay_dataplane::objects::{Firewall, FlowTable, GatewayTable};
 use overlay_protocols::nftables::{Family, TableContents};
 use parking_lot::Mutex;
 
-use super::{FirewallError, esp, flows, gateway, gateway_rules, table};
+use super::{FirewallError, esp, flows, gateway, gateway_rules, subnets, table};
 use crate::nftables::{
     DesiredTable, Nftables, NftablesError, NftablesSocket, TableSnapshot, replace_tables,
 };
 
 /// The names of the overlay's tables, which all have the family `inet`.
-const NAMES: [&str; 4] = [table::NAME, esp::NAME, flows::NAME, gateway::NAME];
+const NAMES: [&str; 5] = [
+    table::NAME,
+    esp::NAME,
+    flows::NAME,
+    gateway::NAME,
+    subnets::NAME,
+];
 
 pub(super) fn is_own_table(family: Family, name: &str) -> bool {
     family == Family::INET && NAMES.contains(&name)
@@ -62,7 +68,7 @@ impl OwnSnapshot {
         }
     }
 
-    fn table(&self, name: &str) -> Option<&TableContents> {
+    pub(super) fn table(&self, name: &str) -> Option<&TableContents> {
         self.read.tables.get(name)
     }
 

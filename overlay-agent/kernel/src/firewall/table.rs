@@ -70,6 +70,11 @@ pub(super) fn contents(firewall: &Firewall) -> TableContents {
     table
 }
 
+/// Whether the prerouting chain has the arrangement that release 0.5 introduced.
+fn has_layout_of_0_5(firewall: &Firewall) -> bool {
+    [FirewallLayout::Current, FirewallLayout::V0_6].contains(&firewall.layout)
+}
+
 /// Every packet that the host receives or forwards passes these rules. Comparing a device name and
 /// looking up a set are their most expensive steps, so other traffic meets as few as possible.
 fn prerouting_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
@@ -78,7 +83,7 @@ fn prerouting_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
     // multicast frame. The copies are expected, so they are not counted as stray packets.
     let from_endpoint = rule().input(&format!("{ENDPOINT_PREFIX}*")).discard();
     let guard = (firewall.guards_endpoints).then(|| from_endpoint.comment(ENDPOINT_COMMENT));
-    if firewall.layout == FirewallLayout::Current {
+    if has_layout_of_0_5(firewall) {
         rules.extend(guard);
         rules.extend(untracked_vxlan_rules(firewall));
         rules.push(rule().input(DEVICE_PATTERN).negated().accept());
@@ -106,7 +111,7 @@ fn stray_rules(firewall: &Firewall) -> impl Iterator<Item = RuleBuilder> {
 
 fn untracked_vxlan_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
     let mut rules = Vec::new();
-    let is_current = firewall.layout == FirewallLayout::Current;
+    let is_current = has_layout_of_0_5(firewall);
     for (family, vteps) in VTEPS.0 {
         let mut local_vteps = firewall.local_vteps.iter();
         if is_current && !local_vteps.any(|it| Family::from_address(*it) == family) {
@@ -134,6 +139,9 @@ fn output_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
     let mut rules = esp_rules(firewall, Side::Source, SENT_ESP_COMMENT);
     let vxlan = || to_port(rule(), firewall.port).comment(INJECTION_COMMENT);
     match firewall.shared {
+        None if firewall.layout == FirewallLayout::Current => {
+            rules.push(count_and_drop(vxlan().unless_restored(), LOCAL_INJECTION));
+        }
         None => rules.push(count_and_drop(vxlan(), LOCAL_INJECTION)),
         // Match only VTEP source addresses, because XFRM uses the overlay's SAs only for them.
         // `underlay_audit` handles packets with another local address or a spoofed source.
@@ -208,7 +216,11 @@ pub(super) fn parse(table: &TableContents) -> Firewall {
     let Some(found) = table.difference(&contents(&firewall)) else {
         return firewall;
     };
-    for layout in [FirewallLayout::V0_4, FirewallLayout::V0_3] {
+    for layout in [
+        FirewallLayout::V0_6,
+        FirewallLayout::V0_4,
+        FirewallLayout::V0_3,
+    ] {
         let earlier = Firewall {
             layout,
             ..firewall.clone()
@@ -310,7 +322,11 @@ mod tests {
 
     #[test]
     fn firewall_tables_from_earlier_releases_are_recognized() {
-        for layout in [FirewallLayout::V0_4, FirewallLayout::V0_3] {
+        for layout in [
+            FirewallLayout::V0_6,
+            FirewallLayout::V0_4,
+            FirewallLayout::V0_3,
+        ] {
             let firewall = Firewall {
                 layout,
                 ..firewall()

@@ -112,13 +112,8 @@ fn mark_connection(start: RuleBuilder) -> RuleBuilder {
 }
 
 fn match_uplink(uplink: &UplinkMark) -> RuleBuilder {
-    let from_device = |start: RuleBuilder| {
-        start
-            .meta(MetaKey::IIF)
-            .equals(uplink.ifindex.to_ne_bytes())
-    };
     let Some(addresses) = uplink.addresses else {
-        return from_device(rule().family(uplink.family));
+        return rule().family(uplink.family).input(&uplink.device);
     };
     // Each key matches only connections of its IP family.
     let key = match uplink.family {
@@ -130,7 +125,8 @@ fn match_uplink(uplink: &UplinkMark) -> RuleBuilder {
         direction: Some(0),
         to: Register::FIRST,
     };
-    from_device(rule())
+    rule()
+        .input(&uplink.device)
         .then(original_destination)
         .in_subnets(&[addresses])
 }

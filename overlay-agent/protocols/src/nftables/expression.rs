@@ -15,6 +15,8 @@ impl Register {
     pub const VERDICT: Self = Self(0);
     pub const FIRST: Self = Self(1);
     pub const SECOND: Self = Self(2);
+    /// Bytes 4 to 7 of [`Self::FIRST`], which hold the second part of a concatenation.
+    pub const SECOND_WORD: Self = Self(9);
 }
 
 /// A property of a packet (`NFT_META_*`). Numbers are in host byte order, and names are padded to
@@ -31,6 +33,7 @@ impl MetaKey {
     pub const NFPROTO: Self = Self(15);
     pub const L4PROTO: Self = Self(16);
     pub const IIFKIND: Self = Self(26);
+    pub const OIFKIND: Self = Self(27);
 }
 
 /// A property of a packet's connection (`NFT_CT_*`). Numbers are in host byte order.

@@ -24,6 +24,8 @@ impl DataType {
     pub const PROTOCOL: Self = Self { id: 12, len: 1 };
     pub const PORT: Self = Self { id: 13, len: 2 };
     pub const MARK: Self = Self { id: 19, len: 4 };
+    /// `nf_proto . nf_proto`. Each part has one byte, followed by three bytes of padding.
+    pub const FAMILY_PAIR: Self = Self { id: 130, len: 8 };
     /// A route type (`RTN_*`).
     pub const ADDRESS_TYPE: Self = Self { id: 38, len: 4 };
 

@@ -304,6 +304,8 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         gateway_accepts: old.gateway_accepts.clone(),
         local_addresses: old.local_addresses.clone(),
         route_conflicts: old.route_conflicts.clone(),
+        overlapping_routes: old.overlapping_routes.clone(),
+        unrelated_xfrm_destinations: old.unrelated_xfrm_destinations.clone(),
         missing_endpoints: old.missing_endpoints.clone(),
         shaping: old.shaping.clone(),
         docker_bridge: old.docker_bridge.clone(),

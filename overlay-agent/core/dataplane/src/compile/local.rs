@@ -12,7 +12,7 @@ use super::{
     maps, owned_egress,
     peer_summary::PeerSummary,
     plan::{Plan, report_node_problems},
-    published, routing,
+    published, routing, subnet_rules,
 };
 use crate::{
     desired::{DataPlane, XdpMode},
@@ -58,6 +58,7 @@ impl Local {
         host::compile(&plan, observed, &mut objects, &mut problems);
         maps::compile_local(&plan, &mut objects.maps);
         routing::compile(&plan, &mut objects);
+        subnet_rules::report(&plan, &objects, &mut problems);
         owned_egress::compile(&plan, &mut objects, &mut problems);
         published::compile(desired, &mut objects.maps, &mut problems);
         problems.extend(host_policy::problems(desired, underlay));

@@ -26,6 +26,7 @@ mod return_paths;
 pub mod routing;
 pub mod services;
 pub mod shaping;
+mod subnet_rules;
 
 pub use compiler::Compiler;
 pub use ipsec::REPLAY_WINDOW;

@@ -4,6 +4,7 @@
 //! a separate table. Only packets with [`MARK`] use that table, and the gateway's nftables table
 //! marks only the connections that the machines have opened through the gateway.
 
+use ipnet::IpNet;
 use overlay_primitives::{address::family::Family, diagnostic::ProblemCode};
 
 use super::plan::Plan;
@@ -13,6 +14,7 @@ use crate::{
     objects::{MarkAction, MarkRule, Objects, TableNextHop, TableRoute},
     problem::{Problem, ProblemSubject},
     routing::OwnedSubnet,
+    uplinks::Uplinks,
 };
 
 /// The packet mark and conntrack mark of a connection from an owned subnet, in the bits of
@@ -31,6 +33,16 @@ pub fn candidates(desired: &DataPlane) -> impl Iterator<Item = &OwnedSubnet> {
         routing.gateway(owned.vni).is_some_and(|it| it.egress)
             && local.any(|it| (it.vni, it.mac) == (owned.vni, owned.mac))
     })
+}
+
+/// Returns a priority before that of any rule that would send the replies for `subnet` elsewhere.
+fn rule_priority(uplinks: Option<&Uplinks>, subnet: IpNet) -> u32 {
+    let diverting = uplinks.into_iter().flat_map(|uplinks| {
+        let rules = uplinks.table_rules.iter();
+        rules.filter(move |it| uplinks.diverts(&it.rule, it.is_exact, subnet))
+    });
+    let before = diverting.map(|it| it.rule.priority.saturating_sub(1));
+    before.fold(RULE_PRIORITY, u32::min)
 }
 
 /// Must run after the gateway table has been compiled.
@@ -71,7 +83,7 @@ pub(super) fn compile(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec
         table.owned_egress.insert((owned.vni, owned.subnet));
         objects.mark_rules.insert(MarkRule {
             family,
-            priority: RULE_PRIORITY,
+            priority: rule_priority(plan.underlay.uplinks.get(&family), owned.subnet),
             mark: MARK,
             mask: MARK_MASK,
             action: MarkAction::Lookup {

@@ -13,8 +13,9 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use ipnet::IpNet;
-use overlay_primitives::address::family::{Family, nets_overlap};
+use overlay_primitives::address::family::Family;
 
+use super::subnet_rules;
 use crate::{
     endpoint_name::gateway_name,
     objects::{
@@ -40,7 +41,12 @@ pub(super) fn compile(
 ) -> Vec<UplinkMark> {
     let (mut rules, mut routes, mut marks) = (Vec::new(), BTreeSet::new(), Vec::new());
     for (&family, uplinks) in &underlay.uplinks {
-        rules.extend(overlay_subnet_rules(routing, family, uplinks));
+        rules.extend(subnet_rules::compile(
+            routing,
+            &underlay.fallbacks,
+            family,
+            uplinks,
+        ));
         let publishing = routing.gateways.iter().filter(|gateway| {
             let mut targets = gateway.ports.iter();
             targets.any(|(_, to)| Family::from_address(*to) == family)
@@ -66,17 +72,18 @@ pub(super) fn compile(
             }
             routes.extend(path.route);
             for ifindex in path.devices {
+                let Some(device) = uplinks.device_names.get(&ifindex) else {
+                    continue;
+                };
                 marks.push(UplinkMark {
                     family,
-                    ifindex,
+                    device: device.clone(),
                     addresses: path.addresses,
                     mark,
                 });
                 // Make the reverse-path check of a request use its mark. That would also change
                 // the check for packets that the administrator marks for routing.
-                if let Some(device) = uplinks.filtering_devices.get(&ifindex)
-                    && uplinks.tested_marks.is_empty()
-                {
+                if uplinks.filtering_devices.contains(&ifindex) && uplinks.tested_marks.is_empty() {
                     let sysctl = format!("net/ipv4/conf/{device}/src_valid_mark");
                     objects.sysctls.insert(sysctl, "1".into());
                 }
@@ -146,45 +153,6 @@ fn take_mark(free: &mut Vec<u32>, seed: u32) -> Option<u32> {
     (!free.is_empty()).then(|| free.remove(position.unwrap_or(0)))
 }
 
-/// Returns the rules that keep packets for the gateways' subnets off the default routes of the
-/// source rules' tables. A source rule also matches the requests of the host itself and of the
-/// clients in its prefix, which would leave through the uplink unencrypted. A table that rejects
-/// these packets or has no route for them gets no rule, so the administrator's policy applies.
-fn overlay_subnet_rules(routing: &Routing, family: Family, uplinks: &Uplinks) -> Vec<RoutingRule> {
-    let gateways = routing.gateways.iter().filter(|it| it.forwards());
-    let subnets = gateways.flat_map(|gateway| {
-        let has_gateway = |subnet: &IpNet| gateway.addresses.iter().any(|it| subnet.contains(it));
-        let connected = routing.cluster_subnets.iter().copied().filter(has_gateway);
-        connected.chain(gateway.routed_services().map(IpNet::from))
-    });
-    let mut rules = Vec::new();
-    for subnet in subnets.filter(|it| Family::from_address(it.addr()) == family) {
-        for rule in &uplinks.source_rules {
-            // A rule that names the subnet is meant for it.
-            let is_named = |it: IpNet| subnet.contains(&it);
-            if rule.table == MAIN_TABLE
-                || rule.source.is_some_and(is_named)
-                || (rule.destination).is_some_and(|it| is_named(it) || !nets_overlap(&it, &subnet))
-                || !uplinks.diverts(rule, subnet)
-            {
-                continue;
-            }
-            // A route to the subnet in the rule's table takes precedence. The table is not
-            // consulted otherwise, because the gateway table's `fib` expression ignores
-            // `suppress_prefixlength` for IPv6 on some kernels.
-            let mut routed = uplinks.subnet_routes.iter();
-            let has_route = routed.any(|it| it.table == rule.table && subnet.contains(&it.to));
-            let tables = has_route.then_some(rule.table).into_iter();
-            rules.extend(tables.chain([MAIN_TABLE]).map(|table| RoutingRule {
-                priority: rule.priority.saturating_sub(1),
-                table,
-                ..rule.clone().only_within(subnet)
-            }));
-        }
-    }
-    rules
-}
-
 #[cfg(test)]
 mod tests {
     use overlay_ebpf::abi::MacAddr;
@@ -209,6 +177,7 @@ mod tests {
         let hops = (1..).map(|ifindex| RouteHop { ifindex, via: None });
         let uplinks = Uplinks {
             default_routes: metrics.iter().copied().zip(hops).collect(),
+            device_names: (1..3).map(|it| (it, it.to_string())).collect(),
             tested_marks: tested_marks.iter().copied().collect(),
             ..Uplinks::default()
         };
@@ -219,7 +188,10 @@ mod tests {
         let mut objects = Objects::default();
         let marks = compile(&routing, &underlay, &mut objects);
         assert_eq!(marks.is_empty(), objects == Objects::default());
-        marks.iter().map(|it| (it.ifindex, it.mark)).collect()
+        marks
+            .iter()
+            .map(|it| (it.device.parse().unwrap(), it.mark))
+            .collect()
     }
 
     #[test]

@@ -22,6 +22,10 @@ use crate::{
 pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     let routing = &plan.desired.routing;
     objects.unreachable = unreachable::desired_routes(plan.desired, plan.underlay);
+    if plan.underlay.features.nft {
+        objects.subnet_filter =
+            unreachable::subnet_filter(routing, plan.underlay, &objects.unreachable);
+    }
     let owned = routing.owned.iter();
     objects.maps.prefixes = owned
         .map(|it| prefix_entry(it.vni, it.subnet, it.mac))
@@ -115,19 +119,19 @@ fn gateway_sysctls(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
 }
 
 /// Enables forwarding on the host's devices, as required by the gateways. Returns the IP family and
-/// ifindex of each device that would not forward otherwise.
-fn enable_device_forwarding(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, u32)> {
+/// name of each device that would not forward otherwise.
+fn enable_device_forwarding(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, String)> {
     let mut families = plan.desired.routing.forwarded_families();
     if !plan.underlay.features.force_forwarding && families.remove(&Family::V6) {
         enable_global_ipv6_forwarding(plan, objects);
     }
     let mut opened = BTreeSet::new();
-    for ((family, device), index) in &plan.underlay.not_forwarding {
+    for (family, device) in &plan.underlay.not_forwarding {
         if families.contains(family) {
             objects
                 .sysctls
                 .insert(forwarding_sysctl(*family, device), "1".into());
-            opened.insert((*family, *index));
+            opened.insert((*family, device.clone()));
         }
     }
     opened

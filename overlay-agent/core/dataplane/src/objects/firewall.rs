@@ -46,11 +46,13 @@ pub struct Firewall {
 }
 
 /// The arrangement of the rules in `inet overlay`. The layouts of earlier releases are equally safe,
-/// but slower.
+/// but slower, or harmful in a saved ruleset.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FirewallLayout {
     #[default]
     Current,
+    /// Releases 0.5 and 0.6.
+    V0_6,
     V0_4,
     V0_3,
 }

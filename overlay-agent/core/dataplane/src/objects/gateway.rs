@@ -25,10 +25,10 @@ pub struct GatewayTable {
     /// The owned subnets whose machines get egress through the gateway of the given network.
     #[serde(default)]
     pub owned_egress: BTreeSet<(Vni, IpNet)>,
-    /// The IP family and ifindex of each host device on which forwarding was enabled only for the
+    /// The IP family and name of each host device on which forwarding was enabled only for the
     /// gateways.
-    #[serde(rename = "opened")]
-    pub forwarding_devices: BTreeSet<(Family, u32)>,
+    #[serde(default)]
+    pub forwarding_devices: BTreeSet<(Family, String)>,
     #[serde(default)]
     #[serde(rename = "passage")]
     pub cluster_ip_rules: Option<ClusterIpRules>,

@@ -37,6 +37,7 @@ pub mod reply_route;
 pub mod return_paths;
 pub mod routing_rule;
 pub mod state;
+pub mod subnet_filter;
 pub mod sysctl;
 
 pub use self::{
@@ -62,6 +63,7 @@ pub use self::{
     policy_routing::{MarkAction, MarkRule, TableNextHop, TableRoute},
     return_paths::ReturnPaths,
     state::{Encap, StateKey, StateMode, XfrmState},
+    subnet_filter::SubnetFilter,
 };
 
 /// All kernel objects that the agent manages. The tables that grow with the cluster or
@@ -77,6 +79,7 @@ pub struct Objects {
     pub flow_table: Option<FlowTable>,
     pub gateway_table: Option<GatewayTable>,
     pub unreachable: BTreeMap<UnreachableRoute, UnreachableState>,
+    pub subnet_filter: Option<SubnetFilter>,
     pub mark_rules: BTreeSet<MarkRule>,
     pub table_routes: BTreeMap<TableRoute, TableNextHop>,
     pub return_paths: Option<ReturnPaths>,

@@ -44,10 +44,12 @@ impl ReturnPaths {
 }
 
 /// The mark that the gateway table gives to the connections that arrive on an uplink.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UplinkMark {
     pub family: Family,
-    pub ifindex: u32,
+    /// Empty in a record of release 0.6.
+    #[serde(default)]
+    pub device: String,
     /// The host addresses that the clients connect to. `None` matches all of them.
     pub addresses: Option<IpNet>,
     pub mark: u32,

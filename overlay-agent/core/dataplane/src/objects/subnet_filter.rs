@@ -1,0 +1,26 @@
+//! The nftables table `inet overlay_subnets`, which keeps packets for containers on the gateways.
+
+use std::{collections::BTreeSet, fmt};
+
+use ipnet::IpNet;
+
+use super::{Change, Drift};
+
+/// The destinations whose packets may leave the host's IP stack only through a gateway. The filter
+/// runs after routing, so it holds whichever routing rule has selected the route.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SubnetFilter {
+    /// Empty if the table differs from the file from which the next boot restores it.
+    pub subnets: BTreeSet<IpNet>,
+}
+
+impl fmt::Display for Change<(), SubnetFilter> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = self.value().map_or("remove", |_| "set");
+        write!(f, "{verb} table inet overlay_subnets")
+    }
+}
+
+pub fn alarm((): &(), drift: Drift<'_, SubnetFilter>) -> Option<String> {
+    Some(format!("the table inet overlay_subnets {drift}"))
+}
