@@ -1,13 +1,19 @@
 //! The program in the managed plugin, and the driver that stands in for an agent that is not running.
 
-use std::{fs, future::ready, path::Path};
+use std::{fs, future::poll_fn, path::Path, pin::Pin};
 
 use anyhow::{Context as _, Result};
-use hyper::StatusCode;
+use hyper::{
+    Request, StatusCode,
+    body::{Body as _, Incoming},
+};
 use overlay_docker_client::plugin::{AGENT_MOUNT_DIR, PLUGIN_DIR};
 use overlay_program::http_server;
-use overlay_protocols::docker::{DRIVER, MEDIA_TYPE, RELAY_SOCKET, response};
+use overlay_protocols::docker::{DRIVER, DriverRequest, MEDIA_TYPE, RELAY_SOCKET, response};
+use serde_json::json;
 use tokio::net::{UnixListener, UnixStream};
+
+const MAX_BODY_BYTES: usize = 1024 * 1024;
 
 /// Forwards each connection of the Docker daemon to the agent.
 pub async fn run() -> Result<()> {
@@ -38,13 +44,28 @@ pub async fn run() -> Result<()> {
 
 /// Responds to one call and closes the connection, so that the next call can reach an agent.
 pub async fn respond_without_agent(docker: UnixStream, scope: &'static str) {
-    http_server::serve_connection(docker, |request| {
-        let body = response::without_agent(request.uri().path(), scope);
-        ready(http_server::response(
-            StatusCode::OK,
-            MEDIA_TYPE,
-            body.to_string(),
-        ))
+    http_server::serve_connection(docker, move |request: Request<Incoming>| async move {
+        let path = request.uri().path().to_owned();
+        let content = read_body(request.into_body()).await;
+        let body = match DriverRequest::parse(&path, &content) {
+            // A new swarm leader allocates every network again, and rarely retries after an error.
+            // Docker replaces the network's options with those in the response.
+            Ok(DriverRequest::AllocateNetwork(create)) => json!({ "Options": create.options() }),
+            _ => response::without_agent(&path, scope),
+        };
+        http_server::response(StatusCode::OK, MEDIA_TYPE, body.to_string())
     })
     .await;
+}
+
+/// Returns the start of a body that is too long or incomplete. Parsing then fails.
+async fn read_body(mut body: Incoming) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while bytes.len() < MAX_BODY_BYTES {
+        let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else {
+            break;
+        };
+        bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+    }
+    bytes
 }
