@@ -131,7 +131,7 @@ impl NodeRuntime {
     /// Describes a removal that the previous agent process saw, until a manager responds.
     fn earlier_removal(&self) -> Option<Message> {
         (self.writer.was_removed && self.views.last_response().is_none())
-            .then(|| "the managers removed or evicted this node before the agent started".into())
+            .then(|| "a manager reported this before the agent's last start".into())
     }
 
     fn build_status(

@@ -357,7 +357,7 @@ fn removal_problem(reason: &Message) -> Problem {
         code: ProblemCode::NODE_REMOVED,
         subjects: Vec::new(),
         message: format!(
-            "this node is no longer a member, so its containers are disconnected ({})",
+            "this node was removed or evicted, so its containers are disconnected ({})",
             reason.description()
         ),
         remedy: "run `overlay leave --force`; to use the cluster again, then run `overlay join` \
