@@ -69,8 +69,11 @@ fn unoptimized_core(source: &Path) -> Result<Vec<String>> {
     for entry in
         fs::read_dir(&core).with_context(|| format!("failed to read {}", core.display()))?
     {
-        let name = entry?.file_name();
-        let package = format!("overlay-{}", name.display());
+        let entry = entry?;
+        if !entry.file_type()?.is_dir() {
+            continue;
+        }
+        let package = format!("overlay-{}", entry.file_name().display());
         options.push(format!(
             "--config=profile.dev.package.{package}.opt-level=0"
         ));
