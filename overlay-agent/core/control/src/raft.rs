@@ -426,7 +426,7 @@ mod tests {
         assert_eq!(check(&head(2, 9), node(2), index(1), None), Ok(()));
 
         let rejections = [
-            (head(2, 1), 2, "must delete its state"),
+            (head(2, 1), 2, "has missed a restore"),
             (head(1, 0), 2, "is not its own"),
             (
                 RaftHeader {
