@@ -30,7 +30,6 @@ pub mod flow_lease;
 mod flow_state;
 mod gateway_table;
 pub mod host;
-pub mod host_sockets;
 pub mod ingress_filter;
 pub mod interception;
 pub mod links;
@@ -51,7 +50,6 @@ pub mod offload_probe;
 pub mod option_probe;
 mod owned_subnets;
 mod packet_copies;
-pub mod packet_socket;
 mod policy_routing;
 pub mod probe_netns;
 mod probe_sa;
@@ -69,18 +67,17 @@ mod routing_rules;
 pub mod rtnl;
 mod shaping;
 pub mod shared_port;
-pub mod socket_drops;
 mod stored_routes;
 pub mod sysctl;
 mod sysctl_overrides;
-pub mod tcp_counters;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-pub mod udp_sockets;
-pub mod udp_source;
 pub mod underlay;
 pub mod unreachable;
 mod uplinks;
-pub mod wire_tap;
 mod xdp_rejections;
 pub mod xfrm;
+
+pub use overlay_sockets::{
+    host_sockets, packet_socket, socket_drops, tcp_counters, udp_sockets, udp_source, wire_tap,
+};

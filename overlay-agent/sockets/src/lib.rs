@@ -1,0 +1,10 @@
+//! Linux socket calls and socket tables that the standard library lacks. These modules know nothing
+//! of the data plane.
+
+pub mod host_sockets;
+pub mod packet_socket;
+pub mod socket_drops;
+pub mod tcp_counters;
+pub mod udp_sockets;
+pub mod udp_source;
+pub mod wire_tap;
