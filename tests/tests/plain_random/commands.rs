@@ -17,7 +17,7 @@ use super::{
 };
 
 /// The time after which the operator gives up on a command.
-const PATIENCE: Duration = Duration::from_secs(40);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
 /// The share of the submitted commands that the operator interrupts almost immediately.
 const INTERRUPTED_SHARE: f64 = 0.12;
 
@@ -49,7 +49,9 @@ impl World {
         input: &str,
         changes: Changes,
     ) -> Result<Option<String>> {
-        let finished = self.spawn(host, line, input, changes, PATIENCE)?.recv()?;
+        let finished = self
+            .spawn(host, line, input, changes, COMMAND_TIMEOUT)?
+            .recv()?;
         Ok(self.record(finished))
     }
 
@@ -57,7 +59,7 @@ impl World {
     pub fn submit(&mut self, host: u32, line: &str, input: &str, changes: Changes) -> Result<()> {
         let patience = match self.rng.random_bool(INTERRUPTED_SHARE) {
             true => Duration::from_millis(self.pick(&[20, 50, 100, 300])?),
-            false => PATIENCE,
+            false => COMMAND_TIMEOUT,
         };
         let wait = Duration::from_millis(self.pick(&[0, 50, 3000, 3000, 3000, 3000])?);
         let receiver = self.spawn(host, line, input, changes, patience)?;

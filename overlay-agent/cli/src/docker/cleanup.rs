@@ -12,7 +12,7 @@ use overlay_protocols::docker::{DRIVER, RESERVED_SUBNET_LABEL, is_own_driver};
 use super::relay::respond_without_agent;
 use crate::terminal::Terminal;
 
-/// What happens to the networks that belong to all hosts of a swarm.
+/// The treatment of the networks that belong to all hosts of a swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SwarmNetworks {
     Keep,
@@ -65,7 +65,7 @@ async fn bind_driver(plugins: &Path) -> Option<Socket> {
     Socket::bind(&path, &access).await.ok()
 }
 
-/// Stands in for the driver `ovl`, which Docker calls when it removes a network. Never returns.
+/// Responds in place of the driver `ovl`, which Docker calls when it removes a network. Never returns.
 async fn serve_driver(socket: Option<&Socket>) {
     while let Some(socket) = socket
         && let Ok((docker, _)) = socket.listener().accept().await

@@ -1,4 +1,4 @@
-//! The program in the managed plugin, and the driver that stands in for an agent that is not running.
+//! The program in the managed plugin, and the driver that responds while the agent is not running.
 
 use std::{fs, future::poll_fn, path::Path, pin::Pin};
 
