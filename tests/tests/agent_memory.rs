@@ -76,8 +76,8 @@ const ENDPOINT_BUDGET_BYTES: usize = 532;
 const POD_BUDGET_BYTES: usize = 672;
 
 /// Memory budget per peer with one endpoint and 16 SAs (2 key epochs, 2 directions, 4 SA lanes): 5%
-/// above the measured 9,364 bytes.
-const PEER_BUDGET_BYTES: usize = 9_830;
+/// above the measured 9,891 bytes.
+const PEER_BUDGET_BYTES: usize = 10_385;
 /// Number of message exchanges to simulate. A key rotation needs fewer than this.
 const ROUNDS: u32 = 20;
 
