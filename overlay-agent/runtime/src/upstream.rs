@@ -521,8 +521,10 @@ impl Upstream {
         let attempt = match result {
             Ok(response) => Attempt::Response(response),
             Err(ClientError::Rejected(rejection)) => classify_rejection(rejection, request),
+            // Close the connection, because it keeps the certificate from its handshake. A node
+            // that was just promoted presents its manager certificate only on a new connection.
             Err(error @ (ClientError::NotManager { .. } | ClientError::Peer(_))) => {
-                Attempt::TryNext(error.to_string())
+                return Attempt::TryNext(error.to_string());
             }
             Err(
                 error @ (ClientError::Closed { .. }
