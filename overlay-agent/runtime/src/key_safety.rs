@@ -7,7 +7,7 @@ use overlay_cluster::key::rotation::status::PeerRotationStatus;
 use overlay_node::{NodeMachine, RESUME_CHECK_INTERVAL};
 use overlay_primitives::{
     diagnostic::{ProblemCode, REMEDY, Subject},
-    text::name_list::abbreviate,
+    text::name_list::{MAX_LISTED_NODES, abbreviate},
     time::Instant,
 };
 use overlay_program::finding::Finding;
@@ -19,8 +19,6 @@ use super::{machine::SharedMachine, reporter::Reporter};
 const RESUME_REPORT_TIME: Duration = Duration::from_secs(3600);
 /// The used fraction of the packet limit at which the status reports a key.
 const NEAR_LIMIT_SHARE: f64 = 0.5;
-/// Maximum number of node names listed in a message.
-const MAX_LISTED_NODES: usize = 5;
 
 pub(super) async fn check_for_resume(machine: Arc<SharedMachine>, reporter: Arc<Reporter>) {
     loop {

@@ -13,8 +13,6 @@ use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_protocols::name_list;
 use overlay_runtime::{NodeRuntime, status::GossipStatus};
 
-/// Maximum number of node names listed in a problem. Further nodes are only counted.
-const MAX_LISTED_NODES: usize = 5;
 /// Maximum number of route lookups for one status.
 const MAX_LOOKUPS: usize = 64;
 
@@ -106,7 +104,7 @@ fn describe(view: &ClusterView, nodes: &BTreeSet<NodeId>) -> Option<(String, Vec
     let mut names = Vec::from_iter(members.map(|it| it.name.as_str()));
     names.first()?;
     names.sort_unstable();
-    let text = name_list::abbreviate(&names, MAX_LISTED_NODES);
+    let text = name_list::abbreviate(&names, name_list::MAX_LISTED_NODES);
     Some((text, Subject::nodes(&names)))
 }
 

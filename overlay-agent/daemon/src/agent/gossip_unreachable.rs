@@ -12,8 +12,6 @@ use overlay_program::finding::Finding;
 use overlay_protocols::name_list;
 use overlay_runtime::status::GossipStatus;
 
-/// Maximum number of node names listed in a problem. Further nodes are only counted.
-const MAX_LISTED_NODES: usize = 5;
 /// The other node may know a cause that this node cannot observe, such as a wrong source address.
 const UDP_REMEDY: &str = "run `overlay status` on both nodes; if neither names a cause, check that \
                           this UDP port passes in both directions";
@@ -42,7 +40,7 @@ pub fn problems(tcp_reachable: &BTreeSet<NodeId>, view: &ClusterView) -> Vec<Pro
         } else {
             "respond"
         };
-        let names = name_list::abbreviate(&names, MAX_LISTED_NODES);
+        let names = name_list::abbreviate(&names, name_list::MAX_LISTED_NODES);
         let ports = udp_blocked_message(port);
         let text = format_args!("{names} {verb} {ports}");
         Finding::error(ProblemCode::GOSSIP_BLOCKED, text)
@@ -68,7 +66,7 @@ pub fn cut_off_problem(
         Some(address) => format!("{name} at {address}"),
         None => format!("{name} at any known address"),
     }));
-    let tried = name_list::abbreviate(&tried, MAX_LISTED_NODES);
+    let tried = name_list::abbreviate(&tried, name_list::MAX_LISTED_NODES);
     Some(Problem {
         severity: Severity::Error,
         code: ProblemCode::NODE_UNREACHABLE,

@@ -12,8 +12,6 @@ use tokio::time::{Instant, sleep};
 /// How long a removal waits for the records of a node, because either agent may have just started.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of node names listed in an error.
-const MAX_LISTED_NODES: usize = 5;
 
 /// The endpoints of one network, as far as this manager knows them.
 pub(super) struct NetworkUse {
@@ -59,7 +57,7 @@ pub(super) async fn count_endpoints(
             return Ok(usage.endpoints);
         }
         if Instant::now() >= deadline {
-            let nodes = name_list::abbreviate(&usage.unknown_nodes, MAX_LISTED_NODES);
+            let nodes = name_list::abbreviate(&usage.unknown_nodes, name_list::MAX_LISTED_NODES);
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 use overlay_ebpf::abi::PeerIndex;
 use overlay_primitives::{
     diagnostic::{LABELLED_REMEDY, Message},
-    text::name_list::abbreviate,
+    text::name_list::{MAX_LISTED_NODES, abbreviate},
     time::Timestamp,
 };
 use serde::{Deserialize, Serialize};
@@ -28,8 +28,6 @@ use crate::{
 
 /// Maximum time from the restore to the end of the wait. A shorter rotation interval replaces it.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
-/// Maximum number of node names listed in a message.
-const MAX_LISTED_NODES: usize = 5;
 
 type Digests = BTreeMap<PeerIndex, RotationDigest>;
 

@@ -2,6 +2,9 @@
 
 use std::{borrow::Borrow, fmt::Display};
 
+/// Maximum number of node names listed in a problem or an error. Further nodes are only counted.
+pub const MAX_LISTED_NODES: usize = 5;
+
 /// Joins the first `limit` names with commas and counts the others, as in `a, b and 3 more`.
 pub fn abbreviate(names: &[impl Borrow<str>], limit: usize) -> String {
     let (listed, omitted) = names.split_at(limit.min(names.len()));
