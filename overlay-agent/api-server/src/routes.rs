@@ -13,7 +13,7 @@ use axum::{
 use futures_util::StreamExt as _;
 use overlay_api::{
     ApiError, Code, STALE_HEADER,
-    calls::{CALLS, Taker, each_call},
+    calls::{Call, Taker, by_name, each_call},
     types::*,
 };
 use overlay_cluster::identity::Role;
@@ -34,16 +34,19 @@ pub struct RouterState {
 }
 
 impl RouterState {
-    /// Awaits the result of the API call `name`, subject to the handler timeout, and encodes it as
+    /// Awaits the result of an API call, subject to the handler timeout, and encodes it as
     /// an HTTP response. Marks a response that the node has read from outdated state.
-    async fn respond<T: serde::Serialize>(&self, name: &str, result: ApiFuture<'_, T>) -> Response {
-        let result = self.run_with_timeout(name, result).await;
-        let call = CALLS.iter().find(|call| call.name == name);
-        let is_from_local_state = call.is_some_and(|call| match &result {
+    async fn respond<T: serde::Serialize>(
+        &self,
+        call: &Call,
+        result: ApiFuture<'_, T>,
+    ) -> Response {
+        let result = self.run_with_timeout(call, result).await;
+        let is_from_local_state = match &result {
             _ if call.taker != Taker::Node => false,
             Ok(_) => call.method == "GET" || call.is_query(),
             Err(error) => error.code == Code::NotFound,
-        });
+        };
         let mut response = match result {
             Ok(value) => json_response(&value),
             Err(error) => ErrorResponse(error).into_response(),
@@ -57,7 +60,7 @@ impl RouterState {
 
     async fn run_with_timeout<T>(
         &self,
-        name: &str,
+        call: &Call,
         result: ApiFuture<'_, T>,
     ) -> Result<T, ApiError> {
         let time = self.limits.handler_timeout;
@@ -72,11 +75,9 @@ impl RouterState {
             ))
         });
         if let Err(error) = &result
-            && !CALLS
-                .iter()
-                .any(|call| call.name == name && call.may_fail_with(error.code))
+            && !call.may_fail_with(error.code)
         {
-            tracing::warn!(call = name, code = ?error.code, "an API call returned an error code that is not documented for it");
+            tracing::warn!(call = call.name, code = ?error.code, "an API call returned an error code that is not documented for it");
         }
         result
     }
@@ -123,7 +124,7 @@ macro_rules! route {
                 , body!($($body)?): body!($($sent)?;)
             | {
                 let found = handler.backend.$name($($($part,)+)? $($query,)? $($body)?);
-                handler.respond(stringify!($name), found).await
+                handler.respond(&by_name::$name, found).await
             },
         )
     };
@@ -187,7 +188,7 @@ async fn events<const TAKER: u8>(
         return ErrorResponse(error).into_response();
     };
     let events = match handler
-        .run_with_timeout("events", handler.backend.events(query))
+        .run_with_timeout(&by_name::events, handler.backend.events(query))
         .await
     {
         Ok(events) => events,

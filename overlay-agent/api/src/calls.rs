@@ -285,18 +285,27 @@ macro_rules! list {
             $([$($part:ident: $named:ty),+])? $(?$query:ident: $asked:ident)? $($body:ident: $sent:ident)?
         ) -> $answer:ty $(, $($code:ident)+)?;
     )*) => {
+        /// The description of each API call, under the name of its method.
+        #[doc(hidden)]
+        #[allow(non_upper_case_globals, reason = "a macro cannot change the case of a name")]
+        pub mod by_name {
+            use super::{Call, Code, Taker};
+
+            $(pub const $name: Call = Call {
+                name: stringify!($name),
+                taker: Taker::$taker,
+                method: stringify!($method),
+                path: $path,
+                query: concat!($(stringify!($asked))?),
+                body: concat!($(stringify!($sent))?),
+                answer: stringify!($answer),
+                codes: &[$($(Code::$code),+)?],
+                about: $about,
+            };)*
+        }
+
         /// The descriptions of all API calls.
-        pub const CALLS: &[Call] = &[$(Call {
-            name: stringify!($name),
-            taker: Taker::$taker,
-            method: stringify!($method),
-            path: $path,
-            query: concat!($(stringify!($asked))?),
-            body: concat!($(stringify!($sent))?),
-            answer: stringify!($answer),
-            codes: &[$($(Code::$code),+)?],
-            about: $about,
-        }),*];
+        pub const CALLS: &[Call] = &[$(by_name::$name),*];
 
         /// The name and the kind of each call.
         const KINDS: &[(&str, &str)] = &[$((stringify!($name), stringify!($kind))),*];

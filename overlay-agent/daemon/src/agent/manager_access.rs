@@ -2,7 +2,10 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_api::{ApiError, SecretText, calls::Taker};
+use overlay_api::{
+    ApiError, SecretText,
+    calls::{Taker, by_name},
+};
 use overlay_cluster::identity::Role;
 use overlay_managers::ClusterManager;
 use overlay_runtime::{ManagerState, NodeRuntime, api_errors as errors};
@@ -21,13 +24,13 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The calls for managers that must work without a quorum. They concern only this manager's files,
 /// or they repair the store and check it themselves.
 const CALLS_WITHOUT_QUORUM: [&str; 7] = [
-    "backup",
-    "prepare_unlock_key",
-    "rotate_unlock_key",
-    "set_autolock",
-    "move_store",
-    "repair_store",
-    "rotate_cluster_key",
+    by_name::backup.name,
+    by_name::prepare_unlock_key.name,
+    by_name::rotate_unlock_key.name,
+    by_name::set_autolock.name,
+    by_name::move_store.name,
+    by_name::repair_store.name,
+    by_name::rotate_cluster_key.name,
 ];
 
 /// Fails if `call` is for managers and this manager's state may be outdated. Such a call could

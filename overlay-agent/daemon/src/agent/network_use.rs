@@ -25,16 +25,16 @@ impl NetworkUse {
         let manager = runtime.manager.cluster_manager();
         let holders = manager.and_then(|it| it.with_log(|log| Some(log?.blocks().holders(vni))));
         let (mut announced, mut unknown_nodes) = (0, Vec::new());
-        for node in holders.unwrap_or_default() {
-            runtime.read(|machine| {
+        runtime.read(|machine| {
+            for node in holders.unwrap_or_default() {
                 let endpoints = machine.known_endpoints_of(node);
                 announced += endpoints.iter().filter(|it| it.vni == vni).count();
                 if !machine.knows_all_endpoints_of(node) {
                     let peer = machine.view().peers.get(&node);
                     unknown_nodes.push(peer.map_or(node.to_string(), |it| it.name.to_string()));
                 }
-            });
-        }
+            }
+        });
         unknown_nodes.sort();
         // An endpoint can also have an address without a lease, for example after a restore.
         let accepted = runtime.endpoint_counts().remove(&vni).unwrap_or(0);
