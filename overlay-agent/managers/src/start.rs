@@ -104,6 +104,8 @@ async fn start(setup: ManagerSetup) -> Result<(ClusterManager, Arc<RaftLog>), Cl
         let path = setup.store.clone();
         return Err(ClusterManagerError::StaleLog { path });
     }
+    let resigned = log.end_own_term(raft_id(setup.index)).await;
+    resigned.map_err(|error| ClusterManagerError::Raft(error.to_string()))?;
     let context = Context::new(setup, machine.reader());
     let network = RaftClientFactory(context.connections.clone());
     let database = log.database();

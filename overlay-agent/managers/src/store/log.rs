@@ -36,6 +36,20 @@ impl LogStore {
     pub fn database(&self) -> Weak<Database> {
         Arc::downgrade(&self.database)
     }
+
+    /// Makes the manager `own` win an election before it leads again.
+    ///
+    /// openraft lets a restarted leader continue its term. A leader that starts from a disk snapshot
+    /// would then give new entries the IDs of the entries that it has lost. The followers would
+    /// acknowledge those IDs and keep their own entries, so the managers' states would diverge.
+    pub async fn end_own_term(&mut self, own: u64) -> Result<(), StorageError> {
+        match self.read_vote().await? {
+            Some(vote) if vote.committed && vote.leader_id.node_id == own => {
+                self.save_vote(&Vote::new(vote.leader_id.term, own)).await
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 impl RaftLogReader<RaftTypes> for LogStore {

@@ -152,6 +152,36 @@ async fn leader_failover_keeps_committed_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn leader_with_a_reverted_store_does_not_continue_its_term() {
+    let mut cluster = RaftTestCluster::with_managers(3).await;
+    cluster.propose(set_lanes(2)).await;
+    let leader = cluster.wait_for_leader().await;
+    let store = cluster.nodes[&leader].setup.store.clone();
+    let snapshot = std::fs::read(&store).expect("reads");
+    for lanes in 3..=6 {
+        cluster.propose(set_lanes(lanes)).await;
+    }
+
+    // The leader returns before its followers notice that it was down.
+    let followers = cluster.running().filter(|n| *n != leader);
+    let followers = Vec::from_iter(followers.map(|n| cluster.nodes[&n].manager()));
+    followers.iter().for_each(ClusterManager::suspend_elections);
+    cluster.kill(leader).await;
+    std::fs::remove_file(&store).expect("removes");
+    overlay_storage::atomic_file::replace(&store, &snapshot).expect("writes");
+    cluster.restart(leader).await;
+    for follower in followers {
+        follower.resume_elections().await;
+    }
+    cluster
+        .wait_until("the former leader has the lost changes", |cluster| {
+            cluster.try_with_log(leader, lanes_of) == Some(Some(6))
+        })
+        .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn five_managers_tolerate_two_failures_and_report_the_third() {
     let mut cluster = RaftTestCluster::with_managers(5).await;
     let leader = cluster.wait_for_leader().await;
