@@ -78,7 +78,7 @@ pub struct RestoreArguments {
     /// Node name for this host, if the host is new to the cluster [default: the hostname]
     #[arg(long)]
     name: Option<NodeName>,
-    /// Restore even if a manager listed in the backup still responds. That manager accepts changes
+    /// Restore even if another manager still responds. That manager accepts changes
     /// until it learns of the restore, and those changes are lost
     #[arg(short, long)]
     force: bool,

@@ -27,7 +27,7 @@ use overlay_cluster::{
 use overlay_primitives::time::Timestamp;
 use rustls::{
     ClientConfig, ServerConfig,
-    client::Resumption,
+    client::{Resumption, danger::ServerCertVerifier},
     crypto::{CryptoProvider, ring},
     pki_types::{DnsName, ServerName},
     server::{ClientHello, NoServerSessionStorage},
@@ -235,10 +235,22 @@ pub fn join_client_config(
 /// Builds the rustls client configuration that accepts any server with the key of the node that
 /// [`server_name`] identifies. The client has no certificate, so the server accepts no request.
 pub fn key_proof_client_config() -> Result<ClientConfig, rustls::Error> {
+    probe_client_config(Arc::new(peer::NodeKeyVerifier))
+}
+
+/// Builds a rustls client configuration that does not authenticate the server. The client may only
+/// read the server's certificate, and must send no request.
+pub(crate) fn unverified_client_config() -> Result<ClientConfig, rustls::Error> {
+    probe_client_config(Arc::new(peer::AnyServerVerifier))
+}
+
+fn probe_client_config(
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> Result<ClientConfig, rustls::Error> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(peer::NodeKeyVerifier))
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     Ok(finish_client_config(config, AlpnService::Member))
 }

@@ -1,6 +1,6 @@
 //! Restores a cluster from a backup of the cluster state.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use futures_util::future::join_all;
 use overlay_api::{
@@ -27,8 +27,7 @@ use overlay_paths::traversal::StoredRoutes;
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{ManagerStart, NodeRuntime, api_errors as errors};
 use overlay_storage::{StateError, manager::ManagerFiles, membership::StoredMembership};
-use overlay_transport::control::{client, limits::ClientLimits};
-use rustls::time_provider::DefaultTimeProvider;
+use overlay_transport::control::manager_probe::may_be_manager;
 
 use super::{
     cluster::{introduce_root, promote_root},
@@ -39,10 +38,6 @@ use super::{
     store,
     system::{now, rng},
 };
-
-/// Timeout for the TCP connection, and again for the TLS handshake, when checking whether a manager
-/// listed in the backup is still running.
-const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl NodeLifecycle {
     /// Restores the cluster from a backup, with this host as its only manager. On failure, the host
@@ -78,9 +73,8 @@ impl NodeLifecycle {
         etcd_restore::detach_from_etcd(&mut state)?;
         let newest = self.newest_incarnation(&state, own_view);
         advance_incarnation(&mut state, newest)?;
-        let own_id = before.as_ref().map(|before| before.view.node);
         if !request.force {
-            check_old_managers_down(&state, own_id, &files.routes()).await?;
+            check_old_managers_down(&state, own_view, &files.routes()).await?;
         }
         let mut plan = match &before {
             Some(before) if is_manager(&state, before.view.node) => {
@@ -352,31 +346,26 @@ fn is_manager(state: &LogState, node: NodeId) -> bool {
     managers.into_iter().flatten().any(|(id, _)| *id == node)
 }
 
-/// Returns an error if another manager listed in the backup is still reachable. `routes` has the
-/// addresses of the managers in other sites, if this host has been a member.
+/// Returns an error if another manager of the backup or of this host's view still runs as a manager.
+/// `routes` has the addresses of the managers in other sites, if this host has been a member.
 async fn check_old_managers_down(
     state: &LogState,
-    own: Option<NodeId>,
+    own: Option<&ClusterView>,
     routes: &StoredRoutes,
 ) -> Result<(), ApiError> {
-    let Some(log) = state.cluster() else {
-        return Ok(());
-    };
-    let limits = ClientLimits {
-        connect_timeout: MANAGER_CONNECT_TIMEOUT,
-        handshake_timeout: MANAGER_CONNECT_TIMEOUT,
-        ..ClientLimits::default()
-    };
-    let root = log.trust().issuer().digest();
-    let others = log
-        .member_list()
-        .managers()
-        .filter(|(id, _)| Some(**id) != own);
-    let checks = others.map(|(id, member)| async move {
-        for address in routes.tcp_addresses(id, member.contact.control, false) {
-            let clock = Arc::new(DefaultTimeProvider);
-            if client::is_manager_reachable(address, root, clock, limits).await {
-                return Some(format!("{} at {address}", member.name));
+    let lists = [
+        state.cluster().map(|it| it.peers()),
+        own.map(|it| &it.peers),
+    ];
+    let members = lists.into_iter().flatten().flat_map(|it| it.iter());
+    let own = own.map(|it| it.node);
+    let others = members.filter(|(id, it)| it.role == Role::Manager && Some(**id) != own);
+    let others =
+        BTreeSet::from_iter(others.map(|(id, it)| (it.name.clone(), *id, it.contact.control)));
+    let checks = others.into_iter().map(|(name, id, listed)| async move {
+        for address in routes.tcp_addresses(&id, listed, false) {
+            if may_be_manager(address).await {
+                return Some(format!("{name} at {address}"));
             }
         }
         None
@@ -387,10 +376,7 @@ async fn check_old_managers_down(
     }
     Err(ApiError::new(
         Code::Conflict,
-        format!(
-            "managers listed in the backup are still running: {}",
-            reachable.join(", ")
-        ),
+        format!("other managers are still running: {}", reachable.join(", ")),
         "stop those managers first, or pass `--force` to replace their cluster state; they accept \
          changes until they learn of the restore, and those changes are lost",
     ))

@@ -279,32 +279,6 @@ impl ControlClient {
     }
 }
 
-/// Returns whether a TLS server responds to a join handshake at `address`. `root` is the digest of
-/// the cluster's current or former root CA.
-pub async fn is_manager_reachable(
-    address: SocketAddr,
-    root: RootDigest,
-    clock: Arc<dyn TimeProvider>,
-    limits: ClientLimits,
-) -> bool {
-    let Ok(config) = tls::join_client_config(root, clock) else {
-        return false;
-    };
-    let connector = TlsConnector::from(Arc::new(config));
-    match connect_tls(&connector, address, join_server_name(), limits).await {
-        Ok(mut stream) => {
-            shutdown_tls(&mut stream).await;
-            true
-        }
-        // A failed handshake counts as reachable, because the cluster's root CA may have been
-        // rotated.
-        Err(error) => matches!(
-            error,
-            ClientError::Handshake { .. } | ClientError::Alert { .. }
-        ),
-    }
-}
-
 /// Joins a cluster through the manager at `address`. If `cluster` is given, the manager must belong
 /// to that cluster.
 ///

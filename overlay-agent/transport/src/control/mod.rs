@@ -13,6 +13,7 @@
 //! | [`client`] | Connects to a node by its ID and validates its responses |
 //! | [`reachability`] | Tests whether a future manager accepts TCP connections |
 //! | [`clone_probe`] | Tests whether another host runs with this node's key |
+//! | [`manager_probe`] | Tests whether a manager runs at an address |
 //! | [`raft`] | Client for Raft RPCs between managers |
 //!
 //! [`super::tls`] verifies the peer during the handshake and again on every request, because a node
@@ -25,6 +26,7 @@ pub mod dialer;
 pub mod frame;
 pub mod keepalive;
 pub mod limits;
+pub mod manager_probe;
 mod poll_pacer;
 pub mod quic;
 pub mod raft;

@@ -189,6 +189,10 @@ pub(super) struct PinnedRootVerifier {
 #[derive(Debug)]
 pub(super) struct NodeKeyVerifier;
 
+/// Accepts every certificate whose key the server has.
+#[derive(Debug)]
+pub(super) struct AnyServerVerifier;
+
 impl MemberServerVerifier {
     fn check(
         &self,
@@ -320,6 +324,21 @@ impl ServerCertVerifier for NodeKeyVerifier {
             true => Ok(ServerCertVerified::assertion()),
             false => Err(TlsCertificateError::NotValidForName.into()),
         }
+    }
+
+    handshake_signatures!();
+}
+
+impl ServerCertVerifier for AnyServerVerifier {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
     }
 
     handshake_signatures!();

@@ -100,12 +100,8 @@ fn restored_model(world: &mut World, backup: &Backup, manager: u32) -> Result<Mo
 }
 
 fn restore(world: &mut World, backup: &Backup, host: u32, options: &str) -> Result<()> {
-    let managers = world.with_role(&Value::Manager);
-    for other in world.responsive(world.members()) {
-        // The restore also refuses while a manager of the backup runs as a worker.
-        let name = node_name(other);
-        let was_manager = |it: &Json| it["name"] == name.as_str() && it["role"] == "manager";
-        if other != host && (managers.contains(&other) || backup.nodes.iter().any(was_manager)) {
+    for other in world.responsive(world.with_role(&Value::Manager)) {
+        if other != host {
             world.stop_agent(other)?;
         }
     }

@@ -189,6 +189,11 @@ pub fn unverified_key(der: &[u8]) -> Result<VerifyingKey, CertificateError> {
     X509::parse(der).map(|certificate| certificate.key)
 }
 
+/// Extracts the role from a certificate without verifying the certificate.
+pub fn unverified_role(der: &[u8]) -> Result<Role, CertificateError> {
+    X509::parse(der)?.role()
+}
+
 /// The issuers that a verification accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Issuers {
