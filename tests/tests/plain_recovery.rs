@@ -86,9 +86,46 @@ fn wait_until_worker(cluster: &Cluster, node: u32) -> Result<()> {
     .with_context(|| cluster.diagnostics())
 }
 
+/// Checks container `b` on node 2, whose network with this `vni` a restore has removed.
+fn check_orphaned_endpoint(cluster: &Cluster, vni: &str) -> Result<()> {
+    let remedy = format!("`overlay endpoint detach {vni} b`");
+    let check_reported = || {
+        let problems = cluster.status(2)?["problems"].to_string();
+        ensure!(problems.contains(&remedy), "{problems}");
+        Ok(())
+    };
+    check_reported()?;
+    let options = ["--vni", vni, "--subnet", "10.99.0.0/24"];
+    cluster.create_network_with_retry(1, "successor", &options)?;
+    cluster.wait_for_network(2, "successor")?;
+    check_reported().context("the endpoint has joined another network with its VNI")?;
+    cluster.overlay(2, &["endpoint", "detach", vni, "b"])?;
+    eventually(SETTLE_TIMEOUT, || cluster.overlay(2, &["status"])).map(drop)
+}
+
+#[test]
+fn restore_refuses_only_because_of_nodes_that_are_managers_now() -> Result<()> {
+    let cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 2)?;
+    let (backup, key) = (lab_file(&cluster, "backup"), lab_file(&cluster, "key"));
+    cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key])?;
+    cluster.overlay(1, &["node", "promote", "node-3"])?;
+    cluster.wait_for_voters(1, 3)?;
+    cluster.overlay(1, &["node", "demote", "node-2"])?;
+    let restore = ["restore", "--yes", "--key-file", &key, &backup];
+    let refusal = format!("still running: node-3 at {}", cluster.address(3)?);
+    eventually(SETTLE_TIMEOUT, || {
+        let (_, stderr) = cluster.expect_failure(1, &restore)?;
+        ensure!(stderr.contains(&refusal), "{stderr}");
+        Ok(())
+    })?;
+    cluster.overlay(1, &["node", "demote", "node-3"])?;
+    eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &restore)).map(drop)
+}
+
 #[test]
 fn managers_that_keep_their_quorum_step_down_after_a_restore() -> Result<()> {
     const NEW_HOST: u32 = 4;
+    const LATE_VNI: &str = "7000";
     let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d"]), 3)?;
     cluster.overlay(NEW_HOST, &["leave", "--yes"])?;
     cluster.create_connected_network("green", &[], &["a", "c"])?;
@@ -102,7 +139,7 @@ fn managers_that_keep_their_quorum_step_down_after_a_restore() -> Result<()> {
         output.status.success() && output.stderr.is_empty(),
         "{output:?}"
     );
-    cluster.create_connected_network("late", &[], &["b"])?;
+    cluster.create_connected_network("late", &["--vni", LATE_VNI], &["b"])?;
 
     // The restore lists only the container whose network the backup lacks, and needs a confirmation.
     let restore = ["restore", "--force", "--key-file", &key, &backup];
@@ -125,6 +162,7 @@ fn managers_that_keep_their_quorum_step_down_after_a_restore() -> Result<()> {
     cluster.overlay(1, &["node", "promote", "node-2", "node-3"])?;
     (1..=3).try_for_each(|node| cluster.wait_for_voters(node, 3))?;
     cluster.wait_for_ping("a", "c", "green")?;
+    check_orphaned_endpoint(&cluster, LATE_VNI)?;
 
     // The managers do not know a new host, so only its join token makes them step down.
     let (backup, key) = (

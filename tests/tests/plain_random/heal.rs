@@ -7,7 +7,6 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::cluster::node_name;
-use serde_json::Value as Json;
 
 use super::{
     checks::{self, state::View},
@@ -68,7 +67,6 @@ fn attend(world: &mut World, host: u32, waited: Duration) -> Result<()> {
     let Ok(endpoints) = world.list(host, "endpoints") else {
         return Ok(());
     };
-    detach_orphans(world, host, &endpoints)?;
     let is_listed = |name: &str| endpoints.iter().any(|it| it["name"] == name);
     let mut bystanders = world.workloads();
     bystanders.retain(|it| it.host == host && it.network == BYSTANDER_NETWORK);
@@ -81,22 +79,6 @@ fn attend(world: &mut World, host: u32, waited: Duration) -> Result<()> {
     {
         world.destroy_containers(|it| it.host == host && it.network == BYSTANDER_NETWORK);
         attach_bystander(world, host)?;
-    }
-    Ok(())
-}
-
-/// Detaches the endpoints whose network is gone, if the model allows their loss. An agent keeps such
-/// an endpoint, and lists it under the network's VNI.
-fn detach_orphans(world: &mut World, host: u32, endpoints: &[Json]) -> Result<()> {
-    for endpoint in endpoints {
-        let (vni, name) = (endpoint["vni"].to_string(), endpoint["name"].as_str());
-        let name = name.unwrap_or_default();
-        let key = Key::Endpoint(name.to_owned());
-        let is_orphan = endpoint["network"] == vni.as_str() && endpoint["gateway"] != true;
-        if is_orphan && world.model.may_be_absent(&key) {
-            let line = format!("endpoint detach {vni} {name}");
-            world.run(host, &line, "", vec![(key, None)])?;
-        }
     }
     Ok(())
 }

@@ -88,6 +88,13 @@ const REMEDIES: &[Remedy] = &[
         delay: Duration::ZERO,
         follow: repeat_evictions,
     },
+    Remedy {
+        symptom: "endpoint_network_missing",
+        advice: "overlay endpoint detach",
+        is_expected: |_, _| true,
+        delay: Duration::ZERO,
+        follow: detach_endpoints,
+    },
 ];
 
 /// Follows the first remedy that applies to `host`. `waited` is the time since all faults ended.
@@ -214,6 +221,18 @@ fn repeat_evictions(world: &mut World, _: u32, status: &Json) -> Result<()> {
     for problem in problems(status).filter(|it| it["code"] == "eviction_lost") {
         for command in advised_commands(problem) {
             world.run(manager, &format!("{command} --yes"), "", Vec::new())?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs the command in each remedy, if the model allows the loss of the endpoint that it names.
+fn detach_endpoints(world: &mut World, host: u32, status: &Json) -> Result<()> {
+    let orphans = problems(status).filter(|it| it["code"] == "endpoint_network_missing");
+    for command in orphans.flat_map(advised_commands) {
+        let key = Key::Endpoint(command.rsplit(' ').next().unwrap_or_default().to_owned());
+        if world.model.may_be_absent(&key) {
+            world.run(host, command, "", vec![(key, None)])?;
         }
     }
     Ok(())

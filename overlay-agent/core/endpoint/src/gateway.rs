@@ -43,16 +43,19 @@ pub fn is_gateway_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bo
         .is_some_and(|peer| gateway_mac(peer.index) == endpoint)
 }
 
-/// Whether the endpoint's network exists in `view`. For a gateway, the network's options and
-/// subnets must match too, because a gateway can outlive its network and the VNI may have been
-/// reused. An ingress-only gateway fits any network.
+/// Whether the endpoint's network exists in `view`. An endpoint can outlive its network, and the VNI
+/// may have been reused, so the network must contain the endpoint's addresses. For a gateway, the
+/// network's options and subnets must match. An ingress-only gateway fits any network.
 pub fn has_network(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
     view.networks.get(&endpoint.vni).is_some_and(|network| {
-        let subnets = network.subnets.values().map(Subnet::net);
-        !endpoint.is_gateway()
-            || endpoint.is_ingress_only()
+        let subnets = || network.subnets.values().map(Subnet::net);
+        if !endpoint.is_gateway() {
+            let mut addresses = endpoint.addresses.iter();
+            return addresses.all(|(address, _)| subnets().any(|it| it.contains(address)));
+        }
+        endpoint.is_ingress_only()
             || (ConnectivityOptions::from_labels(&network.labels).gateway
-                && subnets.eq(endpoint.subnets()))
+                && subnets().eq(endpoint.subnets()))
     })
 }
 
@@ -82,7 +85,10 @@ impl LocalEndpoints {
     /// Returns the networks in which this host needs a gateway: those with the gateway option in
     /// which it has an endpoint or a gateway reservation.
     pub fn desired_gateways(&self, view: &ClusterView) -> BTreeSet<Vni> {
-        let used = self.iter().filter(|it| !it.is_gateway()).map(|it| it.vni);
+        let used = self
+            .iter()
+            .filter(|it| !it.is_gateway() && has_network(view, it));
+        let used = used.map(|it| it.vni);
         let reserved = self
             .reservations()
             .filter(|it| it.owner == RESERVATION_OWNER);

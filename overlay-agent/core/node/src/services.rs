@@ -13,7 +13,9 @@ use overlay_cluster::{
 };
 use overlay_dataplane::routing::KubernetesState;
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::{claims::endpoint_key, row::EndpointAttributes, scope::Scope};
+use overlay_endpoint::{
+    claims::endpoint_key, gateway::has_network, row::EndpointAttributes, scope::Scope,
+};
 use overlay_paths::probe::PathId;
 use overlay_primitives::time::Instant;
 use overlay_service::{
@@ -104,7 +106,11 @@ impl NodeMachine {
 
     /// Returns the networks in which this node has endpoints.
     pub fn hosted_networks(&self) -> BTreeSet<Vni> {
-        self.endpoints.iter().map(|endpoint| endpoint.vni).collect()
+        let connected = self
+            .endpoints
+            .iter()
+            .filter(|it| has_network(&self.view, it));
+        connected.map(|endpoint| endpoint.vni).collect()
     }
 
     /// Selects service backends among the accepted endpoints in `scope` of the remote node `owner`.

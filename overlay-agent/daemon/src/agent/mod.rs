@@ -66,6 +66,7 @@ mod network_use;
 mod networks;
 mod nodes;
 mod options;
+mod orphaned_endpoints;
 mod overview;
 mod owned_limits;
 mod paths;
