@@ -35,6 +35,8 @@ pub struct Variant {
     pub etcd: bool,
     /// Whether [`OUTDATED_HOSTS`] start with the previous release.
     pub mixed_releases: bool,
+    /// Whether the bystanders' traffic depends on the selector of a policy.
+    pub bystander_policy: bool,
 }
 
 impl Variant {
@@ -47,6 +49,7 @@ impl Variant {
             3 => Underlay::DualStack,
             _ => Underlay::Ipv4,
         };
+        let mixed_releases = one_in(4, "releases");
         Self {
             seed,
             encrypted,
@@ -55,7 +58,9 @@ impl Variant {
             ipv6_networks: underlay == Underlay::Ipv6 || one_in(2, "networks"),
             // The lab's etcd has only an IPv4 address.
             etcd: underlay != Underlay::Ipv6 && one_in(3, "store"),
-            mixed_releases: one_in(4, "releases"),
+            mixed_releases,
+            // A restart of the previous release can deny allowed traffic for a moment.
+            bystander_policy: !mixed_releases && one_in(2, "policy"),
         }
     }
 

@@ -25,6 +25,8 @@ use super::{
 
 /// The network of the bystanders. Each member has one container in it, and no operation changes it.
 pub const BYSTANDER_NETWORK: &str = "still";
+/// The value of the bystanders' label `app`.
+pub const BYSTANDER_APP: &str = "bystander";
 /// The time for which an eviction or a restore can lock nodes out. It covers a rotation of the CA.
 const AFTERMATH: Duration = Duration::from_secs(150);
 

@@ -109,6 +109,17 @@ impl NodeMachine {
             && self.gossip.store().get(owner, &RecordKey::Node).is_some()
     }
 
+    /// Whether `record` has the addresses of a restored endpoint, and its rows may still be on their
+    /// way. Datagrams and anti-entropy messages can both separate a record from its rows.
+    pub(super) fn awaits_rows(&self, owner: NodeId, record: &EndpointRecord) -> bool {
+        let restored = self
+            .restored
+            .endpoints
+            .get(&owner, (record.vni, record.mac));
+        restored.is_some_and(|it| record.ips.iter().all(|ip| it.ips.contains(ip)))
+            && !self.has_records_of(owner)
+    }
+
     /// Starts to replace the restored state of `owner`, whose node record has arrived.
     pub(super) fn replace_restored(&mut self, owner: NodeId, now: Instant) {
         let is_restored = match self.restored.is_starting() {

@@ -10,7 +10,7 @@ use super::objects::{APPS, gateway_option};
 use crate::plain_random::{
     container::{Container, SERVER_PORT, Workload},
     model::{Changes, Key, Value},
-    world::{BYSTANDER_NETWORK, World, log},
+    world::{BYSTANDER_APP, BYSTANDER_NETWORK, World, log},
 };
 
 /// A container's published port is this number plus the container's number.
@@ -48,7 +48,7 @@ fn start_container(
 }
 
 pub fn attach_bystander(world: &mut World, host: u32) -> Result<()> {
-    let (line, changes) = start_container(world, host, BYSTANDER_NETWORK, "bystander")?;
+    let (line, changes) = start_container(world, host, BYSTANDER_NETWORK, BYSTANDER_APP)?;
     world.run(host, &line, "", changes).map(drop)
 }
 

@@ -17,7 +17,10 @@ pub use self::{
     objects::{EGRESS_NETWORK, PUBLISHED_PORTS, SERVICE_PORT},
     restores::Backup,
 };
-use super::{variant::Variant, world::World};
+use super::{
+    variant::Variant,
+    world::{BYSTANDER_APP, World},
+};
 
 pub struct Operation {
     pub name: &'static str,
@@ -94,6 +97,9 @@ pub static OPERATIONS: &[Operation] = &[
 
 /// Gives a new cluster some networks and containers for the first steps to act on.
 pub fn populate(world: &mut World) -> Result<()> {
+    if world.variant.bystander_policy {
+        objects::apply_policy(world, 1, BYSTANDER_APP, BYSTANDER_APP)?;
+    }
     for _ in 0..2 {
         objects::create_network(world)?;
         world.finish_commands()?;

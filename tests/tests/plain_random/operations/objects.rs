@@ -159,7 +159,17 @@ pub fn change_policy(world: &mut World) -> Result<()> {
             vec![(key, None)],
         );
     }
+    apply_policy(world, manager, server, client)
+}
+
+pub(super) fn apply_policy(
+    world: &mut World,
+    manager: u32,
+    server: &str,
+    client: &str,
+) -> Result<()> {
     log(format_args!("  {server} admits {client}"));
+    let key = Key::Policy(server.into());
     let changes = vec![(key, Some(Value::Admits(client.into())))];
     let input = manifest(server, client).to_string();
     world.submit(manager, "policy apply -f -", &input, changes)

@@ -8,8 +8,9 @@
 //! That pass holds the lock of the state machine. No benchmark measures this pass.
 //!
 //! Records arrive in any order. If a later part is missing or the digest does not match, an
-//! endpoint with an unchanged record keeps its previous identity. In all other cases, incomplete or
-//! invalid rows make the identity unknown.
+//! endpoint with an unchanged record keeps its previous identity. So does a restored endpoint, until
+//! its node's records have arrived or a row contradicts the identity. In all other cases, incomplete
+//! or invalid rows make the identity unknown.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -236,11 +237,11 @@ impl NodeMachine {
             let has_arrived = || self.gossip.store().contains(owner, &first_row(key));
             match self.gossiped_identity(owner, record) {
                 Assembly::Complete(identity) => table.set(key, Some(identity)),
+                Assembly::Missing if !was_restored || has_arrived() => table.set(key, None),
+                _ if !was_restored || is_restored(record) => {}
+                _ if self.awaits_rows(owner, record) => _ = table.outdated.insert(key),
                 // Only the rows can prove that the record belongs to the same endpoint as before.
-                _ if was_restored && !is_restored(record) => table.set(key, None),
-                Assembly::Incomplete => {}
-                Assembly::Missing if was_restored && !has_arrived() => {}
-                Assembly::Missing => table.set(key, None),
+                _ => table.set(key, None),
             }
         }
     }

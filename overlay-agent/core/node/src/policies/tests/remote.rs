@@ -1,6 +1,7 @@
 //! Tests of the identities of other nodes' endpoints.
 
 use overlay_endpoint::row::EndpointAttributes;
+use overlay_gossip::{envelope::BootNonce, record::NodeRecord};
 use overlay_primitives::shared_map::VISITS;
 
 use super::*;
@@ -202,6 +203,40 @@ fn restart_leaves_the_policy_set_unchanged_if_gossip_confirms_it() {
 }
 
 #[test]
+fn restart_leaves_the_policy_set_unchanged_if_a_record_arrives_before_its_rows() {
+    let record = remote(2, 1, "web");
+    let (mut fixture, before) = restarted(&record);
+    fixture.publish_endpoint(2, &record);
+    assert_eq!(fixture.applied, before);
+    for row in rows(&identity("old", 8), &record) {
+        fixture.publish(2, &[row]);
+        assert_eq!(fixture.applied, before);
+    }
+}
+
+#[test]
+fn restored_identity_does_not_extend_to_another_address() {
+    let mut record = remote(2, 1, "web");
+    let (mut fixture, _) = restarted(&record);
+    record.ips = remote(2, 2, "web").ips;
+    fixture.publish_endpoint(2, &record);
+    assert_eq!(fixture.app(record.mac), None);
+}
+
+/// Delivers the node record of node 2, and ends the first anti-entropy exchange.
+fn finish_first_sync(fixture: &mut Fixture) {
+    let contact = &fixture.node.view.peers[&id(2)].contact;
+    let record = RecordBody::Node(NodeRecord {
+        vteps: contact.vteps.iter().collect(),
+        control: contact.control,
+        software: contact.software.to_string(),
+        boot: BootNonce::from_bytes([2; 16]),
+    });
+    fixture.node.set_has_synced(fixture.now);
+    fixture.publish(2, &[record]);
+}
+
+#[test]
 fn restored_identity_stays_until_its_node_withdraws_it() {
     let record = remote(2, 1, "web");
     let (mut fixture, _) = restarted(&record);
@@ -238,6 +273,9 @@ fn restored_identity_does_not_pass_to_the_next_owner_of_the_address() {
     for (first, expected) in records.iter().zip(expected) {
         let (mut fixture, _) = restarted(&old);
         fixture.publish(2, std::slice::from_ref(first));
+        if matches!(first, RecordBody::Endpoint(_)) {
+            finish_first_sync(&mut fixture);
+        }
         assert_eq!(fixture.app(new.mac), expected, "{first:?}");
         fixture.publish(2, &records);
         assert_eq!(fixture.app(new.mac), Some("guest"));
