@@ -38,6 +38,15 @@ impl Netns {
         Ok(netns)
     }
 
+    /// Gives the name `name` to the network namespace of a process. Only the name is removed when the
+    /// result is dropped.
+    pub fn of_process(name: &str, pid: u64) -> Result<Self> {
+        command::run_args("ip", &format!("netns attach {name} {pid}"))?;
+        Ok(Self {
+            name: name.to_owned(),
+        })
+    }
+
     pub fn name(&self) -> &str {
         &self.name
     }

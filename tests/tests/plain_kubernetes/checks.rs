@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, fs::File};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::kubernetes::{EXTERNAL_IP, Kubernetes, wait_until};
+use overlay_tests::{
+    kubernetes::{EXTERNAL_IP, Kubernetes, wait_until},
+    lab::Netns,
+};
 
 pub const DNS_MANIFEST: &str = include_str!("dns.yaml");
 pub const PODS_MANIFEST: &str = include_str!("pods.yaml");
@@ -62,6 +65,13 @@ impl Pod {
     pub fn open_netns(&self, cluster: &Kubernetes) -> Result<File> {
         let pid = cluster.host(self.node)?.container_pid(&self.container_id)?;
         Ok(File::open(format!("/proc/{pid}/ns/net"))?)
+    }
+
+    pub fn netns(&self, cluster: &Kubernetes) -> Result<Netns> {
+        let pid = cluster.host(self.node)?.container_pid(&self.container_id)?;
+        // With the lab's prefix, the next lab removes the name if this process is killed.
+        let host = cluster.lab.node(self.node)?.netns.name();
+        Netns::of_process(&format!("{host}-{}", self.name), pid)
     }
 
     pub fn web_address(&self) -> String {
