@@ -158,6 +158,14 @@ impl Inner {
                 {
                     sleep(self.context.setup.timing.heartbeat).await;
                 }
+                // A removed node has joined again, and its containers still have their addresses.
+                Err(CommandProposalError::Log(LogCommandError::Block(BlockError::Closing {
+                    holder,
+                    ..
+                }))) if matches!(command, Command::ClaimBlock { node, .. } if node == holder) => {
+                    self.rotate_for_addresses().await;
+                    return written;
+                }
                 Ok(CommandOutcome::Created { vni }) => {
                     let restoring = self.write_planned(|log| retained_policies::restore(log, vni));
                     if let Err(error) = restoring.await {
@@ -209,10 +217,9 @@ impl Inner {
             Err(error) => Err(error),
         };
         match result {
-            Ok(_) => tracing::info!(
-                "a network has no free addresses; started a key rotation to release the \
-                 addresses of removed nodes"
-            ),
+            Ok(_) => {
+                tracing::info!("started a key rotation to release the addresses of removed nodes")
+            }
             Err(error) => {
                 tracing::warn!(%error, "failed to start a key rotation; the addresses of removed nodes remain \
                  unavailable")

@@ -12,7 +12,7 @@ use std::{
 
 use overlay_cluster::{
     id::NodeId,
-    network::blocks::AddressReleaseRequest,
+    network::blocks::{AddressReleaseRequest, BlockError},
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
@@ -28,7 +28,10 @@ use overlay_node::{
     NodeAttachError, NodeMachine,
     address_search::{AddressSearch, SearchStep},
 };
-use overlay_primitives::address::family::Family;
+use overlay_primitives::{
+    address::family::Family,
+    diagnostic::{Message, ProblemCode},
+};
 use overlay_program::random::KernelRng;
 use tokio::{
     sync::Mutex as AsyncMutex,
@@ -39,6 +42,7 @@ use super::{
     clock::Backoff,
     error::AttachError,
     machine::SharedMachine,
+    reporter::Reporter,
     role::RoleController,
     stop_signal::StopSignal,
     upstream::{Upstream, UpstreamError},
@@ -59,12 +63,30 @@ const MANAGER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Backoff after the managers reject a lease change or do not respond.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
+/// Describes a rejected claim of an address in use, if a key rotation will release that address.
+fn describe_delayed_claim(command: &Command, error: &UpstreamError) -> Option<Message> {
+    let (
+        Command::ClaimBlock { block, .. },
+        LogCommandError::Block(BlockError::Closing { epoch, .. }),
+    ) = (command, error.command_error()?)
+    else {
+        return None;
+    };
+    let message = Message::from(format!(
+        "other nodes ignore this node's address {}, because the removal of a node blocks that \
+         address until key epoch {epoch} is retired",
+        block.addr()
+    ));
+    Some(message.with_remedy("run `overlay keys rotate --wait` on a manager"))
+}
+
 /// Acquires and releases this node's address blocks.
 pub(super) struct AddressLeaser {
     machine: Arc<SharedMachine>,
     upstream: Arc<Upstream>,
     views: Arc<ViewSync>,
     role: Arc<RoleController>,
+    reporter: Arc<Reporter>,
     stop: StopSignal,
     /// Serializes this node's lease requests.
     lease_lock: AsyncMutex<()>,
@@ -76,6 +98,7 @@ impl AddressLeaser {
         upstream: Arc<Upstream>,
         views: Arc<ViewSync>,
         role: Arc<RoleController>,
+        reporter: Arc<Reporter>,
         stop: StopSignal,
     ) -> Self {
         Self {
@@ -83,6 +106,7 @@ impl AddressLeaser {
             upstream,
             views,
             role,
+            reporter,
             stop,
             lease_lock: AsyncMutex::default(),
         }
@@ -274,7 +298,7 @@ impl AddressLeaser {
     }
 
     /// Proposes the pending lease changes while the kernel is in sync. Returns `false` if a
-    /// proposal failed.
+    /// proposal failed and the caller should back off.
     ///
     /// Nothing is proposed without the managers. A block is unusable from the start of its return,
     /// so a node that is cut off would be left without addresses.
@@ -283,13 +307,21 @@ impl AddressLeaser {
         while self.is_kernel_in_sync()
             && !self.role.has_lost_managers()
             && self.views.time_without_response() < MANAGER_RESPONSE_TIMEOUT
-            && let Some(command) = self
-                .machine
-                .update(|machine, now, _| machine.next_lease_command(now))
         {
+            let report = |it| {
+                self.reporter
+                    .set_problem(ProblemCode::ENDPOINT_ADDRESS_UNLEASED, it)
+            };
+            let Some(command) = self.machine.update(|it, now, _| it.next_lease_command(now)) else {
+                report(None);
+                break;
+            };
             if let Err(error) = self.propose_lease_change(&command).await {
                 tracing::debug!(%error, ?command, "failed to update the address block leases");
-                return false;
+                let problem = describe_delayed_claim(&command, &error);
+                let is_delayed = problem.is_some();
+                report(problem);
+                return is_delayed;
             }
         }
         true

@@ -404,6 +404,7 @@ impl NodeRuntime {
             upstream.clone(),
             views.clone(),
             role.clone(),
+            reporter.clone(),
             stop.clone(),
         ));
         let probing = Arc::new(Probing::new(

@@ -95,6 +95,13 @@ const REMEDIES: &[Remedy] = &[
         delay: Duration::ZERO,
         follow: detach_endpoints,
     },
+    Remedy {
+        symptom: "endpoint_address_unleased",
+        advice: "overlay endpoint detach",
+        is_expected: |_, _| true,
+        delay: Duration::ZERO,
+        follow: detach_endpoints,
+    },
 ];
 
 /// Follows the first remedy that applies to `host`. `waited` is the time since all faults ended.
@@ -176,6 +183,10 @@ pub fn join(world: &mut World, host: u32, status: &Json) -> Result<()> {
         // An earlier identity of the host still has the name.
         world.run(manager, &format!("node rm --yes {name}"), "", Vec::new())?;
     }
+    // A leader of the previous release does not give a removed node its addresses back.
+    if own.is_none() && status["state"] != "no_cluster" && !world.outdated.is_empty() {
+        return leave(world, host, status);
+    }
     if status["state"] == "no_cluster" {
         world.leaving.remove(&host);
         world.destroy_containers(|it| it.host == host);
@@ -228,8 +239,8 @@ fn repeat_evictions(world: &mut World, _: u32, status: &Json) -> Result<()> {
 
 /// Runs the command in each remedy, if the model allows the loss of the endpoint that it names.
 fn detach_endpoints(world: &mut World, host: u32, status: &Json) -> Result<()> {
-    let orphans = problems(status).filter(|it| it["code"] == "endpoint_network_missing");
-    for command in orphans.flat_map(advised_commands) {
+    let commands = problems(status).flat_map(advised_commands);
+    for command in commands.filter(|it| it.starts_with("endpoint detach ")) {
         let key = Key::Endpoint(command.rsplit(' ').next().unwrap_or_default().to_owned());
         if world.model.may_be_absent(&key) {
             world.run(host, command, "", vec![(key, None)])?;

@@ -8,7 +8,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{gateway, owned, row::EndpointAttributes};
 use overlay_runtime::NodeRuntime;
 
-use super::{host_ports, lookup::network_name, orphaned_endpoints};
+use super::{disconnected_endpoints, host_ports, lookup::network_name};
 
 /// Lists this node's endpoints, optionally in one network only. With `all`, also lists the other
 /// nodes' endpoints that this node has learned of.
@@ -86,7 +86,7 @@ pub(super) fn to_api_endpoint(runtime: &NodeRuntime, endpoint: &LocalEndpoint) -
         owns: endpoint.exposed.owns.clone(),
         problem: runtime
             .endpoint_problem(endpoint.vni, &device)
-            .or_else(|| Some(orphaned_endpoints::finding(&view, endpoint)?.message))
+            .or_else(|| Some(disconnected_endpoints::finding(&view, endpoint)?.message))
             .map(|reason| reason.to_string()),
     }
 }

@@ -35,6 +35,7 @@ use overlay_runtime::{
 
 use super::{
     current_node::CurrentNode,
+    disconnected_endpoints::address_of_another_node,
     endpoint_listing::to_api_endpoint,
     lookup::{self, network_name},
     route_conflicts::{check_routes, host_routes},
@@ -344,6 +345,7 @@ async fn remove_idle_gateways(
             .filter(|it| {
                 !gateway::has_network(view, it)
                     || has_old_index(it)
+                    || address_of_another_node(view, it).is_some()
                     || (it.is_ingress_only() && !needed.contains(&it.vni))
                     || now - *last_used.needed.entry(it.vni).or_insert(now) > GATEWAY_IDLE_TIMEOUT
             })

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use rand::RngExt as _;
 
 use super::{
-    membership::{finish_upgrade, rotate_keys},
+    membership::{finish_upgrade, rotate_keys, upgrade_host},
     objects::change_policy,
 };
 use crate::plain_random::{
@@ -58,6 +58,11 @@ pub fn revert_disk(world: &mut World) -> Result<()> {
         _ => world.members(),
     };
     let host = world.pick(&hosts)?;
+    // A reverted leader of the previous release continues its term, and its state diverges.
+    if world.outdated.contains(&host) && world.with_role(&Value::Manager).contains(&host) {
+        upgrade_host(world, host)?;
+        heal(world)?;
+    }
     let snapshot = world.snapshot_disk(host)?;
     move_on(world)?;
     world.replace_disk(host, Some(&snapshot))?;

@@ -111,7 +111,7 @@ pub fn rolling_restart(world: &mut World) -> Result<()> {
     heal(world)
 }
 
-fn upgrade_host(world: &mut World, host: u32) -> Result<()> {
+pub(super) fn upgrade_host(world: &mut World, host: u32) -> Result<()> {
     if world.is_running(host) {
         world.stop_agent(host)?;
     }

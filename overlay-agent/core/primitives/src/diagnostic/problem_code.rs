@@ -97,6 +97,7 @@ super::code::codes! {
         OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot update the managers' record of the subnets that containers on this node route. A subnet that is no longer in use may stay reserved for this node.";
         ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";
         ENDPOINT_NETWORK_MISSING = "endpoint_network_missing", Subjects, "An endpoint is disconnected, because this node no longer has the endpoint's network. A restore from a backup that lacks the network causes this, for example.";
+        ENDPOINT_ADDRESS_UNLEASED = "endpoint_address_unleased", Subjects, "Other nodes ignore an endpoint of this node, because the managers have not leased the endpoint's address to this node. A restore can cause this, and so can a join after `overlay node rm`.";
         ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "A container's interface has no IPv6, because its MTU is below the 1280 bytes that IPv6 requires.";
         ENDPOINT_PORT_UNPUBLISHED = "endpoint_port_unpublished", Subjects, "A Podman or containerd container requests a published port, but none of its networks can publish it.";
         ENDPOINT_SHAPING_UNAVAILABLE = "endpoint_shaping_unavailable", Subjects, "A limit on the rate at which a container sends cannot take effect, because the host lacks the kernel module macvlan or nf_tables.";
