@@ -361,6 +361,12 @@ async fn commit_restore(
     wait_for_leadership(inner, log).await?;
     inner.write(Command::Restore { next, tokens }).await?;
     for node in others {
+        // A full table of rows must not prevent the restore.
+        if let Some(record) = inner.with_log(|log| log?.record_former_manager(&node))
+            && let Err(error) = inner.write(record).await
+        {
+            tracing::warn!(%node, %error, "failed to record a former manager; run `overlay ca rotate` if you evict it");
+        }
         let role = Role::Worker;
         inner.write(Command::SetRole { node, role }).await?;
     }

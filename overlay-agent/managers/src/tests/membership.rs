@@ -295,6 +295,8 @@ async fn backup_restore_creates_single_manager_and_others_can_be_promoted() {
         .await
         .expect("restores");
     cluster.set_manager(1, restored);
+    // The eviction of a manager that the restore has demoted must replace the root.
+    assert!(cluster.with_log(1, |log| log.knows_ca_key(&node(2))));
     cluster.kill(1).await;
     cluster.restart(1).await;
     cluster.wait_for_leader().await;
