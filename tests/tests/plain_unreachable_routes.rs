@@ -169,6 +169,20 @@ fn check_filtered(host: &Netns) -> Result<()> {
 }
 
 #[test]
+fn agent_restores_the_deleted_routes_of_a_gateway() -> Result<()> {
+    let mut cluster = cluster(&["--opt=egress"])?;
+    attach_both(&mut cluster, &[])?;
+    let [a, b, host, outside] = namespaces(&cluster)?;
+    for subnet in NETWORK_SUBNETS {
+        host.ip(&format!("route delete {subnet}"))?;
+    }
+    wait_for_source(host, "10.0.9.3:80", b, "10.0.9.254")?;
+    wait_for_source(host, "[fd00:9::3]:80", b, "fd00:9::ffff:ffff:ffff:fffe")?;
+    wait_for_source(a, "198.18.1.254:80", outside, "198.18.1.1")?;
+    cluster.wait_until_healthy()
+}
+
+#[test]
 fn routing_rules_of_other_software_take_no_packet_for_a_container_outside() -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
     attach_both(&mut cluster, &[])?;

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use overlay_dataplane::{
     chained::ChainedPlugins,
     desired::{NetnsRef, Route},
+    endpoint_name::GATEWAY_PREFIX,
     objects::{EndpointLink, reply_route::ReplyRoute},
 };
 use overlay_ebpf::{abi::MacAddr, packet::mtu::MIN_INNER_MTU_IPV6};
@@ -61,9 +62,11 @@ pub(super) async fn inspect(
                 explicit: routes,
                 implied: implied_routes,
                 tables,
+                connected,
                 ..
             } = routes::list(&handle, device.index).await?;
             let reply_routes = replies::observe(&handle, device.index, &tables).await?;
+            let addresses = addresses::list_owned(&handle, device.index).await?;
             let altered = if !device.up {
                 Some(format!("{} is down in its namespace", device.name))
             } else if !matches!(ethtool::is_gro_enabled(&device.name), Ok(true)) {
@@ -82,13 +85,20 @@ pub(super) async fn inspect(
                     "the routing rules for the published ports of {} were changed",
                     device.name
                 ))
+            } else if device.name.starts_with(GATEWAY_PREFIX)
+                && addresses.iter().any(|it| lacks_route(it, &connected))
+            {
+                Some(format!(
+                    "the route to a subnet of {} was deleted",
+                    device.name
+                ))
             } else {
                 None
             };
             Ok(Some(ContainerSide {
                 mac: device.mac.unwrap_or(MacAddr([0; 6])),
                 mtu: device.mtu,
-                addresses: addresses::list_owned(&handle, device.index).await?,
+                addresses,
                 routes,
                 implied_routes,
                 reply_routes: reply_routes.unwrap_or_default(),
@@ -224,6 +234,9 @@ pub(super) async fn configure(
             if is_taken_over {
                 return Ok(());
             }
+            if interface.starts_with(GATEWAY_PREFIX) {
+                remove_unrouted_addresses(&handle, index, interface).await?;
+            }
             set_addresses(&handle, index, &desired).await?;
             set_routes(&handle, index, &name, &desired).await
         })
@@ -275,6 +288,29 @@ async fn limit_gso(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointL
         message,
     )
     .await?)
+}
+
+/// Whether `connected` lacks the route that the kernel adds for the subnet of an address.
+fn lacks_route(&(address, length): &(IpAddr, u8), connected: &BTreeSet<(IpAddr, u8)>) -> bool {
+    IpNet::new(address, length).is_ok_and(|it| {
+        length < it.max_prefix_len() && !connected.contains(&(it.network(), length))
+    })
+}
+
+/// Removes a gateway's addresses whose routes other software has deleted. The kernel restores those
+/// routes when [`set_addresses`] adds the addresses again.
+async fn remove_unrouted_addresses(
+    handle: &Handle,
+    index: u32,
+    interface: &str,
+) -> Result<(), EndpointLinkError> {
+    let connected = routes::list(handle, index).await?.connected;
+    for address in addresses::list_owned(handle, index).await? {
+        if lacks_route(&address, &connected) {
+            addresses::remove_by_index(handle, index, interface, address).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Updates the interface's addresses to match `desired`. Call this after the interface is up,
@@ -335,6 +371,7 @@ async fn set_routes(
         implied,
         tables,
         has_foreign_default,
+        ..
     } = routes::list(handle, index).await?;
     // The route to a subnet behind another endpoint is removed together with that endpoint. Unless
     // the overlay has the only default route, the subnet's traffic would then leave through

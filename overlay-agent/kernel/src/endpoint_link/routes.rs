@@ -49,6 +49,8 @@ pub(super) struct FoundRoutes {
     pub(super) tables: Vec<DeviceRoute>,
     /// Whether the main table has a default route that the agent did not add.
     pub(super) has_foreign_default: bool,
+    /// The destinations of the routes that the kernel added for the device's addresses.
+    pub(super) connected: BTreeSet<(IpAddr, u8)>,
 }
 
 pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtnl::RtnlError> {
@@ -59,13 +61,21 @@ pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtn
         let request = RouteNetlinkMessage::GetRoute(request);
         let route = |object| match object {
             RouteNetlinkMessage::NewRoute(message)
-                if message.header.protocol == PROTOCOL || is_main_default(&message.header) =>
+                if message.header.protocol == PROTOCOL
+                    || is_main_default(&message.header)
+                    || is_connected(&message.header) =>
             {
                 Some(message)
             }
             _ => None,
         };
         for message in handle.dump("routes", request, route).await? {
+            if is_connected(&message.header) {
+                found
+                    .connected
+                    .extend(parse_route(&message, index).map(|(route, _)| route.to));
+                continue;
+            }
             if message.header.protocol != PROTOCOL {
                 found.has_foreign_default = true;
                 continue;
@@ -79,6 +89,12 @@ pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtn
         }
     }
     Ok(found)
+}
+
+fn is_connected(header: &RouteHeader) -> bool {
+    header.protocol == RouteProtocol::Kernel
+        && header.table == RouteHeader::RT_TABLE_MAIN
+        && header.destination_prefix_length > 0
 }
 
 fn is_main_default(header: &RouteHeader) -> bool {
@@ -201,6 +217,11 @@ fn parse_owned_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)
     {
         return None;
     }
+    parse_route(message, index)
+}
+
+fn parse_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
+    let header = &message.header;
     let mut address = match header.address_family {
         AddressFamily::Inet => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         AddressFamily::Inet6 => Ipv6Addr::UNSPECIFIED.into(),

@@ -116,6 +116,20 @@ pub fn link_flap(world: &mut World) -> Result<()> {
     netns.batch("ip", &repair)
 }
 
+/// Deletes a host's routes to the overlay networks, as a network manager that cleans up would.
+pub fn flush_routes(world: &mut World) -> Result<()> {
+    let mut hosts = world.members();
+    // The previous release does not restore a gateway's routes.
+    hosts.retain(|host| !world.outdated.contains(host));
+    let host = world.pick(&hosts)?;
+    log(format_args!("  node-{host}: routes flushed"));
+    let netns = &world.cluster.lab.node(host)?.netns;
+    netns.ip("-4 route flush root 10.7.0.0/16 type unicast")?;
+    netns
+        .ip("-6 route flush root fd00:7::/32 type unicast")
+        .map(drop)
+}
+
 pub fn stop_etcd(world: &mut World) -> Result<()> {
     world.etcd.as_mut().ok_or(NotApplicable)?.stop();
     world.outages.is_etcd_down = true;

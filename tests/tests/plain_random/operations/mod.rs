@@ -92,6 +92,7 @@ pub static OPERATIONS: &[Operation] = &[
     fault("one_way", 3, faults::one_way),
     fault("packet_loss", 2, faults::packet_loss),
     fault("link_flap", 2, faults::link_flap),
+    fault("flush_routes", 1, faults::flush_routes),
     fault("stop_etcd", 3, faults::stop_etcd).only_if(|it| it.etcd),
 ];
 
