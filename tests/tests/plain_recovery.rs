@@ -181,6 +181,15 @@ fn managers_that_keep_their_quorum_step_down_after_a_restore() -> Result<()> {
         .stderr
         .contains("containers of node-1, node-2, node-3");
     ensure!(output.status.success() && warns, "{output:?}");
+    eventually(SETTLE_TIMEOUT, || {
+        let problems = cluster.status(NEW_HOST)?["problems"].to_string();
+        let names_cause = problems.contains("rejected by node-1, node-2, node-3");
+        ensure!(
+            names_cause && !problems.contains("gossip_blocked"),
+            "{problems}"
+        );
+        Ok(())
+    })?;
     for node in 1..=3 {
         cluster.join(node, NEW_HOST, "worker")?;
         wait_until_worker(&cluster, node)?;

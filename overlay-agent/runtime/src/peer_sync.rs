@@ -205,6 +205,11 @@ impl PeerSync {
         self.absent.lock().reachable_over_tcp().collect()
     }
 
+    /// Returns the absent members that reject this node's certificate.
+    pub fn rejecting(&self) -> BTreeSet<NodeId> {
+        self.absent.lock().rejecting().collect()
+    }
+
     /// Returns the absent members that have not responded for long enough to count as down.
     pub fn silent(&self) -> Vec<NodeId> {
         let now = self.machine.clock.now();

@@ -64,6 +64,8 @@ pub struct GossipStatus {
     pub down: BTreeSet<NodeId>,
     /// The nodes that do not respond over UDP, but accept TCP connections at the same address.
     pub tcp_reachable: BTreeSet<NodeId>,
+    /// The nodes that do not respond over UDP, and reject this node's certificate over TCP.
+    pub rejecting: BTreeSet<NodeId>,
     /// The nodes from which this node is cut off, each with the address of its route.
     pub unreachable: BTreeMap<NodeId, Option<SocketAddr>>,
     /// The number of gossip records that this node stores for all members.
@@ -177,6 +179,7 @@ impl NodeRuntime {
                     .filter(|node| !membership.is_up(*node))
                     .collect(),
                 tcp_reachable: self.tcp_reachable_peers(),
+                rejecting: self.peers.rejecting(),
                 unreachable: (self.peers.unreachable().into_iter())
                     .filter(|node| !machine.is_out_of_service(node))
                     .map(|node| (node, machine.gossip_address(&node)))

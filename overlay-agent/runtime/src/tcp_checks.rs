@@ -14,6 +14,9 @@ use super::machine::SharedMachine;
 /// Interval between the passes that start the due checks and collect the results.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The checked node has rejected this node's certificate.
+struct Rejected;
+
 /// Checks the nodes that `suspects` returns, each on its route, until the node stops.
 pub(super) async fn run(
     machine: &SharedMachine,
@@ -21,12 +24,14 @@ pub(super) async fn run(
     checks: &Mutex<TcpChecks>,
     suspects: impl Fn() -> BTreeMap<NodeId, PeerRoute>,
 ) {
-    let mut running: JoinSet<(NodeId, ConnectOutcome)> = JoinSet::new();
+    let mut running: JoinSet<(NodeId, Result<ConnectOutcome, Rejected>)> = JoinSet::new();
     loop {
         sleep(PASS_INTERVAL).await;
         while let Some(result) = running.try_join_next() {
-            if let Ok((node, outcome)) = result {
-                checks.lock().record_result(node, outcome);
+            match result {
+                Ok((node, Ok(outcome))) => checks.lock().record_result(node, outcome),
+                Ok((node, Err(Rejected))) => checks.lock().record_rejection(node),
+                Err(_) => {}
             }
         }
         let (view, routes) = (machine.view(), suspects());
@@ -50,7 +55,7 @@ async fn check(
     node: NodeId,
     listed: SocketAddr,
     route: PeerRoute,
-) -> (NodeId, ConnectOutcome) {
+) -> (NodeId, Result<ConnectOutcome, Rejected>) {
     // A response at another address, or over QUIC, says nothing about a filter on the route.
     let result = match route.address {
         Some(address) => client.check_tcp(address, node).await,
@@ -58,6 +63,7 @@ async fn check(
     };
     let outcome = match result {
         Ok(()) => ConnectOutcome::AgentUp,
+        Err(ClientError::Alert { .. }) => return (node, Err(Rejected)),
         // A NAT router can refuse the connection on behalf of a host that it no longer reaches.
         Err(_) if route.translated_address().is_some() => ConnectOutcome::NoResponse,
         Err(ClientError::Connect { error, .. }) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -67,5 +73,5 @@ async fn check(
         Err(error) if error.is_overload() => ConnectOutcome::HostOnly,
         Err(_) => ConnectOutcome::NoResponse,
     };
-    (node, outcome)
+    (node, Ok(outcome))
 }

@@ -40,6 +40,8 @@ struct CheckState {
     since: Instant,
     /// Whether the latest check got no response at all.
     is_silent: bool,
+    /// Whether the node rejected this node's certificate in the latest check.
+    is_rejecting: bool,
     last_check: Instant,
     next_check: Instant,
     /// The number of consecutive successful checks.
@@ -66,6 +68,7 @@ impl TcpChecks {
                 let state = before.remove(&node).unwrap_or_else(|| CheckState {
                     since: now,
                     is_silent: false,
+                    is_rejecting: false,
                     last_check: now,
                     next_check: now + interval.mul_f64(rng.random()),
                     successes: 0,
@@ -95,6 +98,7 @@ impl TcpChecks {
     pub fn record_result(&mut self, node: NodeId, outcome: ConnectOutcome) {
         if let Some(state) = self.nodes.get_mut(&node) {
             state.is_silent = matches!(outcome, ConnectOutcome::NoResponse);
+            state.is_rejecting = false;
             state.successes = match outcome {
                 ConnectOutcome::AgentUp => state.successes.saturating_add(1),
                 ConnectOutcome::HostOnly | ConnectOutcome::NoResponse => 0,
@@ -105,15 +109,38 @@ impl TcpChecks {
         }
     }
 
+    /// Records that the agent of `node` has responded, but has rejected this node's certificate.
+    pub fn record_rejection(&mut self, node: NodeId) {
+        self.record_result(node, ConnectOutcome::AgentUp);
+        self.nodes
+            .entry(node)
+            .and_modify(|it| it.is_rejecting = true);
+    }
+
+    /// Returns the suspects that responded to two consecutive TCP checks, and rejected the latest.
+    pub fn rejecting(&self) -> impl Iterator<Item = NodeId> {
+        let rejecting = self
+            .nodes
+            .iter()
+            .filter(|(_, it)| it.successes > 1 && it.is_rejecting);
+        rejecting.map(|(node, _)| *node)
+    }
+
     /// Returns the suspects that passed two consecutive TCP checks.
     pub fn reachable_over_tcp(&self) -> impl Iterator<Item = NodeId> {
-        let reachable = self.nodes.iter().filter(|(_, state)| state.successes > 1);
+        let reachable = self
+            .nodes
+            .iter()
+            .filter(|(_, it)| it.successes > 1 && !it.is_rejecting);
         reachable.map(|(node, _)| *node)
     }
 
     /// Returns the suspects that passed their latest TCP check.
     pub fn responding(&self) -> impl Iterator<Item = NodeId> {
-        let responding = self.nodes.iter().filter(|(_, state)| state.successes > 0);
+        let responding = self
+            .nodes
+            .iter()
+            .filter(|(_, it)| it.successes > 0 && !it.is_rejecting);
         responding.map(|(node, _)| *node)
     }
 

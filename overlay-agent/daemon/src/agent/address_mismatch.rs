@@ -53,7 +53,7 @@ fn family_problem(
     nodes: &BTreeSet<NodeId>,
     sources: &[IpAddr],
 ) -> Option<Problem> {
-    let (names, subjects) = describe(view, nodes)?;
+    let (names, subjects) = describe_nodes(view, nodes)?;
     let (own, other) = match sources.first()?.is_ipv4() {
         true => ("IPv4", "IPv6"),
         false => ("IPv6", "IPv4"),
@@ -81,7 +81,7 @@ fn source_problem(
 ) -> Option<Problem> {
     let used = sources.iter().find(|it| it.is_ipv4() == routed.is_ipv4());
     let used = used.filter(|_| !sources.contains(&routed))?;
-    let (names, subjects) = describe(view, nodes)?;
+    let (names, subjects) = describe_nodes(view, nodes)?;
     Some(Problem {
         severity: Severity::Error,
         code: ProblemCode::SOURCE_ADDRESS_MISMATCH,
@@ -99,7 +99,10 @@ fn source_problem(
 }
 
 /// Returns the names of `nodes` as text and as subjects, or `None` if none of them is a member.
-fn describe(view: &ClusterView, nodes: &BTreeSet<NodeId>) -> Option<(String, Vec<Subject>)> {
+pub(super) fn describe_nodes(
+    view: &ClusterView,
+    nodes: &BTreeSet<NodeId>,
+) -> Option<(String, Vec<Subject>)> {
     let members = nodes.iter().filter_map(|it| view.peers.get(it));
     let mut names = Vec::from_iter(members.map(|it| it.name.as_str()));
     names.first()?;

@@ -12,6 +12,8 @@ use overlay_program::finding::Finding;
 use overlay_protocols::name_list;
 use overlay_runtime::status::GossipStatus;
 
+use super::address_mismatch::describe_nodes;
+
 /// The other node may know a cause that this node cannot observe, such as a wrong source address.
 const UDP_REMEDY: &str = "run `overlay status` on both nodes; if neither names a cause, check that \
                           this UDP port passes in both directions";
@@ -50,6 +52,21 @@ pub fn problems(tcp_reachable: &BTreeSet<NodeId>, view: &ClusterView) -> Vec<Pro
     ports.into_iter().map(problem).collect()
 }
 
+/// Reports the nodes that reject this node's certificate. Either side's member list can be outdated.
+pub fn rejection_problem(rejecting: &BTreeSet<NodeId>, view: &ClusterView) -> Option<Problem> {
+    let (names, subjects) = describe_nodes(view, rejecting)?;
+    Some(Problem {
+        severity: Severity::Error,
+        code: ProblemCode::NODE_REJECTED,
+        subjects,
+        message: format!("this node's certificate is rejected by {names}"),
+        remedy: "run `overlay status` on those nodes, and follow its remedies; if they report no \
+                 problem and `overlay node ls` there does not list this node, run `overlay leave \
+                 --force` on this host, and join again"
+            .into(),
+    })
+}
+
 /// Reports the nodes from which this node is cut off, as one problem. The cause is unknown.
 pub fn cut_off_problem(
     unreachable: &BTreeMap<NodeId, Option<SocketAddr>>,
@@ -74,7 +91,7 @@ pub fn cut_off_problem(
         message: format!("this node gets no response from {tried}"),
         remedy: "check that each host and its agent are running, that its address is current, and \
                  that both sites are connected; if a host is permanently lost, run `overlay node \
-                 rm --force NODE` on a manager"
+                 rm NODE` on a manager, with `--force` if the host may be compromised"
             .into(),
     })
 }
@@ -112,6 +129,7 @@ mod tests {
             up: [].into(),
             down: [id(2), id(3)].into(),
             tcp_reachable: [].into(),
+            rejecting: [].into(),
             unreachable: [].into(),
             records: 0,
             counters: Default::default(),

@@ -186,6 +186,13 @@ impl StatusReporter {
             &node.gossip.tcp_reachable,
             &view,
         ));
+        // A node that is locked out from its managers has a more specific problem.
+        if node.managers.error.is_none() {
+            problems.extend(gossip_unreachable::rejection_problem(
+                &node.gossip.rejecting,
+                &view,
+            ));
+        }
         problems.extend(gossip_unreachable::cut_off_problem(
             &node.gossip.unreachable,
             &view,

@@ -35,7 +35,11 @@ use rustls::{
     pki_types::{CertificateDer, ServerName},
     time_provider::TimeProvider,
 };
-use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
@@ -238,10 +242,17 @@ impl ControlClient {
     }
 
     /// Tests whether `node` proves its identity over TCP at exactly `address`, whatever its route.
+    /// Fails with [`ClientError::Alert`] if `node` rejects this node's certificate.
     pub async fn check_tcp(&self, address: SocketAddr, node: NodeId) -> Result<(), ClientError> {
         let address = self.dial_address(address);
         let connected = connect_tls(&self.member, address, server_name(node), self.limits).await;
-        connected.map(drop)
+        let mut stream = connected?;
+        shutdown_tls(&mut stream).await;
+        let read = timeout(self.limits.handshake_timeout, stream.read_u8()).await;
+        match read.ok().and_then(|it| received_alert(&it.err()?)) {
+            Some(alert) => Err(ClientError::Alert { address, alert }),
+            None => Ok(()),
+        }
     }
 
     /// Asks the manager `node` to renew this node's expired certificate. `request` is a DER-encoded

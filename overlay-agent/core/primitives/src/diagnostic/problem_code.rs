@@ -18,6 +18,7 @@ super::code::codes! {
         NODE_ADDRESS_STALE = "node_address_stale", Any, "The host's IP address has changed, and the managers have not accepted the new address. The member list still has the old one.";
         NODE_UNREACHABLE = "node_unreachable", Node, "Other nodes do not respond to this node. Their hosts or agents are stopped, their addresses have changed, or the network between the nodes is down.";
         UPLINK_NO_CARRIER = "uplink_no_carrier", Node, "The host's default route uses a device that has no carrier, so this node cannot reach the nodes behind that route.";
+        NODE_REJECTED = "node_rejected", Node, "Other nodes respond, but reject this node's certificate. Either this node was removed or evicted, or those nodes have an outdated member list, for example after a restore on a new host.";
         GOSSIP_BLOCKED = "gossip_blocked", Node, "Other nodes respond on the cluster's control port over TCP, but not over UDP. A firewall or an unreachable source address can cause this. Nodes use UDP to announce endpoints and to detect failed nodes (gossip).";
         MANAGERS_UNREACHABLE = "managers_unreachable", Node, "This node cannot get the cluster state from any manager, so it does not learn of changes such as new networks or nodes.";
         NO_QUORUM = "no_quorum", Node, "This node cannot confirm that a majority of the managers is reachable (no quorum). Changes to the cluster, such as creating a network, fail until a majority is reachable.";
