@@ -153,7 +153,11 @@ pub async fn restore(
         store,
     };
     warn_before_restore(context, &request, arguments.file.is_some()).await?;
-    let source = if from_etcd { "etcd" } else { "the backup" };
+    let source = match &arguments.file {
+        _ if from_etcd => "etcd",
+        Some(_) => "the backup",
+        None => "this manager's own copy of the state",
+    };
     context.terminal.confirm(
         arguments.yes,
         &format!(
@@ -181,6 +185,10 @@ pub async fn restore(
             manager_arguments(&worker.managers),
             worker.token.expose()
         ))?;
+        context.terminal.eprint_line(
+            "Then remove the lost nodes, which `overlay node ls` shows as down, with `overlay node \
+             rm`. A lost node that had this host's name or address is listed with another one.",
+        )?;
     }
     Ok(Outcome::Success)
 }

@@ -86,7 +86,12 @@ impl Finding {
             view.peers.get(&rejected.owner),
             view.networks.get(&rejected.vni),
         );
-        Self::warning(ProblemCode::ENDPOINT_REJECTED, rejected)
+        let name = owner.map_or_else(|| rejected.owner.to_string(), |it| it.name.to_string());
+        let text = format_args!(
+            "{rejected}{LABELLED_REMEDY}run `overlay status` on {name}; if it reports no problem, \
+             detach the endpoint with this MAC address there, and attach it again"
+        );
+        Self::warning(ProblemCode::ENDPOINT_REJECTED, text)
             .with_subjects(owner.map(|owner| Subject::node(&owner.name)))
             .with_subjects(network.map(|network| Subject::network(&network.name)))
     }

@@ -91,7 +91,8 @@ pub fn cut_off_problem(
         message: format!("this node gets no response from {tried}"),
         remedy: "check that each host and its agent are running, that its address is current, and \
                  that both sites are connected; if a host is permanently lost, run `overlay node \
-                 rm NODE` on a manager, with `--force` if the host may be compromised"
+                 rm NODE` on a manager that has a quorum, with `--force` if the host may be \
+                 compromised"
             .into(),
     })
 }

@@ -70,7 +70,7 @@ pub enum LogCommandError {
         "the cluster state was restored from a backup, and the nodes are still claiming their \
          existing addresses: new address blocks can be leased after epoch {epoch:?} is \
          retired{REMEDY}check `overlay status` on the leader for nodes that must rejoin, and try \
-         again"
+         again about a minute after the last one has rejoined"
     )]
     Restoring { epoch: EpochName },
     /// The new labels would violate the constraints of a network in which the node holds addresses.
