@@ -677,3 +677,28 @@ mod one_cluster {
         })
     }
 }
+
+#[test]
+fn removed_node_that_joins_again_gets_the_addresses_of_its_containers_back() -> Result<()> {
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+    cluster.overlay(1, &["keys", "policy", "--grace=10s"])?;
+    cluster.create_connected_network("green", &["--opt=encrypted"], &["a", "b"])?;
+    cluster.agent_mut(2)?.stop()?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(1, &["node", "rm", "--yes", "node-2"])
+    })?;
+    cluster.agent_mut(2)?.start()?;
+    eventually(SETTLE_TIMEOUT, || cluster.join(2, 1, "worker"))?;
+    eventually(SETTLE_TIMEOUT, || {
+        let problems = cluster.status(2)?["problems"].to_string();
+        ensure!(problems.contains("endpoint_address_unleased"), "{problems}");
+        Ok(())
+    })?;
+    eventually(SETTLE_TIMEOUT, || cluster.overlay(2, &["status"]))?;
+    let log = cluster.agent(1)?.log_text();
+    ensure!(
+        log.contains("is activated (All)"),
+        "the rotation has waited for node 2"
+    );
+    cluster.wait_for_ping("a", "b", "green")
+}

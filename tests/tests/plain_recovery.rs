@@ -234,26 +234,6 @@ fn node_that_is_silent_since_a_restart_blocks_network_removal_and_becomes_down()
 }
 
 #[test]
-fn removed_node_that_joins_again_gets_the_addresses_of_its_containers_back() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
-    cluster.overlay(1, &["keys", "policy", "--grace=10s"])?;
-    cluster.create_connected_network("green", &[], &["a", "b"])?;
-    cluster.agent_mut(2)?.stop()?;
-    eventually(SETTLE_TIMEOUT, || {
-        cluster.overlay(1, &["node", "rm", "--yes", "node-2"])
-    })?;
-    cluster.agent_mut(2)?.start()?;
-    eventually(SETTLE_TIMEOUT, || cluster.join(2, 1, "worker"))?;
-    eventually(SETTLE_TIMEOUT, || {
-        let problems = cluster.status(2)?["problems"].to_string();
-        ensure!(problems.contains("endpoint_address_unleased"), "{problems}");
-        Ok(())
-    })?;
-    eventually(SETTLE_TIMEOUT, || cluster.overlay(2, &["status"]))?;
-    cluster.wait_for_ping("a", "b", "green")
-}
-
-#[test]
 fn agent_completes_an_interrupted_leave_when_it_starts() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
     let files = cluster.agent(2)?.state_dir().join("cluster");

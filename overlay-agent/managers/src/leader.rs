@@ -111,7 +111,12 @@ impl Inner {
         let alive = self.context.setup.liveness.alive();
         let step = self.with_log(|log| {
             let log = log?;
-            let live = live_peers(log, alive.as_ref(), self.context.setup.index);
+            let mut live = live_peers(log, alive.as_ref(), self.context.setup.index);
+            let mut awaiting = self.awaiting_addresses.lock();
+            awaiting.retain(|_, epoch| *epoch >= log.epochs().oldest());
+            for peer in awaiting.keys().filter_map(|node| log.peers().get(node)) {
+                live.remove(&peer.index);
+            }
             let now = log.now(clock);
             self.digests.with_digests(log, |digests| {
                 let input = ScheduleInput {

@@ -47,7 +47,7 @@ pub mod voters;
 #[cfg(test)]
 mod tests;
 
-use std::{net::SocketAddr, sync::Arc, time::Instant};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Instant};
 
 use overlay_cluster::{
     id::NodeId,
@@ -150,6 +150,9 @@ struct Inner {
     branch: Mutex<Option<BranchId>>,
     /// Serializes the handling of evidence, because many nodes send the same proof at once.
     evidence_lock: Mutex<()>,
+    /// The nodes that get their addresses back when the given key epoch is retired. A rotation must
+    /// not wait for their SAs, because no peer pairs with them until then.
+    awaiting_addresses: parking_lot::Mutex<BTreeMap<NodeId, u32>>,
 }
 
 impl ClusterManager {

@@ -161,8 +161,10 @@ impl Inner {
                 // A removed node has joined again, and its containers still have their addresses.
                 Err(CommandProposalError::Log(LogCommandError::Block(BlockError::Closing {
                     holder,
+                    epoch,
                     ..
                 }))) if matches!(command, Command::ClaimBlock { node, .. } if node == holder) => {
+                    self.awaiting_addresses.lock().insert(holder, epoch);
                     self.rotate_for_addresses().await;
                     return written;
                 }

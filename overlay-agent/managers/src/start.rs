@@ -151,6 +151,7 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> ClusterMan
         write_gate: RwLock::new(()),
         branch: Mutex::new(None),
         evidence_lock: Mutex::new(()),
+        awaiting_addresses: Default::default(),
     });
     let mut tasks = inner.tasks.lock();
     tasks.spawn(inner.clone().drive_key_rotation());
