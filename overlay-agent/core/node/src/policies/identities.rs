@@ -201,7 +201,8 @@ impl NodeMachine {
     pub(super) fn update_identities(&mut self) {
         let mut table = std::mem::take(&mut self.policies.identities);
         table.set_endpoints(self.accepted.lists());
-        let hosted = self.hosted_networks();
+        // A local endpoint keeps its identity while its network is missing.
+        let hosted = BTreeSet::from_iter(self.endpoints.iter().map(|it| it.vni));
         if hosted != table.hosted {
             let local = self.endpoints.iter().map(|it| (it.vni, it.mac));
             let remote = self.accepted.endpoints().map(|(_, it)| endpoint_key(it));
