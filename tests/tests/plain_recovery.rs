@@ -95,7 +95,7 @@ fn check_orphaned_endpoint(cluster: &Cluster, vni: &str) -> Result<()> {
         Ok(())
     };
     check_reported()?;
-    let options = ["--vni", vni, "--subnet", "10.99.0.0/24"];
+    let options = [&format!("--opt=vni={vni}"), "--subnet", "10.99.0.0/24"];
     cluster.create_network_with_retry(1, "successor", &options)?;
     cluster.wait_for_network(2, "successor")?;
     check_reported().context("the endpoint has joined another network with its VNI")?;
@@ -139,7 +139,7 @@ fn managers_that_keep_their_quorum_step_down_after_a_restore() -> Result<()> {
         output.status.success() && output.stderr.is_empty(),
         "{output:?}"
     );
-    cluster.create_connected_network("late", &["--vni", LATE_VNI], &["b"])?;
+    cluster.create_connected_network("late", &[&format!("--opt=vni={LATE_VNI}")], &["b"])?;
 
     // The restore lists only the container whose network the backup lacks, and needs a confirmation.
     let restore = ["restore", "--force", "--key-file", &key, &backup];
