@@ -119,7 +119,9 @@ pub fn follow(world: &mut World, host: u32, waited: Duration) -> Result<()> {
         }
         let text = world.cluster.overlay_allowing_problems(host, &["status"])?;
         let words: Vec<_> = text.split_whitespace().collect();
-        if words.join(" ").contains(remedy.advice) {
+        // A removed manager of the previous release only advises starting the other managers.
+        let lacks_advice = world.outdated.contains(&host) && may_be_removed(world, host);
+        if lacks_advice || words.join(" ").contains(remedy.advice) {
             log(format_args!("  node-{host} reports {}", remedy.symptom));
             return (remedy.follow)(world, host, &status);
         }
