@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_kernel::packet_socket::set_receive_buffer;
+use overlay_sockets::packet_socket::set_receive_buffer;
 use overlay_tests::lab::{
     Family, Lab, Netns, NetworkSpec, NodeSpec, Spec, WIRE, eventually,
     wire::{Capture, Direction},

@@ -4,7 +4,7 @@
 use std::{net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_kernel::packet_socket::set_receive_buffer;
+use overlay_sockets::packet_socket::set_receive_buffer;
 use overlay_tests::lab::{
     CONTROL_PORT, Counters, Family, Lab, NetworkSpec, NodeSpec, Spec, set_option,
 };

@@ -7,9 +7,10 @@ use nix::net::if_::if_nametoindex;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::packet::ethernet::ether_type;
 use overlay_protocols::announcement::announced_address;
+use overlay_sockets::packet_socket;
 use socket2::{SockFilter, SockRef};
 
-use super::{netns::Netns, netns_worker::NetnsWorker, packet_socket};
+use super::{netns::Netns, netns_worker::NetnsWorker};
 
 /// Maximum number of frames that one call of [`AnnouncementListener::drain`] reads.
 const MAX_FRAMES: usize = 256;

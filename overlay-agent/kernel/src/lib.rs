@@ -77,7 +77,3 @@ pub mod unreachable;
 mod uplinks;
 mod xdp_rejections;
 pub mod xfrm;
-
-pub use overlay_sockets::{
-    host_sockets, packet_socket, socket_drops, tcp_counters, udp_sockets, udp_source, wire_tap,
-};

@@ -28,9 +28,10 @@ use overlay_ebpf::packet::{
     tcp,
 };
 use overlay_protocols::api::status::EspOffload;
+use overlay_sockets::packet_socket;
 use rtnetlink::{LinkUnspec, LinkVeth, LinkVxlan, packet_route::address::AddressScope};
 
-use super::{addresses, links, packet_socket, probe_sa, probe_thread, rtnl, xfrm};
+use super::{addresses, links, probe_sa, probe_thread, rtnl, xfrm};
 
 const WIRE: &str = "wire";
 const WIRE_PEER: &str = "wire-peer";

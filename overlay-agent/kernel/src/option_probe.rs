@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
 use overlay_dataplane::objects::{Neighbour, routing_rule::RoutingRule};
 use overlay_primitives::address::{family::Family, port::Protocol};
+use overlay_sockets::packet_socket;
 use rtnetlink::{LinkVeth, LinkVxlan};
 
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
     firewall::probe::NftFeature,
     links,
     listeners::Listeners,
-    neighbours, packet_socket, routing_rules,
+    neighbours, routing_rules,
     rtnl::Handle,
     xfrm,
 };

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use overlay_sockets::packet_socket;
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec, LinkVeth,
     packet_route::link::{InfoData, InfoVeth},
@@ -22,7 +23,7 @@ use super::{
     bpf::{self, BpfError},
     links,
     netns::{self, Netns},
-    packet_socket, probe_thread, rtnl,
+    probe_thread, rtnl,
 };
 
 /// The name of both veth devices, which are in different namespaces.

@@ -9,12 +9,13 @@ use overlay_dataplane::{
     objects::{GRO_DEVICE, SHARED_GRO_DEVICE},
     underlay::SharedPort,
 };
+use overlay_sockets::udp_sockets;
 use overlay_storage::shared_ports::SharedPorts;
 
 use super::{
     host::{Host, HostError},
     links::{self, LinkDevice, LinkKind},
-    rtnl, udp_sockets,
+    rtnl,
 };
 
 /// Returns the other VXLAN devices on `port` if the port is or was shared, and `None` otherwise.

@@ -18,6 +18,7 @@ use overlay_dataplane::{
     underlay::{UnderlayRoute, UnderlayState, XfrmConflict},
 };
 use overlay_primitives::{address::family::Family, shared_map::SharedMap};
+use overlay_sockets::udp_sockets;
 
 pub use self::new_peers::add_routes;
 use super::{
@@ -27,7 +28,7 @@ use super::{
     netns::Netns,
     owned_subnets, packet_copies, queued_devices, route_conflicts,
     routes::{self, RouteResolver},
-    rtnl, shaping, shared_port, sysctl, udp_sockets, unreachable, uplinks,
+    rtnl, shaping, shared_port, sysctl, unreachable, uplinks,
     xfrm::{self, ConflictSeverity},
 };
 

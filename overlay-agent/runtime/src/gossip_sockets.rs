@@ -8,7 +8,7 @@ use std::{
     task::Poll,
 };
 
-use overlay_kernel::udp_source::source_address_for;
+use overlay_sockets::udp_source::source_address_for;
 use tokio::{io::ReadBuf, net::UdpSocket};
 
 /// One socket for each address on which the node listens.

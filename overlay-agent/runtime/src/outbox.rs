@@ -9,8 +9,8 @@ use std::{
     },
 };
 
-use overlay_kernel::{socket_drops, udp_source};
 use overlay_paths::traversal::OutgoingProbe;
+use overlay_sockets::{socket_drops, udp_source};
 use parking_lot::Mutex;
 use tokio::{net::UdpSocket, sync::Notify};
 

@@ -343,7 +343,7 @@ impl NodeRuntime {
         member.restore_floating_claims(inherited.floating, clock.now());
         if member.publishes_ports() {
             // The periodic check reports a failure.
-            member.restore_host_sockets(overlay_kernel::host_sockets::list().ok().as_deref());
+            member.restore_host_sockets(overlay_sockets::host_sockets::list().ok().as_deref());
         }
         member.restore_readiness(restore_readiness(&directories.run), clock.now());
         member.restore_kubernetes_state(kubernetes_state);

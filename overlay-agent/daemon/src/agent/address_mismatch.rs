@@ -8,10 +8,10 @@ use std::{
 
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
-use overlay_kernel::udp_source::source_address_for;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_protocols::name_list;
 use overlay_runtime::{NodeRuntime, status::GossipStatus};
+use overlay_sockets::udp_source::source_address_for;
 
 /// Maximum number of route lookups for one status.
 const MAX_LOOKUPS: usize = 64;

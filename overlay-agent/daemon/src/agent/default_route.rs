@@ -8,7 +8,6 @@ use overlay_kernel::{
     carrier::{self, LostCarrier},
     routes::next_hop,
     rtnl::Handle,
-    udp_source::source_address_for,
 };
 use overlay_node::{
     NodeMachine,
@@ -17,6 +16,7 @@ use overlay_node::{
 use overlay_paths::traversal::stand_in_vtep;
 use overlay_primitives::{address::family::Family, diagnostic::ProblemCode};
 use overlay_runtime::NodeRuntime;
+use overlay_sockets::udp_source::source_address_for;
 
 /// Returns the route of the tunnels from `vtep` to the peers across NAT. `index` can be that of any
 /// node.

@@ -18,12 +18,12 @@ use overlay_kernel::{
     addresses::{self, InterfaceAddressError},
     links,
     rtnl::Handle,
-    udp_source::source_address_for,
 };
 use overlay_node::relocation::HostAddresses;
 use overlay_paths::traversal::PeerRoute;
 use overlay_primitives::{address::subnet::special_use, shared_map::SharedMap};
 use overlay_runtime::api_errors as errors;
+use overlay_sockets::udp_source::source_address_for;
 use tokio::time::sleep;
 
 /// Maximum number of peer addresses to try when looking up this host's source address. Several are

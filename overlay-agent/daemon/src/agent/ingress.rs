@@ -7,13 +7,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_api::service::PublishedService;
-use overlay_kernel::host_sockets;
 use overlay_node::NodeMachine;
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
 use overlay_protocols::name_list::abbreviate;
 use overlay_runtime::NodeRuntime;
 use overlay_service::row::ClusterService;
+use overlay_sockets::host_sockets;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use overlay_api::history::{FailureKey, FailureKind, HISTORY_SECONDS};
 use overlay_dataplane::endpoint_name::host_device_name;
-use overlay_kernel::{endpoint_counters, netns::Netns, netns_worker::NetnsWorker, tcp_counters};
+use overlay_kernel::{endpoint_counters, netns::Netns, netns_worker::NetnsWorker};
 use overlay_policy::PolicyMode;
 use overlay_protocols::{
     history::{
@@ -14,6 +14,7 @@ use overlay_protocols::{
     overview::{MAX_LIST_ITEMS, visibility::Visibility},
 };
 use overlay_runtime::{DropSummary, NodeEventKind, NodeRuntime};
+use overlay_sockets::tcp_counters;
 use parking_lot::Mutex;
 use tokio::{
     sync::broadcast::error::RecvError,

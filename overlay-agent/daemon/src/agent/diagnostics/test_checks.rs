@@ -17,7 +17,7 @@ use overlay_api::{
 };
 use overlay_cluster::identity::Role;
 use overlay_dns as dns;
-use overlay_kernel::{netns::Netns, wire_tap::WireTap};
+use overlay_kernel::netns::Netns;
 use overlay_protocols::{
     connectivity::{
         CheckOutcome, CheckResult, MAX_PEERS, TestPeer, TestPlan,
@@ -26,6 +26,7 @@ use overlay_protocols::{
     dns::lookup::Lookup,
 };
 use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_sockets::wire_tap::WireTap;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery};
 use tokio::{
     io::AsyncReadExt as _,

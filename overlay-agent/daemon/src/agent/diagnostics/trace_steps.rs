@@ -13,9 +13,7 @@ use overlay_api::{
 };
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
 use overlay_dns as dns;
-use overlay_kernel::{
-    host_sockets, interception::may_intercept, listeners::Listeners, netns::Netns,
-};
+use overlay_kernel::{interception::may_intercept, listeners::Listeners, netns::Netns};
 use overlay_primitives::{
     address::port::Protocol,
     diagnostic::{ProblemCode, Subject},
@@ -26,6 +24,7 @@ use overlay_protocols::{
     trace::{SocketReport, SourceReport, TraceAction, TraceStep, TunnelReport},
 };
 use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_sockets::host_sockets;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
