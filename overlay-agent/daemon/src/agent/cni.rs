@@ -130,6 +130,7 @@ impl CniHandler {
         runtime: &Arc<NodeRuntime>,
         add: &AddRequest,
     ) -> Result<AddResult, ApiError> {
+        lookup::wait_for_network(runtime, &add.network).await;
         let vni = lookup::vni_by_name(runtime, &add.network)?;
         self.cni_remove(runtime, |it| *it == add.attachment).await?;
         let is_taken = |name: &str| {

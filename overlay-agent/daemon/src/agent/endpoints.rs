@@ -1,6 +1,6 @@
 //! API handlers that list, attach and detach endpoints.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use overlay_api::{
     ApiError, Code,
@@ -26,16 +26,6 @@ use super::{
     resolvers::{Resolvers, publish_aliases},
 };
 
-/// How long an attach waits for a network that another node may have just created.
-const NEW_NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
-
-async fn wait_for_network(runtime: &NodeRuntime, name: &str) {
-    let mut views = runtime.subscribe_views();
-    let known = views.wait_for(|view| view.networks.values().any(|it| it.name.as_str() == name));
-    // The attach reports a network that is still missing.
-    drop(tokio::time::timeout(NEW_NETWORK_TIMEOUT, known).await);
-}
-
 /// Attaches and detaches endpoints, together with their gateways, subnets and resolvers.
 pub struct EndpointApi {
     pub(super) current: Arc<CurrentNode>,
@@ -57,7 +47,7 @@ impl EndpointApi {
     pub(super) async fn attach(&self, request: EndpointAttach) -> Result<Endpoint, ApiError> {
         let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         let request = request.into_request()?;
-        wait_for_network(&runtime, &request.network).await;
+        lookup::wait_for_network(&runtime, &request.network).await;
         host_ports::check(&runtime, &request.exposed.ports, false).await?;
         self.attach_container(&runtime, request).await
     }

@@ -196,6 +196,7 @@ impl Gateways {
 
     pub(super) async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
         let (runtime, _delay) = self.current.runtime_after_relocation().await?;
+        lookup::wait_for_network(&runtime, &network).await;
         let vni = lookup::vni_by_name(&runtime, &network)?;
         self.ensure_gateway(&runtime, &network).await?;
         let gateway = find_gateway(&runtime, vni)

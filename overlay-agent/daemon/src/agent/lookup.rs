@@ -1,7 +1,7 @@
 //! Looks up networks and rows (extensible key-value entries) in the running node's copy of the
 //! cluster state.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::{network::networks::ClusterNetwork, rows::log::Rows};
@@ -92,6 +92,16 @@ pub(super) fn network_name(runtime: &NodeRuntime, vni: Vni) -> String {
     let view = runtime.view();
     let network = view.networks.get(&vni);
     network.map_or_else(|| vni.to_string(), |network| network.name.to_string())
+}
+
+/// Waits briefly for a network that another node may have just created. The caller's lookup reports
+/// a network that is still missing.
+pub(super) async fn wait_for_network(runtime: &NodeRuntime, name: &str) {
+    /// The limit keeps the error for a misspelled name quick.
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    let mut views = runtime.subscribe_views();
+    let known = views.wait_for(|view| view.networks.values().any(|it| it.name.as_str() == name));
+    drop(tokio::time::timeout(TIMEOUT, known).await);
 }
 
 pub(super) fn vni_by_name(runtime: &NodeRuntime, name: &str) -> Result<Vni, ApiError> {
