@@ -1,6 +1,6 @@
 //! Connectivity checks for the pod network of a cluster with the Nodes `node-2` and `node-3`.
 
-use std::{collections::BTreeSet, fs::File};
+use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -60,11 +60,6 @@ impl Pod {
         cluster
             .host(self.node)?
             .shell_in_container(&self.container_id, line)
-    }
-
-    pub fn open_netns(&self, cluster: &Kubernetes) -> Result<File> {
-        let pid = cluster.host(self.node)?.container_pid(&self.container_id)?;
-        Ok(File::open(format!("/proc/{pid}/ns/net"))?)
     }
 
     pub fn netns(&self, cluster: &Kubernetes) -> Result<Netns> {

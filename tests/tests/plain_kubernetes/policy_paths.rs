@@ -60,8 +60,8 @@ pub fn check_random_and_suggested_policies(cluster: &Kubernetes) -> Result<()> {
         false => Seen::host(&[gateways[0], underlay(node)], PORT),
     };
     let to_client = |pod: &Pod| -> Result<(Client, IpAddr)> {
-        let (name, netns) = (format!("default/{}", pod.name), pod.open_netns(cluster)?);
-        Ok((Client { name, netns }, pod.addresses[0].parse()?))
+        let client = Client::new(&format!("default/{}", pod.name), &pod.netns(cluster)?)?;
+        Ok((client, pod.addresses[0].parse()?))
     };
     let far = to_client(&wait_for_pod(cluster, "client", 2)?)?;
     let near = to_client(&wait_for_pod(cluster, "client", 3)?)?;

@@ -27,29 +27,26 @@ pub fn down_reason(gossip: &GossipStatus, node: &NodeId, control: SocketAddr) ->
 
 /// Reports the nodes that are reachable only over TCP, as one problem per control port.
 pub fn problems(tcp_reachable: &BTreeSet<NodeId>, view: &ClusterView) -> Vec<Problem> {
-    let mut ports: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
+    let mut ports: BTreeMap<u16, BTreeSet<NodeId>> = BTreeMap::new();
     for node in tcp_reachable {
         if let Some(peer) = view.peers.get(node) {
-            let names = ports.entry(peer.contact.control.port()).or_default();
-            names.push(peer.name.as_str());
+            let nodes = ports.entry(peer.contact.control.port()).or_default();
+            nodes.insert(*node);
         }
     }
-    let problem = |(port, mut names): (u16, Vec<&str>)| {
-        names.sort_unstable();
-        let subjects = Subject::nodes(&names);
-        let verb = if names.len() == 1 {
+    let problem = |(port, nodes): (u16, BTreeSet<NodeId>)| {
+        let (names, subjects) = describe_nodes(view, &nodes)?;
+        let verb = if nodes.len() == 1 {
             "responds"
         } else {
             "respond"
         };
-        let names = name_list::abbreviate(&names, name_list::MAX_LISTED_NODES);
         let ports = udp_blocked_message(port);
         let text = format_args!("{names} {verb} {ports}");
-        Finding::error(ProblemCode::GOSSIP_BLOCKED, text)
-            .with_subjects(subjects)
-            .into()
+        let finding = Finding::error(ProblemCode::GOSSIP_BLOCKED, text);
+        Some(finding.with_subjects(subjects).into())
     };
-    ports.into_iter().map(problem).collect()
+    ports.into_iter().filter_map(problem).collect()
 }
 
 /// Reports the nodes that reject this node's certificate. Either side's member list can be outdated.
