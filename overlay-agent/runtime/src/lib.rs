@@ -44,6 +44,7 @@ pub mod api_errors;
 mod attach;
 pub mod autolock;
 mod backends;
+pub mod call_back;
 mod calls;
 pub mod clock;
 mod datagrams;

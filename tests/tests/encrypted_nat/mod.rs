@@ -2,6 +2,7 @@
 //!
 //! A node is hidden if its router passes no unsolicited inbound traffic.
 
+mod clones;
 mod cut_off_site;
 mod faults;
 pub mod fixture;

@@ -8,10 +8,11 @@ use std::net::SocketAddr;
 
 use futures_util::future::join_all;
 use overlay_api::{ApiError, Code};
-use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_cluster::id::NodeId;
 use overlay_node::relocation::NodeLocation;
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message};
-use overlay_runtime::api_errors as errors;
+use overlay_runtime::{api_errors as errors, call_back};
+use overlay_storage::membership::StoredMembership;
 use overlay_transport::control::clone_probe::has_node_key;
 
 use super::{host_addresses, lifecycle::NodeLifecycle};
@@ -36,19 +37,19 @@ pub(super) async fn find_node_key(node: NodeId, addresses: &[SocketAddr]) -> Opt
 }
 
 impl NodeLifecycle {
-    /// Fails if another host runs the node of `view`. This host's node must be stopped.
+    /// Fails if another host runs the node of `stored`. This host's node must be stopped.
     /// `is_restart` skips the probe if the supervisor's own probe has found nothing.
     pub(super) async fn check_not_cloned(
         &self,
-        view: &ClusterView,
+        stored: &StoredMembership,
         is_restart: bool,
     ) -> Result<(), ApiError> {
         let evidence = self.current.clone_evidence.lock().clone();
         let message = match evidence {
             CloneEvidence::None if is_restart => None,
             CloneEvidence::None | CloneEvidence::Suspected => {
-                let original = self.find_original(view).await?;
-                original.map(|at| clone_message(&view.own_name(), at))
+                let original = self.find_original(stored).await?;
+                original.map(|at| clone_message(&stored.view.own_name(), at))
             }
             CloneEvidence::Confirmed(message) => Some(message),
         };
@@ -60,7 +61,11 @@ impl NodeLifecycle {
         Err(error)
     }
 
-    async fn find_original(&self, view: &ClusterView) -> Result<Option<SocketAddr>, ApiError> {
+    async fn find_original(
+        &self,
+        stored: &StoredMembership,
+    ) -> Result<Option<SocketAddr>, ApiError> {
+        let view = &stored.view;
         let Some(listed) = view.peers.get(&view.node).map(|own| &own.contact) else {
             return Ok(None);
         };
@@ -76,9 +81,15 @@ impl NodeLifecycle {
             listens_on_all: listen.ip().is_unspecified(),
             crosses_nat: false,
         };
-        let host = host_addresses::read(view, &files.routes().routes).await;
+        let routes = files.routes();
+        let host = host_addresses::read(view, &routes.routes).await;
         let host = host.map_err(|error| errors::internal(&error))?;
-        Ok(find_node_key(view.node, &location.lost_addresses(&host)).await)
+        let lost = location.lost_addresses(&host);
+        let crosses_nat = (routes.routes.values()).any(|it| it.translated_address().is_some());
+        Ok(match find_node_key(view.node, &lost).await {
+            None if crosses_nat && !lost.is_empty() => call_back::request(stored, routes).await,
+            found => found,
+        })
     }
 }
 

@@ -106,7 +106,7 @@ impl NodeLifecycle {
         let Some(stored) = files.load().map_err(|error| errors::internal(&error))? else {
             return Ok(());
         };
-        (self.check_not_cloned(&stored.view, handover.is_some())).await?;
+        (self.check_not_cloned(&stored, handover.is_some())).await?;
         let manager = ManagerFiles::new(&self.options.directories.state, stored.view.cluster);
         let incarnation = stored.view.version.incarnation;
         let restored = manager.restore_stash(incarnation);

@@ -50,6 +50,9 @@ pub enum OverviewRequest {
     },
     /// The response is a `Result` with an [`ApiError`](crate::api::ApiError).
     Diagnostic(DiagnosticRequest),
+    /// Requests that the receiver connect to the sender's node. The response is the address at which
+    /// an agent has proved that it has that node's key, or `null`. Release 0.6 rejects this request.
+    CallBack,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

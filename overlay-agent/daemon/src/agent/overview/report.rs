@@ -19,7 +19,7 @@ use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_protocols::overview::{
     FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
 };
-use overlay_runtime::{NodeEvent, NodeEventKind, NodeRuntime, api_errors as errors};
+use overlay_runtime::{NodeEvent, NodeEventKind, NodeRuntime, api_errors as errors, call_back};
 
 use super::sampler::{HostSample, OverviewSampler, TrafficSample};
 use crate::agent::{current_node::CurrentNode, diagnostics::DiagnosticResponder, event, paths};
@@ -112,6 +112,10 @@ impl OverviewResponder {
                     missed_per_second: sample.traffic.as_ref().map_or(0, |it| it.missed_per_second),
                 })
             }
+            OverviewRequest::CallBack => serde_json::to_vec(&match caller {
+                Some(caller) => call_back::respond(&runtime, caller.node).await,
+                None => None,
+            }),
             OverviewRequest::Diagnostic(request) => {
                 self.diagnostics
                     .respond(&runtime, visibility(), request)
