@@ -1,29 +1,24 @@
-//! The harness shared by the end-to-end tests, the benchmarks and the demo.
+//! The harness shared by the end-to-end tests and the benchmarks. It extends `overlay-testbed`.
 
 pub mod ansible;
 pub mod bench;
 pub mod browser;
-pub mod cluster;
 pub mod container_hosts;
 pub mod debian;
-pub mod demo;
 pub mod docs;
-mod ensure_invariant;
 pub mod etcd;
 pub mod hostile;
-pub mod http;
 pub mod image;
 pub mod kubernetes;
-pub mod lab;
-mod log_tail;
 pub mod process_cpu;
-pub mod process_memory;
 pub mod quick_start;
 mod shared_fixture;
-pub mod supervise;
 pub mod testrun;
 
 pub use docs::crate_directory;
+pub use overlay_testbed::{
+    cluster, demo, ensure_invariant, http, lab, log_tail, process_memory, supervise,
+};
 pub use shared_fixture::{PerFamily, SharedFixture};
 
 #[cfg(test)]

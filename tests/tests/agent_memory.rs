@@ -63,7 +63,7 @@ use overlay_primitives::{
     shared_map::SharedSet,
     time::{Instant, Timestamp},
 };
-use overlay_tests::cluster::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_push, sign_record};
+use overlay_tests::hostile::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_push, sign_record};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 /// Number of simulated remote nodes.

@@ -21,12 +21,9 @@ use overlay_control::member::{MemberRequest, MemberResponse};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_gossip::record::{RecordBody, RecordContent};
 use overlay_tests::{
-    cluster::{
-        Cluster, SETTLE_TIMEOUT,
-        malicious_member::{MaliciousMember, decode_bodies, encode_pull},
-        previous_release, spec_with_containers,
-    },
+    cluster::{Cluster, SETTLE_TIMEOUT, previous_release, spec_with_containers},
     etcd::{Etcd, Version, arguments},
+    hostile::malicious_member::{MaliciousMember, decode_bodies, encode_pull},
     lab::{NodeSpec, eventually, overlay_binary},
 };
 use serde::{Deserialize, Serialize};

@@ -31,10 +31,9 @@ use overlay_gossip::{
 };
 use overlay_storage::membership::MembershipFiles;
 use overlay_tests::{
-    cluster::{
-        Agent, Cluster, SETTLE_TIMEOUT,
+    cluster::{Agent, Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    hostile::{
         malicious_member::{MaliciousMember, MemberClaim, encode_gossip},
-        spec_with_containers,
         unauthenticated_peer::{encode_frame, request},
     },
     lab::{Family, Netns, eventually},

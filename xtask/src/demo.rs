@@ -141,7 +141,7 @@ fn compile(
     let _timed = ui::timed("building the agent and the demo");
     let mut cargo = build::cargo_build(workspace, profile);
     cargo
-        .args(["--package=overlay-agent", "--package=overlay-tests"])
+        .args(["--package=overlay-agent", "--package=overlay-testbed"])
         .args(["--bins", "--example", DEMO_EXAMPLE])
         // Disabling the default features omits the Kubernetes client.
         .args(["--no-default-features", "--features=overlay-agent/aya-log"])

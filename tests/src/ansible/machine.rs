@@ -8,13 +8,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_testbed::cgroups::{Cgroups, Hierarchy};
 
 use crate::{
     cluster::{COMMAND_TIMEOUT, SETTLE_TIMEOUT},
-    container_hosts::{
-        cgroups::{Cgroups, Hierarchy},
-        host::Process,
-    },
+    container_hosts::host::Process,
     lab::{
         Netns,
         command::{self, Output},

@@ -15,6 +15,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use overlay_testbed::cgroups::{Cgroups, Hierarchy};
 use rustix::{
     mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change},
     process::{Pid, PidfdFlags, pidfd_open},
@@ -25,7 +26,6 @@ use rustix::{
     },
 };
 
-use super::cgroups::{Cgroups, Hierarchy};
 use crate::lab::{Netns, eventually};
 
 /// The time by which the kernel may delay the timers of Go programs.

@@ -20,7 +20,6 @@
 //! lab removes the leftovers of a killed test. Agents and their commands cannot be started after
 //! the drop, so drop the hosts just before the cluster.
 
-pub(crate) mod cgroups;
 mod dockerd;
 pub(crate) mod host;
 pub mod power;

@@ -8,11 +8,13 @@ mod barriers;
 mod counters;
 pub mod craft;
 pub mod faults;
+pub mod malicious_member;
 pub mod maps;
 mod marker_traffic;
 mod outbound_sas;
 mod sa_ageing;
 pub mod sockets;
+pub mod unauthenticated_peer;
 
 pub use self::{
     attack_fixture::{AttackFixture, VNI, check_no_cleartext},

@@ -6,6 +6,7 @@ use etherparse::{
     ArpEthIpv4Packet, ArpOperation, Ethernet2Header, Icmpv6Header, Icmpv6Type, IpDscp, IpEcn,
     IpFragOffset, IpNumber, Ipv4Header, Ipv4Options, Ipv6FlowLabel, Ipv6Header, UdpHeader,
 };
+pub use overlay_testbed::lab::internet_checksum;
 
 pub type Mac = [u8; 6];
 pub type Ip4 = [u8; 4];
@@ -220,18 +221,6 @@ pub fn icmp_echo_request(length: usize) -> Vec<u8> {
     let sum = internet_checksum(&message);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
     message
-}
-
-/// Computes the internet checksum (RFC 1071), for messages that etherparse does not build.
-pub fn internet_checksum(bytes: &[u8]) -> u16 {
-    let mut sum: u32 = bytes
-        .chunks(2)
-        .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0)))
-        .sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
 }
 
 /// Returns `packet` with the big-endian 16-bit value at `offset` replaced.

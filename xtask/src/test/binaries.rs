@@ -81,7 +81,9 @@ fn uses_io_libraries(target: &TestTarget) -> bool {
     let is_in = |directory: &str| target.source.ancestors().any(|it| it.ends_with(directory));
     let is_sans_io = is_in("overlay-agent/core") || is_in("overlay-agent/protocols");
     target.source.ends_with("src/lib.rs")
-        && (target.package == TESTS_CRATE || (is_in("overlay-agent") && !is_sans_io))
+        && (target.package == TESTS_CRATE
+            || is_in("tests/testbed")
+            || (is_in("overlay-agent") && !is_sans_io))
 }
 
 /// Returns the name of the cargo target that contains the tests of `target`.

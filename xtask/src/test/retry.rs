@@ -17,7 +17,7 @@ const NO_RETRY_MODULES: [&str; 5] = [
 ];
 
 /// The prefix with which a test reports a leak, data loss or nonce reuse. Such failures are never
-/// retried. Must match the marker in `tests/src/ensure_invariant.rs`.
+/// retried. Must match the marker in `tests/testbed/src/ensure_invariant.rs`.
 const PROMISE_BROKEN_MARKER: &str = "PROMISE BROKEN";
 
 /// This many failures suggest a real fault, so the run confirms them without further delay.

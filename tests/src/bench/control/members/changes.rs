@@ -18,10 +18,8 @@ use super::{
     Bench, WORKER, kernel_maps::EndpointMap, percentiles, records::push_to_agents,
     report::Stopwatch,
 };
-use crate::cluster::{
-    SETTLE_TIMEOUT,
-    malicious_member::{encode_push, exchange_sync},
-};
+use crate::cluster::SETTLE_TIMEOUT;
+use crate::hostile::malicious_member::{encode_push, exchange_sync};
 
 const CHANGES_PER_SECOND: u32 = 100;
 /// Number of fake nodes that take turns, because an agent limits the rate of each member's requests.

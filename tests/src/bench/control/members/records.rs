@@ -4,7 +4,7 @@ use anyhow::Result;
 use overlay_gossip::limits::SYNC_REQUEST_RATE;
 
 use super::{AGENT_NODES, Bench};
-use crate::cluster::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_push, exchange_sync};
+use crate::hostile::malicious_member::{MAX_RECORDS_PER_MESSAGE, encode_push, exchange_sync};
 
 /// Number of records per message. It is below the maximum, because records with labels are longer.
 const BATCH: usize = MAX_RECORDS_PER_MESSAGE / 2;

@@ -25,11 +25,9 @@ use super::{
     sa_counter::SaCounter,
 };
 use crate::{
-    cluster::{
-        SETTLE_TIMEOUT,
-        malicious_member::{
-            decode_ephemerals, decode_records, encode_pull, encode_push, exchange_sync,
-        },
+    cluster::SETTLE_TIMEOUT,
+    hostile::malicious_member::{
+        decode_ephemerals, decode_records, encode_pull, encode_push, exchange_sync,
     },
     lab::eventually_without_backoff,
 };

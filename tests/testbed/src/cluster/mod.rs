@@ -2,7 +2,7 @@
 //! type.
 //!
 //! ```no_run
-//! # use overlay_tests::{cluster::Cluster, lab::{NodeSpec, Spec}};
+//! # use overlay_testbed::{cluster::Cluster, lab::{NodeSpec, Spec}};
 //! # fn main() -> anyhow::Result<()> {
 //! let mut cluster = Cluster::up(
 //!     Spec::new()
@@ -19,12 +19,10 @@
 
 mod agent;
 mod data_path;
-pub mod malicious_member;
 mod reset;
 mod resources;
 mod routes;
 mod scrape;
-pub mod unauthenticated_peer;
 
 use std::{
     net::IpAddr,

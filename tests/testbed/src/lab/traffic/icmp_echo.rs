@@ -12,10 +12,7 @@ use anyhow::Result;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 
 use super::udp::enlarge_receive_buffer;
-use crate::{
-    lab::{Netns, poll::wait_readable, set_option},
-    testrun::frames::internet_checksum,
-};
+use crate::lab::{Netns, internet_checksum, poll::wait_readable, set_option};
 
 /// A series of echo requests to one address.
 pub(super) struct IcmpEcho {

@@ -1,7 +1,7 @@
 //! A lab of nodes and containers in network namespaces, for the tests and the demo.
 //!
 //! ```no_run
-//! # use overlay_tests::lab::{Lab, NetworkSpec, NodeSpec, Spec};
+//! # use overlay_testbed::lab::{Lab, NetworkSpec, NodeSpec, Spec};
 //! # fn main() -> anyhow::Result<()> {
 //! let lab = Lab::up(
 //!     Spec::new()
@@ -32,13 +32,14 @@
 mod addressing;
 mod bystander;
 pub mod checks;
+mod checksum;
 mod cleanup;
 pub mod command;
 mod counters;
 mod desired;
 mod external_client;
-pub(crate) mod keyring;
-pub(crate) mod kill;
+pub mod keyring;
+pub mod kill;
 mod netns;
 mod node;
 mod poll;
@@ -64,12 +65,10 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-pub use self::raw_socket::set_option;
-pub(crate) use self::raw_socket::{bind_packet_socket, packet_socket, set_mark};
-pub(crate) use self::underlay::emulate_nic_offloads;
 pub use self::{
     addressing::{Family, format_mac},
     bystander::Bystander,
+    checksum::internet_checksum,
     cleanup::remove_leftovers,
     counters::Counters,
     desired::{Desired, Endpoint, Network, Peer, RemoteEndpoint, Transmit},
@@ -77,11 +76,11 @@ pub use self::{
     keyring::{Keyring, SaKey},
     netns::Netns,
     node::{ApplyOutput, Node, overlay_binary},
-    raw_socket::{RawSocket, VnetHeader},
+    raw_socket::{RawSocket, VnetHeader, bind_packet_socket, packet_socket, set_mark, set_option},
     site::{Nat, Site, SiteSpec},
     spec::{ContainerSpec, NetworkSpec, NodeSpec, SiteHost, Spec, Topology},
     stock::StockNode,
-    underlay::{Underlay, add_transmit_queue},
+    underlay::{Underlay, add_transmit_queue, emulate_nic_offloads},
     watcher::Watcher,
 };
 use self::{traffic::Ping, wire::Capture};
@@ -226,7 +225,7 @@ impl Lab {
     }
 
     /// Replaces every container with a new network namespace.
-    pub(crate) fn recreate_containers(&mut self) -> Result<()> {
+    pub fn recreate_containers(&mut self) -> Result<()> {
         self.containers.clear();
         self.create_containers(&unique_prefix())
     }
@@ -431,7 +430,7 @@ impl Drop for LabDirectory {
 
 /// Returns a name prefix that is unique among the labs of all processes. It contains the process
 /// ID, so that [`cleanup`] can find labs whose process has exited.
-pub(crate) fn unique_prefix() -> String {
+pub fn unique_prefix() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     format!("{}{}-{number}", cleanup::NAME_PREFIX, std::process::id())

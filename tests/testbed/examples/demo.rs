@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use overlay_tests::{
+use overlay_testbed::{
     demo,
     supervise::{self, OnInterrupt},
 };

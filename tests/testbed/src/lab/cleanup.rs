@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use super::netns;
-use crate::container_hosts::cgroups::{self, Hierarchy};
+use crate::cgroups::{self, Hierarchy};
 
 /// Prefix of the names of all lab resources. The ID of the owning process follows it.
 pub(super) const NAME_PREFIX: &str = "ovlab";

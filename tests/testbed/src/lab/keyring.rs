@@ -130,7 +130,7 @@ pub(super) fn push_hex(text: &mut String, material: &KeyMaterial) {
     }
 }
 
-pub(crate) fn random_key() -> Result<KeyMaterial> {
+pub fn random_key() -> Result<KeyMaterial> {
     let mut bytes = [0; KeyMaterial::LEN];
     fs::File::open("/dev/urandom")
         .and_then(|mut file| file.read_exact(&mut bytes))

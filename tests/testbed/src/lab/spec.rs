@@ -283,7 +283,7 @@ impl NodeSpec {
         self
     }
 
-    pub(crate) fn families(&self) -> impl Iterator<Item = Family> {
+    pub fn families(&self) -> impl Iterator<Item = Family> {
         Family::enabled(self.ipv4, self.ipv6)
     }
 }

@@ -167,7 +167,7 @@ impl RawSocket {
 }
 
 /// Opens a packet socket with protocol 0, which receives nothing until it is bound.
-pub(crate) fn packet_socket() -> io::Result<OwnedFd> {
+pub fn packet_socket() -> io::Result<OwnedFd> {
     // SAFETY: `socket` takes no pointers.
     let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
     if fd < 0 {
@@ -178,7 +178,7 @@ pub(crate) fn packet_socket() -> io::Result<OwnedFd> {
 }
 
 /// Binds a packet socket to all protocols on the device with the ifindex `index`.
-pub(crate) fn bind_packet_socket(socket: &OwnedFd, index: u32) -> io::Result<()> {
+pub fn bind_packet_socket(socket: &OwnedFd, index: u32) -> io::Result<()> {
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: (libc::ETH_P_ALL as u16).to_be(),
@@ -215,7 +215,7 @@ pub(super) fn interface_index(device: &str) -> io::Result<u32> {
 }
 
 /// Sets `SO_MARK`, which marks every packet that the socket sends.
-pub(crate) fn set_mark(socket: &impl AsRawFd, mark: u32) -> io::Result<()> {
+pub fn set_mark(socket: &impl AsRawFd, mark: u32) -> io::Result<()> {
     set_option(socket, libc::SOL_SOCKET, libc::SO_MARK, mark)
 }
 

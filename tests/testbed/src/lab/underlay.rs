@@ -327,7 +327,7 @@ pub(super) fn create_bridge(netns: &Netns, name: &str, mtu: u32) -> Result<()> {
 
 /// Makes a veth device behave like a NIC. Unless `offloads` is set, the device sends segmented
 /// frames with computed checksums.
-pub(crate) fn emulate_nic_offloads(netns: &Netns, device: &str, offloads: bool) -> Result<()> {
+pub fn emulate_nic_offloads(netns: &Netns, device: &str, offloads: bool) -> Result<()> {
     let transmit = if offloads {
         ""
     } else {

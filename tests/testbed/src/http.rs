@@ -56,7 +56,7 @@ pub fn request_over(
         .with_context(|| format!("invalid HTTP response to {method} {path}: {response}"))
 }
 
-pub(crate) fn parse(response: &str) -> Option<RawHttpResponse> {
+pub fn parse(response: &str) -> Option<RawHttpResponse> {
     let (head, body) = response.split_once("\r\n\r\n")?;
     Some(RawHttpResponse {
         status: head.split(' ').nth(1)?.parse().ok()?,

@@ -130,7 +130,7 @@ impl<'a> Ping<'a> {
     }
 
     /// Like [`Self::expect_no_loss`], but waits only `seconds` after the last request.
-    pub(crate) fn expect_replies_within(&self, seconds: u32) -> Result<()> {
+    pub fn expect_replies_within(&self, seconds: u32) -> Result<()> {
         if self.extra.is_empty() {
             return self
                 .exchange_echoes(Duration::from_secs(seconds.into()))
