@@ -1,11 +1,11 @@
 //! Runs the checks of `cargo xtask demo` as a test.
 
-use anyhow::{Result, ensure};
-use overlay_tests::demo;
+use anyhow::Result;
+use overlay_tests::{demo, ensure_invariant};
 
 #[test]
 fn all_demo_checks_pass() -> Result<()> {
-    ensure!(
+    ensure_invariant!(
         demo::run(false, false)?,
         "a demo check failed; see its output"
     );

@@ -3,25 +3,26 @@
 //! It creates an encrypted and an unencrypted network, captures the traffic between the nodes, and
 //! performs a key rotation and an eviction under traffic.
 
+mod evidence;
 mod explore;
 mod report;
 mod tables;
 mod timeline;
 
-use std::{
-    collections::BTreeMap,
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use self::{report::Report, timeline::Timeline};
+use self::{
+    evidence::{KeyFingerprints, WireCounts, rotation_checks},
+    report::Report,
+    timeline::Timeline,
+};
 use crate::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     lab::{
-        Counters, eventually, eventually_without_backoff,
-        traffic::{Iperf, Stream, StreamResult, Trickle, UdpEcho, transfer},
+        eventually, eventually_without_backoff,
+        traffic::{Iperf, Stream, Trickle, UdpEcho, transfer},
         wire::CapturedFrames,
     },
 };
@@ -45,7 +46,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
          Containers a, b and c run on nodes 1, 2 and 3. Each is attached to two networks:\n\
          blue is encrypted, and green is unencrypted for comparison.",
     );
-    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]).default_map_sizes())?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
     create_cluster(&mut cluster, &mut report, without_ipsec)?;
     let status = cluster.overlay_allowing_problems(1, &["status"])?;
     if without_ipsec && status.contains(NO_IPSEC) {
@@ -78,6 +79,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
 /// Creates the cluster, networks and endpoints, and prints each command as a user would type it.
 fn create_cluster(cluster: &mut Cluster, report: &mut Report, without_ipsec: bool) -> Result<()> {
     for node in 1..=3 {
+        cluster.agent(node)?.use_default_log_level()?;
         cluster.agent_mut(node)?.start()?;
     }
     let started = Instant::now();
@@ -111,11 +113,8 @@ fn create_cluster(cluster: &mut Cluster, report: &mut Report, without_ipsec: boo
             cluster.attach(container, network, &[])?;
         }
     }
-    report.check(
-        "created the cluster, networks and endpoints",
-        true,
-        &format!("in {:.1} s", started.elapsed().as_secs_f64()),
-    );
+    let seconds = started.elapsed().as_secs_f64();
+    report.print(&format!("These commands took {seconds:.1} s."));
     report.command(1, "overlay node ls");
     report.print(&cluster.overlay(1, &["node", "ls"])?);
     report.command(1, "overlay network ls");
@@ -146,6 +145,8 @@ fn show_without_ipsec(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let blue = vni(cluster, "blue")?;
     let capture = cluster.lab.capture()?;
     let ping = cluster.lab.ping("a", "b", "blue")?.run()?;
+    // This ping shows that the capture works.
+    cluster.wait_for_ping("a", "b", "green")?;
     let wire = capture.stop()?;
     report.check(
         "pings on blue are dropped",
@@ -154,7 +155,7 @@ fn show_without_ipsec(cluster: &Cluster, report: &mut Report) -> Result<()> {
     );
     report.check(
         "no unencrypted blue traffic is on the wire",
-        wire.vxlan_count(blue) == 0,
+        wire.vxlan_count(blue) == 0 && wire.vxlan_count(vni(cluster, "green")?) > 0,
         &format!("{} VXLAN frames", wire.vxlan_count(blue)),
     );
     show_pings(cluster, report, &["green"])?;
@@ -214,8 +215,8 @@ fn show_capture(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.title("Capture the traffic between the nodes");
     report.print("Container a sends a known message to b on each network. The capture contains:");
     let lab = &cluster.lab;
-    let (blue, green) = (vni(cluster, "blue")?, vni(cluster, "green")?);
-    let capture = lab.capture()?;
+    let green = vni(cluster, "green")?;
+    let capture = lab.capture()?.without_nonce_check();
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     transfer(a, b, lab.ip("b", "blue")?, 512 << 10, SECRET_MESSAGE)
         .context("failed to send the test message over network blue")?;
@@ -223,42 +224,29 @@ fn show_capture(cluster: &Cluster, report: &mut Report) -> Result<()> {
         .context("failed to send the test message over network green")?;
     let wire = capture.stop()?;
     print_protocol_bars(&wire, report);
-    report.check("the capture is complete", wire.check_complete().is_ok(), "");
-    report.check(
-        "blue traffic is encrypted (IPsec ESP)",
-        wire.esp_count() > 0,
-        &format!("{} frames", wire.esp_count()),
-    );
-    report.check(
-        "blue traffic never appears as unencrypted VXLAN",
-        wire.vxlan_count(blue) == 0,
-        &format!("{} frames", wire.vxlan_count(blue)),
-    );
     report.check(
         "green traffic is unencrypted VXLAN",
         wire.vxlan_count(green) > 0,
         &format!("{} frames", wire.vxlan_count(green)),
     );
-    let (public, secret) = (
-        wire.count_containing(PUBLIC_MESSAGE),
-        wire.count_containing(SECRET_MESSAGE),
-    );
+    let public = wire.count_containing(PUBLIC_MESSAGE);
     report.check(
         "the message on green is readable, as expected",
         public > 0,
         &format!("found in {public} frames"),
     );
-    report.check(
-        "the message on blue is not readable",
-        secret == 0,
-        &format!("found in {secret} frames"),
-    );
-    let repeated = wire.repeated_nonces().len();
-    report.check(
-        "no AES-GCM nonce was reused",
-        repeated == 0,
-        &format!("{} ESP packets", wire.esp_count()),
-    );
+    check_encryption(cluster, &wire, report)
+}
+
+fn check_encryption(cluster: &Cluster, wire: &CapturedFrames, report: &mut Report) -> Result<()> {
+    let counts = WireCounts {
+        is_complete: wire.check_complete().is_ok(),
+        esp: wire.esp_count(),
+        vxlan: wire.vxlan_count(vni(cluster, "blue")?),
+        readable: wire.count_containing(SECRET_MESSAGE),
+        repeated_nonces: wire.repeated_nonces().len(),
+    };
+    report.check_all(counts.checks());
     Ok(())
 }
 
@@ -278,107 +266,65 @@ fn print_protocol_bars(wire: &CapturedFrames, report: &mut Report) {
     }
 }
 
-/// The results of the traffic that container a sent to container b.
-struct TrafficOutcome {
-    datagrams: StreamResult,
-    /// Number of TCP bytes that arrived and were verified.
-    tcp_bytes: u64,
-    wire: CapturedFrames,
-    /// The increase in the kernel's loss counters, by namespace.
-    losses: BTreeMap<String, Counters>,
-}
-
-impl TrafficOutcome {
-    fn check(&self, cluster: &Cluster, report: &mut Report) -> Result<()> {
-        let blue = vni(cluster, "blue")?;
-        let Self {
-            datagrams: sent,
-            tcp_bytes,
-            wire,
-            losses,
-        } = self;
-        let complete = sent.expect_no_loss().is_ok() && sent.duplicates == 0;
-        report.check(
-            "no UDP datagram was lost or duplicated",
-            complete,
-            &sent.summary(),
-        );
-        if !complete {
-            for (name, counters) in losses {
-                report.print(&format!("drop counters of {name}: {counters}"));
-            }
-        }
-        report.check(
-            "all TCP data arrived intact",
-            *tcp_bytes > 0,
-            &format!("{} KiB", tcp_bytes >> 10),
-        );
-        report.check(
-            "no blue traffic was sent unencrypted",
-            wire.vxlan_count(blue) == 0 && wire.count_containing(SECRET_MESSAGE) == 0,
-            &format!("{} ESP packets", wire.esp_count()),
-        );
-        let repeated = wire.repeated_nonces().len();
-        report.check("no AES-GCM nonce was reused", repeated == 0, "");
-        Ok(())
-    }
-}
-
-/// Runs `action` while container a sends numbered datagrams and a TCP stream to container b.
-fn run_under_traffic<T>(
+/// Runs `action`, which must replace all keys, while container a sends numbered datagrams and a TCP
+/// stream to container b. Then checks the traffic and the keys.
+fn replace_keys_under_traffic(
     cluster: &Cluster,
-    action: impl FnOnce() -> Result<T>,
-) -> Result<(T, TrafficOutcome)> {
+    report: &mut Report,
+    action: impl FnOnce(&mut Report) -> Result<()>,
+) -> Result<()> {
     let lab = &cluster.lab;
+    let read_keys = || -> Result<KeyFingerprints> {
+        let states = lab.node(1)?.netns.run("ip", "-oneline xfrm state")?;
+        Ok(KeyFingerprints::from_xfrm_states(&states))
+    };
+    let (timeline, old_keys) = (Timeline::start(cluster)?, read_keys()?);
     let address = lab.ip("b", "blue")?;
     let (from, to) = (lab.netns("a")?, lab.netns("b")?);
     let echo = UdpEcho::start(to, address, 7)?;
     let stream = Stream::start(from, echo.address, 50, 200, SECRET_MESSAGE)?;
-    let before = lab.counters()?;
-    let capture = lab.capture()?;
+    let capture = lab.capture()?.without_nonce_check();
     let path = (from, to, address);
     // A low rate, because an emulated guest needs most of its CPU for the agents.
     let connection = Trickle::start(path, 4 << 10, Duration::from_millis(100), SECRET_MESSAGE)?;
-    let result = action();
-    let tcp_bytes = connection.stop();
-    let (result, tcp_bytes) = (result?, tcp_bytes? as u64);
-    let datagrams = stream.stop()?;
-    let losses = lab.counters()?.into_iter().map(|(name, after)| {
-        let before = before.get(&name).cloned().unwrap_or_default();
-        let losses = after.since(&before).losses();
-        (name, losses)
+    action(report)?;
+    let _reported_below = eventually(SETTLE_TIMEOUT, || {
+        ensure!(old_keys.kept_in(&read_keys()?) == 0, "old keys remain");
+        Ok(())
     });
-    let traffic = TrafficOutcome {
-        datagrams,
-        tcp_bytes,
-        wire: capture.stop()?,
-        losses: losses.collect(),
+    let (tcp, datagrams, wire) = (connection.stop(), stream.stop()?, capture.stop()?);
+    timeline.show(cluster, report)?;
+
+    let complete = datagrams.expect_no_loss().is_ok() && datagrams.duplicates == 0;
+    report.check(
+        "no UDP datagram was lost or duplicated",
+        complete,
+        &datagrams.summary(),
+    );
+    if !complete {
+        report.print(&cluster.diagnostics());
+    }
+    let (is_intact, detail) = match tcp {
+        Ok(bytes) => (bytes > 0, format!("{} KiB", bytes >> 10)),
+        Err(error) => (false, format!("{error:#}")),
     };
-    Ok((result, traffic))
+    report.check("all TCP data arrived intact", is_intact, &detail);
+    check_encryption(cluster, &wire, report)?;
+    let direction = (cluster.address(1)?, cluster.address(2)?);
+    let packets = wire.esp_headers();
+    let packets = packets.filter(|it| (it.source, it.destination) == direction);
+    let packets = Vec::from_iter(packets.map(|it| (it.destination, it.spi)));
+    report.check_all(rotation_checks(&old_keys, &read_keys()?, &packets));
+    Ok(())
 }
 
 fn show_rotation(cluster: &Cluster, report: &mut Report) -> Result<()> {
     report.title("Rotate all keys while a sends UDP and TCP traffic to b");
     report.command(1, "overlay keys rotate --wait");
-    let timeline = Timeline::start(cluster)?;
-    let (output, traffic) = run_under_traffic(cluster, || {
-        cluster.overlay(1, &["keys", "rotate", "--wait"])
-    })?;
-    report.print(&output);
-    timeline.show(cluster, report)?;
-    traffic.check(cluster, report)?;
-    // Bits 4 to 11 of the SPI are the slot number.
-    let slots: std::collections::BTreeSet<u32> = traffic
-        .wire
-        .esp_headers()
-        .map(|esp| esp.spi >> 4 & 0xff)
-        .collect();
-    report.check(
-        "the capture shows both the old and the new keys",
-        slots.len() > 1,
-        &format!("key slots {slots:?}"),
-    );
-    Ok(())
+    replace_keys_under_traffic(cluster, report, |report| {
+        report.print(&cluster.overlay(1, &["keys", "rotate", "--wait"])?);
+        Ok(())
+    })
 }
 
 fn show_eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
@@ -396,11 +342,9 @@ fn show_eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         &format!("{} of {} ping replies", open.received, open.sent),
     );
     report.command(1, "overlay node rm --force --yes node-3");
-    let timeline = Timeline::start(cluster)?;
-    let (cut, traffic) = run_under_traffic(cluster, || {
-        let started = Instant::now();
+    replace_keys_under_traffic(cluster, report, |report| {
         cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
-        eventually_without_backoff(SETTLE_TIMEOUT, || {
+        let cut_off = eventually_without_backoff(SETTLE_TIMEOUT, || {
             for to in ["a", "b"] {
                 let ping = cluster.lab.ping("c", to, "blue")?.count(1).run()?;
                 ensure!(
@@ -409,27 +353,15 @@ fn show_eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
                 );
             }
             Ok(())
-        })?;
-        let cut = started.elapsed();
+        });
+        report.check_result("node 3 is cut off", cut_off);
         eventually(SETTLE_TIMEOUT, || {
             for node in [1, 2] {
                 cluster.check_stable_epoch(node, before + 1..)?;
             }
             Ok(())
-        })?;
-        Ok(cut)
+        })
     })?;
-    timeline.show(cluster, report)?;
-    traffic.check(cluster, report)?;
-    report.check(
-        "node 3 is cut off and the keys were rotated",
-        true,
-        &format!(
-            "cut off after {:.1} s, including the time to run ping",
-            cut.as_secs_f64()
-        ),
-    );
-    thread::sleep(Duration::from_millis(300));
     let ping = cluster.lab.ping("c", "a", "blue")?.run()?;
     report.check(
         "node 3 stays cut off",

@@ -2,6 +2,8 @@
 
 use std::io::IsTerminal as _;
 
+use super::evidence::Check;
+
 /// Prints the demo's progress and counts the passed and failed checks.
 #[derive(Debug)]
 pub struct Report {
@@ -56,6 +58,12 @@ impl Report {
             self.paint("1;31", "FAIL")
         };
         println!("  {mark} {label:48} {detail}");
+    }
+
+    pub fn check_all(&mut self, checks: impl IntoIterator<Item = Check>) {
+        for (label, passed, detail) in checks {
+            self.check(label, passed, &detail);
+        }
     }
 
     /// Reports a check that passes if `result` is `Ok`, and otherwise prints the error.

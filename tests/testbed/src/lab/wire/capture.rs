@@ -86,6 +86,12 @@ impl Capture {
         self
     }
 
+    /// Leaves the check of the nonces to the caller.
+    pub fn without_nonce_check(mut self) -> Self {
+        self.exempt_nodes = None;
+        self
+    }
+
     /// Stops the capture and returns all frames that had arrived, sorted by time.
     pub fn stop(mut self) -> Result<CapturedFrames> {
         self.stop.store(true, Ordering::Relaxed);
