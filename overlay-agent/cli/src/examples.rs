@@ -113,7 +113,13 @@ fn add_to_subcommands(command: Command, words: &str) -> Command {
         let example = (EXAMPLES.iter()).find(|it| it.starts_with(words.as_str()) || **it == bare);
         match example {
             Some(example) if !subcommand.has_subcommands() => {
-                subcommand.after_help(format!("Example:\n  overlay {example}"))
+                // The man pages show `after_help`. The template repeats the text, because clap would
+                // wrap it, and a wrapped example cannot be pasted into a shell.
+                let text = format!("Example:\n  overlay {example}");
+                let template = "{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}";
+                subcommand
+                    .help_template(format!("{template}\n\n{text}"))
+                    .after_help(text)
             }
             _ => add_to_subcommands(subcommand, &words),
         }

@@ -35,6 +35,7 @@ mod filter_keys;
 mod floating;
 mod flow_filter_check;
 mod flows;
+mod help;
 mod history;
 mod human;
 mod keygen;
@@ -396,7 +397,12 @@ pub fn command() -> clap::Command {
 pub fn main(agent_definition: fn() -> clap::Command) -> ExitCode {
     // If a shell invoked this process to get completions, this call prints them and exits.
     CompleteEnv::with_factory(command).complete();
-    let arguments: Arguments = arguments::parse(command());
+    let mut command = command();
+    // Rendering the groups takes time, and a subcommand has its own help.
+    if (std::env::args_os().nth(1)).is_none_or(|it| command.find_subcommand(it).is_none()) {
+        command = help::group_commands(command);
+    }
+    let arguments: Arguments = arguments::parse(command);
     init_logging(arguments.verbose);
     // Use a single-threaded runtime, because the current network namespace is a per-thread
     // property.
