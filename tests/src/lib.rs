@@ -25,6 +25,21 @@ pub use shared_fixture::{PerFamily, SharedFixture};
 mod tests {
     use std::fs;
 
+    #[test]
+    fn build_without_the_kernel_tests_says_so() {
+        let script = r#"out=$(mktemp) && rustc build.rs -o "$out" && env -i "$out"; rm "$out""#;
+        let mut shell = std::process::Command::new("sh");
+        shell
+            .args(["-c", script])
+            .current_dir(crate::crate_directory());
+        let output = shell.output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            text.contains("cargo:warning=the kernel tests"),
+            "{output:?}"
+        );
+    }
+
     /// The compiler silently ignores a test file that no `mod` declaration includes.
     #[test]
     fn every_test_file_belongs_to_a_test_binary() {
