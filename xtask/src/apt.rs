@@ -1,11 +1,12 @@
 //! Installs Debian packages on this machine with apt.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::{command, ui, user};
+use crate::{command, package_managers, ui, user};
 
 /// Installs one Debian package from each group in `alternatives`: the first one that apt can find.
 pub fn install(alternatives: &[&[&str]]) -> Result<()> {
@@ -16,11 +17,16 @@ pub fn install(alternatives: &[&[&str]]) -> Result<()> {
         .collect();
     let first = Vec::from_iter(first);
     let manual_command = format!("sudo apt-get install {}", first.join(" "));
-    if command::find_program("apt-get").is_none() {
-        bail!(
-            "apt-get is not available: install the packages with your distribution's package \
-             manager"
-        );
+    // Other distributions offer apt too, but only for work on Debian's packages.
+    if command::find_program("apt-get").is_none() || !Path::new("/etc/debian_version").exists() {
+        match package_managers::install_line(&first) {
+            Some(line) => bail!("xtask installs packages only with apt; run:\n  {line}"),
+            None => bail!(
+                "xtask installs packages only with apt; install your distribution's packages \
+                 for:\n  {}",
+                first.join(" ")
+            ),
+        }
     }
     if !user::is_root() {
         bail!("installing packages requires root; run:\n  {manual_command}");

@@ -55,6 +55,11 @@ pub fn ensure_current(workspace: &Workspace) -> Result<PathBuf> {
 /// build script would otherwise prefer a newer local build, which may be outdated or have logging.
 pub fn embed_current(workspace: &Workspace) -> Result<()> {
     let (current, local) = (ensure_current(workspace)?, workspace.bpf_object());
+    // The build script watches this directory. If the script had to create it, cargo would compile
+    // the agent a second time.
+    let directory = local.with_file_name("");
+    fs::create_dir_all(&directory)
+        .with_context(|| format!("failed to create {}", directory.display()))?;
     if local.exists() {
         let bytes =
             fs::read(&current).with_context(|| format!("failed to read {}", current.display()))?;

@@ -9,6 +9,9 @@ use anyhow::{Context as _, Result};
 use crate::workspace::Workspace;
 use crate::{bpf, bpf_object, command, ui};
 
+/// The cargo profile that the demo and the basic tests share.
+pub const QUICK_PROFILE: &str = "quick";
+
 /// Arguments of `build`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Arguments {

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 
 use crate::vm::{self, Guest, Job};
 use crate::workspace::Workspace;
-use crate::{bpf, build, command, ipsec, tools, ui, user};
+use crate::{bpf, build, command, ipsec, preflight, tools, ui};
 
-/// The name of the example in the `tests` crate that implements the demo.
+/// The name of the example in `overlay-testbed` that implements the demo.
 const DEMO_EXAMPLE: &str = "overlay-demo";
 /// Timeout for the demo in QEMU. It is long because the agents run slowly on an emulated CPU.
 const QEMU_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -30,30 +30,26 @@ pub struct Arguments {
     /// user-mode kernel could run the demo faster
     #[arg(long, conflicts_with = "host")]
     qemu: bool,
-    /// Kernel to boot if the demo needs a VM
-    #[arg(long, value_enum, default_value_t = vm::Kernel::V6_12, value_name = "VERSION")]
-    kernel: vm::Kernel,
+    /// Kernel to boot if the demo needs a VM [default: a cached user-mode kernel, or 6.12]
+    #[arg(long, value_enum, value_name = "VERSION")]
+    kernel: Option<vm::Kernel>,
     #[command(flatten)]
     build: build::Options,
 }
 
 /// Runs the demo and returns its exit status, which is 0 if every check passed.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
-    // Defer this error, so that a non-root user sees the missing tools and the need for root in one
-    // message.
-    let tools = tools::ensure(workspace, &tools::demo_tools());
-    if !user::is_root() {
-        bail!(
-            "{}the demo needs root to create network namespaces: run `sudo -E env PATH=\"$PATH\" cargo xtask demo`",
-            tools
-                .err()
-                .map(|error| format!("{error:#}\n"))
-                .unwrap_or_default()
-        );
+    tools::ensure(workspace, &tools::basic_tools())?;
+    // These tools only inspect the cluster, and Ubuntu has no package with the name `bpftool`.
+    for package in ["bpftool", "tcpdump"] {
+        if tools::ensure(workspace, &tools::network_tools_from(&[package])).is_err() {
+            ui::note(format_args!(
+                "the demo runs without {package}, which is not installed"
+            ));
+        }
     }
-    tools?;
     let guest = prepare_guest(workspace, arguments)?;
-    let directory = compile(workspace, arguments.build, guest.as_ref())?;
+    let directory = compile(workspace, arguments.build)?;
     let (overlay, demo) = (
         directory.join("overlay"),
         directory.join("examples").join(DEMO_EXAMPLE),
@@ -95,57 +91,41 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
 /// Chooses the guest and fetches its kernel; `None` if the demo runs on the running kernel. Never
 /// builds a kernel.
 fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<vm::Options>> {
-    let kernel = arguments.kernel;
-    if arguments.host || (!arguments.qemu && ipsec::is_supported()) {
-        return Ok(None);
-    }
-    if !arguments.qemu {
-        ui::note("the running kernel does not support IPsec, so the demo runs in a VM");
-        if vm::has_user_mode_kernel(workspace, kernel)? {
-            vm::user_mode_kernel(workspace, kernel)?;
-            return Ok(Some(vm::Options::user_mode(kernel)));
-        }
-    }
-    vm::fetch(workspace, kernel)?;
-    ui::note(
-        "the guest runs in QEMU, which needs a slower, optimized build and takes several minutes without KVM; \
-         a kernel from `cargo xtask kernel --kernel 6.12` or OVERLAY_KERNELS avoids both",
-    );
+    let reason = match preflight::check_running_kernel() {
+        checked if arguments.host => return checked.map(|()| None),
+        _ if arguments.qemu => "`--qemu` is set".to_owned(),
+        Ok(()) if ipsec::is_supported() => return Ok(None),
+        Ok(()) => "the running kernel has no IPsec (`--host` runs the rest of the demo)".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    ui::note("the demo cannot use the running kernel, so it tries a guest");
+    let guest = preflight::find_guest(workspace, arguments.kernel, arguments.qemu)
+        .map_err(|error| anyhow!("the demo needs a guest, because {reason}\n{error:#}"))?;
     Ok(Some(vm::Options {
         timeout: QEMU_TIMEOUT,
-        ..vm::Options::new(kernel)
+        ..guest
     }))
 }
 
 /// Builds the agent, the CLI and the demo in one cargo run, and returns their directory.
-fn compile(
-    workspace: &Workspace,
-    options: build::Options,
-    guest: Option<&vm::Options>,
-) -> Result<PathBuf> {
-    let bpf_object = if options.log {
-        bpf::build(workspace, true)?;
-        workspace.bpf_object()
+fn compile(workspace: &Workspace, options: build::Options) -> Result<PathBuf> {
+    match options.log {
+        true => bpf::build(workspace, true)?,
+        false => bpf::embed_current(workspace)?,
+    }
+    let profile = if options.release {
+        "release"
     } else {
-        bpf::ensure_current(workspace)?
-    };
-    let in_qemu = guest.is_some_and(|guest| guest.flavour == vm::Flavour::Debian);
-    let (profile, directory) = if options.release {
-        ("release", "release")
-    } else if in_qemu {
-        // Three unoptimized agents saturate an emulated CPU, and requests to them time out.
-        ("dev", "debug")
-    } else {
-        ("quick", "quick")
+        build::QUICK_PROFILE
     };
     let _timed = ui::timed("building the agent and the demo");
     let mut cargo = build::cargo_build(workspace, profile);
     cargo
-        .args(["--package=overlay-agent", "--package=overlay-testbed"])
-        .args(["--bins", "--example", DEMO_EXAMPLE])
+        // `--workspace` resolves the same features as the basic tests, which reuse this build.
+        .args(["--workspace", "--bin=overlay", "--bin=overlay-agent"])
+        .args(["--example", DEMO_EXAMPLE])
         // Disabling the default features omits the Kubernetes client.
-        .args(["--no-default-features", "--features=overlay-agent/aya-log"])
-        .env("OVERLAY_BPF_OBJECT", bpf_object);
+        .args(["--no-default-features", "--features=overlay-agent/aya-log"]);
     command::run(&mut cargo).context("cannot build the demo")?;
-    Ok(workspace.target.join(directory))
+    Ok(workspace.target.join(profile))
 }

@@ -25,6 +25,8 @@ mod ipsec;
 mod kubernetes;
 mod load;
 mod mirror;
+mod package_managers;
+mod preflight;
 mod previous_release;
 mod promtool;
 mod rootfs;

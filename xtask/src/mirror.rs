@@ -7,12 +7,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::{apt, command, user};
 
 /// The keyring to use if the machine's apt source does not specify a signing key.
 const DEBIAN_KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+
+/// The variable with the URL of a Debian mirror, for a machine without Debian's apt sources.
+const MIRROR_ENV: &str = "OVERLAY_DEBIAN_MIRROR";
 
 /// A downloaded Debian package.
 #[derive(Debug)]
@@ -79,12 +82,28 @@ pub fn sources_list(suite: &str) -> Result<String> {
     Ok(source.to_sources_list(suite, key.as_deref()))
 }
 
+/// Checks that this machine can download Debian packages. The error says what is missing.
+pub fn check_available() -> Result<()> {
+    source_and_key().map(drop)
+}
+
 fn source_and_key() -> Result<(AptSource, Option<String>)> {
-    if command::find_program("apt-get").is_none() || command::find_program("dpkg-deb").is_none() {
-        bail!(
-            "this command downloads Debian packages, but apt-get or dpkg-deb is not installed: \
-             run it on Debian or in a Debian container"
+    let configured = std::env::var(MIRROR_ENV).ok().filter(|it| !it.is_empty());
+    let has_apt = ["apt-get", "dpkg-deb"]
+        .iter()
+        .all(|it| command::find_program(it).is_some());
+    if !has_apt || (configured.is_some() && !Path::new(DEBIAN_KEYRING).exists()) {
+        apt::install(&[&["apt"], &["dpkg"], &["debian-archive-keyring"]]).with_context(|| {
+            format!("downloads from Debian need its tools, and a mirror's URL in {MIRROR_ENV}")
+        })?;
+    }
+    if let Some(uri) = configured {
+        ensure!(
+            uri.contains(":/") && !uri.contains(char::is_whitespace),
+            "{MIRROR_ENV} is not a URL: use the form https://mirror.example/debian"
         );
+        let entry = String::new();
+        return Ok((AptSource { uri, entry }, None));
     }
     let source = match AptSource::detect() {
         // Container images ship without apt package lists, so fetch the lists and retry.
@@ -166,11 +185,13 @@ impl AptSource {
                 })
             })
             .next()
-            .context(
-                "apt has no package lists for the main component of a Debian release: run \
-                 `apt-get update`, or on another distribution, run this command in a Debian \
-                 container",
-            )
+            .with_context(|| {
+                format!(
+                    "apt has no package lists for the main component of a Debian release: run \
+                     `apt-get update`, or on another distribution, set {MIRROR_ENV} to the URL of \
+                     a Debian mirror"
+                )
+            })
     }
 
     /// Returns the file that defines this source, and the number of its line or deb822 stanza.

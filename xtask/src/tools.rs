@@ -22,15 +22,32 @@ pub struct Tool {
     pub purpose: &'static str,
 }
 
+/// The locations of `virtiofsd`, which no distribution puts on `PATH`.
+pub const VIRTIOFSD_PATHS: [&str; 3] = [
+    "/usr/lib/qemu/virtiofsd",
+    "/usr/libexec/virtiofsd",
+    "/usr/lib/virtiofsd",
+];
+
 /// The tools needed to boot a guest in QEMU.
 pub const QEMU_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["ip"],
+        packages: &["iproute2"],
+        purpose: "configures the guest's interfaces",
+    },
+    Tool {
+        probe: &["dash"],
+        packages: &["dash"],
+        purpose: "runs the boot script of the test VM",
+    },
     Tool {
         probe: &["qemu-system-x86_64"],
         packages: &["qemu-system-x86"],
         purpose: "runs the test VM",
     },
     Tool {
-        probe: &["/usr/lib/qemu/virtiofsd", "/usr/libexec/virtiofsd"],
+        probe: &VIRTIOFSD_PATHS,
         packages: &["virtiofsd", "qemu-system-common"],
         purpose: "shares this machine's files with the test VM",
     },
@@ -72,6 +89,16 @@ pub const ARM64_GUEST_TOOLS: &[Tool] = &[
 
 /// The tools needed to boot a guest in user-mode Linux.
 pub const USER_MODE_TOOLS: &[Tool] = &[
+    Tool {
+        probe: &["ip"],
+        packages: &["iproute2"],
+        purpose: "configures the guest's interfaces",
+    },
+    Tool {
+        probe: &["modprobe"],
+        packages: &["kmod"],
+        purpose: "loads the IPsec modules in the guest",
+    },
     Tool {
         probe: &["xz"],
         packages: &["xz-utils"],
@@ -398,12 +425,24 @@ pub const WIREGUARD_TOOLS: &[Tool] = &[
     },
 ];
 
-/// Returns the subset of [`NETWORK_TOOLS`] that the demo needs.
-pub fn demo_tools() -> Vec<Tool> {
-    const ONLY_FOR_TESTS: [&str; 4] = ["faketime", "iptables", "ipvsadm", "systemd"];
+/// Returns the subset of [`NETWORK_TOOLS`] that the demo and the basic tests need.
+pub fn basic_tools() -> Vec<Tool> {
+    network_tools_from(&[
+        "ethtool",
+        "iperf3",
+        "iproute2",
+        "iputils-ping",
+        "kmod",
+        "mount",
+        "util-linux",
+    ])
+}
+
+/// Returns the [`NETWORK_TOOLS`] that the given Debian packages provide.
+pub fn network_tools_from(packages: &[&str]) -> Vec<Tool> {
     let tools = NETWORK_TOOLS.iter().copied();
     tools
-        .filter(|tool| !ONLY_FOR_TESTS.contains(&tool.packages[0]))
+        .filter(|it| packages.contains(&it.packages[0]))
         .collect()
 }
 

@@ -28,7 +28,7 @@ use self::tree::{IMAGE_PROGRAMS, InstallTree, Sources};
 use crate::atomic::create_dir_atomically;
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{command, tools, ui};
+use crate::{command, helm, mirror, tools, ui};
 
 /// The tools, other than cargo, that are needed to build the packages.
 pub const TOOLS: &[tools::Tool] = &[
@@ -51,6 +51,7 @@ pub const TOOLS: &[tools::Tool] = &[
 
 const CHECKSUM_FILE: &str = "SHA256SUMS";
 const ARTIFACT_SUFFIXES: [&str; 6] = [".deb", ".rpm", ".tar.gz", ".oci.tar", ".tgz", MANIFEST];
+const IMAGE: &str = "the Kubernetes image";
 const MANIFEST: &str = "overlay.yaml";
 
 /// Arguments of `dist`.
@@ -66,6 +67,21 @@ pub struct Arguments {
     /// Image name that Kubernetes nodes use to pull the image [default: localhost/overlay:VERSION]
     #[arg(long, value_name = "REGISTRY/NAME:TAG", value_parser = kubernetes::parse_image_name)]
     image: Option<String>,
+}
+
+impl Arguments {
+    /// The image needs Debian's packages and the manifest needs Helm, but the other artifacts need
+    /// neither. A failure of these two is therefore fatal only with `--image`.
+    fn skip_or_fail<T>(&self, artifact: &str, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(error) if self.image.is_none() => {
+                ui::warn(format_args!("skipping {artifact}: {error:#}"));
+                Ok(None)
+            }
+            Err(error) => Err(error.context(format!("cannot build {artifact}"))),
+        }
+    }
 }
 
 /// The trade-off between package size and packaging time.
@@ -93,6 +109,12 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         targets.insert(native);
     }
     let release = Release::from_git(workspace)?;
+    for (what, checked) in [
+        (IMAGE, mirror::check_available()),
+        (MANIFEST, helm::find(workspace).map(drop)),
+    ] {
+        arguments.skip_or_fail(what, checked)?;
+    }
     let mut builds = Vec::new();
     for target in targets {
         let programs = match arguments.dev {
@@ -134,16 +156,8 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let chart = chart::package(workspace, &release, name, &out)?;
     let manifest = chart::render_manifest(workspace, &chart);
     artifacts.push(chart);
-    for (what, result) in [("the Kubernetes image", image), (MANIFEST, manifest)] {
-        match result {
-            Ok(file) => artifacts.push(file),
-            // The image needs Debian's packages and the manifest needs Helm, but the other artifacts
-            // need neither. So these failures are fatal only if `--image` was given.
-            Err(error) if arguments.image.is_none() => {
-                ui::warn(format_args!("skipping {what}: {error:#}"))
-            }
-            Err(error) => return Err(error.context(format!("failed to build {what}"))),
-        }
+    for (what, result) in [(IMAGE, image), (MANIFEST, manifest)] {
+        artifacts.extend(arguments.skip_or_fail(what, result)?);
     }
     for file in artifacts {
         let size = fs::metadata(&file)?.len() as f64 / 1e6;

@@ -4,6 +4,9 @@
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 export HOME=/root TERM=dumb LANG=C.UTF-8
 echo overlay-vm > /proc/sys/kernel/hostname
+# If an ordinary user starts the guest, the files of the host's root belong to `nobody`. A
+# set-user-ID program such as `mount` would then lose its privileges.
+[ -O /bin/mount ] || setpriv --no-new-privs mount -o remount,bind,nosuid /
 # Use one fstab instead of several `mount` commands: under emulation, each process costs up to 0.1
 # s.
 echo "\

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use command_fds::CommandFdExt as _;
+use rustix::thread::CapabilitySet;
 
 /// The number of console lines that are kept for the error message if the guest crashes. This is
 /// enough for a KASAN report, which has three stack traces.
@@ -187,6 +188,16 @@ fn strip_escapes(line: &[u8]) -> String {
 pub fn command_with_pdeathsig(program: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", program]);
+    command
+}
+
+/// Returns an `unshare` command whose program has the capabilities in `needed`. If xtask lacks them,
+/// the program runs in a user namespace, where it can access only the user's files.
+pub fn unshare_with(needed: CapabilitySet) -> Command {
+    let mut command = command_with_pdeathsig("unshare");
+    if !crate::user::has_capabilities(needed) {
+        command.arg("--map-root-user");
+    }
     command
 }
 

@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result};
 use command_fds::CommandFdExt as _;
+use rustix::thread::CapabilitySet;
 
-use super::process::command_with_pdeathsig;
+use super::process::unshare_with;
+use crate::tools;
 
 /// A host directory that a virtiofsd process exports. Dropping this value kills the process.
 #[derive(Debug)]
@@ -40,12 +42,13 @@ impl VirtiofsShare {
             .context("failed to create a socket address for virtiofsd")?;
         let listener = UnixListener::bind_addr(&address)
             .with_context(|| format!("failed to listen on the abstract socket {socket}"))?;
-        let program = ["/usr/lib/qemu/virtiofsd", "/usr/libexec/virtiofsd"]
+        let program = tools::VIRTIOFSD_PATHS
             .into_iter()
             .find(|program| Path::new(program).exists())
             .context("failed to find virtiofsd")?;
         let cache = if immutable { "always" } else { "auto" };
-        let server = command_with_pdeathsig(program)
+        let server = unshare_with(CapabilitySet::SYS_CHROOT)
+            .arg(program)
             .arg(format!("--fd={}", listener.as_raw_fd()))
             .preserved_fds(vec![listener.into()])
             // Both the C and the Rust implementation of virtiofsd accept this option syntax.

@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 
 use self::accel::Accel;
 use super::Options;
@@ -20,7 +20,6 @@ use super::kernel::{self, KernelImage};
 use super::mount::Mount;
 use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeathsig, socket_pair};
 use super::share::VirtiofsShare;
-use crate::user;
 use crate::workspace::Workspace;
 
 /// Kernel arguments that save emulation time. QEMU translates code again for each address at which
@@ -52,12 +51,6 @@ pub fn start(
     channels: Channels,
     display: ConsoleOptions,
 ) -> Result<BootingGuest> {
-    if !user::is_root() {
-        bail!(
-            "the test VM requires root because it shares this machine's files through virtiofsd: \
-             run this command as root"
-        );
-    }
     let image = kernel::fetch(workspace, options.kernel)?;
     let initramfs = initramfs::ensure(&image, &workspace.cache_dir().join("vm"))?;
     let accel = Accel::detect(workspace, options, &image, &initramfs)?;

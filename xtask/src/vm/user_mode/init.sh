@@ -3,6 +3,8 @@
 # script adds a writable tmpfs overlay and switches to it.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 fail() { echo "xtask: $*"; exit 1; }
+# guest.sh explains why the set-user-ID bit of `mount` must be ignored.
+mount() { setpriv --no-new-privs mount "$@"; }
 
 exec 9< "${0%/*}/../guest.sh"
 mount -t proc proc /proc || fail "cannot mount /proc"

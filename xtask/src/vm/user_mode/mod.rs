@@ -16,13 +16,14 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, bail};
+use rustix::thread::CapabilitySet;
 
 pub use self::cache::{ensure, is_available, update};
 pub use self::cli::{Arguments, build};
 use self::layout::{KERNEL_FILE, MODULES_DIR};
 use super::booting::BootingGuest;
 use super::mount::Mount;
-use super::process::{Channels, ConsoleOptions, GuestProcess, command_with_pdeathsig, socket_pair};
+use super::process::{Channels, ConsoleOptions, GuestProcess, socket_pair, unshare_with};
 use super::{Kernel, Options};
 use crate::command;
 use crate::workspace::Workspace;
@@ -65,7 +66,7 @@ pub fn start(
     // Use a PID namespace, because killing the kernel would otherwise leave the guest's processes
     // running. A shell is PID 1, because PID 1 would ignore the signal with which the kernel
     // terminates itself after a panic.
-    let mut kernel = command_with_pdeathsig("unshare");
+    let mut kernel = unshare_with(CapabilitySet::SYS_ADMIN);
     kernel.args(["--pid", "--fork", "--kill-child=KILL"]);
     if options.cpus <= 1 {
         // A system call in the guest switches between two host processes. If they run on different

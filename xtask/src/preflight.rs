@@ -1,0 +1,103 @@
+//! Finds a kernel on which the demo and the tests can run clusters.
+//!
+//! Each check tries the operation, because the user ID proves nothing: root in a container cannot
+//! load BPF programs, and an ordinary user can often boot a guest.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use rustix::thread::CapabilitySet;
+
+use crate::vm::{self, Guest, Job, Kernel};
+use crate::workspace::Workspace;
+use crate::{command, ipsec, ui, user};
+
+/// Checks that this process can create hosts and load BPF programs on the running kernel.
+pub fn check_running_kernel() -> Result<()> {
+    // A user namespace has all capabilities, but it cannot mount a BPF file system.
+    let mut mount = Command::new("unshare");
+    mount.args([
+        "--net",
+        "--mount",
+        "mount",
+        "-t",
+        "bpf",
+        "bpf",
+        "/sys/fs/bpf",
+    ]);
+    let has_tools = ["unshare", "mount"]
+        .iter()
+        .all(|it| command::find_program(it).is_some());
+    ensure!(
+        user::has_capabilities(CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN)
+            && (!has_tools || command::succeeds(&mut mount)),
+        "this process may not create network namespaces or load BPF programs: {}",
+        user::privilege_remedy()
+    );
+    let system = rustix::system::uname();
+    let release = system.release().to_string_lossy();
+    ensure!(
+        is_recent(&release),
+        "Linux {release} is too old: use Linux 6.1 or later"
+    );
+    ensure!(
+        Path::new("/sys/kernel/btf/vmlinux").exists(),
+        "the running kernel has no BTF: use a kernel with CONFIG_DEBUG_INFO_BTF"
+    );
+    Ok(())
+}
+
+/// Enterprise Linux 9 has backports of the required features.
+fn is_recent(release: &str) -> bool {
+    let numbers = release
+        .split(['.', '-'])
+        .map_while(|it| it.parse::<u32>().ok());
+    numbers.ge([6, 1]) || release.contains(".el9")
+}
+
+/// Returns the fastest guest that boots and has IPsec: a cached user-mode kernel, or else a stable
+/// Debian kernel in QEMU. Never compiles a kernel. `kernel` and `only_qemu` limit the choice.
+pub fn find_guest(
+    workspace: &Workspace,
+    kernel: Option<Kernel>,
+    only_qemu: bool,
+) -> Result<vm::Options> {
+    for kernel in kernel.map_or_else(|| vec![Kernel::Newest, Kernel::V6_12], |it| vec![it]) {
+        if !only_qemu && vm::has_user_mode_kernel(workspace, kernel)? {
+            match try_guest(workspace, vm::Options::user_mode(kernel)) {
+                Ok(options) => return Ok(options),
+                Err(error) => ui::warn(format_args!("{error:#}")),
+            }
+        }
+    }
+    try_guest(workspace, vm::Options::new(kernel.unwrap_or(Kernel::V6_12)))
+}
+
+fn try_guest(workspace: &Workspace, options: vm::Options) -> Result<vm::Options> {
+    Guest::boot(workspace, &options)
+        .context("cannot start a guest")?
+        .capture(&Job::new(["sh", "-c", &ipsec::probe_script()]))
+        .context("the guest does not support IPsec")?;
+    Ok(options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_releases_are_compared_as_numbers() {
+        for release in [
+            "6.1.0-18-amd64",
+            "6.12.9+deb13",
+            "10.0-rc1",
+            "5.14.0-503.el9_5.x86_64",
+        ] {
+            assert!(is_recent(release), "{release}");
+        }
+        for release in ["6.0.19", "5.15.0-91-generic", "4.18.0-553.el8_10.x86_64"] {
+            assert!(!is_recent(release), "{release}");
+        }
+    }
+}
