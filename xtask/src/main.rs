@@ -81,7 +81,7 @@ enum XtaskCommand {
     /// Benchmark this project against Docker's data path, the kernel's best case, WireGuard and the
     /// underlay alone
     Bench(bench::Arguments),
-    /// Run all tests: unprivileged tests, and kernel tests on the running kernel and in VMs
+    /// Run the basic tests, or with `--full` all tests on the running kernel and in VMs
     Test(test::Arguments),
     /// Fuzz the code that handles untrusted input, and save failing inputs as regression tests
     Fuzz(fuzz::Arguments),

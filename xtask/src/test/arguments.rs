@@ -14,9 +14,13 @@ pub struct Arguments {
     /// the `tests` crate, run all tests in those modules
     #[arg(value_name = "FILTER")]
     pub(super) filters: Vec<String>,
-    /// VM kernels to test on
-    #[arg(long, value_enum, default_value_t = vm::KernelChoice::All, value_name = "VERSION")]
-    pub(super) kernel: vm::KernelChoice,
+    /// Run all tests except the long ones. A filter, `--long`, `--release`, `--shard` and the
+    /// options for kernels imply this flag
+    #[arg(long)]
+    full: bool,
+    /// VM kernels to test on [default: all]
+    #[arg(long, value_enum, value_name = "VERSION")]
+    pub(super) kernel: Option<vm::KernelChoice>,
     /// Run each test on every kernel that supports it, even if no difference is expected
     #[arg(long, conflicts_with = "quick")]
     pub(super) all_kernels: bool,
@@ -64,6 +68,9 @@ pub struct Arguments {
     pub(super) timeout: u64,
 }
 
+/// The variable that makes the basic tests use the build of `--full`, so that CI builds only once.
+const FULL_BUILD_ENV: &str = "OVERLAY_FULL_BUILD";
+
 /// The environment variable that seeds the property tests.
 const SEED_ENV: &str = "PROPTEST_RNG_SEED";
 
@@ -107,9 +114,22 @@ pub fn is_lengthened(binary: &str, test: &str) -> bool {
 }
 
 impl Arguments {
+    /// Whether only the [basic tests](super::basic) run.
+    pub(super) fn is_basic(&self) -> bool {
+        let selects_tests =
+            self.full || self.long || self.shard.is_some() || !self.filters.is_empty();
+        let selects_kernels = self.kernel.is_some() || self.all_kernels || self.quick || self.qemu;
+        !(selects_tests || selects_kernels || self.release)
+    }
+
+    /// Whether the run shares the demo's unoptimized build.
+    pub(super) fn uses_quick_build(&self) -> bool {
+        self.is_basic() && std::env::var_os(FULL_BUILD_ENV).is_none()
+    }
+
     pub(super) fn kernel_matrix(&self) -> KernelMatrix<'static> {
         KernelMatrix {
-            kernels: self.kernel.kernels(),
+            kernels: self.kernel.unwrap_or(vm::KernelChoice::All).kernels(),
             all_kernels: self.all_kernels,
             quick: self.quick,
             qemu: self.qemu,
@@ -131,7 +151,13 @@ impl Arguments {
 
     /// Describes the options that affect a test's result. `--resume` requires the same values.
     pub(super) fn result_options(&self) -> String {
-        let flags = (self.long, self.release, self.no_retry, self.busy);
+        let flags = (
+            self.long,
+            self.release,
+            self.no_retry,
+            self.busy,
+            self.uses_quick_build(),
+        );
         format!("{flags:?} {:?}", self.test_variables())
     }
 }
@@ -177,6 +203,18 @@ mod tests {
     use super::super::targets::testing::{assert_exists, workspace_targets};
     use super::testing::parse;
     use super::*;
+
+    #[test]
+    fn options_that_choose_tests_or_kernels_imply_the_full_run() {
+        let is_basic = |line| testing::parse(line).unwrap().is_basic();
+        assert!(is_basic("") && is_basic("--resume --list --no-retry --no-fail-fast -j2 --busy"));
+        for option in
+            "--full a --long --shard=1/2 --kernel=all --all-kernels --quick --qemu --release"
+                .split(' ')
+        {
+            assert!(!is_basic(option), "{option}");
+        }
+    }
 
     #[test]
     fn tests_that_long_runs_lengthen_exist() {

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 
 use super::targets::{END_TO_END_TARGET, TESTS_CRATE, TestTarget, packages};
+use crate::build::QUICK_PROFILE;
 use crate::command;
 use crate::workspace::Workspace;
 
@@ -41,6 +42,14 @@ impl TestBinary {
 pub fn build_all(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {
     let built = build(workspace, &["build", "--workspace", "--all-targets"])?;
     find_binaries(targets, &built)
+}
+
+/// Builds the agent and all tests without optimization, on top of the demo's build. Returns the test
+/// binaries for `targets`.
+pub fn build_quick(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {
+    let mut arguments = vec!["build", "--profile", QUICK_PROFILE, "--workspace"];
+    arguments.extend(["--tests", "--bin=overlay", "--bin=overlay-agent"]);
+    find_binaries(targets, &build(workspace, &arguments)?)
 }
 
 /// Builds only the test binaries for `targets`, and the agent if any of them are end-to-end tests.

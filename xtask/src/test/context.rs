@@ -10,6 +10,7 @@ use super::arguments::Arguments;
 use super::dependencies::Paths;
 use super::environments::counts_instructions;
 use super::task::Task;
+use crate::build::QUICK_PROFILE;
 use crate::workspace::Workspace;
 
 pub struct RunContext {
@@ -20,15 +21,19 @@ pub struct RunContext {
 }
 
 impl RunContext {
+    /// Returns the `overlay` binary that the test clusters run.
+    pub fn overlay_binary(&self) -> PathBuf {
+        match self.arguments.uses_quick_build() {
+            true => self.workspace.target.join(QUICK_PROFILE).join("overlay"),
+            false => self.workspace.overlay_binary(self.arguments.release),
+        }
+    }
+
     /// Returns the environment variables for the test process of `task`.
     pub fn environment(&self, task: &Task) -> Vec<(&'static str, OsString)> {
-        let workspace = &self.workspace;
         let mut environment: Vec<(&str, OsString)> = vec![
             ("CARGO_MANIFEST_DIR", task.binary.directory.clone().into()),
-            (
-                "OVERLAY_BIN",
-                workspace.overlay_binary(self.arguments.release).into(),
-            ),
+            ("OVERLAY_BIN", self.overlay_binary().into()),
             ("RUST_BACKTRACE", "1".into()),
         ];
         let fetched = self.dependencies.get().into_iter().flatten().flatten();

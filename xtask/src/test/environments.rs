@@ -28,7 +28,7 @@ impl fmt::Display for TestEnvironment {
 /// The properties of this machine that determine which tests can run on it.
 #[derive(Debug, Clone, Default)]
 pub struct HostCapabilities {
-    /// Whether xtask runs as root, which kernel tests and guests require.
+    /// Whether xtask may load BPF programs into the running kernel.
     pub root: bool,
     /// Whether the running kernel supports the IPsec features that the data plane uses.
     pub ipsec: bool,

@@ -4,6 +4,7 @@
 mod admission;
 mod affinity;
 mod arguments;
+mod basic;
 mod binaries;
 mod change;
 mod context;
@@ -43,9 +44,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 
 pub use self::arguments::Arguments;
+use self::basic::BasicKernels;
 use self::binaries::TestBinary;
 use self::context::RunContext;
 use self::cpu_load::CpuLoad;
@@ -55,7 +57,7 @@ use self::environments::{HostCapabilities, TestEnvironment};
 use self::history::TestHistory;
 use self::journal::Journal;
 use self::order::Keywords;
-use self::plan::{Plan, Planner};
+use self::plan::{Level, Plan, Planner};
 use self::reporter::Reporter;
 use self::skipped::SkipReason;
 use self::stopwatch::Stopwatch;
@@ -63,7 +65,9 @@ use self::summary::Summary;
 use self::targets::{Selection, TESTS_CRATE, TestTarget};
 use self::task::Task;
 use crate::workspace::Workspace;
-use crate::{bpf, build, command, conda, previous_release, toolchain, tools, ui, user, vm};
+use crate::{
+    bpf, build, command, conda, mirror, preflight, previous_release, toolchain, tools, ui, user, vm,
+};
 
 /// The crate whose doctests are run.
 const DOCTEST_CRATE: &str = "overlay-ebpf";
@@ -71,7 +75,17 @@ const DOCTEST_CRATE: &str = "overlay-ebpf";
 /// Runs the selected tests, prints the summary and returns the exit status.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let mut stopwatch = Stopwatch::start();
-    let selection = targets::select(&targets::discover(workspace)?, &arguments.filters)?;
+    let mut selection = targets::select(&targets::discover(workspace)?, &arguments.filters)?;
+    let mut omissions = Vec::new();
+    let level = if arguments.is_basic() {
+        selection.retain(|target, _| basic::includes_target(target));
+        let kernels = BasicKernels::detect(workspace)?;
+        omissions.extend(kernels.guest_error.clone());
+        omissions.push(basic::OMISSIONS.to_owned());
+        Level::Basic(kernels)
+    } else {
+        Level::Full(check_host(workspace, arguments, &selection)?)
+    };
     let journal = match Journal::open(workspace, &arguments.result_options()) {
         Err(error) if arguments.resume => return Err(error),
         journal => journal.unwrap_or_default(),
@@ -81,8 +95,15 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         skipped,
         resumed,
         ..
-    } = build_and_plan(workspace, arguments, &selection, &journal)?;
-    let history_path = workspace.store.root().join("tests.json");
+    } = build_and_plan(workspace, arguments, &level, &selection, &journal)?;
+    // Unoptimized tests have other costs.
+    let history_path = workspace
+        .store
+        .root()
+        .join(match arguments.uses_quick_build() {
+            true => "basic-tests.json",
+            false => "tests.json",
+        });
     let history = TestHistory::load(&history_path);
     sort_tasks(workspace, &mut tasks, &selection, &history);
     if arguments.list {
@@ -125,6 +146,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     }
     let summary = Summary {
         skipped,
+        omissions,
         resumed,
         seed: &arguments::seed(),
         time: stopwatch.to_string(),
@@ -133,21 +155,34 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     Ok(summary::print(&reporter, &summary))
 }
 
-/// Builds the test binaries of `selection`, and turns their tests into tasks.
-fn build_and_plan(
+/// Checks what a full run needs from this machine, before anything is compiled.
+fn check_host(
     workspace: &Workspace,
     arguments: &Arguments,
     selection: &Selection,
-    journal: &Journal,
-) -> Result<Plan> {
-    let root = user::is_root();
+) -> Result<HostCapabilities> {
+    let root = preflight::check_running_kernel().is_ok();
+    if root && arguments.filters.is_empty() && !arguments.list {
+        mirror::check_available().context("the full test run downloads Debian packages")?;
+    }
     if root && selection.keys().any(|it| it.package == TESTS_CRATE) {
         // Install the tools before the IPsec check, which runs `ip`.
         tools::ensure(workspace, tools::NETWORK_TOOLS)?;
     }
+    Ok(HostCapabilities::detect(root))
+}
+
+/// Builds the test binaries of `selection`, and turns their tests into tasks.
+fn build_and_plan(
+    workspace: &Workspace,
+    arguments: &Arguments,
+    level: &Level,
+    selection: &Selection,
+    journal: &Journal,
+) -> Result<Plan> {
     let planner = Planner {
         arguments,
-        host: &HostCapabilities::detect(root),
+        level,
         matrix: arguments.kernel_matrix(),
         prerequisites: Prerequisites {
             bpf_toolchain: arguments::is_ci() || toolchain::is_installed(workspace),
@@ -158,9 +193,12 @@ fn build_and_plan(
     };
     let (mut plan, mut targets) = (Plan::default(), Vec::new());
     for (target, filters) in selection {
-        let envs = environments::for_module(&target.name, planner.host, planner.matrix);
-        if target.package == TESTS_CRATE && envs.is_empty() {
-            plan.skipped.add(SkipReason::Root, &target.name);
+        if target.package == TESTS_CRATE && planner.environments(&target.name).is_empty() {
+            let reason = match level {
+                Level::Basic(kernels) if kernels.plain.is_some() => SkipReason::Guest,
+                _ => SkipReason::Root,
+            };
+            plan.skipped.add(reason, &target.name);
             plan.used_filters.extend(filters.iter().cloned());
         } else {
             targets.push(target.clone());
@@ -200,23 +238,21 @@ fn build_tests(
     arguments: &Arguments,
     targets: &[TestTarget],
 ) -> Result<Vec<TestBinary>> {
-    let root = user::is_root();
+    if arguments.uses_quick_build() {
+        bpf::embed_current(workspace)?;
+        return binaries::build_quick(workspace, targets);
+    }
+    let root = preflight::check_running_kernel().is_ok();
     build_bpf_if_needed(workspace, targets, root)?;
     if !root || !arguments.filters.is_empty() {
         return binaries::build_selected(workspace, targets);
     }
-    if arguments.long || arguments.list || arguments.shard.is_some() {
+    if arguments.is_basic() || arguments.long || arguments.list || arguments.shard.is_some() {
         return binaries::build_all(workspace, targets);
     }
-    // Downloads, kernel builds and cargo each leave CPUs idle at times, so they overlap.
+    // Downloads leave the CPUs idle, so they overlap with the build.
     thread::scope(|scope| {
-        let fetched = scope.spawn(|| {
-            fetch_for_tests(workspace)?;
-            match arguments.kernel == vm::KernelChoice::All && !arguments.qemu {
-                true => build_default_kernels(workspace),
-                false => Ok(()),
-            }
-        });
+        let fetched = scope.spawn(|| fetch_for_tests(workspace));
         let built = binaries::build_all(workspace, targets)?;
         fetched
             .join()
@@ -255,7 +291,7 @@ fn prepare(workspace: &Workspace, arguments: &Arguments, tasks: &[Task]) -> Resu
             },
         )?;
     }
-    if arguments.kernel == vm::KernelChoice::Newest && user::is_root() && !arguments.qemu {
+    if arguments.kernel == Some(vm::KernelChoice::Newest) && user::is_root() && !arguments.qemu {
         vm::update_user_mode_kernel(workspace, vm::Kernel::Newest)?;
     }
     prepare_kernels(workspace, tasks)?;
@@ -269,6 +305,9 @@ fn prepare(workspace: &Workspace, arguments: &Arguments, tasks: &[Task]) -> Resu
 /// Prepares the [`dependencies`] of `tasks`. A full run also runs the doctests here.
 fn prepare_dependencies(run: &RunContext, tasks: &[Task]) -> Result<Paths> {
     let (workspace, arguments) = (&run.workspace, &run.arguments);
+    if arguments.is_basic() {
+        return Ok(Paths::new());
+    }
     if arguments.filters.is_empty()
         && !arguments.long
         && arguments.shard.is_none_or(|it| it.contains(DOCTEST_CRATE))

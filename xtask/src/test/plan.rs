@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::arguments::{Arguments, is_lengthened};
+use super::basic::{self, BasicKernels};
 use super::binaries::TestBinary;
 use super::dependencies::{self, Prerequisites};
 use super::environments::{self, HostCapabilities, KernelMatrix, TestEnvironment};
@@ -11,10 +12,16 @@ use super::listing::{Listing, TestKind};
 use super::skipped::Skipped;
 use super::task::{self, Task};
 
+/// The set of tests from which a run selects, with the kernels that this machine offers for it.
+pub enum Level {
+    Basic(BasicKernels),
+    Full(HostCapabilities),
+}
+
 /// The inputs that decide whether a test runs.
 pub struct Planner<'a> {
     pub arguments: &'a Arguments,
-    pub host: &'a HostCapabilities,
+    pub level: &'a Level,
     pub matrix: KernelMatrix<'a>,
     pub prerequisites: Prerequisites,
     pub journal: &'a Journal,
@@ -31,13 +38,21 @@ pub struct Plan {
 }
 
 impl Planner<'_> {
+    /// Returns the environments of a test module. The list is empty if the module cannot run.
+    pub fn environments(&self, module: &str) -> Vec<TestEnvironment> {
+        match self.level {
+            Level::Basic(kernels) => Vec::from_iter(kernels.for_module(module)),
+            Level::Full(host) => environments::for_module(module, host, self.matrix),
+        }
+    }
+
     /// Adds the tests of `binary` whose names contain one of the `filters` to the plan.
     pub fn add(&self, plan: &mut Plan, binary: &TestBinary, listing: &Listing, filters: &[String]) {
         let (module, arguments) = (binary.name.as_str(), self.arguments);
         let prefix = binary.prefix.as_deref().unwrap_or_default();
         let tests = Vec::from_iter(listing.iter().filter(|(name, _)| name.starts_with(prefix)));
         let defaults = tests.iter().filter(|it| *it.1 == TestKind::Default).count();
-        for env in environments::for_module(module, self.host, self.matrix) {
+        for env in self.environments(module) {
             let mut selected = Vec::new();
             for &(test, &kind) in &tests {
                 let matches = |it: &&String| test.contains(*it) || binary.is_named_by(it);
@@ -81,6 +96,7 @@ impl Planner<'_> {
         let (long, has_filter) = (self.arguments.long, !self.arguments.filters.is_empty());
         match kind {
             _ if !environments::should_run(module, test, env, self.matrix) => None,
+            _ if self.arguments.is_basic() && !basic::includes_test(module, test) => None,
             _ if !long => (kind == TestKind::Default).then_some(kind),
             TestKind::Default if is_lengthened(module, test) => Some(TestKind::Long),
             TestKind::Default | TestKind::OnRequest => has_filter.then_some(kind),
@@ -104,10 +120,10 @@ mod tests {
         let arguments = &parse(line).unwrap();
         let planner = Planner {
             arguments,
-            host: &HostCapabilities {
+            level: &Level::Full(HostCapabilities {
                 root: true,
                 ipsec: true,
-            },
+            }),
             matrix: arguments.kernel_matrix(),
             prerequisites: Prerequisites {
                 bpf_toolchain: true,

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::conda;
+use crate::{conda, user};
 
 /// The missing prerequisite that causes a test to be skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SkipReason {
     Root,
+    Guest,
     BpfToolchain,
     Micromamba,
     PreviousRelease,
@@ -34,7 +35,8 @@ impl Skipped {
     pub fn notices(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|(reason, names)| {
             let (requirement, remedy) = match reason {
-                SkipReason::Root => ("root", "run `sudo -E env PATH=\"$PATH\" cargo xtask test`"),
+                SkipReason::Root => ("root on Linux 6.1 or later", user::privilege_remedy()),
+                SkipReason::Guest => ("a guest", "fix the following problem"),
                 SkipReason::BpfToolchain => ("the BPF toolchain", "run `cargo xtask build` once"),
                 SkipReason::Micromamba => ("micromamba", conda::INSTALL_HINT),
                 SkipReason::PreviousRelease => (

@@ -28,6 +28,8 @@ const MAX_LINE_CHARS: usize = 300;
 /// Information for the summary, in addition to the task results.
 pub struct Summary<'a> {
     pub skipped: Skipped,
+    /// Further lines about the tests that did not run.
+    pub omissions: Vec<String>,
     /// The tests that `--resume` omitted, once for each environment.
     pub resumed: Vec<String>,
     /// The seed that reproduces the inputs of the property tests.
@@ -216,6 +218,7 @@ fn render_footer(
         ));
     }
     after.extend(summary.skipped.notices());
+    after.extend(summary.omissions.iter().cloned());
     let unchecked = unchecked_tests(tasks, done, &summary.resumed);
     let has_skips = !summary.skipped.is_empty() || !unchecked.is_empty();
     if total.skipped > 0 && unchecked.is_empty() {
@@ -320,6 +323,7 @@ mod tests {
     fn summary() -> Summary<'static> {
         Summary {
             skipped: Skipped::default(),
+            omissions: Vec::new(),
             seed: "7",
             resumed: Vec::new(),
             time: String::new(),

@@ -172,10 +172,7 @@ impl Worker {
                     Guest::boot(&self.run.workspace, &kind.options(self.run.arguments.long))?;
                 self.meter.watch(self.id, guest.host_pids());
                 if kind.is_user_mode() {
-                    let cli = self
-                        .run
-                        .workspace
-                        .overlay_binary(self.run.arguments.release);
+                    let cli = self.run.overlay_binary();
                     let [agent, plugin] = ["overlay-agent", "ovl"].map(|it| cli.with_file_name(it));
                     guest.keep_cached(&[cli, agent, plugin, task.binary.path.clone()])?;
                 }
