@@ -144,6 +144,16 @@ const HOST_ONLY: [(&str, &[&str]); 2] = [
     ),
 ];
 
+/// The modules that need the newest kernel. Only that kernel has netkit, and system calls that are
+/// fast enough for Kubernetes, Ansible and Docker Swarm.
+pub const MODULES_FOR_NEWEST: [&str; 5] = [
+    "vm_netkit",
+    "counted_bridge",
+    "encrypted_kubernetes",
+    "encrypted_ansible",
+    "encrypted_docker_swarm",
+];
+
 /// The modules that need the additions in the recipe of user-mode Linux 6.12.
 const MODULES_FOR_6_12: [&str; 2] = ["vm_offload", "encrypted_underlay_drivers"];
 
@@ -207,13 +217,7 @@ fn unsorted_environments(
     let (oldest, newest) = (kernels.iter().min().copied(), kernels.iter().max().copied());
     let guest = |flavour| move |kernel| TestEnvironment::Guest(flavour, kernel);
     match name {
-        // Only the newest kernel has netkit, and system calls that are fast enough for Kubernetes,
-        // Ansible and Docker Swarm.
-        "vm_netkit"
-        | "counted_bridge"
-        | "encrypted_kubernetes"
-        | "encrypted_ansible"
-        | "encrypted_docker_swarm" => {
+        _ if MODULES_FOR_NEWEST.contains(&name) => {
             return vec![TestEnvironment::Guest(flavour, Kernel::Newest)];
         }
         // Docker's own overlay driver needs IPVS.

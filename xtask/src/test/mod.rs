@@ -19,6 +19,7 @@ mod history;
 mod host;
 mod images;
 mod journal;
+mod kernels;
 #[cfg(test)]
 mod layers;
 mod listing;
@@ -114,8 +115,13 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         skipped.notices().for_each(ui::note);
         return Ok(0);
     }
-    print_plan(&tasks);
     let run = Arc::new(prepare(workspace, arguments, &tasks)?);
+    omissions.extend(kernels::prepare(
+        workspace,
+        &mut tasks,
+        arguments.kernel.is_none(),
+    )?);
+    print_plan(&tasks);
     stopwatch.lap("building");
 
     let cpu_load = arguments.busy.map(|loops| match loops {
@@ -261,25 +267,7 @@ fn build_tests(
     })
 }
 
-/// Downloads or builds the kernels of `tasks`. A build in the middle of the run would make other
-/// tests time out.
-fn prepare_kernels(workspace: &Workspace, tasks: &[Task]) -> Result<()> {
-    let envs: BTreeSet<TestEnvironment> = tasks.iter().map(|task| task.env).collect();
-    for env in envs {
-        match env {
-            TestEnvironment::Guest(vm::Flavour::UserMode, kernel) => {
-                drop(vm::user_mode_kernel(workspace, kernel)?)
-            }
-            TestEnvironment::Guest(vm::Flavour::Debian, kernel) => {
-                drop(vm::fetch(workspace, kernel)?)
-            }
-            TestEnvironment::Host => {}
-        }
-    }
-    Ok(())
-}
-
-/// Builds or downloads the kernels of `tasks`, and the optimized agent for `--release`.
+/// Builds the optimized agent for `--release`, and updates the kernel for `--kernel newest`.
 fn prepare(workspace: &Workspace, arguments: &Arguments, tasks: &[Task]) -> Result<RunContext> {
     if arguments.release && tasks.iter().any(|it| it.binary.serial) {
         build::plugin(workspace, true)?;
@@ -294,7 +282,6 @@ fn prepare(workspace: &Workspace, arguments: &Arguments, tasks: &[Task]) -> Resu
     if arguments.kernel == Some(vm::KernelChoice::Newest) && user::is_root() && !arguments.qemu {
         vm::update_user_mode_kernel(workspace, vm::Kernel::Newest)?;
     }
-    prepare_kernels(workspace, tasks)?;
     Ok(RunContext {
         workspace: workspace.clone(),
         arguments: arguments.clone(),

@@ -28,7 +28,7 @@ pub use guest::{Guest, Stream, write_to_stdio};
 pub use job::Job;
 pub use kernel::{Flavour, Kernel, fetch};
 pub use user_mode::{
-    Arguments as BuildArguments, build, ensure as user_mode_kernel,
+    Arguments as BuildArguments, OutdatedRecipe, build, ensure as user_mode_kernel,
     is_available as has_user_mode_kernel, update as update_user_mode_kernel,
 };
 

@@ -1,5 +1,6 @@
 //! Builds user-mode Linux from Debian's kernel source package.
 
+use std::fmt;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -13,6 +14,20 @@ use crate::atomic::create_dir_atomically;
 use crate::vm::Kernel;
 use crate::workspace::Workspace;
 use crate::{command, mirror, tools, ui};
+
+/// The context of an error in which a source package rejects the recipe's patches.
+#[derive(Debug)]
+pub struct OutdatedRecipe(String);
+
+impl fmt::Display for OutdatedRecipe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the patches in xtask/user-mode-linux need an update for {}",
+            self.0
+        )
+    }
+}
 
 /// Builds the kernel and its modules into the cache entry `entry`. Returns the name and version of
 /// the source package.
@@ -47,8 +62,11 @@ pub fn compile(
         let source = dir.join(&found.package);
         for file in &recipe.patches {
             let mut patch = Command::new("patch");
-            patch.args(["-p1", "--silent", "--input"]).arg(file);
-            command::run(patch.current_dir(&source))?;
+            patch
+                .args(["-p1", "--silent", "--force", "--input"])
+                .arg(file);
+            command::run(patch.current_dir(&source))
+                .with_context(|| OutdatedRecipe(package.clone()))?;
         }
         let make = || {
             let mut make = Command::new("make");

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context as _, Result, bail};
 use rustix::thread::CapabilitySet;
 
+pub use self::build::OutdatedRecipe;
 pub use self::cache::{ensure, is_available, update};
 pub use self::cli::{Arguments, build};
 use self::layout::{KERNEL_FILE, MODULES_DIR};
