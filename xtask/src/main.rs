@@ -43,6 +43,7 @@ mod ui;
 mod user;
 mod verify;
 mod vm;
+mod workflows;
 mod workspace;
 
 use std::process::ExitCode;
@@ -92,7 +93,9 @@ enum XtaskCommand {
     /// Build and cache the user-mode Linux kernels for the test VMs
     Kernel(vm::BuildArguments),
     /// Check the licences, sources and duplicate versions of dependencies with cargo-deny
-    Deny,
+    Deny(deny::Arguments),
+    /// Check the GitHub workflows with actionlint
+    LintWorkflows,
 }
 
 fn main() -> ExitCode {
@@ -121,7 +124,8 @@ fn run(subcommand: XtaskCommand) -> Result<i32> {
         XtaskCommand::Fuzz(arguments) => fuzz::run(&workspace, &arguments),
         XtaskCommand::Sim(arguments) => sim::run(&workspace, &arguments).map(|()| 0),
         XtaskCommand::Vm(arguments) => vm::run(&workspace, arguments),
-        XtaskCommand::Deny => deny::run(&workspace).map(|()| 0),
+        XtaskCommand::Deny(arguments) => deny::run(&workspace, &arguments).map(|()| 0),
+        XtaskCommand::LintWorkflows => workflows::lint(&workspace).map(|()| 0),
         XtaskCommand::Kernel(arguments) => vm::build(&workspace, &arguments).map(|()| 0),
     }
 }
