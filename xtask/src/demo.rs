@@ -101,8 +101,10 @@ fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<
     ui::note("the demo cannot use the running kernel, so it tries a guest");
     let guest = preflight::find_guest(workspace, arguments.kernel, arguments.qemu)
         .map_err(|error| anyhow!("the demo needs a guest, because {reason}\n{error:#}"))?;
+    ui::note("the times and rates in a guest say nothing about real hardware");
     Ok(Some(vm::Options {
         timeout: QEMU_TIMEOUT,
+        icount_if_emulated: true,
         ..guest
     }))
 }

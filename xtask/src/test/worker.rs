@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
+use super::arguments::Arguments;
 use super::context::RunContext;
 use super::cpu_time::CpuMeter;
 use super::environments::{TestEnvironment, counts_instructions, guest_cpus};
@@ -58,15 +59,16 @@ impl GuestKind {
         self.flavour == Flavour::UserMode
     }
 
-    fn options(self, long: bool) -> Options {
+    fn options(self, arguments: &Arguments) -> Options {
         let defaults = match self.flavour {
             Flavour::Debian => Options::new(self.kernel),
             Flavour::UserMode => Options::user_mode(self.kernel),
         };
         Options {
             icount: self.icount,
+            icount_if_emulated: arguments.is_basic(),
             cpus: self.cpus,
-            memory: if long {
+            memory: if arguments.long {
                 LONG_RUN_MEMORY_MIB
             } else {
                 defaults.memory
@@ -103,7 +105,7 @@ pub fn spawn(
             match tasks.recv_timeout(timeout) {
                 Ok(task) => {
                     worker.run_task(&task);
-                    if counts_instructions(&task.binary.name) {
+                    if counts_instructions(&task.binary.name) || worker.run.arguments.is_basic() {
                         timeout = UNUSED_ICOUNT_GUEST_TIMEOUT;
                     }
                 }
@@ -169,7 +171,7 @@ impl Worker {
             Some(guest) => guest,
             None => {
                 let mut guest =
-                    Guest::boot(&self.run.workspace, &kind.options(self.run.arguments.long))?;
+                    Guest::boot(&self.run.workspace, &kind.options(&self.run.arguments))?;
                 self.meter.watch(self.id, guest.host_pids());
                 if kind.is_user_mode() {
                     let cli = self.run.overlay_binary();

@@ -46,6 +46,9 @@ pub struct Options {
     /// Whether the guest's clock advances by one nanosecond per instruction, which makes
     /// performance ratios repeatable to about 1 %. Forces emulation with one CPU.
     pub icount: bool,
+    /// Whether to set `icount` if QEMU has no KVM. With a real clock, the timers of three unoptimized
+    /// agents would saturate the emulated CPU, and requests would time out.
+    pub icount_if_emulated: bool,
     /// Memory in MiB.
     pub memory: u32,
     /// Additional host directories that are mounted writable in the guest, at the same paths.
@@ -66,6 +69,7 @@ impl Options {
             flavour: Flavour::Debian,
             cpus: 1,
             icount: false,
+            icount_if_emulated: false,
             memory: 2048,
             shares: Vec::new(),
             timeout: Duration::from_secs(600),

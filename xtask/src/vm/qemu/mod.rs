@@ -54,6 +54,10 @@ pub fn start(
     let image = kernel::fetch(workspace, options.kernel)?;
     let initramfs = initramfs::ensure(&image, &workspace.cache_dir().join("vm"))?;
     let accel = Accel::detect(workspace, options, &image, &initramfs)?;
+    let options = &Options {
+        icount: options.icount || (options.icount_if_emulated && accel == Accel::Tcg),
+        ..options.clone()
+    };
 
     let mut shares = vec![
         VirtiofsShare::start("root", Path::new("/"), true)?,
