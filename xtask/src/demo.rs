@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 
 use crate::vm::{self, Guest, Job};
 use crate::workspace::Workspace;
-use crate::{bpf, build, command, ipsec, preflight, tools, ui};
+use crate::{bpf, build, command, ipsec, preflight, tools, ui, user};
 
 /// The name of the example in `overlay-testbed` that implements the demo.
 const DEMO_EXAMPLE: &str = "overlay-demo";
@@ -39,7 +39,13 @@ pub struct Arguments {
 
 /// Runs the demo and returns its exit status, which is 0 if every check passed.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
-    tools::ensure(workspace, &tools::basic_tools())?;
+    tools::ensure(workspace, &tools::basic_tools()).map_err(|error| match user::is_root() {
+        true => error,
+        false => anyhow!(
+            "{error:#}\nWithout root, the demo also needs a guest. To avoid that, {}",
+            user::privilege_remedy()
+        ),
+    })?;
     // These tools only inspect the cluster, and Ubuntu has no package with the name `bpftool`.
     for package in ["bpftool", "tcpdump"] {
         if tools::ensure(workspace, &tools::network_tools_from(&[package])).is_err() {

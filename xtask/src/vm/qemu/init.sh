@@ -12,7 +12,9 @@ esac
 modprobe -a virtio_pci virtio_console virtiofs overlay || fail "cannot load the virtio and overlayfs kernel modules"
 mount -a -T /host.fstab || fail "cannot mount the host's root file system"
 mkdir /above/upper /above/work
-mount -a -T /new.fstab || fail "cannot mount a writable overlay on the host's root file system"
+# With CAP_FOWNER, overlayfs opens files with O_NOATIME, which an ordinary user's virtiofsd may not.
+[ -O /host/bin/mount ] || restricted="setpriv --bounding-set -fowner"
+$restricted mount -a -T /new.fstab || fail "cannot mount a writable overlay on the host's root file system"
 cp -P /links/* /dev
 # Pass guest.sh as an open file descriptor, because switch_root deletes the initramfs.
 exec 9< /guest.sh

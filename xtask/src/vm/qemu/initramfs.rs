@@ -46,6 +46,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("/bin/mount", "mount"),
     ("/bin/mkdir", "mkdir"),
     ("/bin/cp", "cp"),
+    ("/bin/setpriv", "setpriv"),
     ("/bin/sleep", "sleep"),
     ("/bin/modprobe", "modprobe"),
     ("/bin/switch_root", "switch_root"),
