@@ -399,7 +399,7 @@ pub fn main(agent_definition: fn() -> clap::Command) -> ExitCode {
     CompleteEnv::with_factory(command).complete();
     let mut command = command();
     // Rendering the groups takes time, and a subcommand has its own help.
-    if (std::env::args_os().nth(1)).is_none_or(|it| command.find_subcommand(it).is_none()) {
+    if (std::env::args_os().skip(1)).all(|it| command.find_subcommand(it).is_none()) {
         command = help::group_commands(command);
     }
     let arguments: Arguments = arguments::parse(command);
