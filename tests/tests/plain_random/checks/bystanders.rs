@@ -25,6 +25,9 @@ const FLIGHT_TIME: Duration = Duration::from_secs(1);
 struct Bystander {
     host: u32,
     socket: UdpSocket,
+    /// One socket for each destination. Datagrams for a removed container wait for ARP, and would
+    /// fill the send buffer of a shared socket.
+    senders: Vec<UdpSocket>,
     port: u16,
     addresses: Vec<IpAddr>,
 }
@@ -45,19 +48,25 @@ pub struct Traffic {
 impl Traffic {
     pub fn start(world: &World) -> Result<Self> {
         let mut bystanders = Vec::new();
-        for container in world.containers.values() {
-            if container.workload.network == BYSTANDER_NETWORK {
+        let containers = world.containers.values();
+        let containers =
+            Vec::from_iter(containers.filter(|it| it.workload.network == BYSTANDER_NETWORK));
+        for container in &containers {
+            let bind = || -> Result<UdpSocket> {
                 let socket = container
                     .netns
                     .enter(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)))??;
                 socket.set_nonblocking(true)?;
-                bystanders.push(Bystander {
-                    host: container.workload.host,
-                    port: socket.local_addr()?.port(),
-                    socket,
-                    addresses: container.workload.addresses.clone(),
-                });
-            }
+                Ok(socket)
+            };
+            let socket = bind()?;
+            bystanders.push(Bystander {
+                host: container.workload.host,
+                port: socket.local_addr()?.port(),
+                socket,
+                senders: containers.iter().map(|_| bind()).collect::<Result<_>>()?,
+                addresses: container.workload.addresses.clone(),
+            });
         }
         let (stop, stopped) = mpsc::channel();
         let interval = match world.variant.encrypted {
@@ -106,10 +115,11 @@ fn exchange(bystanders: &[Bystander], interval: Duration, stopped: &Receiver<()>
     let mut datagrams = Vec::new();
     for tick in 0_usize.. {
         for from in bystanders {
-            for to in bystanders.iter().filter(|to| to.host != from.host) {
+            let destinations = bystanders.iter().zip(&from.senders);
+            for (to, sender) in destinations.filter(|(to, _)| to.host != from.host) {
                 let payload = [&datagrams.len().to_be_bytes()[..], MARKER].concat();
                 let address = to.addresses[tick % to.addresses.len()];
-                let _counted_as_lost = from.socket.send_to(&payload, (address, to.port));
+                let _counted_as_lost = sender.send_to(&payload, (address, to.port));
                 datagrams.push(Datagram {
                     hosts: [from.host, to.host],
                     sent: Instant::now(),
