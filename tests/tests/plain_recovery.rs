@@ -263,3 +263,18 @@ fn agent_completes_an_interrupted_leave_when_it_starts() -> Result<()> {
     cluster.agent_mut(2)?.start()?;
     cluster.wait_until_healthy()
 }
+
+#[test]
+fn address_of_a_removed_node_is_released_when_another_node_needs_it() -> Result<()> {
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+    cluster.overlay(1, &["keys", "policy", "--grace=5s"])?;
+    cluster.create_network("green", &["--subnet=10.7.0.0/24"])?;
+    let address = ["--ip=10.7.0.99"];
+    cluster.attach("b", "green", &address)?;
+    cluster.agent_mut(2)?.stop()?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(1, &["node", "rm", "--yes", "node-2"])
+    })?;
+    eventually(SETTLE_TIMEOUT, || cluster.attach("a", "green", &address))?;
+    cluster.check_stable_epoch(1, 2..)
+}

@@ -158,13 +158,13 @@ impl Inner {
                 {
                     sleep(self.context.setup.timing.heartbeat).await;
                 }
-                // A removed node has joined again, and its containers still have their addresses.
+                // A node needs an address of a removed node. It may be the same host, with its old
+                // containers, and with either its old or a new node ID.
                 Err(CommandProposalError::Log(LogCommandError::Block(BlockError::Closing {
-                    holder,
                     epoch,
                     ..
-                }))) if matches!(command, Command::ClaimBlock { node, .. } if node == holder) => {
-                    self.awaiting_addresses.lock().insert(holder, epoch);
+                }))) if let Command::ClaimBlock { node, .. } = command => {
+                    self.awaiting_addresses.lock().insert(node, epoch);
                     self.rotate_for_addresses().await;
                     return written;
                 }
