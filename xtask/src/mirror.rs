@@ -408,7 +408,7 @@ Debian|main|bookworm|http://m.invalid/debian/|/etc/apt/sources.list.d/debian.sou
     fn missing_debian_source_error_has_remedy() {
         let error = AptSource::from_index_targets("Ubuntu|main|noble|http://u.invalid/|/x:1\n")
             .expect_err("none");
-        assert!(error.to_string().contains("container"), "{error}");
+        assert!(error.to_string().contains(MIRROR_ENV), "{error}");
     }
 
     #[test]

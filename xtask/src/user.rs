@@ -12,7 +12,7 @@ pub fn has_capabilities(needed: CapabilitySet) -> bool {
     capabilities(None).is_ok_and(|it| it.effective.contains(needed))
 }
 
-/// Tells the user how to get the privileges that clusters on the running kernel need.
+/// Returns the advice for getting the privileges that clusters on the running kernel need.
 pub fn privilege_remedy() -> &'static str {
     match is_root() {
         true => "run the command on the host, or in a container with `--privileged`",

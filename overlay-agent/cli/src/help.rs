@@ -32,7 +32,7 @@ pub fn group_commands(command: Command) -> Command {
             let about = command.find_subcommand(name)?.get_about()?;
             Some(Command::new(name).about(about.clone()))
         });
-        let mut group = Command::new("overlay")
+        let mut group = Command::new(heading)
             .subcommands(members)
             .subcommand_help_heading(heading)
             .disable_help_flag(true)

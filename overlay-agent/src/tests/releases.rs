@@ -34,7 +34,8 @@ fn check_accepted(program: &mut clap::Command, line: &str) -> Result<(), String>
     ) {
         return Err(error.to_string());
     }
-    let help = error.to_string();
+    // A line of the help can wrap at any space.
+    let help = Vec::from_iter(error.to_string().split_whitespace()).join(" ");
     let mut variables = words[..at].iter().filter_map(|word| word.split_once('='));
     match variables.find(|(variable, _)| !help.contains(&format!("[env: {variable}="))) {
         Some((variable, _)) => Err(format!("the variable {variable} is not read")),

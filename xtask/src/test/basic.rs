@@ -26,11 +26,13 @@ const SIMULATIONS: [&str; 3] = [
     "rotation_starts_when_interval_elapses",
 ];
 
-/// The unit tests that need a tool or a kernel which only the full run installs.
-const OMITTED_UNIT_TESTS: [&str; 4] = [
+/// The unit tests that need the tools, the kernels or the optimized build of the full run.
+const OMITTED_UNIT_TESTS: [&str; 6] = [
     "checked_in_bpf_object_is_reproducible",
     "completion_scripts_list_commands_and_parse",
-    "systemd_analyze",
+    "sync_message_that_repeats_a_record_owner_is_processed_quickly",
+    "routes_are_restored_before_the_network_comes_up",
+    "unit_passes_systemd_verify_and_security_checks",
     "user_mode_guest_accepts_commands_after_a_long_one",
 ];
 
