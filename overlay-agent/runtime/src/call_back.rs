@@ -1,22 +1,17 @@
 //! Finds out through the managers whether another host runs this host's stopped node. A manager
 //! keeps a path to each node behind NAT, which a host outside that node's site lacks.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::select_ok;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_paths::traversal::StoredRoutes;
 use overlay_protocols::overview::OverviewRequest;
 use overlay_storage::membership::StoredMembership;
-use overlay_transport::{
-    control::{client::ControlClient, limits::ClientLimits},
-    members::LiveMembers,
-    tls::{Tls, TlsIdentity},
-};
-use rustls::time_provider::DefaultTimeProvider;
+use overlay_transport::control::client::ControlClient;
 use tokio::time::timeout;
 
-use super::NodeRuntime;
+use super::{NodeRuntime, node_tls::NodeTls};
 
 /// The old address of a host that has moved does not respond, so its agent's start waits this long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,11 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// this host.
 pub async fn request(stored: &StoredMembership, routes: StoredRoutes) -> Option<SocketAddr> {
     let view = &stored.view;
-    let identity = TlsIdentity::new(stored.key.clone(), &stored.certificate).ok()?;
-    let members = Arc::new(LiveMembers::new(view));
-    let tls = Tls::new(Arc::new(identity), members, Arc::new(DefaultTimeProvider));
-    let client = ControlClient::new(tls, ClientLimits::default()).ok()?;
-    client.dialer.set_routes(routes);
+    let client = NodeTls::new(stored, routes).ok()?.client;
     let mut requests = Vec::new();
     for (node, peer) in view.peers.iter() {
         if peer.role == Role::Manager && *node != view.node {

@@ -67,6 +67,7 @@ mod lookups;
 mod machine;
 mod manager;
 mod node_files;
+mod node_tls;
 mod operations;
 mod outbox;
 pub mod overview_fanout;

@@ -32,19 +32,16 @@ use overlay_storage::{
 };
 use overlay_transport::{
     control::{
-        client::ControlClient,
-        limits::{ClientLimits, ServerLimits},
+        limits::ServerLimits,
         quic,
         request_handler::{JoinPolicy, RequestHandler},
         server::ControlServer,
     },
     members::LiveMembers,
     renewal::CertificateRenewer,
-    tls::{Tls, TlsIdentity},
 };
 use parking_lot::Mutex;
 use rand::Rng as _;
-use rustls::time_provider::DefaultTimeProvider;
 use tokio::{
     net::{TcpListener, UdpSocket},
     task::JoinSet,
@@ -71,6 +68,7 @@ use super::{
     machine::SharedMachine,
     manager::{self, ManagerRole, ManagerStart},
     node_files::{NodeFiles, StateWriter},
+    node_tls::NodeTls,
     outbox::Outbox,
     overview_fanout::OverviewFanout,
     peer_sync::PeerSync,
@@ -129,19 +127,13 @@ impl NodeRuntime {
     ) -> Result<Arc<Self>, StartError> {
         let view = &setup.stored.view;
         let files = ManagerFiles::new(&setup.directories.state, view.cluster);
-        let identity = Arc::new(TlsIdentity::new(
-            setup.stored.key.clone(),
-            &setup.stored.certificate,
-        )?);
-        let members = Arc::new(LiveMembers::new(view));
-        let tls = Tls::new(
-            identity.clone(),
-            members.clone(),
-            Arc::new(DefaultTimeProvider),
-        );
-        let client = ControlClient::new(tls.clone(), ClientLimits::default())?;
         let membership = MembershipFiles::new(&setup.directories.state);
-        client.dialer.set_routes(membership.routes());
+        let NodeTls {
+            identity,
+            members,
+            client,
+        } = NodeTls::new(&setup.stored, membership.routes())?;
+        let tls = client.tls().clone();
         let node_key = setup.stored.key.signing_key().clone();
         let manager = ManagerRole::new(files, client.clone(), setup.connect_etcd, node_key);
         let handler = RequestHandler::with_join_policy(

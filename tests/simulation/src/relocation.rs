@@ -70,14 +70,12 @@ impl Simulation {
             let private = private.filter(|_| listed.is_placeholder(&node));
             return self.restart_node(number, listed.control, private);
         }
-        let routes = &host.disk.routes.routes;
-        let crosses_nat = routes.values().any(|it| it.translated_address().is_some());
         let location = NodeLocation {
             node,
             listed: &listed,
             private,
             listens_on_all: false,
-            crosses_nat,
+            crosses_nat: host.disk.routes.crosses_nat(),
         };
         let addresses = HostAddresses {
             all: [(assigned, ASSIGNMENT)].into(),

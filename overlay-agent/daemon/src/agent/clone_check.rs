@@ -85,9 +85,10 @@ impl NodeLifecycle {
         let host = host_addresses::read(view, &routes.routes).await;
         let host = host.map_err(|error| errors::internal(&error))?;
         let lost = location.lost_addresses(&host);
-        let crosses_nat = (routes.routes.values()).any(|it| it.translated_address().is_some());
         Ok(match find_node_key(view.node, &lost).await {
-            None if crosses_nat && !lost.is_empty() => call_back::request(stored, routes).await,
+            None if routes.crosses_nat() && !lost.is_empty() => {
+                call_back::request(stored, routes).await
+            }
             found => found,
         })
     }

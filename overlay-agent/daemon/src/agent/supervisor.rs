@@ -121,7 +121,7 @@ impl NodeLifecycle {
             return;
         };
         let (private, uplink) = runtime.read(|it| (it.private_address(), it.uplink()));
-        let routes = runtime.upstream.client().dialer.routes().routes.clone();
+        let routes = runtime.upstream.client().dialer.routes().clone();
         let (bound, stored_listen) = runtime.listen_addresses;
         let listed = &own.contact;
         let listen =
@@ -131,7 +131,7 @@ impl NodeLifecycle {
             listed,
             private,
             listens_on_all: listen.ip().is_unspecified(),
-            crosses_nat: routes.values().any(|it| it.translated_address().is_some()),
+            crosses_nat: routes.crosses_nat(),
         };
         let (current, is_placeholder) = (
             listed.running_at(private),
@@ -145,7 +145,9 @@ impl NodeLifecycle {
         let Ok(handle) = Handle::open() else {
             return;
         };
-        let host = match host_addresses::read_for_contact(&handle, &view, &routes, families).await {
+        let host = match host_addresses::read_for_contact(&handle, &view, &routes.routes, families)
+            .await
+        {
             Ok(host) => host,
             Err(error) => {
                 tracing::debug!(%error, "failed to read this host's addresses");

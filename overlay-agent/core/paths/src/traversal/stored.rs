@@ -65,6 +65,11 @@ impl StoredRoutes {
         spans_sites(self.has_address_rows, &self.routes)
     }
 
+    /// Whether the route to any peer crosses NAT.
+    pub fn crosses_nat(&self) -> bool {
+        (self.routes.values()).any(|it| it.translated_address().is_some())
+    }
+
     /// Records the addresses through which this node has just joined.
     pub fn add_join_hosts(&mut self, hosts: &[HostPort]) {
         self.join_hosts = merge_join_hosts(hosts, &self.all_join_hosts());
