@@ -111,19 +111,17 @@ impl Inner {
         let alive = self.context.setup.liveness.alive();
         let step = self.with_log(|log| {
             let log = log?;
-            let mut live = live_peers(log, alive.as_ref(), self.context.setup.index);
+            let live = live_peers(log, alive.as_ref(), self.context.setup.index);
             let mut awaiting = self.awaiting_addresses.lock();
             awaiting.retain(|_, epoch| *epoch >= log.epochs().oldest());
-            for peer in awaiting.keys().filter_map(|node| log.peers().get(node)) {
-                live.remove(&peer.index);
-            }
+            let unpaired = (awaiting.keys()).filter_map(|node| Some(log.peers().get(node)?.index));
             let now = log.now(clock);
             self.digests.with_digests(log, |digests| {
                 let input = ScheduleInput {
                     epochs: log.epochs(),
                     now,
                     live: &live,
-                    digests,
+                    digests: &schedule::ignore_pairs_of(digests, unpaired),
                 };
                 let is_delayed = rejoins.delays_retirement(log, digests, now);
                 (!is_delayed).then(|| schedule::next_step(&input))

@@ -150,8 +150,8 @@ struct Inner {
     branch: Mutex<Option<BranchId>>,
     /// Serializes the handling of evidence, because many nodes send the same proof at once.
     evidence_lock: Mutex<()>,
-    /// The nodes that get their addresses back when the given key epoch is retired. A rotation must
-    /// not wait for their SAs, because no peer pairs with them until then.
+    /// The nodes that get their addresses back when the given key epoch is retired. Until then,
+    /// peers reject the endpoints with those addresses.
     awaiting_addresses: parking_lot::Mutex<BTreeMap<NodeId, u32>>,
 }
 

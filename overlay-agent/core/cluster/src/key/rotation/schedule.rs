@@ -5,7 +5,10 @@
 //! compare-and-set. All deadlines use the Raft log's time, so a leader change neither hastens nor
 //! delays a step.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use overlay_ebpf::abi::PeerIndex;
 use overlay_primitives::time::Timestamp;
@@ -132,6 +135,22 @@ pub fn laggards(input: &ScheduleInput<'_>) -> BTreeMap<PeerIndex, Laggard> {
             Some((*index, reason?))
         })
         .collect()
+}
+
+/// Returns `digests` without the unfinished pairs that `nodes` report. Peers may reject the endpoints
+/// of such a node, and then never pair with it. A peer that does pair with it reports that pair too.
+pub fn ignore_pairs_of(
+    digests: &BTreeMap<PeerIndex, RotationDigest>,
+    nodes: impl IntoIterator<Item = PeerIndex>,
+) -> Cow<'_, BTreeMap<PeerIndex, RotationDigest>> {
+    let mut digests = Cow::Borrowed(digests);
+    for node in nodes {
+        if let Some(digest) = digests.to_mut().get_mut(&node) {
+            digest.peers = digest.ready;
+            digest.laggards.clear();
+        }
+    }
+    digests
 }
 
 /// Returns the number of live nodes that still report SAs from before the current epoch. Inbound

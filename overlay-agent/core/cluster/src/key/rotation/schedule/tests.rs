@@ -246,3 +246,22 @@ fn eviction_while_staging_makes_that_key_rotation_urgent_and_another_follows() {
     let policy = RotationPolicy::default();
     assert_eq!(policy.urgent_deadline, Duration::from_secs(2));
 }
+
+#[test]
+fn node_with_rejected_endpoints_delays_a_rotation_only_for_its_secrets_and_mutual_pairs() {
+    let lagging_with = |peer: u32| RotationDigest {
+        ready: 1,
+        laggards: vec![(index(peer), LagReason::NotAcknowledged)],
+        ..ready(2)
+    };
+    let step = |first: RotationDigest, third: RotationDigest| {
+        let mut cluster = ScheduleFixture::staging();
+        let digests = [(index(1), first), (index(2), ready(2)), (index(3), third)].into();
+        cluster.digests = ignore_pairs_of(&digests, [index(3)]).into_owned();
+        cluster.step(1)
+    };
+    let activate = RotationStep::Activate(name(2), Readiness::All);
+    assert_eq!(step(ready(2), lagging_with(1)), activate);
+    assert_eq!(step(lagging_with(3), lagging_with(1)), wait(60));
+    assert_eq!(step(ready(2), ready(1)), wait(60));
+}
