@@ -78,7 +78,7 @@ use overlay_cluster::{
 use overlay_dataplane::{desired, path::PathKind, routing::KubernetesState};
 use overlay_endpoint::{
     aliases::{LocalAliases, RemoteAliases},
-    attach::LocalEndpoints,
+    attach::{LocalEndpoints, leases::lacks_lease},
     claims::AcceptedEndpoints,
     floating::claims::FloatingClaims,
     pending_rejections::PendingRejections,
@@ -353,5 +353,13 @@ impl NodeMachine {
     /// Returns the kinds of network (plain or encrypted) that `node` shares with this node.
     pub fn shared_path_kinds(&self, node: &NodeId) -> BTreeSet<PathKind> {
         self.topology.shared_path_kinds(node)
+    }
+
+    /// Whether `path`'s peer rejects all endpoints of this node in the networks that use the path. The
+    /// peer then has no entry for this node, and drops its probes.
+    pub fn is_rejected_on(&self, path: PathId) -> bool {
+        let shared = self.topology.networks_on(path);
+        let mut endpoints = (self.endpoints.iter()).filter(|it| shared.contains(&it.vni));
+        !shared.is_empty() && endpoints.all(|it| lacks_lease(&self.view, it))
     }
 }

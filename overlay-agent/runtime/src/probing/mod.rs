@@ -302,7 +302,9 @@ impl Probing {
                         *faulty.get(&path).filter(|_| up.contains(node))?;
                     let address = machine.peer_route(node).and_then(|it| it.address);
                     let address = address.unwrap_or(peer.contact.control);
-                    let evidence = if kind == PathKind::Encrypted && lagging.contains(&peer.index) {
+                    let evidence = if machine.is_rejected_on(path) {
+                        Evidence::AddressesUnleased
+                    } else if kind == PathKind::Encrypted && lagging.contains(&peer.index) {
                         Evidence::KeysPending
                     } else if responding.contains(node) {
                         Evidence::RespondsOnTcp(address.port())

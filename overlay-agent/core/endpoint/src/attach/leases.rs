@@ -12,6 +12,7 @@ use overlay_cluster::{
         view::ClusterView,
     },
 };
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::{
     address::family::{Family, bounds},
@@ -143,6 +144,17 @@ pub fn is_leased(view: &ClusterView, vni: Vni, address: IpAddr) -> bool {
     holders.any(|holder| view.is_leased_to(holder, vni, address))
 }
 
+/// Whether an address of a local endpoint belongs to another node, or waits for this node's claim. A
+/// node that is not active claims nothing, and its peers keep accepting an address without a holder.
+pub fn lacks_lease(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
+    let own = view.peers.get(&view.node);
+    let is_active = own.is_some_and(|it| it.availability == Availability::Active);
+    endpoint.addresses.iter().any(|&(address, _)| {
+        !view.is_leased_to(&view.node, endpoint.vni, address)
+            && (is_active || is_leased(view, endpoint.vni, address))
+    })
+}
+
 /// Whether the network has at least [`MIN_FREE_PER_MEMBER`] unleased addresses for each member.
 fn has_ample_free_addresses(view: &ClusterView, vni: Vni, family: Family) -> bool {
     let network = view.networks.get(&vni);
@@ -185,6 +197,23 @@ mod tests {
 
     fn blocks(view: &ClusterView) -> Vec<IpNet> {
         view.blocks()[&vni(BLUE)].clone()
+    }
+
+    #[test]
+    fn endpoint_lacks_its_lease_unless_a_drained_node_keeps_a_free_address() {
+        let mut view = view();
+        let mut all = endpoints(&view);
+        let endpoint = all.attach(&view, request("a"), false, at(0)).unwrap();
+        assert!(!lacks_lease(&view, endpoint));
+        let leases = view.leases.get(&id(1)).unwrap().clone();
+        view.leases.remove(&id(1));
+        assert!(lacks_lease(&view, endpoint));
+        let mut own = view.peers.get(&id(1)).unwrap().clone();
+        own.availability = Availability::Drain;
+        view.peers.insert(id(1), own);
+        assert!(!lacks_lease(&view, endpoint));
+        view.leases.insert(id(2), leases);
+        assert!(lacks_lease(&view, endpoint));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use overlay_cluster::{
 };
 use overlay_dataplane::{
     desired::{LocalEndpoint, RemoteEndpoint, UdpRoute},
-    path::PathKind,
+    path::{PathId, PathKind},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_endpoint::{
@@ -236,6 +236,15 @@ impl PeerTopology {
     /// Returns the endpoints of the peers that have a VTEP, in the shared networks.
     pub const fn endpoints(&self) -> &SharedSet<RemoteEndpoint> {
         &self.endpoints
+    }
+
+    /// Returns the shared networks whose traffic uses `path`.
+    pub fn networks_on(&self, path: PathId) -> Vec<Vni> {
+        let peer = self.peers.get(&path.peer);
+        let networks = peer.into_iter().flat_map(|peer| &peer.networks);
+        let uses_path =
+            |vni: &&Vni| PathKind::from_encrypted(self.inputs.hosted[*vni]) == path.kind;
+        networks.filter(uses_path).copied().collect()
     }
 
     /// Returns the kinds of network (plain or encrypted) that `node` shares with this node.

@@ -54,6 +54,8 @@ impl fmt::Display for WireProtocol {
 pub enum Evidence {
     /// The address may be outdated, the network may be down, or a filter may drop the packets.
     Inconclusive,
+    /// The peer has no entry for this node, because it rejects this node's endpoints.
+    AddressesUnleased,
     /// The two nodes have not agreed on their newest encryption keys.
     KeysPending,
     /// The peer responds on this TCP port at the same address, so the address and the link work.
@@ -160,6 +162,13 @@ impl Fault {
                 };
                 let (symptom, mut remedy) = match evidence {
                     Evidence::Inconclusive => (lost, inconclusive_remedy(protocol)),
+                    Evidence::AddressesUnleased => (
+                        format!(
+                            "this node has no leased address in a network that it shares with {nodes}"
+                        ),
+                        "run `overlay status` on this node, and follow the remedy for the address"
+                            .to_owned(),
+                    ),
                     Evidence::KeysPending => (
                         format!("{lost}, and the newest encryption keys are not in place"),
                         "run `overlay keys status` and `overlay status` on both nodes".to_owned(),
@@ -175,7 +184,10 @@ impl Fault {
                     ),
                 };
                 let has_zero_checksum = protocol != WireProtocol::Esp
-                    && evidence != Evidence::KeysPending
+                    && matches!(
+                        evidence,
+                        Evidence::Inconclusive | Evidence::RespondsOnTcp(_)
+                    )
                     && paths.iter().any(|it| it.address.is_ipv6());
                 if has_zero_checksum {
                     remedy.push_str(ZERO_CHECKSUM_REMEDY);

@@ -324,6 +324,13 @@ fn same_fault_on_many_paths_is_reported_as_one_problem() {
             "{found:?}"
         );
     }
+    let found = problems([ObservedPath {
+        evidence: Evidence::AddressesUnleased,
+        address: "[2001:db8::3]:7790".parse().unwrap(),
+        ..observed("host-3", PathKind::Plain, unreachable)
+    }]);
+    assert!(found[0].message.contains("no leased address"), "{found:?}");
+    assert!(!found[0].remedy.contains("UDP"), "{found:?}");
     let all = ["a", "b", "c", "d"].map(|name| observed(name, PathKind::Encrypted, unreachable));
     let found = problems(all);
     assert_eq!(found.len(), 1);
