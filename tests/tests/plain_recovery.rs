@@ -105,7 +105,7 @@ fn check_orphaned_endpoint(cluster: &Cluster, vni: &str) -> Result<()> {
 
 #[test]
 fn restore_refuses_only_because_of_nodes_that_are_managers_now() -> Result<()> {
-    let cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 2)?;
+    let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 2)?;
     let (backup, key) = (lab_file(&cluster, "backup"), lab_file(&cluster, "key"));
     cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key])?;
     cluster.overlay(1, &["node", "promote", "node-3"])?;
@@ -118,8 +118,14 @@ fn restore_refuses_only_because_of_nodes_that_are_managers_now() -> Result<()> {
         ensure!(stderr.contains(&refusal), "{stderr}");
         Ok(())
     })?;
-    cluster.overlay(1, &["node", "demote", "node-3"])?;
-    eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &restore)).map(drop)
+    cluster.agent_mut(3)?.stop()?;
+    eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &restore))?;
+
+    // The backup lists node 3 as a worker, but that node has received the CA's key since.
+    let output = run(&cluster, 1, &["node", "rm", "--force", "--yes", "node-3"])?;
+    let replaces_root = output.stderr.contains("Do not join any hosts");
+    ensure!(output.status.success() && replaces_root, "{output:?}");
+    Ok(())
 }
 
 #[test]
@@ -262,6 +268,25 @@ fn agent_completes_an_interrupted_leave_when_it_starts() -> Result<()> {
     cluster.agent_mut(2)?.stop()?;
     cluster.agent_mut(2)?.start()?;
     cluster.wait_until_healthy()
+}
+
+#[test]
+fn lost_probes_of_a_node_without_leased_addresses_are_not_blamed_on_the_network() -> Result<()> {
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+    cluster.create_connected_network("green", &[], &["a", "b"])?;
+    cluster.agent_mut(2)?.stop()?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(1, &["node", "rm", "--yes", "node-2"])
+    })?;
+    cluster.agent_mut(2)?.start()?;
+    // The address stays blocked for the default grace period of the rotation.
+    eventually(SETTLE_TIMEOUT, || cluster.join(2, 1, "worker"))?;
+    eventually(SETTLE_TIMEOUT, || {
+        let problems = cluster.status(2)?["problems"].to_string();
+        let names_cause = problems.contains("no leased address") && !problems.contains("UDP");
+        ensure!(names_cause, "{problems}");
+        Ok(())
+    })
 }
 
 #[test]

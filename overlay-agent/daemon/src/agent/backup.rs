@@ -18,7 +18,7 @@ use overlay_cluster::{
     replicated::{
         backup::{Backup as SealedBackup, BackupKey},
         command::Command,
-        recovery::admit_manager,
+        recovery::{admit_manager, record_later_managers},
         state::LogState,
         view::ClusterView,
     },
@@ -97,6 +97,13 @@ impl NodeLifecycle {
                     .await?
             }
         };
+        // A full table of rows must not prevent the restore.
+        if let Some(view) = own_view
+            && let Err(error) = record_later_managers(&mut plan.state, view)
+        {
+            tracing::warn!(%error, "failed to record the managers that were promoted after the backup; run \
+                 `overlay ca rotate` if you evict one");
+        }
         etcd_restore::evict(&mut plan.state, &departed)?;
         if let Some(view) = own_view {
             plan.stored.view.inherit_evictions(view);

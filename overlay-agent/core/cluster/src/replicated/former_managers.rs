@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 use overlay_primitives::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{command::Command, state::ClusterState};
+use super::{command::Command, state::ClusterState, view::ClusterView};
 use crate::{
     id::NodeId,
     identity::trust::{MAX_ROOTS, RootDigest},
@@ -56,9 +56,27 @@ impl ClusterState {
     /// Returns `None` if `node` is not a manager.
     pub fn record_former_manager(&self, node: &NodeId) -> Option<Command> {
         let member = self.member_list().get(node).filter(|it| it.is_manager())?;
+        Some(self.record_key_holder(node, member.name.as_str()))
+    }
+
+    /// Returns the nodes that may have become managers between this state, which is from a backup, and
+    /// the newer `view`. Each node comes with its name.
+    pub(super) fn later_managers(&self, view: &ClusterView) -> Vec<(NodeId, String)> {
+        let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
+        let managers = managers.map(|(node, it)| (*node, it.name.to_string()));
+        // A view lacks the roles of evicted nodes, but the eviction of a manager replaces the root.
+        let is_replaced = view.trust.issuer().digest() != self.trust().issuer().digest();
+        let evicted = view.evicted_nodes().filter(|_| is_replaced);
+        let evicted = evicted
+            .filter_map(|node| Some((node, self.member_list().get(&node)?.name.to_string())));
+        let nodes = managers.chain(evicted);
+        nodes.filter(|(node, _)| !self.knows_ca_key(node)).collect()
+    }
+
+    pub(super) fn record_key_holder(&self, node: &NodeId, name: &str) -> Command {
         let roots = self.trust().roots().iter();
         let record = FormerManager {
-            name: member.name.to_string(),
+            name: name.to_owned(),
             until: self.time().as_millis(),
             roots: roots.map(|root| root.digest().to_string()).collect(),
         };
@@ -69,7 +87,7 @@ impl ClusterState {
                 write.rows.entry(key.clone()).or_insert(None);
             }
         }
-        Some(Command::WriteRows(write))
+        Command::WriteRows(write)
     }
 
     /// Whether the host of member `node` holds, or has held, the key of the root that issues

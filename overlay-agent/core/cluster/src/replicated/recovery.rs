@@ -6,6 +6,7 @@ use super::{
     error::LogCommandError,
     rejoin::expect_rejoins_command,
     state::{ClusterState, LogState},
+    view::ClusterView,
 };
 use crate::{
     id::NodeId,
@@ -58,6 +59,21 @@ pub fn admit_manager(
     }
     // A full table of rows must not prevent the restore. The nodes then have one grace period.
     let _unwritten = state.apply(at, expect_rejoins);
+    Ok(())
+}
+
+/// Records in the state from a backup that the later managers of `view` know the CA's key, so that
+/// their eviction replaces the root.
+pub fn record_later_managers(
+    state: &mut LogState,
+    view: &ClusterView,
+) -> Result<(), LogCommandError> {
+    let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
+    for (node, name) in log.later_managers(view) {
+        let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
+        let (at, record) = (log.time(), log.record_key_holder(&node, &name));
+        state.apply(at, record)?;
+    }
     Ok(())
 }
 
