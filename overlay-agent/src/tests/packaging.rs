@@ -183,7 +183,7 @@ fn systemd_analyze(name: &str, unit: &str, arguments: &[&str]) {
         .output();
     match output {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            println!("SKIPPED: systemd-analyze is not installed");
+            std::println!("SKIPPED: systemd-analyze is not installed");
         }
         output => {
             let output = output.unwrap();

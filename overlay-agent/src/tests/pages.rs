@@ -71,7 +71,7 @@ fn completion_scripts_list_commands_and_parse() {
             let mut read = process::Command::new(shell.to_string());
             match read.arg("-n").arg(&path).output() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    println!("SKIPPED: {shell} is not installed");
+                    std::println!("SKIPPED: {shell} is not installed");
                 }
                 output => {
                     let output = output.unwrap();
