@@ -39,7 +39,7 @@ pub struct Arguments {
 
 /// Runs the demo and returns its exit status, which is 0 if every check passed.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
-    tools::ensure(workspace, &tools::basic_tools()).map_err(|error| match user::is_root() {
+    preflight::ensure_tools(workspace).map_err(|error| match user::is_root() {
         true => error,
         false => anyhow!(
             "{error:#}\nWithout root, the demo also needs a guest. To avoid that, {}",

@@ -3,10 +3,10 @@
 
 use std::process::Command;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 
 use crate::workspace::Workspace;
-use crate::{build, command, user};
+use crate::{build, command, preflight};
 
 /// Arguments of `load`.
 #[derive(Debug, clap::Args)]
@@ -41,7 +41,7 @@ impl Mode {
 /// Builds the agent, and uses it to load, attach and pin the BPF programs.
 pub fn load(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let Arguments { iface, mode, build } = arguments;
-    require_root("loading BPF programs")?;
+    check_host("load the BPF programs")?;
     let overlay = build::run(workspace, *build)?;
     let mut load = Command::new(overlay);
     load.args(["dataplane", "load", "--iface", iface])
@@ -51,7 +51,7 @@ pub fn load(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
 
 /// Detaches and unpins the BPF programs that [`load`] installed.
 pub fn unload(workspace: &Workspace) -> Result<()> {
-    require_root("unloading BPF programs")?;
+    check_host("unload the BPF programs")?;
     // `load` may have used either the debug or the release profile. Use the most recently built
     // binary, which knows the current pin paths.
     let newest = [true, false]
@@ -67,12 +67,8 @@ pub fn unload(workspace: &Workspace) -> Result<()> {
         .context("failed to unload the data plane")
 }
 
-fn require_root(action: &str) -> Result<()> {
-    if !user::is_root() {
-        bail!(
-            "{action} requires root: run this command as root, or try it in a VM with `cargo xtask \
-             vm`"
-        );
-    }
-    Ok(())
+fn check_host(action: &str) -> Result<()> {
+    preflight::check_running_kernel().with_context(|| {
+        format!("cannot {action} on this machine (`cargo xtask vm` starts a guest to try it in)")
+    })
 }

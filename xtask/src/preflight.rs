@@ -4,34 +4,24 @@
 //! load BPF programs, and an ordinary user can often boot a guest.
 
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::mount::{FsOpenFlags, fsconfig_create, fsopen};
 use rustix::thread::CapabilitySet;
 
+use crate::tools::{self, Tool};
 use crate::vm::{self, Guest, Job, Kernel};
 use crate::workspace::Workspace;
-use crate::{command, ipsec, ui, user};
+use crate::{ipsec, ui, user};
+
+/// The user-mode kernels that the demo and the basic tests use if they are cached, best first.
+const GUEST_KERNELS: [Kernel; 2] = [Kernel::Newest, Kernel::V6_12];
 
 /// Checks that this process can create hosts and load BPF programs on the running kernel.
 pub fn check_running_kernel() -> Result<()> {
-    // A user namespace has all capabilities, but it cannot mount a BPF file system.
-    let mut mount = Command::new("unshare");
-    mount.args([
-        "--net",
-        "--mount",
-        "mount",
-        "-t",
-        "bpf",
-        "bpf",
-        "/sys/fs/bpf",
-    ]);
-    let has_tools = ["unshare", "mount"]
-        .iter()
-        .all(|it| command::find_program(it).is_some());
     ensure!(
         user::has_capabilities(CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN)
-            && (!has_tools || command::succeeds(&mut mount)),
+            && can_create_bpf_file_system(),
         "this process may not create network namespaces or load BPF programs: {}",
         user::privilege_remedy()
     );
@@ -46,6 +36,25 @@ pub fn check_running_kernel() -> Result<()> {
         "the running kernel has no BTF: use a kernel with CONFIG_DEBUG_INFO_BTF"
     );
     Ok(())
+}
+
+/// A user namespace has all capabilities, but it cannot create a BPF file system. The check mounts
+/// nothing.
+fn can_create_bpf_file_system() -> bool {
+    fsopen("bpf", FsOpenFlags::FSOPEN_CLOEXEC).is_ok_and(|context| fsconfig_create(context).is_ok())
+}
+
+/// Installs the tools of the demo and the basic tests. If a guest is certainly needed, its tools are
+/// included, so that a user who cannot install them gets one complete command.
+pub fn ensure_tools(workspace: &Workspace) -> Result<()> {
+    let mut needed = tools::basic_tools();
+    let is_cached = |kernel| vm::has_user_mode_kernel(workspace, kernel).unwrap_or(false);
+    if check_running_kernel().is_err() && !GUEST_KERNELS.into_iter().any(is_cached) {
+        let is_listed = |tool: &Tool| needed.iter().any(|it| it.probe == tool.probe);
+        let more = Vec::from_iter(tools::QEMU_TOOLS.iter().filter(|it| !is_listed(it)));
+        needed.extend(more);
+    }
+    tools::ensure(workspace, &needed)
 }
 
 /// Enterprise Linux 9 has backports of the required features.
@@ -63,7 +72,7 @@ pub fn find_guest(
     kernel: Option<Kernel>,
     only_qemu: bool,
 ) -> Result<vm::Options> {
-    for kernel in kernel.map_or_else(|| vec![Kernel::Newest, Kernel::V6_12], |it| vec![it]) {
+    for kernel in kernel.map_or_else(|| GUEST_KERNELS.to_vec(), |it| vec![it]) {
         if !only_qemu && vm::has_user_mode_kernel(workspace, kernel)? {
             match try_guest(workspace, vm::Options::user_mode(kernel)) {
                 Ok(options) => return Ok(options),

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::vm::{self, Guest, Job, Stream};
 use crate::workspace::Workspace;
-use crate::{build, command, table, ui, user};
+use crate::{build, command, preflight, table, ui};
 
 /// Arguments of `verify`.
 #[derive(Debug, clap::Args)]
@@ -64,7 +64,10 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         ]
     };
     let mut columns = Vec::new();
-    if user::is_root() && !vm_only {
+    let host = (!vm_only).then(preflight::check_running_kernel);
+    if let Some(Err(error)) = &host {
+        ui::warn(format_args!("skipping the running kernel: {error}"));
+    } else if host.is_some() {
         let [program, arguments @ ..] = argv(&overlay);
         let release = command::capture(Command::new("uname").arg("-r"))?;
         ui::step(format_args!("verifying on Linux {}", release.trim()));
@@ -72,8 +75,6 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
             kernel: short_release(&release),
             result: verify_on_host(Command::new(program).args(arguments)),
         });
-    } else if !vm_only {
-        ui::warn("not running as root: skipping the running kernel");
     }
     for &kernel in kernel.kernels() {
         let result = Guest::boot(workspace, &vm::Options::new(kernel))

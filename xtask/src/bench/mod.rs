@@ -27,7 +27,7 @@ use self::results::BenchResults;
 use self::setting::Setting;
 use crate::atomic::write_if_changed;
 use crate::workspace::Workspace;
-use crate::{build, command, tools, ui, user, vm};
+use crate::{build, command, preflight, tools, ui, vm};
 
 /// Arguments of `bench`.
 #[derive(Debug, clap::Args)]
@@ -80,12 +80,7 @@ const QUICK_COMPETITORS: [&str; 3] = ["ours", "docker", "kernel"];
 
 /// Runs the selected benchmarks, prints the result tables and writes the report files.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
-    if !user::is_root() {
-        bail!(
-            "the benchmark needs root to create network namespaces: run `sudo -E env \
-             PATH=\"$PATH\" cargo xtask bench`"
-        );
-    }
+    preflight::check_running_kernel().context("cannot run the benchmark")?;
     tools::ensure(workspace, tools::NETWORK_TOOLS)?;
     tools::ensure(workspace, tools::BENCH_TOOLS)?;
     let bench = build::agent_and_example(workspace, "overlay-bench", arguments.build)?;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use super::environments::TestEnvironment;
 use super::targets::{TESTS_CRATE, TestTarget};
 use crate::workspace::Workspace;
-use crate::{ipsec, preflight, tools, ui};
+use crate::{ipsec, preflight, ui};
 
 /// The end of a basic run's summary.
 pub const OMISSIONS: &str = "left out: Docker, Podman, Kubernetes, Ansible, packages, upgrades, \
@@ -66,7 +66,7 @@ pub struct BasicKernels {
 impl BasicKernels {
     /// Installs the tools, and finds a guest unless the running kernel is enough.
     pub fn detect(workspace: &Workspace) -> Result<Self> {
-        let install = || tools::ensure(workspace, &tools::basic_tools());
+        let install = || preflight::ensure_tools(workspace);
         let host = preflight::check_running_kernel()
             .ok()
             .map(|()| TestEnvironment::Host);

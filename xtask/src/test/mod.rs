@@ -213,7 +213,7 @@ fn build_and_plan(
     let mut listings = BTreeMap::new();
     for (target, binary) in targets
         .iter()
-        .zip(build_tests(workspace, arguments, &targets)?)
+        .zip(build_tests(workspace, arguments, level, &targets)?)
     {
         if !listings.contains_key(&binary.path) {
             listings.insert(binary.path.clone(), listing::list(&binary)?);
@@ -242,13 +242,17 @@ fn build_and_plan(
 fn build_tests(
     workspace: &Workspace,
     arguments: &Arguments,
+    level: &Level,
     targets: &[TestTarget],
 ) -> Result<Vec<TestBinary>> {
     if arguments.uses_quick_build() {
         bpf::embed_current(workspace)?;
         return binaries::build_quick(workspace, targets);
     }
-    let root = preflight::check_running_kernel().is_ok();
+    let root = match level {
+        Level::Basic(kernels) => kernels.plain == Some(TestEnvironment::Host),
+        Level::Full(host) => host.root,
+    };
     build_bpf_if_needed(workspace, targets, root)?;
     if !root || !arguments.filters.is_empty() {
         return binaries::build_selected(workspace, targets);
