@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::packages::{ansible_rootfs, debian_rootfs};
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{ansible, conda, deno, docker, etcd, kubernetes, promtool, rootfs, tools, vm};
+use crate::{ansible, conda, deno, docker, etcd, kubernetes, promtool, rootfs, tools, ui, vm};
 
 /// Downloads Debian's kernels, the Docker daemons and the other programs that tests run.
 pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
@@ -39,10 +39,16 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
 
 /// Builds the user-mode kernels of a default run, unless they are cached or prebuilt.
 pub fn build_default_kernels(workspace: &Workspace) -> Result<()> {
-    for kernel in [vm::Kernel::V6_1, vm::Kernel::V6_12, vm::Kernel::Newest] {
+    for kernel in [vm::Kernel::V6_1, vm::Kernel::V6_12] {
         vm::user_mode_kernel(workspace, kernel)?;
     }
-    Ok(())
+    match vm::user_mode_kernel(workspace, vm::Kernel::Newest) {
+        Err(error) if error.is::<vm::OutdatedRecipe>() => {
+            ui::warn(format_args!("the tests will use Linux 6.12: {error:#}"));
+            Ok(())
+        }
+        built => built.map(drop),
+    }
 }
 
 /// Returns a root file system with the `nft` of Debian 13.

@@ -15,7 +15,8 @@ use crate::vm::Kernel;
 use crate::workspace::Workspace;
 use crate::{command, mirror, tools, ui};
 
-/// The context of an error in which a source package rejects the recipe's patches.
+/// The context of an error in which a source package rejects the recipe's patches, or does not compile
+/// with them.
 #[derive(Debug)]
 pub struct OutdatedRecipe(String);
 
@@ -87,7 +88,8 @@ pub fn compile(
         all_config.push(&config);
         command::run(make().arg(all_config).arg("allnoconfig"))?;
         let jobs = thread::available_parallelism().map_or(1, usize::from);
-        command::run(make().arg(format!("-j{jobs}")).args(["linux", "modules"]))?;
+        command::run(make().arg(format!("-j{jobs}")).args(["linux", "modules"]))
+            .with_context(|| OutdatedRecipe(package.clone()))?;
         let (built, program) = (source.join("linux"), entry.join(KERNEL_FILE));
         if kernel == Kernel::Kasan {
             // Keep the debug information, which maps the addresses in a KASAN report to source
