@@ -93,8 +93,8 @@ pub fn fetch(
     finish: impl FnOnce(&Path, &[PathBuf]) -> Result<()>,
 ) -> Result<PathBuf> {
     let description = format!("{} from Debian {suite}", packages[0]);
-    let cache_key = [&[RECIPE_VERSION, suite, target.debian_arch()], packages].concat();
-    let root = workspace.store.get_or_create(kind, &cache_key, |root| {
+    let key = cache_key(suite, target, packages);
+    let root = workspace.store.get_or_create(kind, &key, |root| {
         let _timed = ui::timed(format_args!("fetching {description}"));
         let download = root.join("apt");
         for merged in ["bin", "lib", "lib64", "sbin"] {
@@ -113,6 +113,22 @@ pub fn fetch(
             .with_context(|| format!("failed to remove {}", download.display()))
     });
     root.with_context(|| format!("failed to fetch {description}"))
+}
+
+/// Whether [`fetch`] would need no download.
+pub fn is_cached(
+    workspace: &Workspace,
+    kind: &str,
+    suite: &str,
+    target: Target,
+    packages: &[&str],
+) -> bool {
+    let key = cache_key(suite, target, packages);
+    workspace.store.get(kind, &key).is_some()
+}
+
+fn cache_key<'a>(suite: &'a str, target: Target, packages: &[&'a str]) -> Vec<&'a str> {
+    [&[RECIPE_VERSION, suite, target.debian_arch()], packages].concat()
 }
 
 /// Recursively copies the contents of `from` into `to`, preserving file attributes.

@@ -12,11 +12,12 @@ use anyhow::{Context as _, Result, ensure};
 use super::{libraries, tree};
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{command, rootfs};
+use crate::{command, mirror, rootfs};
 
 /// The Debian suites on which the image can be based, oldest first, each with its glibc version.
 const SUITES: [(&str, [u32; 2]); 2] = [("bookworm", [2, 36]), ("trixie", [2, 41])];
 const PACKAGES: [&str; 3] = ["iptables", "base-files", "libgcc-s1"];
+const CACHE_KIND: &str = "image";
 
 /// The files that the image needs, apart from shared libraries and iptables extensions.
 const FILES: &[&str] = &[
@@ -49,6 +50,15 @@ const STATUS_DIRECTORY: &str = "var/lib/dpkg/status.d";
 /// Maximum number of symbolic links in one path, as in the kernel.
 const MAX_LINKS: usize = 40;
 
+/// Checks that the Debian files are cached, or that this machine can download them.
+pub fn check_available(workspace: &Workspace, target: Target) -> Result<()> {
+    let is_cached = |suite| rootfs::is_cached(workspace, CACHE_KIND, suite, target, &PACKAGES);
+    match SUITES.iter().any(|(suite, _)| is_cached(suite)) {
+        true => Ok(()),
+        false => mirror::check_available(),
+    }
+}
+
 /// Adds the Debian files to the image in `root`. `programs` are the project's own programs.
 pub fn install(
     workspace: &Workspace,
@@ -62,7 +72,7 @@ pub fn install(
         .context("no supported Debian release has a C library as new as the one on this machine")?;
     let debian = rootfs::fetch(
         workspace,
-        "image",
+        CACHE_KIND,
         suite,
         target,
         &PACKAGES,

@@ -28,7 +28,7 @@ use self::tree::{IMAGE_PROGRAMS, InstallTree, Sources};
 use crate::atomic::create_dir_atomically;
 use crate::target::Target;
 use crate::workspace::Workspace;
-use crate::{command, helm, mirror, tools, ui};
+use crate::{command, helm, tools, ui};
 
 /// The tools, other than cargo, that are needed to build the packages.
 pub const TOOLS: &[tools::Tool] = &[
@@ -109,12 +109,11 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         targets.insert(native);
     }
     let release = Release::from_git(workspace)?;
-    for (what, checked) in [
-        (IMAGE, mirror::check_available()),
-        (MANIFEST, helm::find(workspace).map(drop)),
-    ] {
-        arguments.skip_or_fail(what, checked)?;
-    }
+    let checked = (targets.iter()).try_for_each(|it| base::check_available(workspace, *it));
+    let has_base = arguments.skip_or_fail(IMAGE, checked)?.is_some();
+    let has_helm = arguments
+        .skip_or_fail(MANIFEST, helm::find(workspace))?
+        .is_some();
     let mut builds = Vec::new();
     for target in targets {
         let programs = match arguments.dev {
@@ -152,13 +151,16 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     }
     let default_name = kubernetes::default_image_name(&release);
     let name = arguments.image.as_ref().unwrap_or(&default_name);
-    let image = kubernetes::build(workspace, &builds, &release, name, compression, &out);
-    let chart = chart::package(workspace, &release, name, &out)?;
-    let manifest = chart::render_manifest(workspace, &chart);
-    artifacts.push(chart);
-    for (what, result) in [(IMAGE, image), (MANIFEST, manifest)] {
-        artifacts.extend(arguments.skip_or_fail(what, result)?);
+    if has_base {
+        let image = kubernetes::build(workspace, &builds, &release, name, compression, &out);
+        artifacts.extend(arguments.skip_or_fail(IMAGE, image)?);
     }
+    let chart = chart::package(workspace, &release, name, &out)?;
+    if has_helm {
+        let manifest = chart::render_manifest(workspace, &chart);
+        artifacts.extend(arguments.skip_or_fail(MANIFEST, manifest)?);
+    }
+    artifacts.push(chart);
     for file in artifacts {
         let size = fs::metadata(&file)?.len() as f64 / 1e6;
         ui::note(format_args!("{} ({size:.1} MB)", file.display()));
