@@ -46,7 +46,10 @@ mod translate;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -107,6 +110,9 @@ pub struct Driver {
     naming: tokio::sync::Mutex<()>,
     /// Problems to report for containers that have a restart policy but fail to start.
     restart_problems: Mutex<Vec<Problem>>,
+    /// Whether Docker has called while the node did not accept endpoints. A drain can start and end
+    /// between two scans of [`resync`], which resets this flag.
+    may_have_refused: AtomicBool,
     /// Problems to report for running containers whose overlay interface is missing.
     interface_problems: Mutex<Vec<Problem>>,
     /// The problem to report while an outdated managed plugin cannot be replaced.
@@ -118,6 +124,9 @@ impl Driver {
     async fn handle_call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
         // Docker does not repeat a failed call, so the container would stay stopped.
         self.agent.current.wait_for_restart().await;
+        if !self.agent.current.accepts_endpoints() {
+            self.may_have_refused.store(true, Ordering::Relaxed);
+        }
         match call {
             DriverRequest::Activate => Ok(response::activated()),
             DriverRequest::NetworkCapabilities if self.scope == Scope::Swarm => {
@@ -230,6 +239,7 @@ impl DockerPlugin {
                 recently_removed: Mutex::default(),
                 naming: tokio::sync::Mutex::default(),
                 restart_problems: Mutex::default(),
+                may_have_refused: AtomicBool::default(),
                 interface_problems: Mutex::default(),
                 plugin_problem: Mutex::default(),
             })

@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -58,6 +58,7 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
                 (membership, all_running) = (now, false);
                 pauses = INITIAL_DELAYS.into_iter();
             }
+            all_running &= !driver.may_have_refused.swap(false, Ordering::Relaxed);
             match driver.agent.current.accepts_endpoints() {
                 false => all_running = false,
                 true if !all_running => all_running = driver.restart_failed_containers().await,
