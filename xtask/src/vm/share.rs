@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result};
@@ -13,7 +13,7 @@ use command_fds::CommandFdExt as _;
 use rustix::thread::CapabilitySet;
 
 use super::process::unshare_with;
-use crate::tools;
+use crate::{command, tools};
 
 /// A host directory that a virtiofsd process exports. Dropping this value kills the process.
 #[derive(Debug)]
@@ -56,6 +56,7 @@ impl VirtiofsShare {
             .args(["-o", &format!("cache={cache}")])
             // The default namespace sandbox does not work if the shared directory is `/`.
             .args(["-o", "sandbox=chroot"])
+            .args(submount_option(program))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -88,6 +89,15 @@ impl VirtiofsShare {
     pub fn pid(&self) -> u32 {
         self.server.id()
     }
+}
+
+/// Returns the option that hides the host's mount points from the guest, if `program` needs one.
+/// The guest would treat them as automount points, which overlayfs cannot cross. Only recent
+/// releases announce mount points by default, and only those have the option.
+fn submount_option(program: &str) -> Option<&'static str> {
+    const OPTION: &str = "--no-announce-submounts";
+    let help = command::capture(Command::new(program).arg("--help")).ok()?;
+    help.contains(OPTION).then_some(OPTION)
 }
 
 impl Drop for VirtiofsShare {
