@@ -75,6 +75,7 @@ pub fn compile(
                 .arg("-C")
                 .arg(&source)
                 .arg("ARCH=um")
+                .env("LC_ALL", "C")
                 // Fixed build metadata makes the kernel binary reproducible.
                 .env("KBUILD_BUILD_TIMESTAMP", "1970-01-01")
                 .env("KBUILD_BUILD_USER", "overlay")
@@ -88,8 +89,12 @@ pub fn compile(
         all_config.push(&config);
         command::run(make().arg(all_config).arg("allnoconfig"))?;
         let jobs = thread::available_parallelism().map_or(1, usize::from);
-        command::run(make().arg(format!("-j{jobs}")).args(["linux", "modules"]))
-            .with_context(|| OutdatedRecipe(package.clone()))?;
+        command::capture(make().arg(format!("-j{jobs}")).args(["linux", "modules"])).map_err(
+            |error| match is_resource_shortage(&error.to_string()) {
+                true => error.context("the kernel build needs more disk space or memory"),
+                false => error.context(OutdatedRecipe(package.clone())),
+            },
+        )?;
         let (built, program) = (source.join("linux"), entry.join(KERNEL_FILE));
         if kernel == Kernel::Kasan {
             // Keep the debug information, which maps the addresses in a KASAN report to source
@@ -108,6 +113,18 @@ pub fn compile(
     fs::remove_dir_all(&scratch)
         .with_context(|| format!("failed to remove {}", scratch.display()))?;
     Ok(package)
+}
+
+/// Whether the error output of `make` blames this machine instead of the source.
+fn is_resource_shortage(output: &str) -> bool {
+    let signs = [
+        "No space left on device",
+        "Disk quota exceeded",
+        "Cannot allocate memory",
+        "out of memory",
+        "Killed",
+    ];
+    signs.iter().any(|it| output.contains(it))
 }
 
 /// Installs the kernel modules into `modules`, the directory that the guest mounts at
@@ -131,4 +148,21 @@ fn install_modules(make: &mut Command, scratch: &Path, modules: &Path) -> Result
         let _absent = fs::remove_file(release.join(link));
     }
     fs::rename(&release, modules).with_context(|| format!("failed to move {}", release.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disk_is_not_an_outdated_patch() {
+        let full = "a.c:9:1: fatal error: error writing to /tmp/cc.s: No space left on device";
+        assert!(is_resource_shortage(full));
+        assert!(is_resource_shortage(
+            "gcc: fatal error: Killed signal terminated program cc1"
+        ));
+        assert!(!is_resource_shortage(
+            "a.c:9:1: error: implicit declaration of function 'f'"
+        ));
+    }
 }
