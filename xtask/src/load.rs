@@ -41,7 +41,9 @@ impl Mode {
 /// Builds the agent, and uses it to load, attach and pin the BPF programs.
 pub fn load(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let Arguments { iface, mode, build } = arguments;
-    check_host("load the BPF programs")?;
+    preflight::check_running_kernel().context(
+        "cannot load the BPF programs on this machine (`cargo xtask vm` starts a guest to try it in)",
+    )?;
     let overlay = build::run(workspace, *build)?;
     let mut load = Command::new(overlay);
     load.args(["dataplane", "load", "--iface", iface])
@@ -51,7 +53,7 @@ pub fn load(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
 
 /// Detaches and unpins the BPF programs that [`load`] installed.
 pub fn unload(workspace: &Workspace) -> Result<()> {
-    check_host("unload the BPF programs")?;
+    preflight::check_privileges().context("cannot unload the BPF programs")?;
     // `load` may have used either the debug or the release profile. Use the most recently built
     // binary, which knows the current pin paths.
     let newest = [true, false]
@@ -65,10 +67,4 @@ pub fn unload(workspace: &Workspace) -> Result<()> {
     };
     command::run(Command::new(overlay).args(["dataplane", "unload"]))
         .context("failed to unload the data plane")
-}
-
-fn check_host(action: &str) -> Result<()> {
-    preflight::check_running_kernel().with_context(|| {
-        format!("cannot {action} on this machine (`cargo xtask vm` starts a guest to try it in)")
-    })
 }

@@ -17,14 +17,20 @@ use crate::{ipsec, ui, user};
 /// The user-mode kernels that the demo and the basic tests use if they are cached, best first.
 const GUEST_KERNELS: [Kernel; 2] = [Kernel::Newest, Kernel::V6_12];
 
-/// Checks that this process can create hosts and load BPF programs on the running kernel.
-pub fn check_running_kernel() -> Result<()> {
+/// Checks that this process may create hosts, and load or unload BPF programs.
+pub fn check_privileges() -> Result<()> {
     ensure!(
         user::has_capabilities(CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN)
             && can_create_bpf_file_system(),
         "this process may not create network namespaces or load BPF programs: {}",
         user::privilege_remedy()
     );
+    Ok(())
+}
+
+/// Checks that this process can create hosts and load BPF programs on the running kernel.
+pub fn check_running_kernel() -> Result<()> {
+    check_privileges()?;
     let system = rustix::system::uname();
     let release = system.release().to_string_lossy();
     ensure!(
