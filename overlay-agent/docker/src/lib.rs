@@ -110,9 +110,9 @@ pub struct Driver {
     naming: tokio::sync::Mutex<()>,
     /// Problems to report for containers that have a restart policy but fail to start.
     restart_problems: Mutex<Vec<Problem>>,
-    /// Whether Docker has called while the node did not accept endpoints. A drain can start and end
-    /// between two scans of [`resync`], which resets this flag.
-    may_have_refused: AtomicBool,
+    /// Whether [`resync`] must look for containers that Docker has failed to start. The drivers of all
+    /// scopes set this flag, because a drain can start and end between two scans.
+    may_have_failed_containers: Arc<AtomicBool>,
     /// Problems to report for running containers whose overlay interface is missing.
     interface_problems: Mutex<Vec<Problem>>,
     /// The problem to report while an outdated managed plugin cannot be replaced.
@@ -125,7 +125,8 @@ impl Driver {
         // Docker does not repeat a failed call, so the container would stay stopped.
         self.agent.current.wait_for_restart().await;
         if !self.agent.current.accepts_endpoints() {
-            self.may_have_refused.store(true, Ordering::Relaxed);
+            self.may_have_failed_containers
+                .store(true, Ordering::Relaxed);
         }
         match call {
             DriverRequest::Activate => Ok(response::activated()),
@@ -225,6 +226,7 @@ impl DockerPlugin {
         let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
         let health_outdated = Arc::<Notify>::default();
         let (signals, refusals) = (Arc::<SwarmSignals>::default(), Arc::<Refusals>::default());
+        let may_have_failed_containers = Arc::new(AtomicBool::new(true));
         let driver = |scope| {
             Arc::new(Driver {
                 agent: agent.clone(),
@@ -239,7 +241,7 @@ impl DockerPlugin {
                 recently_removed: Mutex::default(),
                 naming: tokio::sync::Mutex::default(),
                 restart_problems: Mutex::default(),
-                may_have_refused: AtomicBool::default(),
+                may_have_failed_containers: may_have_failed_containers.clone(),
                 interface_problems: Mutex::default(),
                 plugin_problem: Mutex::default(),
             })

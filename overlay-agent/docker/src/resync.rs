@@ -49,20 +49,22 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
             sleep(RETRY_DELAY).await;
         }
         let mut orphans = Orphans::default();
-        let (mut membership, mut all_running) = (MembershipHandle::default(), false);
+        let mut membership = MembershipHandle::default();
+        let may_have_failed = &driver.may_have_failed_containers;
         let mut pauses = INITIAL_DELAYS.into_iter();
         loop {
             let now = driver.agent.membership().unwrap_or_default();
             if !now.ptr_eq(&membership) {
                 driver.clone().resume_endpoints();
-                (membership, all_running) = (now, false);
+                membership = now;
+                may_have_failed.store(true, Ordering::Relaxed);
                 pauses = INITIAL_DELAYS.into_iter();
             }
-            all_running &= !driver.may_have_refused.swap(false, Ordering::Relaxed);
-            match driver.agent.current.accepts_endpoints() {
-                false => all_running = false,
-                true if !all_running => all_running = driver.restart_failed_containers().await,
-                true => {}
+            if !driver.agent.current.accepts_endpoints()
+                || (may_have_failed.swap(false, Ordering::Relaxed)
+                    && !driver.restart_failed_containers().await)
+            {
+                may_have_failed.store(true, Ordering::Relaxed);
             }
             let pause = pauses.next().unwrap_or(RESYNC_INTERVAL);
             driver
