@@ -3,12 +3,10 @@
 //!
 //! The agent does not detach such an endpoint, because the restore of a newer backup reconnects it.
 
-use std::net::IpAddr;
-
 use overlay_api::status::Problem;
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_endpoint::{attach::leases::is_leased, gateway::has_network};
+use overlay_endpoint::{attach::leases::address_of_another_node, gateway::has_network};
 use overlay_node::NodeMachine;
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
@@ -42,15 +40,6 @@ pub(super) fn finding(view: &ClusterView, endpoint: &LocalEndpoint) -> Option<Fi
     );
     let finding = Finding::error(ProblemCode::ENDPOINT_ADDRESS_UNLEASED, text);
     Some(finding.with_subjects([Subject::endpoint(network, name)]))
-}
-
-pub(super) fn address_of_another_node(
-    view: &ClusterView,
-    endpoint: &LocalEndpoint,
-) -> Option<IpAddr> {
-    let vni = endpoint.vni;
-    let mut addresses = endpoint.addresses.iter().map(|(address, _)| *address);
-    addresses.find(|it| !view.is_leased_to(&view.node, vni, *it) && is_leased(view, vni, *it))
 }
 
 #[cfg(test)]

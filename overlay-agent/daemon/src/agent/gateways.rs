@@ -18,6 +18,7 @@ use overlay_endpoint::{
     attach::{
         self, EndpointError,
         exposed::ExposureError,
+        leases::address_of_another_node,
         reservation::{RequestedAddress, ReservationRequest},
     },
     gateway::{self, RESERVATION_OWNER},
@@ -35,7 +36,6 @@ use overlay_runtime::{
 
 use super::{
     current_node::CurrentNode,
-    disconnected_endpoints::address_of_another_node,
     endpoint_listing::to_api_endpoint,
     lookup::{self, network_name},
     route_conflicts::{check_routes, host_routes},

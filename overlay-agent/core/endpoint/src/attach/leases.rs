@@ -149,10 +149,18 @@ pub fn is_leased(view: &ClusterView, vni: Vni, address: IpAddr) -> bool {
 pub fn lacks_lease(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
     let own = view.peers.get(&view.node);
     let is_active = own.is_some_and(|it| it.availability == Availability::Active);
-    endpoint.addresses.iter().any(|&(address, _)| {
-        !view.is_leased_to(&view.node, endpoint.vni, address)
-            && (is_active || is_leased(view, endpoint.vni, address))
-    })
+    foreign_addresses(view, endpoint).any(|it| is_active || is_leased(view, endpoint.vni, it))
+}
+
+/// Returns an address of a local endpoint that is leased to another node.
+pub fn address_of_another_node(view: &ClusterView, endpoint: &LocalEndpoint) -> Option<IpAddr> {
+    foreign_addresses(view, endpoint).find(|it| is_leased(view, endpoint.vni, *it))
+}
+
+/// Returns the addresses of a local endpoint that are not leased to this node.
+fn foreign_addresses(view: &ClusterView, endpoint: &LocalEndpoint) -> impl Iterator<Item = IpAddr> {
+    let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
+    addresses.filter(|it| !view.is_leased_to(&view.node, endpoint.vni, *it))
 }
 
 /// Whether the network has at least [`MIN_FREE_PER_MEMBER`] unleased addresses for each member.
