@@ -10,7 +10,8 @@ use crate::{
     replicated::{
         command::Command,
         fixtures::{
-            CLUSTER, apply, contact, epoch, initial_state, join, labels, network, node, tokens,
+            CLUSTER, apply, authority, contact, epoch, initial_state, join, labels, network, node,
+            tokens,
         },
         state::{ClusterState, LogState},
         view::{ClusterView, ViewUpdate, ViewUpdateError, ViewVersion},
@@ -390,4 +391,28 @@ fn signer_reuses_a_receipt_only_for_the_same_two_positions() {
             assert_eq!(update, manager.update(have));
         }
     }
+}
+
+#[test]
+fn node_that_was_evicted_after_a_backup_counts_as_a_manager_if_the_root_was_replaced() {
+    let backup = Manager::new();
+    let mut later = backup.clone();
+    later.evict(3);
+    assert_eq!(backup.log().later_managers(&later.view()), []);
+
+    let [expected, root] = [1, 2].map(|n| authority(n).root().digest());
+    let introduce = Command::IntroduceRoot {
+        expected,
+        authority: Box::new(authority(2)),
+    };
+    apply(&mut later.0, 0, introduce);
+    let promote = Command::PromoteRoot {
+        expected,
+        root,
+        tokens: tokens(30),
+        force: true,
+    };
+    apply(&mut later.0, 0, promote);
+    let managers = backup.log().later_managers(&later.view());
+    assert_eq!(managers, [(node(3), "node-3".to_owned())]);
 }
