@@ -3,6 +3,7 @@
 
 use std::{error::Error, fmt::Debug, iter};
 
+use futures_util::FutureExt as _;
 use kube::{Api, Resource, api::GetParams};
 use overlay_node::kubernetes::NamespacedName;
 use overlay_primitives::shared_map::SharedMap;
@@ -79,9 +80,10 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
             objects: None,
             last_error: None,
         });
-        let watch = tokio::spawn(Reflector::new(api, fields, transform).run(move |update| {
+        let reflector = Reflector::new(api, fields, transform).run(move |update| {
             sender.send_if_modified(|cache| cache.apply(update));
-        }));
+        });
+        let watch = tokio::spawn(reflector.boxed());
         Self { cache, watch }
     }
 

@@ -166,7 +166,12 @@ pub struct NodeRuntime {
 impl NodeRuntime {
     /// Spawns a task that is cancelled when the node stops.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let (stop, task) = (self.stop.clone(), Box::pin(task));
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    /// This function is not generic, so that Tokio's task code is compiled only once for all callers.
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
+        let stop = self.stop.clone();
         self.tasks().spawn(async move {
             tokio::select! {
                 biased;

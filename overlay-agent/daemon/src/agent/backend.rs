@@ -1,8 +1,8 @@
 //! Connects the local API to the agent: each call runs the method of the same name on its [handler](handlers).
 
-use std::{future::Future, sync::Arc};
+use std::{any::Any, future::Future, sync::Arc};
 
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use overlay_api::{
     ApiError, Empty,
     calls::{Taker, each_call},
@@ -12,6 +12,7 @@ use overlay_api::{
 use overlay_api_server::{ApiFuture, Backend, EventStream};
 use overlay_cluster::identity::Role;
 use overlay_runtime::api_errors as errors;
+use tokio::task::JoinError;
 
 use super::{
     Agent, handlers,
@@ -29,8 +30,8 @@ impl AgentBackend {
     ) -> ApiFuture<'_, T> {
         let agent = self.0.clone();
         Box::pin(async move {
-            let result = tokio::task::spawn_blocking(move || call(&agent)).await;
-            result.unwrap_or_else(|error| Err(errors::internal(&error)))
+            let call: Box<dyn FnOnce() -> _ + Send> = Box::new(move || erase(call(&agent)));
+            restore(tokio::task::spawn_blocking(call).await)
         })
     }
 }
@@ -39,10 +40,20 @@ impl AgentBackend {
 fn spawn_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> ApiFuture<'static, T> {
-    Box::pin(async move {
-        let result = tokio::spawn(work).await;
-        result.unwrap_or_else(|error| Err(errors::internal(&error)))
-    })
+    Box::pin(async move { restore(tokio::spawn(work.map(erase).boxed()).await) })
+}
+
+/// The result of any call. With one result type, Tokio's task code is compiled once instead of once
+/// for each call.
+type AnyResult = Result<Box<dyn Any + Send>, ApiError>;
+
+fn erase<T: Send + 'static>(result: Result<T, ApiError>) -> AnyResult {
+    Ok(Box::new(result?))
+}
+
+fn restore<T: 'static>(joined: Result<AnyResult, JoinError>) -> Result<T, ApiError> {
+    let response = joined.map_err(|error| errors::internal(&error))??;
+    Ok(*response.downcast().expect("a task returns its call's type"))
 }
 
 macro_rules! answer {
