@@ -39,7 +39,8 @@ pub struct Arguments {
 
 /// Runs the demo and returns its exit status, which is 0 if every check passed.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
-    preflight::ensure_tools(workspace).map_err(|error| match user::is_root() {
+    let host = preflight::check_running_kernel();
+    preflight::ensure_tools(workspace, host.is_err()).map_err(|error| match user::is_root() {
         true => error,
         false => anyhow!(
             "{error:#}\nWithout root, the demo also needs a guest. To avoid that, {}",
@@ -54,7 +55,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             ));
         }
     }
-    let guest = prepare_guest(workspace, arguments)?;
+    let guest = prepare_guest(workspace, arguments, host)?;
     let directory = compile(workspace, arguments.build)?;
     let (overlay, demo) = (
         directory.join("overlay"),
@@ -95,9 +96,13 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
 }
 
 /// Chooses the guest and fetches its kernel; `None` if the demo runs on the running kernel. Never
-/// builds a kernel.
-fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<vm::Options>> {
-    let reason = match preflight::check_running_kernel() {
+/// builds a kernel. `host` is the result of checking the running kernel.
+fn prepare_guest(
+    workspace: &Workspace,
+    arguments: &Arguments,
+    host: Result<()>,
+) -> Result<Option<vm::Options>> {
+    let reason = match host {
         checked if arguments.host => return checked.map(|()| None),
         _ if arguments.qemu => "`--qemu` is set".to_owned(),
         Ok(()) if ipsec::is_supported() => return Ok(None),

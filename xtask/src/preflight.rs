@@ -50,12 +50,12 @@ fn can_create_bpf_file_system() -> bool {
     fsopen("bpf", FsOpenFlags::FSOPEN_CLOEXEC).is_ok_and(|context| fsconfig_create(context).is_ok())
 }
 
-/// Installs the tools of the demo and the basic tests. If a guest is certainly needed, its tools are
-/// included, so that a user who cannot install them gets one complete command.
-pub fn ensure_tools(workspace: &Workspace) -> Result<()> {
+/// Installs the tools of the demo and the basic tests. `needs_guest` includes the tools of a guest, so
+/// that a user who cannot install them gets one complete command.
+pub fn ensure_tools(workspace: &Workspace, needs_guest: bool) -> Result<()> {
     let mut needed = tools::basic_tools();
     let is_cached = |kernel| vm::has_user_mode_kernel(workspace, kernel).unwrap_or(false);
-    if check_running_kernel().is_err() && !GUEST_KERNELS.into_iter().any(is_cached) {
+    if needs_guest && !GUEST_KERNELS.into_iter().any(is_cached) {
         let is_listed = |tool: &Tool| needed.iter().any(|it| it.probe == tool.probe);
         let more = Vec::from_iter(tools::QEMU_TOOLS.iter().filter(|it| !is_listed(it)));
         needed.extend(more);

@@ -66,10 +66,10 @@ pub struct BasicKernels {
 impl BasicKernels {
     /// Installs the tools, and finds a guest unless the running kernel is enough.
     pub fn detect(workspace: &Workspace) -> Result<Self> {
-        let install = || preflight::ensure_tools(workspace);
         let host = preflight::check_running_kernel()
             .ok()
             .map(|()| TestEnvironment::Host);
+        let install = || preflight::ensure_tools(workspace, host.is_none());
         if host.is_some() {
             install()?;
             if ipsec::is_supported() {
