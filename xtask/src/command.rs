@@ -1,8 +1,9 @@
 //! Helpers for running external programs. Errors include the command line, the exit status and any
 //! captured error output.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -89,12 +90,39 @@ pub fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Finds a program in `PATH`, and in the system directories that `PATH` of an
-/// ordinary user often lacks.
+/// The directories of system programs, which `PATH` lacks for an ordinary user on Debian, or after
+/// `su`.
+const SYSTEM_DIRS: [&str; 4] = ["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin"];
+
+/// Restarts xtask with the system directories at the end of `PATH`, if any of them is missing. apt,
+/// the demo and the tests run programs from them by name.
+pub fn complete_path() -> Result<()> {
+    let Some(path) = with_system_dirs(&std::env::var_os("PATH").unwrap_or_default()) else {
+        return Ok(());
+    };
+    let program = std::env::current_exe().context("failed to find xtask's executable")?;
+    let mut xtask = Command::new(program);
+    let error = xtask
+        .args(std::env::args_os().skip(1))
+        .env("PATH", path)
+        .exec();
+    Err(error).context("failed to restart xtask with the system directories in PATH")
+}
+
+/// Returns `None` if `path` already has all system directories.
+fn with_system_dirs(path: &OsStr) -> Option<OsString> {
+    let dirs = Vec::from_iter(std::env::split_paths(path).filter(|_| !path.is_empty()));
+    let mut missing = Vec::from(SYSTEM_DIRS.map(PathBuf::from));
+    missing.retain(|dir| !dirs.contains(dir));
+    missing.first()?;
+    std::env::join_paths(dirs.iter().chain(&missing)).ok()
+}
+
+/// Finds a program in `PATH`, and in the system directories.
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
-        .chain(["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin"].map(PathBuf::from))
+        .chain(SYSTEM_DIRS.map(PathBuf::from))
         .map(|dir| dir.join(name))
         .find(|file| is_executable(file))
 }
@@ -106,7 +134,7 @@ fn is_executable(file: &Path) -> bool {
 }
 
 /// Returns the value of `PATH` with `dir` prepended.
-pub fn prepend_to_path(dir: &Path) -> Result<std::ffi::OsString> {
+pub fn prepend_to_path(dir: &Path) -> Result<OsString> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::join_paths(std::iter::once(dir.to_owned()).chain(std::env::split_paths(&path)))
         .with_context(|| format!("failed to add {} to PATH", dir.display()))
@@ -144,6 +172,18 @@ pub fn cargo_without_wrapper() -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn system_directories_are_appended_to_path_once() {
+        let path = with_system_dirs("/opt/bin:/usr/bin".as_ref()).unwrap();
+        assert_eq!(path, "/opt/bin:/usr/bin:/usr/local/sbin:/usr/sbin:/sbin");
+        assert_eq!(with_system_dirs(&path), None);
+        // An empty entry would stand for the working directory.
+        assert_eq!(
+            with_system_dirs("".as_ref()).unwrap(),
+            *SYSTEM_DIRS.join(":")
+        );
+    }
 
     #[test]
     fn shell_arguments_are_quoted_only_when_needed() {

@@ -110,7 +110,9 @@ fn main() -> ExitCode {
 }
 
 fn run(subcommand: XtaskCommand) -> Result<i32> {
+    command::complete_path()?;
     let workspace = Workspace::find()?;
+    user::note_foreign_clone(&workspace);
     match subcommand {
         XtaskCommand::Setup => setup::run(&workspace).map(|()| 0),
         XtaskCommand::Build(arguments) => build::build(&workspace, arguments).map(|()| 0),

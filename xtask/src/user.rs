@@ -1,6 +1,11 @@
 //! Checks the privileges of the user who runs xtask.
 
+use std::os::unix::fs::MetadataExt as _;
+
 use rustix::thread::{CapabilitySet, capabilities};
+
+use crate::workspace::Workspace;
+use crate::{command, ui};
 
 /// Whether the effective user is root, as required to install packages.
 pub fn is_root() -> bool {
@@ -18,4 +23,29 @@ pub fn privilege_remedy() -> &'static str {
         true => "run the command on the host, or in a container with `--privileged`",
         false => "put `sudo -E env PATH=\"$PATH\"` before the command",
     }
+}
+
+/// Tells the owner of a clone how to get back the files that root creates in it. Cargo would later
+/// fail for that user with a bare "Permission denied".
+pub fn note_foreign_clone(workspace: &Workspace) {
+    let Ok(clone) = workspace.root.metadata() else {
+        return;
+    };
+    if !is_root() || clone.uid() == 0 {
+        return;
+    }
+    // With `sudo -E`, the caches are in the user's home directory too.
+    let home = std::env::home_dir().filter(|it| it.metadata().is_ok_and(|it| it.uid() != 0));
+    let caches = home
+        .iter()
+        .flat_map(|it| [".cargo", ".cache/overlay-xtask"].map(|dir| it.join(dir)));
+    let dirs = std::iter::once(workspace.target.clone()).chain(caches);
+    let dirs = Vec::from_iter(dirs.map(|it| command::quote(&it.to_string_lossy())));
+    ui::note(format_args!(
+        "root will own the new files; to build as the clone's owner again, run:\n      \
+         sudo chown -R {}:{} {}",
+        clone.uid(),
+        clone.gid(),
+        dirs.join(" ")
+    ));
 }
