@@ -27,9 +27,10 @@ const SIMULATIONS: [&str; 3] = [
 ];
 
 /// The unit tests that need the tools, the kernels or the optimized build of the full run.
-const OMITTED_UNIT_TESTS: [&str; 6] = [
+const OMITTED_UNIT_TESTS: [&str; 7] = [
     "checked_in_bpf_object_is_reproducible",
     "completion_scripts_list_commands_and_parse",
+    "prebuilt_kernel_must_be_complete_and_match_recipe",
     "sync_message_that_repeats_a_record_owner_is_processed_quickly",
     "routes_are_restored_before_the_network_comes_up",
     "unit_passes_systemd_verify_and_security_checks",
