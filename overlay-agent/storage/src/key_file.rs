@@ -185,7 +185,9 @@ mod tests {
         }
         fs::set_permissions(&path, fs::Permissions::from_mode(0o400)).unwrap();
         read(&path).unwrap();
-        std::os::unix::fs::chown(&path, Some(1000), None).unwrap();
+        if std::os::unix::fs::chown(&path, Some(1000), None).is_err() {
+            return eprintln!("SKIPPED: this process may not change the owner of a file");
+        }
         assert!(matches!(
             read(&path),
             Err(StateError::InsecurePermissions { owner: 1000, .. })
