@@ -372,6 +372,9 @@ mod tests {
 
     #[test]
     fn packages_are_reproducible() {
+        if command::find_program("dpkg-deb").is_none() {
+            return println!("SKIPPED: dpkg is not installed");
+        }
         let first = build_packages("first");
         // Timestamps in archives have a resolution of one second, so let the clock advance by more
         // than that.

@@ -2,7 +2,7 @@
 //! the failures and the overall result. The footer fits on one screen.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::environments::TestEnvironment;
@@ -144,7 +144,8 @@ fn render_costs(tasks: &[Task], done: &[FinishedTask]) -> String {
     table::render(&cells)
 }
 
-/// Returns a notice for each test that reported a skip and passed in no other environment.
+/// Lists the tests that reported a skip and passed in no other environment, in one notice for each
+/// reason.
 fn unchecked_tests(tasks: &[Task], done: &[FinishedTask], resumed: &[String]) -> BTreeSet<String> {
     let outcomes = done.iter().flat_map(|done| {
         let binary = &tasks[done.task].binary.name;
@@ -153,16 +154,19 @@ fn unchecked_tests(tasks: &[Task], done: &[FinishedTask], resumed: &[String]) ->
             .into_iter()
             .map(move |it| (binary, &it.outcome))
     });
-    let mut notices = BTreeSet::new();
+    let mut by_reason = BTreeMap::<_, BTreeSet<&str>>::new();
     for (binary, outcome) in outcomes.clone() {
         for (test, reason) in &outcome.skipped {
             let mut same_binary = outcomes.clone().filter(|(other, _)| *other == binary);
             if !resumed.contains(test) && !same_binary.any(|(_, it)| it.passed.contains(test)) {
-                notices.insert(format!("skipped {test}: {reason}"));
+                by_reason.entry(reason).or_default().insert(test);
             }
         }
     }
-    notices
+    let notices = by_reason
+        .into_iter()
+        .map(|(reason, tests)| format!("skipped {}: {reason}", Vec::from_iter(tests).join(", ")));
+    notices.collect()
 }
 
 fn render_footer(

@@ -129,6 +129,9 @@ mod tests {
 
     #[test]
     fn prebuilt_kernel_must_be_complete_and_match_recipe() {
+        if command::find_program("xz").is_none() {
+            return println!("SKIPPED: xz is not installed");
+        }
         let scratch = std::env::temp_dir().join(format!("overlay-prebuilt-{}", std::process::id()));
         let [built, folder, unpacked] =
             ["built", "folder", "unpacked"].map(|name| scratch.join(name));
