@@ -25,8 +25,8 @@ pub fn privilege_remedy() -> &'static str {
     }
 }
 
-/// Tells the owner of a clone how to get back the files that root creates in it. Cargo would later
-/// fail for that user with a bare "Permission denied".
+/// Prints the command that returns root's new files to the owner of the clone. Without it, cargo
+/// later fails for that user with a bare "Permission denied".
 pub fn note_foreign_clone(workspace: &Workspace) {
     let Ok(clone) = workspace.root.metadata() else {
         return;
