@@ -38,7 +38,7 @@ pub fn note_foreign_clone(workspace: &Workspace) {
     let home = std::env::home_dir().filter(|it| it.metadata().is_ok_and(|it| it.uid() != 0));
     let caches = home
         .iter()
-        .flat_map(|it| [".cargo", ".cache/overlay-xtask"].map(|dir| it.join(dir)));
+        .flat_map(|it| [it.join(".cargo"), workspace.store.root().to_owned()]);
     let dirs = std::iter::once(workspace.target.clone()).chain(caches);
     let dirs = Vec::from_iter(dirs.map(|it| command::quote(&it.to_string_lossy())));
     ui::note(format_args!(
