@@ -51,7 +51,7 @@ fn can_create_bpf_file_system() -> bool {
 }
 
 /// Installs the tools of the demo and the basic tests. `needs_guest` includes the tools of a guest, so
-/// that a user who cannot install them gets one complete command.
+/// that a failed installation prints one complete command.
 pub fn ensure_tools(workspace: &Workspace, needs_guest: bool) -> Result<()> {
     let mut needed = tools::basic_tools();
     let is_cached = |kernel| vm::has_user_mode_kernel(workspace, kernel).unwrap_or(false);
