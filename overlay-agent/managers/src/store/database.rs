@@ -110,7 +110,7 @@ impl Database {
             path: path.to_owned(),
             source: Box::new(source),
         };
-        let backend = FileBackend::new(file).map_err(open_error)?;
+        let backend = FileBackend::new(file);
         // redb can panic on corrupted pages.
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let mut file = redb::Builder::new()
@@ -222,7 +222,7 @@ impl Database {
         let file = self.file.read();
         let table = file.begin_read()?.open_table(LOG_TABLE)?;
         table
-            .range::<u64>(bounds)?
+            .range(bounds)?
             .take(limit)
             .map(|entry| {
                 let (index, sealed) = entry?;
@@ -262,7 +262,7 @@ impl Database {
                         }
                     }
                     StoreChange::Delete(from, to) => {
-                        log.retain_in::<u64, _>((from, to), |_, _| false)?;
+                        log.retain_in((from, to), |_, _| false)?;
                     }
                 }
             }

@@ -84,10 +84,9 @@ impl<'a> Documents<'a> {
     /// Returns the next document that is not empty.
     pub fn next_document(&mut self) -> Result<Option<Node>, PolicyFileError> {
         loop {
-            let (event, line) = self.event()?;
-            if matches!(event, Event::StreamEnd) {
+            let Some((event, line)) = self.event()? else {
                 return Ok(None);
-            }
+            };
             if event.is_node() {
                 self.anchors.clear();
                 let (value, _) = self.value(&event, line, 0)?;
@@ -98,13 +97,23 @@ impl<'a> Documents<'a> {
         }
     }
 
-    /// Returns the next event and its line.
-    fn event(&mut self) -> Result<(Event<'a>, usize), PolicyFileError> {
+    /// Returns the next event and its line, or `None` after the end of the text.
+    fn event(&mut self) -> Result<Option<(Event<'a>, usize)>, PolicyFileError> {
         match self.parser.next_event() {
-            Some(Ok((event, span))) => Ok((event, span.tag_start.unwrap_or(span.start).line())),
+            Some(Ok((event, span))) => {
+                Ok(Some((event, span.tag_start.unwrap_or(span.start).line())))
+            }
             Some(Err(error)) => Err(syntax_error(self.text, &error)),
-            None => Ok((Event::StreamEnd, self.text.lines().count())),
+            None => Ok(None),
         }
+    }
+
+    /// Returns the next event inside a list or a mapping.
+    fn nested_event(&mut self) -> Result<(Event<'a>, usize), PolicyFileError> {
+        self.event()?.ok_or_else(|| {
+            let line = self.text.lines().count();
+            PolicyFileError::at(line, "the file ends inside a value", "complete the value")
+        })
     }
 
     /// Reads the value that `event` starts. `depth` lists and mappings enclose the value.
@@ -128,18 +137,20 @@ impl<'a> Documents<'a> {
             ..Size::default()
         };
         let value = match event {
-            Event::Scalar(text, style, ..) => {
+            Event::Scalar {
+                value: text, style, ..
+            } => {
                 size.bytes = text.len();
                 self.count(size, line, depth)?;
                 let is_text = tag.is_some_and(|it| it.core_suffix() == Some("str"));
-                scalar(text, is_text || *style != ScalarStyle::Plain)
+                scalar(text, is_text || !matches!(style, ScalarStyle::Plain { .. }))
             }
-            Event::SequenceStart(..) => {
+            Event::SequenceStart { .. } => {
                 size.depth = 1;
                 self.count(size, line, depth)?;
                 self.list(&mut size, depth + 1)?
             }
-            Event::MappingStart(..) => {
+            Event::MappingStart { .. } => {
                 size.depth = 1;
                 self.count(size, line, depth)?;
                 self.mapping(&mut size, depth + 1)?
@@ -163,7 +174,7 @@ impl<'a> Documents<'a> {
     fn list(&mut self, size: &mut Size, depth: usize) -> Result<Value, PolicyFileError> {
         let mut items = Vec::new();
         loop {
-            let (event, line) = self.event()?;
+            let (event, line) = self.nested_event()?;
             if !event.is_node() {
                 return Ok(Value::List(items.into()));
             }
@@ -177,7 +188,7 @@ impl<'a> Documents<'a> {
         let (mut entries, mut merged) = (Vec::new(), Vec::new());
         let mut keys = BTreeSet::new();
         loop {
-            let (event, line) = self.event()?;
+            let (event, line) = self.nested_event()?;
             if !event.is_node() {
                 break;
             }
@@ -195,7 +206,7 @@ impl<'a> Documents<'a> {
                     self.duplicate_key_remedy,
                 ));
             }
-            let (event, value_line) = self.event()?;
+            let (event, value_line) = self.nested_event()?;
             let (value, value_size) = self.value(&event, value_line, depth)?;
             size.add_child(key_size);
             size.add_child(value_size);
