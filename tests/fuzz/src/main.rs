@@ -12,21 +12,21 @@ mod crypto_rng;
 #[path = "../harness/mod.rs"]
 mod harness;
 
-#[path = "../../../overlay-agent/protocols/tests/random_input/api.rs"]
+#[path = "../../parsers/tests/random_input/api.rs"]
 mod api;
-#[path = "../../../overlay-agent/protocols/tests/random_input/cluster_file.rs"]
+#[path = "../../parsers/tests/random_input/cluster_file.rs"]
 mod cluster_file;
-#[path = "../../../overlay-agent/protocols/tests/random_input/cni.rs"]
+#[path = "../../parsers/tests/random_input/cni.rs"]
 mod cni;
-#[path = "../../../overlay-agent/protocols/tests/random_input/config.rs"]
+#[path = "../../parsers/tests/random_input/config.rs"]
 mod config;
 #[path = "../../../overlay-agent/core/node/tests/random_input/control/targets.rs"]
 mod control;
-#[path = "../../../overlay-agent/protocols/tests/random_input/diagnostics.rs"]
+#[path = "../../parsers/tests/random_input/diagnostics.rs"]
 mod diagnostics;
-#[path = "../../../overlay-agent/protocols/tests/random_input/dns.rs"]
+#[path = "../../parsers/tests/random_input/dns.rs"]
 mod dns;
-#[path = "../../../overlay-agent/protocols/tests/random_input/docker.rs"]
+#[path = "../../parsers/tests/random_input/docker.rs"]
 mod docker;
 #[path = "../../../overlay-ebpf/tests/random_input/targets.rs"]
 mod frames;
@@ -34,27 +34,27 @@ mod frames;
 mod gossip;
 #[path = "../../../overlay-agent/core/node/tests/random_input/gossip/engine.rs"]
 mod gossip_engine;
-#[path = "../../../overlay-agent/protocols/tests/random_input/grpc.rs"]
+#[path = "../../parsers/tests/random_input/grpc.rs"]
 mod grpc;
-#[path = "../../../overlay-agent/protocols/tests/random_input/host_rules.rs"]
+#[path = "../../parsers/tests/random_input/host_rules.rs"]
 mod host_rules;
-#[path = "../../../overlay-agent/protocols/tests/random_input/host_state.rs"]
+#[path = "../../parsers/tests/random_input/host_state.rs"]
 mod host_state;
 #[path = "../../../overlay-agent/core/node/tests/random_input/identity/targets.rs"]
 mod identity;
-#[path = "../../../overlay-agent/protocols/tests/random_input/kubernetes.rs"]
+#[path = "../../parsers/tests/random_input/kubernetes.rs"]
 mod kubernetes;
 #[path = "../../../overlay-agent/core/node/tests/random_input/log/targets.rs"]
 mod log;
-#[path = "../../../overlay-agent/protocols/tests/random_input/managers.rs"]
+#[path = "../../parsers/tests/random_input/managers.rs"]
 mod managers;
-#[path = "../../../overlay-agent/protocols/tests/random_input/metrics.rs"]
+#[path = "../../parsers/tests/random_input/metrics.rs"]
 mod metrics;
-#[path = "../../../overlay-agent/protocols/tests/random_input/nftables.rs"]
+#[path = "../../parsers/tests/random_input/nftables.rs"]
 mod nftables;
-#[path = "../../../overlay-agent/protocols/tests/random_input/overview.rs"]
+#[path = "../../parsers/tests/random_input/overview.rs"]
 mod overview;
-#[path = "../../../overlay-agent/protocols/tests/random_input/policy.rs"]
+#[path = "../../parsers/tests/random_input/policy.rs"]
 mod policy;
 #[path = "../../../overlay-ebpf/tests/random_input/policy_tuple.rs"]
 mod policy_tuple;

@@ -53,7 +53,7 @@ macro_rules! each_target {
                 log_snapshot = log::snapshot, 1_048_576;
                 log_view = log::view, 1_048_576;
             }
-            protocols("overlay-protocols") {
+            parsers("overlay-parsers") {
                 announcement = host_state::announcement, 78;
                 api_request = api::any_request, 262_144;
                 bundle_text = diagnostics::bundle_text, 65_536;

@@ -98,7 +98,7 @@ const FULL_SIZE_ENV: &str = "OVERLAY_FULL_SIZE";
 const FULL_SIZE_BINARIES: [&str; 4] = [
     "agent_memory",
     "overlay-node random_input",
-    "overlay-protocols random_input",
+    "overlay-parsers random_input",
     "overlay-simulation clusters",
 ];
 

@@ -1,8 +1,8 @@
-//! Runs the fuzz targets of `overlay-protocols` on a fixed set of inputs.
+//! Runs the fuzz targets of the agent's crates outside `core` on a fixed set of inputs.
 //!
 //! The modules that define the targets are also compiled into the fuzzer in `tests/fuzz`.
 
-#[path = "../../../../tests/fuzz/harness/mod.rs"]
+#[path = "../../../fuzz/harness/mod.rs"]
 mod harness;
 
 mod api;
@@ -31,7 +31,7 @@ use self::harness::{
     test_size::sized, truncations,
 };
 
-const CORPUS: Corpus = Corpus("protocols");
+const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
 const TARGETS: [Target; 31] = [
