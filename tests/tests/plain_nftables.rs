@@ -18,7 +18,7 @@ use overlay_kernel::{
     firewall::{self, FirewallView, gateway, subnets},
     nftables::{NftablesError, NftablesSocket},
 };
-use overlay_protocols::nftables::{Batch, Chain, Family, Position, RuleBuilder, TableId, Verdict};
+use overlay_nftables::{Batch, Chain, Family, Position, RuleBuilder, TableId, Verdict};
 use overlay_storage::{filtered_subnets, gateways};
 
 use crate::kernel_netlink::namespace::{command, in_new_netns};

@@ -15,8 +15,8 @@ use overlay_kernel::{
     option_probe::Probe,
     probe_thread::{run_on_thread, unshare_network},
 };
+use overlay_nftables::Component;
 use overlay_primitives::address::{family::Family, port::Protocol};
-use overlay_protocols::nftables::Component;
 
 /// A feature that a kernel can be built without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,11 +17,11 @@
 
 use std::{collections::BTreeSet, io, net::SocketAddrV4};
 
-use overlay_primitives::address::family::Family as IpFamily;
-use overlay_protocols::nftables::{
+use overlay_nftables::{
     BaseChain, Batch, Chain, CtKey, Expression, Family, Header, Hook, MetaKey, Position, Register,
     RuleBuilder, Side, TCP, Table, TableId, UDP, Verdict,
 };
+use overlay_primitives::address::family::Family as IpFamily;
 use tokio::task::spawn_blocking;
 
 use super::nftables::NftablesSocket;

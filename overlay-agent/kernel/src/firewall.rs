@@ -14,9 +14,9 @@ use overlay_dataplane::{
     objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY_DEVICE},
     underlay::KernelFeatures,
 };
+use overlay_nftables::{Family, Query, TableId};
 use overlay_primitives::diagnostic::REMEDY;
 use overlay_process::RunError;
-use overlay_protocols::nftables::{Family, Query, TableId};
 
 pub use self::foreign::has_prerouting_rules as has_legacy_prerouting_rules;
 use self::{

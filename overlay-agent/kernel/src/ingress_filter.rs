@@ -6,10 +6,10 @@
 
 use std::{io, net::Ipv4Addr};
 
-use overlay_primitives::address::family::Family as IpFamily;
-use overlay_protocols::nftables::{
+use overlay_nftables::{
     BaseChain, Batch, Chain, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP, Verdict,
 };
+use overlay_primitives::address::family::Family as IpFamily;
 
 use super::nftables::NftablesSocket;
 

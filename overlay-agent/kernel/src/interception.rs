@@ -8,10 +8,8 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-use overlay_protocols::{
-    nftables::{Expression, Family, Hook, Query, Rule},
-    proc_net::has_socket_for_all_frames,
-};
+use overlay_nftables::{Expression, Family, Hook, Query, Rule};
+use overlay_sockets::proc_net::has_socket_for_all_frames;
 
 use super::{
     address_query::assigned_addresses,

@@ -5,6 +5,7 @@
 
 mod address_query;
 pub mod addresses;
+pub mod announcement;
 pub mod announcement_listener;
 mod attachments;
 pub mod audit;
@@ -36,6 +37,7 @@ pub mod links;
 pub mod listeners;
 pub mod load;
 mod map_entries;
+pub mod modprobe;
 pub mod modules;
 pub mod monitor;
 pub mod neighbours;

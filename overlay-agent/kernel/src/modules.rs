@@ -8,7 +8,8 @@ use std::{cell::LazyCell, collections::BTreeSet, fs, path::Path};
 
 use overlay_dataplane::underlay::ForbiddenModule;
 use overlay_primitives::address::family::Family;
-use overlay_protocols::modprobe::Rule;
+
+use crate::modprobe::Rule;
 
 mod host_rules;
 pub mod inventory;

@@ -34,7 +34,6 @@
 //! Every parser of external input is in this crate or in `overlay-agent/core`, so `tests/fuzz` builds without the agent.
 #![forbid(unsafe_code)]
 
-pub mod announcement;
 pub mod api;
 pub mod cluster_file;
 pub mod cni;
@@ -46,19 +45,15 @@ pub mod docker;
 #[path = "../../../tests/src/docs.rs"]
 mod docs;
 pub mod etcd;
-pub mod firewall;
 pub mod grpc;
 pub mod history;
 pub mod kubernetes_list;
 pub mod managers;
 pub mod metrics;
-pub mod modprobe;
 pub mod network_request;
-pub mod nftables;
 pub mod overview;
 pub mod policy;
 pub mod policy_report;
-pub mod proc_net;
 pub mod redaction;
 pub mod trace;
 

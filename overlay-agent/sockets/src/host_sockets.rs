@@ -6,7 +6,8 @@ use std::{
 };
 
 use overlay_primitives::address::host_socket::HostSocket;
-use overlay_protocols::proc_net::parse_socket_line;
+
+use crate::proc_net::parse_socket_line;
 
 /// Returns the listening TCP sockets and the UDP sockets in the calling thread's network namespace.
 ///

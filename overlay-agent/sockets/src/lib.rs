@@ -3,6 +3,7 @@
 
 pub mod host_sockets;
 pub mod packet_socket;
+pub mod proc_net;
 pub mod socket_drops;
 pub mod tcp_counters;
 pub mod udp_sockets;

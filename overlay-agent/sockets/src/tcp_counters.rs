@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use overlay_protocols::proc_net::find_counter;
+use crate::proc_net::find_counter;
 
 /// Returns how many connection attempts in the calling thread's network namespace were refused or
 /// timed out, plus the number of SYNs that were repeated. The repetitions reveal the attempts that

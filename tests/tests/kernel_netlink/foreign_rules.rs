@@ -9,9 +9,9 @@ use std::{
 
 use overlay_dataplane::objects::{Firewall, ForeignChain};
 use overlay_kernel::{firewall::FirewallView, nftables::NftablesSocket};
-use overlay_protocols::{
-    firewall::nftables::{self, Resolver},
-    nftables::{Expression, Family, Query, Set, TableId},
+use overlay_nftables::{
+    Expression, Family, Query, Set, TableId,
+    listing::nftables::{self, Resolver},
 };
 
 use super::{

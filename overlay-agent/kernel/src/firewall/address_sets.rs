@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_nftables::{DataType, Element, Set, TableContents, octets};
 use overlay_primitives::address::family::Family;
-use overlay_protocols::nftables::{DataType, Element, Set, TableContents, octets};
 
 /// The IP family and name of each set.
 #[derive(Debug, Clone, Copy)]

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_dataplane::endpoint_name::GATEWAY_PREFIX;
-use overlay_primitives::address::family::Family;
-use overlay_protocols::nftables::{
+use overlay_nftables::{
     self as wire, BaseChain, CtKey, DataType, Expression, Hook, MetaKey, Register, RuleBuilder,
     Side, Verdict,
 };
+use overlay_primitives::address::family::Family;
 
 /// `IPS_CONFIRMED` and `IPS_DST_NAT`.
 pub(super) const CONFIRMED: u32 = 1 << 3;

@@ -7,8 +7,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_dataplane::objects::ESP_MARK;
+use overlay_nftables::{Hook, Side, TableContents};
 use overlay_primitives::address::family::Family;
-use overlay_protocols::nftables::{Hook, Side, TableContents};
 
 use super::{
     address_sets::AddressSets,

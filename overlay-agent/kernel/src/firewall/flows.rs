@@ -8,10 +8,8 @@
 
 use overlay_dataplane::objects::{FlowTable, REENTRY_DEVICE};
 use overlay_ebpf::packet::flow::{FIRST_LANE_PORT, LAST_LANE_PORT};
+use overlay_nftables::{CtKey, Expression, Flowtable, Hook, Register, Side, TableContents, UDP};
 use overlay_primitives::address::family::Family;
-use overlay_protocols::nftables::{
-    CtKey, Expression, Flowtable, Hook, Register, Side, TableContents, UDP,
-};
 
 use super::conditions::{Conditions as _, filter, nat, rule};
 

@@ -12,12 +12,12 @@ use overlay_dataplane::{
     objects::GatewayTable,
     routing::{ClusterIpRules, Gateway},
 };
-use overlay_primitives::address::family::Family;
-use overlay_protocols::nftables::{
+use overlay_nftables::{
     CtKey, Expression, Hook, MetaKey, RuleBuilder,
     Side::{self, Destination, Source},
     TableContents, UDP, Verdict,
 };
+use overlay_primitives::address::family::Family;
 
 use super::{
     conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},

@@ -6,7 +6,7 @@ use std::{
 };
 
 use overlay_dataplane::objects::{Firewall, FlowTable, GatewayTable};
-use overlay_protocols::nftables::{Family, TableContents};
+use overlay_nftables::{Family, TableContents};
 use parking_lot::Mutex;
 
 use super::{FirewallError, esp, flows, gateway, gateway_rules, subnets, table};

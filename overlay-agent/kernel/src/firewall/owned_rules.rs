@@ -8,9 +8,7 @@ use overlay_dataplane::{
     endpoint_name::gateway_name,
     objects::GatewayTable,
 };
-use overlay_protocols::nftables::{
-    CtKey, DataType, Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict,
-};
+use overlay_nftables::{CtKey, DataType, Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict};
 
 use super::conditions::{Conditions as _, LOCAL, any_gateway, filter, reroute, rule, with_subnets};
 

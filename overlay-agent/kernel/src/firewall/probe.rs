@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
+use overlay_nftables::{CtKey, Expression, Extension, Hook, Side, TableContents};
 use overlay_primitives::address::family::Family;
-use overlay_protocols::nftables::{CtKey, Expression, Extension, Hook, Side, TableContents};
 
 use super::conditions::{Conditions as _, filter, nat, rule};
 use crate::nftables::{NftablesError, NftablesSocket, replace_tables};

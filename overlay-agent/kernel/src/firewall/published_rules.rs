@@ -6,14 +6,14 @@ use std::{
 };
 
 use overlay_dataplane::objects::GatewayTable;
+use overlay_nftables::{
+    DataType, Element, Expression, Header, Register, RuleBuilder, Set, SetReference,
+    Side::Destination, TableContents, Value, Verdict,
+};
 use overlay_primitives::address::{
     family::Family,
     host_socket::HostSocket,
     port::{Protocol, PublishedPort},
-};
-use overlay_protocols::nftables::{
-    DataType, Element, Expression, Header, Register, RuleBuilder, Set, SetReference,
-    Side::Destination, TableContents, Value, Verdict,
 };
 
 use super::conditions::rule;

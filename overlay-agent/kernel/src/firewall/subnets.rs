@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use overlay_dataplane::{objects::SubnetFilter, underlay::KernelFeatures};
-use overlay_protocols::nftables::{Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict};
+use overlay_nftables::{Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict};
 use overlay_storage::filtered_subnets;
 
 use super::{

@@ -7,10 +7,10 @@ use overlay_dataplane::{
         REENTRY_DEVICE, SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
     },
 };
-use overlay_primitives::address::family::Family;
-use overlay_protocols::nftables::{
+use overlay_nftables::{
     Expression, Header, Hook, MetaKey, NamedObject, Rule, RuleBuilder, Side, TableContents, UDP,
 };
+use overlay_primitives::address::family::Family;
 
 use super::{
     FirewallCounters, PacketCounter,

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_dataplane::objects::{GatewayTable, return_paths::UplinkMark};
-use overlay_primitives::address::family::Family;
-use overlay_protocols::nftables::{
+use overlay_nftables::{
     CtKey, DataType, Expression, Hook, MetaKey, Register, RuleBuilder, Side, TableContents, Verdict,
 };
+use overlay_primitives::address::family::Family;
 
 use super::conditions::{
     CONFIRMED, Conditions as _, DNAT, any_gateway, filter, reroute, rule, with_subnets,

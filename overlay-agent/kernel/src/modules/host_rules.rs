@@ -9,11 +9,12 @@ use std::{
     path::Path,
 };
 
-use overlay_protocols::modprobe::{self, Rule};
 use rustix::{
     fs::{Dir, Mode, OFlags, ResolveFlags},
     io::Errno,
 };
+
+use crate::modprobe::{self, Rule};
 
 /// The modprobe configuration directories, in the order of modprobe.d(5). A file hides files of the
 /// same name in later directories.

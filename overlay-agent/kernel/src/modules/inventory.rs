@@ -3,10 +3,9 @@
 use std::{collections::BTreeSet, path::Path};
 
 use overlay_dataplane::underlay::ForbiddenModule;
-use overlay_protocols::modprobe::Rule;
 
 use super::{built_in_modules, find_forbidding_rule, host_rules, read_module_list};
-use crate::sysctl;
+use crate::{modprobe::Rule, sysctl};
 
 /// The running kernel's modules, and the host's rules for them.
 #[derive(Debug)]
@@ -49,9 +48,9 @@ impl Inventory {
 
 #[cfg(test)]
 mod tests {
-    use overlay_protocols::modprobe::parse_file;
 
     use super::*;
+    use crate::modprobe::parse_file;
 
     fn inventory(rules: &str) -> Inventory {
         Inventory {

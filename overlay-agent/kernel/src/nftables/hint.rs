@@ -1,6 +1,6 @@
 //! Explains why the kernel may have rejected an nftables request.
 
-use overlay_protocols::nftables::Component;
+use overlay_nftables::Component;
 
 /// Returns the name of the module that provides `component`, and the alias by which the kernel
 /// requests that module.
@@ -43,7 +43,7 @@ pub(super) fn hint(components: &[Component], errno: i32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use overlay_protocols::nftables::{
+    use overlay_nftables::{
         BaseChain, Batch, Chain, Expression, Family, Hook, Position, Register, RuleBuilder, TableId,
     };
 

@@ -1,5 +1,5 @@
 //! Reads and changes the nftables ruleset over netlink, with the messages of
-//! [`overlay_protocols::nftables`].
+//! [`overlay_nftables`].
 //!
 //! The kernel does all the work inside the system calls. Queries take no lock. A transaction waits
 //! for the transactions of other processes, and so does closing a netfilter socket. Closing also
@@ -13,8 +13,8 @@ mod tables;
 
 use std::{io, sync::Arc, time::Duration};
 
+use overlay_nftables::{Batch, Component};
 use overlay_primitives::diagnostic::REMEDY;
-use overlay_protocols::nftables::{Batch, Component};
 use tokio::{runtime::Handle, sync::Mutex, task::spawn_blocking, time::timeout};
 
 use self::hint::hint;

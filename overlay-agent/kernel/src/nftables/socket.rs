@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, thread, time::Duration};
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
-use overlay_protocols::nftables::{
+use overlay_nftables::{
     Batch, Component, Decode, Element, Generation, Malformed, Query, Set, TableId,
 };
 use rustix::net::sockopt;

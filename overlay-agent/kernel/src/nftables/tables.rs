@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_protocols::nftables::{
-    Batch, Chain, Family, Generation, Query, Set, TableContents, TableId,
-};
+use overlay_nftables::{Batch, Chain, Family, Generation, Query, Set, TableContents, TableId};
 
 use super::{NftablesError, NftablesSocket};
 

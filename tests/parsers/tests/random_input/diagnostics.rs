@@ -8,9 +8,9 @@ use overlay_protocols::{
     },
     dns::lookup::{Lookup, decode_response, encode_query},
     history::{HistoryReport, merge::merge},
-    proc_net::find_counter,
     redaction::Redactor,
 };
+use overlay_sockets::proc_net::find_counter;
 
 pub fn lookup_response(bytes: &[u8]) -> bool {
     let lookup = decode_response(7, bytes);

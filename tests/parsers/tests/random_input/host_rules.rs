@@ -10,10 +10,10 @@ use overlay_dataplane::{
     },
     objects::AcceptedTraffic,
 };
-use overlay_protocols::{
-    firewall::{iptables, nftables},
-    modprobe,
-    nftables::{self as wire, Decode as _},
+use overlay_kernel::modprobe;
+use overlay_nftables::{
+    self as wire, Decode as _,
+    listing::{iptables, nftables},
 };
 
 pub fn iptables_listing(bytes: &[u8]) -> bool {

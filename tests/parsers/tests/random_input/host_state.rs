@@ -5,7 +5,8 @@ mod podman_arguments;
 
 use std::net::IpAddr;
 
-use overlay_protocols::{announcement::announced_address, proc_net};
+use overlay_kernel::announcement::announced_address;
+use overlay_sockets::proc_net;
 
 pub fn announcement(frame: &[u8]) -> bool {
     let octets = match announced_address(frame) {

@@ -1,6 +1,6 @@
 //! Fuzz target for the kernel's nftables messages.
 
-use overlay_protocols::nftables::{
+use overlay_nftables::{
     BaseChain, Batch, Chain, DataType, Decode, Element, Elements, Expression, Family, Flowtable,
     Generation, Hook, NamedObject, Object, Position, Register, Rule, Set, SetReference, Table,
     TableId, Verdict, objects,

@@ -1,7 +1,7 @@
 //! A model of the firewall rules of other software, used to decide where the overlay's accept rules
 //! belong.
 //!
-//! `overlay_protocols::firewall` parses nftables and iptables listings into a [`Table`] of
+//! `overlay_nftables::listing` parses nftables and iptables listings into a [`Table`] of
 //! [`Chain`]s. [`placement`], [`egress`] and [`owned`] work only on this model, independently of the
 //! listing format.
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use overlay_dataplane::objects::AcceptedTraffic;
-use overlay_protocols::nftables::{Chain, Family, Hook, Query, TableId};
+use overlay_nftables::{Chain, Family, Hook, Query, TableId};
 
 use crate::{
     firewall::own::is_own_table,

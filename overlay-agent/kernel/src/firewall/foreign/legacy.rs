@@ -16,8 +16,8 @@ use overlay_dataplane::{
     firewall::{Table, UnlistedChain, placement},
     objects::{AcceptedTraffic, ChainFamily, ForeignChain},
 };
+use overlay_nftables::listing::iptables;
 use overlay_process::{Limits, RunError};
-use overlay_protocols::firewall::iptables;
 use tokio::sync::Notify;
 
 use super::{

@@ -12,9 +12,10 @@ use overlay_dataplane::{
     firewall::{Table, UnlistedChain, owned, placement},
     objects::{ChainFamily, ForeignChain},
 };
-use overlay_protocols::{
-    firewall::nftables::{MarkSyntax, accept_rule},
-    nftables::{self as wire, Batch, Family, Position, Query, Subject, TableId, notifications},
+use overlay_nftables::{
+    self as wire, Batch, Family, Position, Query, Subject, TableId,
+    listing::nftables::{MarkSyntax, accept_rule},
+    notifications,
 };
 use rustix::net::sockopt;
 use tokio::sync::Notify;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use overlay_dataplane::firewall::Verdict;
-use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::{
-    firewall::nftables::{drops_udp_port, parse},
-    nftables::{BaseChain, Family, Hook, Query, TableId},
+use overlay_nftables::{
+    BaseChain, Family, Hook, Query, TableId,
+    listing::nftables::{drops_udp_port, parse},
 };
+use overlay_primitives::text::visible::escape_line;
 
 use super::rule_cache::KernelResolver;
 use crate::{

@@ -7,9 +7,9 @@ use overlay_dataplane::{
     firewall::{Chain, Table, UnlistedChain},
     objects::AcceptedTraffic,
 };
-use overlay_protocols::{
-    firewall::nftables::{self, MarkSyntax, Resolver},
-    nftables::{DataType, Notification, Query, Rule, Set, Subject, TableId},
+use overlay_nftables::{
+    DataType, Notification, Query, Rule, Set, Subject, TableId,
+    listing::nftables::{self, MarkSyntax, Resolver},
 };
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
 

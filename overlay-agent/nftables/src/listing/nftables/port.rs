@@ -3,7 +3,7 @@
 use overlay_dataplane::firewall::{Condition, Verdict};
 
 use super::{Resolver, field, parse_rule, resolve};
-use crate::nftables::{self as wire, Comparison, Expression, Extension, Header, UDP};
+use crate::{self as wire, Comparison, Expression, Extension, Header, UDP};
 
 /// `XT_UDP_INV_DSTPT`.
 const INVERTED_DESTINATION: u8 = 2;
@@ -102,8 +102,9 @@ fn extension_lists(extension: &Extension, port: u16) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
-    use crate::nftables::{DataType, RuleBuilder, Set, Side, TCP};
+    use crate::{DataType, RuleBuilder, Set, Side, TCP};
 
     struct NoObjects;
 

@@ -6,7 +6,7 @@ use overlay_dataplane::{
 };
 
 use super::xtables;
-use crate::nftables::{Comparison, Expression, Family, MetaKey, Register, Rule, TableId, Verdict};
+use crate::{Comparison, Expression, Family, MetaKey, Register, Rule, TableId, Verdict};
 
 /// How a rule tests the packet mark. No single form suits all tools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

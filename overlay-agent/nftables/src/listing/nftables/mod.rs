@@ -20,9 +20,7 @@ pub use self::{
     accept::{MarkSyntax, accept_rule},
     port::drops_udp_port,
 };
-use crate::nftables::{
-    self as wire, BaseChain, Expression, Hook, Register, Set, SetReference, Value,
-};
+use crate::{self as wire, BaseChain, Expression, Hook, Register, Set, SetReference, Value};
 
 /// Looks up the objects that a rule refers to.
 pub trait Resolver {

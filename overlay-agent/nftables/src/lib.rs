@@ -17,6 +17,7 @@
 //! byte orders, which every release of `nft` understands. nft 0.9.8 restores a mask on a mark
 //! incorrectly, which affects the rules for egress from owned subnets. The agent repairs those
 //! rules like any other change.
+#![forbid(unsafe_code)]
 
 mod attribute;
 mod batch;
@@ -24,6 +25,7 @@ mod builder;
 mod component;
 mod contents;
 mod expression;
+pub mod listing;
 mod message;
 mod notification;
 mod object;

@@ -4,7 +4,7 @@
 use overlay_dataplane::firewall::{Condition, Rule, Verdict};
 
 use super::field::{UNTRACKED, states};
-use crate::nftables::Extension;
+use crate::Extension;
 
 /// The offsets of `match_flags`, `invert_flags` and `state_mask` in `struct xt_conntrack_mtinfo2`
 /// and `struct xt_conntrack_mtinfo3`.

@@ -5,7 +5,7 @@ use overlay_dataplane::objects::AcceptedTraffic;
 use proptest::prelude::*;
 
 use super::*;
-use crate::nftables::{Comparison, CtKey, DataType, Element, Extension, Header, MetaKey, TableId};
+use crate::{Comparison, CtKey, DataType, Element, Extension, Header, MetaKey, TableId};
 
 struct NoObjects;
 

@@ -9,7 +9,7 @@ use overlay_dataplane::firewall::Condition;
 use overlay_primitives::address::family::Family;
 
 use super::Resolver;
-use crate::nftables::{self as wire, Comparison, CtKey, Header, MetaKey, Register, Set, Value};
+use crate::{self as wire, Comparison, CtKey, Header, MetaKey, Register, Set, Value};
 
 /// The values of a field from the first to the last, compared as big-endian numbers.
 type ByteRange = RangeInclusive<Vec<u8>>;
