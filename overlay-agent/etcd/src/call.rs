@@ -5,10 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, StatusCode};
-use overlay_protocols::{
-    etcd::EtcdError,
-    grpc::{self, GrpcDecoder, GrpcFrameError},
-};
+use overlay_managers::etcd::api::EtcdError;
 use percent_encoding::percent_decode;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
@@ -17,6 +14,7 @@ use super::{
     connection::Connection,
     error::{Failure, quote},
 };
+use crate::grpc::{self, GrpcDecoder, GrpcFrameError};
 
 /// Time limit for a call with a small request and a small response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use h2::client::SendRequest;
 use overlay_cluster::replicated::store::EtcdLocation;
-use overlay_protocols::etcd::EtcdError;
+use overlay_managers::etcd::api::EtcdError;
 use overlay_transport::control::socket::tcp_socket;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_cluster::replicated::store::EtcdLocation;
-use overlay_protocols::etcd::EtcdError;
+use overlay_managers::etcd::api::EtcdError;
 use parking_lot::Mutex;
 
 use super::{connection::Connection, error::Failure};

@@ -8,6 +8,7 @@ mod call;
 mod connection;
 mod endpoints;
 mod error;
+pub mod grpc;
 mod messages;
 #[cfg(test)]
 mod test_server;
@@ -19,7 +20,7 @@ mod watch;
 use std::{sync::Arc, time::Duration};
 
 use overlay_cluster::replicated::store::EtcdLocation;
-use overlay_protocols::etcd::{
+use overlay_managers::etcd::api::{
     Condition, EtcdApi, EtcdError, EtcdFuture, EtcdWatch, KeyValue, LeaseId, Operation,
 };
 

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use h2::{RecvStream, server::SendResponse};
 use http::{HeaderMap, Request, Response};
 use overlay_cluster::replicated::store::EtcdLocation;
-use overlay_protocols::grpc::{self, GrpcDecoder};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -14,6 +13,8 @@ use tokio::{
     task::{JoinHandle, JoinSet},
 };
 use tokio_rustls::TlsAcceptor;
+
+use crate::grpc::{self, GrpcDecoder};
 
 /// What the server does with one request.
 #[derive(Clone, Copy)]

@@ -142,7 +142,7 @@ fn file_error(path: &Path, problem: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use overlay_protocols::etcd::EtcdApi as _;
+    use overlay_managers::etcd::api::EtcdApi as _;
     use rustls::{ServerConfig, server::WebPkiClientVerifier};
     use tempfile::TempDir;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_protocols::etcd::{EtcdError, EtcdFuture, EtcdWatch};
+use overlay_managers::etcd::api::{EtcdError, EtcdFuture, EtcdWatch};
 use tokio::sync::watch;
 
 use super::{

@@ -22,6 +22,7 @@
 //!
 //! A manager that is demoted or removed loses its access to the log first and its role afterwards.
 
+pub mod address;
 mod clocks;
 mod connections;
 mod digests;
@@ -35,6 +36,7 @@ mod moves;
 mod network;
 mod propose;
 mod raft;
+mod raft_types;
 mod reseal;
 mod retained;
 mod serve;
@@ -43,6 +45,7 @@ mod start;
 pub mod status;
 pub mod store;
 pub mod voters;
+pub mod wire;
 
 #[cfg(test)]
 mod tests;
@@ -59,8 +62,6 @@ use overlay_cluster::{
     },
 };
 use overlay_primitives::diagnostic::ProblemCode;
-pub use overlay_protocols::managers::address;
-use overlay_protocols::managers::wire;
 use overlay_service::index::ServiceIndex;
 use tokio::{
     sync::{Mutex, RwLock, watch},

@@ -7,13 +7,12 @@ use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::owned_limits::HostNetworks;
 use overlay_node::AddressUse;
 use overlay_primitives::time::Timestamp;
-use overlay_protocols::etcd::EtcdConnector;
 use overlay_transport::control::client::ControlClient;
 use rand::{SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 
 use super::address::ManagerAddress;
-use crate::store::seal::Seal;
+use crate::{etcd::api::EtcdConnector, store::seal::Seal};
 
 /// Source of the timestamps that are recorded in the Raft log.
 pub trait Clock: Send + Sync + 'static {

@@ -44,11 +44,8 @@ pub mod docker;
 #[cfg(test)]
 #[path = "../../../tests/src/docs.rs"]
 mod docs;
-pub mod etcd;
-pub mod grpc;
 pub mod history;
 pub mod kubernetes_list;
-pub mod managers;
 pub mod metrics;
 pub mod network_request;
 pub mod overview;

@@ -43,11 +43,11 @@ use overlay_endpoint::owned_limits::HostNetworks;
 use overlay_gossip::anti_entropy::SyncError;
 use overlay_managers::{
     self as managers, Clock as _, ClusterManager, ClusterManagerError, HostClock, HostRandom,
-    Liveness, ManagerSetup, RngSource as _, Timing, store::seal::ManagerSeal,
+    Liveness, ManagerSetup, RngSource as _, Timing, etcd::api::EtcdConnector,
+    store::seal::ManagerSeal,
 };
 use overlay_node::AddressUse;
 use overlay_primitives::diagnostic::Message;
-use overlay_protocols::etcd::EtcdConnector;
 use overlay_storage::manager::{ManagerFiles, ManagerKey};
 use overlay_transport::control::{client::ControlClient, request_handler::ControlBackend};
 use parking_lot::{Mutex, RwLock};

@@ -17,13 +17,13 @@ use overlay_dataplane::desired::DataPlane;
 use overlay_endpoint::owned::grant_node;
 use overlay_gossip::envelope::BootNonce;
 use overlay_kernel::{host::Directories, probe_netns::ProbeNetns};
+use overlay_managers::etcd::api::EtcdConnector;
 use overlay_node::{
     NodeMachine, NodeMachineConfig, NodeMachineError,
     plan::{self, HostSettings},
 };
 use overlay_primitives::diagnostic::Message;
 use overlay_program::random::KernelRng;
-use overlay_protocols::etcd::EtcdConnector;
 use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
 use overlay_storage::{
     endpoints,

@@ -517,7 +517,7 @@ impl NodeTestCluster {
         let handler = RequestHandler::new(own, backend.clone(), client.clone());
         let upstream = Upstream::new(own, client.clone(), handler.clone());
         let manager = ManagerFiles::new(&path("state"), stored.view.cluster);
-        let connect_etcd: overlay_protocols::etcd::EtcdConnector =
+        let connect_etcd: overlay_managers::etcd::api::EtcdConnector =
             |_| unreachable!("the test uses no etcd");
         let manager = ManagerRole::new(
             manager,

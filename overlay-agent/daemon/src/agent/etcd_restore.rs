@@ -13,8 +13,7 @@ use overlay_cluster::{
         view::ClusterView,
     },
 };
-use overlay_managers::etcd;
-use overlay_protocols::etcd::EtcdConnector;
+use overlay_managers::etcd::{self, api::EtcdConnector};
 
 use super::{store::store_error, system::rng};
 

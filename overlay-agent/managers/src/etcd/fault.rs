@@ -3,7 +3,8 @@
 use overlay_cluster::replicated::store::format::Tampered;
 use overlay_control::member::CommandProposalError;
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
-use overlay_protocols::etcd::EtcdError;
+
+use super::api::EtcdError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {

@@ -3,6 +3,7 @@
 //! Each manager holds the state in memory and stores only a key on disk. Managers do not vote, so
 //! any one of them can run the cluster. See [`overlay_cluster::replicated::store`] for the format.
 
+pub mod api;
 mod fault;
 pub(super) mod key_file;
 mod peers;
@@ -46,9 +47,8 @@ pub use self::{
     transfer::{check_target, read_state},
 };
 use overlay_program::finding::Finding;
-use overlay_protocols::etcd::EtcdError;
 
-use self::{run::Lease, storage::Storage, witnesses::Witnesses, write::Queued};
+use self::{api::EtcdError, run::Lease, storage::Storage, witnesses::Witnesses, write::Queued};
 use super::{
     Context,
     address::{ManagerAddress, raft_id},

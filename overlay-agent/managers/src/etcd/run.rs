@@ -5,14 +5,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_protocols::etcd::{EtcdApi, EtcdError, EtcdWatch, LeaseId};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
     time::{sleep, sleep_until, timeout},
 };
 
-use super::{EtcdLog, Fault, Replica, storage::Root, write::Queued};
+use super::{
+    EtcdLog, Fault, Replica,
+    api::{EtcdApi, EtcdError, EtcdWatch, LeaseId},
+    storage::Root,
+    write::Queued,
+};
 
 /// The time after which the managers replace a leader that has stopped.
 const LEASE_TTL: Duration = Duration::from_secs(3);

@@ -20,12 +20,12 @@ use overlay_cluster::replicated::{
         key::StoreKey,
     },
 };
-use overlay_protocols::etcd::{
-    Condition, EtcdApi, EtcdConnector, EtcdError, EtcdWatch, KeyValue, LeaseId, Operation,
-};
 use tokio::time::{Instant, sleep};
 
-use super::Fault;
+use super::{
+    Fault,
+    api::{Condition, EtcdApi, EtcdConnector, EtcdError, EtcdWatch, KeyValue, LeaseId, Operation},
+};
 
 /// Maximum number of values in one response. It keeps a response below 16 MiB.
 const PAGE: u32 = 16;

@@ -12,9 +12,8 @@ use overlay_cluster::{
     },
 };
 use overlay_primitives::diagnostic::{Message, REMEDY};
-use overlay_protocols::etcd::EtcdConnector;
 
-use super::{EtcdLog, Fault, key_file, storage::Storage, write};
+use super::{EtcdLog, Fault, api::EtcdConnector, key_file, storage::Storage, write};
 use crate::{ManagerSetup, voters};
 
 /// How often [`read_state`] starts again because running managers replaced the snapshot.

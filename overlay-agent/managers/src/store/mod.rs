@@ -16,8 +16,6 @@ pub mod seal;
 
 use std::{path::Path, sync::Arc};
 
-pub use overlay_protocols::managers::{ApplyResult, Proposal, RaftTypes};
-
 use self::seal::Seal;
 pub use self::{
     database::Database,
@@ -26,6 +24,7 @@ pub use self::{
     machine::{SnapshotBuilder, StateMachine, StateReader, StateWriter},
     restore::restore,
 };
+pub use crate::raft_types::{ApplyResult, Proposal, RaftTypes};
 
 type LogId = openraft::LogId<u64>;
 type Vote = openraft::Vote<u64>;

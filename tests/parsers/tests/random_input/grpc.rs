@@ -1,6 +1,6 @@
 //! The fuzz target for the message framing of gRPC.
 
-use overlay_protocols::grpc::{GrpcDecoder, encode};
+use overlay_etcd::grpc::{GrpcDecoder, encode};
 
 const MAX_MESSAGE_BYTES: usize = 1024;
 

@@ -1,6 +1,6 @@
 //! Fuzz targets for what the agent and the CNI plugin read from processes and their sockets.
 
-#[path = "../../../cni/src/podman_arguments.rs"]
+#[path = "../../../../overlay-agent/cni/src/podman_arguments.rs"]
 mod podman_arguments;
 
 use std::net::IpAddr;

@@ -9,15 +9,15 @@ use openraft::{
 use overlay_cluster::{id::NodeId, replicated::command::Command};
 use overlay_control::raft::RaftPayload;
 use overlay_ebpf::abi::PeerIndex;
-use overlay_primitives::time::Timestamp;
-use overlay_protocols::managers::{
-    Proposal,
+use overlay_managers::{
     address::ManagerAddress,
+    store::Proposal,
     wire::{
         AppendRequest, AppendResponse, InboundMessage, RaftVoteRequest, RaftVoteResponse,
         SnapshotChunkRequest, SnapshotChunkResponse, decode, encode,
     },
 };
+use overlay_primitives::time::Timestamp;
 use serde::Serialize;
 
 /// Parses the input as every type of request and response from manager 1. An accepted message must round-trip.

@@ -14,8 +14,8 @@ use overlay_control::raft::{MAX_PAYLOAD_LEN, RaftPayload, RaftRequestError};
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::RaftTypes;
 use super::address::{ManagerAddress, raft_id};
+use crate::store::RaftTypes;
 
 const VERSION: u8 = 1;
 
@@ -178,7 +178,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::managers::Proposal;
+    use crate::store::Proposal;
 
     fn manager(n: u32) -> PeerIndex {
         PeerIndex::new(n).expect("an index")

@@ -1,8 +1,4 @@
-//! The Raft protocol between managers: openraft's type configuration, manager addresses and the
-//! wire format.
-
-pub mod address;
-pub mod wire;
+//! openraft's type configuration.
 
 use std::io::Cursor;
 
