@@ -15,7 +15,7 @@ mod capture;
 mod causes;
 mod clear;
 mod cluster_events;
-mod cluster_file;
+pub mod cluster_file;
 mod cluster_status;
 mod cni;
 mod complete;

@@ -10,11 +10,11 @@ use k8s_openapi::api::{
     networking::v1::NetworkPolicy,
 };
 use kube::{Resource, ResourceExt as _, api::ObjectMeta};
+use overlay_manifests::from_kubernetes_spec;
 use overlay_node::kubernetes::{pods::PodInfo, policy_tracker::PolicyInfo};
 use overlay_policy::{
     Identity, LabelSet, NamedPort, PolicyProtocol, identity::NAMESPACE_NAME_LABEL,
 };
-use overlay_protocols::policy::from_kubernetes_spec;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 

@@ -35,7 +35,6 @@
 #![forbid(unsafe_code)]
 
 pub mod api;
-pub mod cluster_file;
 pub mod cni;
 pub mod config;
 pub mod connectivity;
@@ -47,9 +46,7 @@ mod docs;
 pub mod history;
 pub mod kubernetes_list;
 pub mod metrics;
-pub mod network_request;
 pub mod overview;
-pub mod policy;
 pub mod policy_report;
 pub mod redaction;
 pub mod trace;

@@ -2,6 +2,7 @@
 //!
 //! `plan` compares the parsed file with the cluster, and this module runs the steps.
 
+pub mod format;
 mod networks;
 mod plan;
 mod services;
@@ -18,12 +19,15 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use overlay_api::{Code, client::ApiClient, network::Allocations, policy::PolicyQuery};
+use overlay_manifests::MAX_FILE_BYTES;
 use overlay_primitives::text::{encoding, visible::escape_line};
 use overlay_program::text_file::{self, FileSpec};
-use overlay_protocols::{cluster_file, policy::MAX_FILE_BYTES};
 use serde::Serialize;
 
-use self::plan::{Change, Cluster, Request, Step};
+use self::{
+    format,
+    plan::{Change, Cluster, Request, Step},
+};
 use super::{CliError, Context, Format, Outcome, Terminal, listing::to_json};
 
 const CLUSTER_FILE: FileSpec = FileSpec {
@@ -55,7 +59,7 @@ struct Report {
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let text = read(&mut context.terminal, &arguments.file).map_err(CliError::Input)?;
-    let file = cluster_file::parse(&text).map_err(CliError::input)?;
+    let file = format::parse(&text).map_err(CliError::input)?;
     let client = &context.client;
     let (allocations, refusal) = match client.allocations().await {
         Ok(allocations) => (allocations, None),

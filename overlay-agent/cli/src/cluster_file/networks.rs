@@ -17,11 +17,11 @@ use overlay_primitives::address::{
     family::nets_overlap,
     subnet::{Subnet, SubnetRequest, check_route_conflicts, find_free_subnet},
 };
-use overlay_protocols::cluster_file::{ClusterFile, State};
 use serde_json::{Value, json};
 
 use super::{
     super::listing::join_with_commas,
+    format::{ClusterFile, State},
     plan::{Change, Cluster, Request, Step},
 };
 

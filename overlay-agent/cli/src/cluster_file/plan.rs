@@ -16,11 +16,14 @@ use overlay_cluster::{
     rows::log::MAX_ROWS,
 };
 use overlay_policy::retained::retained_name;
-use overlay_protocols::cluster_file::{ClusterFile, PolicyEntry, State};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{super::listing::join_with_commas, networks, services};
+use super::{
+    super::listing::join_with_commas,
+    format::{ClusterFile, PolicyEntry, State},
+    networks, services,
+};
 
 /// Maximum total size of the manifests that one request applies or removes, in bytes. The request
 /// must fit in one Raft command, which also holds the keys of the rows.

@@ -22,11 +22,11 @@ use overlay_primitives::address::{
     port::{Protocol, PublishedPort},
     subnet::Subnet,
 };
-use overlay_protocols::cluster_file::{ClusterFile, ServiceEntry, State};
 use overlay_service::row::{MapEntryCount, ServiceAttributes};
 use serde_json::{Value, json};
 
 use super::{
+    format::{ClusterFile, ServiceEntry, State},
     networks::Subnets,
     plan::{Change, Cluster, Request, Step},
 };

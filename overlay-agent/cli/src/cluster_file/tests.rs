@@ -6,11 +6,13 @@ use overlay_api::{
 };
 use overlay_api_server::testing::{node, service};
 use overlay_cluster::{identity::Role, log::settings::SubnetPool};
-use overlay_protocols::cluster_file::parse;
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::plan::{Cluster, Request, plan};
+use super::{
+    format::parse,
+    plan::{Cluster, Request, plan},
+};
 
 const POLICY: &str = "apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db}";
 

@@ -24,7 +24,6 @@ use overlay_cluster::{
 use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::subnet::{Subnet, SubnetRequest, find_free_subnet};
-use overlay_protocols::cluster_file::parse;
 use overlay_service::{
     admission::allocate_addresses,
     index::ServiceIndex,
@@ -33,7 +32,10 @@ use overlay_service::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde_json::{Value, json};
 
-use super::plan::{Cluster, Request, plan};
+use super::{
+    format::parse,
+    plan::{Cluster, Request, plan},
+};
 
 /// Returns the address that service number `number` of an empty network gets in `net`.
 fn allocated_address(net: IpNet, number: usize) -> IpAddr {

@@ -6,9 +6,12 @@ use anyhow::anyhow;
 use ipnet::IpNet;
 use overlay_api::network::NetworkCreate;
 use overlay_cluster::{names::NetworkName, network::rules::Rule};
-use overlay_protocols::network_request::{build_subnet_specs, parse_options, validate_request};
 
-use super::{CliError, Context, Outcome, values};
+use super::{
+    CliError, Context, Outcome,
+    request::{build_subnet_specs, parse_options, validate_request},
+    values,
+};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

@@ -1,6 +1,7 @@
 //! `overlay network`: manages networks, with the same subcommands and flags as `docker network`.
 
 mod create;
+pub(crate) mod request;
 
 use std::time::Duration;
 

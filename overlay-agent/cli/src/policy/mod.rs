@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use anyhow::anyhow;
 use clap::{ArgGroup, Subcommand};
 use overlay_api::policy::{PolicyApply, PolicyChanges, PolicyRemove};
+use overlay_manifests::parse_file;
 use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::policy::parse_file;
 
 use super::{CliError, Context, Format, Outcome, listing::to_json};
 

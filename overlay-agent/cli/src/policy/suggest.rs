@@ -8,13 +8,14 @@ use overlay_api::{
     policy::IdentityQuery,
     status::{Problem, Severity},
 };
+use overlay_manifests::to_yaml;
 use overlay_policy::{
     PolicyId, PolicySource,
     row::encode_policy,
     suggest::{ObservedConnection, Suggestion, suggest, unselectable_note},
 };
 use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::{policy::to_yaml, policy_report::observed::Observations};
+use overlay_protocols::policy_report::observed::Observations;
 use tokio::time::{Instant, sleep_until};
 
 use super::super::{CliError, Context, Outcome, status::STATUS_TIMEOUT, values};

@@ -1,6 +1,6 @@
 //! Tests of the `overlay policy` commands.
 
-use overlay_protocols::policy::{MAX_FILE_BYTES, parse_file};
+use overlay_manifests::{MAX_FILE_BYTES, parse_file};
 
 use super::*;
 

@@ -249,7 +249,10 @@ mod tests {
             let file = format!(r#"{{"nodes":[{{"name":"n","labels":{labels}}}]}}"#);
             assert_eq!(parse::<NodeUpdate>(node.as_bytes()).is_ok(), is_valid);
             assert_eq!(parse::<ServiceUpdate>(service.as_bytes()).is_ok(), is_valid);
-            assert_eq!(crate::cluster_file::parse(&file).is_ok(), is_valid);
+            assert_eq!(
+                overlay_cli::cluster_file::format::parse(&file).is_ok(),
+                is_valid
+            );
         }
     }
 }

@@ -1,11 +1,9 @@
 //! The fuzz target for the file of `overlay apply`.
 
+use overlay_cli::cluster_file::format::parse;
+use overlay_manifests::{parse_file, to_manifest};
 use overlay_primitives::text::visible::is_control;
-use overlay_protocols::{
-    api::{self, network::NetworkCreate},
-    cluster_file::parse,
-    policy::{parse_file, to_manifest},
-};
+use overlay_protocols::api::{self, network::NetworkCreate};
 
 /// Maximum size of a policy's JSON that is read back. Aliases can make it far larger than the input.
 const MAX_REREAD_BYTES: usize = 65_536;

@@ -1,7 +1,7 @@
 //! The fuzz target for NetworkPolicy files.
 
+use overlay_manifests::{from_kubernetes_spec, parse_file, to_manifest, to_yaml};
 use overlay_primitives::text::visible::is_control;
-use overlay_protocols::policy::{from_kubernetes_spec, parse_file, to_manifest, to_yaml};
 
 /// Maximum size of a policy's YAML that is read back. Aliases can make it far larger than the input.
 const MAX_REREAD_BYTES: usize = 65_536;

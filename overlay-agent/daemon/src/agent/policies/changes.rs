@@ -18,6 +18,7 @@ use overlay_cluster::{
 };
 use overlay_ebpf::abi::Vni;
 use overlay_gossip::record::is_dns_label;
+use overlay_manifests::{MAX_FILE_BYTES, parse_file};
 use overlay_policy::{
     Identity, NetworkPolicy, PolicyId, PolicyMode, PolicySource,
     identity::NAMESPACE_LABEL,
@@ -26,7 +27,6 @@ use overlay_policy::{
 use overlay_primitives::text::visible::escape_line;
 use overlay_protocols::{
     name_list,
-    policy::{MAX_FILE_BYTES, parse_file},
     policy_report::{selection::count_selected, split_name},
 };
 

@@ -1,9 +1,7 @@
 //! The limits of a file.
 
 use super::{assert_rejected, document, policy};
-use crate::policy::{
-    MAX_DEPTH, MAX_FILE_BYTES, MAX_PEERS, MAX_POLICIES, MAX_PORTS, MAX_RULES, parse_file,
-};
+use crate::{MAX_DEPTH, MAX_FILE_BYTES, MAX_PEERS, MAX_POLICIES, MAX_PORTS, MAX_RULES, parse_file};
 
 fn file_of(count: usize, spec: &str) -> String {
     Vec::from_iter((0..count).map(|it| document(&format!("p{it}"), spec))).join("---\n")

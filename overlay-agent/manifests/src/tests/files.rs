@@ -4,7 +4,7 @@ use overlay_policy::LabelSelector;
 use overlay_primitives::diagnostic::Message;
 
 use super::{assert_rejected, document, error_of, policy};
-use crate::policy::{parse_file, to_manifest};
+use crate::{parse_file, to_manifest};
 
 const DB: &str = "\
 apiVersion: networking.k8s.io/v1

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
+use overlay_manifests::{from_kubernetes_spec, parse_file};
 use overlay_policy::{
     Identity, LabelSet, NamedPort, NetworkPolicy, PolicyId, PolicySet, PolicySource,
     identity::{DEFAULT_NAMESPACE, NAMESPACE_NAME_LABEL},
 };
-use overlay_protocols::policy::{from_kubernetes_spec, parse_file};
 use serde_json::{Value, json};
 
 use crate::expected::parse_protocol;

@@ -10,7 +10,7 @@ use overlay_policy::{
 use overlay_primitives::text::visible::escape_text;
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
-use crate::policy::{from_kubernetes_spec, parse_file, to_manifest, to_yaml};
+use crate::{from_kubernetes_spec, parse_file, to_manifest, to_yaml};
 
 #[test]
 fn yaml_has_the_usual_layout_and_quotes_ambiguous_text() {

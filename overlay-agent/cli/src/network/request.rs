@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use overlay_cluster::{log::settings::check_mtu, network::networks::ClusterNetwork};
 use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
-
-use crate::api::{
+use overlay_protocols::api::{
     network::{NetworkCreate, SubnetSpec},
     network_options::NetworkOptions,
 };

@@ -7,7 +7,7 @@ use overlay_policy::{
 use serde_json::json;
 
 use super::{assert_rejected, document, policy};
-use crate::policy::from_kubernetes_spec;
+use crate::from_kubernetes_spec;
 
 #[track_caller]
 fn rule(rule: &str) -> PolicyRule {

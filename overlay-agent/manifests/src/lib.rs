@@ -9,6 +9,7 @@
 //! - Label keys and values may be any text, because Docker's labels are.
 //! - An unknown field, a duplicate key, an empty list item and a missing `spec` are errors, because
 //!   each of them can change a policy's meaning unnoticed.
+#![forbid(unsafe_code)]
 
 mod error;
 mod field;
@@ -27,7 +28,7 @@ pub use self::{
     manifest::{to_manifest, to_yaml},
     spec::from_kubernetes_spec,
 };
-pub(crate) use self::{error::quote, yaml::check_single_document};
+pub use self::{error::quote, yaml::check_single_document};
 
 const API_VERSION: &str = "networking.k8s.io/v1";
 const KIND: &str = "NetworkPolicy";

@@ -8,10 +8,12 @@ use overlay_cluster::{
     names::{Labels, NetworkName, NodeName},
     network::rules::Rule,
 };
+use overlay_manifests::{MAX_VALUES, check_single_document, parse_file, quote, to_manifest};
 use overlay_primitives::{
     address::{port::PublishedPort, service_port::ServicePort},
     text::{subnet, visible::escape_line},
 };
+use overlay_protocols::api::network::NetworkCreate;
 use overlay_service::{
     admission,
     http_check::HealthCheck,
@@ -21,11 +23,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use serde_saphyr::Error as YamlError;
 
-use crate::{
-    api::network::NetworkCreate,
-    network_request::{build_subnet_specs, parse_options, validate_request},
-    policy::{MAX_VALUES, check_single_document, parse_file, quote, to_manifest},
-};
+use crate::network::request::{build_subnet_specs, parse_options, validate_request};
 
 /// Why a cluster file is invalid. The text is one line without control characters.
 #[derive(Debug, thiserror::Error)]

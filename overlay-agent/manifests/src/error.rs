@@ -37,7 +37,7 @@ impl fmt::Display for PolicyFileError {
 impl std::error::Error for PolicyFileError {}
 
 /// Returns the start of `text` in quotation marks, with invisible characters escaped.
-pub(crate) fn quote(text: &str) -> String {
+pub fn quote(text: &str) -> String {
     let start = format!("{text:.MAX_QUOTED$}");
     let ellipsis = if start.len() < text.len() { "..." } else { "" };
     format!("{start:?}{ellipsis}")
