@@ -36,7 +36,7 @@ use super::{
 };
 
 /// Valid request bodies for the API calls, shared with the random-input tests.
-#[path = "../../protocols/tests/random_input/api_seeds.rs"]
+#[path = "../../../tests/parsers/tests/random_input/api_seeds.rs"]
 mod api_seeds;
 
 fn owner_only_access() -> AccessPolicy {

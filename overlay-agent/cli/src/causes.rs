@@ -7,13 +7,10 @@ use overlay_api::{
     overview::{Host, Overview},
     status::Problem,
 };
+use overlay_diagnostics::overview::{hidden_networks_warning, uncounted_packets_warning};
 use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
-    text::visible,
-};
-use overlay_protocols::{
-    name_list,
-    overview::{hidden_networks_warning, uncounted_packets_warning},
+    text::{name_list, visible},
 };
 use serde::Serialize;
 

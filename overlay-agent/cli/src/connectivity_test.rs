@@ -12,8 +12,7 @@ use overlay_api::{
     connectivity::{ConnectivityRequest, ConnectivityTest, EgressServer, TestPhase},
     throughput::ThroughputRequest,
 };
-use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::name_list;
+use overlay_primitives::text::{name_list, visible::escape_line};
 use tokio::time::sleep;
 
 use super::{

@@ -11,9 +11,11 @@ use overlay_ebpf::abi::MacAddr;
 use overlay_gossip::record::is_dns_label;
 use overlay_primitives::{
     address::port::PublishedPort,
-    text::subnet::{self, SubnetParseError},
+    text::{
+        name_list::abbreviate,
+        subnet::{self, SubnetParseError},
+    },
 };
-use overlay_protocols::name_list::abbreviate;
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys, human,

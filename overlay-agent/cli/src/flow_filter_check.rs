@@ -8,7 +8,7 @@ use overlay_api::{
     endpoint::EndpointQuery,
     flow::FlowFilters,
 };
-use overlay_protocols::name_list;
+use overlay_primitives::text::name_list;
 
 /// Maximum number of existing names that a message lists.
 const MAX_LISTED_NAMES: usize = 8;

@@ -9,9 +9,9 @@ use overlay_api::{
     overview::OverviewQuery,
     status::{Problem, Severity},
 };
+use overlay_diagnostics::overview::flows::{FlowId, flow_id, sort_key};
 use overlay_policy::PolicyMode;
 use overlay_primitives::text::visible;
-use overlay_protocols::overview::flows::{FlowId, flow_id, sort_key};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 

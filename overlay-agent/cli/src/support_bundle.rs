@@ -23,9 +23,9 @@ use overlay_api::{
     policy::PolicyQuery,
 };
 use overlay_cluster::identity::Role;
+use overlay_diagnostics::redaction::Redactor;
 use overlay_primitives::text::visible::escape_line;
 use overlay_process::Limits;
-use overlay_protocols::redaction::Redactor;
 use serde::Serialize;
 use tokio::sync::oneshot;
 

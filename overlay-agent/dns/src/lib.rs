@@ -21,6 +21,7 @@
 //! same namespace. If not, the agent closes the sockets so that the kernel can destroy the
 //! namespace.
 
+pub mod answer;
 pub mod docker;
 mod exchange;
 pub mod forward;
@@ -28,6 +29,7 @@ mod own_servers;
 pub mod rate_limit;
 pub mod serve;
 pub mod sockets;
+pub mod upstream;
 
 use std::{
     collections::HashMap,
@@ -41,7 +43,6 @@ use hickory_proto::rr::Name;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::{MacAddr, Vni};
 pub use overlay_node::dns_names as names;
-pub use overlay_protocols::dns::{answer, upstream};
 use parking_lot::Mutex;
 use tokio::{
     sync::Mutex as AsyncMutex,

@@ -8,9 +8,12 @@ use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
 use overlay_docker_client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer};
 use overlay_ebpf::abi::Vni;
 use overlay_policy::{Identity, PolicyDirection, PolicySet};
-use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_primitives::{
+    diagnostic::{ProblemCode, REMEDY, Subject},
+    text::name_list::abbreviate,
+};
 use overlay_program::finding::Finding;
-use overlay_protocols::{docker::DockerId, name_list::abbreviate};
+use overlay_protocols::docker::DockerId;
 
 use super::{Driver, bridge::DEVICE_OPTION, translate::uses_overlay_driver};
 

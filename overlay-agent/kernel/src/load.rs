@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use overlay_protocols::overview::load::{DeviceCounters, LoadCounters};
+use overlay_dataplane::load::{DeviceCounters, LoadCounters};
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     link::{LinkAttribute, LinkMessage},

@@ -37,18 +37,9 @@
 pub mod api;
 pub mod cni;
 pub mod config;
-pub mod connectivity;
-pub mod dns;
 pub mod docker;
 #[cfg(test)]
 #[path = "../../../tests/src/docs.rs"]
 mod docs;
-pub mod history;
 pub mod kubernetes_list;
 pub mod metrics;
-pub mod overview;
-pub mod policy_report;
-pub mod redaction;
-pub mod trace;
-
-pub use overlay_primitives::text::name_list;

@@ -5,8 +5,8 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::select_ok;
 use overlay_cluster::{id::NodeId, identity::Role};
+use overlay_diagnostics::overview::OverviewRequest;
 use overlay_paths::traversal::StoredRoutes;
-use overlay_protocols::overview::OverviewRequest;
 use overlay_storage::membership::StoredMembership;
 use overlay_transport::control::client::ControlClient;
 use tokio::time::timeout;

@@ -10,8 +10,10 @@ use std::{
 use overlay_cluster::id::NodeId;
 use overlay_node::NodeMachine;
 use overlay_paths::traversal::{OutgoingProbe, RouteReason, message::is_route_probe};
-use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_protocols::name_list;
+use overlay_primitives::{
+    diagnostic::{Message, ProblemCode},
+    text::name_list,
+};
 use overlay_transport::control::client::ControlClient;
 use tokio::{
     net::UdpSocket,

@@ -4,8 +4,8 @@ use clap::builder::NonEmptyStringValueParser;
 use overlay_api::policy::{
     ExplainProtocol, ExplainQuery, ExplainedEnd, ExplainedPairs, Explanation,
 };
-use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::{name_list, policy_report::decision::describe_side};
+use overlay_diagnostics::policy_report::decision::describe_side;
+use overlay_primitives::text::{name_list, visible::escape_line};
 
 use super::{
     super::{CliError, Context, Outcome, listing::to_json},

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use anyhow::anyhow;
 use overlay_api::policy::{PolicyDetail, PolicyMode, PolicyQuery, PolicySource};
+use overlay_diagnostics::policy_report::split_name;
 use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::policy_report::split_name;
 use serde::Serialize;
 
 use super::super::{

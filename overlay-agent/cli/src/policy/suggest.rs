@@ -8,6 +8,7 @@ use overlay_api::{
     policy::IdentityQuery,
     status::{Problem, Severity},
 };
+use overlay_diagnostics::policy_report::observed::Observations;
 use overlay_manifests::to_yaml;
 use overlay_policy::{
     PolicyId, PolicySource,
@@ -15,7 +16,6 @@ use overlay_policy::{
     suggest::{ObservedConnection, Suggestion, suggest, unselectable_note},
 };
 use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::policy_report::observed::Observations;
 use tokio::time::{Instant, sleep_until};
 
 use super::super::{CliError, Context, Outcome, status::STATUS_TIMEOUT, values};

@@ -54,3 +54,11 @@ async fn ping_all_names_the_nodes_that_do_not_respond() {
     assert_eq!(result.status, 1);
     assert!(result.out.starts_with("n2: NOT REACHABLE"), "{result:?}");
 }
+
+#[test]
+fn label_values_must_not_contain_bidirectional_overrides() {
+    for (value, is_valid) in [("b", true), ("b\u{202e}", false)] {
+        let file = format!(r#"{{"nodes":[{{"name":"n","labels":{{"a":"{value}"}}}}]}}"#);
+        assert_eq!(crate::cluster_file::format::parse(&file).is_ok(), is_valid);
+    }
+}

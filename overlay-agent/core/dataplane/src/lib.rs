@@ -40,6 +40,7 @@ pub mod file;
 pub mod firewall;
 pub mod guard;
 pub mod key_id;
+pub mod load;
 pub mod map_growth;
 pub mod mtu;
 pub mod objects;

@@ -8,8 +8,10 @@ use std::{
 
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::name_list;
+use overlay_primitives::{
+    diagnostic::{ProblemCode, Subject},
+    text::name_list,
+};
 use overlay_runtime::{NodeRuntime, status::GossipStatus};
 use overlay_sockets::udp_source::source_address_for;
 

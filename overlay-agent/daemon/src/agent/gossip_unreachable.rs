@@ -7,9 +7,11 @@ use std::{
 
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
-use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
+use overlay_primitives::{
+    diagnostic::{Message, ProblemCode, Subject},
+    text::name_list,
+};
 use overlay_program::finding::Finding;
-use overlay_protocols::name_list;
 use overlay_runtime::status::GossipStatus;
 
 use super::address_mismatch::describe_nodes;

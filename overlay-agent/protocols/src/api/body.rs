@@ -246,13 +246,8 @@ mod tests {
             let labels = format!(r#"{{"a":"{value}"}}"#);
             let node = format!(r#"{{"labels_add":{labels}}}"#);
             let service = format!(r#"{{"selector":{labels}}}"#);
-            let file = format!(r#"{{"nodes":[{{"name":"n","labels":{labels}}}]}}"#);
             assert_eq!(parse::<NodeUpdate>(node.as_bytes()).is_ok(), is_valid);
             assert_eq!(parse::<ServiceUpdate>(service.as_bytes()).is_ok(), is_valid);
-            assert_eq!(
-                overlay_cli::cluster_file::format::parse(&file).is_ok(),
-                is_valid
-            );
         }
     }
 }

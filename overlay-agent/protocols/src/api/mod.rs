@@ -34,6 +34,7 @@ mod error_mapping;
 pub mod event;
 pub mod floating;
 pub mod flow;
+mod flow_filters;
 pub mod history;
 pub mod keys;
 pub mod network;

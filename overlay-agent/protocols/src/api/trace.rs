@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::policy::ExplainProtocol;
+
 string_enum! {
     /// The protocol of a trace's probe.
     #[derive(Default)]
@@ -96,5 +98,15 @@ string_enum! {
         /// The evidence is missing, for example because an agent did not respond.
         #[serde(other)]
         Unknown = "unknown",
+    }
+}
+
+impl From<TraceProtocol> for ExplainProtocol {
+    fn from(protocol: TraceProtocol) -> Self {
+        match protocol {
+            TraceProtocol::Tcp => Self::Tcp,
+            TraceProtocol::Udp => Self::Udp,
+            TraceProtocol::Icmp => Self::Icmp,
+        }
     }
 }

@@ -3,10 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use overlay_cluster::names::Labels;
+use overlay_primitives::address::resolver::is_valid_resolver;
 use serde_json::Value;
 
 use super::{field, labels::DNS_LABEL, strings};
-use crate::dns::is_valid_resolver;
 
 /// The address of the overlay's resolver, which must not forward queries to itself.
 const OWN_RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));

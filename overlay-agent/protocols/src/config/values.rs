@@ -244,7 +244,7 @@ impl TryFrom<String> for Upstream {
             (_, Ok(address)) if address.port() != 0 => address,
             _ => return Err(ConfigValueError::Upstream(text)),
         };
-        match crate::dns::is_valid_resolver(address) {
+        match overlay_primitives::address::resolver::is_valid_resolver(address) {
             true => Ok(Self(address)),
             false => Err(ConfigValueError::NotUnicast(address.ip())),
         }

@@ -1,15 +1,15 @@
 //! Fuzz targets for what the diagnostic commands read from containers, the wire and other nodes.
 
-use overlay_protocols::{
-    api::Time,
+use overlay_diagnostics::{
     connectivity::{
         summary::{NodeResults, count, find_causes},
         wire::{WirePacket, classify},
     },
-    dns::lookup::{Lookup, decode_response, encode_query},
     history::{HistoryReport, merge::merge},
+    lookup::{Lookup, decode_response, encode_query},
     redaction::Redactor,
 };
+use overlay_protocols::api::Time;
 use overlay_sockets::proc_net::find_counter;
 
 pub fn lookup_response(bytes: &[u8]) -> bool {

@@ -7,6 +7,7 @@ pub mod kept_sockets;
 pub mod list;
 pub mod port;
 pub mod port_range;
+pub mod resolver;
 pub mod runs;
 pub mod service_port;
 pub mod subnet;

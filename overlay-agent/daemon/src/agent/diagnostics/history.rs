@@ -5,7 +5,7 @@ use overlay_api::{
     history::{HISTORY_SECONDS, History, HistoryQuery},
 };
 use overlay_cluster::id::NodeId;
-use overlay_protocols::{
+use overlay_diagnostics::{
     history::{HistoryReport, HistoryRequest, merge::merge},
     overview::{DiagnosticRequest, OverviewRequest, hidden_networks_warning, list_limit},
 };

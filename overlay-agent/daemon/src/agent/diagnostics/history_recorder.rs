@@ -4,15 +4,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use overlay_api::history::{FailureKey, FailureKind, HISTORY_SECONDS};
 use overlay_dataplane::endpoint_name::host_device_name;
-use overlay_kernel::{endpoint_counters, netns::Netns, netns_worker::NetnsWorker};
-use overlay_policy::PolicyMode;
-use overlay_protocols::{
+use overlay_diagnostics::{
     history::{
         HistoryReport, HistoryRequest, SAMPLE_INTERVAL,
         log::{EndpointName, EndpointReading, HistoryLog, Reading},
     },
     overview::{MAX_LIST_ITEMS, visibility::Visibility},
 };
+use overlay_kernel::{endpoint_counters, netns::Netns, netns_worker::NetnsWorker};
+use overlay_policy::PolicyMode;
 use overlay_runtime::{DropSummary, NodeEventKind, NodeRuntime};
 use overlay_sockets::tcp_counters;
 use parking_lot::Mutex;

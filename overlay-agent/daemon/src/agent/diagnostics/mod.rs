@@ -27,7 +27,6 @@ mod trace_steps;
 
 use std::sync::Arc;
 
-use overlay_protocols::overview::{DiagnosticRequest, visibility::Visibility};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -39,6 +38,7 @@ pub(super) use self::{
     trace::TraceApi,
 };
 use overlay_api::{ApiError, Code};
+use overlay_diagnostics::overview::{DiagnosticRequest, visibility::Visibility};
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 use self::{

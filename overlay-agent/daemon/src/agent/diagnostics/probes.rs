@@ -9,8 +9,8 @@ use std::{
 
 use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type};
 use overlay_api::trace::{TracePort, TraceProtocol};
-use overlay_protocols::{
-    dns::lookup::{Lookup, decode_response, encode_query},
+use overlay_diagnostics::{
+    lookup::{Lookup, decode_response, encode_query},
     trace::{ProbeOutcome, ProbeReport},
 };
 use socket2::{Domain, Protocol, Socket, Type};

@@ -16,15 +16,15 @@ use overlay_api::{
     status::Peer,
 };
 use overlay_cluster::identity::Role;
-use overlay_dns as dns;
-use overlay_kernel::netns::Netns;
-use overlay_protocols::{
+use overlay_diagnostics::{
     connectivity::{
         CheckOutcome, CheckResult, MAX_PEERS, TestPeer, TestPlan,
         wire::{Marker, WirePacket, classify},
     },
-    dns::lookup::Lookup,
+    lookup::Lookup,
 };
+use overlay_dns as dns;
+use overlay_kernel::netns::Netns;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_sockets::wire_tap::WireTap;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery};

@@ -12,10 +12,10 @@ use std::{
 use overlay_api::{ApiError, Code, endpoint::DEFAULT_INTERFACE, service::Service};
 use overlay_cluster::{names::Labels, replicated::view::ClusterView};
 use overlay_dataplane::desired::{Exposure, NetnsRef};
+use overlay_diagnostics::connectivity::{TestAction, TestPeer, TestStep};
 use overlay_endpoint::attach::EndpointRequest;
 use overlay_kernel::{netns::Netns, probe_netns::create_netns};
 use overlay_policy::identity::NAMESPACE_LABEL;
-use overlay_protocols::connectivity::{TestAction, TestPeer, TestStep};
 use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use serde_json::Value;
 use tokio::{

@@ -19,10 +19,10 @@ use overlay_api::{
     route::RouteReason,
     throughput::{ThroughputLoad, ThroughputPath},
 };
-use overlay_kernel::{cpu_load::idle_times, ethtool, netns::Netns};
-use overlay_protocols::connectivity::load::{
+use overlay_diagnostics::connectivity::load::{
     LoadPlan, LoadPorts, LoadSample, LoadStep, LoadToken, cpu_usage,
 };
+use overlay_kernel::{cpu_load::idle_times, ethtool, netns::Netns};
 use overlay_runtime::NodeRuntime;
 use parking_lot::Mutex;
 use serde_json::Value;

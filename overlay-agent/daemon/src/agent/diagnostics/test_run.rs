@@ -16,14 +16,14 @@ use overlay_api::{
     service::ServiceCreate,
 };
 use overlay_cluster::{id::NodeId, names::NetworkName, network::connectivity::ConnectivityOptions};
-use overlay_primitives::address::subnet::find_free_subnet;
-use overlay_protocols::{
+use overlay_diagnostics::{
     connectivity::{
         CheckOutcome, CheckResult, TestAction, TestPeer, TestPlan, TestStep, select_peers,
         summary::{NodeResults, count, find_causes, skip_reasons},
     },
     overview::DiagnosticRequest,
 };
+use overlay_primitives::address::subnet::find_free_subnet;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use serde::de::DeserializeOwned;
 use tokio::{

@@ -11,7 +11,8 @@ use overlay_api::{
     throughput::{Throughput, ThroughputRequest, ThroughputTest},
 };
 use overlay_cluster::id::NodeId;
-use overlay_protocols::{connectivity::MAX_NODES, name_list};
+use overlay_diagnostics::connectivity::MAX_NODES;
+use overlay_primitives::text::name_list;
 use overlay_runtime::NodeRuntime;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;

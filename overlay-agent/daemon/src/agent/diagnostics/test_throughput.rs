@@ -8,7 +8,7 @@ use overlay_api::{
     throughput::{Throughput, ThroughputPath, ThroughputRequest},
 };
 use overlay_cluster::names::SoftwareVersion;
-use overlay_protocols::{
+use overlay_diagnostics::{
     connectivity::{
         TestAction, TestStep,
         limit::find_limits,

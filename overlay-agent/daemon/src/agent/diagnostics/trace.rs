@@ -17,9 +17,8 @@ use overlay_api::{
     trace::{HopResult, Trace, TracePort, TraceProtocol, TraceRequest},
 };
 use overlay_cluster::id::NodeId;
-use overlay_primitives::address::port::Protocol;
-use overlay_protocols::{
-    dns::lookup::Lookup,
+use overlay_diagnostics::{
+    lookup::Lookup,
     overview::{DiagnosticRequest, flows::flow_id},
     policy_report::explain::target_port,
     trace::{
@@ -27,6 +26,7 @@ use overlay_protocols::{
         TraceEnd, TraceStep, diagnose, name_hop, source_hop,
     },
 };
+use overlay_primitives::address::port::Protocol;
 use overlay_runtime::NodeRuntime;
 use overlay_service::backends::BackendState;
 use serde::de::DeserializeOwned;

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use overlay_api::{ApiError, Code, service::Service};
 use overlay_cluster::{id::NodeId, network::networks::ClusterNetwork};
-use overlay_ebpf::abi::Vni;
-use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::{
+use overlay_diagnostics::{
     policy_report::explain::{Party, PartyKind},
     trace::{Target, TraceEnd},
 };
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::text::visible::escape_line;
 use overlay_runtime::NodeRuntime;
 
 use crate::agent::policies::parties::{PartyResolver, contains};

@@ -12,6 +12,10 @@ use overlay_api::{
     trace::{TracePort, TraceProtocol},
 };
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
+use overlay_diagnostics::{
+    overview::visibility::Visibility,
+    trace::{SocketReport, SourceReport, TraceAction, TraceStep, TunnelReport},
+};
 use overlay_dns as dns;
 use overlay_kernel::{interception::may_intercept, listeners::Listeners, netns::Netns};
 use overlay_primitives::{
@@ -19,10 +23,6 @@ use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
 };
 use overlay_program::finding::Finding;
-use overlay_protocols::{
-    overview::visibility::Visibility,
-    trace::{SocketReport, SourceReport, TraceAction, TraceStep, TunnelReport},
-};
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_sockets::host_sockets;
 use serde_json::Value;

@@ -14,10 +14,6 @@ use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
     text::visible,
 };
-use overlay_protocols::overview::{
-    self as rules, DiagnosticRequest, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows, load,
-    visibility::Visibility,
-};
 use serde::de::DeserializeOwned;
 
 use self::report::check_filters;
@@ -28,6 +24,10 @@ use overlay_api::{
     node::{Node as ListedNode, NodeStatus},
     overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
     status::{Problem, Severity},
+};
+use overlay_diagnostics::overview::{
+    self as rules, DiagnosticRequest, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows, load,
+    visibility::Visibility,
 };
 use overlay_runtime::{NodeRuntime, OverviewError, overview_fanout::QUERY_TIMEOUT};
 

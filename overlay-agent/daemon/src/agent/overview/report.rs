@@ -11,14 +11,14 @@ use overlay_api::{
     status::{DetailedStatus, Problem, Severity},
 };
 use overlay_control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN};
+use overlay_diagnostics::overview::{
+    FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
+};
 use overlay_paths::probe::{
     PathId, PathKind,
     cause::{WireProtocol, inconclusive_remedy},
 };
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::overview::{
-    FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
-};
 use overlay_runtime::{NodeEvent, NodeEventKind, NodeRuntime, api_errors as errors, call_back};
 
 use super::sampler::{HostSample, OverviewSampler, TrafficSample};

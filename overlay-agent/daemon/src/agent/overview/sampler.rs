@@ -16,16 +16,16 @@ use overlay_api::{
     overview::{ContainerTraffic, Load, Rates},
     status::DetailedStatus,
 };
+use overlay_diagnostics::overview::{
+    flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
+    flow_denials, flows, load, per_second, traffic,
+};
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{
     bpf::{self, CountedFlows},
     load,
 };
 use overlay_paths::probe::{PathId, PathKind};
-use overlay_protocols::overview::{
-    flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
-    flow_denials, flows, per_second, traffic,
-};
 use overlay_runtime::{NodeRuntime, api_errors as errors, overview_fanout};
 use parking_lot::Mutex;
 use tokio::{
@@ -223,7 +223,7 @@ impl OverviewSampler {
             let now = load::read(pins).await?;
             let mut sample = HostSample {
                 status,
-                load: Load::between(&before, &now),
+                load: load::between(&before, &now),
                 traffic: None,
             };
             if traffic {

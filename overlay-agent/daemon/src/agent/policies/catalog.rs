@@ -9,15 +9,15 @@ use overlay_api::policy::{PolicyDetail, PolicyModeEntry};
 use overlay_cluster::{
     network::networks::ClusterNetwork, replicated::view::ClusterView, rows::log::Rows,
 };
+use overlay_diagnostics::policy_report::{
+    selection::count_selected,
+    summary::{describe_endpoints, describe_rule},
+};
 use overlay_ebpf::abi::Vni;
 use overlay_manifests::to_manifest;
 use overlay_policy::{
     Identity, NetworkPolicy, PolicyDirection, PolicyId, PolicyMode, PolicySet, PolicySource,
     row::{self, StoredPolicies},
-};
-use overlay_protocols::policy_report::{
-    selection::count_selected,
-    summary::{describe_endpoints, describe_rule},
 };
 
 /// The policies and modes of the networks that this node may see. A manager sees all networks, even

@@ -16,6 +16,7 @@ use overlay_cluster::{
         log::{RowWrite, Rows},
     },
 };
+use overlay_diagnostics::policy_report::{selection::count_selected, split_name};
 use overlay_ebpf::abi::Vni;
 use overlay_gossip::record::is_dns_label;
 use overlay_manifests::{MAX_FILE_BYTES, parse_file};
@@ -24,11 +25,7 @@ use overlay_policy::{
     identity::NAMESPACE_LABEL,
     row::{PolicyRow, PolicyWrite, stored_mode},
 };
-use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::{
-    name_list,
-    policy_report::{selection::count_selected, split_name},
-};
+use overlay_primitives::text::{name_list, visible::escape_line};
 
 use super::catalog::Catalog;
 

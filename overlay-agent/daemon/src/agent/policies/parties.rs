@@ -21,15 +21,15 @@ use overlay_cluster::{
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::ClusterView,
 };
+use overlay_diagnostics::policy_report::{
+    explain::{Party, PartyKind, protocol_number},
+    split_name,
+};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::gateway::is_gateway_of;
 use overlay_node::PolicyEndpoint;
 use overlay_policy::{identity::DEFAULT_NAMESPACE, link_scope::link_local_owner};
 use overlay_primitives::text::visible::escape_line;
-use overlay_protocols::policy_report::{
-    explain::{Party, PartyKind, protocol_number},
-    split_name,
-};
 use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_service::selection::BackendReason;
 

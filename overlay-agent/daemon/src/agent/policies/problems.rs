@@ -10,9 +10,12 @@ use overlay_policy::{
     retained::cleanup::{self, MAX_COPIES},
     row,
 };
-use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_primitives::{
+    diagnostic::{ProblemCode, REMEDY, Subject},
+    text::name_list::abbreviate,
+};
 use overlay_program::finding::Finding;
-use overlay_protocols::{config::pod_network, name_list::abbreviate};
+use overlay_protocols::config::pod_network;
 
 use super::kubectl;
 

@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_api::{ApiError, policy::ExplainQuery, service::Service};
 use overlay_cluster::id::NodeId;
-use overlay_ebpf::abi::Vni;
-use overlay_primitives::address::{host_socket::HostSocket, port::PublishedPort};
-use overlay_protocols::policy_report::explain::{
+use overlay_diagnostics::policy_report::explain::{
     HostPort, HostPortKind, Party, PartyKind, Route, protocol_number, target_port,
 };
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::address::{host_socket::HostSocket, port::PublishedPort};
 use overlay_runtime::ConnectionCounts;
 
 use super::{PartyResolver, contains, routes::Destinations};

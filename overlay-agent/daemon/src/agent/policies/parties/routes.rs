@@ -8,12 +8,12 @@ use overlay_api::{
 };
 use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_dataplane::cluster_ips::DelegationReason;
-use overlay_ebpf::abi::Vni;
-use overlay_policy::link_scope::{link_local_address, link_local_owner};
-use overlay_protocols::policy_report::explain::{
+use overlay_diagnostics::policy_report::explain::{
     MAX_PARTIES, NetworkParties, NodeAddresses, Nodes, Party, PartyKind, Route, delegated_port,
     explain, target_port,
 };
+use overlay_ebpf::abi::Vni;
+use overlay_policy::link_scope::{link_local_address, link_local_owner};
 
 use super::{Candidates, PartyResolver};
 

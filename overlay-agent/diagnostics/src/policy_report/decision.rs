@@ -1,0 +1,42 @@
+//! Describes the decision of the policies at one end of a connection.
+
+use overlay_policy::PolicyMode;
+use overlay_primitives::text::name_list;
+use overlay_protocols::api::policy::{ExplainReason, ExplainedSide};
+
+/// Describes the decision at `end`, which is `source` or `destination`.
+pub fn describe_side(side: &ExplainedSide, end: &str) -> String {
+    const MAX_LISTED: usize = 8;
+    let policies = name_list::abbreviate(&side.policies, MAX_LISTED);
+    let reason = match side.reason {
+        ExplainReason::Rule => format!(
+            "rule {} of policy {policies} allows connections {}",
+            side.rule.unwrap_or_default(),
+            side.summary.as_deref().unwrap_or_default()
+        ),
+        ExplainReason::NotIsolated => format!("no policy isolates the {end}"),
+        ExplainReason::NotEndpoint => format!("the {end} is not an endpoint"),
+        ExplainReason::OwnNode => {
+            format!("the other end is the {end}'s own node, whose processes may always connect")
+        }
+        ExplainReason::SameEndpoint => "an endpoint can always reach itself".to_owned(),
+        ExplainReason::OutdatedNode => format!(
+            "the {end}'s node runs a release without policies, so the {end} is not protected, and \
+             no selector matches it"
+        ),
+        ExplainReason::Isolated => {
+            format!("the {end} is isolated by {policies}, and no rule matches")
+        }
+        ExplainReason::UnknownIdentity => format!(
+            "the labels of the {end} are not known yet, so it is isolated by {policies}, and no \
+             rule applies"
+        ),
+        ExplainReason::Unknown => "this command is too old to show the reason".to_owned(),
+    };
+    let mode = match side.mode {
+        PolicyMode::Audit if !side.allowed => " (audit mode)",
+        _ => "",
+    };
+    let verdict = if side.allowed { "allowed" } else { "denied" };
+    format!("{verdict}{mode}: {reason}")
+}
