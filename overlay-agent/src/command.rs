@@ -12,9 +12,10 @@ use overlay_daemon::{
 use overlay_kernel::modules::offload;
 use overlay_program::{
     arguments,
-    config::{self, Config, DEFAULT_PATH, DEFAULT_RUN_DIR, reload_remedy},
+    config::{self, Config, DEFAULT_PATH, reload_remedy},
     memory,
 };
+use overlay_storage::DEFAULT_RUN_DIR;
 
 /// The daemon that runs the encrypted overlay network on each host.
 #[derive(Debug, Parser)]

@@ -12,12 +12,12 @@ use overlay_daemon::{
 use overlay_dns::Dns;
 use overlay_docker::DockerPlugin;
 use overlay_kernel::endpoint_link;
-use overlay_kernel::host::Directories;
 use overlay_program::{
     caller::AccessPolicy,
     config::{Config, EndpointDevice},
     socket::Socket,
 };
+use overlay_storage::Directories;
 use overlay_transport::control::request_handler::JoinPolicy;
 
 use crate::command::DaemonContext;

@@ -9,10 +9,10 @@ use overlay_dataplane::{
     reconcile::{self, Kernel as _, ReconcileError},
     validate,
 };
-use overlay_kernel::host::{Directories, Host};
+use overlay_kernel::host::Host;
 use overlay_program::text_file::{self, FileSpec};
 use overlay_storage::{
-    key_file,
+    Directories, key_file,
     last_desired::{DesiredRecord, LastDesired},
 };
 

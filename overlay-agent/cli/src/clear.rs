@@ -3,7 +3,8 @@
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use anyhow::anyhow;
-use overlay_kernel::{host::Directories, removal};
+use overlay_kernel::removal;
+use overlay_storage::Directories;
 
 use super::{CliError, Outcome, report, stop::StopSignal};
 

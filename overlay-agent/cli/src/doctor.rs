@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use overlay_dataplane::desired::DataPlaneSettings;
-use overlay_kernel::host::Directories;
 use overlay_program::config;
-use overlay_storage::{last_desired::LastDesired, membership::MembershipFiles};
+use overlay_storage::{Directories, last_desired::LastDesired, membership::MembershipFiles};
 
 use super::{CliError, Context, Format, FormatArguments, Outcome, table};
 use overlay_doctor::{

@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, io, time::Duration};
 
 use overlay_ebpf::abi::{DropEvent, MacAddr};
-use overlay_kernel::{bpf::BpfError, host::Directories, links, rtnl};
+use overlay_kernel::{bpf::BpfError, links, rtnl};
 use overlay_primitives::text::visible;
 use overlay_program::output;
-use overlay_storage::last_desired::LastDesired;
+use overlay_storage::{Directories, last_desired::LastDesired};
 use serde::Serialize;
 
 use super::{CliError, Format, Outcome};

@@ -83,12 +83,9 @@ use anyhow::anyhow;
 use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::CompleteEnv;
 use overlay_api::{SOCKET_NAME, client::ApiClient};
-use overlay_kernel::{
-    bpf::{DEFAULT_PIN_ROOT, PinnedBpf},
-    host::Directories,
-};
+use overlay_kernel::bpf::PinnedBpf;
 use overlay_program::{arguments, log_layer::EscapingLayer, log_targets::TargetFilter};
-use overlay_storage::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
+use overlay_storage::{DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories};
 use serde::Serialize;
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 

@@ -7,10 +7,10 @@ use overlay_dataplane::{
 };
 use overlay_kernel::{
     bpf::Bpf,
-    host::Directories,
     links::{self, LinkLayer},
     rtnl,
 };
+use overlay_storage::Directories;
 
 use super::{CliError, Outcome};
 

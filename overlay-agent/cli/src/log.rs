@@ -10,8 +10,9 @@ use std::{
 };
 
 use log::{Log, Metadata, Record};
-use overlay_kernel::{bpf::LogReader, host::Directories};
+use overlay_kernel::bpf::LogReader;
 use overlay_program::output;
+use overlay_storage::Directories;
 
 use super::{CliError, Outcome, open_pinned};
 

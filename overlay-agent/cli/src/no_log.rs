@@ -1,7 +1,7 @@
 //! Stub of `overlay dataplane log` for builds without the `aya-log` feature.
 
 use anyhow::anyhow;
-use overlay_kernel::host::Directories;
+use overlay_storage::Directories;
 
 use super::{CliError, Outcome};
 

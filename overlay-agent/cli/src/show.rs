@@ -1,8 +1,8 @@
 //! `overlay dataplane show`: prints the data plane's state in the kernel, and how it differs from
 //! the most recently applied configuration.
 
-use overlay_kernel::host::Directories;
 use overlay_reconciler::kernel_report::{self, DataPlaneReport};
+use overlay_storage::Directories;
 
 use super::{
     CliError, Format, FormatArguments, Outcome,

@@ -10,9 +10,9 @@ use overlay_dataplane::{
     drift::CheckScheduler,
     reconcile::{ReconcileError, ReconcileReport},
 };
-use overlay_kernel::{host::Directories, monitor::NetlinkMonitor};
+use overlay_kernel::monitor::NetlinkMonitor;
 use overlay_reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay};
-use overlay_storage::last_desired::DesiredRecord;
+use overlay_storage::{Directories, last_desired::DesiredRecord};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{CliError, Outcome, apply, report, stop::StopSignal};

@@ -4,14 +4,13 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
-use overlay_kernel::host::Directories;
 use overlay_kernel::{
     firewall::{self, FirewallView},
     rtnl::Handle,
     unreachable,
 };
 use overlay_program::config::{self, Config};
-use overlay_storage as state;
+use overlay_storage::{self as state, Directories};
 
 /// Restores as many routes as possible, and returns the errors.
 pub fn run(config_path: Option<&Path>) -> Vec<anyhow::Error> {

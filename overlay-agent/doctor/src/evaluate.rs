@@ -519,8 +519,8 @@ fn check_devices(findings: &Findings) -> Vec<Check> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_dataplane::esp_offload::EspOffload;
     use overlay_kernel::modules::{MODULES, ModulePresence, ModuleStatus};
-    use overlay_protocols::api::status::EspOffload;
 
     use super::*;
     use crate::{DoctorDevice, tuning::Nic};

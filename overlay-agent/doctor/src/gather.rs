@@ -9,14 +9,13 @@ use std::{
 
 use overlay_dataplane::{desired::DataPlaneSettings, objects::Attachment};
 use overlay_kernel::{
-    bpf, ethtool, features, firewall,
-    host::Directories,
-    links,
+    bpf, ethtool, features, firewall, links,
     modules::{self, ModulePresence},
     rtnl, shared_port, sysctl,
     xfrm::{self, ConflictSeverity},
 };
 use overlay_primitives::address::family::Family;
+use overlay_storage::Directories;
 
 use super::{
     DoctorDevice, Findings, Jit,

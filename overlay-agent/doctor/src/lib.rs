@@ -21,8 +21,8 @@ pub mod tuning;
 
 use std::collections::BTreeMap;
 
+use overlay_dataplane::esp_offload::EspOffload;
 use overlay_kernel::modules::ModuleStatus;
-use overlay_protocols::api::status::EspOffload;
 
 pub use self::check::{Check, Verdict};
 use self::options::{KernelOption, OptionState};

@@ -1,8 +1,7 @@
 //! Evaluates the doctor checks for kernel modules and IPsec support.
 
-use overlay_dataplane::underlay::ForbiddenModule;
+use overlay_dataplane::{esp_offload::EspOffload, underlay::ForbiddenModule};
 use overlay_kernel::modules::{ModulePresence, ModuleStatus};
-use overlay_protocols::api::status::EspOffload;
 
 use super::{
     Check, Findings, Verdict,

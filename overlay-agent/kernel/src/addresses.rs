@@ -5,8 +5,10 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_dataplane::{objects::DeviceAddress, underlay::VtepDevice};
-use overlay_node::relocation::AddressAssignment;
+use overlay_dataplane::{
+    objects::DeviceAddress,
+    underlay::{AddressAssignment, VtepDevice},
+};
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     address::{

@@ -1,6 +1,6 @@
 //! [`Host`], the handle through which the reconciler reads and changes this host's kernel state.
 
-use std::{collections::BTreeMap, path::PathBuf, thread};
+use std::{collections::BTreeMap, thread};
 
 use overlay_dataplane::{
     cpu_steering::CpuSteering,
@@ -8,8 +8,9 @@ use overlay_dataplane::{
     underlay::KernelFeatures,
 };
 use overlay_primitives::diagnostic::Message;
-use overlay_protocols::config::Config;
-use overlay_storage::{StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys};
+use overlay_storage::{
+    Directories, StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys,
+};
 
 use super::{
     addresses,
@@ -24,24 +25,6 @@ use super::{
     xdp_rejections::XdpRejections,
     xfrm,
 };
-
-/// The directories for a node's BPF pins, persistent state and runtime state.
-#[derive(Debug, Clone)]
-pub struct Directories {
-    pub pins: PathBuf,
-    pub state: PathBuf,
-    pub run: PathBuf,
-}
-
-impl From<&Config> for Directories {
-    fn from(config: &Config) -> Self {
-        Self {
-            pins: config.directories.pins.to_path_buf(),
-            state: config.directories.state.to_path_buf(),
-            run: config.directories.run.to_path_buf(),
-        }
-    }
-}
 
 /// An error from an operation on the kernel. The messages name the failed operation and, where
 /// possible, a remedy.

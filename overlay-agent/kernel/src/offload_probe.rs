@@ -18,6 +18,7 @@ use std::{collections::BTreeSet, io, net::Ipv4Addr, os::fd::OwnedFd, thread, tim
 
 use overlay_dataplane::{
     desired::DataPlaneSettings,
+    esp_offload::EspOffload,
     objects::{Policy, PolicyAction, PolicyKey, StateMode},
 };
 use overlay_ebpf::packet::{
@@ -27,7 +28,6 @@ use overlay_ebpf::packet::{
     ipv4::{self, Ipv4},
     tcp,
 };
-use overlay_protocols::api::status::EspOffload;
 use overlay_sockets::packet_socket;
 use rtnetlink::{LinkUnspec, LinkVeth, LinkVxlan, packet_route::address::AddressScope};
 

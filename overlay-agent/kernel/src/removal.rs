@@ -1,18 +1,15 @@
 //! Removes all of the overlay's objects from the kernel, regardless of their current state.
 
-use std::path::Path;
-
 use overlay_dataplane::{
     desired::{DataPlaneSettings, NetnsRef},
     reconcile::{self, ReconcileError, ReconcileReport},
 };
-use overlay_protocols::cni::Attachment;
-use overlay_storage::{StateError, endpoints, last_desired::LastDesired};
+use overlay_storage::{Directories, StateError, last_desired::LastDesired};
 use sha2::{Digest as _, Sha512};
 
 use super::{
     bpf, dns_redirect,
-    host::{Directories, Host, HostError},
+    host::{Host, HostError},
     links,
     netns::Netns,
     rtnl, shared_port,
@@ -63,15 +60,16 @@ pub async fn remove(
     Ok(report)
 }
 
-/// Deletes the ifb devices that the CNI plugin `bandwidth` created for the stored endpoints. This
-/// is needed when `ovl` is uninstalled, because no `DEL` will then reach that plugin.
-pub async fn remove_bandwidth_queues(run_dir: &Path) -> Result<(), HostError> {
+/// Deletes the ifb devices that the CNI plugin `bandwidth` created for the given pairs of a CNI
+/// network's name and a container ID. This is needed when `ovl` is uninstalled, because no `DEL`
+/// will then reach that plugin.
+pub async fn remove_bandwidth_queues(
+    attachments: impl Iterator<Item = (String, String)>,
+) -> Result<(), HostError> {
     let handle = rtnl::Handle::open()?;
-    // A damaged file must not prevent the uninstallation. An unused ifb device has no effect.
-    let stored = endpoints::read(run_dir).unwrap_or_default();
-    for attachment in stored.iter().filter_map(Attachment::from_endpoint) {
+    for (network, container) in attachments {
         // The plugin derives the name from the network's name and the container's ID.
-        let hash = Sha512::digest(attachment.configuration + &attachment.container);
+        let hash = Sha512::digest(network + &container);
         let digits: String = hash[..6].iter().map(|it| format!("{it:02x}")).collect();
         let device = links::find(&handle, &format!("bwp{digits}")).await?;
         if let Some(device) = device.filter(links::LinkDevice::is_bandwidth_queue) {

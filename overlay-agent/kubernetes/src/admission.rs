@@ -16,9 +16,9 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Client, api::PostParams};
 use overlay_cluster::{id::NodeId, names::NodeName};
-use overlay_control::join::{IdentityToken, JoinAdmissionError, JoinParams};
+use overlay_control::join::{IdentityToken, JoinAdmissionError, JoinParams, JoinSource};
 use overlay_node::kubernetes::{
-    admission::{self, JoinSource},
+    admission,
     members::{self, KubernetesNode},
 };
 use overlay_program::config::Config;

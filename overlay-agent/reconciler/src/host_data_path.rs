@@ -25,16 +25,13 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
 use overlay_kernel::{
-    bpf,
-    host::{Directories, Host},
-    monitor::NetlinkMonitor,
-    neighbours,
-    probe_netns::ProbeNetns,
+    bpf, host::Host, monitor::NetlinkMonitor, neighbours, probe_netns::ProbeNetns,
 };
 use overlay_policy::PolicySet;
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
 use overlay_program::finding::Finding;
 use overlay_storage::{
+    Directories,
     applied_policies::AppliedPolicies,
     last_desired::{DesiredRecord, DesiredSummary, LastDesired},
 };

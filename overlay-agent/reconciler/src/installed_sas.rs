@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_cluster::{
     id::Generation,
-    key::rotation::{AdoptedSa, Direction, LaneCounters, SlotKey, Transmit},
+    key::{
+        rotation::{AdoptedSa, Direction, LaneCounters, SlotKey, Transmit},
+        sas::InstalledSa,
+    },
 };
 use overlay_dataplane::{
     desired::DataPlane,
@@ -17,7 +20,6 @@ use overlay_ebpf::abi::{
     Vtep, VtepKey, VtepRole,
 };
 use overlay_kernel::xfrm;
-use overlay_node::InstalledSa;
 use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::InheritedSas;

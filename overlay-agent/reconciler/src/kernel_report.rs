@@ -15,10 +15,10 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::{MacAddr, NetworkFlags, SaDirection};
 use overlay_kernel::{
     drops::{self as kernel_drops, KernelDropCounter},
-    host::{Directories, Host},
+    host::Host,
     xfrm::Usage,
 };
-use overlay_storage::last_desired::LastDesired;
+use overlay_storage::{Directories, last_desired::LastDesired};
 use serde::Serialize;
 
 use super::map_usage::map_usage;

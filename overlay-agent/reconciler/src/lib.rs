@@ -23,7 +23,10 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use overlay_cluster::key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit};
+use overlay_cluster::key::{
+    rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
+    sas::InstalledSa,
+};
 use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
     path::PathId,
@@ -31,7 +34,6 @@ use overlay_dataplane::{
     routing::{FloatingClaim, KubernetesState},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
-use overlay_node::InstalledSa;
 use overlay_policy::PolicySet;
 use overlay_primitives::{
     diagnostic::Message,

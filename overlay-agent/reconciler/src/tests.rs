@@ -19,10 +19,9 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_kernel::{
-    host::Directories, probe_netns::ProbeNetns, probe_thread::unshare_network,
-    testing::in_namespace,
+    probe_netns::ProbeNetns, probe_thread::unshare_network, testing::in_namespace,
 };
-use overlay_storage::last_desired::LastDesired;
+use overlay_storage::{Directories, last_desired::LastDesired};
 use tempfile::TempDir;
 
 use super::{host_data_path::HostDataPath, *};

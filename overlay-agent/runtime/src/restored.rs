@@ -14,15 +14,13 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::{BackendKey, Location, MacAddr, Service, Vni};
 use overlay_gossip::record::EndpointRecord;
-use overlay_kernel::{
-    bpf::{BpfError, PinnedBpf},
-    host::Directories,
-};
+use overlay_kernel::bpf::{BpfError, PinnedBpf};
 use overlay_policy::EndpointIdentity;
 use overlay_primitives::address::list::Addresses;
 use overlay_protocols::cni::labels::pod_of;
 use overlay_service::backends::{RestoredBackends, RestoredService};
 use overlay_storage::{
+    Directories,
     docker_ids::{self, StoredDockerEndpoint},
     last_desired::LastDesired,
     readiness::{self, StoredReadiness},

@@ -16,7 +16,7 @@ use overlay_cluster::{
 use overlay_dataplane::desired::DataPlane;
 use overlay_endpoint::owned::grant_node;
 use overlay_gossip::envelope::BootNonce;
-use overlay_kernel::{host::Directories, probe_netns::ProbeNetns};
+use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_managers::etcd::api::EtcdConnector;
 use overlay_node::{
     NodeMachine, NodeMachineConfig, NodeMachineError,
@@ -26,7 +26,7 @@ use overlay_primitives::diagnostic::Message;
 use overlay_program::random::KernelRng;
 use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
 use overlay_storage::{
-    endpoints,
+    Directories, endpoints,
     manager::ManagerFiles,
     membership::{MembershipFiles, StoredMembership},
 };

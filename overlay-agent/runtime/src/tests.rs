@@ -32,6 +32,7 @@ use overlay_cluster::{
             Acknowledgement, AdoptedSa, Direction, RotationDigest, RotationSettings, SlotKey,
             Transmit,
         },
+        sas::InstalledSa,
         schedule::EpochSecrets,
     },
     log::{
@@ -56,9 +57,9 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::attach;
 use overlay_gossip::anti_entropy::SyncError;
-use overlay_kernel::{host::Directories, probe_netns::ProbeNetns, testing::in_namespace};
+use overlay_kernel::{probe_netns::ProbeNetns, testing::in_namespace};
 use overlay_node::{
-    InstalledSa, NodeAction, NodeMachine,
+    NodeAction, NodeMachine,
     dns_names::{DnsNames, NameLookup},
     plan::HostSettings,
 };
@@ -69,7 +70,7 @@ use overlay_reconciler::{
     ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
 };
 use overlay_storage::{
-    last_desired::DesiredRecord, manager::ManagerFiles, membership::MembershipFiles,
+    Directories, last_desired::DesiredRecord, manager::ManagerFiles, membership::MembershipFiles,
 };
 use overlay_transport::{
     control::{

@@ -8,9 +8,9 @@ use overlay_dataplane::{
     objects::REENTRY_DEVICE,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_kernel::host::Directories;
 use overlay_kernel::links;
 use overlay_program::config::{Config, DEFAULT_PATH};
+use overlay_storage::Directories;
 
 use crate::command;
 use crate::docs;

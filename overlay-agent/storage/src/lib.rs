@@ -4,6 +4,7 @@
 pub mod applied_policies;
 pub mod atomic_file;
 mod copies;
+mod directories;
 pub mod docker_ids;
 #[cfg(test)]
 #[path = "../../../tests/src/docs.rs"]
@@ -37,7 +38,7 @@ use std::{
 
 use overlay_primitives::diagnostic::REMEDY;
 
-pub use overlay_protocols::config::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
+pub use self::directories::{DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories};
 
 /// An error from reading or writing one of the agent's files.
 #[derive(Debug, thiserror::Error)]

@@ -12,11 +12,13 @@ use std::{
 
 use overlay_cluster::{
     id::Generation,
-    key::rotation::{AdoptedSa, Direction, SlotKey, Transmit},
+    key::{
+        rotation::{AdoptedSa, Direction, SlotKey, Transmit},
+        sas::InstalledSa,
+    },
 };
 use overlay_dataplane::desired::{DataPlane, Keying, Peer};
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Vni};
-use overlay_node::InstalledSa;
 use overlay_primitives::{shared_map::SharedSet, time::Instant};
 
 /// The first eight bytes of a key, which are enough to distinguish keys.

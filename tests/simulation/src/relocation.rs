@@ -7,8 +7,9 @@ use std::{
 };
 
 use overlay_cluster::{member::Contact, replicated::command::Command};
+use overlay_dataplane::underlay::AddressAssignment;
 use overlay_node::{
-    relocation::{AddressAssignment, HostAddresses, NodeLocation, RelocationDetector},
+    relocation::{HostAddresses, NodeLocation, RelocationDetector},
     route_changes::RouteChangeDetector,
 };
 

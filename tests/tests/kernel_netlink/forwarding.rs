@@ -10,10 +10,8 @@ use overlay_dataplane::{
     step::Step,
 };
 use overlay_ebpf::abi::PeerIndex;
-use overlay_kernel::{
-    host::{Directories, Host},
-    sysctl,
-};
+use overlay_kernel::{host::Host, sysctl};
+use overlay_storage::Directories;
 
 use super::namespace::{command, in_new_netns};
 

@@ -15,10 +15,8 @@ use anyhow::{Context as _, anyhow};
 use overlay_api::endpoint::{Endpoint, EndpointQuery};
 use overlay_dataplane::dropped;
 use overlay_ebpf::abi::{Direction, DroppedPacket, Vni};
-use overlay_kernel::{
-    bpf::{self, RingBufReader},
-    host::Directories,
-};
+use overlay_kernel::bpf::{self, RingBufReader};
+use overlay_storage::Directories;
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior, interval, sleep_until},

@@ -12,15 +12,20 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use overlay_api::SOCKET_NAME;
-use overlay_kernel::{bpf::DEFAULT_PIN_ROOT, host::Directories, removal};
+use overlay_kernel::removal;
 use overlay_program::{
     caller::AccessPolicy,
     config::{self, Config},
     plugin::{self, installed},
     socket::{Socket, SocketError},
 };
-use overlay_protocols::docker::{DRIVER, RELAY_SOCKET};
-use overlay_storage::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, purge};
+use overlay_protocols::{
+    cni::Attachment,
+    docker::{DRIVER, RELAY_SOCKET},
+};
+use overlay_storage::{
+    DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories, endpoints, purge,
+};
 
 use self::host_root::HostRoot;
 use super::{
@@ -119,7 +124,11 @@ pub async fn run(
     if !report.done.is_empty() {
         files.print_removed("the data plane")?;
     }
-    removal::remove_bandwidth_queues(&directories.run).await?;
+    // A damaged file must not prevent the uninstallation. An unused ifb device has no effect.
+    let stored = endpoints::read(&directories.run).unwrap_or_default();
+    let attachments = stored.iter().filter_map(Attachment::from_endpoint);
+    removal::remove_bandwidth_queues(attachments.map(|it| (it.configuration, it.container)))
+        .await?;
     files.remove_binaries(arguments, foreign.as_deref())?;
     // The plugin of release 0.6 mounts a part of the run directory, which must therefore stay.
     docker.context("the overlay was not removed from Docker: run the command again")?;

@@ -3,7 +3,7 @@
 //! A node sends a join token and a certificate request. The manager responds with a certificate,
 //! the trusted roots and the node's first view of the cluster.
 
-use std::fmt;
+use std::{fmt, net::IpAddr};
 
 use overlay_cluster::{
     id::ClusterId,
@@ -246,4 +246,13 @@ impl JoinAdmissionError {
 /// Returns the hash that identifies a join token in Raft log commands.
 pub fn token_hash(token: &JoinToken, cluster: ClusterId) -> TokenHash {
     token.hash(cluster)
+}
+
+/// The origin of a join request, as the manager sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct JoinSource {
+    pub address: IpAddr,
+    /// Whether the cluster spans NAT. An address then identifies no host, because the sites can
+    /// reuse private ranges and several hosts can share a public address.
+    pub spans_sites: bool,
 }

@@ -36,6 +36,7 @@ mod docs;
 pub mod drift;
 pub mod dropped;
 pub mod endpoint_name;
+pub mod esp_offload;
 pub mod file;
 pub mod firewall;
 pub mod guard;

@@ -266,3 +266,11 @@ pub struct KernelFeatures {
     /// Whether the kernel has nftables, which the firewall rules need.
     pub nft: bool,
 }
+
+/// The device and prefix length with which an IP address is assigned on the host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AddressAssignment {
+    /// The ifindex of the device.
+    pub device: u32,
+    pub prefix_length: u8,
+}

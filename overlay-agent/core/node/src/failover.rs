@@ -133,8 +133,9 @@ impl NodeMachine {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use overlay_dataplane::underlay::AddressAssignment;
+
     use super::*;
-    use crate::relocation::AddressAssignment;
 
     const VTEP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 1, 2));
     const UPLINK: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 8, 2));

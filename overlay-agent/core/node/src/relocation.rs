@@ -20,6 +20,7 @@ use overlay_cluster::{
     id::NodeId,
     member::{Contact, Vteps},
 };
+use overlay_dataplane::underlay::AddressAssignment;
 use overlay_primitives::time::Instant;
 
 /// How long a new address must be stable before the node uses and advertises it, if it is on the
@@ -30,14 +31,6 @@ const OTHER_LINK_DELAY: Duration = Duration::from_secs(4);
 /// How long any other new address must be stable before the node advertises it. The delay is long
 /// because the node returns by itself only to an address that the member list still has.
 const OTHER_LINK_LISTING_DELAY: Duration = Duration::from_secs(60);
-
-/// The device and prefix length with which an IP address is assigned on the host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AddressAssignment {
-    /// The ifindex of the device.
-    pub device: u32,
-    pub prefix_length: u8,
-}
 
 /// A snapshot of the IP addresses that are assigned on the host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -40,8 +40,9 @@ impl RouteChangeDetector {
 
 #[cfg(test)]
 mod tests {
+    use overlay_dataplane::underlay::AddressAssignment;
+
     use super::*;
-    use crate::relocation::AddressAssignment;
 
     /// Each poll has the default route's device, the source address, and the host's addresses.
     fn changes<const N: usize>(polls: [(u32, u8, [u8; 2]); N]) -> [bool; N] {

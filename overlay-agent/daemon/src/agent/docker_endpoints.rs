@@ -27,10 +27,11 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::attach::{self, EndpointError};
-use overlay_kernel::{endpoint_link, host::Directories};
+use overlay_kernel::endpoint_link;
 use overlay_node::NodeAttachError;
 use overlay_policy::EndpointIdentity;
 use overlay_runtime::{AttachError, NodeRuntime, api_errors as errors};
+use overlay_storage::Directories;
 use tokio::{sync::watch, time::timeout};
 
 use super::{

@@ -3,9 +3,9 @@
 use std::{net::IpAddr, sync::Arc};
 
 use overlay_cluster::{key::rotation, names::NodeName};
-use overlay_kernel::host::Directories;
 use overlay_managers::etcd::api::EtcdConnector;
 use overlay_node::plan::HostSettings;
+use overlay_storage::Directories;
 use overlay_transport::control::request_handler::JoinPolicy;
 
 /// The host-specific settings that are passed to [`Agent::start`](super::Agent::start).

@@ -8,8 +8,8 @@ use overlay_api_server::{
     testing::{calls_failing_with, calls_for, serve},
 };
 use overlay_cluster::{DEFAULT_PORT, key::rotation};
-use overlay_kernel::host::Directories;
 use overlay_node::plan::HostSettings;
+use overlay_storage::Directories;
 
 use super::*;
 

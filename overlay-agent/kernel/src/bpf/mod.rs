@@ -86,7 +86,6 @@ pub use self::{
     verify::{ProgramReport, ProgramVerdict},
 };
 use self::{generation::GenerationMap, lock::PinLock};
-pub use overlay_protocols::config::DEFAULT_PIN_ROOT;
 
 /// A loaded data plane with exclusive write access. Dropping this value releases the lock and
 /// leaves the data plane running.
@@ -102,7 +101,7 @@ pub struct Bpf {
 }
 
 impl Bpf {
-    /// Loads a data plane and pins it under `root`, usually [`DEFAULT_PIN_ROOT`], or takes over an
+    /// Loads a data plane and pins it under `root`, usually [`overlay_storage::DEFAULT_PIN_ROOT`], or takes over an
     /// existing data plane. See [`Loader::load`].
     pub fn load(root: &Path, sizes: &MapSizes) -> Result<Self, BpfError> {
         Loader::new(root).sizes(*sizes).load()

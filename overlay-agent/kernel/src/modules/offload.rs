@@ -9,9 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use overlay_dataplane::esp_offload::EspOffload;
 use overlay_primitives::address::family::Family;
 use overlay_process::{Limits, RunError};
-use overlay_protocols::api::status::EspOffload;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 

@@ -3,9 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use overlay_dataplane::{desired::DataPlane, underlay::ForbiddenModule};
+use overlay_dataplane::{desired::DataPlane, esp_offload::EspOffload, underlay::ForbiddenModule};
 use overlay_primitives::address::family::Family;
-use overlay_protocols::api::status::EspOffload;
 
 use super::{MODULES, Module, host_rules, is_loaded, offload};
 use crate::features;

@@ -39,14 +39,7 @@ pub use self::{
 };
 pub use overlay_cluster::DEFAULT_PORT;
 pub use overlay_paths::traversal::HostPort;
-
-/// Default directory for the data plane's pinned BPF objects. Tests and demos that run several
-/// nodes on one host give each node its own.
-pub const DEFAULT_PIN_ROOT: &str = "/sys/fs/bpf/overlay";
-/// Default directory for files that must survive a reboot.
-pub const DEFAULT_STATE_DIR: &str = "/var/lib/overlay";
-/// Default directory for files that describe kernel state, and so must not survive a reboot.
-pub const DEFAULT_RUN_DIR: &str = "/run/overlay";
+use overlay_storage::{DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR};
 
 /// Maximum size of the configuration file.
 pub const MAX_CONFIG_BYTES: usize = 1 << 20;
@@ -477,3 +470,13 @@ fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError
 
 #[cfg(test)]
 mod tests;
+
+impl From<&Config> for overlay_storage::Directories {
+    fn from(config: &Config) -> Self {
+        Self {
+            pins: config.directories.pins.to_path_buf(),
+            state: config.directories.state.to_path_buf(),
+            run: config.directories.run.to_path_buf(),
+        }
+    }
+}

@@ -29,13 +29,15 @@ use overlay_cluster::{
 };
 use overlay_control::{
     handler::{Caller, CertificateGrant, ControlHandler, RequestDecision},
-    join::{IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
+    join::{
+        IdentityToken, JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse,
+        JoinSource,
+    },
     member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
     raft::{RaftRequest, RaftRequestError, RaftResponse},
     renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
 };
 use overlay_gossip::anti_entropy::SyncError;
-use overlay_node::kubernetes::admission::JoinSource;
 use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use tokio::{
     sync::watch,

@@ -17,8 +17,9 @@ use overlay_dataplane::{
     reconcile::{self, Kernel as _},
 };
 use overlay_ebpf::abi::{Epoch, Lane, Slot};
-use overlay_kernel::host::{Directories, Host};
+use overlay_kernel::host::Host;
 use overlay_reconciler::checks::Reconciler;
+use overlay_storage::Directories;
 use serde_json::{Map, Value, json};
 
 use super::{initial_state, percentiles};

@@ -12,7 +12,7 @@ use overlay_dataplane::{
     desired::DataPlane,
     file::{File, Format, keys},
 };
-use overlay_kernel::host::Directories;
+use overlay_storage::Directories;
 use serde_json::Value;
 
 use super::{

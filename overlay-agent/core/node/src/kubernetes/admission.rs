@@ -12,6 +12,7 @@
 use std::net::IpAddr;
 
 use overlay_cluster::{identity::Role, names::NodeName};
+use overlay_control::join::JoinSource;
 
 use super::members::KubernetesNode;
 
@@ -42,15 +43,6 @@ pub enum AdmissionError {
         "{name} cannot join as a manager, because the leader chooses the managers in Kubernetes: use the worker token"
     )]
     ManagerToken { name: NodeName },
-}
-
-/// The origin of a join request, as the manager sees it.
-#[derive(Debug, Clone, Copy)]
-pub struct JoinSource {
-    pub address: IpAddr,
-    /// Whether the cluster spans NAT. An address then identifies no host, because the sites can
-    /// reuse private ranges and several hosts can share a public address.
-    pub spans_sites: bool,
 }
 
 /// Returns whether `source` is insufficient to identify the host of `kube_node`.
