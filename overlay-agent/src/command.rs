@@ -4,17 +4,14 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use overlay_cli::pages;
+use overlay_config::{Config, DEFAULT_PATH, reload_remedy};
 use overlay_daemon::{
     integration::{HelperPod, Integration},
     logging::Logging,
     readiness_probe, restore_routes,
 };
 use overlay_kernel::modules::offload;
-use overlay_program::{
-    arguments,
-    config::{self, Config, DEFAULT_PATH, reload_remedy},
-    memory,
-};
+use overlay_program::{arguments, memory};
 use overlay_storage::DEFAULT_RUN_DIR;
 
 /// The daemon that runs the encrypted overlay network on each host.
@@ -76,8 +73,8 @@ struct ConfigFileArgs {
 
 impl ConfigFileArgs {
     fn load(&self) -> Result<Config, ExitCode> {
-        let config = config::load(self.config.as_deref()).and_then(|config| {
-            config::node_name(&config)?;
+        let config = overlay_config::load(self.config.as_deref()).and_then(|config| {
+            overlay_config::node_name(&config)?;
             Ok(config)
         });
         config.map_err(|error| {
@@ -179,7 +176,7 @@ pub fn definition() -> clap::Command {
 }
 
 fn check_config(config: &Config) -> ExitCode {
-    let faults = config::validate_for_host(config);
+    let faults = overlay_config::validate_for_host(config);
     if !faults.is_empty() {
         for fault in faults {
             eprintln!("overlay-agent: {fault}");
@@ -264,7 +261,7 @@ impl DaemonContext {
     ///
     /// Returns whether any setting was applied.
     pub fn reload(&mut self) -> bool {
-        let next = match config::load(self.path.as_deref()) {
+        let next = match overlay_config::load(self.path.as_deref()) {
             Ok(next) => next,
             Err(error) => {
                 tracing::error!(
@@ -314,7 +311,7 @@ mod tests {
         let (logging, _layer) = Logging::unattached();
         let mut context = DaemonContext {
             path: Some(path.clone()),
-            config: config::load(Some(&path)).unwrap(),
+            config: overlay_config::load(Some(&path)).unwrap(),
             logging,
             kubernetes: None,
         };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use overlay_cluster::key::rotation;
+use overlay_config::{Config, EndpointDevice};
 use overlay_daemon::{
     agent::{Agent, AgentBackend, Options},
     metrics::MetricsCollector,
@@ -12,11 +13,7 @@ use overlay_daemon::{
 use overlay_dns::Dns;
 use overlay_docker::DockerPlugin;
 use overlay_kernel::endpoint_link;
-use overlay_program::{
-    caller::AccessPolicy,
-    config::{Config, EndpointDevice},
-    socket::Socket,
-};
+use overlay_program::{caller::AccessPolicy, socket::Socket};
 use overlay_storage::Directories;
 use overlay_transport::control::request_handler::JoinPolicy;
 
@@ -101,7 +98,7 @@ fn agent_options(
         directories: Directories::from(config),
         host: config.host_settings(),
         rotation: rotation::RotationSettings::default(),
-        name: overlay_program::config::node_name(config)?,
+        name: overlay_config::node_name(config)?,
         listen: Some(config.control.listen).filter(|ip| !ip.is_unspecified()),
         port: config.control.port.get(),
         join_policy,

@@ -10,7 +10,7 @@ use anyhow::anyhow;
 use clap::Subcommand;
 use overlay_api::SOCKET_NAME;
 use overlay_cluster::names::NetworkName;
-use overlay_program::plugin;
+use overlay_cni_host::plugin;
 use overlay_storage::DEFAULT_RUN_DIR;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use overlay_dataplane::desired::DataPlaneSettings;
-use overlay_program::config;
 use overlay_storage::{Directories, last_desired::LastDesired, membership::MembershipFiles};
 
 use super::{CliError, Context, Format, FormatArguments, Outcome, table};
@@ -63,7 +62,7 @@ pub async fn run(
             checks.extend(check_keys(status.problems));
         }
     }
-    let docker_state = docker::gather(&config::Docker::default());
+    let docker_state = docker::gather(&overlay_config::Docker::default());
     checks.extend(docker_state.as_ref().map(docker::evaluate));
     // The membership files are readable only by root. Without them, fall back to the ports of the
     // applied data plane or to the defaults.

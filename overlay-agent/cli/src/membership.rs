@@ -15,8 +15,8 @@ use overlay_cluster::{
     log::settings::ClusterSettings,
     names::NodeName,
 };
+use overlay_config::HostPort;
 use overlay_kernel::shared_port;
-use overlay_protocols::config::HostPort;
 
 use super::{
     CliError, Context, Format, Outcome, advertise::warn_about_tunnels, secret_file,

@@ -15,6 +15,7 @@ use overlay_cluster::{
     member::{Contact, Vteps},
     names::{Labels, SoftwareVersion, check_new_label},
 };
+use overlay_config::HostPort;
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::{
     address::family::Family,
@@ -23,7 +24,6 @@ use overlay_primitives::{
         subnet::{self, SubnetParseError},
     },
 };
-use overlay_protocols::config::HostPort;
 
 use super::CliError;
 

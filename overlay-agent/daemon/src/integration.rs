@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use overlay_program::config::Config;
+use overlay_config::Config;
 use overlay_transport::control::request_handler::JoinPolicy;
 use tokio::task::JoinHandle;
 

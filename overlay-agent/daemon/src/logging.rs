@@ -6,11 +6,8 @@ use std::{
     os::fd::AsFd,
 };
 
-use overlay_program::{
-    config::{Log, LogFormat, LogLevel},
-    log_layer::EscapingLayer,
-    log_targets::TargetFilter,
-};
+use overlay_config::{Log, LogFormat, LogLevel};
+use overlay_program::{log_layer::EscapingLayer, log_targets::TargetFilter};
 use tracing::Subscriber;
 use tracing_subscriber::{
     Layer, Registry,

@@ -4,12 +4,12 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
+use overlay_config::Config;
 use overlay_kernel::{
     firewall::{self, FirewallView},
     rtnl::Handle,
     unreachable,
 };
-use overlay_program::config::{self, Config};
 use overlay_storage::{self as state, Directories};
 
 /// Restores as many routes as possible, and returns the errors.
@@ -17,7 +17,7 @@ pub fn run(config_path: Option<&Path>) -> Vec<anyhow::Error> {
     let mut errors = Vec::new();
     // Continue despite an invalid configuration. The agent will not start in that case, so the
     // routes are needed all the more.
-    let config = config::load(config_path).unwrap_or_else(|error| {
+    let config = overlay_config::load(config_path).unwrap_or_else(|error| {
         let context = "using the default state directory, because the configuration is invalid";
         errors.push(anyhow!("{context}: {error}"));
         Config::default()

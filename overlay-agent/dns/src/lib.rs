@@ -56,7 +56,6 @@ use overlay_kernel::{
     netns::{self, Netns, NetnsId},
     netns_worker::NetnsWorker,
 };
-use overlay_program::config;
 
 use self::{
     docker::DockerDnsServer,
@@ -163,7 +162,7 @@ struct Attachment {
 impl Dns {
     /// Starts the DNS service. Must be called within a tokio runtime. The name table is empty until
     /// [`Self::update`] is called.
-    pub fn start(config: &config::Dns) -> Self {
+    pub fn start(config: &overlay_config::Dns) -> Self {
         Self::with_limits(
             config,
             forward::ForwardLimits::default(),
@@ -172,7 +171,7 @@ impl Dns {
     }
 
     pub fn with_limits(
-        config: &config::Dns,
+        config: &overlay_config::Dns,
         forwarding: forward::ForwardLimits,
         limits: serve::DnsLimits,
     ) -> Self {
@@ -205,7 +204,7 @@ impl Dns {
     }
 
     /// Applies a reloaded configuration. Only the upstream resolvers can change at run time.
-    pub fn reload(&self, config: &config::Dns) {
+    pub fn reload(&self, config: &overlay_config::Dns) {
         *self.configured.lock() = configured_resolvers(config);
         self.shared
             .forwarder
@@ -511,7 +510,7 @@ async fn poll_host(
     }
 }
 
-fn configured_resolvers(config: &config::Dns) -> Vec<SocketAddr> {
+fn configured_resolvers(config: &overlay_config::Dns) -> Vec<SocketAddr> {
     config
         .upstream
         .iter()

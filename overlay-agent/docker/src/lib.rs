@@ -57,7 +57,6 @@ use overlay_api::{ApiError, Code, status::Problem};
 use overlay_daemon::agent::{DockerHandle, Networks, ViewReceiver};
 use overlay_docker_client::DockerClient;
 use overlay_ebpf::abi::Vni;
-use overlay_program::config;
 pub use overlay_protocols::docker::{self as protocol, DRIVER};
 use overlay_protocols::docker::{
     DriverRequest, RELAY_SOCKET, ReleaseAddress, SWARM_SOCKET, response,
@@ -220,7 +219,7 @@ pub struct DockerPlugin {
 impl DockerPlugin {
     /// Spawns the plugin's tasks, which serve the driver as soon as Docker is present on this host.
     /// If the driver is disabled, Docker's calls get an error that says so.
-    pub fn start(agent: &Arc<DockerHandle>, config: &config::Docker) -> Self {
+    pub fn start(agent: &Arc<DockerHandle>, config: &overlay_config::Docker) -> Self {
         let (stop, stopped) = watch::channel(false);
         let ids = Arc::new(DockerIdStore::load(agent));
         let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());

@@ -6,7 +6,6 @@ use std::{
     path::Path,
 };
 
-use overlay_program::config;
 use overlay_protocols::docker::DRIVER;
 
 use super::{
@@ -32,7 +31,7 @@ pub struct DockerFindings {
 }
 
 /// Inspects the Docker setup. Returns `None` if the Docker daemon's socket does not exist.
-pub fn gather(paths: &config::Docker) -> Option<DockerFindings> {
+pub fn gather(paths: &overlay_config::Docker) -> Option<DockerFindings> {
     if !paths.engine.exists() {
         return None;
     }
@@ -160,7 +159,7 @@ mod tests {
     fn host_without_docker_has_no_findings() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
-        let paths: config::Docker =
+        let paths: overlay_config::Docker =
             toml::from_str(&format!("engine = {:?}", path.to_str().unwrap())).unwrap();
         assert_eq!(gather(&paths), None);
     }

@@ -16,12 +16,12 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Client, api::PostParams};
 use overlay_cluster::{id::NodeId, names::NodeName};
+use overlay_config::Config;
 use overlay_control::join::{IdentityToken, JoinAdmissionError, JoinParams, JoinSource};
 use overlay_node::kubernetes::{
     admission,
     members::{self, KubernetesNode},
 };
-use overlay_program::config::Config;
 use overlay_transport::control::request_handler::JoinPolicy;
 use parking_lot::Mutex;
 

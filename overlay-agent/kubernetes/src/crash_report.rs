@@ -9,7 +9,6 @@ use anyhow::Result;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, api::ListParams};
 use overlay_node::kubernetes::conditions::{AgentEvidence, ConditionPlanner};
-use overlay_program::config;
 use tokio::time::sleep;
 
 use super::{
@@ -70,7 +69,8 @@ async fn check(
         ..AgentEvidence::default()
     };
     let now = overlay_primitives::time::Instant::from_start(started.elapsed());
-    let planner = planner.get_or_insert_with(|| ConditionPlanner::new(config::may_be_migrating()));
+    let planner =
+        planner.get_or_insert_with(|| ConditionPlanner::new(overlay_config::may_be_migrating()));
     match planner.plan(node, &own, agent, now) {
         Some(update) => write_update(writer, &update).await,
         None => Ok(()),

@@ -8,13 +8,13 @@ use overlay_api::{
     ApiError, Code,
     status::{Problem, Severity},
 };
+use overlay_cni_host::plugin::{DEFAULT_CONF_DIR, POD_LIST};
 use overlay_daemon::agent::MembershipState;
 use overlay_node::kubernetes::{
     conditions::{AgentEvidence, ConditionPlanner},
     health::{Health, HealthState, HealthTracker, Observation, Progress, ignored_cni_config},
 };
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_program::plugin::{DEFAULT_CONF_DIR, POD_LIST};
 use tokio::time::sleep;
 
 use super::{Controller, POLL_INTERVAL, ProblemError, problem};

@@ -10,8 +10,8 @@ use futures_util::{TryFutureExt as _, future::try_join3};
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use overlay_cluster::identity::Role;
+use overlay_config::Config;
 use overlay_daemon::{integration::HelperPod, logging::Logging};
-use overlay_program::config::Config;
 use overlay_storage::atomic_file;
 use tokio::{
     signal::unix::{SignalKind, signal},

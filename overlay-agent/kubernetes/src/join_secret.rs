@@ -27,8 +27,8 @@ use kube::{
     core::NamespaceResourceScope,
 };
 use overlay_api::{SecretText, status::Severity};
+use overlay_config::HostPort;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::config::HostPort;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 

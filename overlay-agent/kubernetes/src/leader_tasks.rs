@@ -9,9 +9,8 @@ use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
 use overlay_daemon::agent::MembershipState;
 use overlay_ebpf::abi::Vni;
-use overlay_policy::pod_mode;
+use overlay_policy::pod_mode::{self, is_from_migration};
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::config::pod_network;
 use tokio::time::sleep;
 
 use super::{
@@ -19,6 +18,7 @@ use super::{
     join_secret::{JoinSecret, LEASE_DURATION},
     problem_error,
 };
+use crate::pod_network;
 
 /// Interval at which the leader reads the state of a migration from the ConfigMap.
 const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ impl Controller {
         let families = self.pod_families(&own).await?;
         let request = pod_network::create_request(settings, &proxy_subnets, &families)?;
         // No selector matches the pods of the former network, so enforcement would cut them off.
-        if !pod_network::is_from_migration(&request.labels) {
+        if !is_from_migration(&request.labels) {
             self.enforce_policies_by_default().await?;
         }
         let create = async {

@@ -43,13 +43,16 @@ mod helper_pod;
 mod informer;
 mod join_secret;
 mod leader_tasks;
+pub mod list_response;
 mod manager_client;
 mod membership;
+mod mismatch;
 mod new_pods;
 mod node_address;
 mod node_sync;
 mod objects;
 mod pod_labels;
+mod pod_network;
 mod pods;
 mod policies;
 mod policy_events;
@@ -75,6 +78,8 @@ use overlay_api::{
     network::Network,
     status::{Problem, Severity},
 };
+use overlay_cni_host::pod_list::POD_NETWORK_NAME;
+use overlay_config::{Config, Kubernetes, Port};
 use overlay_daemon::{
     agent::{Agent, AgentBackend, KubernetesHandle},
     integration::{Integration, PendingController},
@@ -85,8 +90,6 @@ use overlay_node::kubernetes::{
     pods::PodInfo,
 };
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_program::config::Config;
-use overlay_protocols::config::{Kubernetes, Port, pod_network};
 use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, watch},
@@ -264,7 +267,7 @@ impl Controller {
     /// Returns the pod network, or `None` until this host has joined and has learned of the
     /// network.
     fn pod_network(&self) -> Option<Network> {
-        self.agent.network(pod_network::POD_NETWORK_NAME)
+        self.agent.network(POD_NETWORK_NAME)
     }
 
     /// Reports `result` in the status, then sleeps for [`POLL_INTERVAL`], or for [`RETRY_DELAY`]

@@ -10,10 +10,10 @@ use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt as _, api::ListParams};
 use overlay_api::{ApiError, Code};
+use overlay_cni_host::{pod::PodRef, pod_list::POD_NETWORK_NAME};
 use overlay_daemon::agent::{PodResolver, ResolvedPod};
 use overlay_node::kubernetes::pods::{PodInfo, Pods};
 use overlay_policy::EndpointIdentity;
-use overlay_protocols::{cni::pod::PodRef, config::pod_network::POD_NETWORK_NAME};
 use tokio::time::{sleep, timeout};
 
 use super::{

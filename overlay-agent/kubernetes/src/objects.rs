@@ -10,13 +10,13 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt as _;
 use overlay_cluster::identity::Role;
+use overlay_config::{HostPort, PublicAddress, PublicAddressError};
 use overlay_dataplane::cluster_ips::{NodePort, PortProtocol};
 use overlay_node::kubernetes::{
     members::{KubernetesNode, NetworkCondition, ROLE_LABEL, STANDBY_LABEL},
     services::{AddressKind, EndpointSliceInfo, ServiceInfo, SliceBackend},
 };
 use overlay_primitives::address::port::Protocol;
-use overlay_protocols::config::{HostPort, PublicAddress, PublicAddressError};
 use serde::Deserialize;
 
 pub const CONTROL_PLANE_LABELS: [&str; 2] = [

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use overlay_cni_host::labels;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
 use overlay_node::kubernetes::pods::{Pods, Sandbox};
 use overlay_policy::{EndpointIdentity, LabelSet};
-use overlay_protocols::cni::labels;
 use tokio::time::sleep;
 
 use super::{Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL};

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use overlay_api::{network::Network, status::Severity};
+use overlay_cni_host::plugin::pod_files::PodFiles;
 use overlay_node::kubernetes::health::Progress;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_program::plugin::pod_files::PodFiles;
 
 use super::{Controller, problem_error};
 

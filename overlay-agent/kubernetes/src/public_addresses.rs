@@ -5,9 +5,9 @@ use std::{net::SocketAddr, time::Duration};
 use anyhow::Result;
 use futures_util::future::join_all;
 use overlay_api::status::Severity;
+use overlay_config::HostPort;
 use overlay_node::kubernetes::members::KubernetesNode;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::config::HostPort;
 use tokio::{net::lookup_host, time::timeout};
 
 use super::{

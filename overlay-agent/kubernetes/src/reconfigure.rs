@@ -11,14 +11,15 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{Api, api::ListParams};
 use overlay_api::network::Network;
 use overlay_api_server::Backend as _;
+use overlay_config::{Config, Kubernetes};
 use overlay_daemon::agent::MembershipState;
-use overlay_protocols::config::{Config, Kubernetes, mismatch};
 use tokio::time::sleep;
 
 use super::{
     Controller, api_request,
     raw_object::{RawObject, parse_pod},
 };
+use crate::mismatch;
 
 pub(super) const CONFIG_MAP: &str = "overlay";
 const CONFIG_KEY: &str = "overlay-agent.toml";

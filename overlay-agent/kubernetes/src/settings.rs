@@ -9,9 +9,9 @@ use kube::{
 };
 use overlay_api::{Time, network::Network, status::Severity};
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::config::{mismatch, pod_network};
 
 use super::{Controller, api_request, objects, problem_error};
+use crate::{mismatch, pod_network};
 
 /// The properties of the Kubernetes cluster that reveal whether the pod network was created for it.
 pub(super) struct ClusterOrigin {

@@ -35,11 +35,4 @@
 #![forbid(unsafe_code)]
 
 pub mod api;
-pub mod cni;
-pub mod config;
 pub mod docker;
-#[cfg(test)]
-#[path = "../../../tests/src/docs.rs"]
-mod docs;
-pub mod kubernetes_list;
-pub mod metrics;

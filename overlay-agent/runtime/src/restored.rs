@@ -9,6 +9,7 @@ use std::{
 };
 
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_cni_host::labels::pod_of;
 use overlay_dataplane::{
     desired::LocalEndpoint, routing::KubernetesState, step::from_mapped_bytes,
 };
@@ -17,7 +18,6 @@ use overlay_gossip::record::EndpointRecord;
 use overlay_kernel::bpf::{BpfError, PinnedBpf};
 use overlay_policy::EndpointIdentity;
 use overlay_primitives::address::list::Addresses;
-use overlay_protocols::cni::labels::pod_of;
 use overlay_service::backends::{RestoredBackends, RestoredService};
 use overlay_storage::{
     Directories,
@@ -198,9 +198,9 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
 #[cfg(test)]
 mod tests {
     use overlay_cluster::names::Labels;
+    use overlay_cni_host::labels::pod_identity_labels;
     use overlay_dataplane::testing;
     use overlay_policy::Identity;
-    use overlay_protocols::cni::labels::pod_identity_labels;
     use overlay_storage::atomic_file::testing::Directory;
 
     use super::*;

@@ -2,6 +2,7 @@
 
 use std::{fs, io, path::Path, process::Command, sync::LazyLock};
 
+use overlay_config::{Config, DEFAULT_PATH};
 use overlay_dataplane::{
     compile::host::{REENTRY_IPV4_SYSCTLS, REENTRY_IPV6_SYSCTLS},
     endpoint_name::host_device_name,
@@ -9,7 +10,6 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_kernel::links;
-use overlay_program::config::{Config, DEFAULT_PATH};
 use overlay_storage::Directories;
 
 use crate::command;

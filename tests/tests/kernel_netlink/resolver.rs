@@ -19,7 +19,6 @@ use overlay_dataplane::desired::NetnsRef;
 use overlay_dns::{ADDRESS, Dns, DnsError, ResolverMode, names::DnsNamesBuilder};
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::netns::Netns;
-use overlay_program::config;
 use overlay_sockets::udp_sockets;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use tokio::{
@@ -61,9 +60,9 @@ pub fn container() -> Namespace {
 
 /// Returns a DNS configuration that forwards to `upstream`, or to a closed loopback port if
 /// `upstream` is `None`.
-pub fn config(upstream: Option<SocketAddr>) -> config::Dns {
+pub fn config(upstream: Option<SocketAddr>) -> overlay_config::Dns {
     let upstream = upstream.unwrap_or(([127, 0, 0, 1], 1).into());
-    config::Dns {
+    overlay_config::Dns {
         enabled: true,
         upstream: vec![upstream.to_string().try_into().unwrap()],
         ..config::Dns::default()
@@ -416,7 +415,7 @@ fn dns_resolver_attach_rejects_the_agents_own_namespace() {
 #[test]
 fn disabled_resolver_opens_no_sockets() {
     in_new_netns(|| async {
-        let dns = Dns::start(&config::Dns {
+        let dns = Dns::start(&overlay_config::Dns {
             enabled: false,
             ..config::Dns::default()
         });

@@ -14,9 +14,9 @@ use overlay_cluster::{
     member::Contact,
     names::{Labels, NodeName, SoftwareVersion},
 };
+use overlay_config::DEFAULT_PORT;
 use overlay_control::join::{JoinParams, JoiningNode};
 use overlay_primitives::time::Timestamp;
-use overlay_program::config::DEFAULT_PORT;
 use overlay_tests::{
     ensure_invariant,
     kubernetes::{Kubernetes, KubernetesRelease, api, wait_until},

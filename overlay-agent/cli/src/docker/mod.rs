@@ -15,7 +15,6 @@ use overlay_docker_client::{
     DockerClient,
     plugin::{InstalledPlugin, PLUGIN_DIR},
 };
-use overlay_program::config;
 use overlay_protocols::docker::{DRIVER, RELAY_SOCKET};
 
 use self::cleanup::SwarmNetworks;
@@ -41,7 +40,7 @@ pub enum DockerCommand {
 #[derive(Debug, clap::Args)]
 pub struct DockerSocketArguments {
     /// Socket of the Docker daemon
-    #[arg(long, value_name = "FILE", default_value_os_t = config::Docker::default().engine.to_path_buf())]
+    #[arg(long, value_name = "FILE", default_value_os_t = overlay_config::Docker::default().engine.to_path_buf())]
     engine: PathBuf,
 }
 
@@ -75,7 +74,7 @@ pub async fn run(mut context: Context, command: DockerCommand) -> Result<Outcome
             docker.remove_plugin().await.map_err(runtime_error)?;
         }
         DockerCommand::Clean => {
-            let paths = config::load(None).unwrap_or_default().docker;
+            let paths = overlay_config::load(None).unwrap_or_default().docker;
             let (terminal, swarm) = (&mut context.terminal, SwarmNetworks::Keep);
             cleanup::run(terminal, &paths.engine, &paths.plugins, swarm).await?;
         }

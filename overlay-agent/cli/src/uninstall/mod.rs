@@ -12,17 +12,17 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use overlay_api::SOCKET_NAME;
+use overlay_cni_host::{
+    Attachment,
+    plugin::{self, installed},
+};
+use overlay_config::Config;
 use overlay_kernel::removal;
 use overlay_program::{
     caller::AccessPolicy,
-    config::{self, Config},
-    plugin::{self, installed},
     socket::{Socket, SocketError},
 };
-use overlay_protocols::{
-    cni::Attachment,
-    docker::{DRIVER, RELAY_SOCKET},
-};
+use overlay_protocols::docker::{DRIVER, RELAY_SOCKET};
 use overlay_storage::{
     DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories, endpoints, purge,
 };
@@ -93,8 +93,8 @@ pub async fn run(
     }
     let root = HostRoot::open(&arguments.root).map_err(CliError::Input)?;
     check_paths(&root, arguments).map_err(CliError::Input)?;
-    let config = match root.find(config::DEFAULT_PATH)? {
-        Some(path) => config::load(Some(&path)).map_err(CliError::input)?,
+    let config = match root.find(overlay_config::DEFAULT_PATH)? {
+        Some(path) => overlay_config::load(Some(&path)).map_err(CliError::input)?,
         None => Config::default(),
     };
     let (on_host, socket) = choose_paths(directories, socket, &config);
@@ -159,7 +159,7 @@ pub async fn run(
 async fn clean_docker(
     terminal: &mut Terminal,
     root: &HostRoot,
-    paths: &config::Docker,
+    paths: &overlay_config::Docker,
 ) -> Result<()> {
     let (engine, plugins) = (
         root.directory(&paths.engine)?,

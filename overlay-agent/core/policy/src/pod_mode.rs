@@ -1,7 +1,10 @@
 //! Decides the modes that the leader stores for the Kubernetes pod network. Every mode that an
 //! administrator has stored takes precedence.
 
-use overlay_cluster::rows::log::{RowWrite, Rows};
+use overlay_cluster::{
+    names::Labels,
+    rows::log::{RowWrite, Rows},
+};
 use overlay_ebpf::abi::Vni;
 
 use super::{
@@ -33,6 +36,14 @@ pub fn audit_migration(rows: &Rows, pods: Vni, is_migrating: bool) -> RowWrite {
         write.set_mode(pods, None, None);
     }
     write.finish()
+}
+
+/// The label of a pod network that was created to replace another pod network.
+pub const MIGRATION_LABEL: &str = "kubernetes.migration";
+
+/// Whether the pod network with these labels was created to replace another pod network.
+pub fn is_from_migration(labels: &Labels) -> bool {
+    labels.get(MIGRATION_LABEL).is_some()
 }
 
 #[cfg(test)]

@@ -124,8 +124,8 @@ pub use self::{
     route_conflicts::host_routes,
     status::StatusReporter,
 };
+use overlay_config::Config;
 use overlay_dns::Dns;
-use overlay_program::config::Config;
 
 /// The agent of this host. It runs until [`Self::stop`].
 pub struct Agent {

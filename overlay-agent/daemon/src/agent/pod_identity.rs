@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use overlay_api::ApiError;
+use overlay_cni_host::{AddRequest, pod::PodRef};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_node::NodeMachine;
 use overlay_policy::{EndpointIdentity, PolicySource};
-use overlay_protocols::cni::{AddRequest, pod::PodRef};
 
 use super::{Agent, cni::CniHandler, kubernetes::KubernetesHandle};
 

@@ -3,14 +3,14 @@
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
 use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_cni_host::dns::servers_of;
+use overlay_config::Config;
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_dns::{self as dns, Dns, RequestedServers, ResolverMode};
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::netns;
 use overlay_node::dns_names::DnsNames;
 use overlay_paths::probe::PathId;
-use overlay_program::config::Config;
-use overlay_protocols::cni::dns::servers_of;
 use overlay_runtime::NodeRuntime;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 

@@ -15,6 +15,7 @@
 mod collector;
 pub mod exposition;
 pub mod families;
+pub mod format;
 pub mod merge;
 pub mod readings;
 #[cfg(test)]
@@ -28,10 +29,9 @@ pub mod totals;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_primitives::diagnostic::ProblemCode;
-pub use overlay_protocols::metrics::TextFormat;
 use tokio::{net::TcpListener, sync::watch, time::sleep};
 
-pub use self::collector::MetricsCollector;
+pub use self::{collector::MetricsCollector, format::TextFormat};
 use overlay_api::status::{Problem, Severity};
 
 use self::server::MetricsServer;

@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use hyper::{Method, Request, StatusCode, body::Body, header};
+use overlay_config::METRICS_CACHE_TTL;
 use overlay_program::http_server::{
     self, HttpResponse, error_response, method_not_allowed, response,
 };
-use overlay_protocols::metrics::CACHE_TTL;
 use tokio::{
     net::TcpListener,
     sync::{Mutex, watch},
@@ -73,7 +73,7 @@ impl<S: MetricsSource> MetricsServer<S> {
     async fn read_cached(&self) -> Readings {
         let mut cache = self.cache.lock().await;
         if let Some((at, readings)) = &*cache
-            && at.elapsed() < CACHE_TTL
+            && at.elapsed() < METRICS_CACHE_TTL
         {
             return readings.clone();
         }
@@ -160,7 +160,7 @@ mod tests {
         send_request(address, "GET /metrics?x=1").await;
         // The second scrape is served from the cache, unless a busy machine delayed it past the
         // TTL.
-        assert!(source.0.load(Ordering::Relaxed) == 1 || started.elapsed() >= CACHE_TTL);
+        assert!(source.0.load(Ordering::Relaxed) == 1 || started.elapsed() >= METRICS_CACHE_TTL);
     }
 
     #[tokio::test]

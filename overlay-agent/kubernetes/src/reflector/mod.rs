@@ -29,7 +29,6 @@ use kube::{
     runtime::watcher::DefaultBackoff,
 };
 use overlay_node::kubernetes::NamespacedName;
-use overlay_protocols::kubernetes_list;
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::mpsc,
@@ -38,6 +37,7 @@ use tokio::{
 };
 
 use self::relist::{Relist, WatchEnd};
+use crate::list_response;
 
 /// The API server ends a watch after this many seconds.
 const WATCH_TIMEOUT_SECONDS: u32 = 300;
@@ -173,7 +173,7 @@ where
         let parsed = spawn_blocking(move || {
             let mut objects = BTreeMap::new();
             let chunks = BufReader::new(Chunks(receiver, Cursor::default()));
-            let version = kubernetes_list::read(chunks, |object: K| {
+            let version = list_response::read(chunks, |object: K| {
                 objects.extend(Some(name_of(&object)).zip(transform(object)));
             });
             version.map(|version| (version, objects))

@@ -42,6 +42,7 @@ pub mod network_options;
 pub mod node;
 mod node_state;
 pub mod overview;
+mod plugin;
 pub mod policy;
 pub mod route;
 pub mod secret;
@@ -53,12 +54,12 @@ pub mod trace;
 
 /// Re-exports all request and response types in one flat namespace.
 pub mod types {
+    pub use super::plugin::{PluginAnswer, PluginCall};
     pub use super::{
         address::*, cluster::*, connectivity::*, diagnostics::*, endpoint::*, event::*,
         floating::*, flow::*, history::*, keys::*, network::*, node::*, overview::*, policy::*,
         route::*, service::*, status::*, throughput::*, trace::*,
     };
-    pub use crate::cni::{PluginAnswer, PluginCall};
 }
 
 pub use body::parse;

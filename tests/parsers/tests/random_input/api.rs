@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use overlay_cluster::replicated::store::EtcdLocation;
+use overlay_config::HostPort;
 use overlay_protocols::api::{
     Empty,
     address::ReserveRequest,
@@ -24,7 +25,6 @@ use overlay_protocols::api::{
     trace::TraceRequest,
     types::PluginCall,
 };
-use overlay_protocols::config::HostPort;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::harness::{Target, run_all};

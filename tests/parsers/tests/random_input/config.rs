@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use overlay_config::Config;
 use overlay_primitives::text::encoding;
-use overlay_protocols::config::Config;
 
 /// Checks that an accepted file round-trips, and that an agent with the default configuration can reload it.
 pub fn config(bytes: &[u8]) -> bool {

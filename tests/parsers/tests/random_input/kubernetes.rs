@@ -1,10 +1,10 @@
 //! The fuzz target for the response to a Kubernetes list request.
 
-use overlay_protocols::kubernetes_list;
+use overlay_kubernetes::list_response;
 use serde_json::Value;
 
 pub fn list(bytes: &[u8]) -> bool {
-    kubernetes_list::read(bytes, drop::<Value>).is_ok()
+    list_response::read(bytes, drop::<Value>).is_ok()
 }
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {

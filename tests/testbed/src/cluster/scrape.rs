@@ -5,7 +5,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_protocols::metrics::CACHE_TTL;
+use overlay_config::METRICS_CACHE_TTL;
 
 use super::{Agent, COMMAND_TIMEOUT, Cluster};
 use crate::http;
@@ -29,7 +29,7 @@ impl Cluster {
         let last_scrape = &self.agent(node)?.last_scrape;
         let mut last_scrape = last_scrape.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(last) = *last_scrape {
-            thread::sleep(CACHE_TTL.saturating_sub(last.elapsed()));
+            thread::sleep(METRICS_CACHE_TTL.saturating_sub(last.elapsed()));
         }
         let netns = &self.lab.node(node)?.netns;
         let response = netns.enter(|| -> Result<http::RawHttpResponse> {

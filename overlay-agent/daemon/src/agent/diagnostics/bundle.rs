@@ -7,9 +7,9 @@ use std::{fs, sync::Arc, time::Duration};
 
 use futures_util::StreamExt as _;
 use overlay_api::{ApiError, diagnostics::Diagnostics, event::EventQuery, network::Network};
+use overlay_config::Config;
 use overlay_diagnostics::{overview::DiagnosticRequest, redaction::Redactor};
 use overlay_kernel::probe_thread::run_on_named_thread;
-use overlay_program::config::Config;
 use overlay_reconciler::kernel_report;
 use overlay_runtime::api_errors as errors;
 use overlay_storage::Directories;

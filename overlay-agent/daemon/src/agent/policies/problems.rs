@@ -6,7 +6,7 @@ use overlay_cluster::{replicated::view::ClusterView, rows::log::Rows};
 use overlay_ebpf::abi::Vni;
 use overlay_node::NodeMachine;
 use overlay_policy::{
-    PolicyMode, PolicySet,
+    PolicyMode, PolicySet, pod_mode,
     retained::cleanup::{self, MAX_COPIES},
     row,
 };
@@ -15,7 +15,6 @@ use overlay_primitives::{
     text::name_list::abbreviate,
 };
 use overlay_program::finding::Finding;
-use overlay_protocols::config::pod_network;
 
 use super::kubectl;
 
@@ -45,7 +44,7 @@ fn network_name(view: &ClusterView, vni: Vni) -> String {
 /// Whether network `vni` was created to replace another pod network.
 pub(super) fn is_from_migration(view: &ClusterView, vni: Vni) -> bool {
     let network = view.networks.get(&vni);
-    network.is_some_and(|it| pod_network::is_from_migration(&it.labels))
+    network.is_some_and(|it| pod_mode::is_from_migration(&it.labels))
 }
 
 fn describe_network(view: &ClusterView, network: Option<Vni>) -> String {

@@ -238,7 +238,7 @@ fn default_audit_mode_is_reported_differently_from_a_configured_one() {
 #[test]
 fn audit_mode_of_a_migration_is_reported_with_its_end() {
     let mut view = view();
-    let label = overlay_protocols::config::pod_network::MIGRATION_LABEL;
+    let label = overlay_policy::pod_mode::MIGRATION_LABEL;
     let labels = overlay_cluster::names::Labels::new([(label.into(), "true".into())].into());
     view.networks.get_mut(&vni(GREEN)).unwrap().labels = labels.unwrap();
     let finding = audit_findings(&kubernetes_set(), &view).remove(0);

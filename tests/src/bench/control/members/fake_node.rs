@@ -8,6 +8,7 @@ use overlay_cluster::{
     key::schedule::{EphemeralRecord, PublicKey},
     names::Labels,
 };
+use overlay_config::DEFAULT_PORT;
 use overlay_ebpf::abi::{MacAddr, PeerIndex};
 use overlay_endpoint::{identity_row, row::EndpointAttributes};
 use overlay_gossip::{
@@ -17,7 +18,6 @@ use overlay_gossip::{
     },
 };
 use overlay_policy::testing::identity_for;
-use overlay_program::config::DEFAULT_PORT;
 
 use super::{Bench, credentials::Credentials, services};
 

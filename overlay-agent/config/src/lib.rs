@@ -3,8 +3,10 @@
 //!
 //! Every setting has a default, which `docs/overlay-agent.toml` shows.
 
-pub mod mismatch;
-pub mod pod_network;
+#[cfg(test)]
+#[path = "../../../tests/src/docs.rs"]
+mod docs;
+mod load;
 mod public_address;
 mod reload;
 mod values;
@@ -33,6 +35,7 @@ use overlay_primitives::{
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    load::{DEFAULT_PATH, LoadError, load, may_be_migrating, node_name, validate_for_host},
     public_address::{PublicAddress, PublicAddressError},
     reload::{RELOADABLE, ReloadResult, reload_remedy},
     values::{AbsolutePath, ConfigValueError, GroupName, LogLevel, MetricsAddress, Port, Upstream},
@@ -480,3 +483,6 @@ impl From<&Config> for overlay_storage::Directories {
         }
     }
 }
+
+/// How long collected metrics are reused for further scrapes.
+pub const METRICS_CACHE_TTL: Duration = Duration::from_secs(1);

@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, net::IpAddr};
 use overlay_dataplane::chained::ChainedPlugins;
 use overlay_ebpf::abi::MacAddr;
 use overlay_gossip::record::MAX_ADDRESSES;
+use overlay_protocols::api::{ApiError, types::PluginCall};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, UnknownKeys,
-    WARNINGS_KEY, dns::DnsSettings, invalid_request, parse_published_port, pod, strings,
+    AddRequest, AddResult, Attachment, CniOperation, PluginProtocol, UnknownKeys, WARNINGS_KEY,
+    dns::DnsSettings, invalid_request, parse_published_port, pod, strings,
 };
-use crate::api::ApiError;
 
 /// The only configuration field that every call needs. It is parsed separately, so that `DEL` works
 /// even if the rest of the configuration is invalid.

@@ -1,10 +1,5 @@
 //! Selects the metrics text format from a scraper's `Accept` header (RFC 9110 section 12.5.1).
 
-use std::time::Duration;
-
-/// How long collected values are reused for further scrapes.
-pub const CACHE_TTL: Duration = Duration::from_secs(1);
-
 use prometheus_client::encoding::prometheus_text;
 
 /// A text exposition format for metrics.

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use overlay_cluster::names::{Labels, check_label, is_bidi_override};
-use overlay_node::kubernetes::NamespacedName;
 
 /// Label with the container ID. Together with [`CONFIGURATION_LABEL`], it identifies the endpoint
 /// in later CNI calls.
@@ -60,7 +59,7 @@ pub fn pod_identity_labels(namespace: &str, pod: &str) -> [(String, String); 2] 
 
 /// Reads the pod's namespace and name from an endpoint's labels. The name may have been shortened
 /// by [`truncate_pod_name`].
-pub fn pod_of(endpoint: &Labels) -> Option<NamespacedName> {
+pub fn pod_of(endpoint: &Labels) -> Option<(String, String)> {
     Some((
         endpoint.get(NAMESPACE_LABEL)?.into(),
         endpoint.get(POD_LABEL)?.into(),

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_config::{Kubernetes, Port};
 use overlay_dataplane::desired::DataPlaneSettings;
 use overlay_primitives::diagnostic::Message;
+use overlay_protocols::api::{Time, network::Network};
 
-use super::{Kubernetes, Port, pod_network::POD_CONNECTIVITY};
-use crate::api::{Time, network::Network};
+use super::pod_network::POD_CONNECTIVITY;
 
 const REINSTALL: &str = "uninstall the overlay, clean every Node, and install it again (see \
                          \"Uninstall\" in docs/kubernetes.md)";
@@ -124,9 +125,9 @@ pub fn of_rebuilt_cluster(
 mod tests {
     use overlay_cluster::names::{Labels, NetworkName};
     use overlay_ebpf::abi::Vni;
+    use overlay_protocols::api::network::Subnet;
 
     use super::*;
-    use crate::api::network::Subnet;
 
     fn subnets(texts: &[&str]) -> Vec<IpNet> {
         texts.iter().map(|it| it.parse().unwrap()).collect()

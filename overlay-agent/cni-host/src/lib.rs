@@ -1,9 +1,12 @@
 //! Parses container runtimes' calls to the `ovl` network plugin, and builds the results. Two
 //! protocols are supported: CNI ([`specification`]) and Podman's [`netavark`].
+//!
+//! Only [`plugin`], which installs the plugin, performs I/O.
 
 pub mod dns;
 pub mod labels;
 mod netavark;
+pub mod plugin;
 pub mod pod;
 pub mod pod_list;
 mod specification;
@@ -32,6 +35,10 @@ use overlay_primitives::{
     address::{coalesce::coalesce, port::PublishedPort},
     text::visible::is_control,
 };
+use overlay_protocols::api::{
+    ApiError, Code,
+    types::{PluginAnswer, PluginCall},
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -40,27 +47,9 @@ use self::{
     dns::DnsSettings,
     labels::{CONFIGURATION_LABEL, CONTAINER_LABEL},
 };
-use crate::api::{ApiError, Code};
 
 /// The key of the output under which the plugin finds warnings. It prints them to standard error.
 const WARNINGS_KEY: &str = "ovl/warnings";
-
-/// Request body of `POST /v1/cni`: the arguments, environment and standard input with which the
-/// container runtime ran the plugin.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PluginCall {
-    pub arguments: Vec<String>,
-    /// The environment variables whose names start with `CNI_`.
-    pub environment: BTreeMap<String, String>,
-    pub input: String,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PluginAnswer {
-    /// The JSON that the plugin prints to standard output, if any.
-    pub output: Option<Value>,
-}
 
 /// The operation that a container runtime requests.
 #[derive(Debug, Clone, PartialEq, Eq)]

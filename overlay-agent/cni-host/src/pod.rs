@@ -1,9 +1,9 @@
 //! Reads which Kubernetes pod a CNI call is for.
 
 use overlay_policy::{EndpointIdentity, Identity, LabelSet};
+use overlay_protocols::api::ApiError;
 
 use super::{AddRequest, invalid_request};
-use crate::api::ApiError;
 
 /// The arguments in `CNI_ARGS` with which the container runtime identifies a pod.
 const POD_ARGUMENTS: [&str; 3] = ["K8S_POD_NAMESPACE", "K8S_POD_NAME", "K8S_POD_UID"];
@@ -54,10 +54,11 @@ pub(super) fn unlabelled_identity(namespace: &str) -> EndpointIdentity {
 
 #[cfg(test)]
 mod tests {
+    use overlay_protocols::api::types::PluginCall;
     use serde_json::json;
 
     use super::*;
-    use crate::cni::{CniOperation, PluginCall};
+    use crate::CniOperation;
 
     const POD: &str = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=7";
 

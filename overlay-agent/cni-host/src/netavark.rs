@@ -6,16 +6,15 @@ use ipnet::IpNet;
 use overlay_dataplane::desired::Route;
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::address::port::PublishedPort;
+use overlay_protocols::api::{ApiError, types::PluginCall};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, UnknownKeys,
-    WARNINGS_KEY,
+    AddRequest, AddResult, Attachment, CniOperation, PluginProtocol, UnknownKeys, WARNINGS_KEY,
     dns::{DnsSettings, parse_servers},
     invalid_request, parse_published_port, strings,
 };
-use crate::api::ApiError;
 
 #[derive(Deserialize)]
 struct NetworkPluginExec {

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use overlay_cluster::names::NodeName;
-pub use overlay_protocols::config::*;
+use overlay_program::text_file::{self, FileSpec, TextFileError};
 
-use crate::text_file::{self, FileSpec, TextFileError};
+use crate::{Config, ConfigError, MAX_CONFIG_BYTES};
 
 /// The configuration file to read if none is specified. This file is optional.
 pub const DEFAULT_PATH: &str = "/etc/overlay/overlay-agent.toml";
@@ -80,7 +80,8 @@ fn group_exists(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+
+    use crate::*;
 
     #[test]
     fn missing_config_file_is_an_error_if_its_path_was_given() {

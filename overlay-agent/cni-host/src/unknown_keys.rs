@@ -4,9 +4,8 @@
 //! it was meant to be `network`, because the container would then join the wrong network.
 
 use overlay_primitives::text::mistake::{closest_word, normalize_word};
+use overlay_protocols::api::{ApiError, Code};
 use serde_json::{Map, Value};
-
-use crate::api::{ApiError, Code};
 
 /// Maximum number of unknown keys that are reported as warnings.
 const MAX_WARNINGS: usize = 8;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::config::pod_network::POD_NETWORK_NAME;
+pub const POD_NETWORK_NAME: &str = "pods";
 
 /// How long an invalid list must stay unchanged before it is replaced. Until then, another program
 /// may still be writing it.

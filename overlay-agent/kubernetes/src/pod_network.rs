@@ -10,14 +10,10 @@ use overlay_cluster::{
     names::{Labels, NameError, NetworkName},
     network::connectivity::ConnectivityOptions,
 };
-
-use super::Kubernetes;
-use crate::api::network::{NetworkCreate, SubnetSpec};
-
-pub const POD_NETWORK_NAME: &str = "pods";
-
-/// The label of a pod network that was created to replace another pod network.
-pub const MIGRATION_LABEL: &str = "kubernetes.migration";
+use overlay_cni_host::pod_list::POD_NETWORK_NAME;
+use overlay_config::Kubernetes;
+use overlay_policy::pod_mode::{MIGRATION_LABEL, is_from_migration};
+use overlay_protocols::api::network::{NetworkCreate, SubnetSpec};
 
 /// Pod subnets used if none are configured. Most guides pass these to `kubeadm init`.
 const DEFAULT_POD_SUBNETS: [IpNet; 2] = [
@@ -78,11 +74,6 @@ pub fn create_request(
         rules: Vec::new(),
         labels: POD_CONNECTIVITY.add_to_labels(Labels::new(labels)?)?,
     })
-}
-
-/// Whether the pod network with these labels was created to replace another pod network.
-pub fn is_from_migration(labels: &Labels) -> bool {
-    labels.get(MIGRATION_LABEL).is_some()
 }
 
 /// Whether the pod network with these labels has replaced another pod network, whose pods are gone.

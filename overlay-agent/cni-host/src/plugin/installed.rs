@@ -6,10 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use overlay_protocols::cni::pod_list::starts_with_own_entry;
 use serde_json::Value;
 
 use super::{LOOPBACK, PLUGIN, POD_LIST, is_own_loopback, read_if_present, staging_path};
+use crate::pod_list::starts_with_own_entry;
 
 /// The extensions of the files that container runtimes read as CNI configuration.
 const CNI_EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];

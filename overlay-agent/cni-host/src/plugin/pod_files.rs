@@ -9,12 +9,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_protocols::cni::pod_list::PodList;
 
 use super::{
     DEFAULT_BIN_DIR, DEFAULT_CONF_DIR, LOOPBACK, PLUGIN, POD_LIST, StagedFile, is_own_loopback,
     read_if_present, write_atomically,
 };
+use crate::pod_list::PodList;
 
 const PROGRAM_MODE: u32 = 0o755;
 const LIST_MODE: u32 = 0o644;

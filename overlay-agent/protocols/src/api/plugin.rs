@@ -1,0 +1,23 @@
+//! The call that the plugin `ovl` forwards for a container runtime.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Request body of `POST /v1/cni`: the arguments, environment and standard input with which the
+/// container runtime ran the plugin.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PluginCall {
+    pub arguments: Vec<String>,
+    /// The environment variables whose names start with `CNI_`.
+    pub environment: BTreeMap<String, String>,
+    pub input: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PluginAnswer {
+    /// The JSON that the plugin prints to standard output, if any.
+    pub output: Option<Value>,
+}
