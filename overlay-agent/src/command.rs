@@ -170,6 +170,11 @@ fn report_missing_kubernetes_client() -> ExitCode {
     ExitCode::from(EXIT_HOST_FAILURE)
 }
 
+/// Runs the `overlay` command.
+pub fn run_cli() -> ExitCode {
+    overlay_cli::main(definition, &overlay_docker::commands::Commands)
+}
+
 /// Returns the clap definition of `overlay-agent`, for generating its manual page and completions.
 pub fn definition() -> clap::Command {
     Arguments::command()

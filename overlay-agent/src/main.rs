@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    overlay_cli::main(overlay_agent::command::definition)
+    overlay_agent::command::run_cli()
 }

@@ -6,11 +6,10 @@ use std::time::Duration;
 use overlay_dataplane::desired::DataPlaneSettings;
 use overlay_storage::{Directories, last_desired::LastDesired, membership::MembershipFiles};
 
-use super::{CliError, Context, Format, FormatArguments, Outcome, table};
+use super::{CliError, Context, Format, FormatArguments, Outcome, docker::DockerCommands, table};
 use overlay_doctor::{
     Check, Verdict,
     check::passed_check,
-    docker,
     evaluate::evaluate,
     gather::gather,
     keys::check_keys,
@@ -25,6 +24,7 @@ pub async fn run(
     context: Context,
     directories: &Directories,
     arguments: &FormatArguments,
+    docker: &dyn DockerCommands,
 ) -> Result<Outcome, CliError> {
     // If a data plane has been applied, check its port and VTEPs instead of the defaults.
     let last = match LastDesired::read(&directories.run) {
@@ -62,8 +62,7 @@ pub async fn run(
             checks.extend(check_keys(status.problems));
         }
     }
-    let docker_state = docker::gather(&overlay_config::Docker::default());
-    checks.extend(docker_state.as_ref().map(docker::evaluate));
+    checks.extend(docker.check());
     // The membership files are readable only by root. Without them, fall back to the ports of the
     // applied data plane or to the defaults.
     let member = MembershipFiles::new(&directories.state).load();

@@ -21,7 +21,7 @@ mod cni;
 mod complete;
 mod confirm_time;
 mod connectivity_test;
-mod docker;
+pub mod docker;
 #[cfg(test)]
 #[path = "../../../tests/src/docs.rs"]
 mod docs;
@@ -89,7 +89,7 @@ use overlay_storage::{DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Dire
 use serde::Serialize;
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-use self::{failure::CliError, terminal::Terminal};
+use self::{docker::DockerCommands, failure::CliError, terminal::Terminal};
 
 /// Heading of the global options that locate the files of the agent and the data plane.
 const DIRECTORY_OPTIONS: &str = "Directory options";
@@ -391,7 +391,7 @@ pub fn command() -> clap::Command {
 
 /// Parses the arguments, runs the command, and returns the exit status. `agent_definition` returns
 /// the command line of `overlay-agent`, for its man pages.
-pub fn main(agent_definition: fn() -> clap::Command) -> ExitCode {
+pub fn main(agent_definition: fn() -> clap::Command, docker: &dyn DockerCommands) -> ExitCode {
     // If a shell invoked this process to get completions, this call prints them and exits.
     CompleteEnv::with_factory(command).complete();
     let mut command = command();
@@ -413,7 +413,7 @@ pub fn main(agent_definition: fn() -> clap::Command) -> ExitCode {
             return ExitCode::from(1);
         }
     };
-    match runtime.block_on(run(arguments, agent_definition)) {
+    match runtime.block_on(run(arguments, agent_definition, docker)) {
         Ok(Outcome::Success) => ExitCode::SUCCESS,
         Ok(Outcome::Problem) => ExitCode::from(1),
         // The reader of stdout exited early, as `head` does. That is not an error.
@@ -439,6 +439,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 async fn run(
     arguments: Arguments,
     agent_definition: fn() -> clap::Command,
+    docker: &dyn DockerCommands,
 ) -> Result<Outcome, CliError> {
     let socket = arguments
         .socket
@@ -455,8 +456,11 @@ async fn run(
     };
     match arguments.command {
         Command::Dataplane(command) => run_dataplane_command(directories, command).await,
-        Command::Doctor(arguments) => doctor::run(context, &directories, &arguments).await,
-        Command::Docker(command) => docker::run(context, command).await,
+        Command::Doctor(arguments) => doctor::run(context, &directories, &arguments, docker).await,
+        Command::Docker(command) => {
+            docker.run(&mut context.terminal, command).await?;
+            Ok(Outcome::Success)
+        }
         Command::Cni(command) => cni::run(context, &socket, command),
         Command::Capture(arguments) => capture::run(context, &directories, &arguments).await,
         Command::Uninstall(options) => {
@@ -465,6 +469,7 @@ async fn run(
                 directories,
                 arguments.socket,
                 &options,
+                docker,
             )
             .await
         }

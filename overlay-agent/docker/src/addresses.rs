@@ -14,12 +14,10 @@ use overlay_api::{
     address::{IpFamily, ReserveRequest},
 };
 use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_daemon::agent::check_outside_docker_range;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::Family;
-use overlay_protocols::docker::{
-    PoolId, ReleaseAddress, RequestAddress, RequestPool, is_unnamed, response,
-};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -28,6 +26,7 @@ use super::{
     Driver, Scope,
     networks::{NAMING_POLL_INTERVAL, NAMING_TIMEOUT},
 };
+use crate::protocol::{PoolId, ReleaseAddress, RequestAddress, RequestPool, response};
 
 /// Owner label of the address reservations that are created for Docker containers.
 pub const OWNER: &str = "a container of Docker";

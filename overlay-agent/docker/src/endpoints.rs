@@ -23,11 +23,9 @@ use overlay_cluster::{
 };
 use overlay_daemon::agent::{DockerAttachRequest, DockerHandle};
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name};
-use overlay_docker_client::{ContainerDetails, DockerClientError, DockerNetwork};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach::to_dns_label;
 use overlay_primitives::address::{family::Family, port::PublishedPort};
-use overlay_protocols::docker::{CreateEndpoint, DockerId, EndpointRef, Join, response};
 use overlay_runtime::provisional_name;
 use overlay_service::readiness::RuntimeHealth;
 use overlay_storage::docker_ids::StoredDockerEndpoint;
@@ -35,6 +33,10 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{Driver, Scope, translate::uses_overlay_driver};
+use crate::{
+    client::{ContainerDetails, DockerClientError, DockerNetwork},
+    protocol::{CreateEndpoint, DockerId, EndpointRef, Join, response},
+};
 
 /// Time allowed after `Join` for Docker to move the interface into the container.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(60);

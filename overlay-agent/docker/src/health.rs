@@ -6,12 +6,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use overlay_docker_client::DockerClientError;
-use overlay_protocols::docker::DockerId;
 use overlay_service::readiness::RuntimeHealth;
 use tokio::{sync::watch, time::sleep};
 
 use super::Driver;
+use crate::{client::DockerClientError, protocol::DockerId};
 
 /// Interval between reads of the status when Docker reports no event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);

@@ -9,13 +9,14 @@ use std::{
 
 use overlay_daemon::agent::DockerHandle;
 use overlay_ebpf::abi::Vni;
-use overlay_protocols::docker::DockerId;
 use overlay_storage::{
     StateError,
     docker_ids::{self, StoredDockerEndpoint, StoredDockerNetwork},
 };
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Serialize, de::DeserializeOwned};
+
+use crate::protocol::DockerId;
 
 /// Maps Docker's IDs to cluster networks and local endpoints. Lookups ignore records from a cluster
 /// that this host has left.

@@ -5,12 +5,14 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use overlay_docker_client::{DockerClient, DockerClientError, DockerNetwork};
 use overlay_policy::{EndpointIdentity, identity::NAMESPACE_LABEL};
-use overlay_protocols::docker::{DockerId, EndpointRef};
 use tokio::time::timeout;
 
 use super::Driver;
+use crate::{
+    client::{DockerClient, DockerClientError, DockerNetwork},
+    protocol::{DockerId, EndpointRef},
+};
 
 /// Maximum time for which `Join` delays a container until its rules are in the kernel. A Docker
 /// daemon that is starting does not serve its API until its containers run.

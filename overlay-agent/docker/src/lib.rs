@@ -25,6 +25,8 @@
 
 mod addresses;
 mod bridge;
+mod client;
+pub mod commands;
 mod endpoints;
 mod health;
 mod id_store;
@@ -33,6 +35,7 @@ mod network_sync;
 mod networks;
 mod plugin_repair;
 mod policy_bypass;
+pub mod protocol;
 mod refusals;
 mod renames;
 mod reservations;
@@ -55,12 +58,7 @@ use std::{
 
 use overlay_api::{ApiError, Code, status::Problem};
 use overlay_daemon::agent::{DockerHandle, Networks, ViewReceiver};
-use overlay_docker_client::DockerClient;
 use overlay_ebpf::abi::Vni;
-pub use overlay_protocols::docker::{self as protocol, DRIVER};
-use overlay_protocols::docker::{
-    DriverRequest, RELAY_SOCKET, ReleaseAddress, SWARM_SOCKET, response,
-};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -71,6 +69,10 @@ use tokio::{
 
 use self::{
     addresses::AddressTracker, id_store::DockerIdStore, refusals::Refusals, swarm::SwarmSignals,
+};
+use crate::{
+    client::DockerClient,
+    protocol::{DRIVER, DriverRequest, RELAY_SOCKET, ReleaseAddress, SWARM_SOCKET, response},
 };
 
 /// How often to check for a Docker daemon on a host that has none.

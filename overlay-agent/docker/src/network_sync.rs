@@ -11,16 +11,22 @@ use overlay_api::{
     address::ReserveRequest,
     status::{Problem, Severity},
 };
-use overlay_cluster::{names::NetworkName, network::networks::ClusterNetwork};
-use overlay_docker_client::{DockerClientError, DockerNetwork};
+use overlay_cluster::{
+    names::NetworkName,
+    network::{networks::ClusterNetwork, origin::is_swarm_network},
+};
+use overlay_control::prepare::placeholder::{UNNAMED_LABEL, is_unnamed};
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
-use overlay_protocols::docker::{DockerId, UNNAMED_LABEL, is_swarm_network, is_unnamed};
 
 use super::{
     Driver,
     networks::NAMING_POLL_INTERVAL,
     translate::{docker_create_body, matches_cluster_network, named_request, uses_overlay_driver},
+};
+use crate::{
+    client::{DockerClientError, DockerNetwork},
+    protocol::DockerId,
 };
 
 /// How long to wait before recreating a cluster network that was removed from this Docker daemon.

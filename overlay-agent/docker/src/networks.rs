@@ -13,14 +13,17 @@ use std::{
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::network::networks::ClusterNetwork;
-use overlay_docker_client::DockerClientError;
+use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_ebpf::abi::Vni;
-use overlay_protocols::docker::{CreateNetwork, DockerId, is_unnamed};
 use serde_json::{Value, json};
 
 use super::{
     Driver,
     translate::{DockerNetworkSpec, is_compose_network, matches_cluster_network, unknown_network},
+};
+use crate::{
+    client::DockerClientError,
+    protocol::{CreateNetwork, DockerId},
 };
 
 /// How long to wait for a network's placeholder name to be replaced by its real name.

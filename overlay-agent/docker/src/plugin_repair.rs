@@ -4,11 +4,11 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_api::status::{Problem, Severity};
-use overlay_docker_client::DockerClientError;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{sync::watch, time::sleep};
 
 use super::{Driver, POLL_INTERVAL};
+use crate::client::DockerClientError;
 
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::status::Problem;
 use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
-use overlay_docker_client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer};
 use overlay_ebpf::abi::Vni;
 use overlay_policy::{Identity, PolicyDirection, PolicySet};
 use overlay_primitives::{
@@ -13,9 +12,12 @@ use overlay_primitives::{
     text::name_list::abbreviate,
 };
 use overlay_program::finding::Finding;
-use overlay_protocols::docker::DockerId;
 
 use super::{Driver, bridge::DEVICE_OPTION, translate::uses_overlay_driver};
+use crate::{
+    client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer},
+    protocol::DockerId,
+};
 
 /// Maximum number of names listed in a problem. Further names are only counted.
 const MAX_LISTED: usize = 10;

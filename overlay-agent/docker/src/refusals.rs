@@ -10,10 +10,10 @@ use overlay_api::{
     status::{Problem, Severity},
 };
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::docker::DriverRequest;
 use parking_lot::Mutex;
 
 use super::Scope;
+use crate::protocol::DriverRequest;
 
 /// How long the status reports a refused call.
 const RETENTION: Duration = Duration::from_secs(600);

@@ -5,15 +5,18 @@
 
 use ipnet::IpNet;
 use overlay_api::status::{Problem, Severity};
-use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_cluster::network::{networks::ClusterNetwork, origin::is_swarm_network};
+use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_daemon::agent::Networks;
 use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
-use overlay_docker_client::DockerNetwork;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::docker::{DRIVER, RESERVED_SUBNET_LABEL, is_swarm_network, is_unnamed};
 use serde_json::{Value, json};
 
 use super::{Driver, endpoints::has_egress, translate::subnets_of};
+use crate::{
+    client::DockerNetwork,
+    protocol::{DRIVER, RESERVED_SUBNET_LABEL},
+};
 
 /// The label with the owner of a reservation. The owner is the ID of a cluster, which `/` and the ID
 /// of a node follow if the subnet is one of that node's routes.

@@ -4,11 +4,10 @@
 //! accept endpoints. Docker does not retry by itself.
 
 use overlay_api::status::{Problem, Severity};
-use overlay_docker_client::ContainerDetails;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::docker::DRIVER;
 
 use super::Driver;
+use crate::{client::ContainerDetails, protocol::DRIVER};
 
 impl Driver {
     /// Starts the containers that failed because of this driver. Returns `false` if one still

@@ -11,10 +11,8 @@ use std::{
 use overlay_api::status::{Problem, Severity};
 use overlay_daemon::agent::MembershipHandle;
 use overlay_dataplane::desired::NetnsRef;
-use overlay_docker_client::DockerNetwork;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::docker::{DockerId, EndpointRef};
 use overlay_storage::docker_ids::StoredDockerEndpoint;
 use tokio::{sync::watch, time::sleep};
 
@@ -22,6 +20,10 @@ use super::{
     Driver,
     addresses::OWNER,
     endpoints::{INSPECT_DELAYS, sandbox_path},
+};
+use crate::{
+    client::DockerNetwork,
+    protocol::{DockerId, EndpointRef},
 };
 
 /// Interval between scans. An endpoint or address is treated as orphaned only if two consecutive

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{Request, Response, body::Incoming, header, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use overlay_protocols::docker::{DriverRequest, MEDIA_TYPE, response};
 use serde_json::Value;
 use tokio::{
     net::{UnixListener, UnixStream},
@@ -23,6 +22,7 @@ use tokio::{
 };
 
 use super::{Driver, Scope, refusals::is_hidden};
+use crate::protocol::{DriverRequest, MEDIA_TYPE, response};
 
 /// Time allowed for handling a call. Docker receives an error response if the call takes longer.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);

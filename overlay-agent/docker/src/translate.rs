@@ -11,17 +11,21 @@ use overlay_api::{
 use overlay_cluster::{
     id::NodeId,
     names::{Labels, NetworkName, is_bidi_override},
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    network::{
+        connectivity::ConnectivityOptions,
+        networks::ClusterNetwork,
+        origin::{DOCKER_IPAM_LABEL, is_swarm_network},
+    },
 };
-use overlay_daemon::agent::DOCKER_IPAM_LABEL;
-use overlay_docker_client::DockerNetwork;
+use overlay_control::prepare::placeholder::UNNAMED_LABEL;
 use overlay_ebpf::abi::Vni;
-use overlay_protocols::docker::{
-    ADDRESS_SPACE, CreateNetwork, DRIVER, DockerId, PoolData, UNNAMED_LABEL, is_own_driver,
-    is_swarm_network,
-};
 use overlay_service::{declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL};
 use serde_json::{Value, json};
+
+use crate::{
+    client::DockerNetwork,
+    protocol::{ADDRESS_SPACE, CreateNetwork, DRIVER, DockerId, PoolData, is_own_driver},
+};
 
 /// Label that Docker Compose sets on a project's networks.
 const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";

@@ -5,7 +5,6 @@
 //! without accessing the kernel.
 
 pub mod check;
-pub mod docker;
 #[cfg(test)]
 #[path = "../../../tests/src/docs.rs"]
 mod docs;

@@ -247,7 +247,7 @@ mod tests {
                 "overlay_runtime::leases",
                 Some("overlay_agent::daemon::node::leasing"),
             ),
-            ("overlay_docker_client", None),
+            ("overlay_process", None),
             ("overlay_agent::daemon", None),
             ("openraft::core", None),
         ] {

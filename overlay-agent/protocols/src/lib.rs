@@ -35,4 +35,3 @@
 #![forbid(unsafe_code)]
 
 pub mod api;
-pub mod docker;

@@ -10,12 +10,12 @@ use overlay_cluster::{
     replicated::view::ClusterView,
     rows::{RowKey, RowSubject, RowValue as _},
 };
+use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_dataplane::dropped::Flow;
 use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_node::denial::{Denial, throttle::OmittedDenials};
 use overlay_primitives::{diagnostic::Message, time::Timestamp};
 use overlay_program::finding::Finding;
-use overlay_protocols::docker::is_unnamed;
 use overlay_service::{row::ServiceAttributes, selection::BackendReason};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;

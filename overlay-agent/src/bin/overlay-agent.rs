@@ -8,7 +8,7 @@ use std::{env, path::Path, process::ExitCode};
 fn main() -> ExitCode {
     let invoked_as = env::args_os().next().unwrap_or_default();
     if Path::new(&invoked_as).ends_with("overlay") {
-        return overlay_cli::main(overlay_agent::command::definition);
+        return overlay_agent::command::run_cli();
     }
     // The package's scripts and `pgrep -x` find the agent by this process name, even if it was
     // started through a link. A failure to set the name affects nothing else.

@@ -22,18 +22,13 @@ use overlay_program::{
     caller::AccessPolicy,
     socket::{Socket, SocketError},
 };
-use overlay_protocols::docker::{DRIVER, RELAY_SOCKET};
 use overlay_storage::{
     DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories, endpoints, purge,
 };
 
 use self::host_root::HostRoot;
 use super::{
-    CliError, Outcome,
-    docker::cleanup::{self, SwarmNetworks},
-    report,
-    stop::StopSignal,
-    terminal::Terminal,
+    CliError, Outcome, docker::DockerCommands, report, stop::StopSignal, terminal::Terminal,
 };
 
 /// The plugin directories of most runtimes, of Debian's runtimes, and of current and older k3s.
@@ -86,6 +81,7 @@ pub async fn run(
     directories: Directories,
     socket: Option<PathBuf>,
     arguments: &Arguments,
+    docker: &dyn DockerCommands,
 ) -> Result<Outcome, CliError> {
     if !rustix::process::geteuid().is_root() {
         let message = "only root can remove the overlay from a host: run the command as root";
@@ -112,7 +108,7 @@ pub async fn run(
     // Without a configuration, the container runtime stops starting containers on the overlay.
     let foreign = files.remove_configurations(arguments)?;
     // Docker comes before the kernel, because it needs a container's interface to disconnect it.
-    let docker = clean_docker(files.terminal, &root, &config.docker).await;
+    let cleaned = clean_docker(files.terminal, &root, &config.docker, docker).await;
     let report = removal::remove(&directories, || stop.is_requested()).await?;
     if !report.is_complete() {
         report::print(&report, false);
@@ -131,12 +127,9 @@ pub async fn run(
         .await?;
     files.remove_binaries(arguments, foreign.as_deref())?;
     // The plugin of release 0.6 mounts a part of the run directory, which must therefore stay.
-    docker.context("the overlay was not removed from Docker: run the command again")?;
-    let relay = config.docker.plugins.join(RELAY_SOCKET);
-    for socket in [
-        &config.docker.plugins.join(format!("{DRIVER}.sock")),
-        &relay,
-    ] {
+    cleaned.context("the overlay was not removed from Docker: run the command again")?;
+    let [driver, relay] = docker.sockets(&config.docker.plugins);
+    for socket in [&driver, &relay] {
         for extension in ["sock", "sock.lock"] {
             files.remove(&root.locate(&socket.with_extension(extension))?)?;
         }
@@ -160,12 +153,13 @@ async fn clean_docker(
     terminal: &mut Terminal,
     root: &HostRoot,
     paths: &overlay_config::Docker,
+    docker: &dyn DockerCommands,
 ) -> Result<()> {
     let (engine, plugins) = (
         root.directory(&paths.engine)?,
         root.directory(&paths.plugins)?,
     );
-    let is_running = cleanup::run(terminal, &engine, &plugins, SwarmNetworks::RemoveIfLast).await?;
+    let is_running = docker.uninstall(terminal, &engine, &plugins).await?;
     if !is_running && root.find(DOCKER_DATA_DIR)?.is_some() {
         terminal.print_line(
             "kept the overlay's Docker networks and plugin, if there are any, because Docker is not \

@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_api::{ApiError, Code};
-use overlay_cluster::network::networks::ClusterNetwork;
-pub use overlay_protocols::docker::DOCKER_IPAM_LABEL;
+use overlay_cluster::network::{networks::ClusterNetwork, origin::DOCKER_IPAM_LABEL};
 use overlay_runtime::NodeRuntime;
 
 /// Rejects an address in the range that the network's Docker daemon allocates from. Docker does not

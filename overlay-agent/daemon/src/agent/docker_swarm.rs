@@ -6,12 +6,13 @@ use std::{
 };
 
 use overlay_api::ApiError;
-use overlay_cluster::{names::Labels, replicated::row_error::check_min_release};
+use overlay_cluster::{
+    names::Labels, network::origin::is_swarm_network, replicated::row_error::check_min_release,
+};
 use overlay_dataplane::{
     desired::LocalEndpoint, objects::GRO_DEVICE, routing::service_table::ServiceId,
 };
 use overlay_kernel::endpoint_link;
-use overlay_protocols::docker::is_swarm_network;
 use overlay_runtime::api_errors as errors;
 use overlay_service::row::{ClusterService, SWARM_SERVICE_LABEL};
 use overlay_storage::shared_ports::SharedPorts;

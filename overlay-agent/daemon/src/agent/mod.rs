@@ -116,7 +116,7 @@ pub use self::{
     docker_endpoints::{
         DockerAttachRequest, DockerHandle, MembershipHandle, Networks, ViewReceiver,
     },
-    docker_range::{DOCKER_IPAM_LABEL, check_outside_docker_range},
+    docker_range::check_outside_docker_range,
     kubernetes::{KubernetesHandle, MembershipState},
     options::Options,
     pod_identity::{PodResolver, ResolvedPod},

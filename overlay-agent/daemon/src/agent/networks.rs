@@ -15,6 +15,7 @@ use overlay_cluster::{
     names::NetworkName,
     network::{
         networks::{ClusterNetwork, NetworkError, NetworkRequest},
+        origin::is_swarm_network,
         row::NetworkAttributes,
     },
     replicated::{
@@ -27,7 +28,6 @@ use overlay_cluster::{
 use overlay_control::prepare::placeholder;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::subnet;
-use overlay_protocols::docker::is_swarm_network;
 use overlay_runtime::{NodeRuntime, UpstreamError};
 use tokio::sync::watch;
 

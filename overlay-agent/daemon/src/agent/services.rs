@@ -22,9 +22,8 @@ use overlay_cluster::{
     },
     rows::log::{RowWrite, Rows},
 };
-use overlay_control::member::CommandProposalError;
+use overlay_control::{member::CommandProposalError, prepare::placeholder::is_unnamed};
 use overlay_ebpf::abi::Vni;
-use overlay_protocols::docker::is_unnamed;
 use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_service::{
     admission,

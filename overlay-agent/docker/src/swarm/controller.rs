@@ -14,9 +14,7 @@ use overlay_api::{
     status::{Problem, Severity},
 };
 use overlay_cluster::names::Labels;
-use overlay_docker_client::{DockerClientError, swarm_queries::SwarmSettings};
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::docker::DockerId;
 use overlay_service::row::SWARM_SERVICE_LABEL;
 
 use super::{
@@ -24,7 +22,12 @@ use super::{
     plan::{Action, Snapshot, Step, plan, vni_conflicts},
     snapshots::SnapshotReader,
 };
-use crate::{Driver, reservations};
+use crate::{
+    Driver,
+    client::{DockerClientError, swarm_queries::SwarmSettings},
+    protocol::DockerId,
+    reservations,
+};
 
 /// Interval between syncs while a service is changing or a step has just failed.
 const BUSY_INTERVAL: Duration = Duration::from_millis(400);

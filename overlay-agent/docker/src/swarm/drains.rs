@@ -11,11 +11,13 @@ use std::{
 
 use futures_util::future::join_all;
 use overlay_api::Code;
-use overlay_docker_client::swarm_queries::{SwarmService, SwarmTask};
 use overlay_service::row::ClusterService;
 
 use super::plan::Snapshot;
-use crate::Driver;
+use crate::{
+    Driver,
+    client::swarm_queries::{SwarmService, SwarmTask},
+};
 
 /// How long a service's tasks are polled after a change that is not an update, such as scaling.
 const WATCH_PERIOD: Duration = Duration::from_secs(5);

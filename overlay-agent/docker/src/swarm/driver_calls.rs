@@ -4,13 +4,15 @@
 use std::time::{Duration, Instant};
 
 use overlay_api::{ApiError, Code};
-use overlay_cluster::network::networks::ClusterNetwork;
-use overlay_docker_client::swarm_queries::SwarmSettings;
-use overlay_protocols::docker::{CreateNetwork, DockerId, is_swarm_network};
+use overlay_cluster::network::{networks::ClusterNetwork, origin::is_swarm_network};
 use tokio::time::sleep;
 
 use super::identity::{KnownNetworks, NETWORK_ID_LABEL, parse_options};
-use crate::Driver;
+use crate::{
+    Driver,
+    client::swarm_queries::SwarmSettings,
+    protocol::{CreateNetwork, DockerId},
+};
 
 /// Maximum time for which a task waits for its network. The tasks of a removed stack hold the
 /// network's name and subnet for their stop grace period, which is 10 seconds by default.

@@ -3,15 +3,16 @@
 use std::sync::atomic::Ordering;
 
 use overlay_api::status::{Problem, Severity};
-use overlay_cluster::identity::Role;
-use overlay_docker_client::{
-    DockerClientError,
-    swarm_queries::{SwarmInfo, SwarmSettings},
-};
+use overlay_cluster::{identity::Role, network::origin::is_swarm_network};
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::docker::is_swarm_network;
 
-use crate::Driver;
+use crate::{
+    Driver,
+    client::{
+        DockerClientError,
+        swarm_queries::{SwarmInfo, SwarmSettings},
+    },
+};
 
 /// The setup steps that are done for the current run of the Docker daemon.
 #[derive(Debug, Default)]

@@ -8,13 +8,16 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_api::{ApiError, Code, network_options::NetworkOptions};
-use overlay_cluster::network::networks::ClusterNetwork;
+use overlay_cluster::network::{networks::ClusterNetwork, origin::is_swarm_network};
+use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_daemon::agent::Networks;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::nets_overlap;
-use overlay_protocols::docker::{DockerId, is_driver_option, is_swarm_network, is_unnamed};
 
-use crate::translate::subnets_of;
+use crate::{
+    protocol::{DockerId, is_driver_option},
+    translate::subnets_of,
+};
 
 /// The labels with the IDs of the Swarm network and of its swarm.
 pub const NETWORK_ID_LABEL: &str = "overlay.swarm-network";

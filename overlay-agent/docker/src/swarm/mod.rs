@@ -34,8 +34,6 @@ use std::{
 
 use overlay_api::status::Problem;
 use overlay_daemon::agent::MembershipHandle;
-use overlay_docker_client::{DockerClientError, swarm_queries::SwarmInfo};
-use overlay_protocols::docker::DRIVER;
 use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
@@ -43,6 +41,10 @@ use tokio::{
 
 use self::{controller::Controller, host::HostSetup, tasks::TaskSync};
 use super::Driver;
+use crate::{
+    client::{DockerClientError, swarm_queries::SwarmInfo},
+    protocol::DRIVER,
+};
 
 /// Interval between syncs when Docker reports no event, with and without the managed plugin.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);

@@ -22,13 +22,15 @@ use overlay_service::row::ClusterService;
 
 pub use self::networks::vni_conflicts;
 use overlay_api::{ApiError, network::NetworkCreate};
-use overlay_docker_client::{
-    DockerNetwork,
-    swarm_queries::{SwarmService, SwarmSettings},
-};
-use overlay_protocols::docker::DockerId;
 
 use super::identity::KnownNetworks;
+use crate::{
+    client::{
+        DockerNetwork,
+        swarm_queries::{SwarmService, SwarmSettings},
+    },
+    protocol::DockerId,
+};
 
 /// The state of the cluster, and the state of the swarm that was read after it.
 #[derive(Debug, Default)]

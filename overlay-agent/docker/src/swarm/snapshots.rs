@@ -7,13 +7,15 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_daemon::agent::host_routes;
-use overlay_docker_client::{
-    DockerClientError,
-    swarm_queries::{SwarmService, SwarmSettings},
-};
 
 use super::plan::Snapshot;
-use crate::Driver;
+use crate::{
+    Driver,
+    client::{
+        DockerClientError,
+        swarm_queries::{SwarmService, SwarmSettings},
+    },
+};
 
 /// Maximum age of the cached routes of this host.
 const ROUTES_TTL: Duration = Duration::from_secs(4);

@@ -7,15 +7,18 @@ use std::{
 };
 
 use overlay_dataplane::{desired::NetnsRef, routing::service_table::ServiceId};
-use overlay_docker_client::{
-    ContainerDetails, EndpointHealth,
-    swarm_queries::{SERVICE_ID_LABEL, SERVICE_NAME_LABEL, STACK_LABEL},
-};
 use overlay_kernel::{ingress_filter, netns::Netns};
-use overlay_protocols::docker::{DockerId, EndpointRef};
 use overlay_service::readiness::RuntimeHealth;
 
-use crate::{Driver, endpoints::sandbox_path};
+use crate::{
+    Driver,
+    client::{
+        ContainerDetails, EndpointHealth,
+        swarm_queries::{SERVICE_ID_LABEL, SERVICE_NAME_LABEL, STACK_LABEL},
+    },
+    endpoints::sandbox_path,
+    protocol::{DockerId, EndpointRef},
+};
 
 /// Delay before a task whose sync has failed is synced again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);

@@ -13,6 +13,7 @@ use overlay_cluster::{
     network::{
         floating::floating_addresses,
         networks::{ClusterNetwork, NetworkRequest},
+        origin::DOCKER_IPAM_LABEL,
         rules::Rule,
     },
     replicated::state::ClusterState,
@@ -26,7 +27,6 @@ use overlay_primitives::{
 use serde::{Deserialize, Serialize};
 
 use super::{Time, endpoint::Endpoint};
-use crate::docker::DOCKER_IPAM_LABEL;
 
 /// Request body of `POST /v1/networks`. The response is a [`Network`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

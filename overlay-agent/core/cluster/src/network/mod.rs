@@ -5,6 +5,7 @@ pub mod blocks;
 pub mod connectivity;
 pub mod floating;
 pub mod networks;
+pub mod origin;
 pub mod pool;
 pub mod row;
 pub mod rules;

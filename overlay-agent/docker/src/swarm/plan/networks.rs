@@ -9,14 +9,15 @@ use overlay_api::{
 };
 use overlay_cluster::{
     names::{Labels, NetworkName},
-    network::networks::ClusterNetwork,
+    network::{networks::ClusterNetwork, origin::SWARM_LABEL},
 };
-use overlay_docker_client::DockerNetwork;
+use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_primitives::address::family::nets_overlap;
-use overlay_protocols::docker::{SWARM_LABEL, is_own_driver, is_unnamed};
 
 use super::{Action, Snapshot, Step};
 use crate::{
+    client::DockerNetwork,
+    protocol::is_own_driver,
     reservations::any_reserved_subnet,
     swarm::identity::{NETWORK_ID_LABEL, SWARM_ID_LABEL, parse_options},
     translate::uses_overlay_driver,

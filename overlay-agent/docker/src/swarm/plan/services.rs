@@ -8,12 +8,12 @@ use std::{
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::network::{connectivity::ConnectivityOptions, networks::ClusterNetwork};
-use overlay_docker_client::swarm_queries::SwarmService;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::{coalesce::coalesce, port::PublishedPort};
 use overlay_service::{admission::normalize_name, row::initial_services};
 
 use super::{Action, Snapshot, Step};
+use crate::client::swarm_queries::SwarmService;
 
 /// Maximum size of a service's aliases in its row, in bytes.
 const MAX_ALIASES_LEN: usize = 1024;

@@ -1,8 +1,10 @@
 use overlay_cluster::{
     names::Labels,
-    network::networks::{NetworkRequest, Networks},
+    network::{
+        networks::{NetworkRequest, Networks},
+        origin::SWARM_LABEL,
+    },
 };
-use overlay_protocols::docker::SWARM_LABEL;
 use overlay_service::row::{SWARM_SERVICE_LABEL, ServiceAttributes};
 use serde_json::{Value, from_value, json};
 

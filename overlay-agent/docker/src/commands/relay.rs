@@ -7,11 +7,14 @@ use hyper::{
     Request, StatusCode,
     body::{Body as _, Incoming},
 };
-use overlay_docker_client::plugin::{AGENT_MOUNT_DIR, PLUGIN_DIR};
 use overlay_program::http_server;
-use overlay_protocols::docker::{DRIVER, DriverRequest, MEDIA_TYPE, RELAY_SOCKET, response};
 use serde_json::json;
 use tokio::net::{UnixListener, UnixStream};
+
+use crate::{
+    client::plugin::{AGENT_MOUNT_DIR, PLUGIN_DIR},
+    protocol::{DRIVER, DriverRequest, MEDIA_TYPE, RELAY_SOCKET, response},
+};
 
 const MAX_BODY_BYTES: usize = 1024 * 1024;
 

@@ -1,60 +1,72 @@
-//! `overlay docker`: installs and runs the Docker managed plugin that relays Swarm's requests to
-//! this host's agent.
+//! The Docker parts of the `overlay` command. `overlay docker` installs and runs the managed plugin
+//! that relays Swarm's requests to this host's agent.
 //!
 //! The plugin is needed because Swarm does not accept a network driver that only listens on a
 //! socket.
 
-pub mod cleanup;
+mod cleanup;
+mod doctor;
 mod relay;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{anyhow, ensure};
-use clap::Subcommand;
-use overlay_docker_client::{
-    DockerClient,
-    plugin::{InstalledPlugin, PLUGIN_DIR},
+use anyhow::{Result, bail, ensure};
+use overlay_cli::docker::{
+    DockerCommand, DockerCommands, DockerSocketArguments, Pending, Terminal,
 };
-use overlay_protocols::docker::{DRIVER, RELAY_SOCKET};
+use overlay_doctor::Check;
 
 use self::cleanup::SwarmNetworks;
-use super::{CliError, Context, Outcome};
+use crate::{
+    client::{
+        DockerClient,
+        plugin::{InstalledPlugin, PLUGIN_DIR},
+    },
+    protocol::{DRIVER, RELAY_SOCKET},
+};
 
-#[derive(Debug, Subcommand)]
-pub enum DockerCommand {
-    /// Allow Docker Swarm services on this host to use overlay networks
-    ///
-    /// Creates the managed plugin `ovl` from this binary and enables it. Run this command on every
-    /// host of the swarm, then create a network with `docker network create --driver ovl:latest`.
-    EnableSwarm(DockerSocketArguments),
-    /// Remove the plugin that `enable-swarm` created
-    DisableSwarm(DockerSocketArguments),
-    /// Remove the plugin and this host's overlay networks from Docker (run by the package)
-    #[command(hide = true)]
-    Clean,
-    /// Forward requests from the Docker daemon to the agent (run by the managed plugin)
-    #[command(hide = true)]
-    Relay,
+pub struct Commands;
+
+impl DockerCommands for Commands {
+    fn run<'a>(&self, terminal: &'a mut Terminal, command: DockerCommand) -> Pending<'a, ()> {
+        Box::pin(run(terminal, command))
+    }
+
+    fn uninstall<'a>(
+        &self,
+        terminal: &'a mut Terminal,
+        engine: &'a Path,
+        plugins: &'a Path,
+    ) -> Pending<'a, bool> {
+        Box::pin(cleanup::run(
+            terminal,
+            engine,
+            plugins,
+            SwarmNetworks::RemoveIfLast,
+        ))
+    }
+
+    fn sockets(&self, plugins: &Path) -> [PathBuf; 2] {
+        [&format!("{DRIVER}.sock"), RELAY_SOCKET].map(|it| plugins.join(it))
+    }
+
+    fn check(&self) -> Option<Check> {
+        let findings = doctor::gather(&overlay_config::Docker::default());
+        findings.as_ref().map(doctor::evaluate)
+    }
 }
 
-#[derive(Debug, clap::Args)]
-pub struct DockerSocketArguments {
-    /// Socket of the Docker daemon
-    #[arg(long, value_name = "FILE", default_value_os_t = overlay_config::Docker::default().engine.to_path_buf())]
-    engine: PathBuf,
-}
-
-pub async fn run(mut context: Context, command: DockerCommand) -> Result<Outcome, CliError> {
+async fn run(terminal: &mut Terminal, command: DockerCommand) -> Result<()> {
     match command {
         DockerCommand::EnableSwarm(DockerSocketArguments { engine: docker }) => {
             let socket = Path::new(PLUGIN_DIR).join(RELAY_SOCKET);
             if !socket.exists() {
-                return Err(CliError::Runtime(anyhow!(
+                bail!(
                     "the agent's Docker Swarm socket {} was not found: make sure that Docker is \
                      running on this host, and start the agent with `docker.enabled` set in its \
                      configuration",
                     socket.display()
-                )));
+                );
             }
             let docker = DockerClient::new(docker);
             if let Err(error) = docker.install_plugin().await {
@@ -62,25 +74,22 @@ pub async fn run(mut context: Context, command: DockerCommand) -> Result<Outcome
                 if let Ok(Some(InstalledPlugin { enabled: false, .. })) = docker.plugin().await {
                     let _removed = docker.remove_plugin().await;
                 }
-                return Err(runtime_error(error));
+                return Err(error.into());
             }
-            context.terminal.print_line(format!("{DRIVER}:latest"))?;
+            terminal.print_line(format!("{DRIVER}:latest"))?;
         }
         DockerCommand::DisableSwarm(DockerSocketArguments { engine: docker }) => {
             let docker = DockerClient::new(docker);
-            check_plugin_unused(&docker)
-                .await
-                .map_err(CliError::Runtime)?;
-            docker.remove_plugin().await.map_err(runtime_error)?;
+            check_plugin_unused(&docker).await?;
+            docker.remove_plugin().await?;
         }
         DockerCommand::Clean => {
             let paths = overlay_config::load(None).unwrap_or_default().docker;
-            let (terminal, swarm) = (&mut context.terminal, SwarmNetworks::Keep);
-            cleanup::run(terminal, &paths.engine, &paths.plugins, swarm).await?;
+            cleanup::run(terminal, &paths.engine, &paths.plugins, SwarmNetworks::Keep).await?;
         }
-        DockerCommand::Relay => relay::run().await.map_err(CliError::Runtime)?,
+        DockerCommand::Relay => relay::run().await?,
     }
-    Ok(Outcome::Success)
+    Ok(())
 }
 
 /// Fails if a container on this host is connected through the managed plugin.
@@ -102,8 +111,4 @@ async fn check_plugin_unused(docker: &DockerClient) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-fn runtime_error(error: impl Into<anyhow::Error>) -> CliError {
-    CliError::Runtime(error.into())
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_cluster::network::networks::ClusterNetwork;
-pub use overlay_control::prepare::placeholder::{UNNAMED_LABEL, is_unnamed};
+
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::text::visible;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
@@ -198,17 +198,6 @@ impl DockerId {
     pub fn short(&self) -> &str {
         &self.0[..self.0.len().min(12)]
     }
-}
-
-/// The label of a network in which the Docker daemon that created it allocates the lowest
-/// addresses. The label's value identifies that daemon's node. Release 0.3 wrote `true` instead.
-pub const DOCKER_IPAM_LABEL: &str = "overlay.engine-addresses";
-
-/// Label that marks a network which belongs to Docker Swarm.
-pub const SWARM_LABEL: &str = "overlay.swarm";
-
-pub fn is_swarm_network(network: &ClusterNetwork) -> bool {
-    network.labels.get(SWARM_LABEL).is_some()
 }
 
 impl TryFrom<String> for DockerId {

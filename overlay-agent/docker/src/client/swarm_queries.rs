@@ -6,11 +6,11 @@ use bytes::Bytes;
 use hyper::Method;
 use ipnet::IpNet;
 use overlay_primitives::address::port::PublishedPort;
-use overlay_protocols::docker::DRIVER;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
 
 use super::{BodyMode, DockerClient, JSON, Result, filter_query, or_default, parse_or_none};
+use crate::protocol::DRIVER;
 
 /// The labels that Docker sets on the container of a task.
 pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";

@@ -18,7 +18,6 @@ use hyper::{Method, Request, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use overlay_primitives::address::family::nets_overlap;
-use overlay_protocols::docker::{DockerId, or_default};
 use overlay_service::readiness::RuntimeHealth;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
@@ -26,6 +25,7 @@ use serde_json::{Value, json};
 use tokio::{net::UnixStream, time::timeout};
 
 use self::swarm_queries::{SERVICE_ID_LABEL, SERVICE_NAME_LABEL};
+use crate::protocol::{DockerId, or_default};
 
 /// Timeout for a Docker API request. Some requests block while Docker is starting a container.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,12 +5,14 @@
 use std::{future::pending, path::Path};
 
 use anyhow::{Context as _, Result};
-use overlay_docker_client::{DockerClient, DockerClientError, DockerNetwork};
+use overlay_cli::docker::Terminal;
 use overlay_program::{caller::AccessPolicy, socket::Socket};
-use overlay_protocols::docker::{DRIVER, RESERVED_SUBNET_LABEL, is_own_driver};
 
 use super::relay::respond_without_agent;
-use crate::terminal::Terminal;
+use crate::{
+    client::{DockerClient, DockerClientError, DockerNetwork},
+    protocol::{DRIVER, RESERVED_SUBNET_LABEL, is_own_driver},
+};
 
 /// The treatment of the networks that belong to all hosts of a swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

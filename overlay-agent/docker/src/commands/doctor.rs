@@ -6,12 +6,12 @@ use std::{
     path::Path,
 };
 
-use overlay_protocols::docker::DRIVER;
-
-use super::{
+use overlay_doctor::{
     Check, Verdict,
     check::{passed_check, problem_check},
 };
+
+use crate::protocol::DRIVER;
 
 const CHECK: &str = "Docker";
 /// The systemd socket unit that queues the Docker daemon's requests until the agent has started.

@@ -8,11 +8,11 @@ use std::{
 
 use bytes::Bytes;
 use hyper::Method;
-use overlay_protocols::docker::{DRIVER, or_default};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{DockerClient, DockerClientError, JSON, Result, TAR};
+use crate::protocol::{DRIVER, or_default};
 
 /// Docker's plugin directory on the host, and the directory in which Docker expects the socket
 /// inside a plugin's container.
