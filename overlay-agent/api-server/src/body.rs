@@ -9,9 +9,10 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use http_body_util::BodyExt as _;
-use overlay_api::{ApiError, Code, Empty, cluster::RestoreRequest, parse, policy::PolicyApply};
+use overlay_api::{
+    ApiError, Code, Empty, cluster::RestoreRequest, parse, policy::PolicyApply, types::PluginCall,
+};
 use overlay_manifests::MAX_FILE_BYTES;
-use overlay_protocols::api::types::PluginCall;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use zeroize::Zeroizing;

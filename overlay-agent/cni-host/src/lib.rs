@@ -19,6 +19,10 @@ use std::{
 };
 
 use ipnet::IpNet;
+use overlay_api::{
+    ApiError, Code,
+    types::{PluginAnswer, PluginCall},
+};
 use overlay_cluster::names::Labels;
 use overlay_dataplane::{
     chained::ChainedPlugins,
@@ -34,10 +38,6 @@ use overlay_policy::EndpointIdentity;
 use overlay_primitives::{
     address::{coalesce::coalesce, port::PublishedPort},
     text::visible::is_control,
-};
-use overlay_protocols::api::{
-    ApiError, Code,
-    types::{PluginAnswer, PluginCall},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;

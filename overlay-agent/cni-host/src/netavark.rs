@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
+use overlay_api::{ApiError, types::PluginCall};
 use overlay_dataplane::desired::Route;
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::address::port::PublishedPort;
-use overlay_protocols::api::{ApiError, types::PluginCall};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

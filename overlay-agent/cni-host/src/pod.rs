@@ -1,7 +1,7 @@
 //! Reads which Kubernetes pod a CNI call is for.
 
+use overlay_api::ApiError;
 use overlay_policy::{EndpointIdentity, Identity, LabelSet};
-use overlay_protocols::api::ApiError;
 
 use super::{AddRequest, invalid_request};
 
@@ -54,7 +54,7 @@ pub(super) fn unlabelled_identity(namespace: &str) -> EndpointIdentity {
 
 #[cfg(test)]
 mod tests {
-    use overlay_protocols::api::types::PluginCall;
+    use overlay_api::types::PluginCall;
     use serde_json::json;
 
     use super::*;

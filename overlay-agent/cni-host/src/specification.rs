@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use overlay_api::{ApiError, types::PluginCall};
 use overlay_dataplane::chained::ChainedPlugins;
 use overlay_ebpf::abi::MacAddr;
 use overlay_gossip::record::MAX_ADDRESSES;
-use overlay_protocols::api::{ApiError, types::PluginCall};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

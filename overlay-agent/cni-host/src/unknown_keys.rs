@@ -3,8 +3,8 @@
 //! Runtimes and Multus add their own keys, so an unknown key is usually only a warning. It is an error if
 //! it was meant to be `network`, because the container would then join the wrong network.
 
+use overlay_api::{ApiError, Code};
 use overlay_primitives::text::mistake::{closest_word, normalize_word};
-use overlay_protocols::api::{ApiError, Code};
 use serde_json::{Map, Value};
 
 /// Maximum number of unknown keys that are reported as warnings.

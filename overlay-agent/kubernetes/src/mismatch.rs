@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
+use overlay_api::{Time, network::Network};
 use overlay_cluster::network::connectivity::ConnectivityOptions;
 use overlay_config::{Kubernetes, Port};
 use overlay_dataplane::desired::DataPlaneSettings;
 use overlay_primitives::diagnostic::Message;
-use overlay_protocols::api::{Time, network::Network};
 
 use super::pod_network::POD_CONNECTIVITY;
 
@@ -123,9 +123,9 @@ pub fn of_rebuilt_cluster(
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::network::Subnet;
     use overlay_cluster::names::{Labels, NetworkName};
     use overlay_ebpf::abi::Vni;
-    use overlay_protocols::api::network::Subnet;
 
     use super::*;
 

@@ -6,6 +6,7 @@ use std::{
 };
 
 use ipnet::IpNet;
+use overlay_api::network::{NetworkCreate, SubnetSpec};
 use overlay_cluster::{
     names::{Labels, NameError, NetworkName},
     network::connectivity::ConnectivityOptions,
@@ -13,7 +14,6 @@ use overlay_cluster::{
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
 use overlay_config::Kubernetes;
 use overlay_policy::pod_mode::{MIGRATION_LABEL, is_from_migration};
-use overlay_protocols::api::network::{NetworkCreate, SubnetSpec};
 
 /// Pod subnets used if none are configured. Most guides pass these to `kubeadm init`.
 const DEFAULT_POD_SUBNETS: [IpNet; 2] = [

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
+use overlay_api::network::NetworkCreate;
 use overlay_cluster::{
     identity::Role,
     names::{Labels, NetworkName, NodeName},
@@ -13,7 +14,6 @@ use overlay_primitives::{
     address::{port::PublishedPort, service_port::ServicePort},
     text::{subnet, visible::escape_line},
 };
-use overlay_protocols::api::network::NetworkCreate;
 use overlay_service::{
     admission,
     http_check::HealthCheck,

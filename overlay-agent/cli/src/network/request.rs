@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use overlay_cluster::{log::settings::check_mtu, network::networks::ClusterNetwork};
-use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
-use overlay_protocols::api::{
+use overlay_api::{
     network::{NetworkCreate, SubnetSpec},
     network_options::NetworkOptions,
 };
+use overlay_cluster::{log::settings::check_mtu, network::networks::ClusterNetwork};
+use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
 
 /// Parses the `NAME[=VALUE]` arguments of `--opt`.
 pub fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {

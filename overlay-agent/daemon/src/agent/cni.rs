@@ -8,14 +8,17 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_api::{ApiError, Code, endpoint::Endpoint};
+use overlay_api::{
+    ApiError, Code,
+    endpoint::Endpoint,
+    types::{PluginAnswer, PluginCall},
+};
 use overlay_cluster::network::connectivity::ConnectivityOptions;
 use overlay_cni_host::{AddRequest, AddResult, Attachment, CniOperation, dns::with_servers};
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
 use overlay_dns as dns;
 use overlay_kernel::{endpoint_link, interception, links, netns::Netns, rtnl};
 use overlay_primitives::address::family::Family;
-use overlay_protocols::api::types::{PluginAnswer, PluginCall};
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 use super::{

@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-use overlay_protocols::api::{
+use overlay_api::{
     route::Transport,
     throughput::{
         Measurement, Throughput, ThroughputLimit, ThroughputLimitKind as Kind,
@@ -196,7 +196,7 @@ impl Stream<'_> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_protocols::api::throughput::CpuUsage;
+    use overlay_api::throughput::CpuUsage;
 
     use super::*;
     use crate::connectivity::load::LOADS;

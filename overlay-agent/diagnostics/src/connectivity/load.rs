@@ -3,7 +3,7 @@
 
 use std::{net::IpAddr, ops::RangeInclusive, time::Duration};
 
-use overlay_protocols::api::throughput::{CpuUsage, Measurement, ThroughputLoad};
+use overlay_api::throughput::{CpuUsage, Measurement, ThroughputLoad};
 use serde::{Deserialize, Serialize};
 
 use crate::overview::per_second;
@@ -24,7 +24,7 @@ pub type LoadToken = [u8; 16];
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoadStep {
-    /// Requests the [`ThroughputPath`](overlay_protocols::api::throughput::ThroughputPath) to the named node.
+    /// Requests the [`ThroughputPath`](overlay_api::throughput::ThroughputPath) to the named node.
     Path(String),
     /// Starts the receiver. The response is its [`LoadPorts`].
     Listen(LoadPlan),

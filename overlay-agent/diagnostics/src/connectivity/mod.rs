@@ -11,7 +11,7 @@ pub mod wire;
 
 use std::net::Ipv4Addr;
 
-use overlay_protocols::api::connectivity::{CheckKind, EgressServer};
+use overlay_api::connectivity::{CheckKind, EgressServer};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of nodes in a test. Each node holds keys for all the others.

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use overlay_protocols::api::connectivity::{CheckFailure, CheckKind, CheckSummary};
+use overlay_api::connectivity::{CheckFailure, CheckKind, CheckSummary};
 
 use super::{CheckOutcome, CheckResult};
 

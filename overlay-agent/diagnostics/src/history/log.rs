@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
+use overlay_api::history::{
+    ContainerHistory, FailureKey, FailureKind, HISTORY_SECONDS, HistoryPoint,
+};
 use overlay_dataplane::dropped::is_routine;
 use overlay_ebpf::abi::DropReason;
 use overlay_node::denial::denying_direction;
-use overlay_protocols::api::history::{
-    ContainerHistory, FailureKey, FailureKind, HISTORY_SECONDS, HistoryPoint,
-};
 
 use super::{HistoryReport, HistoryRequest, Period, ReportedFailure};
 

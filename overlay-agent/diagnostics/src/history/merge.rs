@@ -2,12 +2,12 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::api::{
+use overlay_api::{
     Time,
     history::{ContainerHistory, Failure, History, HistoryPoint, HostHistory},
     status::{Problem, Severity},
 };
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
 
 use super::{HistoryReport, Period};
 

@@ -8,9 +8,7 @@ pub mod merge;
 
 use std::time::Duration;
 
-use overlay_protocols::api::history::{
-    ContainerHistory, FailureKey, HISTORY_SECONDS, HistoryPoint,
-};
+use overlay_api::history::{ContainerHistory, FailureKey, HISTORY_SECONDS, HistoryPoint};
 use serde::{Deserialize, Serialize};
 
 const SAMPLE_SECONDS: u32 = 10;

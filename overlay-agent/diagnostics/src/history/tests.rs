@@ -1,5 +1,5 @@
+use overlay_api::{Time, history::FailureKind};
 use overlay_ebpf::abi::DropReason;
-use overlay_protocols::api::{Time, history::FailureKind};
 
 use super::{
     log::{EndpointName, EndpointReading, HistoryLog, MAX_CONTAINERS, MAX_FAILURES, Reading},

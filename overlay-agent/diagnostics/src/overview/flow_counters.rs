@@ -7,13 +7,13 @@ use std::{
     time::Duration,
 };
 
+use overlay_api::flow::{
+    Flow, FlowDrop, FlowEncryption, FlowParty, FlowService, HandshakeFailure, Verdict,
+};
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::{
     abi::{CountedFlow, CountedFlowKey, DropReason, FlowEnd, Ip, Vni},
     packet::ip_protocol::{ICMP, TCP, UDP},
-};
-use overlay_protocols::api::flow::{
-    Flow, FlowDrop, FlowEncryption, FlowParty, FlowService, HandshakeFailure, Verdict,
 };
 
 use super::{flows::flow_verdict, per_second};

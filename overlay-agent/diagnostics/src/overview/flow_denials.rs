@@ -5,6 +5,7 @@ use std::{
     net::IpAddr,
 };
 
+use overlay_api::flow::{Flow, FlowDenial};
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_ebpf::{
     abi::{MacAddr, Vni},
@@ -21,7 +22,6 @@ use overlay_policy::{
     PolicyDirection, PolicyMode, PolicySet,
     evaluate::{Connection, End},
 };
-use overlay_protocols::api::flow::{Flow, FlowDenial};
 
 /// Returns the addresses whose owners the resolver for [`add_denials`] must know.
 pub fn addresses(flows: &[Flow], view: &ClusterView) -> BTreeSet<(Vni, IpAddr)> {
@@ -192,13 +192,13 @@ fn protocol(flow: &Flow) -> u8 {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::flow::FlowDrop;
     use overlay_cluster::testing::{BLUE, id, vni};
     use overlay_ebpf::abi::DropReason;
     use overlay_node::denial::{
         batch::decode_key,
         testing::{DB, WEB, map_key, resolver},
     };
-    use overlay_protocols::api::flow::FlowDrop;
 
     use super::{
         super::{flow_counters::FlowSnapshot, testing::FlowFixture},

@@ -8,8 +8,8 @@ use std::{
     net::IpAddr,
 };
 
+use overlay_api::flow::{Flow, FlowDenial, FlowParty, Verdict};
 use overlay_policy::{PolicyDirection, PolicyMode};
-use overlay_protocols::api::flow::{Flow, FlowDenial, FlowParty, Verdict};
 
 pub(super) const fn flow_verdict(client: &FlowParty, server: &FlowParty) -> Verdict {
     match (
@@ -131,7 +131,7 @@ fn merge_into(known: &mut Flow, mut reported: Flow, host: &str) {
 
 #[cfg(test)]
 mod tests {
-    use overlay_protocols::api::flow::FlowFilters;
+    use overlay_api::flow::FlowFilters;
 
     use super::{
         super::{flow_counters::FlowSnapshot, testing::FlowFixture},

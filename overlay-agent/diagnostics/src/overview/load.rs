@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use overlay_dataplane::load::{DeviceCounters, LoadCounters};
-use overlay_primitives::diagnostic::ProblemCode;
-use overlay_protocols::api::{
+use overlay_api::{
     overview::{DeviceLoad, Host, Load},
     status::{Problem, Severity},
 };
+use overlay_dataplane::load::{DeviceCounters, LoadCounters};
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::per_second;
 

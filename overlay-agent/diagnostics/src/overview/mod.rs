@@ -13,17 +13,17 @@ mod testing;
 pub mod traffic;
 pub mod visibility;
 
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_protocols::api::{
+use overlay_api::{
     flow::{Flow, FlowFilters},
     overview::NetworkNames,
     status::{Problem, Severity},
 };
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
 
 use crate::{connectivity::TestStep, history::HistoryRequest, trace::TraceStep};
 
-/// Maximum length of each list in a [`HostReport`](overlay_protocols::api::overview::HostReport).
+/// Maximum length of each list in a [`HostReport`](overlay_api::overview::HostReport).
 pub const MAX_LIST_ITEMS: usize = 200;
 /// Maximum number of flows in a [`FlowList`].
 pub const MAX_FLOWS: usize = 2000;
@@ -31,7 +31,7 @@ pub const MAX_FLOWS: usize = 2000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OverviewRequest {
-    /// Requests a [`HostReport`](overlay_protocols::api::overview::HostReport) whose lists have at most
+    /// Requests a [`HostReport`](overlay_api::overview::HostReport) whose lists have at most
     /// `max_items` entries.
     Report {
         traffic: bool,
@@ -44,7 +44,7 @@ pub enum OverviewRequest {
         #[serde(rename = "most")]
         max_items: usize,
     },
-    /// The response is a `Result` with an [`ApiError`](overlay_protocols::api::ApiError).
+    /// The response is a `Result` with an [`ApiError`](overlay_api::ApiError).
     Diagnostic(DiagnosticRequest),
     /// Requests that the receiver connect to the sender's node. The response is the address at which
     /// an agent has proved that it has that node's key, or `null`. Release 0.6 rejects this request.
@@ -59,7 +59,7 @@ pub enum DiagnosticRequest {
     Trace(TraceStep),
     /// Only a manager may send this request.
     Test(TestStep),
-    /// Requests the [`Diagnostics`](overlay_protocols::api::diagnostics::Diagnostics) for a support bundle.
+    /// Requests the [`Diagnostics`](overlay_api::diagnostics::Diagnostics) for a support bundle.
     /// Only a manager may send this request.
     Bundle,
 }

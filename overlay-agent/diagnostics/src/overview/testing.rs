@@ -4,12 +4,12 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytemuck::Zeroable as _;
+use overlay_api::flow::Flow;
 use overlay_cluster::{replicated::view::ClusterView, testing};
 use overlay_ebpf::{
     abi::{CountedFlow, CountedFlowKey, FlowEnd, Ip, ids::mapped},
     packet::ip_protocol::TCP,
 };
-use overlay_protocols::api::flow::Flow;
 
 use super::flow_counters::{AddressOwner, AddressOwners, FlowSnapshot};
 

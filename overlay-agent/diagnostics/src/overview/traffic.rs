@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use overlay_protocols::api::{
+use overlay_api::{
     flow::{Flow, FlowEncryption, FlowParty},
     overview::{ContainerTraffic, Partner, Rates},
 };

@@ -7,10 +7,10 @@
 
 use std::collections::BTreeSet;
 
+use overlay_api::{event::Event, status::Problem};
 use overlay_cluster::{identity::Role, replicated::view::ClusterView};
 use overlay_control::handler::Caller;
 use overlay_primitives::diagnostic::{ProblemCode, Scope, Subject, SubjectKind};
-use overlay_protocols::api::{event::Event, status::Problem};
 
 /// The networks that one caller may and may not see, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -120,9 +120,9 @@ impl Visibility {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::status::Severity;
     use overlay_cluster::testing::{BLUE, id, view, vni};
     use overlay_primitives::diagnostic::EventCode;
-    use overlay_protocols::api::status::Severity;
     use proptest::prelude::*;
     use serde_json::json;
 

@@ -1,8 +1,8 @@
 //! Describes the decision of the policies at one end of a connection.
 
+use overlay_api::policy::{ExplainReason, ExplainedSide};
 use overlay_policy::PolicyMode;
 use overlay_primitives::text::name_list;
-use overlay_protocols::api::policy::{ExplainReason, ExplainedSide};
 
 /// Describes the decision at `end`, which is `source` or `destination`.
 pub fn describe_side(side: &ExplainedSide, end: &str) -> String {

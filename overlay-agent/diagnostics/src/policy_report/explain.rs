@@ -12,17 +12,17 @@ mod tests;
 use std::{net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
+use overlay_api::{
+    policy::{
+        ExplainProtocol, ExplainReason, ExplainedEnd, ExplainedPairs, ExplainedSide, Explanation,
+    },
+    service::Service,
+};
 use overlay_ebpf::{abi::Vni, packet::ip_protocol};
 use overlay_policy::{
     Identity, PolicyDirection, PolicyId, PolicyMode, PolicySet,
     evaluate::{Connection, Decision, End},
     link_scope::link_local_owner,
-};
-use overlay_protocols::api::{
-    policy::{
-        ExplainProtocol, ExplainReason, ExplainedEnd, ExplainedPairs, ExplainedSide, Explanation,
-    },
-    service::Service,
 };
 
 pub use self::{

@@ -6,15 +6,15 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_ebpf::packet::ip_protocol::{
-    DESTINATION_OPTIONS, FRAGMENT, HOP_BY_HOP, ICMP, ROUTING, SCTP, TCP, UDP,
-};
-use overlay_policy::suggest::{ObservedConnection, ObservedEnd};
-use overlay_protocols::api::{
+use overlay_api::{
     flow::{Flow, Verdict},
     policy::{AddressIdentity, ExplainProtocol, ExplainQuery, Explanation},
     service::Service,
 };
+use overlay_ebpf::packet::ip_protocol::{
+    DESTINATION_OPTIONS, FRAGMENT, HOP_BY_HOP, ICMP, ROUTING, SCTP, TCP, UDP,
+};
+use overlay_policy::suggest::{ObservedConnection, ObservedEnd};
 
 use super::explain::{self, target_port};
 

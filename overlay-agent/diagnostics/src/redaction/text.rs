@@ -40,7 +40,7 @@ pub(super) fn is_address_or_time(text: &str) -> bool {
     text.parse::<IpAddr>().is_ok()
         || text.parse::<IpNet>().is_ok()
         || text.parse::<SocketAddr>().is_ok()
-        || serde_json::from_value::<overlay_protocols::api::Time>(text.into()).is_ok()
+        || serde_json::from_value::<overlay_api::Time>(text.into()).is_ok()
 }
 
 /// Finds the overlay's own tokens and keys.

@@ -5,17 +5,17 @@
 
 use std::net::SocketAddr;
 
-use overlay_ebpf::abi::DropReason;
-use overlay_node::denial::denying_direction;
-use overlay_policy::PolicyMode;
-use overlay_primitives::text::name_list;
-use overlay_protocols::api::{
+use overlay_api::{
     ApiError,
     flow::{Flow, FlowDrop},
     route::Transport,
     service::Service,
     trace::{Hop, HopKind, HopResult, TraceProtocol},
 };
+use overlay_ebpf::abi::DropReason;
+use overlay_node::denial::denying_direction;
+use overlay_policy::PolicyMode;
+use overlay_primitives::text::name_list;
 use overlay_service::backends::BackendState;
 
 use super::{

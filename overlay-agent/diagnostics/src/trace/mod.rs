@@ -9,7 +9,7 @@ mod tests;
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_protocols::api::{
+use overlay_api::{
     ApiError, flow::Flow, node::PingedPath, policy::ExplainedPairs, route::Route, service::Service,
     status::Problem, trace::TracePort,
 };

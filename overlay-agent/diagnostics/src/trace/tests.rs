@@ -1,4 +1,4 @@
-use overlay_protocols::api::{
+use overlay_api::{
     Code,
     trace::{HopKind, HopResult},
 };

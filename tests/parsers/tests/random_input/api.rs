@@ -2,9 +2,7 @@
 
 use std::fmt::Debug;
 
-use overlay_cluster::replicated::store::EtcdLocation;
-use overlay_config::HostPort;
-use overlay_protocols::api::{
+use overlay_api::{
     Empty,
     address::ReserveRequest,
     cluster::{
@@ -25,6 +23,8 @@ use overlay_protocols::api::{
     trace::TraceRequest,
     types::PluginCall,
 };
+use overlay_cluster::replicated::store::EtcdLocation;
+use overlay_config::HostPort;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::harness::{Target, run_all};

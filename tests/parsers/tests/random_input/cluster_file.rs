@@ -1,9 +1,9 @@
 //! The fuzz target for the file of `overlay apply`.
 
+use overlay_api::network::NetworkCreate;
 use overlay_cli::cluster_file::format::parse;
 use overlay_manifests::{parse_file, to_manifest};
 use overlay_primitives::text::visible::is_control;
-use overlay_protocols::api::{self, network::NetworkCreate};
 
 /// Maximum size of a policy's JSON that is read back. Aliases can make it far larger than the input.
 const MAX_REREAD_BYTES: usize = 65_536;
@@ -23,7 +23,7 @@ pub fn file(bytes: &[u8]) -> bool {
     };
     for network in file.networks {
         let body = serde_json::to_vec(&network.request).expect("the request encodes");
-        let reread: NetworkCreate = api::parse(&body).expect("the request parses");
+        let reread: NetworkCreate = overlay_api::parse(&body).expect("the request parses");
         assert_eq!(reread, network.request);
     }
     for policy in file.policies {

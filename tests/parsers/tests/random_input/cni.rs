@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use overlay_api::types::PluginCall;
 use overlay_cni_host::{CniOperation, pod_list::PodList};
 use overlay_primitives::address::{port::PublishedPort, service_port::ServicePort};
-use overlay_protocols::api::types::PluginCall;
 
 /// Parses a plugin call. The first line is the command, the second is `CNI_ARGS`, and the rest is standard input.
 pub fn call(bytes: &[u8]) -> bool {

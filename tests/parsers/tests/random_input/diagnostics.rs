@@ -1,5 +1,6 @@
 //! Fuzz targets for what the diagnostic commands read from containers, the wire and other nodes.
 
+use overlay_api::Time;
 use overlay_diagnostics::{
     connectivity::{
         summary::{NodeResults, count, find_causes},
@@ -9,7 +10,6 @@ use overlay_diagnostics::{
     lookup::{Lookup, decode_response, encode_query},
     redaction::Redactor,
 };
-use overlay_protocols::api::Time;
 use overlay_sockets::proc_net::find_counter;
 
 pub fn lookup_response(bytes: &[u8]) -> bool {

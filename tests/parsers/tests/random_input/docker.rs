@@ -1,8 +1,8 @@
 //! The fuzz target for Docker plugin calls.
 
+use overlay_api::network_options::NetworkOptions;
 use overlay_cluster::names::Labels;
 use overlay_docker::protocol::DriverRequest;
-use overlay_protocols::api::network_options::NetworkOptions;
 use overlay_service::declared::DeclaredPorts;
 
 /// Parses a call, and runs the accessors of the result. The first line is the call's path, and the rest is its body.

@@ -23,7 +23,7 @@ mod nftables;
 mod overview;
 mod policy;
 
-use overlay_protocols::api::{cluster::JoinRequest, parse};
+use overlay_api::{cluster::JoinRequest, parse};
 use proptest::prelude::*;
 
 use self::harness::{

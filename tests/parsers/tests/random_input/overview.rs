@@ -1,7 +1,7 @@
 //! The fuzz target for the requests and responses of cluster-wide queries.
 
+use overlay_api::{flow::FlowFilters, overview::HostReport};
 use overlay_diagnostics::overview::{FlowList, OverviewRequest, flows};
-use overlay_protocols::api::{flow::FlowFilters, overview::HostReport};
 
 /// Parses a request, a flow list or a host report. Selecting and merging flows must work with any counter values, and
 /// must not increase the number of flows.

@@ -6,13 +6,13 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_api::policy::ExplainedSide;
 use overlay_ebpf::abi::Vni;
 use overlay_policy::{
     PolicyDirection, PolicySet,
     evaluate::{Connection, End},
 };
 use overlay_primitives::text::name_list::abbreviate;
-use overlay_protocols::api::policy::ExplainedSide;
 
 use super::{
     NetworkParties, Nodes, Party, PartyAddress, PartyKind, addresses_of, explain_forwarded,

@@ -5,12 +5,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use overlay_dataplane::cluster_ips::DelegatedPort;
-use overlay_policy::{PolicyDirection, PolicyMode, PolicySet, evaluate::Connection};
-use overlay_protocols::api::{
+use overlay_api::{
     policy::{ExplainProtocol, ExplainedPairs, ExplainedSide},
     service::Service,
 };
+use overlay_dataplane::cluster_ips::DelegatedPort;
+use overlay_policy::{PolicyDirection, PolicyMode, PolicySet, evaluate::Connection};
 
 use super::{NetworkParties, Party, explain_forwarded, explain_side, protocol_number};
 

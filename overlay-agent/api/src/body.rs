@@ -127,7 +127,7 @@ mod tests {
     use overlay_service::http_check::HealthCheck;
 
     use super::*;
-    use crate::api::{
+    use crate::{
         Empty,
         cluster::{AutolockRequest, UnlockRequest},
         endpoint::EndpointAttach,
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn new_label_values_must_not_contain_bidirectional_overrides() {
-        use crate::api::{node::NodeUpdate, service::ServiceUpdate};
+        use crate::{node::NodeUpdate, service::ServiceUpdate};
         for (value, is_valid) in [("b", true), ("b\u{202e}", false)] {
             let labels = format!(r#"{{"a":"{value}"}}"#);
             let node = format!(r#"{{"labels_add":{labels}}}"#);

@@ -80,7 +80,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-    use crate::api::{node::Ping, overview::Link, status::Peer};
+    use crate::{node::Ping, overview::Link, status::Peer};
 
     #[test]
     fn messages_of_release_0_4_have_no_route() {
