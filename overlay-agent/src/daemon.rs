@@ -13,7 +13,7 @@ use overlay_daemon::{
 use overlay_dns::Dns;
 use overlay_docker::DockerPlugin;
 use overlay_kernel::endpoint_link;
-use overlay_program::{caller::AccessPolicy, socket::Socket};
+use overlay_listener::{caller::AccessPolicy, socket::Socket};
 use overlay_storage::Directories;
 use overlay_transport::control::request_handler::JoinPolicy;
 

@@ -16,6 +16,8 @@ mod tests;
 
 pub use backend::{ApiFuture, Backend, EventStream};
 pub use limits::ApiLimits;
-pub use overlay_program::caller::{AccessPolicy, PeerCredentials};
-pub use overlay_program::socket::{Socket, SocketError};
+pub use overlay_listener::{
+    caller::{AccessPolicy, PeerCredentials},
+    socket::{Socket, SocketError},
+};
 pub use server::ApiServer;

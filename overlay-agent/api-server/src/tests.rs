@@ -17,7 +17,7 @@ use overlay_api::{
     node::{NodeUpdate, RemoveQuery},
     path::fill,
 };
-use overlay_program::{
+use overlay_listener::{
     caller::AccessPolicy,
     socket::{Socket, SocketError},
 };
@@ -328,7 +328,7 @@ async fn unauthorized_caller_gets_forbidden() {
     // Root is always authorized. When running as root, check the policy with made-up credentials
     // instead of a real connection.
     if rustix::process::geteuid().is_root() {
-        let outsider = overlay_program::caller::PeerCredentials {
+        let outsider = overlay_listener::caller::PeerCredentials {
             uid: 1000,
             gid: 1000,
             groups: vec![],

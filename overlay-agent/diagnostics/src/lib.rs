@@ -4,6 +4,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`connectivity`] | The steps and results of `overlay connectivity-test` |
+//! | [`finding`] | A problem that some part of the agent has found |
 //! | [`history`] | The record of a host's last hour, and the responses about it |
 //! | [`lookup`] | The DNS query with which a trace checks a name |
 //! | [`overview`] | Cluster-wide queries between nodes |
@@ -12,6 +13,7 @@
 //! | [`trace`] | The steps and the diagnosis of `overlay trace` |
 #![forbid(unsafe_code)]
 pub mod connectivity;
+pub mod finding;
 pub mod history;
 pub mod lookup;
 pub mod overview;

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::status::Problem;
 use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
 use overlay_policy::{Identity, PolicyDirection, PolicySet};
 use overlay_primitives::{
     diagnostic::{ProblemCode, REMEDY, Subject},
     text::name_list::abbreviate,
 };
-use overlay_program::finding::Finding;
 
 use super::{Driver, bridge::DEVICE_OPTION, translate::uses_overlay_driver};
 use crate::{

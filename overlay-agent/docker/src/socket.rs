@@ -11,7 +11,7 @@ use std::{
     sync::Once,
 };
 
-use overlay_program::{
+use overlay_listener::{
     caller::AccessPolicy,
     socket::{Socket, SocketError},
 };

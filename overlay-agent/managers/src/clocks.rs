@@ -10,11 +10,11 @@ use overlay_cluster::{
     replicated::{command::Command, state::ClusterState},
 };
 use overlay_control::raft::{RaftRequest, RaftResponse};
+use overlay_diagnostics::finding::Finding;
 use overlay_primitives::{
     diagnostic::{ProblemCode, REMEDY, Subject},
     time::Timestamp,
 };
-use overlay_program::finding::Finding;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 

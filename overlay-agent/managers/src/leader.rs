@@ -20,9 +20,9 @@ use overlay_control::{
     member::CommandProposalError,
     raft::{RaftRequest, RaftResponse},
 };
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_program::finding::Finding;
 use tokio::{sync::watch, time::sleep};
 
 use super::{

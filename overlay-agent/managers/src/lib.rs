@@ -79,7 +79,7 @@ pub use self::{
     setup::{Clock, HostClock, HostRandom, Liveness, ManagerSetup, RngSource, Timing},
     start::{await_promotion, bootstrap, open, open_etcd, remove_store, restore},
 };
-use overlay_program::finding::Finding;
+use overlay_diagnostics::finding::Finding;
 
 use crate::store::StateReader;
 

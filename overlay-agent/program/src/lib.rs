@@ -1,4 +1,5 @@
-//! Terminal output, logging, configuration and sockets for the overlay binaries.
+//! A process's interface to its environment: arguments, input files, terminal output, logs, the
+//! clock and resource limits.
 
 // This module must come first, so that its macros shadow the standard `print!` family in all other
 // modules.
@@ -6,14 +7,9 @@
 pub mod output;
 
 pub mod arguments;
-pub mod caller;
 pub mod clock;
 pub mod file_limit;
-pub mod finding;
-pub mod http_server;
 pub mod log_layer;
 pub mod log_targets;
 pub mod memory;
-pub mod random;
-pub mod socket;
 pub mod text_file;

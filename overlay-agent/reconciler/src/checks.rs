@@ -40,6 +40,7 @@ use overlay_primitives::{
 };
 
 pub use self::scoped::changes_host_objects;
+use overlay_diagnostics::finding::Finding;
 use overlay_kernel::{
     docker_bridge,
     endpoint_link::find_namespace_process,
@@ -49,7 +50,6 @@ use overlay_kernel::{
     observe::{self, PolledState},
     underlay::{self, add_routes},
 };
-use overlay_program::finding::Finding;
 
 /// Minimum interval between polls of the kernel state that has no change notifications.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(400);

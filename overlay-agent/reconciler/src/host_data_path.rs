@@ -23,13 +23,13 @@ use overlay_dataplane::{
     routing::Routing,
     step::Step,
 };
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
 use overlay_kernel::{
     bpf, host::Host, monitor::NetlinkMonitor, neighbours, probe_netns::ProbeNetns,
 };
 use overlay_policy::PolicySet;
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
-use overlay_program::finding::Finding;
 use overlay_storage::{
     Directories,
     applied_policies::AppliedPolicies,

@@ -33,13 +33,13 @@ use overlay_dataplane::{
     path_mtu::PathRoute,
     routing::{FloatingClaim, KubernetesState},
 };
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_policy::PolicySet;
 use overlay_primitives::{
     diagnostic::Message,
     shared_map::{SharedMap, SharedSet},
 };
-use overlay_program::finding::Finding;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 

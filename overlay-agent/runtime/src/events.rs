@@ -12,10 +12,10 @@ use overlay_cluster::{
 };
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_dataplane::dropped::Flow;
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_node::denial::{Denial, throttle::OmittedDenials};
 use overlay_primitives::{diagnostic::Message, time::Timestamp};
-use overlay_program::finding::Finding;
 use overlay_service::{row::ServiceAttributes, selection::BackendReason};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;

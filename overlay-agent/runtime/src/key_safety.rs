@@ -4,13 +4,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_cluster::key::rotation::status::PeerRotationStatus;
+use overlay_diagnostics::finding::Finding;
 use overlay_node::{NodeMachine, RESUME_CHECK_INTERVAL};
 use overlay_primitives::{
     diagnostic::{ProblemCode, REMEDY, Subject},
     text::name_list::{MAX_LISTED_NODES, abbreviate},
     time::Instant,
 };
-use overlay_program::finding::Finding;
 use tokio::time::sleep;
 
 use super::{machine::SharedMachine, reporter::Reporter};

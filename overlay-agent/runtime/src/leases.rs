@@ -32,7 +32,7 @@ use overlay_primitives::{
     address::family::Family,
     diagnostic::{Message, ProblemCode},
 };
-use overlay_program::random::KernelRng;
+use overlay_transport::random::KernelRng;
 use tokio::{
     sync::Mutex as AsyncMutex,
     time::{sleep, timeout},

@@ -17,6 +17,7 @@ use overlay_cluster::{
     replicated::{history::EpochStatementError, view::ClusterView},
 };
 use overlay_dataplane::desired::LocalEndpoint;
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_endpoint::{attach::reservation::Reservation, gateway::is_gateway_of};
 use overlay_gossip::{
@@ -25,9 +26,8 @@ use overlay_gossip::{
 };
 use overlay_node::{NodeAction, NodeMachine};
 use overlay_primitives::{diagnostic::Message, time::Instant};
-use overlay_program::{finding::Finding, random::KernelRng};
 use overlay_reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent};
-use overlay_transport::members::LiveMembers;
+use overlay_transport::{members::LiveMembers, random::KernelRng};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 

@@ -21,9 +21,9 @@ use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::{Instant, Timestamp},
 };
-use overlay_program::random::KernelRng;
 use overlay_reconciler::ApplyOutcome;
 use overlay_service::row::ClusterService;
+use overlay_transport::random::KernelRng;
 use tokio::sync::watch;
 
 use super::{

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use overlay_diagnostics::finding::Finding;
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::Timestamp,
 };
-use overlay_program::finding::Finding;
 use overlay_transport::control::client::ControlClient;
 use parking_lot::Mutex;
 

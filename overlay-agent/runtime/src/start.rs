@@ -23,7 +23,6 @@ use overlay_node::{
     plan::{self, HostSettings},
 };
 use overlay_primitives::diagnostic::Message;
-use overlay_program::random::KernelRng;
 use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
 use overlay_storage::{
     Directories, endpoints,
@@ -38,6 +37,7 @@ use overlay_transport::{
         server::ControlServer,
     },
     members::LiveMembers,
+    random::KernelRng,
     renewal::CertificateRenewer,
 };
 use parking_lot::Mutex;

@@ -13,6 +13,7 @@ use overlay_cluster::{
     },
     replicated::view::{EpochsView, ViewVersion},
 };
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::engine::GossipCounters;
 use overlay_node::NodeMachine;
@@ -21,7 +22,6 @@ use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::Timestamp,
 };
-use overlay_program::finding::Finding;
 use overlay_reconciler::ApplyOutcome;
 
 use super::{NodeRuntime, freshness::managers_in, key_safety, machine::NodeState};

@@ -3,5 +3,6 @@
 
 pub mod control;
 pub mod members;
+pub mod random;
 pub mod renewal;
 pub mod tls;

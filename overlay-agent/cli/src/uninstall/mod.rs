@@ -18,7 +18,7 @@ use overlay_cni_host::{
 };
 use overlay_config::Config;
 use overlay_kernel::removal;
-use overlay_program::{
+use overlay_listener::{
     caller::AccessPolicy,
     socket::{Socket, SocketError},
 };

@@ -8,7 +8,7 @@ mod workload;
 use std::{io, net::Ipv4Addr, sync::Arc};
 
 use anyhow::anyhow;
-use overlay_program::http_server;
+use overlay_listener::http_server;
 use tokio::net::TcpListener;
 
 use self::site::WebUi;

@@ -6,10 +6,10 @@ use overlay_api::{
     service::Service,
     status::{Drop, Problem},
 };
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::EndpointKey;
 use overlay_kernel::bpf::{BpfError, PinnedBpf, may_have_many_connections};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
-use overlay_program::finding::Finding;
 use overlay_runtime::{ConnectionCounts, NodeRuntime};
 use overlay_service::table_usage::{ExternalOwner, Shortage, TableUsage};
 use tokio::task::spawn_blocking;

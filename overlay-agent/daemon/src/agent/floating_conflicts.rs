@@ -2,9 +2,9 @@
 
 use overlay_api::status::Problem;
 use overlay_dataplane::routing::FloatingClaim;
+use overlay_diagnostics::finding::Finding;
 use overlay_node::NodeMachine;
 use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
-use overlay_program::finding::Finding;
 
 pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
     let claims = machine.floating_claims();

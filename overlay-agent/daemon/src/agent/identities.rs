@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use overlay_api::{ApiError, status::Problem};
 use overlay_dataplane::desired::LocalEndpoint;
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
 use overlay_node::{KubernetesPolicies, NodeMachine};
 use overlay_policy::{EndpointIdentity, Identity};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
-use overlay_program::finding::Finding;
 use overlay_runtime::api_errors as errors;
 
 use super::{docker_endpoints::DockerHandle, kubernetes::KubernetesHandle};

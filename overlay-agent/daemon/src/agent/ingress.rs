@@ -7,12 +7,12 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_api::service::PublishedService;
+use overlay_diagnostics::finding::Finding;
 use overlay_node::NodeMachine;
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode, REMEDY, Subject},
     text::name_list::abbreviate,
 };
-use overlay_program::finding::Finding;
 use overlay_runtime::NodeRuntime;
 use overlay_service::row::ClusterService;
 use overlay_sockets::host_sockets;

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::endpoint_name::host_device_name;
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
 use overlay_node::kubernetes::health::{Health, NodeProblem, Progress};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_program::finding::Finding;
 use overlay_runtime::api_errors as errors;
 
 use super::{

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use overlay_api::status::{Drop, Problem};
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{DropReason, EndpointKey};
 use overlay_kernel::bpf::{BpfError, PolicyUsage};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
-use overlay_program::finding::Finding;
 use overlay_runtime::NodeRuntime;
 use tokio::task::spawn_blocking;
 

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use overlay_api::status::Problem;
 use overlay_dataplane::step::from_mapped_bytes;
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{AddressKey, ReportTable, ReportUser, Vni};
 use overlay_kernel::bpf::{BpfError, ReportUsage};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
-use overlay_program::finding::Finding;
 use overlay_runtime::NodeRuntime;
 use tokio::task::spawn_blocking;
 

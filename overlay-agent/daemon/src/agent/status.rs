@@ -25,6 +25,7 @@ use overlay_cluster::{
     replicated::view::ClusterView,
 };
 use overlay_dataplane::step::from_mapped_bytes;
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{DropReason, Vni};
 use overlay_kernel::{
     bpf::PinnedBpf,
@@ -34,7 +35,6 @@ use overlay_kernel::{
 };
 use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_program::finding::Finding;
 use overlay_runtime::{self as node, ManagerState, NodeRuntime, api_errors as errors};
 use tokio::sync::broadcast;
 

@@ -6,7 +6,7 @@ use std::{future::pending, path::Path};
 
 use anyhow::{Context as _, Result};
 use overlay_cli::docker::Terminal;
-use overlay_program::{caller::AccessPolicy, socket::Socket};
+use overlay_listener::{caller::AccessPolicy, socket::Socket};
 
 use super::relay::respond_without_agent;
 use crate::{

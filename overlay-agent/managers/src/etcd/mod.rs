@@ -46,7 +46,7 @@ pub use self::{
     fault::Fault,
     transfer::{check_target, read_state},
 };
-use overlay_program::finding::Finding;
+use overlay_diagnostics::finding::Finding;
 
 use self::{api::EtcdError, run::Lease, storage::Storage, witnesses::Witnesses, write::Queued};
 use super::{

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use openraft::{RaftMetrics, ServerState};
+use overlay_diagnostics::finding::Finding;
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject};
-use overlay_program::finding::Finding;
 use tokio::time::{Instant, sleep};
 
 use super::RaftLog;

@@ -9,7 +9,7 @@ use overlay_cluster::{
         unlock::DataKey,
     },
 };
-use overlay_program::random::KernelRng;
+use overlay_transport::random::KernelRng;
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
 

@@ -14,6 +14,7 @@ use std::{
 
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::path_mtu::MeasuredMtus;
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_node::tcp_checks::TcpChecks;
@@ -25,7 +26,6 @@ use overlay_paths::{
     },
     traversal::PeerRoute,
 };
-use overlay_program::finding::Finding;
 use overlay_reconciler::ApplyOutcome;
 use overlay_transport::control::client::ControlClient;
 use parking_lot::Mutex;

@@ -13,6 +13,7 @@ use overlay_api::{
 };
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
 use overlay_diagnostics::{
+    finding::Finding,
     overview::visibility::Visibility,
     trace::{SocketReport, SourceReport, TraceAction, TraceStep, TunnelReport},
 };
@@ -22,7 +23,6 @@ use overlay_primitives::{
     address::port::Protocol,
     diagnostic::{ProblemCode, Subject},
 };
-use overlay_program::finding::Finding;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_sockets::host_sockets;
 use serde_json::Value;

@@ -308,9 +308,9 @@ mod tests {
         replicated::view::ClusterView,
         testing::{self, BLUE, GREEN, id, vni},
     };
+    use overlay_diagnostics::finding::Finding;
     use overlay_ebpf::abi::MacAddr;
     use overlay_endpoint::claims::{RejectedEndpoint, RejectionReason};
-    use overlay_program::finding::Finding;
 
     use super::*;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_cluster::{replicated::view::ClusterView, rows::log::Rows};
+use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
 use overlay_node::NodeMachine;
 use overlay_policy::{
@@ -14,7 +15,6 @@ use overlay_primitives::{
     diagnostic::{ProblemCode, REMEDY, Subject},
     text::name_list::abbreviate,
 };
-use overlay_program::finding::Finding;
 
 use super::kubectl;
 
