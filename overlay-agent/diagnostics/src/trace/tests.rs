@@ -1,6 +1,6 @@
 use overlay_api::{
     Code,
-    trace::{HopKind, HopResult},
+    trace::{HopKind, HopResult, TraceProtocol},
 };
 use serde_json::{from_value, json};
 
