@@ -18,7 +18,7 @@ use overlay_api::{
 };
 use overlay_diagnostics::overview::{
     flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
-    flow_denials, flows, load, per_second, traffic,
+    flow_denials, flows, per_second, traffic,
 };
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{
@@ -223,7 +223,7 @@ impl OverviewSampler {
             let now = load::read(pins).await?;
             let mut sample = HostSample {
                 status,
-                load: load::between(&before, &now),
+                load: overlay_diagnostics::overview::load::between(&before, &now),
                 traffic: None,
             };
             if traffic {
