@@ -24,10 +24,7 @@ use overlay_primitives::text::{encoding, visible::escape_line};
 use overlay_program::text_file::{self, FileSpec};
 use serde::Serialize;
 
-use self::{
-    format,
-    plan::{Change, Cluster, Request, Step},
-};
+use self::plan::{Change, Cluster, Request, Step};
 use super::{CliError, Context, Format, Outcome, Terminal, listing::to_json};
 
 const CLUSTER_FILE: FileSpec = FileSpec {
