@@ -12,17 +12,10 @@ pub mod pod_list;
 mod specification;
 mod unknown_keys;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Display,
-    net::IpAddr,
-};
+use std::{collections::BTreeSet, fmt::Display, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_api::{
-    ApiError, Code,
-    types::{PluginAnswer, PluginCall},
-};
+use overlay_api::{ApiError, Code, types::PluginCall};
 use overlay_cluster::names::Labels;
 use overlay_dataplane::{
     chained::ChainedPlugins,
@@ -39,7 +32,7 @@ use overlay_primitives::{
     address::{coalesce::coalesce, port::PublishedPort},
     text::visible::is_control,
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 pub use self::unknown_keys::UnknownKeys;
@@ -132,18 +125,18 @@ pub struct AddResult {
     pub resolver: Option<IpAddr>,
 }
 
-impl PluginCall {
-    pub fn operation(&self) -> Result<CniOperation, ApiError> {
-        match self.arguments.is_empty() {
-            true => specification::parse_operation(self),
-            false => netavark::parse_operation(self),
+impl CniOperation {
+    pub fn parse(call: &PluginCall) -> Result<Self, ApiError> {
+        match call.arguments.is_empty() {
+            true => specification::parse_operation(call),
+            false => netavark::parse_operation(call),
         }
     }
+}
 
-    fn parse_input<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
-        let mut input = serde_json::Deserializer::from_str(&self.input);
-        serde_path_to_error::deserialize(&mut input).map_err(invalid_request)
-    }
+fn parse_input<T: DeserializeOwned>(call: &PluginCall) -> Result<T, ApiError> {
+    let mut input = serde_json::Deserializer::from_str(&call.input);
+    serde_path_to_error::deserialize(&mut input).map_err(invalid_request)
 }
 
 /// Reads a field regardless of its case, as runtimes that are written in Go do.

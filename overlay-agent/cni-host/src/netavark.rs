@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{
     AddRequest, AddResult, Attachment, CniOperation, PluginProtocol, UnknownKeys, WARNINGS_KEY,
     dns::{DnsSettings, parse_servers},
-    invalid_request, parse_published_port, strings,
+    invalid_request, parse_input, parse_published_port, strings,
 };
 
 #[derive(Deserialize)]
@@ -57,7 +57,7 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
         port_mappings,
         network,
         network_options: options,
-    } = call.parse_input()?;
+    } = parse_input(call)?;
     let attachment = Attachment {
         // Prefix the name, because a CNI configuration may have the same name. That configuration's
         // `GC` call would otherwise remove the endpoints of Podman's containers as unknown.
@@ -65,7 +65,7 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
         container: container_id,
         interface: options.interface_name,
     };
-    let input: Value = call.parse_input()?;
+    let input: Value = parse_input(call)?;
     let no_options = serde_json::Map::new();
     let network_options = input["network"]["options"]
         .as_object()

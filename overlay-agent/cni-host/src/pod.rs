@@ -81,7 +81,7 @@ mod tests {
                 .into(),
             input: input.to_string(),
         };
-        match call.operation()? {
+        match CniOperation::parse(&call)? {
             CniOperation::Add(add) => Ok(add),
             other => panic!("{other:?}"),
         }

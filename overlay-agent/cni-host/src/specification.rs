@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     AddRequest, AddResult, Attachment, CniOperation, PluginProtocol, UnknownKeys, WARNINGS_KEY,
-    dns::DnsSettings, invalid_request, parse_published_port, pod, strings,
+    dns::DnsSettings, invalid_request, parse_input, parse_published_port, pod, strings,
 };
 
 /// The only configuration field that every call needs. It is parsed separately, so that `DEL` works
@@ -92,7 +92,7 @@ pub(super) struct CniResult {
 }
 
 pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiError> {
-    let NetConfName { name } = call.parse_input()?;
+    let NetConfName { name } = parse_input(call)?;
     let named = |container: &str, interface: &str| Attachment {
         configuration: name.clone(),
         container: container.to_owned(),
@@ -108,8 +108,7 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
         "ADD" => CniOperation::Add(Box::new(parse_add(call, attachment()?)?)),
         "DEL" => return attachment().map(CniOperation::Delete),
         "CHECK" => {
-            let known = call
-                .parse_input::<NetConf>()?
+            let known = parse_input::<NetConf>(call)?
                 .prev_result
                 .unwrap_or_default()
                 .ips;
@@ -119,7 +118,7 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
             CniOperation::Check(attachment()?, known.collect())
         }
         "GC" => {
-            let valid = call.parse_input::<GcConfig>()?.valid.into_iter().flatten();
+            let valid = parse_input::<GcConfig>(call)?.valid.into_iter().flatten();
             let valid = valid.map(|it| named(&it.container, &it.ifname)).collect();
             CniOperation::GarbageCollect {
                 configuration: name,
@@ -127,8 +126,8 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
             }
         }
         "STATUS" => CniOperation::Status {
-            unknown_keys: UnknownKeys::in_cni_configuration(&name, &call.parse_input()?),
-            network: call.parse_input::<NetConf>()?.network.unwrap_or(name),
+            unknown_keys: UnknownKeys::in_cni_configuration(&name, &parse_input(call)?),
+            network: parse_input::<NetConf>(call)?.network.unwrap_or(name),
         },
         other => return Err(invalid_request(format!("unknown CNI_COMMAND {other}"))),
     })
@@ -142,7 +141,7 @@ fn required_env<'a>(call: &'a PluginCall, name: &str) -> Result<&'a str, ApiErro
 }
 
 fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, ApiError> {
-    let configuration: NetConf = call.parse_input()?;
+    let configuration: NetConf = parse_input(call)?;
     let runtime = configuration.runtime_config.unwrap_or_default();
     let arguments = required_env(call, "CNI_ARGS")
         .unwrap_or_default()
@@ -153,7 +152,7 @@ fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, Ap
     let namespace = arguments.get("K8S_POD_NAMESPACE").copied();
     let argument = |name: &str| arguments.get(name).copied().filter(|it| !it.is_empty());
     // Optional data is read leniently, because other plugins may define another format for it.
-    let entries = call.parse_input()?;
+    let entries = parse_input(call)?;
     let unknown_keys = UnknownKeys::in_cni_configuration(&configuration.name, &entries);
     let input = Value::Object(entries);
     let (conventional, chain) = (&input["args"]["cni"], &input["ovl/chain"]);

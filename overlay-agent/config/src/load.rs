@@ -5,7 +5,7 @@ use std::path::Path;
 use overlay_cluster::names::NodeName;
 use overlay_program::text_file::{self, FileSpec, TextFileError};
 
-use crate::{Config, ConfigError, MAX_CONFIG_BYTES};
+use crate::{Config, ConfigError, GroupName, MAX_CONFIG_BYTES};
 
 /// The configuration file to read if none is specified. This file is optional.
 pub const DEFAULT_PATH: &str = "/etc/overlay/overlay-agent.toml";
@@ -80,8 +80,7 @@ fn group_exists(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-
-    use crate::*;
+    use super::*;
 
     #[test]
     fn missing_config_file_is_an_error_if_its_path_was_given() {

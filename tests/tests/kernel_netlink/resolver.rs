@@ -65,7 +65,7 @@ pub fn config(upstream: Option<SocketAddr>) -> overlay_config::Dns {
     overlay_config::Dns {
         enabled: true,
         upstream: vec![upstream.to_string().try_into().unwrap()],
-        ..config::Dns::default()
+        ..overlay_config::Dns::default()
     }
 }
 
@@ -417,7 +417,7 @@ fn disabled_resolver_opens_no_sockets() {
     in_new_netns(|| async {
         let dns = Dns::start(&overlay_config::Dns {
             enabled: false,
-            ..config::Dns::default()
+            ..overlay_config::Dns::default()
         });
         let container = container();
         dns.attach(&container.netns_ref(), vni(4096), "a", STANDALONE)

@@ -65,7 +65,7 @@ impl CniHandler {
     }
 
     pub(super) async fn cni(&self, call: PluginCall) -> Result<PluginAnswer, ApiError> {
-        let operation = call.operation()?;
+        let operation = CniOperation::parse(&call)?;
         if matches!(
             (&operation, self.current.state()),
             (
@@ -251,7 +251,8 @@ impl CniHandler {
             let call = fs::read(&path)
                 .ok()
                 .and_then(|text| serde_json::from_slice::<PluginCall>(&text).ok());
-            if let Some(Ok(CniOperation::Delete(attachment))) = call.map(|call| call.operation())
+            if let Some(Ok(CniOperation::Delete(attachment))) =
+                call.map(|call| CniOperation::parse(&call))
                 && let Err(error) = self.cni_remove(runtime, |it| *it == attachment).await
             {
                 tracing::warn!(%error, "failed to detach a container that has exited");

@@ -27,7 +27,7 @@ pub fn call(bytes: &[u8]) -> bool {
             .into(),
         input: input.into(),
     };
-    let accepted = call.operation().and_then(|operation| match operation {
+    let accepted = CniOperation::parse(&call).and_then(|operation| match operation {
         CniOperation::Add(add) => (add.unknown_keys.review(&add.network, |_| true))
             .and_then(|_| add.to_attach_request(|_| true))
             .map(|request| assert!(request.name.len() < 64)),
