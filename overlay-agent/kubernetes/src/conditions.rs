@@ -13,9 +13,10 @@ use kube::{
     Api,
     api::{ListParams, Patch, PatchParams},
 };
+use overlay_control::roster::MemberInfo;
 use overlay_node::kubernetes::{
     conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
-    members::{self, KubernetesNode, MemberInfo},
+    members::{self, KubernetesNode},
 };
 use serde_json::json;
 

@@ -9,7 +9,7 @@ use overlay_api::{
     status::{Problem, Severity},
 };
 use overlay_cni_host::plugin::{DEFAULT_CONF_DIR, POD_LIST};
-use overlay_daemon::agent::MembershipState;
+use overlay_daemon::agent::roster::MembershipState;
 use overlay_node::kubernetes::{
     conditions::{AgentEvidence, ConditionPlanner},
     health::{Health, HealthState, HealthTracker, Observation, Progress, ignored_cni_config},
@@ -68,7 +68,7 @@ impl Controller {
         let mut planner = ConditionPlanner::new(!self.settings.former_subnets.is_empty());
         loop {
             let has_leader = matches!(
-                self.agent.membership_state(),
+                self.agent.current.membership_state(),
                 MembershipState::Member { .. }
             ) && self.agent.index_if_managers_lost().is_none();
             let health = self.health.borrow().clone();

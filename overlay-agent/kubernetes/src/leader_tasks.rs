@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use overlay_api::status::Severity;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
-use overlay_daemon::agent::MembershipState;
+use overlay_daemon::agent::roster::MembershipState;
 use overlay_ebpf::abi::Vni;
 use overlay_policy::pod_mode::{self, is_from_migration};
 use overlay_primitives::diagnostic::ProblemCode;
@@ -35,7 +35,7 @@ impl Controller {
                 cluster,
                 voters: Some(_),
                 ..
-            } = self.agent.membership_state()
+            } = self.agent.current.membership_state()
             else {
                 published = None;
                 self.agent.problems.set_problem("duties", None);

@@ -15,7 +15,7 @@ use overlay_cluster::{
     id::ClusterId,
     names::{Labels, NodeName},
 };
-use overlay_daemon::agent::MembershipState;
+use overlay_daemon::agent::roster::MembershipState;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_node::kubernetes::members;
 use overlay_primitives::diagnostic::ProblemCode;
@@ -54,7 +54,7 @@ impl Controller {
             return self.local_node.check_health();
         };
         self.report("public addresses", self.apply_public_addresses(&own));
-        match self.agent.membership_state() {
+        match self.agent.current.membership_state() {
             MembershipState::NotMember => self.join_or_create(&own, lease).await,
             MembershipState::Stopped => Ok(()),
             // The Kubernetes Node was deleted, which evicted this member, and has been recreated.

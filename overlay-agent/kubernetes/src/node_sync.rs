@@ -14,16 +14,16 @@ use overlay_api::{
 };
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_daemon::agent::MembershipState;
-use overlay_node::kubernetes::{
-    evictions::EvictionQueue,
-    members::{self, KubernetesNode, MemberInfo, MemberStatus, MembershipPlan},
-};
+use overlay_control::roster::{EvictionQueue, MemberInfo, MemberStatus};
+use overlay_daemon::agent::roster::{ListOwner, MembershipState, Roster};
+use overlay_node::kubernetes::members::{self, KubernetesNode, MembershipPlan};
 use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedMap};
 use tokio::time::sleep;
 
 use super::{
-    Controller, api_request,
+    Controller,
+    admission::Admission,
+    api_request,
     conditions::ConditionSync,
     informer::{Informer, Subscription},
     objects, problem_error,
@@ -48,9 +48,7 @@ struct NodeSync {
     helper_pods: Informer<String>,
     /// Exists only on the leader.
     conditions: Option<ConditionSync>,
-    evictions: EvictionQueue,
-    /// See [`MemberInfo::failed_checks`].
-    failed_checks: BTreeMap<NodeId, u32>,
+    roster: Roster,
 }
 
 impl NodeSync {
@@ -59,7 +57,7 @@ impl NodeSync {
         let count = self.nodes.read(SharedMap::len).unwrap_or_default();
         let mut pause = IDLE_PAUSE_PER_NODE * u32::try_from(count).unwrap_or(u32::MAX);
         // A waiting eviction has a deadline of only a few seconds.
-        if self.evictions.is_empty() {
+        if !self.roster.has_pending_evictions() {
             pause = pause.max(RESYNC_INTERVAL);
         }
         let conditions = self.conditions.as_ref();
@@ -81,6 +79,28 @@ impl NodeSync {
 
 type Nodes<'a> = BTreeMap<&'a str, &'a KubernetesNode>;
 
+/// Confirms the planned changes with the API server, because the watch may lag.
+struct ApiServerNodes<'a> {
+    api: Api<Node>,
+    cached: &'a Nodes<'a>,
+    admission: &'a Admission,
+}
+
+impl ListOwner for ApiServerNodes<'_> {
+    async fn is_current(&self, node: &str) -> Result<bool> {
+        let current = api_request(self.api.get(node)).await?;
+        Ok(current.as_ref().map(objects::parse_node).as_ref() == self.cached.get(node).copied())
+    }
+
+    async fn is_deleted(&self, node: &str) -> Result<bool> {
+        Ok(api_request(self.api.get_metadata(node)).await?.is_none())
+    }
+
+    fn is_replaced(&self, member: NodeId) -> bool {
+        self.admission.is_replaced(member)
+    }
+}
+
 impl Controller {
     pub(super) async fn sync_nodes(&self) {
         let mut sync: Option<NodeSync> = None;
@@ -89,8 +109,8 @@ impl Controller {
                 && self
                     .local_node()
                     .is_some_and(|own| own.node.is_manager_eligible());
-            let members_changed = self.agent.members_changed();
-            let result = match self.agent.membership_state() {
+            let members_changed = self.agent.current.members_changed();
+            let result = match self.agent.current.membership_state() {
                 MembershipState::Member {
                     id,
                     is_manager,
@@ -127,8 +147,7 @@ impl Controller {
             nodes,
             helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
             conditions: None,
-            evictions: EvictionQueue::default(),
-            failed_checks: BTreeMap::new(),
+            roster: Roster::new(self.api.0.clone()),
         }
     }
 
@@ -149,31 +168,27 @@ impl Controller {
             .iter()
             .map(|((_, name), it)| (name.as_str(), it))
             .collect();
-        let members = self
-            .members(voters.unwrap_or_default(), &sync.failed_checks)
-            .await?;
+        let external = &self.settings.external_members;
+        let members = sync.roster.members(voters.unwrap_or_default(), |it| {
+            (!external.contains(&it.name))
+                .then(|| members::kubernetes_node_name(&it.name, &it.labels))
+        });
+        let members = members.await?;
         let plan = match voters {
             Some(_) => members::plan(&members, &nodes),
             None => MembershipPlan::default(),
         };
         let mut result = sync.nodes.check_health();
-        if let Some((member, role)) = plan.role_change
-            && self.is_node_current(&member.node, &nodes).await?
-        {
-            let update = NodeUpdate {
-                role: Some(role),
-                ..NodeUpdate::default()
-            };
-            let changed = self.api.update_node(member.id.to_string(), update).await;
-            let context = || {
-                format!(
-                    "failed to change the role of node {} to {role}",
-                    member.node
-                )
-            };
-            result = result.and(changed.map(drop).with_context(context));
-        }
-        result = result.and(self.evict(sync, &members, &plan).await);
+        let api_server = ApiServerNodes {
+            api: Api::all(self.client.clone()),
+            cached: &nodes,
+            admission: &self.admission,
+        };
+        result = result.and(
+            sync.roster
+                .apply(&members, &plan.changes, &api_server)
+                .await,
+        );
         if let Some(id) = token_holder {
             result = result.and(self.announce(id, &members, &nodes).await);
             if voters.is_some() {
@@ -185,76 +200,6 @@ impl Controller {
             }
         }
         result
-    }
-
-    /// Returns whether the cached state of the Node `name` is still its state in etcd.
-    async fn is_node_current(&self, name: &str, cached: &Nodes<'_>) -> Result<bool> {
-        let nodes = Api::<Node>::all(self.client.clone());
-        let current = api_request(nodes.get(name)).await?;
-        Ok(current.as_ref().map(objects::parse_node).as_ref() == cached.get(name).copied())
-    }
-
-    /// Lists the members that must have a Kubernetes Node, in the order in which they joined.
-    async fn members(
-        &self,
-        voters: &[NodeId],
-        failed_checks: &BTreeMap<NodeId, u32>,
-    ) -> Result<Vec<MemberInfo>> {
-        let mut all = self.api.nodes().await?;
-        all.retain(|it| !self.settings.external_members.contains(&it.name));
-        let behind_nat = self.agent.behind_nat(all.iter().map(|it| it.id));
-        let members = all.iter().map(|it| MemberInfo {
-            id: it.id,
-            node: members::kubernetes_node_name(&it.name, &it.labels).to_owned(),
-            status: match it.status {
-                NodeStatus::Ready => MemberStatus::Ready,
-                NodeStatus::Suspect | NodeStatus::Unknown => MemberStatus::Uncertain,
-                NodeStatus::Down => MemberStatus::Down,
-                NodeStatus::Left => MemberStatus::Left,
-            },
-            is_manager: it.role == Role::Manager && it.status != NodeStatus::Left,
-            is_voter: voters.contains(&it.id),
-            is_behind_nat: behind_nat.contains(&it.id),
-            failed_checks: failed_checks.get(&it.id).copied().unwrap_or_default(),
-        });
-        Ok(members.collect())
-    }
-
-    /// Evicts the next due batch of members whose Node was deleted, or whose host is trying to join
-    /// with a different key.
-    async fn evict(
-        &self,
-        sync: &mut NodeSync,
-        members: &[MemberInfo],
-        plan: &MembershipPlan<'_>,
-    ) -> Result<()> {
-        let is_replaced = |it: &MemberInfo| !it.is_up() && self.admission.is_replaced(it.id);
-        let mut candidates = plan.evictions.clone();
-        candidates.retain(|it| !is_replaced(it));
-        candidates.extend(members.iter().filter(|it| is_replaced(it)));
-        let nodes = Api::<Node>::all(self.client.clone());
-        let mut batch = Vec::new();
-        for member in sync
-            .evictions
-            .next_batch(self.started.elapsed(), &candidates)
-        {
-            // Confirm the deletion with the API server, because the watch may lag and an eviction
-            // cannot be undone.
-            if is_replaced(member)
-                || member.status == MemberStatus::Left
-                || api_request(nodes.get_metadata(&member.node))
-                    .await?
-                    .is_none()
-            {
-                tracing::info!(node = %member.node, "evicting a member whose Node was deleted or replaced");
-                batch.push(member.id);
-            }
-        }
-        if batch.is_empty() {
-            return Ok(());
-        }
-        let evicted = self.agent.evict_all(&batch).await;
-        evicted.context("failed to evict the members whose Nodes were deleted")
     }
 
     /// Annotates this Node with its member ID `id`, and labels the Nodes of managers that lack the
@@ -295,12 +240,11 @@ impl Controller {
             if *role == Role::Manager
                 && let Some(worker) = members.iter().find(|it| it.node == *node && !it.is_manager)
             {
-                if !self.agent.accepts_tcp(worker.id).await {
-                    result =
-                        result.and(count_failed_check(&mut sync.failed_checks, worker.id, node));
+                let failed = sync.roster.check_candidate(worker.id).await;
+                if failed > 0 {
+                    result = result.and(tolerate_failed_checks(failed, node));
                     continue;
                 }
-                sync.failed_checks.remove(&worker.id);
             }
             writer.set_role_label(node, *role).await?;
         }
@@ -324,16 +268,10 @@ impl Controller {
     }
 }
 
-/// Counts a failed TCP check of the worker that was chosen as a manager. Fails from
-/// [`MAX_FAILED_CHECKS`] on: the plan prefers the workers with the fewest failures, so none is left.
-fn count_failed_check(
-    counts: &mut BTreeMap<NodeId, u32>,
-    worker: NodeId,
-    node: &str,
-) -> Result<()> {
-    let failed = counts.entry(worker).or_default();
-    *failed = failed.saturating_add(1);
-    if *failed >= MAX_FAILED_CHECKS {
+/// Fails from [`MAX_FAILED_CHECKS`] on: the plan prefers the workers with the fewest failures, so none
+/// is left.
+fn tolerate_failed_checks(failed: u32, node: &str) -> Result<()> {
+    if failed >= MAX_FAILED_CHECKS {
         return Err(unreachable_candidate(node));
     }
     Ok(())
@@ -358,13 +296,13 @@ mod tests {
 
     #[test]
     fn fifth_failed_tcp_check_of_one_candidate_raises_a_warning() {
-        let mut counts = BTreeMap::new();
-        let mut fail = |n: u8| count_failed_check(&mut counts, NodeId::from_bytes([n; 16]), "edge");
-        for _ in 0..4 {
-            assert!(fail(1).is_ok() && fail(2).is_ok());
-        }
-        for _ in 0..2 {
-            let ProblemError(problem) = fail(1).unwrap_err().downcast::<ProblemError>().unwrap();
+        let fail = |failed| tolerate_failed_checks(failed, "edge");
+        assert!((1..5).all(|failed| fail(failed).is_ok()));
+        for failed in [5, 6] {
+            let ProblemError(problem) = fail(failed)
+                .unwrap_err()
+                .downcast::<ProblemError>()
+                .unwrap();
             assert_eq!(problem.severity, Severity::Warning);
             assert!(problem.message.contains("cannot connect to node edge"));
         }

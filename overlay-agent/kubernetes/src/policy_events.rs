@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use overlay_daemon::agent::MembershipState;
+use overlay_daemon::agent::roster::MembershipState;
 use overlay_node::kubernetes::policy_events::{EventLimiter, PolicyEvent, desired_events};
 use serde_json::json;
 use tokio::time::sleep;
@@ -35,7 +35,7 @@ impl Controller {
     /// Returns no Events unless this node is the leader.
     fn desired_policy_events(&self) -> Vec<PolicyEvent> {
         let is_leader = matches!(
-            self.agent.membership_state(),
+            self.agent.current.membership_state(),
             MembershipState::Member {
                 voters: Some(_),
                 ..

@@ -12,7 +12,7 @@ use kube::{Api, api::ListParams};
 use overlay_api::network::Network;
 use overlay_api_server::Backend as _;
 use overlay_config::{Config, Kubernetes};
-use overlay_daemon::agent::MembershipState;
+use overlay_daemon::agent::roster::MembershipState;
 use tokio::time::sleep;
 
 use super::{
@@ -37,7 +37,7 @@ impl Controller {
 
     async fn remove_outdated_network(&self) -> Result<()> {
         let is_leader = matches!(
-            self.agent.membership_state(),
+            self.agent.current.membership_state(),
             MembershipState::Member {
                 voters: Some(_),
                 ..

@@ -47,6 +47,7 @@ const MODULES: &[(&str, &str)] = &[
     ("daemon::agent::lifecycle", "daemon::agent"),
     ("daemon::agent::problems", "daemon::agent"),
     ("daemon::agent::resolvers", "daemon::agent::endpoints"),
+    ("daemon::agent::roster", "daemon::kubernetes::node_sync"),
     ("daemon::agent::supervisor", "daemon::agent::keep_running"),
     ("daemon::metrics::collector", "daemon::agent::metrics"),
     ("docker::id_store", "daemon::docker::known"),

@@ -33,6 +33,7 @@ pub mod raft;
 pub mod renew;
 #[cfg(test)]
 mod replay;
+pub mod roster;
 pub mod secrets;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

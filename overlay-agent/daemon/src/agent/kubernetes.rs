@@ -38,116 +38,15 @@ use super::{
     problems::ReportedProblems,
 };
 
-/// How long a batch of evictions may delay the key rotation that locks out the first of the evicted nodes.
-const MAX_ROTATION_DELAY: Duration = Duration::from_secs(10);
-
-/// This host's membership in the overlay cluster, as the Kubernetes controller sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MembershipState {
-    NotMember,
-    Member {
-        cluster: ClusterId,
-        id: NodeId,
-        is_manager: bool,
-        /// The Raft voters. `None` unless this node is the leader and has a quorum.
-        voters: Option<Vec<NodeId>>,
-    },
-    /// The managers have removed this node from the cluster.
-    Evicted,
-    /// The node is not running: it has failed to start, is restarting, or has stopped.
-    Stopped,
-}
-
 /// The Kubernetes controller's access to the agent, in addition to the API.
 pub struct KubernetesHandle {
-    pub(super) current: Arc<CurrentNode>,
+    pub current: Arc<CurrentNode>,
     pub(super) gateways: Arc<Gateways>,
     pub(super) state_directory: PathBuf,
     pub problems: Arc<ReportedProblems>,
 }
 
 impl KubernetesHandle {
-    pub fn membership_state(&self) -> MembershipState {
-        let runtime = match self.current.state() {
-            HostState::NotMember => return MembershipState::NotMember,
-            HostState::Running(runtime) if runtime.is_evicted() => return MembershipState::Evicted,
-            HostState::Running(runtime) => runtime,
-            _ => return MembershipState::Stopped,
-        };
-        let status = runtime.manager.cluster_manager().map(|it| it.status());
-        let voters = status.filter(|it| it.is_leader && it.quorum).map(|status| {
-            let all = status.managers.into_iter();
-            let voters = all.filter(|it| it.voting_role == VotingRole::Voter);
-            voters.filter_map(|it| it.node).collect()
-        });
-        let view = runtime.view();
-        MembershipState::Member {
-            cluster: view.cluster,
-            id: view.node,
-            is_manager: runtime.manager.cluster_manager().is_some(),
-            voters,
-        }
-    }
-
-    /// Returns a future that completes when the member list differs from the one at the time of
-    /// this call. It completes immediately if no node is running.
-    pub fn members_changed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let runtime = self.current.runtime().ok();
-        let watched = runtime.map(|it| (it.view().peers.clone(), it.subscribe_views()));
-        async move {
-            if let Some((before, mut views)) = watched {
-                let _has_stopped = views.wait_for(|it| it.peers != before).await.is_err();
-            }
-        }
-    }
-
-    /// Evicts all `nodes` and rotates the keys once afterwards. Returns the first error; the other nodes are still
-    /// evicted.
-    pub async fn evict_all(&self, nodes: &[NodeId]) -> Result<(), ApiError> {
-        let runtime = self.current.runtime()?;
-        let manager = require_manager(&runtime)?;
-        let mut deferred = Some(manager.defer_rotation().await);
-        let (started, mut result) = (Instant::now(), Ok(()));
-        let api = NodeApi {
-            runtime: runtime.clone(),
-            is_kubernetes: true,
-        };
-        for node in super::nodes::list(&runtime) {
-            if nodes.contains(&node.id) {
-                result = result.and(api.remove(node, true).await.map(drop));
-                deferred.take_if(|_| started.elapsed() > MAX_ROTATION_DELAY);
-            }
-        }
-        drop(deferred);
-        let _ignored = runtime.pull_view().await;
-        result
-    }
-
-    /// Returns those of `nodes` that this node reaches through NAT, or not at all.
-    pub fn behind_nat(&self, nodes: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
-        let Ok(runtime) = self.current.runtime() else {
-            return BTreeSet::new();
-        };
-        runtime.read(|machine| {
-            let reason = |node: &NodeId| machine.peer_route(node).map(|it| it.reason);
-            nodes
-                .filter(|it| matches!(reason(it), Some(RouteReason::Nat | RouteReason::NoPath)))
-                .collect()
-        })
-    }
-
-    /// Returns whether this node can open a TCP connection to `node`.
-    pub async fn accepts_tcp(&self, node: NodeId) -> bool {
-        let Ok(runtime) = self.current.runtime() else {
-            return false;
-        };
-        let Some(listed) = runtime.view().peers.get(&node).map(|it| it.contact.control) else {
-            return false;
-        };
-        let checked = runtime.upstream.client().check_accepts_tcp(listed, node);
-        checked.await.is_ok()
-    }
-
     /// Returns the addresses that this node advertises, or its private address if the member list has
     /// a placeholder. The list is empty if no node is running.
     pub fn advertised_addresses(&self) -> Vec<IpAddr> {

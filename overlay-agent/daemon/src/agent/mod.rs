@@ -81,6 +81,7 @@ mod rejoin;
 mod report_shortages;
 mod resolvers;
 mod restore_preview;
+pub mod roster;
 mod route_conflicts;
 mod service_drains;
 mod services;
@@ -117,7 +118,7 @@ pub use self::{
         DockerAttachRequest, DockerHandle, MembershipHandle, Networks, ViewReceiver,
     },
     docker_range::check_outside_docker_range,
-    kubernetes::{KubernetesHandle, MembershipState},
+    kubernetes::KubernetesHandle,
     options::Options,
     pod_identity::{PodResolver, ResolvedPod},
     problems::ReportedProblems,

@@ -1,5 +1,5 @@
 //! Decisions that are derived from Kubernetes objects: the overlay's [`members`] with their
-//! [`admission`] and [`evictions`], the [`services`] that the BPF programs handle, an estimate
+//! [`admission`], the [`services`] that the BPF programs handle, an estimate
 //! of the [`service_cidr`], and each agent's [`health`] with the resulting Node [`conditions`].
 //! For network policies, [`pods`] matches endpoints to pods, and [`policy_tracker`] follows the
 //! NetworkPolicies. [`policy_overflows`] and [`policy_events`] report those that cannot be enforced.
@@ -10,7 +10,6 @@
 mod address_claims;
 pub mod admission;
 pub mod conditions;
-pub mod evictions;
 pub mod health;
 pub mod members;
 pub mod pods;

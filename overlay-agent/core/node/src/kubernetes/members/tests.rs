@@ -58,12 +58,13 @@ impl MembershipFixture {
         let before = self.clone();
         let nodes = before.nodes.iter().map(|(name, it)| (name.as_str(), it));
         let plan = plan(&before.members, &nodes.collect());
-        if let Some((changed, role)) = plan.role_change {
+        if let Some((changed, role)) = plan.changes.role_change {
             let member = self.members.iter_mut().find(|it| it.id == changed.id);
             let member = member.unwrap();
             (member.is_manager, member.is_voter) = (role == Role::Manager, role == Role::Manager);
         }
-        self.members.retain(|it| !plan.evictions.contains(&it));
+        self.members
+            .retain(|it| !plan.changes.evictions.contains(&it));
         for (name, role) in &plan.labels {
             self.nodes.get_mut(*name).unwrap().role = Some(*role);
         }

@@ -5,12 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use overlay_cluster::id::NodeId;
 
-use super::members::{MemberInfo, MemberStatus};
+use super::{MemberInfo, MemberStatus};
 
-/// The delay before evicting a member that may still be running. If its kubelet registers the Node
-/// again within this time, its pods keep their network.
+/// The delay before evicting a member that may still be running. If its node is listed again
+/// within this time, its containers keep their network.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// The delay before evicting a member that is down, so that Nodes that are deleted together share a
+/// The delay before evicting a member that is down, so that nodes that are deleted together share a
 /// batch.
 const BATCH_DELAY: Duration = Duration::from_secs(3);
 /// The interval between eviction batches starts at this value and doubles with each batch.
