@@ -5,14 +5,9 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use overlay_cli::pages;
 use overlay_config::{Config, DEFAULT_PATH, reload_remedy};
-use overlay_daemon::{
-    integration::{HelperPod, Integration},
-    logging::Logging,
-    readiness_probe, restore_routes,
-};
+use overlay_daemon::{logging::Logging, readiness_probe, restore_routes};
 use overlay_kernel::modules::offload;
 use overlay_program::{arguments, memory};
-use overlay_storage::DEFAULT_RUN_DIR;
 
 /// The daemon that runs the encrypted overlay network on each host.
 #[derive(Debug, Parser)]
@@ -54,8 +49,10 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum KubernetesCommand {
-    #[command(flatten)]
-    HelperPod(HelperPod),
+    /// Give this pod's service account token to the agent on the same Node
+    ManagerToken,
+    /// Label this pod's Node as a manager if the cluster has no control-plane or manager Node
+    Bootstrap,
     /// Check that the pod network works on this Node, and print the cause and the remedy if not
     ///
     /// This is the readiness probe of the agent's pod. It waits while the agent is starting.
@@ -92,16 +89,12 @@ const EXIT_HOST_FAILURE: u8 = 1;
 /// Parses the arguments and runs the command. The exit status is 0 on success, 1 if the command
 /// failed, and 2 if the input is invalid.
 pub fn main() -> ExitCode {
-    #[cfg(feature = "kubernetes")]
-    let kubernetes = Some(overlay_kubernetes::INTEGRATION);
-    #[cfg(not(feature = "kubernetes"))]
-    let kubernetes: Option<Integration> = None;
     match arguments::parse::<Arguments>(definition()).command {
         Command::Run(file) => match file.load() {
-            Ok(config) if config.kubernetes.enabled && kubernetes.is_none() => {
+            Ok(config) if config.kubernetes.enabled && !cfg!(feature = "kubernetes") => {
                 report_missing_kubernetes_client()
             }
-            Ok(config) => run(file.config, config, kubernetes),
+            Ok(config) => run(file.config, config),
             Err(status) => status,
         },
         Command::Modules => match tokio::runtime::Builder::new_current_thread()
@@ -128,29 +121,10 @@ pub fn main() -> ExitCode {
                 EXIT_HOST_FAILURE
             })
         }
-        Command::Kubernetes(KubernetesCommand::Ready) => {
-            match readiness_probe::probe(DEFAULT_RUN_DIR.as_ref()) {
-                Ok(()) => ExitCode::SUCCESS,
-                Err(fault) => {
-                    eprintln!("{fault}");
-                    ExitCode::from(EXIT_HOST_FAILURE)
-                }
-            }
-        }
-        Command::Kubernetes(KubernetesCommand::PreStop) => {
-            readiness_probe::wait_until_safe_to_stop(DEFAULT_RUN_DIR.as_ref());
-            ExitCode::SUCCESS
-        }
-        Command::Kubernetes(KubernetesCommand::HelperPod(pod)) => {
-            match kubernetes.map(|it| (it.run_helper_pod)(pod)) {
-                None => report_missing_kubernetes_client(),
-                Some(Ok(())) => ExitCode::SUCCESS,
-                Some(Err(error)) => {
-                    eprintln!("overlay-agent: {error:#}");
-                    ExitCode::from(EXIT_HOST_FAILURE)
-                }
-            }
-        }
+        #[cfg(feature = "kubernetes")]
+        Command::Kubernetes(command) => run_kubernetes_command(&command),
+        #[cfg(not(feature = "kubernetes"))]
+        Command::Kubernetes(_) => report_missing_kubernetes_client(),
         Command::Completions { shell } => {
             print!("{}", pages::static_completions(definition(), shell));
             ExitCode::SUCCESS
@@ -160,6 +134,29 @@ pub fn main() -> ExitCode {
             Err(status) => status,
         },
     }
+}
+
+#[cfg(feature = "kubernetes")]
+fn run_kubernetes_command(command: &KubernetesCommand) -> ExitCode {
+    use overlay_daemon::readiness_probe;
+    use overlay_kubernetes::helper_pod::{self, HelperPod};
+
+    let run_directory = overlay_storage::DEFAULT_RUN_DIR.as_ref();
+    let run_pod = |pod| helper_pod::run(pod).map_err(|error| format!("overlay-agent: {error:#}"));
+    let result = match command {
+        KubernetesCommand::ManagerToken => run_pod(HelperPod::ManagerToken),
+        KubernetesCommand::Bootstrap => run_pod(HelperPod::Bootstrap),
+        KubernetesCommand::Ready => readiness_probe::probe(run_directory),
+        KubernetesCommand::PreStop => {
+            readiness_probe::wait_until_safe_to_stop(run_directory);
+            Ok(())
+        }
+    };
+    let Err(error) = result else {
+        return ExitCode::SUCCESS;
+    };
+    eprintln!("{error}");
+    ExitCode::from(EXIT_HOST_FAILURE)
 }
 
 fn report_missing_kubernetes_client() -> ExitCode {
@@ -211,7 +208,7 @@ fn effective_config(config: &Config) -> Result<String, toml::ser::Error> {
     toml::to_string(&shown)
 }
 
-fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -> ExitCode {
+fn run(path: Option<PathBuf>, config: Config) -> ExitCode {
     let fail = |error: &dyn std::fmt::Display| {
         eprintln!("overlay-agent: {error}");
         ExitCode::from(EXIT_HOST_FAILURE)
@@ -235,7 +232,6 @@ fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -
         path,
         config,
         logging,
-        kubernetes,
     };
     match runtime.block_on(crate::daemon::run(context)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -252,7 +248,6 @@ pub struct DaemonContext {
     path: Option<PathBuf>,
     config: Config,
     logging: Logging,
-    pub(super) kubernetes: Option<Integration>,
 }
 
 impl DaemonContext {

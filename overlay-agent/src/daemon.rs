@@ -7,15 +7,15 @@ use overlay_cluster::key::rotation;
 use overlay_config::{Config, EndpointDevice};
 use overlay_daemon::{
     agent::{Agent, AgentBackend, Options},
+    integration::{Integration, Integrations},
     metrics::MetricsCollector,
     service::{ServiceLifecycle, ServiceSignal},
 };
 use overlay_dns::Dns;
-use overlay_docker::DockerPlugin;
+use overlay_docker::{DockerPlugin, integration::DockerIntegration};
 use overlay_kernel::endpoint_link;
 use overlay_listener::{caller::AccessPolicy, socket::Socket};
 use overlay_storage::Directories;
-use overlay_transport::control::request_handler::JoinPolicy;
 
 use crate::command::DaemonContext;
 
@@ -34,12 +34,18 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
         .await
         .context("failed to open the local API socket")?;
     let dns = config.dns.enabled.then(|| Dns::start(&config.dns));
-    let controller = context.kubernetes.and_then(|it| (it.controller)(config));
-    let join_policy = controller.as_ref().map(|it| it.join_policy.clone());
-    let agent = Agent::start(agent_options(config, join_policy)?, dns).await;
+    #[cfg(feature = "kubernetes")]
+    let kubernetes = overlay_kubernetes::KubernetesIntegration::new(config);
+    let integrations: Integrations = Arc::new([
+        Arc::new(DockerIntegration) as Arc<dyn Integration>,
+        #[cfg(feature = "kubernetes")]
+        kubernetes.clone(),
+    ]);
+    let agent = Agent::start(agent_options(config, integrations)?, dns).await;
     agent.record_config(config);
     let docker = DockerPlugin::start(&Arc::new(agent.docker_handle()), &config.docker);
-    let kubernetes = controller.map(|controller| (controller.start)(&agent, config));
+    #[cfg(feature = "kubernetes")]
+    let kubernetes = kubernetes.start(&agent, config);
     let server = overlay_api_server::ApiServer::new(
         Arc::new(AgentBackend(agent.clone())),
         access,
@@ -81,6 +87,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     {
         tracing::warn!(%error, "the metrics server did not shut down cleanly");
     }
+    #[cfg(feature = "kubernetes")]
     if let Some(kubernetes) = kubernetes {
         kubernetes.abort();
     }
@@ -90,10 +97,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
 }
 
 /// Derives the agent's options from the configuration.
-fn agent_options(
-    config: &Config,
-    join_policy: Option<Arc<dyn JoinPolicy>>,
-) -> anyhow::Result<Options> {
+fn agent_options(config: &Config, integrations: Integrations) -> anyhow::Result<Options> {
     Ok(Options {
         directories: Directories::from(config),
         host: config.host_settings(),
@@ -101,7 +105,7 @@ fn agent_options(
         name: overlay_config::node_name(config)?,
         listen: Some(config.control.listen).filter(|ip| !ip.is_unspecified()),
         port: config.control.port.get(),
-        join_policy,
+        integrations,
         connect_etcd: overlay_etcd::connect,
     })
 }

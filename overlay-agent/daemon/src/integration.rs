@@ -1,38 +1,54 @@
-//! The boundary between the daemon and its Kubernetes integration.
+//! The hooks through which an orchestrator or a container engine changes what the agent does.
 //!
-//! The Kubernetes client is optional, because it is slow to compile. The daemon therefore reaches the client only
-//! through an [`Integration`] that `main` passes in.
+//! An integration gets everything else from the public parts of [`Agent`](crate::agent::Agent).
 
-use std::sync::Arc;
+use std::{fmt, future::ready, path::Path, sync::Arc};
 
-use overlay_config::Config;
+use futures_util::future::BoxFuture;
+use overlay_api::ApiError;
+use overlay_cluster::names::NodeName;
+use overlay_cni_host::AddRequest;
+use overlay_dataplane::desired::LocalEndpoint;
 use overlay_transport::control::request_handler::JoinPolicy;
-use tokio::task::JoinHandle;
 
-use super::agent::Agent;
+pub type Integrations = Arc<[Arc<dyn Integration>]>;
 
-/// The entry points of the Kubernetes integration.
-#[derive(Debug, Clone, Copy)]
-pub struct Integration {
-    /// Prepares the Kubernetes controller. Returns `None` unless `kubernetes.enabled` is set.
-    pub controller: fn(&Config) -> Option<PendingController>,
-    /// Runs a helper pod's command until SIGTERM or SIGINT.
-    pub run_helper_pod: fn(HelperPod) -> anyhow::Result<()>,
+/// The host on which an administrator must run a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommandHost {
+    Any,
+    Manager,
 }
 
-/// A Kubernetes controller that has not started yet. The agent needs the join policy before the controller can start.
-pub struct PendingController {
-    pub join_policy: Arc<dyn JoinPolicy>,
-    pub start: StartFn,
-}
+/// Each hook does nothing by default.
+pub trait Integration: fmt::Debug + Send + Sync {
+    /// Returns an additional check on join requests. Only the first integration with one is asked.
+    fn join_policy(&self) -> Option<Arc<dyn JoinPolicy>> {
+        None
+    }
 
-/// Spawns the controller, which runs until its task is aborted.
-type StartFn = Box<dyn FnOnce(&Arc<Agent>, &Config) -> JoinHandle<()> + Send>;
+    /// Fails if `node` must keep its name.
+    fn check_rename(&self, _node: &NodeName) -> Result<(), ApiError> {
+        Ok(())
+    }
 
-#[derive(Debug, Clone, Copy, clap::Subcommand)]
-pub enum HelperPod {
-    /// Give this pod's service account token to the agent on the same Node
-    ManagerToken,
-    /// Label this pod's Node as a manager if the cluster has no control-plane or manager Node
-    Bootstrap,
+    /// Corrects the endpoints that an earlier release has stored, before the node adopts them.
+    fn upgrade_endpoints(&self, _endpoints: &mut [LocalEndpoint], _state_directory: &Path) {}
+
+    /// Adds the container's identity to a CNI request. Fails with a retryable error if the container
+    /// would run without the protection of its policies.
+    fn identify<'a>(&'a self, _add: &'a mut AddRequest) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    /// Returns whether the engine runs its own DNS server in the network namespace `netns`.
+    fn has_embedded_dns(&self, _netns: &Path) -> bool {
+        false
+    }
+
+    /// Returns the shell command that runs `command` on a `host` of the pod network, if such hosts
+    /// lack the `overlay` command.
+    fn wrap_command(&self, _host: CommandHost, _command: &str) -> Option<String> {
+        None
+    }
 }

@@ -31,6 +31,7 @@ mod endpoints;
 mod health;
 mod id_store;
 mod identities;
+pub mod integration;
 mod network_sync;
 mod networks;
 mod plugin_repair;

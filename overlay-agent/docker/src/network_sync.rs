@@ -55,7 +55,7 @@ impl Driver {
             Ok(docker_networks) => docker_networks,
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
-                self.agent.problems.set_docker_problems(Vec::new());
+                self.agent.problems.set_engine_problems(Vec::new());
                 return RESYNC_INTERVAL;
             }
         };
@@ -119,7 +119,7 @@ impl Driver {
         problems.extend(self.plugin_problem.lock().clone());
         problems.extend_from_slice(&self.swarm.problems.borrow());
         problems.extend(self.refusals.problems(Instant::now()));
-        self.agent.problems.set_docker_problems(problems);
+        self.agent.problems.set_engine_problems(problems);
         next
     }
 

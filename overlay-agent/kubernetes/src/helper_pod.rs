@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use overlay_cluster::identity::Role;
 use overlay_config::Config;
-use overlay_daemon::{integration::HelperPod, logging::Logging};
+use overlay_daemon::logging::Logging;
 use overlay_storage::atomic_file;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -33,6 +33,12 @@ use super::{
 const POD_TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 /// Interval between checks for a Node that may be a manager.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Copy)]
+pub enum HelperPod {
+    ManagerToken,
+    Bootstrap,
+}
 
 /// Runs until SIGTERM or SIGINT.
 pub fn run(pod: HelperPod) -> Result<()> {

@@ -39,9 +39,11 @@ mod crash_report;
 mod events;
 mod founding;
 mod health;
-mod helper_pod;
+pub mod helper_pod;
 mod informer;
+mod integration;
 mod join_secret;
+mod kubectl;
 mod leader_tasks;
 pub mod list_response;
 mod manager_client;
@@ -80,11 +82,7 @@ use overlay_api::{
 };
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
 use overlay_config::{Config, Kubernetes, Port};
-use overlay_daemon::{
-    agent::{Agent, AgentBackend, KubernetesHandle},
-    integration::{Integration, PendingController},
-    readiness_probe,
-};
+use overlay_daemon::agent::{Agent, AgentBackend, KubernetesHandle};
 use overlay_node::kubernetes::{
     health::{Health, Progress},
     pods::PodInfo,
@@ -93,15 +91,15 @@ use overlay_primitives::diagnostic::ProblemCode;
 use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, watch},
-    task::JoinHandle,
     time::{sleep, timeout},
 };
 
 use self::{
-    admission::Admission, informer::Informer, new_pods::ControllerResolver,
-    objects::LocalKubernetesNode, policies::PolicyWatch, raw_object::RawObject,
-    settings::ClusterOrigin,
+    admission::Admission, informer::Informer, objects::LocalKubernetesNode, policies::PolicyWatch,
+    raw_object::RawObject, settings::ClusterOrigin,
 };
+
+pub use self::integration::KubernetesIntegration;
 
 /// The environment variable that holds the name of this host's Kubernetes Node.
 const NODE_NAME_ENV: &str = "OVERLAY_KUBERNETES_NODE";
@@ -137,57 +135,6 @@ struct Controller {
     /// `None` while the agent is starting.
     health: watch::Sender<Option<Health>>,
     started: Instant,
-}
-
-/// The only entry point to this module. A binary that does not reference it does not link the
-/// Kubernetes client.
-pub const INTEGRATION: Integration = Integration {
-    controller,
-    run_helper_pod: helper_pod::run,
-};
-
-fn controller(config: &Config) -> Option<PendingController> {
-    let admission = Admission::new(config)?;
-    Some(PendingController {
-        join_policy: admission.clone(),
-        start: Box::new(|agent, config| start(agent, config, admission)),
-    })
-}
-
-/// Spawns the controller, which runs until the returned task is aborted.
-fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> JoinHandle<()> {
-    let (agent, config) = (agent.clone(), config.clone());
-    let (health, current_health) = watch::channel(None);
-    let run_directory = config.directories.run.to_path_buf();
-    let probes = async move {
-        if let Err(error) = readiness_probe::serve(&run_directory, current_health).await {
-            tracing::error!(%error, "cannot open the socket for the readiness probe");
-        }
-    };
-    let resolver = Arc::new(ControllerResolver::default());
-    agent.set_pod_resolver(resolver.clone());
-    let run = async move {
-        match Controller::new(agent.clone(), config, admission, health.clone()).await {
-            Ok(controller) => {
-                let controller = Arc::new(controller);
-                resolver.0.get_or_init(|| Arc::downgrade(&controller));
-                controller.run().await;
-            }
-            Err(error) => {
-                let problem = problem(
-                    Severity::Error,
-                    ProblemCode::KUBERNETES_CONFIG_INVALID,
-                    &format!("{error:#}"),
-                    "check the chart's values or the settings in overlay.yaml",
-                );
-                health.send_replace(Some(health::without_controller(&problem)));
-                agent.problems.set_problem("kubernetes", Some(problem));
-            }
-        }
-    };
-    tokio::spawn(async move {
-        tokio::join!(run, probes);
-    })
 }
 
 impl Controller {

@@ -10,8 +10,7 @@ use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt as _, api::ListParams};
 use overlay_api::{ApiError, Code};
-use overlay_cni_host::{pod::PodRef, pod_list::POD_NETWORK_NAME};
-use overlay_daemon::agent::{PodResolver, ResolvedPod};
+use overlay_cni_host::{AddRequest, pod::PodRef, pod_list::POD_NETWORK_NAME};
 use overlay_node::kubernetes::pods::{PodInfo, Pods};
 use overlay_policy::EndpointIdentity;
 use tokio::time::{sleep, timeout};
@@ -24,25 +23,21 @@ use super::{
 /// Maximum time that an `ADD` waits for the API server. Static pods start while it is down.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Forwards lookups to the controller, which starts after the agent has begun to serve CNI calls.
-#[derive(Default)]
-pub(super) struct ControllerResolver(pub(super) OnceLock<Weak<Controller>>);
-
-impl PodResolver for ControllerResolver {
-    fn resolve<'a>(
-        &'a self,
-        pod: PodRef,
-        network: &'a str,
-    ) -> BoxFuture<'a, Result<ResolvedPod, ApiError>> {
-        Box::pin(async move {
-            let controller = self.0.get().and_then(Weak::upgrade);
-            let controller = controller.ok_or_else(policies_unknown)?;
-            controller.resolve_pod(pod, network).await
-        })
-    }
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ResolvedPod {
+    uid: Option<String>,
+    identity: EndpointIdentity,
 }
 
 impl Controller {
+    /// Adds the identity of `pod` to its CNI request.
+    pub(super) async fn identify(&self, pod: PodRef, add: &mut AddRequest) -> Result<(), ApiError> {
+        let resolved = self.resolve_pod(pod, &add.network).await?;
+        add.pod_uid = resolved.uid;
+        add.identity = resolved.identity;
+        Ok(())
+    }
+
     async fn resolve_pod(&self, pod: PodRef, network: &str) -> Result<ResolvedPod, ApiError> {
         let (found, is_namespace_known) = tokio::join!(
             find_pod(&self.client, &self.node_name, self.pods.snapshot(), &pod),
@@ -115,7 +110,7 @@ fn resolved_pod(pod: &PodRef, found: Option<PodInfo>, is_namespace_known: bool) 
     }
 }
 
-fn policies_unknown() -> ApiError {
+pub(super) fn policies_unknown() -> ApiError {
     ApiError::new(
         Code::Unavailable,
         "the pod cannot be isolated, because the overlay agent has not read the NetworkPolicies \

@@ -9,19 +9,14 @@ use std::{
 };
 
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
-use overlay_cni_host::labels::pod_of;
-use overlay_dataplane::{
-    desired::LocalEndpoint, routing::KubernetesState, step::from_mapped_bytes,
-};
+use overlay_dataplane::{routing::KubernetesState, step::from_mapped_bytes};
 use overlay_ebpf::abi::{BackendKey, Location, MacAddr, Service, Vni};
 use overlay_gossip::record::EndpointRecord;
 use overlay_kernel::bpf::{BpfError, PinnedBpf};
-use overlay_policy::EndpointIdentity;
 use overlay_primitives::address::list::Addresses;
 use overlay_service::backends::{RestoredBackends, RestoredService};
 use overlay_storage::{
     Directories,
-    docker_ids::{self, StoredDockerEndpoint},
     last_desired::LastDesired,
     readiness::{self, StoredReadiness},
 };
@@ -106,34 +101,6 @@ fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
         .collect()
 }
 
-/// Marks the identities of the Docker endpoints from an earlier release as pending. That release did
-/// not store the labels of their containers, so their own labels are incomplete.
-pub fn await_container_labels(endpoints: &mut [LocalEndpoint], state: &Path) {
-    // The Docker driver reports a file that cannot be read.
-    let path = state.join(docker_ids::ENDPOINTS_FILE);
-    let stored = docker_ids::read::<StoredDockerEndpoint>(&path).unwrap_or_default();
-    for endpoint in endpoints {
-        let addresses = Vec::from_iter(endpoint.addresses.iter().map(|(address, _)| *address));
-        let is_same = |it: &StoredDockerEndpoint| {
-            (it.vni, &it.name) == (endpoint.vni, &endpoint.name)
-                && it.addresses.iter().all(|ip| addresses.contains(ip))
-        };
-        if endpoint.exposed.identity.is_from_labels() && stored.values().any(is_same) {
-            endpoint.exposed.identity = EndpointIdentity::Pending;
-        }
-    }
-}
-
-/// Marks the identities of the pods from an earlier release as pending, until the Kubernetes
-/// integration reports them. Their own labels would put them into the wrong namespace.
-pub fn await_pod_identities(endpoints: &mut [LocalEndpoint]) {
-    for endpoint in endpoints {
-        if endpoint.exposed.identity.is_from_labels() && pod_of(&endpoint.labels).is_some() {
-            endpoint.exposed.identity = EndpointIdentity::Pending;
-        }
-    }
-}
-
 /// Rebuilds the Kubernetes state from the Service CIDRs on disk. No other part of that state
 /// survives a reboot.
 pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesState> {
@@ -193,66 +160,4 @@ fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
         }
     }
     Ok(restored)
-}
-
-#[cfg(test)]
-mod tests {
-    use overlay_cluster::names::Labels;
-    use overlay_cni_host::labels::pod_identity_labels;
-    use overlay_dataplane::testing;
-    use overlay_policy::Identity;
-    use overlay_storage::atomic_file::testing::Directory;
-
-    use super::*;
-
-    #[test]
-    fn only_pods_without_an_identity_become_pending() {
-        let known = EndpointIdentity::Known(Identity::from_labels([("app", "db")]));
-        let mut endpoints = [1, 2, 3].map(|n| testing::local(4096, n));
-        for pod in &mut endpoints[..2] {
-            pod.labels = Labels::new(pod_identity_labels("shop", "db-0").into()).unwrap();
-        }
-        endpoints[1].exposed.identity = known.clone();
-        await_pod_identities(&mut endpoints);
-        assert_eq!(
-            endpoints.map(|it| it.exposed.identity),
-            [
-                EndpointIdentity::Pending,
-                known,
-                EndpointIdentity::FromLabels
-            ]
-        );
-    }
-
-    #[test]
-    fn only_docker_endpoints_without_an_identity_become_pending() {
-        let known = EndpointIdentity::Known(Identity::from_labels([("app", "db")]));
-        let mut endpoints = [1, 2, 3].map(|n| testing::local(4096, n));
-        endpoints[1].exposed.identity = known.clone();
-        let of_docker = endpoints[..2].iter().map(|endpoint| {
-            let stored = StoredDockerEndpoint {
-                cluster: String::new(),
-                network: String::new(),
-                vni: endpoint.vni,
-                name: endpoint.name.clone(),
-                addresses: endpoint.addresses.iter().map(|(ip, _)| *ip).collect(),
-                restarts: false,
-            };
-            (endpoint.name.clone(), stored)
-        });
-        let of_docker: BTreeMap<_, _> = of_docker.collect();
-        let directory = Directory::new();
-        let path = directory.path().join(docker_ids::ENDPOINTS_FILE);
-        docker_ids::write(&path, &of_docker).unwrap();
-
-        await_container_labels(&mut endpoints, directory.path());
-        assert_eq!(
-            endpoints.map(|it| it.exposed.identity),
-            [
-                EndpointIdentity::Pending,
-                known,
-                EndpointIdentity::FromLabels
-            ]
-        );
-    }
 }

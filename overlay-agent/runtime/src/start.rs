@@ -3,7 +3,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -13,7 +13,7 @@ use overlay_cluster::{
     key::rotation::{AdoptedSa, RotationSettings},
     replicated::view::ClusterView,
 };
-use overlay_dataplane::desired::DataPlane;
+use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
 use overlay_endpoint::owned::grant_node;
 use overlay_gossip::envelope::BootNonce;
 use overlay_kernel::probe_netns::ProbeNetns;
@@ -77,8 +77,7 @@ use super::{
     readiness::ReadinessChecker,
     reporter::Reporter,
     restored::{
-        await_container_labels, await_pod_identities, restore_backends, restore_readiness,
-        restore_remote_endpoints, restore_service_cidrs,
+        restore_backends, restore_readiness, restore_remote_endpoints, restore_service_cidrs,
     },
     role::RoleController,
     routes,
@@ -97,6 +96,9 @@ const CALL_WORKERS: usize = 16;
 /// Interval between passes that close idle connections to peers.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Corrects the endpoints that an earlier release has stored. It receives the state directory.
+type EndpointUpgrade = Box<dyn Fn(&mut [LocalEndpoint], &Path) + Send + Sync>;
+
 /// The stored membership, settings and gossip socket from which a node starts.
 pub struct NodeSetup {
     pub stored: StoredMembership,
@@ -112,8 +114,7 @@ pub struct NodeSetup {
     /// The address to which the control socket is bound, and the listen address that the operator
     /// specified, if any.
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
-    /// Whether the Kubernetes integration is enabled.
-    pub has_kubernetes: bool,
+    pub upgrade_endpoints: EndpointUpgrade,
     pub connect_etcd: EtcdConnector,
 }
 
@@ -260,7 +261,7 @@ impl NodeRuntime {
             additional_sockets,
             uplink,
             listen_addresses,
-            has_kubernetes,
+            upgrade_endpoints,
             connect_etcd: _,
         } = setup;
         members.update_from_view(&stored.view);
@@ -273,10 +274,7 @@ impl NodeRuntime {
         probes.set_measured_mtus(membership.path_mtus());
         let mut generation = membership.next_generation()?;
         let mut stored_endpoints = endpoints::read(&directories.run)?;
-        await_container_labels(&mut stored_endpoints, &directories.state);
-        if has_kubernetes {
-            await_pod_identities(&mut stored_endpoints);
-        }
+        upgrade_endpoints(&mut stored_endpoints, &directories.state);
         let accepted = restore_remote_endpoints(&directories, &stored.view);
         let backends = restore_backends(&directories.pins);
         let mut direct_subnets = Vec::new();

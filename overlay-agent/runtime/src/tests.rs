@@ -534,7 +534,7 @@ impl NodeTestCluster {
         let (stop, stopped) = watch::channel(false);
         let serving = tokio::spawn(server.serve(listener, stopped));
         let setup = NodeSetup {
-            has_kubernetes: false,
+            upgrade_endpoints: Box::new(|_, _| ()),
             connect_etcd,
             stored,
             directories: Directories {

@@ -27,9 +27,9 @@ use super::{
     gateways::RETRY_INTERVAL,
     host_ports,
     lookup::{self, network_name},
-    pod_identity::PodResolver,
     resolvers::Resolvers,
 };
+use crate::integration::Integrations;
 
 /// Subdirectory of the run directory in which the plugin saves the CNI `DEL` calls that it could
 /// not deliver to the agent.
@@ -43,8 +43,7 @@ pub struct CniHandler {
     run_directory: PathBuf,
     /// Serializes the replay of the `DEL` calls in [`PENDING_DELETES_DIR`].
     cni_replay_lock: tokio::sync::Mutex<()>,
-    /// Set only if the agent runs in Kubernetes.
-    pub(super) pod_resolver: OnceLock<Arc<dyn PodResolver>>,
+    integrations: Integrations,
 }
 
 impl CniHandler {
@@ -53,6 +52,7 @@ impl CniHandler {
         endpoints: Arc<EndpointApi>,
         resolvers: Arc<Resolvers>,
         run_directory: PathBuf,
+        integrations: Integrations,
     ) -> Self {
         Self {
             current,
@@ -60,7 +60,7 @@ impl CniHandler {
             resolvers,
             run_directory,
             cni_replay_lock: tokio::sync::Mutex::default(),
-            pod_resolver: OnceLock::new(),
+            integrations,
         }
     }
 
@@ -83,7 +83,9 @@ impl CniHandler {
         match operation {
             CniOperation::Add(mut add) => {
                 review_request(&runtime, &mut add)?;
-                self.identify_pod(&mut add).await?;
+                for integration in self.integrations.iter() {
+                    integration.identify(&mut add).await?;
+                }
                 output = Some(add.output(&self.cni_add(&runtime, &add).await?))
             }
             CniOperation::Delete(attachment) => {

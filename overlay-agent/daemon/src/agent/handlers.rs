@@ -79,6 +79,6 @@ handlers! { |agent|
     ping => PathApi = PathApi { runtime: agent.current.runtime()? };
     nodes, node, update_node, check_promotion, remove_node => NodeApi = NodeApi {
         runtime: agent.current.runtime()?,
-        is_kubernetes: agent.lifecycle.options.join_policy.is_some(),
+        integrations: agent.lifecycle.options.integrations.clone(),
     };
 }

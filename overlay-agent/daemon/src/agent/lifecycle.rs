@@ -183,6 +183,8 @@ impl NodeLifecycle {
             }
         }
         let host = self.host.read().clone();
+        let integrations = self.options.integrations.clone();
+        let join_policy = integrations.iter().find_map(|it| it.join_policy());
         let setup = NodeSetup {
             stored,
             directories: self.options.directories.clone(),
@@ -192,12 +194,14 @@ impl NodeLifecycle {
             additional_sockets,
             uplink,
             listen_addresses: (bound, stored_listen),
-            // Only the Kubernetes integration has a join policy.
-            has_kubernetes: self.options.join_policy.is_some(),
+            upgrade_endpoints: Box::new(move |endpoints, state| {
+                for integration in integrations.iter() {
+                    integration.upgrade_endpoints(endpoints, state);
+                }
+            }),
             connect_etcd: self.options.connect_etcd,
         };
-        let started =
-            NodeRuntime::start(setup, listeners, start, self.options.join_policy.clone()).await;
+        let started = NodeRuntime::start(setup, listeners, start, join_policy).await;
         if let Err(error @ StartError::DataPath(_)) = &started {
             *self.current.data_plane_failure.lock() = Some(Message::from_display(error));
         }

@@ -120,7 +120,6 @@ pub use self::{
     docker_range::check_outside_docker_range,
     kubernetes::KubernetesHandle,
     options::Options,
-    pod_identity::{PodResolver, ResolvedPod},
     problems::ReportedProblems,
     route_conflicts::host_routes,
     status::StatusReporter,
@@ -176,16 +175,22 @@ impl Agent {
 
     fn new(options: Options, dns: Option<Dns>) -> Self {
         let (pins, run) = (&options.directories.pins, &options.directories.run);
+        let integrations = &options.integrations;
         let current = Arc::new(CurrentNode::new());
         let problems = Arc::new(ReportedProblems::default());
         let status = Arc::new(StatusReporter::new(
             current.clone(),
             problems.clone(),
             pins.clone(),
+            integrations.clone(),
         ));
         let sampler = Arc::new(OverviewSampler::new(status.clone()));
 
-        let resolvers = Arc::new(Resolvers::new(current.clone(), dns.map(Arc::new)));
+        let resolvers = Arc::new(Resolvers::new(
+            current.clone(),
+            dns.map(Arc::new),
+            integrations.clone(),
+        ));
         let gateways = Arc::new(Gateways::new(current.clone()));
         let grants = Arc::new(SubnetGrants::default());
         let endpoints = Arc::new(EndpointApi {
@@ -203,6 +208,7 @@ impl Agent {
             endpoints.clone(),
             resolvers.clone(),
             run.clone(),
+            integrations.clone(),
         ));
         let services = Arc::new(ServiceApi::new(current.clone()));
         let networks = Arc::new(NetworkApi::new(current.clone(), services.clone()));

@@ -28,6 +28,7 @@ use super::{
     manager_access::require_manager,
     system::{now, rng},
 };
+use crate::integration::Integrations;
 
 /// How long a promotion waits for a route to a node that has just joined from another site.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -35,8 +36,7 @@ const ROUTE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Handles one API call about nodes.
 pub struct NodeApi {
     pub(super) runtime: Arc<node::NodeRuntime>,
-    /// Whether the agent runs in Kubernetes, where nodes cannot be renamed.
-    pub(super) is_kubernetes: bool,
+    pub(super) integrations: Integrations,
 }
 
 impl NodeApi {
@@ -70,15 +70,10 @@ impl NodeApi {
         }
         let mut commands = Vec::new();
         if let Some(name) = name {
-            if self.is_kubernetes && name != node.name {
-                return Err(ApiError::new(
-                    Code::Conflict,
-                    format!(
-                        "node {} cannot be renamed, because its name links it to its Kubernetes Node",
-                        node.name
-                    ),
-                    "register the host under another Node name instead",
-                ));
+            if name != node.name {
+                for integration in self.integrations.iter() {
+                    integration.check_rename(&node.name)?;
+                }
             }
             commands.push(Command::Rename { node: id, name });
         }

@@ -8,6 +8,8 @@ use overlay_node::plan::HostSettings;
 use overlay_storage::Directories;
 use overlay_transport::control::request_handler::JoinPolicy;
 
+use crate::integration::Integrations;
+
 /// The host-specific settings that are passed to [`Agent::start`](super::Agent::start).
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -21,8 +23,6 @@ pub struct Options {
     pub listen: Option<IpAddr>,
     /// The TCP and UDP port to use if the request to create or join a cluster specifies none.
     pub port: u16,
-    /// An additional check on join requests. It is set in Kubernetes, where only hosts that are
-    /// Kubernetes Nodes may join.
-    pub join_policy: Option<Arc<dyn JoinPolicy>>,
+    pub integrations: Integrations,
     pub connect_etcd: EtcdConnector,
 }

@@ -1,53 +1,10 @@
-//! Lets the CNI handler get a new pod's identity from the Kubernetes controller, without linking the
-//! Kubernetes client.
+//! Gives the controller access to the local endpoints.
 
-use std::sync::Arc;
-
-use futures_util::future::BoxFuture;
-use overlay_api::ApiError;
-use overlay_cni_host::{AddRequest, pod::PodRef};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_node::NodeMachine;
-use overlay_policy::{EndpointIdentity, PolicySource};
+use overlay_policy::PolicySource;
 
-use super::{Agent, cni::CniHandler, kubernetes::KubernetesHandle};
-
-/// Looks up the pods that the container runtime starts.
-pub trait PodResolver: Send + Sync {
-    /// Returns the identity with which `pod` attaches to `network`. Fails with a retryable error if
-    /// the pod would run without the protection of its policies.
-    fn resolve<'a>(
-        &'a self,
-        pod: PodRef,
-        network: &'a str,
-    ) -> BoxFuture<'a, Result<ResolvedPod, ApiError>>;
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ResolvedPod {
-    pub uid: Option<String>,
-    pub identity: EndpointIdentity,
-}
-
-impl Agent {
-    /// Sets the source of the pods' identities. Call this once, before the API accepts requests.
-    pub fn set_pod_resolver(&self, resolver: Arc<dyn PodResolver>) {
-        self.cni.pod_resolver.get_or_init(|| resolver);
-    }
-}
-
-impl CniHandler {
-    /// Adds the pod's identity to the request, if the container is a pod and the agent runs in
-    /// Kubernetes.
-    pub(super) async fn identify_pod(&self, add: &mut AddRequest) -> Result<(), ApiError> {
-        if let (Some(resolver), Some(pod)) = (self.pod_resolver.get(), add.pod()) {
-            let resolved = resolver.resolve(pod, &add.network).await?;
-            add.pod_uid = resolved.uid;
-            add.identity = resolved.identity;
-        }
-        Ok(())
-    }
-}
+use super::kubernetes::KubernetesHandle;
 
 impl KubernetesHandle {
     /// Returns the local endpoints of all networks.

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 /// Problems outside the node, such as those of Docker, Kubernetes and the metrics server.
 #[derive(Default)]
 pub struct ReportedProblems {
-    /// The current problems with this host's Docker daemon.
-    docker_problems: Mutex<Vec<Problem>>,
+    /// The current problems with this host's container engine.
+    engine_problems: Mutex<Vec<Problem>>,
     /// All other current problems, keyed by the component that reported each one.
     external_problems: Mutex<BTreeMap<&'static str, Problem>>,
 }
@@ -38,13 +38,13 @@ impl ReportedProblems {
         all
     }
 
-    /// Replaces the Docker problems that the status shows.
-    pub fn set_docker_problems(&self, problems: Vec<Problem>) {
-        *self.docker_problems.lock() = problems;
+    /// Replaces the container engine's problems that the status shows.
+    pub fn set_engine_problems(&self, problems: Vec<Problem>) {
+        *self.engine_problems.lock() = problems;
     }
 
-    /// Returns the problems from the latest [`Self::set_docker_problems`]. These are not logged.
-    pub(super) fn docker_problems(&self) -> Vec<Problem> {
-        self.docker_problems.lock().clone()
+    /// Returns the problems from the latest [`Self::set_engine_problems`]. These are not logged.
+    pub(super) fn engine_problems(&self) -> Vec<Problem> {
+        self.engine_problems.lock().clone()
     }
 }

@@ -15,6 +15,7 @@ use overlay_runtime::NodeRuntime;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
 use super::current_node::CurrentNode;
+use crate::integration::Integrations;
 
 /// Interval between checks for changes in the reachability of other nodes.
 const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
@@ -26,6 +27,7 @@ const DNS_SERVERS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(
 /// The DNS resolvers of this host's endpoints.
 pub struct Resolvers {
     current: Arc<CurrentNode>,
+    integrations: Integrations,
     /// `None` if DNS is disabled in the configuration.
     dns: Option<Arc<Dns>>,
     /// The data paths on which probes were failing at the last poll.
@@ -33,8 +35,13 @@ pub struct Resolvers {
 }
 
 impl Resolvers {
-    pub(super) fn new(current: Arc<CurrentNode>, dns: Option<Arc<Dns>>) -> Self {
+    pub(super) fn new(
+        current: Arc<CurrentNode>,
+        dns: Option<Arc<Dns>>,
+        integrations: Integrations,
+    ) -> Self {
         Self {
+            integrations,
             current,
             dns,
             failing_paths: watch::Sender::default(),
@@ -118,6 +125,12 @@ impl Resolvers {
         self.configure_resolver(endpoint, None).await
     }
 
+    fn has_embedded_dns(&self, netns: &Path) -> bool {
+        self.integrations
+            .iter()
+            .any(|it| it.has_embedded_dns(netns))
+    }
+
     async fn configure_resolver(
         &self,
         endpoint: &LocalEndpoint,
@@ -132,7 +145,7 @@ impl Resolvers {
             // container. Stop filtering the traffic of Docker's own resolver.
             if let (NetnsRef::Path(path), Ok(netns)) =
                 (&endpoint.netns, netns::Netns::open(&endpoint.netns))
-                && is_docker_netns(path)
+                && self.has_embedded_dns(path)
             {
                 match &self.dns {
                     Some(dns) => dns.remove_unused_filter(&netns).await,
@@ -146,7 +159,7 @@ impl Resolvers {
             // the move.
             NetnsRef::Runtime(_) => return Ok(()),
             NetnsRef::Host => return Ok(()),
-            NetnsRef::Path(path) if is_docker_netns(path) => ResolverMode::WithDocker,
+            NetnsRef::Path(path) if self.has_embedded_dns(path) => ResolverMode::WithDocker,
             _ if publishes_dns_port(endpoint) => ResolverMode::BesideServer,
             _ => ResolverMode::Standalone,
         };
@@ -251,11 +264,4 @@ fn publishes_dns_port(endpoint: &LocalEndpoint) -> bool {
     let requested = exposed.container_ports.iter().flat_map(|it| &it.ports);
     let mut ports = exposed.ports.iter().chain(requested);
     ports.any(|it| it.endpoint_ports().contains(dns::ADDRESS.port()))
-}
-
-/// Returns whether `netns` was created by Docker, which runs its own DNS server in the namespace.
-fn is_docker_netns(netns: &Path) -> bool {
-    ["/run/docker/netns", "/var/run/docker/netns"]
-        .iter()
-        .any(|directory| netns.starts_with(directory))
 }

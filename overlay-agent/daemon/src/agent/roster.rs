@@ -229,7 +229,7 @@ impl Roster {
         let (started, mut result) = (Instant::now(), Ok(()));
         let api = NodeApi {
             runtime: runtime.clone(),
-            is_kubernetes: true,
+            integrations: self.api.0.lifecycle.options.integrations.clone(),
         };
         for node in super::nodes::list(&runtime) {
             if nodes.contains(&node.id) {

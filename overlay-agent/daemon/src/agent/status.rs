@@ -48,14 +48,16 @@ use super::{
     lookup::visible_rows,
     nodes::gossip_status,
     paths,
-    policies::problems::retained_finding,
+    policies::problems::{self as policy_problems, retained_finding},
     problems::ReportedProblems,
 };
+use crate::integration::Integrations;
 
 /// Assembles the status of this host.
 pub struct StatusReporter {
     current: Arc<CurrentNode>,
     problems: Arc<ReportedProblems>,
+    integrations: Integrations,
     pub counters: CounterReader,
 }
 
@@ -64,8 +66,10 @@ impl StatusReporter {
         current: Arc<CurrentNode>,
         problems: Arc<ReportedProblems>,
         pins: PathBuf,
+        integrations: Integrations,
     ) -> Self {
         Self {
+            integrations,
             current,
             problems,
             counters: CounterReader::new(pins),
@@ -217,7 +221,7 @@ impl StatusReporter {
             shared_with: Vec::new(),
         });
         self.collect_problems(&runtime, &node, &mut problems);
-        problems.extend(self.problems.docker_problems());
+        problems.extend(self.problems.engine_problems());
         if let Some(reason) = &node.eviction_reason {
             // The cluster's managers and nodes no longer matter here, and only a new join helps.
             problems.truncate(host_problems);
@@ -248,7 +252,7 @@ impl StatusReporter {
             .chain(node.problems.iter().cloned())
             .chain(node.kernel.problems.iter().cloned())
             .chain(node.rejected.iter().cloned())
-            .chain(runtime.read(super::policies::problems::findings))
+            .chain(runtime.read(|it| policy_problems::findings(it, &self.integrations)))
             .chain(retained_finding(&visible_rows(runtime)))
             .chain(manager_problems.unwrap_or_default())
             .chain(node.paths.iter().map(Finding::from));

@@ -28,7 +28,7 @@ async fn agent_outside_a_cluster_rejects_all_node_and_manager_api_calls() {
         name: "n1".parse().expect("a name"),
         listen: None,
         port: DEFAULT_PORT,
-        join_policy: None,
+        integrations: Arc::new([]),
         connect_etcd: |_| unreachable!("the test uses no etcd"),
     };
     let agent = Agent::start(options, None).await;

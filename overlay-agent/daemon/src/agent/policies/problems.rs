@@ -1,6 +1,6 @@
 //! Reports the policies that are not enforced as written, for `overlay status`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use overlay_cluster::{replicated::view::ClusterView, rows::log::Rows};
 use overlay_diagnostics::finding::Finding;
@@ -16,17 +16,25 @@ use overlay_primitives::{
     text::name_list::abbreviate,
 };
 
-use super::kubectl;
+use crate::integration::{CommandHost, Integration};
 
 /// Maximum number of names listed in a problem. Further names are only counted.
 const MAX_LISTED: usize = 5;
 
-pub(in crate::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
+pub(in crate::agent) fn findings(
+    machine: &NodeMachine,
+    integrations: &[Arc<dyn Integration>],
+) -> Vec<Finding> {
     let (set, view) = (machine.policy_set(), machine.view());
-    let mut findings = audit_findings(set, view);
+    let mut findings = audit_findings(set, view, integrations);
     let rules = machine.kubernetes_state().map(|it| &it.cluster_ip_rules);
     if let Some(rules) = rules.filter(|it| !it.former_subnets.is_empty()) {
-        findings.extend(enforced_migration_finding(set, view, rules.vni));
+        findings.extend(enforced_migration_finding(
+            set,
+            view,
+            rules.vni,
+            integrations,
+        ));
     }
     findings.extend(host_paths_finding(set));
     findings.extend(undecodable_finding(set, view));
@@ -34,6 +42,14 @@ pub(in crate::agent) fn findings(machine: &NodeMachine) -> Vec<Finding> {
         findings.extend(outdated_finding(view));
     }
     findings
+}
+
+/// Returns the shell command that runs `command` on a `host` of the pod network.
+fn on_host(integrations: &[Arc<dyn Integration>], host: CommandHost, command: &str) -> String {
+    let mut wrapped = integrations
+        .iter()
+        .filter_map(|it| it.wrap_command(host, command));
+    wrapped.next().unwrap_or_else(|| command.to_owned())
 }
 
 fn network_name(view: &ClusterView, vni: Vni) -> String {
@@ -54,7 +70,11 @@ fn describe_network(view: &ClusterView, network: Option<Vni>) -> String {
     )
 }
 
-pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding> {
+pub(super) fn audit_findings(
+    set: &PolicySet,
+    view: &ClusterView,
+    integrations: &[Arc<dyn Integration>],
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut configured: BTreeMap<Option<Vni>, Vec<Option<&str>>> = BTreeMap::new();
     let modes = set.modes.scopes.iter();
@@ -67,9 +87,16 @@ pub(super) fn audit_findings(set: &PolicySet, view: &ClusterView) -> Vec<Finding
             && set.policies.keys().any(|id| id.applies_to(vni))
         {
             let name = network_name(view, vni);
-            let review = kubectl::on_any_agent("overlay flows --filter denial=audit --duration 1m");
-            let switch =
-                kubectl::on_leader(&format!("overlay policy mode enforce --network {name}"));
+            let review = on_host(
+                integrations,
+                CommandHost::Any,
+                "overlay flows --filter denial=audit --duration 1m",
+            );
+            let switch = on_host(
+                integrations,
+                CommandHost::Manager,
+                &format!("overlay policy mode enforce --network {name}"),
+            );
             let finding = if is_automatic || is_from_migration(view, vni) {
                 let text = format_args!(
                     "the policies of network {name} are not enforced during the migration, because \
@@ -111,6 +138,7 @@ pub(super) fn enforced_migration_finding(
     set: &PolicySet,
     view: &ClusterView,
     pods: Vni,
+    integrations: &[Arc<dyn Integration>],
 ) -> Option<Finding> {
     let for_all_networks = set.modes.scopes.get(&(None, None));
     if for_all_networks != Some(&PolicyMode::Enforce)
@@ -120,7 +148,11 @@ pub(super) fn enforced_migration_finding(
         return None;
     }
     let name = network_name(view, pods);
-    let switch = kubectl::on_leader(&format!("overlay policy mode audit --network {name}"));
+    let switch = on_host(
+        integrations,
+        CommandHost::Manager,
+        &format!("overlay policy mode audit --network {name}"),
+    );
     let text = format_args!(
         "the policies of network {name} are enforced during the migration, although no selector \
          matches the pods of the former network, so allowed connections with those pods are \

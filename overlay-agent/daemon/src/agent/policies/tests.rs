@@ -214,7 +214,7 @@ fn policy_listing_has_both_sources_and_omits_hidden_networks() {
 #[test]
 fn default_audit_mode_is_reported_differently_from_a_configured_one() {
     let (mut view, mut set) = (view(), kubernetes_set());
-    let [default] = &audit_findings(&set, &view)[..] else {
+    let [default] = &audit_findings(&set, &view, &[])[..] else {
         panic!("one finding");
     };
     assert_eq!(default.code, ProblemCode::POLICY_AUDIT_DEFAULT);
@@ -223,11 +223,11 @@ fn default_audit_mode_is_reported_differently_from_a_configured_one() {
     assert!(default.to_string().contains(command), "{default}");
     assert!(catalog_of(&view.rows).modes()[1].default);
     set.policies.clear();
-    assert!(audit_findings(&set, &view).is_empty());
+    assert!(audit_findings(&set, &view, &[]).is_empty());
     let (green, audit) = (Some(vni(GREEN)), Some(PolicyMode::Audit));
     let write = plan_mode(&view.rows, green, None, audit).unwrap();
     store(&mut view.rows, write);
-    let configured = audit_findings(&set, &view);
+    let configured = audit_findings(&set, &view, &[]);
     assert_eq!(configured[0].code, ProblemCode::POLICY_AUDIT_MODE);
     assert!(!catalog_of(&view.rows).modes()[1].default);
     for invalid in ["", "Shop", "a/b"] {
@@ -241,7 +241,7 @@ fn audit_mode_of_a_migration_is_reported_with_its_end() {
     let label = overlay_policy::pod_mode::MIGRATION_LABEL;
     let labels = overlay_cluster::names::Labels::new([(label.into(), "true".into())].into());
     view.networks.get_mut(&vni(GREEN)).unwrap().labels = labels.unwrap();
-    let finding = audit_findings(&kubernetes_set(), &view).remove(0);
+    let finding = audit_findings(&kubernetes_set(), &view, &[]).remove(0);
     assert_eq!(finding.code, ProblemCode::POLICY_AUDIT_MIGRATION);
     assert!(finding.to_string().contains("`formerSubnets`"), "{finding}");
 }
@@ -256,11 +256,11 @@ fn migration_that_starts_after_the_installation_is_reported_in_either_mode() {
     let write = audit_migration(&view.rows, pods, true);
     store(&mut view.rows, write);
     set.modes.scopes.insert((None, None), PolicyMode::Enforce);
-    let audited = audit_findings(&set, &view).remove(0);
+    let audited = audit_findings(&set, &view, &[]).remove(0);
     assert_eq!(audited.code, ProblemCode::POLICY_AUDIT_MIGRATION);
-    assert_eq!(enforced_migration_finding(&set, &view, pods), None);
+    assert_eq!(enforced_migration_finding(&set, &view, pods, &[]), None);
     set.modes.scopes.remove(&(Some(pods), None));
-    let enforced = enforced_migration_finding(&set, &view, pods).unwrap();
+    let enforced = enforced_migration_finding(&set, &view, pods, &[]).unwrap();
     assert_eq!(enforced.code, ProblemCode::POLICY_MIGRATION_ENFORCED);
 }
 

@@ -1,0 +1,84 @@
+//! Connects the driver to the agent's hooks.
+
+use std::path::Path;
+
+use overlay_daemon::integration::Integration;
+use overlay_dataplane::desired::LocalEndpoint;
+use overlay_policy::EndpointIdentity;
+use overlay_storage::docker_ids::{self, StoredDockerEndpoint};
+
+#[derive(Debug)]
+pub struct DockerIntegration;
+
+impl Integration for DockerIntegration {
+    fn upgrade_endpoints(&self, endpoints: &mut [LocalEndpoint], state_directory: &Path) {
+        await_container_labels(endpoints, state_directory);
+    }
+
+    fn has_embedded_dns(&self, netns: &Path) -> bool {
+        ["/run/docker/netns", "/var/run/docker/netns"]
+            .iter()
+            .any(|directory| netns.starts_with(directory))
+    }
+}
+
+/// Marks the identities of the Docker endpoints from an earlier release as pending. That release did
+/// not store the labels of their containers, so their own labels are incomplete.
+fn await_container_labels(endpoints: &mut [LocalEndpoint], state: &Path) {
+    // The Docker driver reports a file that cannot be read.
+    let path = state.join(docker_ids::ENDPOINTS_FILE);
+    let stored = docker_ids::read::<StoredDockerEndpoint>(&path).unwrap_or_default();
+    for endpoint in endpoints {
+        let addresses = Vec::from_iter(endpoint.addresses.iter().map(|(address, _)| *address));
+        let is_same = |it: &StoredDockerEndpoint| {
+            (it.vni, &it.name) == (endpoint.vni, &endpoint.name)
+                && it.addresses.iter().all(|ip| addresses.contains(ip))
+        };
+        if endpoint.exposed.identity.is_from_labels() && stored.values().any(is_same) {
+            endpoint.exposed.identity = EndpointIdentity::Pending;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use overlay_dataplane::testing;
+    use overlay_policy::Identity;
+    use overlay_storage::atomic_file::testing::Directory;
+
+    use super::*;
+
+    #[test]
+    fn only_docker_endpoints_without_an_identity_become_pending() {
+        let known = EndpointIdentity::Known(Identity::from_labels([("app", "db")]));
+        let mut endpoints = [1, 2, 3].map(|n| testing::local(4096, n));
+        endpoints[1].exposed.identity = known.clone();
+        let of_docker = endpoints[..2].iter().map(|endpoint| {
+            let stored = StoredDockerEndpoint {
+                cluster: String::new(),
+                network: String::new(),
+                vni: endpoint.vni,
+                name: endpoint.name.clone(),
+                addresses: endpoint.addresses.iter().map(|(ip, _)| *ip).collect(),
+                restarts: false,
+            };
+            (endpoint.name.clone(), stored)
+        });
+        let of_docker: BTreeMap<_, _> = of_docker.collect();
+        let directory = Directory::new();
+        let path = directory.path().join(docker_ids::ENDPOINTS_FILE);
+        docker_ids::write(&path, &of_docker).unwrap();
+
+        await_container_labels(&mut endpoints, directory.path());
+        assert_eq!(
+            endpoints.map(|it| it.exposed.identity),
+            [
+                EndpointIdentity::Pending,
+                known,
+                EndpointIdentity::FromLabels
+            ]
+        );
+    }
+}
