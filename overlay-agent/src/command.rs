@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use overlay_cli::pages;
 use overlay_config::{Config, DEFAULT_PATH, reload_remedy};
-use overlay_daemon::{logging::Logging, readiness_probe, restore_routes};
+use overlay_daemon::{logging::Logging, restore_routes};
 use overlay_kernel::modules::offload;
 use overlay_program::{arguments, memory};
 
@@ -138,8 +138,10 @@ pub fn main() -> ExitCode {
 
 #[cfg(feature = "kubernetes")]
 fn run_kubernetes_command(command: &KubernetesCommand) -> ExitCode {
-    use overlay_daemon::readiness_probe;
-    use overlay_kubernetes::helper_pod::{self, HelperPod};
+    use overlay_kubernetes::{
+        helper_pod::{self, HelperPod},
+        readiness_probe,
+    };
 
     let run_directory = overlay_storage::DEFAULT_RUN_DIR.as_ref();
     let run_pod = |pod| helper_pod::run(pod).map_err(|error| format!("overlay-agent: {error:#}"));
@@ -313,7 +315,6 @@ mod tests {
             path: Some(path.clone()),
             config: overlay_config::load(Some(&path)).unwrap(),
             logging,
-            kubernetes: None,
         };
         assert!(!context.reload());
         write("[log]\nlevel = \"debug\"\n[control]\nport = 9\n");

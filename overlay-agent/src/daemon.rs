@@ -43,7 +43,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     ]);
     let agent = Agent::start(agent_options(config, integrations)?, dns).await;
     agent.record_config(config);
-    let docker = DockerPlugin::start(&Arc::new(agent.docker_handle()), &config.docker);
+    let docker = DockerPlugin::start(&agent, &config.docker);
     #[cfg(feature = "kubernetes")]
     let kubernetes = kubernetes.start(&agent, config);
     let server = overlay_api_server::ApiServer::new(

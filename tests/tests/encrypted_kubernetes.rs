@@ -1,10 +1,9 @@
 //! Tests that the Kubernetes manifest encrypts the pod network by default, also across NAT.
 
 use anyhow::{Result, ensure};
-use overlay_node::kubernetes::members::ROLE_LABEL;
 use overlay_tests::{
     ensure_invariant,
-    kubernetes::{Kubernetes, KubernetesRelease, helm::CHART, wait_until},
+    kubernetes::{Kubernetes, KubernetesRelease, ROLE_LABEL, helm::CHART, wait_until},
     lab::{Family, Nat, NodeSpec, SiteSpec, Spec},
     quick_start::QuickStart,
 };

@@ -3,9 +3,11 @@
 use std::{fs, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_node::kubernetes::members::STANDBY_LABEL;
 use overlay_tests::{
-    kubernetes::helm::{chart_path, offline_helm, offline_kubectl},
+    kubernetes::{
+        STANDBY_LABEL,
+        helm::{chart_path, offline_helm, offline_kubectl},
+    },
     lab::{command, overlay_binary},
 };
 use serde_json::{Value, json};

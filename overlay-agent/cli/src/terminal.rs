@@ -70,7 +70,7 @@ impl Terminal {
 
     /// Prompts for confirmation of an irreversible action, unless `yes` is set. Fails if the user
     /// declines, or if there is no terminal to prompt on.
-    pub fn confirm(&mut self, yes: bool, warning: &str) -> Result<(), CliError> {
+    pub(crate) fn confirm(&mut self, yes: bool, warning: &str) -> Result<(), CliError> {
         if yes {
             return Ok(());
         }
@@ -93,7 +93,7 @@ impl Terminal {
     }
 
     /// Reads a one-line secret from standard input. On a terminal, the input is not echoed.
-    pub fn read_secret(&mut self, prompt: &str) -> Result<Zeroizing<String>, CliError> {
+    pub(crate) fn read_secret(&mut self, prompt: &str) -> Result<Zeroizing<String>, CliError> {
         let mut text = if self.interactive && io::stdin().is_terminal() {
             Zeroizing::new(rpassword::prompt_password(format!("{prompt}: "))?)
         } else {

@@ -94,7 +94,7 @@ impl Deref for AbsolutePath {
 pub struct Port(NonZero<u16>);
 
 impl Port {
-    pub(super) const DEFAULT: Self = Self(NonZero::new(super::DEFAULT_PORT).unwrap());
+    pub const DEFAULT: Self = Self(NonZero::new(super::DEFAULT_PORT).unwrap());
 
     pub fn get(self) -> u16 {
         self.0.get()

@@ -8,7 +8,6 @@ mod docs;
 pub mod integration;
 pub mod logging;
 pub mod metrics;
-pub mod readiness_probe;
 pub mod recent_log;
 pub mod restore_routes;
 pub mod service;

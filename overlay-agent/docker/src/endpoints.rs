@@ -21,20 +21,20 @@ use overlay_cluster::{
     names::Labels,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
 };
-use overlay_daemon::agent::{DockerAttachRequest, DockerHandle};
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach::to_dns_label;
 use overlay_primitives::address::{family::Family, port::PublishedPort};
 use overlay_runtime::provisional_name;
 use overlay_service::readiness::RuntimeHealth;
-use overlay_storage::docker_ids::StoredDockerEndpoint;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{Driver, Scope, translate::uses_overlay_driver};
 use crate::{
+    agent::{DockerAttachRequest, DockerHandle},
     client::{ContainerDetails, DockerClientError, DockerNetwork},
+    id_files::StoredDockerEndpoint,
     protocol::{CreateEndpoint, DockerId, EndpointRef, Join, response},
 };
 

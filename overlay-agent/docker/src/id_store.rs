@@ -7,16 +7,16 @@ use std::{
     sync::Arc,
 };
 
-use overlay_daemon::agent::DockerHandle;
 use overlay_ebpf::abi::Vni;
-use overlay_storage::{
-    StateError,
-    docker_ids::{self, StoredDockerEndpoint, StoredDockerNetwork},
-};
+use overlay_storage::StateError;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::protocol::DockerId;
+use crate::{
+    agent::DockerHandle,
+    id_files::{self, StoredDockerEndpoint, StoredDockerNetwork},
+    protocol::DockerId,
+};
 
 /// Maps Docker's IDs to cluster networks and local endpoints. Lookups ignore records from a cluster
 /// that this host has left.
@@ -52,7 +52,7 @@ where
     fn load(path: PathBuf) -> Self {
         // Continue with an empty map. Docker's calls for the lost IDs then fail with an error
         // message, and the affected containers can be restarted.
-        let by_id = docker_ids::read(&path).unwrap_or_else(|error| {
+        let by_id = id_files::read(&path).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the stored records of Docker networks or endpoints");
             BTreeMap::new()
         });
@@ -89,7 +89,7 @@ where
             (entries.by_id.clone(), entries.version)
         };
         let path = self.path.clone();
-        let write = tokio::task::spawn_blocking(move || docker_ids::write(&path, &by_id));
+        let write = tokio::task::spawn_blocking(move || id_files::write(&path, &by_id));
         let result = write.await;
         result.map_err(|error| StateError::Aborted(error.into()))??;
         *written = version;
@@ -109,8 +109,8 @@ impl DockerIdStore {
     pub fn load(agent: &Arc<DockerHandle>) -> Self {
         let state = &agent.directories().state;
         Self {
-            networks: PersistentMap::load(state.join(docker_ids::NETWORKS_FILE)),
-            endpoints: PersistentMap::load(state.join(docker_ids::ENDPOINTS_FILE)),
+            networks: PersistentMap::load(state.join(id_files::NETWORKS_FILE)),
+            endpoints: PersistentMap::load(state.join(id_files::ENDPOINTS_FILE)),
             endpoint_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             left_endpoints: Mutex::default(),
             agent: agent.clone(),

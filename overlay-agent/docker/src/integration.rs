@@ -5,7 +5,8 @@ use std::path::Path;
 use overlay_daemon::integration::Integration;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_policy::EndpointIdentity;
-use overlay_storage::docker_ids::{self, StoredDockerEndpoint};
+
+use crate::id_files::{self, StoredDockerEndpoint};
 
 #[derive(Debug)]
 pub struct DockerIntegration;
@@ -26,8 +27,8 @@ impl Integration for DockerIntegration {
 /// not store the labels of their containers, so their own labels are incomplete.
 fn await_container_labels(endpoints: &mut [LocalEndpoint], state: &Path) {
     // The Docker driver reports a file that cannot be read.
-    let path = state.join(docker_ids::ENDPOINTS_FILE);
-    let stored = docker_ids::read::<StoredDockerEndpoint>(&path).unwrap_or_default();
+    let path = state.join(id_files::ENDPOINTS_FILE);
+    let stored = id_files::read::<StoredDockerEndpoint>(&path).unwrap_or_default();
     for endpoint in endpoints {
         let addresses = Vec::from_iter(endpoint.addresses.iter().map(|(address, _)| *address));
         let is_same = |it: &StoredDockerEndpoint| {
@@ -68,8 +69,8 @@ mod tests {
         });
         let of_docker: BTreeMap<_, _> = of_docker.collect();
         let directory = Directory::new();
-        let path = directory.path().join(docker_ids::ENDPOINTS_FILE);
-        docker_ids::write(&path, &of_docker).unwrap();
+        let path = directory.path().join(id_files::ENDPOINTS_FILE);
+        id_files::write(&path, &of_docker).unwrap();
 
         await_container_labels(&mut endpoints, directory.path());
         assert_eq!(

@@ -24,11 +24,13 @@
 //! | [`id_store`] | Persists the mapping from Docker's IDs to networks and endpoints |
 
 mod addresses;
+mod agent;
 mod bridge;
 mod client;
 pub mod commands;
 mod endpoints;
 mod health;
+mod id_files;
 mod id_store;
 mod identities;
 pub mod integration;
@@ -58,7 +60,7 @@ use std::{
 };
 
 use overlay_api::{ApiError, Code, status::Problem};
-use overlay_daemon::agent::{DockerHandle, Networks, ViewReceiver};
+use overlay_daemon::agent::Agent;
 use overlay_ebpf::abi::Vni;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -72,6 +74,7 @@ use self::{
     addresses::AddressTracker, id_store::DockerIdStore, refusals::Refusals, swarm::SwarmSignals,
 };
 use crate::{
+    agent::{DockerHandle, Networks, ViewReceiver},
     client::DockerClient,
     protocol::{DRIVER, DriverRequest, RELAY_SOCKET, ReleaseAddress, SWARM_SOCKET, response},
 };
@@ -222,7 +225,8 @@ pub struct DockerPlugin {
 impl DockerPlugin {
     /// Spawns the plugin's tasks, which serve the driver as soon as Docker is present on this host.
     /// If the driver is disabled, Docker's calls get an error that says so.
-    pub fn start(agent: &Arc<DockerHandle>, config: &overlay_config::Docker) -> Self {
+    pub fn start(agent: &Agent, config: &overlay_config::Docker) -> Self {
+        let agent = &Arc::new(DockerHandle::new(agent));
         let (stop, stopped) = watch::channel(false);
         let ids = Arc::new(DockerIdStore::load(agent));
         let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());

@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_cluster::network::networks::ClusterNetwork;
 
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::text::visible;

@@ -7,13 +7,13 @@ use ipnet::IpNet;
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::network::{networks::ClusterNetwork, origin::is_swarm_network};
 use overlay_control::prepare::placeholder::is_unnamed;
-use overlay_daemon::agent::Networks;
 use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use serde_json::{Value, json};
 
 use super::{Driver, endpoints::has_egress, translate::subnets_of};
 use crate::{
+    agent::Networks,
     client::DockerNetwork,
     protocol::{DRIVER, RESERVED_SUBNET_LABEL},
 };

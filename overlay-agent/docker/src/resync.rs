@@ -9,11 +9,9 @@ use std::{
 };
 
 use overlay_api::status::{Problem, Severity};
-use overlay_daemon::agent::MembershipHandle;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_storage::docker_ids::StoredDockerEndpoint;
 use tokio::{sync::watch, time::sleep};
 
 use super::{
@@ -22,7 +20,9 @@ use super::{
     endpoints::{INSPECT_DELAYS, sandbox_path},
 };
 use crate::{
+    agent::MembershipHandle,
     client::DockerNetwork,
+    id_files::StoredDockerEndpoint,
     protocol::{DockerId, EndpointRef},
 };
 

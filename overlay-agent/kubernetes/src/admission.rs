@@ -1,5 +1,5 @@
 //! Allows only hosts that are Kubernetes Nodes to join the cluster.
-//! [`overlay_node::kubernetes::admission`] defines the rules.
+//! [`crate::decisions::admission`] defines the rules.
 
 use std::{
     collections::BTreeMap,
@@ -18,14 +18,14 @@ use kube::{Api, Client, api::PostParams};
 use overlay_cluster::{id::NodeId, names::NodeName};
 use overlay_config::Config;
 use overlay_control::join::{IdentityToken, JoinAdmissionError, JoinParams, JoinSource};
-use overlay_node::kubernetes::{
-    admission,
-    members::{self, KubernetesNode},
-};
 use overlay_transport::control::request_handler::JoinPolicy;
 use parking_lot::Mutex;
 
 use super::{api_request, informer::Informer, manager_client::ManagerToken};
+use crate::decisions::{
+    admission,
+    members::{self, KubernetesNode},
+};
 
 /// Where the manifest mounts a token of the agent's pod that has [`IDENTITY_AUDIENCE`].
 const IDENTITY_TOKEN_PATH: &str = "/var/run/secrets/overlay/identity";

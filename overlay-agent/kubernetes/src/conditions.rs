@@ -1,5 +1,5 @@
 //! Writes the Nodes' `NetworkUnavailable` condition, and an Event for each change.
-//! [`overlay_node::kubernetes::conditions`] decides what to write.
+//! [`crate::decisions::conditions`] decides what to write.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +14,15 @@ use kube::{
     api::{ListParams, Patch, PatchParams},
 };
 use overlay_control::roster::MemberInfo;
-use overlay_node::kubernetes::{
-    conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
-    members::{self, KubernetesNode},
-};
 use serde_json::json;
 
 use super::{
     Controller, api_request, events::EventUpdate, informer::Informer,
     manager_client::ManagerClient, objects::NETWORK_UNAVAILABLE,
+};
+use crate::decisions::{
+    conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
+    members::{self, KubernetesNode},
 };
 
 pub(super) const AGENT_POD_SELECTOR: &str = "spec.serviceAccountName=overlay";

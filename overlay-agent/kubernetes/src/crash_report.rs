@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, api::ListParams};
-use overlay_node::kubernetes::conditions::{AgentEvidence, ConditionPlanner};
 use tokio::time::sleep;
 
 use super::{
@@ -18,6 +17,7 @@ use super::{
     manager_client::ManagerClient,
     objects,
 };
+use crate::decisions::conditions::{AgentEvidence, ConditionPlanner};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 

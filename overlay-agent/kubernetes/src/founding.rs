@@ -10,7 +10,6 @@ use kube::{Api, Client, ResourceExt as _, api::ListParams, core::PartialObjectMe
 use overlay_api::{cluster::InitRequest, status::Severity};
 use overlay_api_server::Backend as _;
 use overlay_cluster::identity::Role;
-use overlay_node::kubernetes::members::ROLE_LABEL;
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
@@ -20,6 +19,7 @@ use super::{
     objects::{CONTROL_PLANE_LABELS, LocalKubernetesNode, MEMBER_ID_ANNOTATION},
     problem_error,
 };
+use crate::decisions::members::ROLE_LABEL;
 
 impl Controller {
     /// Handles an empty or missing Secret on a host that is not a member.

@@ -1,5 +1,5 @@
 //! Keeps this agent's health up to date for the readiness probe and for the leader.
-//! [`overlay_node::kubernetes::health`] decides what the health is.
+//! [`crate::decisions::health`] decides what the health is.
 
 use std::{path::Path, time::Duration};
 
@@ -10,14 +10,14 @@ use overlay_api::{
 };
 use overlay_cni_host::plugin::{DEFAULT_CONF_DIR, POD_LIST};
 use overlay_daemon::agent::roster::MembershipState;
-use overlay_node::kubernetes::{
-    conditions::{AgentEvidence, ConditionPlanner},
-    health::{Health, HealthState, HealthTracker, Observation, Progress, ignored_cni_config},
-};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::time::sleep;
 
 use super::{Controller, POLL_INTERVAL, ProblemError, problem};
+use crate::decisions::{
+    conditions::{AgentEvidence, ConditionPlanner},
+    health::{Health, HealthState, HealthTracker, Observation, Progress, ignored_cni_config},
+};
 
 /// Interval between health checks once the agent has started.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

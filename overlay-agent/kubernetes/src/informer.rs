@@ -5,7 +5,6 @@ use std::{error::Error, fmt::Debug, iter};
 
 use futures_util::FutureExt as _;
 use kube::{Api, Resource, api::GetParams};
-use overlay_node::kubernetes::NamespacedName;
 use overlay_primitives::shared_map::SharedMap;
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
@@ -14,6 +13,7 @@ use super::{
     api_server_error, permission_error,
     reflector::{Reflector, Update},
 };
+use crate::decisions::NamespacedName;
 
 /// Where the API server reads an object.
 #[derive(Debug, Clone, Copy)]

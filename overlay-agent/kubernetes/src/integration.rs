@@ -13,7 +13,6 @@ use overlay_config::Config;
 use overlay_daemon::{
     agent::Agent,
     integration::{CommandHost, Integration},
-    readiness_probe,
 };
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_policy::EndpointIdentity;
@@ -22,6 +21,7 @@ use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
     Controller, admission::Admission, health, kubectl, new_pods::policies_unknown, problem,
+    readiness_probe,
 };
 
 #[derive(Debug)]

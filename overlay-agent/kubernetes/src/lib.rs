@@ -1,7 +1,7 @@
 //! The Kubernetes controller, which provides the pod network.
 //!
 //! Each agent watches the API server directly, and keeps using its cached state while the API
-//! server is unavailable. The decision logic is in [`overlay_node::kubernetes`].
+//! server is unavailable. The decision logic is in [`crate::decisions`].
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -33,9 +33,11 @@
 //! | [`services`] | Passes ClusterIP Services to the data plane |
 
 mod admission;
+mod agent;
 mod client;
 mod conditions;
 mod crash_report;
+mod decisions;
 mod events;
 mod founding;
 mod health;
@@ -60,6 +62,7 @@ mod policies;
 mod policy_events;
 mod public_addresses;
 mod raw_object;
+pub mod readiness_probe;
 mod reconfigure;
 mod reflector;
 mod services;
@@ -82,11 +85,7 @@ use overlay_api::{
 };
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
 use overlay_config::{Config, Kubernetes, Port};
-use overlay_daemon::agent::{Agent, AgentBackend, KubernetesHandle};
-use overlay_node::kubernetes::{
-    health::{Health, Progress},
-    pods::PodInfo,
-};
+use overlay_daemon::agent::{Agent, AgentBackend};
 use overlay_primitives::diagnostic::ProblemCode;
 use parking_lot::Mutex;
 use tokio::{
@@ -100,6 +99,13 @@ use self::{
 };
 
 pub use self::integration::KubernetesIntegration;
+use crate::{
+    agent::KubernetesHandle,
+    decisions::{
+        health::{Health, Progress},
+        pods::PodInfo,
+    },
+};
 
 /// The environment variable that holds the name of this host's Kubernetes Node.
 const NODE_NAME_ENV: &str = "OVERLAY_KUBERNETES_NODE";
@@ -165,7 +171,7 @@ impl Controller {
             settings: config.kubernetes,
             control_port: config.control.port,
             socket: config.api.socket.to_path_buf(),
-            agent: agent.kubernetes_handle(),
+            agent: KubernetesHandle::new(&agent),
             client,
             node_name,
             origin: OnceCell::new(),

@@ -17,12 +17,12 @@ use kube::{
 };
 use overlay_api::status::Severity;
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_node::kubernetes::members::{ROLE_LABEL, STANDBY_LABEL};
 use overlay_primitives::diagnostic::ProblemCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{Controller, api_request, objects::MEMBER_ID_ANNOTATION, problem_error};
+use crate::decisions::members::{ROLE_LABEL, STANDBY_LABEL};
 
 /// The token file, relative to the run directory.
 pub const TOKEN_FILE: &str = "kubernetes/manager-token";

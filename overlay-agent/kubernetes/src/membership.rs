@@ -17,7 +17,6 @@ use overlay_cluster::{
 };
 use overlay_daemon::agent::roster::MembershipState;
 use overlay_ebpf::abi::PeerIndex;
-use overlay_node::kubernetes::members;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::sleep;
 
@@ -29,6 +28,7 @@ use super::{
     problem_error,
     public_addresses::resolve_managers,
 };
+use crate::decisions::members;
 
 /// Upper limit of the random delay that is added to the retries of a long failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(15);

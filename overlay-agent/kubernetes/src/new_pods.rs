@@ -1,17 +1,12 @@
 //! Finds the identity of a pod during its CNI `ADD`, so that the pod is isolated before its first
 //! packet.
 
-use std::{
-    sync::{OnceLock, Weak},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt as _, api::ListParams};
 use overlay_api::{ApiError, Code};
 use overlay_cni_host::{AddRequest, pod::PodRef, pod_list::POD_NETWORK_NAME};
-use overlay_node::kubernetes::pods::{PodInfo, Pods};
 use overlay_policy::EndpointIdentity;
 use tokio::time::{sleep, timeout};
 
@@ -19,6 +14,7 @@ use super::{
     Controller, MIN_SYNC_INTERVAL,
     raw_object::{self, RawObject},
 };
+use crate::decisions::pods::{PodInfo, Pods};
 
 /// Maximum time that an `ADD` waits for the API server. Static pods start while it is down.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

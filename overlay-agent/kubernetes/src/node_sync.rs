@@ -1,22 +1,18 @@
 //! Keeps the overlay's members and managers consistent with the Kubernetes Nodes.
-//! [`overlay_node::kubernetes::members`] decides what changes.
+//! [`crate::decisions::members`] decides what changes.
 //!
 //! Only managers and the Nodes that hold the managers' token watch all Nodes.
 
 use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use overlay_api::{
-    node::{NodeStatus, NodeUpdate},
-    status::Severity,
-};
+use overlay_api::status::Severity;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_control::roster::{EvictionQueue, MemberInfo, MemberStatus};
+use overlay_control::roster::MemberInfo;
 use overlay_daemon::agent::roster::{ListOwner, MembershipState, Roster};
-use overlay_node::kubernetes::members::{self, KubernetesNode, MembershipPlan};
 use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedMap};
 use tokio::time::sleep;
 
@@ -28,6 +24,7 @@ use super::{
     informer::{Informer, Subscription},
     objects, problem_error,
 };
+use crate::decisions::members::{self, KubernetesNode, MembershipPlan};
 
 /// Selects the helper pods, which hold the managers' token.
 const HELPER_POD_SELECTOR: &str = "spec.serviceAccountName=ovl-manager";

@@ -12,12 +12,13 @@ use kube::ResourceExt as _;
 use overlay_cluster::identity::Role;
 use overlay_config::{HostPort, PublicAddress, PublicAddressError};
 use overlay_dataplane::cluster_ips::{NodePort, PortProtocol};
-use overlay_node::kubernetes::{
+use overlay_primitives::address::port::Protocol;
+use serde::Deserialize;
+
+use crate::decisions::{
     members::{KubernetesNode, NetworkCondition, ROLE_LABEL, STANDBY_LABEL},
     services::{AddressKind, EndpointSliceInfo, ServiceInfo, SliceBackend},
 };
-use overlay_primitives::address::port::Protocol;
-use serde::Deserialize;
 
 pub const CONTROL_PLANE_LABELS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",

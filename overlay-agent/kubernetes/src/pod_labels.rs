@@ -8,11 +8,11 @@ use anyhow::Result;
 use overlay_cni_host::labels;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
-use overlay_node::kubernetes::pods::{Pods, Sandbox};
 use overlay_policy::{EndpointIdentity, LabelSet};
 use tokio::time::sleep;
 
 use super::{Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL};
+use crate::decisions::pods::{Pods, Sandbox};
 
 impl Controller {
     pub(super) async fn sync_pod_labels(&self) {

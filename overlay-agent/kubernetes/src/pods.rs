@@ -3,10 +3,10 @@
 use anyhow::Result;
 use overlay_api::{network::Network, status::Severity};
 use overlay_cni_host::plugin::pod_files::PodFiles;
-use overlay_node::kubernetes::health::Progress;
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{Controller, problem_error};
+use crate::decisions::health::Progress;
 
 impl Controller {
     pub(super) async fn sync_pod_setup(&self) {

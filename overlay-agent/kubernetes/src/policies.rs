@@ -6,7 +6,6 @@ use anyhow::Result;
 use k8s_openapi::api::{core::v1::Namespace, networking::v1::NetworkPolicy};
 use kube::{Api, Client};
 use overlay_api::status::Severity;
-use overlay_node::kubernetes::policy_tracker::{PolicyInfo, PolicyTracker};
 use overlay_policy::LabelSet;
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_storage::no_network_policies;
@@ -19,6 +18,7 @@ use super::{
     problem_error,
     raw_object::{self, RawObject},
 };
+use crate::decisions::policy_tracker::{PolicyInfo, PolicyTracker};
 
 pub(super) struct PolicyWatch {
     pub(super) policies: Informer<PolicyInfo>,

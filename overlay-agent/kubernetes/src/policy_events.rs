@@ -1,16 +1,16 @@
 //! Records Events on the NetworkPolicies that cannot be enforced as written. Every agent reports its
 //! own limits through gossip, and only the leader writes to the API server.
-//! [`overlay_node::kubernetes::policy_events`] decides what to write.
+//! [`crate::decisions::policy_events`] decides what to write.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use overlay_daemon::agent::roster::MembershipState;
-use overlay_node::kubernetes::policy_events::{EventLimiter, PolicyEvent, desired_events};
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{Controller, events::EventUpdate};
+use crate::decisions::policy_events::{EventLimiter, PolicyEvent, desired_events};
 
 /// Pause between two passes. It also limits the rate at which a node's report changes.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -6,7 +6,6 @@ use anyhow::Result;
 use futures_util::future::join_all;
 use overlay_api::status::Severity;
 use overlay_config::HostPort;
-use overlay_node::kubernetes::members::KubernetesNode;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{net::lookup_host, time::timeout};
 
@@ -15,6 +14,7 @@ use super::{
     objects::{LocalKubernetesNode, PUBLIC_ADDRESSES_ANNOTATION},
     problem_error,
 };
+use crate::decisions::members::KubernetesNode;
 
 /// Time for which a slow DNS name can delay a join through the other addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

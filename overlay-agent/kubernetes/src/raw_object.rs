@@ -11,12 +11,13 @@ use k8s_openapi::api::{
 };
 use kube::{Resource, ResourceExt as _, api::ObjectMeta};
 use overlay_manifests::from_kubernetes_spec;
-use overlay_node::kubernetes::{pods::PodInfo, policy_tracker::PolicyInfo};
 use overlay_policy::{
     Identity, LabelSet, NamedPort, PolicyProtocol, identity::NAMESPACE_NAME_LABEL,
 };
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
+
+use crate::decisions::{pods::PodInfo, policy_tracker::PolicyInfo};
 
 /// The annotation of a mirror pod that holds the UID of its static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";

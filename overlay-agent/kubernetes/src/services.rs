@@ -12,11 +12,6 @@ use k8s_openapi::api::{
 use kube::{Api, Resource, api::ListParams};
 use overlay_api::{network::Network, status::Severity};
 use overlay_dataplane::routing::{ClusterIpRules, KubernetesState};
-use overlay_node::kubernetes::{
-    service_cidr::ServiceCidrEvidence,
-    service_tracker::ServiceTracker,
-    services::{EndpointSliceInfo, ServiceInfo},
-};
 use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
@@ -24,6 +19,11 @@ use tokio::time::sleep;
 use super::{
     Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, informer::Informer, objects,
     problem_error,
+};
+use crate::decisions::{
+    service_cidr::ServiceCidrEvidence,
+    service_tracker::ServiceTracker,
+    services::{EndpointSliceInfo, ServiceInfo},
 };
 
 struct ServiceInformers {

@@ -41,15 +41,14 @@ const TREES: &[(&str, &str)] = &[
 /// Single modules whose targets do not follow from [`TREES`].
 #[rustfmt::skip]
 const MODULES: &[(&str, &str)] = &[
-    ("daemon::agent::docker_endpoints", "daemon::agent::engine_endpoints"),
     ("daemon::agent::exited_containers", "daemon::agent::ended"),
-    ("daemon::agent::kubernetes", "daemon::agent::orchestrator"),
     ("daemon::agent::lifecycle", "daemon::agent"),
     ("daemon::agent::problems", "daemon::agent"),
     ("daemon::agent::resolvers", "daemon::agent::endpoints"),
     ("daemon::agent::roster", "daemon::kubernetes::node_sync"),
     ("daemon::agent::supervisor", "daemon::agent::keep_running"),
     ("daemon::metrics::collector", "daemon::agent::metrics"),
+    ("docker::agent", "daemon::agent::engine_endpoints"),
     ("docker::id_store", "daemon::docker::known"),
     ("docker::network_sync", "daemon::docker::follow_networks"),
     ("docker::resync", "daemon::docker::lost"),
@@ -61,6 +60,7 @@ const MODULES: &[(&str, &str)] = &[
     ("kernel::route_conflicts", "kernel::clashes"),
     ("kernel::underlay", "kernel::facts"),
     ("kernel::underlay::new_peers", "kernel::facts"),
+    ("kubernetes::agent", "daemon::agent::orchestrator"),
     ("reconciler", "daemon::node::applier"),
     ("reconciler::auditor", "daemon::node::applier::path"),
     ("reconciler::checks", "kernel::keeper"),

@@ -5,7 +5,6 @@ pub mod applied_policies;
 pub mod atomic_file;
 mod copies;
 mod directories;
-pub mod docker_ids;
 #[cfg(test)]
 #[path = "../../../tests/src/docs.rs"]
 mod docs;
@@ -92,11 +91,11 @@ impl StateError {
 }
 
 /// The current value of the `format` field in versioned files.
-const FORMAT_VERSION: u32 = 1;
+pub const FORMAT_VERSION: u32 = 1;
 
 /// Rejects a file with an unknown format version, so that a later release's file is not mistaken
 /// for an empty one.
-fn check_format(path: &Path, format: u32, remedy: &'static str) -> Result<(), StateError> {
+pub fn check_format(path: &Path, format: u32, remedy: &'static str) -> Result<(), StateError> {
     match format {
         FORMAT_VERSION => Ok(()),
         _ => Err(StateError::content(

@@ -35,6 +35,9 @@ use crate::{
     lab::{Family, Lab, NodeSpec, Spec, eventually},
 };
 
+/// The Node labels that the manual names.
+pub const ROLE_LABEL: &str = "node-restriction.kubernetes.io/overlay-role";
+pub const STANDBY_LABEL: &str = "overlay/standby";
 /// Time limit for the cluster to reach an expected state, long enough for a guest VM.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(280);
 /// An address outside the cluster, which is assigned to host 1.

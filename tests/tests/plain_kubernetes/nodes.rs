@@ -1,8 +1,7 @@
 //! Tests that the overlay's membership tracks Kubernetes Nodes as they are added, lost and deleted.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_node::kubernetes::members::STANDBY_LABEL;
-use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, STANDBY_LABEL, wait_until};
 
 use super::{
     DISABLE_ENCRYPTION, PROBE_ONCE,

@@ -54,7 +54,7 @@ struct Report {
     warnings: Vec<String>,
 }
 
-pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
+pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let text = read(&mut context.terminal, &arguments.file).map_err(CliError::Input)?;
     let file = format::parse(&text).map_err(CliError::input)?;
     let client = &context.client;

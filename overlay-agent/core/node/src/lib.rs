@@ -21,7 +21,6 @@ mod gossip_handler;
 mod ingress;
 mod kept_sockets;
 mod keys;
-pub mod kubernetes;
 mod local_endpoints;
 mod missed_records;
 mod network_use;
@@ -42,6 +41,8 @@ mod shared_secrets;
 mod site;
 mod spare_addresses;
 pub mod tcp_checks;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 mod view_updates;
 
 use std::{

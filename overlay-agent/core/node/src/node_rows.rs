@@ -41,24 +41,3 @@ impl NodeMachine {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use overlay_cluster::testing::view;
-    use overlay_primitives::diagnostic::Message;
-    use rand::{SeedableRng as _, rngs::StdRng};
-
-    use crate::{
-        attributes::tests::{NOW, machine},
-        kubernetes::health::{Health, HealthState},
-    };
-
-    #[test]
-    fn longest_health_report_is_published() {
-        let (mut member, rng) = (machine(view()), &mut StdRng::seed_from_u64(2));
-        let cause = Message::from("c".repeat(2000)).with_remedy("r".repeat(2000));
-        let health = Health::faulty(HealthState::Unavailable, &cause);
-        member.publish_node_row(&health, NOW, rng).unwrap();
-        assert_eq!(member.node_row(member.view.node), Some(health));
-    }
-}

@@ -212,7 +212,7 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::attributes::tests::{NOW, endpoint, machine};
+    use crate::testing::{NOW, endpoint, machine};
 
     #[test]
     fn drain_becomes_obsolete_when_its_endpoint_is_replaced_or_detached() {

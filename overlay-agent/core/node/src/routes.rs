@@ -271,7 +271,7 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::attributes::tests::{NOW, machine};
+    use crate::testing::{NOW, machine};
 
     #[test]
     fn remembered_address_is_stored_without_a_new_data_plane() {

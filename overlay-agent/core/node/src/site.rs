@@ -46,7 +46,7 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::attributes::tests::{NOW, machine};
+    use crate::testing::{NOW, machine};
 
     #[test]
     fn published_site_follows_the_label() {

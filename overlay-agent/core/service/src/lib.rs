@@ -20,6 +20,7 @@
 
 pub mod admission;
 pub mod backends;
+pub mod cluster_ip_listing;
 pub mod damping;
 pub mod declared;
 pub mod drain;

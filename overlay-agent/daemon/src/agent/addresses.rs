@@ -10,7 +10,7 @@ use overlay_endpoint::attach::reservation;
 use overlay_primitives::{address::family::Family, text::parse_error};
 use overlay_runtime::{NodeRuntime, ReleaseError, api_errors as errors};
 
-use super::{current_node::CurrentNode, docker_range::check_addresses, lookup};
+use super::{current_node::CurrentNode, engine_range::check_addresses, lookup};
 
 /// Handles the API calls for IP address reservations.
 pub struct AddressApi {

@@ -1,11 +1,6 @@
 //! Handles the CNI calls that the `ovl` plugin forwards from Podman and containerd.
 
-use std::{
-    fs,
-    net::IpAddr,
-    path::PathBuf,
-    sync::{Arc, OnceLock},
-};
+use std::{fs, net::IpAddr, path::PathBuf, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_api::{

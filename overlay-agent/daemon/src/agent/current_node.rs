@@ -26,11 +26,11 @@ const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delays a restart of the node by up to [`DRAIN_TIMEOUT`], so that a request can complete.
-pub(super) type RestartDelay<'a> = RwLockReadGuard<'a, ()>;
+pub type RestartDelay<'a> = RwLockReadGuard<'a, ()>;
 
 /// The cluster membership of this host and the run state of its node.
 #[derive(Clone)]
-pub(super) enum HostState {
+pub enum HostState {
     /// The host is not a node of any cluster.
     NotMember,
     /// The host is a node, but the node failed to start. Holds the error message.
@@ -65,7 +65,7 @@ impl CurrentNode {
         }
     }
 
-    pub(super) fn state(&self) -> HostState {
+    pub fn state(&self) -> HostState {
         self.state.read().clone()
     }
 
@@ -90,7 +90,7 @@ impl CurrentNode {
     }
 
     /// Passes the policies of Kubernetes to the running node, and to every later one.
-    pub(super) fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
+    pub fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
         let mut latest = self.kubernetes_policies.lock();
         *latest = Some(policies.clone());
         if let HostState::Running(runtime) = self.state() {
@@ -125,7 +125,7 @@ impl CurrentNode {
     ///
     /// If the host's IP address has changed, for example after a reboot, the node restarts on the
     /// new address within seconds. No overlay traffic passes until then.
-    pub(super) async fn runtime_after_relocation(
+    pub async fn runtime_after_relocation(
         &self,
     ) -> Result<(Arc<NodeRuntime>, RestartDelay<'_>), ApiError> {
         self.wait_for_runtime(true).await

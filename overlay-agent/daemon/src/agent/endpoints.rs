@@ -18,8 +18,8 @@ use overlay_runtime::{
 
 use super::{
     current_node::CurrentNode,
-    docker_range::check_addresses,
     endpoint_listing::{list_endpoints, to_api_endpoint},
+    engine_range::check_addresses,
     exposed::{self, SubnetGrants},
     gateways::{self, Gateways},
     host_ports, lookup,

@@ -25,7 +25,7 @@ use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_service::admission::allocate_addresses;
 
 use super::{
-    docker_range::check_outside_docker_range,
+    engine_range::check_outside_docker_range,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
 };

@@ -93,7 +93,7 @@ impl Gateways {
 
     /// Creates this host's gateway in `network`, if the network uses gateways and none exists yet.
     /// Returns a newly created gateway with its request time, for [`Self::roll_back_gateway`].
-    pub(super) async fn ensure_gateway(
+    pub async fn ensure_gateway(
         &self,
         runtime: &Arc<NodeRuntime>,
         network: &str,
@@ -194,7 +194,7 @@ impl Gateways {
         }
     }
 
-    pub(super) async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
+    pub async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
         let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         lookup::wait_for_network(&runtime, &network).await;
         let vni = lookup::vni_by_name(&runtime, &network)?;
@@ -307,7 +307,7 @@ impl Gateways {
 }
 
 /// Returns the gateway that connects this host to network `vni`. An ingress-only gateway does not.
-pub(super) fn find_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
+pub fn find_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
     find_any_gateway(runtime, vni).filter(|gateway| !gateway.is_ingress_only())
 }
 

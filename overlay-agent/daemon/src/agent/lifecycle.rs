@@ -184,7 +184,7 @@ impl NodeLifecycle {
         }
         let host = self.host.read().clone();
         let integrations = self.options.integrations.clone();
-        let join_policy = integrations.iter().find_map(|it| it.join_policy());
+
         let setup = NodeSetup {
             stored,
             directories: self.options.directories.clone(),
@@ -201,7 +201,7 @@ impl NodeLifecycle {
             }),
             connect_etcd: self.options.connect_etcd,
         };
-        let started = NodeRuntime::start(setup, listeners, start, join_policy).await;
+        let started = NodeRuntime::start(setup, listeners, start, self.options.join_policy()).await;
         if let Err(error @ StartError::DataPath(_)) = &started {
             *self.current.data_plane_failure.lock() = Some(Message::from_display(error));
         }

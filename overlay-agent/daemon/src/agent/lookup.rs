@@ -31,7 +31,7 @@ pub(super) async fn wait_until_visible<T>(
 }
 
 /// Returns all networks on a manager. On a worker, returns the networks that this node may host.
-pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNetwork> {
+pub fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNetwork> {
     let all = runtime.manager.cluster_manager().and_then(|manager| {
         manager.with_log(|log| {
             let networks = log?.networks().iter();
@@ -56,13 +56,13 @@ fn find_visible(
     in_log.unwrap_or_else(|| runtime.view().networks.values().find(&is_match).cloned())
 }
 
-pub(super) fn by_name(runtime: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
+pub fn by_name(runtime: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
     find_visible(runtime, |network| network.name.as_str() == name)
 }
 
 /// Returns the rows (extensible key-value entries) of the cluster state: all rows on a manager, and
 /// only those in the node's cluster view on a worker.
-pub(super) fn visible_rows(runtime: &NodeRuntime) -> Rows {
+pub fn visible_rows(runtime: &NodeRuntime) -> Rows {
     let all = runtime.manager.cluster_manager();
     let all = all.and_then(|manager| manager.with_log(|log| Some(log?.rows().clone())));
     all.unwrap_or_else(|| runtime.view().rows.clone())
@@ -88,7 +88,7 @@ pub(super) fn find_network(
         })
 }
 
-pub(super) fn network_name(runtime: &NodeRuntime, vni: Vni) -> String {
+pub fn network_name(runtime: &NodeRuntime, vni: Vni) -> String {
     let view = runtime.view();
     let network = view.networks.get(&vni);
     network.map_or_else(|| vni.to_string(), |network| network.name.to_string())

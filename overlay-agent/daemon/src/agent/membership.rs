@@ -318,7 +318,7 @@ impl NodeLifecycle {
             let sockets = NodeSockets::bind(listen).await;
             let sockets = sockets.map_err(|error| errors::from_listen(&error))?;
             // A manager with a join policy checks the source address, or else an identity token.
-            let origin = self.options.join_policy.as_ref().map(|policy| {
+            let origin = self.options.join_policy().map(|policy| {
                 let mut own = advertise.iter().copied();
                 JoinOrigin {
                     source: own.find(|it| it.is_ipv4() == manager.is_ipv4()),

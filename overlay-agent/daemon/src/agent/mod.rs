@@ -14,8 +14,7 @@
 //! | [`Gateways`], [`SubnetGrants`], [`Resolvers`] | Provide gateways, owned subnets and DNS |
 //! | [`NamespaceWatcher`] | Detaches containers that have exited |
 //! | [`CniHandler`] | Serves Podman and containerd |
-//! | [`DockerHandle`] | Gives the Docker driver access to the agent |
-//! | [`KubernetesHandle`] | Gives the Kubernetes controller access to the agent |
+//! | [`roster::Roster`] | Makes the members follow an outside list of nodes |
 //! | [`StatusReporter`], [`ReportedProblems`] | Report the status of this host |
 //! | [`counters::CounterReader`] | Reads the packet counters for all reports |
 //! | [`OverviewClient`] | Queries all nodes |
@@ -23,7 +22,7 @@
 //! | [`DiagnosticResponder`], [`TestRunner`], [`BundleCollector`] | Serve the history, traces, connectivity tests and support bundles |
 
 mod address_mismatch;
-mod addresses;
+pub mod addresses;
 mod allocations;
 mod backend;
 mod backup;
@@ -32,59 +31,53 @@ mod cluster;
 mod cni;
 mod connection_shortages;
 pub(crate) mod counters;
-mod current_node;
+pub mod current_node;
 mod default_route;
 mod diagnostics;
 mod disconnected_endpoints;
-mod docker_endpoints;
-mod docker_range;
-mod docker_swarm;
 mod drop_history;
 mod empty_services;
 mod endpoint_listing;
-mod endpoints;
+pub mod endpoints;
+mod engine_range;
 mod etcd_restore;
 mod event;
 mod exited_containers;
 mod exposed;
 mod floating;
 mod floating_conflicts;
-mod gateways;
-mod gossip_unreachable;
+pub mod gateways;
+pub mod gossip_unreachable;
 mod handlers;
-mod host_addresses;
+pub mod host_addresses;
 mod host_ports;
 mod identities;
 mod ingress;
 mod keys;
-mod kubernetes;
 mod lifecycle;
-mod lookup;
+pub mod lookup;
 mod manager_access;
 mod manager_state;
 mod membership;
-mod network_use;
-mod networks;
+pub mod network_use;
+pub mod networks;
 mod nodes;
 mod options;
 mod overview;
 mod owned_limits;
 mod paths;
-mod pod_health;
-mod pod_identity;
-mod policies;
-mod policy_overflows;
+pub mod policies;
 mod policy_shortages;
 mod private_address;
 mod problems;
 mod rejoin;
 mod report_shortages;
-mod resolvers;
+pub mod resolvers;
 mod restore_preview;
 pub mod roster;
 mod route_conflicts;
 mod service_drains;
-mod services;
+pub mod services;
 mod status;
 mod store;
 mod supervisor;
@@ -112,20 +105,13 @@ use self::{
     services::ServiceApi,
 };
 pub use self::{
-    backend::AgentBackend,
-    current_node::CurrentNode,
-    docker_endpoints::{
-        DockerAttachRequest, DockerHandle, MembershipHandle, Networks, ViewReceiver,
-    },
-    docker_range::check_outside_docker_range,
-    kubernetes::KubernetesHandle,
-    options::Options,
-    problems::ReportedProblems,
-    route_conflicts::host_routes,
+    backend::AgentBackend, current_node::CurrentNode, engine_range::check_outside_docker_range,
+    options::Options, problems::ReportedProblems, route_conflicts::host_routes,
     status::StatusReporter,
 };
 use overlay_config::Config;
 use overlay_dns::Dns;
+use overlay_storage::Directories;
 
 /// The agent of this host. It runs until [`Self::stop`].
 pub struct Agent {
@@ -133,13 +119,13 @@ pub struct Agent {
     pub problems: Arc<ReportedProblems>,
     pub status: Arc<StatusReporter>,
     lifecycle: Arc<NodeLifecycle>,
-    resolvers: Arc<Resolvers>,
-    gateways: Arc<Gateways>,
-    endpoints: Arc<EndpointApi>,
+    pub resolvers: Arc<Resolvers>,
+    pub gateways: Arc<Gateways>,
+    pub endpoints: Arc<EndpointApi>,
     cni: Arc<CniHandler>,
-    networks: Arc<NetworkApi>,
-    services: Arc<ServiceApi>,
-    addresses: Arc<AddressApi>,
+    pub networks: Arc<NetworkApi>,
+    pub services: Arc<ServiceApi>,
+    pub addresses: Arc<AddressApi>,
     overview: OverviewClient,
     test_runner: Arc<TestRunner>,
     bundle: Arc<BundleCollector>,
@@ -290,6 +276,10 @@ impl Agent {
         self.update_host_settings(|host| host.configured = config.host_settings());
     }
 
+    pub fn directories(&self) -> &Directories {
+        &self.lifecycle.options.directories
+    }
+
     /// Stores the configuration that is in effect, for support bundles.
     pub fn record_config(&self, config: &Config) {
         self.bundle.set_config(config);
@@ -312,31 +302,6 @@ impl Agent {
         let after = host.settings();
         if after != before {
             self.lifecycle.set_host_settings(after);
-        }
-    }
-
-    /// Returns a handle to the agent features that the Docker driver uses.
-    pub fn docker_handle(&self) -> DockerHandle {
-        DockerHandle {
-            directories: self.lifecycle.options.directories.clone(),
-            gateways: self.gateways.clone(),
-            resolvers: self.resolvers.clone(),
-            current: self.current.clone(),
-            endpoints: self.endpoints.clone(),
-            networks: self.networks.clone(),
-            services: self.services.clone(),
-            addresses: self.addresses.clone(),
-            problems: self.problems.clone(),
-        }
-    }
-
-    /// Returns a handle to the agent features that the Kubernetes controller uses.
-    pub fn kubernetes_handle(&self) -> KubernetesHandle {
-        KubernetesHandle {
-            current: self.current.clone(),
-            gateways: self.gateways.clone(),
-            state_directory: self.lifecycle.options.directories.state.clone(),
-            problems: self.problems.clone(),
         }
     }
 }

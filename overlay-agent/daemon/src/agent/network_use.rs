@@ -14,7 +14,7 @@ const RECORDS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The endpoints of one network, as far as this manager knows them.
-pub(super) struct NetworkUse {
+pub struct NetworkUse {
     pub endpoints: u32,
     /// The nodes that hold addresses of the network, and whose endpoints are unknown.
     pub unknown_nodes: Vec<String>,

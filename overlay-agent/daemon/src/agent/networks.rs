@@ -187,7 +187,7 @@ impl NetworkApi {
     }
 
     /// Finds a subnet for a new network that overlaps no other network and no route of this host.
-    pub(super) async fn find_free_pool(&self) -> Result<IpNet, ApiError> {
+    pub async fn find_free_pool(&self) -> Result<IpNet, ApiError> {
         let taken = self.foreign_subnets(host_routes().await?);
         Ok(find_free_subnet(&*self.current.runtime()?, &taken)?.subnet)
     }

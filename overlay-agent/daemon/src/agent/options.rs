@@ -26,3 +26,9 @@ pub struct Options {
     pub integrations: Integrations,
     pub connect_etcd: EtcdConnector,
 }
+
+impl Options {
+    pub(super) fn join_policy(&self) -> Option<Arc<dyn JoinPolicy>> {
+        self.integrations.iter().find_map(|it| it.join_policy())
+    }
+}

@@ -30,7 +30,7 @@ impl ReportedProblems {
     }
 
     /// Returns the problems from [`Self::set_problem`], sorted by message and without duplicates.
-    pub(super) fn external_problems(&self) -> Vec<Problem> {
+    pub fn external_problems(&self) -> Vec<Problem> {
         let reported = self.external_problems.lock();
         let mut all: Vec<_> = reported.values().cloned().collect();
         all.sort_by(|a, b| a.message.cmp(&b.message));

@@ -70,7 +70,7 @@ impl NodeLifecycle {
         let mut joined = None;
         for manager in &request.managers {
             // If this node was evicted while it was offline, the manager checks it like a new host.
-            let policy = self.options.join_policy.as_ref();
+            let policy = self.options.join_policy();
             let origin = JoinOrigin {
                 source: None,
                 identity: policy.and_then(|it| it.identity_token()),

@@ -67,7 +67,7 @@ impl Resolvers {
     }
 
     /// Starts the resolver of an attached endpoint. A failure is only logged.
-    pub(super) async fn ensure_resolver(&self, endpoint: &LocalEndpoint) {
+    pub async fn ensure_resolver(&self, endpoint: &LocalEndpoint) {
         if let Err(error) = self.start_resolver(endpoint).await {
             tracing::warn!(endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
         }
@@ -121,7 +121,7 @@ impl Resolvers {
 
     /// Opens the resolver's sockets in the endpoint's network namespace, if DNS is enabled for its
     /// network.
-    pub(super) async fn start_resolver(&self, endpoint: &LocalEndpoint) -> Result<(), String> {
+    pub async fn start_resolver(&self, endpoint: &LocalEndpoint) -> Result<(), String> {
         self.configure_resolver(endpoint, None).await
     }
 
@@ -204,7 +204,7 @@ impl Resolvers {
         }
     }
 
-    pub(super) fn update_dns_names(&self, runtime: &NodeRuntime) {
+    pub fn update_dns_names(&self, runtime: &NodeRuntime) {
         if let Some(dns) = &self.dns {
             let failing_paths = self.failing_paths.borrow().clone();
             // The state machine's lock prevents older names from replacing newer ones.
@@ -226,14 +226,14 @@ impl Resolvers {
     }
 
     /// Closes the resolver of one endpoint.
-    pub(super) async fn close(&self, vni: Vni, endpoint: &str) {
+    pub async fn close(&self, vni: Vni, endpoint: &str) {
         if let Some(dns) = &self.dns {
             dns.detach(vni, endpoint).await;
         }
     }
 
     /// Moves a resolver to the new name of its endpoint.
-    pub(super) async fn rename(&self, vni: Vni, from: &str, to: &str) {
+    pub async fn rename(&self, vni: Vni, from: &str, to: &str) {
         if let Some(dns) = &self.dns {
             dns.rename(vni, from, to).await;
         }

@@ -35,7 +35,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     current_node::CurrentNode,
-    docker_range::check_outside_docker_range,
+    engine_range::check_outside_docker_range,
     ingress,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,

@@ -10,11 +10,11 @@ use ipnet::IpNet;
 use overlay_api::{ApiError, Code, network_options::NetworkOptions};
 use overlay_cluster::network::{networks::ClusterNetwork, origin::is_swarm_network};
 use overlay_control::prepare::placeholder::is_unnamed;
-use overlay_daemon::agent::Networks;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::nets_overlap;
 
 use crate::{
+    agent::Networks,
     protocol::{DockerId, is_driver_option},
     translate::subnets_of,
 };

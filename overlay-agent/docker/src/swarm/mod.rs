@@ -33,7 +33,6 @@ use std::{
 };
 
 use overlay_api::status::Problem;
-use overlay_daemon::agent::MembershipHandle;
 use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
@@ -42,6 +41,7 @@ use tokio::{
 use self::{controller::Controller, host::HostSetup, tasks::TaskSync};
 use super::Driver;
 use crate::{
+    agent::MembershipHandle,
     client::{DockerClientError, swarm_queries::SwarmInfo},
     protocol::DRIVER,
 };

@@ -28,7 +28,6 @@ use kube::{
     core::{Request, Status},
     runtime::watcher::DefaultBackoff,
 };
-use overlay_node::kubernetes::NamespacedName;
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::mpsc,
@@ -37,7 +36,7 @@ use tokio::{
 };
 
 use self::relist::{Relist, WatchEnd};
-use crate::list_response;
+use crate::{decisions::NamespacedName, list_response};
 
 /// The API server ends a watch after this many seconds.
 const WATCH_TIMEOUT_SECONDS: u32 = 300;

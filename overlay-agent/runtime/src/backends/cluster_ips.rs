@@ -10,13 +10,11 @@ use overlay_cluster::id::NodeId;
 use overlay_dataplane::{cluster_ips::BackendCondition, routing::KubernetesState, step::mapped_ip};
 use overlay_ebpf::abi::{ServiceKey, Vni};
 use overlay_kernel::bpf::{BpfError, PinnedBpf};
-use overlay_node::{
-    NodeMachine,
-    kubernetes::service_listing::{self, ListedService},
-};
+use overlay_node::NodeMachine;
 use overlay_primitives::{address::service_port::ServicePort, diagnostic::ProblemCode};
 use overlay_service::{
     backends::BackendState,
+    cluster_ip_listing::{self, ListedService},
     row::{Affinity, Preference},
     selection::BackendReason,
 };
@@ -54,7 +52,7 @@ impl BackendMonitor {
             };
             installed.as_ref().is_none_or(|all| all.contains(&key))
         };
-        let listed = service_listing::list(&state, &outcome.local_addresses, fits);
+        let listed = cluster_ip_listing::list(&state, &outcome.local_addresses, fits);
         let listed = Vec::from_iter(listed.filter(|it| filter(it.name)));
         let backends = listed.iter().flat_map(|it| it.backends.keys().copied());
         let backends: HashSet<_> = backends.collect();

@@ -27,7 +27,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use super::*;
 use crate::{
     NodeAction,
-    attributes::tests::{NOW, endpoint, machine},
+    testing::{NOW, endpoint, machine},
 };
 
 /// Returns an identity with the label `app` and `padding` further labels. Eight of them need a second

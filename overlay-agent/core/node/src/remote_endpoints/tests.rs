@@ -49,8 +49,8 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use super::*;
 use crate::{
     NodeAction, attaching,
-    attributes::tests::{NOW, endpoint, machine},
     policies::tests::{identity, kubernetes_policies, policy_id},
+    testing::{NOW, endpoint, machine},
 };
 
 /// The keys of the nodes 1 to 5. Deriving them at each use would dominate the run time.

@@ -46,7 +46,6 @@ use tokio::task::spawn_blocking;
 
 use self::{catalog::Catalog, parties::PartyResolver, retained::RetainedPolicies};
 use super::{
-    kubernetes::KubernetesHandle,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
 };
@@ -57,21 +56,7 @@ const LOOKUPS_PER_LOCK: usize = 1024;
 /// Handles the API calls for network policies.
 #[derive(Clone)]
 pub struct PolicyApi {
-    pub(super) runtime: Arc<NodeRuntime>,
-}
-
-impl KubernetesHandle {
-    /// Commits the write that `plan` returns for the current rows, unless that write is empty.
-    pub async fn write_policy_modes(
-        &self,
-        plan: impl FnOnce(&Rows) -> RowWrite + Send,
-    ) -> Result<(), ApiError> {
-        let api = PolicyApi {
-            runtime: self.current.runtime()?,
-        };
-        let write = plan(&visible_rows(&api.runtime));
-        api.commit(write).await
-    }
+    pub runtime: Arc<NodeRuntime>,
 }
 
 impl PolicyApi {
@@ -264,7 +249,7 @@ impl PolicyApi {
     }
 
     /// Commits `write`, and waits until this node enforces it. A timeout is not reported.
-    async fn commit(&self, mut write: RowWrite) -> Result<(), ApiError> {
+    pub async fn commit(&self, mut write: RowWrite) -> Result<(), ApiError> {
         if write.rows.is_empty() {
             return Ok(());
         }

@@ -50,11 +50,11 @@ impl PolicyOverflows {
 #[cfg(test)]
 mod tests {
     use overlay_cluster::testing::view;
+    use overlay_node::testing::{NOW, machine};
     use overlay_policy::testing::id;
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::attributes::tests::{NOW, machine};
 
     fn report(count: u8, source: PolicySource) -> PolicyOverflows {
         let policy = |number: u8| PolicyId {
@@ -75,6 +75,6 @@ mod tests {
         assert!(report.policies.len() > 9);
         let (mut member, rng) = (machine(view()), &mut StdRng::seed_from_u64(2));
         member.publish_node_row(&report, NOW, rng).unwrap();
-        assert_eq!(member.node_row(member.view.node), Some(report));
+        assert_eq!(member.node_row(member.view().node), Some(report));
     }
 }

@@ -1,8 +1,7 @@
-//! Exchanges the reports of [`overlay_node::kubernetes::policy_overflows`] through gossip.
+//! Exchanges the reports of [`crate::decisions::policy_overflows`] through gossip.
 
-use overlay_node::kubernetes::policy_overflows::PolicyOverflows;
-
-use super::kubernetes::KubernetesHandle;
+use super::KubernetesHandle;
+use crate::decisions::policy_overflows::PolicyOverflows;
 
 impl KubernetesHandle {
     /// Publishes this node's report, if the report has changed. A node that has never exceeded a

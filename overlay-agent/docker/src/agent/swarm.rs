@@ -9,6 +9,7 @@ use overlay_api::ApiError;
 use overlay_cluster::{
     names::Labels, network::origin::is_swarm_network, replicated::row_error::check_min_release,
 };
+use overlay_daemon::agent::lookup;
 use overlay_dataplane::{
     desired::LocalEndpoint, objects::GRO_DEVICE, routing::service_table::ServiceId,
 };
@@ -18,7 +19,7 @@ use overlay_service::row::{ClusterService, SWARM_SERVICE_LABEL};
 use overlay_storage::shared_ports::SharedPorts;
 use tokio::time::{sleep, timeout};
 
-use super::{DockerHandle, lookup};
+use super::DockerHandle;
 
 /// The first release whose nodes make Swarm tasks the backends of their services.
 const MIN_RELEASE: (u32, u32) = (0, 6);

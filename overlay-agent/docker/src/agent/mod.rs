@@ -4,6 +4,9 @@
 //! interface stays in the host's network namespace. Docker moves it back there before it deletes
 //! the endpoint.
 
+mod labels;
+mod swarm;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -21,6 +24,17 @@ use overlay_cluster::{
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork, pool::PoolError},
     replicated::{error::LogCommandError, row_error::RowWriteError, view::ClusterView},
 };
+use overlay_daemon::agent::{
+    Agent, ReportedProblems,
+    addresses::AddressApi,
+    current_node::{CurrentNode, HostState},
+    endpoints::EndpointApi,
+    gateways::{self, Gateways},
+    lookup,
+    networks::NetworkApi,
+    resolvers::Resolvers,
+    services::ServiceApi,
+};
 use overlay_dataplane::{
     desired::{Exposure, LocalEndpoint, NetnsRef},
     endpoint_name::{host_device_name, pending_device_name},
@@ -33,18 +47,6 @@ use overlay_policy::EndpointIdentity;
 use overlay_runtime::{AttachError, NodeRuntime, api_errors as errors};
 use overlay_storage::Directories;
 use tokio::{sync::watch, time::timeout};
-
-use super::{
-    addresses::AddressApi,
-    current_node::{CurrentNode, HostState},
-    endpoints::EndpointApi,
-    gateways::{self, Gateways},
-    lookup,
-    networks::NetworkApi,
-    problems::ReportedProblems,
-    resolvers::Resolvers,
-    services::ServiceApi,
-};
 
 /// Maximum time that a Docker request waits for the reconciler to release an interface.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,6 +92,20 @@ pub struct DockerHandle {
 }
 
 impl DockerHandle {
+    pub fn new(agent: &Agent) -> Self {
+        Self {
+            directories: agent.directories().clone(),
+            gateways: agent.gateways.clone(),
+            resolvers: agent.resolvers.clone(),
+            current: agent.current.clone(),
+            endpoints: agent.endpoints.clone(),
+            networks: agent.networks.clone(),
+            services: agent.services.clone(),
+            addresses: agent.addresses.clone(),
+            problems: agent.problems.clone(),
+        }
+    }
+
     pub const fn directories(&self) -> &Directories {
         &self.directories
     }

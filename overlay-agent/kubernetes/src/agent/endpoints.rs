@@ -1,10 +1,13 @@
 //! Gives the controller access to the local endpoints.
 
+use overlay_api::ApiError;
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_node::NodeMachine;
-use overlay_policy::PolicySource;
+use overlay_ebpf::abi::Vni;
+use overlay_node::{KubernetesPolicies, NodeMachine};
+use overlay_policy::{Identity, PolicySource};
+use overlay_runtime::api_errors as errors;
 
-use super::kubernetes::KubernetesHandle;
+use super::KubernetesHandle;
 
 impl KubernetesHandle {
     /// Returns the local endpoints of all networks.
@@ -27,5 +30,24 @@ impl KubernetesHandle {
             ids.any(|id| id.source == PolicySource::Kubernetes)
         };
         self.current.runtime().is_ok_and(|it| it.read(has_any))
+    }
+
+    /// Replaces the policies and namespaces of Kubernetes. If no node is running, the next one
+    /// receives them.
+    pub fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
+        self.current.set_kubernetes_policies(policies);
+    }
+
+    /// Replaces and persists the identity of a pod's endpoint. Does nothing if the endpoint does not
+    /// exist.
+    pub async fn set_identity(
+        &self,
+        vni: Vni,
+        endpoint: &str,
+        identity: Identity,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let stored = runtime.set_identity(vni, endpoint, identity).await;
+        stored.map_err(|error| errors::internal(&error))
     }
 }

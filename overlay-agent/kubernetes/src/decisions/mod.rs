@@ -4,20 +4,20 @@
 //! For network policies, [`pods`] matches endpoints to pods, and [`policy_tracker`] follows the
 //! NetworkPolicies. [`policy_overflows`] and [`policy_events`] report those that cannot be enforced.
 //!
-//! The agent converts the objects to the plain structs of these modules, so this crate needs no
-//! Kubernetes library.
+//! The controller converts the objects to the plain structs of these modules, which perform no I/O.
 
 mod address_claims;
 pub mod admission;
 pub mod conditions;
 pub mod health;
+#[cfg(test)]
+mod listing_tests;
 pub mod members;
 pub mod pods;
 pub mod policy_events;
 pub mod policy_overflows;
 pub mod policy_tracker;
 pub mod service_cidr;
-pub mod service_listing;
 pub mod service_tracker;
 pub mod services;
 

@@ -1,21 +1,19 @@
-//! Collects the agent's state from which [`overlay_node::kubernetes::health`] derives its health,
+//! Collects the agent's state from which [`crate::decisions::health`] derives its health,
 //! and exchanges the result through gossip.
 
 use std::collections::BTreeSet;
 
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::id::NodeId;
+use overlay_daemon::agent::{current_node::HostState, gateways::find_gateway, gossip_unreachable};
 use overlay_dataplane::endpoint_name::host_device_name;
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
-use overlay_node::kubernetes::health::{Health, NodeProblem, Progress};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_runtime::api_errors as errors;
 
-use super::{
-    current_node::HostState, gateways::find_gateway, gossip_unreachable,
-    kubernetes::KubernetesHandle,
-};
+use super::KubernetesHandle;
+use crate::decisions::health::{Health, NodeProblem, Progress};
 
 impl KubernetesHandle {
     /// Returns the problems of this host that can affect pods. Unlike the status, this reads nothing
@@ -72,7 +70,7 @@ impl KubernetesHandle {
         }
     }
 
-    /// Returns the value of [`overlay_node::kubernetes::health::Observation::unreachable_peers`].
+    /// Returns the value of [`crate::decisions::health::Observation::unreachable_peers`].
     pub fn unreachable_peers(&self) -> BTreeSet<String> {
         let Ok(runtime) = self.current.runtime() else {
             return BTreeSet::new();

@@ -1,18 +1,24 @@
 //! The agent operations that the Kubernetes controller needs in addition to the API calls.
 
-use std::{
-    collections::BTreeSet,
-    net::IpAddr,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+mod endpoints;
+mod health;
+mod overflows;
+
+use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
 use overlay_api::{ApiError, network::Network};
 use overlay_cluster::{
-    id::{ClusterId, NodeId},
     member::Vteps,
     names::Labels,
+    rows::log::{RowWrite, Rows},
+};
+use overlay_daemon::agent::{
+    Agent, ReportedProblems,
+    current_node::CurrentNode,
+    gateways::Gateways,
+    host_addresses,
+    lookup::{by_name, network_name, visible_rows},
+    policies::PolicyApi,
 };
 use overlay_dataplane::{
     mtu,
@@ -22,21 +28,9 @@ use overlay_ebpf::{
     abi::{PeerIndex, Vni},
     packet::mtu::Encapsulation,
 };
-use overlay_managers::status::VotingRole;
 use overlay_node::NodeMachine;
-use overlay_paths::traversal::RouteReason;
 use overlay_runtime::api_errors as errors;
 use overlay_storage::{StateError, provisional_address, service_subnets};
-
-use super::{
-    current_node::{CurrentNode, HostState},
-    gateways::Gateways,
-    host_addresses,
-    lookup::{by_name, network_name},
-    manager_access::require_manager,
-    nodes::NodeApi,
-    problems::ReportedProblems,
-};
 
 /// The Kubernetes controller's access to the agent, in addition to the API.
 pub struct KubernetesHandle {
@@ -47,6 +41,15 @@ pub struct KubernetesHandle {
 }
 
 impl KubernetesHandle {
+    pub fn new(agent: &Agent) -> Self {
+        Self {
+            current: agent.current.clone(),
+            gateways: agent.gateways.clone(),
+            state_directory: agent.directories().state.clone(),
+            problems: agent.problems.clone(),
+        }
+    }
+
     /// Returns the addresses that this node advertises, or its private address if the member list has
     /// a placeholder. The list is empty if no node is running.
     pub fn advertised_addresses(&self) -> Vec<IpAddr> {
@@ -109,7 +112,8 @@ impl KubernetesHandle {
     /// Returns whether a node is running, and knows that network `vni` has only gateways.
     pub fn is_unused(&self, vni: Vni) -> bool {
         let runtime = self.current.runtime();
-        let usage = runtime.map(|it| super::network_use::NetworkUse::observe(&it, vni));
+        let usage =
+            runtime.map(|it| overlay_daemon::agent::network_use::NetworkUse::observe(&it, vni));
         usage.is_ok_and(|it| it.endpoints == 0 && it.unknown_nodes.is_empty())
     }
 
@@ -171,6 +175,18 @@ impl KubernetesHandle {
             let _ignored = runtime.lease_ahead().await;
         }
         Ok(())
+    }
+
+    /// Commits the write that `plan` returns for the current rows, unless that write is empty.
+    pub async fn write_policy_modes(
+        &self,
+        plan: impl FnOnce(&Rows) -> RowWrite + Send,
+    ) -> Result<(), ApiError> {
+        let api = PolicyApi {
+            runtime: self.current.runtime()?,
+        };
+        let write = plan(&visible_rows(&api.runtime));
+        api.commit(write).await
     }
 
     pub async fn relabel(&self, vni: Vni, endpoint: &str, labels: Labels) -> Result<(), ApiError> {

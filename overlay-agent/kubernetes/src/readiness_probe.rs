@@ -16,7 +16,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_node::kubernetes::health::{Health, HealthState, START_TIMEOUT};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{UnixListener, UnixStream},
@@ -24,6 +23,8 @@ use tokio::{
     task::JoinSet,
     time::timeout,
 };
+
+use crate::decisions::health::{Health, HealthState, START_TIMEOUT};
 
 /// The socket, relative to the run directory.
 const SOCKET_FILE: &str = "readiness.sock";

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
+use overlay_node::KubernetesPolicies;
 use overlay_policy::{LabelSet, NetworkPolicy, PolicyId, PolicySource};
 use overlay_primitives::shared_map::SharedMap;
 
 use super::NamespacedName;
-use crate::KubernetesPolicies;
 
 /// A NetworkPolicy from the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]

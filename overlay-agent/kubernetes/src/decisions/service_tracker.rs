@@ -112,7 +112,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::kubernetes::services::{
+    use crate::decisions::services::{
         AddressKind::{self, ExternalIp, LoadBalancer},
         SliceBackend,
     };

@@ -6,9 +6,8 @@
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
 use overlay_ebpf::abi::Vni;
+use overlay_storage::{FORMAT_VERSION, StateError, atomic_file, check_format};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-
-use super::{FORMAT_VERSION, StateError, atomic_file, check_format};
 
 /// The file for Docker's networks. It is in the state directory, because Docker networks survive a
 /// reboot.
@@ -70,8 +69,9 @@ pub fn write<T: Serialize + Clone>(
 
 #[cfg(test)]
 mod tests {
+    use overlay_storage::atomic_file::testing::Directory;
+
     use super::*;
-    use crate::atomic_file::testing::Directory;
 
     #[test]
     fn stored_docker_ids_round_trip_and_newer_format_is_rejected() {

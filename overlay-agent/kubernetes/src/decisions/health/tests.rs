@@ -1,5 +1,7 @@
-use overlay_cluster::rows::RowFields;
+use overlay_cluster::{rows::RowFields, testing::view};
+use overlay_node::testing::{NOW, machine};
 use proptest::prelude::*;
+use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
     HealthState::{NotReady, Ready, Unavailable},
@@ -234,4 +236,13 @@ proptest! {
         prop_assert!(fields.len() <= 768, "{}", fields.len());
         prop_assert_eq!(fields.read::<Health>(), health);
     }
+}
+
+#[test]
+fn longest_health_report_is_published() {
+    let (mut member, rng) = (machine(view()), &mut StdRng::seed_from_u64(2));
+    let cause = Message::from("c".repeat(2000)).with_remedy("r".repeat(2000));
+    let health = Health::faulty(HealthState::Unavailable, &cause);
+    member.publish_node_row(&health, NOW, rng).unwrap();
+    assert_eq!(member.node_row(member.view().node), Some(health));
 }

@@ -125,7 +125,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::kubernetes::policy_tracker::PolicyInfo;
+    use crate::decisions::policy_tracker::PolicyInfo;
 
     fn name(number: u8) -> NamespacedName {
         ("shop".to_owned(), number.to_string())
