@@ -13,7 +13,7 @@ use overlay_cluster::{
     network::{
         floating::floating_addresses,
         networks::{ClusterNetwork, NetworkRequest},
-        origin::DOCKER_IPAM_LABEL,
+        origin::ENGINE_ADDRESSES_LABEL,
         rules::Rule,
     },
     replicated::state::ClusterState,
@@ -235,7 +235,7 @@ impl Allocations {
                 rows: for_subject(log.rows(), RowSubject::Network(vni)).count(),
                 vni_closes: log.blocks().count(vni) > 0,
                 floating_addresses: floating.map(|(address, _)| address).collect(),
-                docker_allocates: network.labels.get(DOCKER_IPAM_LABEL).is_some(),
+                docker_allocates: network.labels.get(ENGINE_ADDRESSES_LABEL).is_some(),
             };
             (network.name.to_string(), allocations)
         });

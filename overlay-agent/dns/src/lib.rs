@@ -80,7 +80,7 @@ pub enum ResolverMode {
     Standalone,
     /// Docker's DNS server is at [`ADDRESS`]. The resolver intercepts queries to that address, and
     /// forwards those that match no endpoint to Docker's server.
-    WithDocker,
+    WithEmbeddedDns,
     /// The container's application needs port 53. The resolver intercepts queries to [`ADDRESS`]
     /// instead of binding it, and otherwise behaves like [`Self::Standalone`].
     BesideServer,
@@ -295,10 +295,10 @@ impl Dns {
                     let opening = opened.run(async || sockets::open(ADDRESS));
                     (opening.await?.map_err(error)?, None)
                 }
-                ResolverMode::WithDocker => {
+                ResolverMode::WithEmbeddedDns => {
                     let netns_worker = containers.netns_worker()?;
                     let names = Arc::clone(&self.shared.names.lock());
-                    let allowed = names.docker_names(&[(vni, mac)]);
+                    let allowed = names.embedded_dns_names(&[(vni, mac)]);
                     let opening = opened.run(async move || docker::open(allowed));
                     let (std, redirect, netns) = opening.await?.map_err(error)?;
                     let server = DockerDnsServer::new(netns, netns_worker);

@@ -325,7 +325,7 @@ impl ResolverContext {
         if applied.0.ptr_eq(&inputs.0) && applied.1.ptr_eq(&inputs.1) {
             return;
         }
-        match redirect.set_allowed_names(names.docker_names(&scope.endpoints)) {
+        match redirect.set_allowed_names(names.embedded_dns_names(&scope.endpoints)) {
             Ok(()) => *applied = inputs,
             Err(error) => tracing::warn!(
                 endpoint = %scope.name,

@@ -15,7 +15,7 @@ use overlay_api::{
 };
 use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_control::prepare::placeholder::is_unnamed;
-use overlay_daemon::agent::check_outside_docker_range;
+use overlay_daemon::agent::check_outside_engine_range;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::Family;
 use parking_lot::Mutex;
@@ -202,7 +202,7 @@ impl Driver {
         };
         let vni = network.vni;
         if let Some(address) = request.address {
-            check_outside_docker_range(&network, address)?;
+            check_outside_engine_range(&network, address)?;
             let is_replay = self.addresses.take_replay_permit(vni, address);
             if is_replay
                 && self

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use overlay_cluster::network::{connectivity::ConnectivityOptions, networks::ClusterNetwork};
-use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
+use overlay_dataplane::engine_bridge::ENGINE_BRIDGE;
 use overlay_kernel::endpoint_link::interface_exists;
 use serde_json::json;
 use tokio::{sync::Mutex, time::timeout};
@@ -33,16 +33,16 @@ impl Driver {
         }
         let create = async {
             let _guard = CREATION.lock().await;
-            if interface_exists(DOCKER_BRIDGE) {
+            if interface_exists(ENGINE_BRIDGE) {
                 return Ok(());
             }
             let spec = json!({
-                "Name": DOCKER_BRIDGE,
+                "Name": ENGINE_BRIDGE,
                 "Driver": "bridge",
                 "CheckDuplicate": true,
                 "EnableIPv6": false,
                 "Options": {
-                    DEVICE_OPTION: DOCKER_BRIDGE,
+                    DEVICE_OPTION: ENGINE_BRIDGE,
                     "com.docker.network.bridge.enable_icc": "false",
                     "com.docker.network.bridge.enable_ip_masquerade": "true",
                 },

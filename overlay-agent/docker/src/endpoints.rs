@@ -531,7 +531,7 @@ fn unknown_endpoint(id: &DockerId) -> ApiError {
 }
 
 pub fn has_egress(network: &ClusterNetwork) -> bool {
-    ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(network.encrypted)
+    ConnectivityOptions::from_labels(&network.labels).allows_engine_egress(network.encrypted)
 }
 
 /// Converts the network namespace path that Docker reports to its real location. Docker uses

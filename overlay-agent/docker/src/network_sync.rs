@@ -13,7 +13,7 @@ use overlay_api::{
 };
 use overlay_cluster::{
     names::NetworkName,
-    network::{networks::ClusterNetwork, origin::is_swarm_network},
+    network::{networks::ClusterNetwork, origin::is_orchestrated},
 };
 use overlay_control::prepare::placeholder::{UNNAMED_LABEL, is_unnamed};
 use overlay_ebpf::abi::Vni;
@@ -62,7 +62,7 @@ impl Driver {
         let mut problems = self.reserve_local_pools(&networks, &docker_networks).await;
         let mut next = RESYNC_INTERVAL;
         // Each Docker daemon of a swarm creates the swarm's networks by itself.
-        for network in networks.values().filter(|it| !is_swarm_network(it)) {
+        for network in networks.values().filter(|it| !is_orchestrated(it)) {
             if !is_unnamed(network) {
                 problems.extend(
                     self.sync_network(network, &networks, &docker_networks)

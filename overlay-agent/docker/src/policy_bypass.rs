@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::status::Problem;
-use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
+use overlay_dataplane::engine_bridge::ENGINE_BRIDGE;
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
 use overlay_policy::{Identity, PolicyDirection, PolicySet};
@@ -77,7 +77,7 @@ impl Driver {
     ) -> Result<Vec<(DockerId, String)>, DockerClientError> {
         let mut unfiltered = Vec::new();
         for network in networks.iter().filter(|it| !is_filtered(it)) {
-            unfiltered.push(match network.name == DOCKER_BRIDGE {
+            unfiltered.push(match network.name == ENGINE_BRIDGE {
                 // Containers do not list this network, and only its inspection lists them.
                 true => self.docker.network(&network.id).await?,
                 false => network.clone(),
@@ -91,7 +91,7 @@ impl Driver {
 /// Whether policies apply to the containers' interfaces in a Docker network.
 fn is_filtered(network: &DockerNetwork) -> bool {
     let device = network.options.get(DEVICE_OPTION);
-    uses_overlay_driver(network) || device.is_some_and(|it| it == DOCKER_BRIDGE)
+    uses_overlay_driver(network) || device.is_some_and(|it| it == ENGINE_BRIDGE)
 }
 
 /// Returns all endpoint IDs of each container in one of `networks`, with that network's name.
@@ -134,7 +134,7 @@ fn findings(set: &PolicySet, endpoints: &[ExposedEndpoint]) -> Vec<Finding> {
 fn finding(network: &str, other: &str, names: &[&str]) -> Finding {
     let listed = abbreviate(names, MAX_LISTED);
     let remedy = match other {
-        DOCKER_BRIDGE => format!("recreate that network with `--opt {DEVICE_OPTION}={other}`"),
+        ENGINE_BRIDGE => format!("recreate that network with `--opt {DEVICE_OPTION}={other}`"),
         "ingress" => "publish the service's ports with the network option `--opt publish`, or in \
                       host mode"
             .to_owned(),
@@ -164,7 +164,7 @@ mod tests {
     fn policies_cover_only_overlay_networks_and_the_bridge_with_dockers_device_name() {
         for (driver, options, expected) in [
             ("ovl", json!({}), true),
-            ("bridge", json!({DEVICE_OPTION: DOCKER_BRIDGE}), true),
+            ("bridge", json!({DEVICE_OPTION: ENGINE_BRIDGE}), true),
             ("bridge", json!({}), false),
             ("overlay", json!({}), false),
         ] {
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn only_containers_in_unfiltered_networks_are_found() {
         let networks = json!([
-            {"Name": DOCKER_BRIDGE, "Id": "0b", "Containers": {"01": {}}},
+            {"Name": ENGINE_BRIDGE, "Id": "0b", "Containers": {"01": {}}},
             {"Name": "default", "Id": "0c"},
         ]);
         let running = [("01", "blue"), ("02", "default"), ("03", "blue")].map(|(id, network)| {
@@ -187,7 +187,7 @@ mod tests {
         let networks: Vec<DockerNetwork> = from_value(networks).unwrap();
         let found = endpoints_in(&networks, &running);
         let found = Vec::from_iter(found.iter().map(|(id, it)| (id.as_str(), it.as_str())));
-        assert_eq!(found, [("ee01", DOCKER_BRIDGE), ("ee02", "default")]);
+        assert_eq!(found, [("ee01", ENGINE_BRIDGE), ("ee02", "default")]);
     }
 
     #[test]

@@ -5,9 +5,9 @@
 
 use ipnet::IpNet;
 use overlay_api::status::{Problem, Severity};
-use overlay_cluster::network::{networks::ClusterNetwork, origin::is_swarm_network};
+use overlay_cluster::network::{networks::ClusterNetwork, origin::is_orchestrated};
 use overlay_control::prepare::placeholder::is_unnamed;
-use overlay_dataplane::docker_bridge::DOCKER_BRIDGE;
+use overlay_dataplane::engine_bridge::ENGINE_BRIDGE;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use serde_json::{Value, json};
 
@@ -82,7 +82,7 @@ impl Driver {
         let cluster = self.agent.cluster_id().unwrap_or_default();
         let shared = networks.values();
         let pools: Vec<_> = shared
-            .filter(|network| !is_swarm_network(network) && !is_unnamed(network))
+            .filter(|network| !is_orchestrated(network) && !is_unnamed(network))
             .flat_map(|network| subnets_of(network).into_iter().map(move |it| (network, it)))
             .filter(|(_, subnet)| is_docker_default_pool(subnet))
             .collect();
@@ -100,7 +100,7 @@ impl Driver {
             let holder =
                 (local.clone()).find(|it| it.ipam.driver != DRIVER && it.overlaps(&subnet));
             match holder {
-                Some(holder) if holder.name == DOCKER_BRIDGE => {
+                Some(holder) if holder.name == ENGINE_BRIDGE => {
                     problems.extend(bridge_problem(network))
                 }
                 Some(_) => {}

@@ -14,7 +14,7 @@ use overlay_cluster::{
     network::{
         connectivity::ConnectivityOptions,
         networks::ClusterNetwork,
-        origin::{DOCKER_IPAM_LABEL, is_swarm_network},
+        origin::{ENGINE_ADDRESSES_LABEL, is_orchestrated},
     },
 };
 use overlay_control::prepare::placeholder::UNNAMED_LABEL;
@@ -79,7 +79,7 @@ impl DockerNetworkSpec {
         let subnets: BTreeSet<_> = self.pools.iter().map(|pool| pool.pool).collect();
         let found = networks
             .values()
-            .find(|network| !is_swarm_network(network) && subnets_of(network) == subnets);
+            .find(|network| !is_orchestrated(network) && subnets_of(network) == subnets);
         match found {
             Some(network) => self
                 .check_compatible(network, own)
@@ -101,7 +101,7 @@ impl DockerNetworkSpec {
             )
         };
         let is_open = |connectivity: ConnectivityOptions| {
-            connectivity.allows_docker_egress(network.encrypted)
+            connectivity.allows_engine_egress(network.encrypted)
         };
         if self.options.encrypted && !network.encrypted {
             return Err(differs("it is not encrypted"));
@@ -136,7 +136,7 @@ impl DockerNetworkSpec {
         let uses_docker_ipam = |pool: &PoolData| pool.address_space != ADDRESS_SPACE;
         // Docker's own IPAM is acceptable if this host created the network earlier, and
         // `docker network rm` then removed it from this Docker daemon only.
-        let created_here = network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string());
+        let created_here = network.labels.get(ENGINE_ADDRESSES_LABEL) == Some(&own.to_string());
         if !created_here && self.pools.iter().any(uses_docker_ipam) {
             return Err(ApiError::new(
                 Code::Conflict,
@@ -190,7 +190,7 @@ pub fn unknown_network(id: &DockerId) -> ApiError {
 /// Returns whether the Docker daemon of node `own` created `network` for a Docker Compose project.
 pub fn is_compose_network(network: &ClusterNetwork, own: &NodeId) -> bool {
     network.labels.get(COMPOSE_PROJECT_LABEL).is_some()
-        && network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string())
+        && network.labels.get(ENGINE_ADDRESSES_LABEL) == Some(&own.to_string())
 }
 
 /// Returns whether a Docker network uses this driver, directly or through the managed plugin that
@@ -201,7 +201,7 @@ pub fn uses_overlay_driver(network: &DockerNetwork) -> bool {
 
 /// Returns whether a Docker network has the same name and subnets as the cluster network.
 pub fn matches_cluster_network(network: &DockerNetwork, cluster: &ClusterNetwork) -> bool {
-    !is_swarm_network(cluster)
+    !is_orchestrated(cluster)
         && network.name == cluster.name.as_str()
         && network.subnets().collect::<BTreeSet<_>>() == subnets_of(cluster)
 }
@@ -254,7 +254,12 @@ fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
             && !DeclaredPorts::LABELS.contains(key)
-            && ![UNNAMED_LABEL, DOCKER_IPAM_LABEL, INITIAL_SERVICES_LABEL].contains(key)
+            && ![
+                UNNAMED_LABEL,
+                ENGINE_ADDRESSES_LABEL,
+                INITIAL_SERVICES_LABEL,
+            ]
+            .contains(key)
     })
 }
 
@@ -283,7 +288,7 @@ pub fn named_request(
     // the cluster allocates from the upper half for the other hosts.
     let uses_docker_ipam = docker_network.ipam.driver != DRIVER;
     if uses_docker_ipam {
-        labels.insert(DOCKER_IPAM_LABEL.into(), own.to_string());
+        labels.insert(ENGINE_ADDRESSES_LABEL.into(), own.to_string());
     }
     let labels = Labels::new(labels).unwrap_or_else(|error| {
         tracing::warn!(network = %docker_network.name, %error, "cannot copy the Docker network's labels to the cluster network");

@@ -22,7 +22,7 @@ use overlay_sockets::udp_sockets;
 
 pub use self::new_peers::add_routes;
 use super::{
-    addresses, bpf, cpu_load, docker_bridge, egress, features,
+    addresses, bpf, cpu_load, egress, features,
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
@@ -31,6 +31,7 @@ use super::{
     rtnl, shaping, shared_port, sysctl, unreachable, uplinks,
     xfrm::{self, ConflictSeverity},
 };
+use crate::engine_bridge;
 
 /// The devices to which kube-proxy and kube-router assign every ClusterIP in IPVS mode. No process
 /// listens on those addresses.
@@ -102,14 +103,14 @@ pub async fn gather_within(
         shared_port,
         vteps: addresses::vtep_devices(&host.rtnl, &all, &desired.node.vteps).await?,
         missing_endpoints: endpoints_without_netns(&all, desired),
-        docker_bridge: docker_bridge::read(&host.rtnl, &all).await?,
+        engine_bridge: engine_bridge::read(&host.rtnl, &all).await?,
         ..UnderlayState::default()
     };
     let qdiscs = bpf::configured_qdiscs()?;
     if features.ipsec {
         underlay.queued_devices = queued_devices::find(&candidates, &qdiscs.noqueue);
     }
-    if desired.routing.kubernetes.is_some() {
+    if desired.routing.orchestrated.is_some() {
         underlay.local_addresses = local_addresses(host, &all).await?;
     }
     shaping::gather(&all, &qdiscs, desired, host.may_change_host, &mut underlay).await;

@@ -88,7 +88,7 @@ impl Controller {
             if let Err(error) = no_network_policies::set(run, policies.is_empty()) {
                 tracing::warn!(%error, "cannot record whether the cluster has NetworkPolicies");
             }
-            self.agent.set_kubernetes_policies(state);
+            self.agent.set_orchestrator_policies(state);
         }
         true
     }

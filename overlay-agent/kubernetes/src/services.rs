@@ -11,7 +11,7 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Resource, api::ListParams};
 use overlay_api::{network::Network, status::Severity};
-use overlay_dataplane::routing::{ClusterIpRules, KubernetesState};
+use overlay_dataplane::routing::{ClusterIpRules, OrchestratorServices};
 use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
@@ -87,7 +87,7 @@ impl Controller {
             if let Some(tracked) = &mut tracked
                 && let Some(desired) = self.desired_state(tracked, &informers)
             {
-                self.agent.set_kubernetes_state(&desired);
+                self.agent.set_orchestrator_services(&desired);
                 let estimated = &desired.cluster_ip_rules.estimated_service_subnets;
                 if tracked.network.encrypted && !estimated.is_empty() {
                     let subnets = Vec::from_iter(estimated.iter().map(IpNet::to_string)).join(", ");
@@ -163,7 +163,7 @@ impl Controller {
         &self,
         tracked: &mut TrackedServices,
         informers: &ServiceInformers,
-    ) -> Option<KubernetesState> {
+    ) -> Option<OrchestratorServices> {
         let (services, slices) = (informers.services.snapshot()?, informers.slices.snapshot()?);
         if tracked.rules.is_none() {
             tracked.rules = self.cluster_ip_rules(&tracked.network, informers);

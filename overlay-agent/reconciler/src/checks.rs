@@ -42,8 +42,8 @@ use overlay_primitives::{
 pub use self::scoped::changes_host_objects;
 use overlay_diagnostics::finding::Finding;
 use overlay_kernel::{
-    docker_bridge,
     endpoint_link::find_namespace_process,
+    engine_bridge,
     host::{Host, HostError},
     links,
     netns::{Netns, NetnsId},
@@ -225,7 +225,7 @@ impl UnderlayScope {
                 chained().any(|it| it.egress_limit),
             ],
             encrypted: desired.networks.values().any(|network| network.encrypted),
-            has_cluster_ips: desired.routing.kubernetes.is_some(),
+            has_cluster_ips: desired.routing.orchestrated.is_some(),
             forwarded: desired.routing.forwarded_families(),
             connected: desired.routing.gateway_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
@@ -496,11 +496,11 @@ impl Reconciler {
                 .map_err(ReconcileError::Kernel)?;
             *cached_scope = UnderlayScope::from_desired(&desired);
         }
-        let cached = &mut known.underlay.docker_bridge;
+        let cached = &mut known.underlay.engine_bridge;
         if bridge::may_be_outdated(&desired, cached.as_ref(), &known.objects) {
             let failed = |error| ReconcileError::Kernel(HostError::Links(error));
             let devices = links::list(self.host.rtnl()).await.map_err(failed)?;
-            let found = docker_bridge::read(self.host.rtnl(), &devices).await;
+            let found = engine_bridge::read(self.host.rtnl(), &devices).await;
             *cached = found.map_err(failed)?;
         }
         if bridge::is_recreated(cached.as_ref(), &known.objects) {
@@ -705,7 +705,7 @@ impl Reconciler {
                     {
                         DriftEvent::Routine(step.to_string())
                     }
-                    _ if step.concerns_docker_bridge() => DriftEvent::Routine(step.to_string()),
+                    _ if step.concerns_engine_bridge() => DriftEvent::Routine(step.to_string()),
                     Step::Config(_) if decided || queued_changed => {
                         DriftEvent::Routine(step.to_string())
                     }

@@ -156,7 +156,7 @@ impl HostDataPath {
             .is_some_and(|it| it.desired().routing.floating != desired.routing.floating);
         // It also uses the stored ClusterIP services, whereas it finds the endpoints in the kernel.
         let has_new_cluster_ips = (self.reconciler.as_ref())
-            .is_some_and(|it| it.desired().routing.kubernetes != desired.routing.kubernetes);
+            .is_some_and(|it| it.desired().routing.orchestrated != desired.routing.orchestrated);
         // It matches the policies against the stored identities, which are absent without a policy.
         let has_outdated_identities = self.reconciler.as_ref().is_some_and(|it| {
             desired_saver::outdates_identities(&it.desired().policies, &desired.policies)
@@ -404,7 +404,7 @@ impl HostDataPath {
                 let (FailureCause::Rejected(reason) | FailureCause::Blocked(reason)) =
                     &failure.cause;
                 let text = format_args!("{}: {reason}", failure.step);
-                let code = match failure.step.concerns_docker_bridge() {
+                let code = match failure.step.concerns_engine_bridge() {
                     true => ProblemCode::POLICY_BYPASSED,
                     false => ProblemCode::KERNEL_CHANGE_FAILED,
                 };
@@ -610,7 +610,7 @@ impl DataPath for HostDataPath {
         }
         let Routing {
             floating,
-            kubernetes,
+            orchestrated,
             ..
         } = last.map(|it| it.routing).unwrap_or_default();
         let initial = self.initial.clone();
@@ -630,7 +630,7 @@ impl DataPath for HostDataPath {
         Ok(InheritedState {
             sas: installed_sas::list_adoptable(objects),
             floating,
-            kubernetes,
+            orchestrated,
             policies,
         })
     }

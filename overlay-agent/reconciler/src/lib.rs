@@ -31,7 +31,7 @@ use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
     path::PathId,
     path_mtu::PathRoute,
-    routing::{FloatingClaim, KubernetesState},
+    routing::{FloatingClaim, OrchestratorServices},
 };
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{PeerIndex, Vni};
@@ -58,7 +58,7 @@ pub struct InheritedState {
     pub sas: InheritedSas,
     /// The ClusterIP services of the last stored data plane. `None` after a reboot, and outside
     /// Kubernetes.
-    pub kubernetes: Option<KubernetesState>,
+    pub orchestrated: Option<OrchestratorServices>,
     /// The claims to floating addresses in the last stored data plane.
     pub floating: Vec<FloatingClaim>,
     /// The last applied policies, namespaces and modes, and the last stored identities.

@@ -114,7 +114,7 @@ impl BackendMonitor {
 }
 
 fn has_services(machine: &NodeMachine) -> bool {
-    !machine.services().is_empty() || machine.kubernetes_state().is_some()
+    !machine.services().is_empty() || machine.orchestrator_services().is_some()
 }
 
 /// Describes a service with its backends. Returns `None` if `view` lacks the service's network.

@@ -9,7 +9,7 @@ use std::{
 };
 
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
-use overlay_dataplane::{routing::KubernetesState, step::from_mapped_bytes};
+use overlay_dataplane::{routing::OrchestratorServices, step::from_mapped_bytes};
 use overlay_ebpf::abi::{BackendKey, Location, MacAddr, Service, Vni};
 use overlay_gossip::record::EndpointRecord;
 use overlay_kernel::bpf::{BpfError, PinnedBpf};
@@ -103,13 +103,13 @@ fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
 
 /// Rebuilds the Kubernetes state from the Service CIDRs on disk. No other part of that state
 /// survives a reboot.
-pub fn restore_service_cidrs(directories: &Directories) -> Option<KubernetesState> {
+pub fn restore_service_cidrs(directories: &Directories) -> Option<OrchestratorServices> {
     let stored = overlay_storage::service_subnets::read(&directories.state);
     let cluster_ip_rules = stored.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the stored Service CIDRs");
         None
     })?;
-    Some(KubernetesState {
+    Some(OrchestratorServices {
         cluster_ip_rules,
         services: Default::default(),
         details: Default::default(),

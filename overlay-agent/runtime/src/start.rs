@@ -296,8 +296,8 @@ impl NodeRuntime {
             membership.save_generation(used)?;
             generation = membership.next_generation()?;
         }
-        let kubernetes_state = inherited
-            .kubernetes
+        let orchestrator_services = inherited
+            .orchestrated
             .or_else(|| restore_service_cidrs(&directories));
 
         let clock = MonotonicClock::start();
@@ -336,7 +336,7 @@ impl NodeRuntime {
             member.restore_host_sockets(overlay_sockets::host_sockets::list().ok().as_deref());
         }
         member.restore_readiness(restore_readiness(&directories.run), clock.now());
-        member.restore_kubernetes_state(kubernetes_state);
+        member.restore_orchestrator_services(orchestrator_services);
         member.announce(clock.now(), &mut rng)?;
 
         upstream.update_managers(&view);

@@ -27,7 +27,7 @@ use super::{
     },
 };
 
-const WITH_EMBEDDED_DNS: ResolverMode = ResolverMode::WithDocker;
+const WITH_EMBEDDED_DNS: ResolverMode = ResolverMode::WithEmbeddedDns;
 
 /// The firewall backend with which Docker redirects port 53 to its embedded DNS server. The
 /// daemon's configuration selects the backend.

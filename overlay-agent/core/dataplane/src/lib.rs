@@ -29,13 +29,13 @@ pub mod compile;
 pub mod cpu_steering;
 pub mod desired;
 pub mod diff;
-pub mod docker_bridge;
 #[cfg(test)]
 #[path = "../../../../tests/src/docs.rs"]
 mod docs;
 pub mod drift;
 pub mod dropped;
 pub mod endpoint_name;
+pub mod engine_bridge;
 pub mod esp_offload;
 pub mod file;
 pub mod firewall;

@@ -49,7 +49,7 @@ pub struct Routing {
     pub services: ServiceTable,
     #[serde(default)]
     #[serde(rename = "orchestration")]
-    pub kubernetes: Option<KubernetesState>,
+    pub orchestrated: Option<OrchestratorServices>,
     /// The CNI plugins that may configure a local endpoint, keyed by its host-side device.
     #[serde(default)]
     pub chained: BTreeMap<String, ChainedPlugins>,
@@ -58,7 +58,7 @@ pub struct Routing {
 /// The ClusterIP services and rules that Kubernetes adds to one network. Each node reads them from
 /// the API server, so they are not replicated or gossiped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KubernetesState {
+pub struct OrchestratorServices {
     #[serde(rename = "passage")]
     pub cluster_ip_rules: ClusterIpRules,
     /// The Services, whose addresses are outside the network's subnets. Traffic to an undeclared
@@ -70,7 +70,7 @@ pub struct KubernetesState {
     pub details: SharedMap<String, ServiceDetails>,
 }
 
-impl KubernetesState {
+impl OrchestratorServices {
     /// Whether `address` is a load balancer address or an `externalIP`, and thus not a ClusterIP.
     pub fn is_external_address(&self, address: NetworkAddress) -> bool {
         let part = self.services.at(address).next();
@@ -257,7 +257,7 @@ impl Routing {
 
     /// Iterates over the table of the overlay's own services and that of the ClusterIP services.
     pub fn service_tables(&self) -> impl Iterator<Item = &ServiceTable> {
-        std::iter::once(&self.services).chain(self.kubernetes.iter().map(|it| &it.services))
+        std::iter::once(&self.services).chain(self.orchestrated.iter().map(|it| &it.services))
     }
 
     pub fn is_service_address(&self, address: NetworkAddress) -> bool {
@@ -276,7 +276,7 @@ impl Routing {
     pub fn changed_service_addresses(&self, new: &Self) -> BTreeSet<NetworkAddress> {
         let empty = ServiceTable::default();
         let [old_ips, new_ips] =
-            [self, new].map(|it| it.kubernetes.as_ref().map_or(&empty, |it| &it.services));
+            [self, new].map(|it| it.orchestrated.as_ref().map_or(&empty, |it| &it.services));
         let own = self.services.changed_addresses(&new.services);
         own.chain(old_ips.changed_addresses(new_ips)).collect()
     }

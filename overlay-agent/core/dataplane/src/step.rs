@@ -188,7 +188,7 @@ impl Step {
     }
 
     /// Whether the step concerns the network policies on Docker's bridge.
-    pub const fn concerns_docker_bridge(&self) -> bool {
+    pub const fn concerns_engine_bridge(&self) -> bool {
         match self {
             Self::Attachment(change) => change.key().program.is_bridge(),
             Self::BridgePort(_) => true,

@@ -17,11 +17,11 @@ use overlay_primitives::{
 
 use super::{
     chained::Shaping,
-    docker_bridge::DockerBridge,
     objects::{ChainName, ForeignChain, Neighbour, OwnedTable},
     steering_state::SteeringState,
     uplinks::Uplinks,
 };
+use crate::engine_bridge::EngineBridge;
 
 /// The observed state of the underlay and the host, which is an input for deriving the desired
 /// kernel objects.
@@ -111,7 +111,7 @@ pub struct UnderlayState {
     /// Whether a shaped endpoint needs a macvlan device and the kernel cannot create one.
     pub lacks_macvlan: bool,
     /// Docker's bridge `docker_gwbridge`, if it exists.
-    pub docker_bridge: Option<DockerBridge>,
+    pub engine_bridge: Option<EngineBridge>,
 }
 
 impl UnderlayState {

@@ -122,7 +122,7 @@ impl NodeMachine {
             .copied()
             .collect();
         let of_swarm = self.published_services();
-        let of_swarm = of_swarm.filter(|it| it.attributes.swarm_service().is_some());
+        let of_swarm = of_swarm.filter(|it| it.attributes.orchestrator_service().is_some());
         let of_swarm: Vec<_> = of_swarm.flat_map(|it| &it.attributes.published).collect();
         let others = without_swarm_sockets(sockets, &of_swarm);
         let sockets = self.own_sockets().chain(others);

@@ -58,7 +58,7 @@ pub use self::{
     address_use::AddressUse,
     floating::FloatingCandidate,
     local_endpoints::{NodeAttachError, NodeDetachError},
-    policies::{IdentityPublishError, KubernetesPolicies, PolicyEndpoint},
+    policies::{IdentityPublishError, OrchestratorPolicies, PolicyEndpoint},
     readiness::LocalBackend,
     resume::{RESUME_CHECK_INTERVAL, ResumeEvidence},
     services::BackendPathInputs,
@@ -76,7 +76,7 @@ use overlay_cluster::{
     key::rotation::{self, Rotation},
     replicated::view::{ClusterView, ViewPeer},
 };
-use overlay_dataplane::{desired, path::PathKind, routing::KubernetesState};
+use overlay_dataplane::{desired, path::PathKind, routing::OrchestratorServices};
 use overlay_endpoint::{
     aliases::{LocalAliases, RemoteAliases},
     attach::{LocalEndpoints, leases::lacks_lease},
@@ -160,7 +160,7 @@ pub struct NodeMachine {
     host_sockets: BTreeSet<HostSocket>,
     /// The UDP sockets on ephemeral ports in the previous listing. `None` if there is no recent one.
     ephemeral_sockets: Option<BTreeSet<HostSocket>>,
-    kubernetes: Option<KubernetesState>,
+    orchestrated: Option<OrchestratorServices>,
     policies: PolicyTracker,
     /// Whether the local service backends, or the set of backends that receive new connections, may
     /// have changed.
@@ -298,7 +298,7 @@ impl NodeMachine {
             port_check: ingress::PortCheck::default(),
             host_sockets: BTreeSet::new(),
             ephemeral_sockets: None,
-            kubernetes: None,
+            orchestrated: None,
             policies: PolicyTracker::default(),
             backends_changed: false,
             restored: Default::default(),

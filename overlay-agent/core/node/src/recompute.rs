@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_dataplane::{desired::DataPlane, routing::KubernetesState};
+use overlay_dataplane::{desired::DataPlane, routing::OrchestratorServices};
 use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
@@ -105,10 +105,10 @@ impl NodeMachine {
                 self.add_kept_sockets(&mut data_plane.routing.gateways);
                 self.add_service_ports(&mut data_plane.routing.gateways);
                 data_plane.routing.floating = self.hosted_floating_claims();
-                let is_hosted = |it: &KubernetesState| {
+                let is_hosted = |it: &OrchestratorServices| {
                     self.hosted_networks().contains(&it.cluster_ip_rules.vni)
                 };
-                data_plane.routing.kubernetes = self.kubernetes.clone().filter(is_hosted);
+                data_plane.routing.orchestrated = self.orchestrated.clone().filter(is_hosted);
                 data_plane
             });
             // A removed node gets an empty data plane. The key rotation has already raised an alarm

@@ -11,7 +11,7 @@ use overlay_cluster::{
     replicated::view::ViewVersion,
     rows::{NodeRow, RowSubject},
 };
-use overlay_dataplane::routing::KubernetesState;
+use overlay_dataplane::routing::OrchestratorServices;
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{
     claims::endpoint_key, gateway::has_network, row::EndpointAttributes, scope::Scope,
@@ -50,21 +50,21 @@ impl NodeMachine {
 
     /// Restores the Kubernetes state of the previous agent process, because the API server may be
     /// unreachable at startup. Must be called before [`Self::announce`].
-    pub fn restore_kubernetes_state(&mut self, restored: Option<KubernetesState>) {
-        self.kubernetes = restored;
+    pub fn restore_orchestrator_services(&mut self, restored: Option<OrchestratorServices>) {
+        self.orchestrated = restored;
     }
 
-    pub const fn kubernetes_state(&self) -> Option<&KubernetesState> {
-        self.kubernetes.as_ref()
+    pub const fn orchestrator_services(&self) -> Option<&OrchestratorServices> {
+        self.orchestrated.as_ref()
     }
 
-    pub fn set_kubernetes_state(
+    pub fn set_orchestrator_services(
         &mut self,
-        state: KubernetesState,
+        state: OrchestratorServices,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        self.kubernetes = Some(state);
+        self.orchestrated = Some(state);
         self.plan_changed = true;
         self.recompute(now, rng);
     }

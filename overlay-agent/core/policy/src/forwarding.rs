@@ -36,7 +36,7 @@ pub struct DnsClient<'a> {
     pub connectivity: ConnectivityOptions,
     pub is_encrypted: bool,
     /// Whether the queries are forwarded to Docker's embedded DNS server.
-    pub is_docker: bool,
+    pub has_embedded_dns: bool,
     /// `None` while the identity is pending.
     pub identity: Option<&'a Identity>,
 }
@@ -46,7 +46,8 @@ impl PolicySet {
         let options = client.connectivity;
         // Only Docker knows whether a container has egress through another driver's network, so
         // Docker's server decides for the containers of an internal network.
-        let is_closed = !client.is_docker && (options.internal || options.egress == Some(false));
+        let is_closed =
+            !client.has_embedded_dns && (options.internal || options.egress == Some(false));
         if is_closed || self.confines_to_network(client) {
             let namespace = client.identity.map(|it| it.namespace.as_str());
             return match self.modes.of_host_paths(client.vni, namespace) {
@@ -54,9 +55,9 @@ impl PolicySet {
                 PolicyMode::Audit => DnsForwarding::Audited,
             };
         }
-        let has_docker_egress =
-            client.is_docker && options.allows_docker_egress(client.is_encrypted);
-        match options.has_gateway_egress() || has_docker_egress {
+        let has_engine_egress =
+            client.has_embedded_dns && options.allows_engine_egress(client.is_encrypted);
+        match options.has_gateway_egress() || has_engine_egress {
             true => DnsForwarding::Allowed,
             false => DnsForwarding::Unrestricted,
         }
@@ -149,7 +150,7 @@ mod tests {
         set: &PolicySet,
         app: Option<&str>,
         connectivity: ConnectivityOptions,
-        is_docker: bool,
+        has_embedded_dns: bool,
     ) -> DnsForwarding {
         let identity = app.map(|app| Identity::from_labels([("app", app)]));
         let subnets: [IpNet; 2] = ["10.0.9.0/24", "fd00:9::/64"].map(|it| it.parse().unwrap());
@@ -158,7 +159,7 @@ mod tests {
             subnets: &subnets,
             connectivity,
             is_encrypted: false,
-            is_docker,
+            has_embedded_dns,
             identity: identity.as_ref(),
         })
     }
@@ -234,7 +235,8 @@ mod tests {
             (options(None, true), [Denied, Unrestricted]),
         ] {
             let set = enforcing();
-            let actual = [false, true].map(|is_docker| decide(&set, None, options, is_docker));
+            let actual =
+                [false, true].map(|has_embedded_dns| decide(&set, None, options, has_embedded_dns));
             assert_eq!(actual, expected, "{options:?}");
         }
     }

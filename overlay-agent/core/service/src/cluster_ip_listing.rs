@@ -8,7 +8,7 @@ use std::{
 
 use overlay_dataplane::{
     cluster_ips::{BackendCondition, DelegatedPort, DelegationReason},
-    routing::{DesiredService, KubernetesState},
+    routing::{DesiredService, OrchestratorServices},
 };
 use overlay_primitives::address::service_port::ServicePort;
 
@@ -31,7 +31,7 @@ pub struct ListedService<'a> {
 /// Lists the Services in `state`. `local_addresses` are the host's own addresses, and `fits` returns
 /// whether a port has room in the BPF maps.
 pub fn list<'a>(
-    state: &'a KubernetesState,
+    state: &'a OrchestratorServices,
     local_addresses: &BTreeSet<IpAddr>,
     fits: impl Fn(IpAddr, &ServicePort) -> bool,
 ) -> impl Iterator<Item = ListedService<'a>> {

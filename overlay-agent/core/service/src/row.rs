@@ -59,7 +59,7 @@ pub struct ServiceAttributes {
 
 impl ServiceAttributes {
     /// Returns the ID of the Docker Swarm service that this service represents.
-    pub fn swarm_service(&self) -> Option<&str> {
+    pub fn orchestrator_service(&self) -> Option<&str> {
         self.selector.get(SWARM_SERVICE_LABEL)
     }
 

@@ -155,7 +155,7 @@ impl AssessedBackend<'_> {
             _ if self.is_unreachable => {
                 return because(Reason::Unreachable, "its node does not reply to probes");
             }
-            _ if self.is_drained && service.attributes.swarm_service().is_some() => {
+            _ if self.is_drained && service.attributes.orchestrator_service().is_some() => {
                 return because(Reason::Drained, "drained by an operator or by Docker Swarm");
             }
             _ if self.is_drained => return because(Reason::Drained, "drained by an operator"),

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use overlay_api::ApiError;
 use overlay_cluster::member::Availability;
-use overlay_node::{KubernetesPolicies, NodeMachine, plan::local_node_at};
+use overlay_node::{NodeMachine, OrchestratorPolicies, plan::local_node_at};
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use parking_lot::{Mutex, RwLock};
@@ -48,7 +48,7 @@ pub struct CurrentNode {
     /// The lock behind [`RestartDelay`].
     requests: tokio::sync::RwLock<()>,
     /// The latest policies of Kubernetes. A node receives them before it accepts any request.
-    kubernetes_policies: Mutex<Option<KubernetesPolicies>>,
+    orchestrator_policies: Mutex<Option<OrchestratorPolicies>>,
     /// The data plane error that made the last `init` or `join` fail, until a node starts.
     pub(super) data_plane_failure: Mutex<Option<Message>>,
     pub(super) clone_evidence: Mutex<CloneEvidence>,
@@ -59,7 +59,7 @@ impl CurrentNode {
         Self {
             state: RwLock::new(HostState::NotMember),
             requests: tokio::sync::RwLock::default(),
-            kubernetes_policies: Mutex::default(),
+            orchestrator_policies: Mutex::default(),
             data_plane_failure: Mutex::default(),
             clone_evidence: Mutex::default(),
         }
@@ -82,19 +82,21 @@ impl CurrentNode {
             *self.clone_evidence.lock() = CloneEvidence::None;
         }
         // The lock stays held, so that a concurrent change of the policies finds the new node.
-        let policies = self.kubernetes_policies.lock();
+        let policies = self.orchestrator_policies.lock();
         if let (HostState::Running(runtime), Some(policies)) = (&state, policies.clone()) {
-            runtime.update(|machine, now, rng| machine.set_kubernetes_policies(policies, now, rng));
+            runtime
+                .update(|machine, now, rng| machine.set_orchestrator_policies(policies, now, rng));
         }
         *self.state.write() = state;
     }
 
     /// Passes the policies of Kubernetes to the running node, and to every later one.
-    pub fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
-        let mut latest = self.kubernetes_policies.lock();
+    pub fn set_orchestrator_policies(&self, policies: OrchestratorPolicies) {
+        let mut latest = self.orchestrator_policies.lock();
         *latest = Some(policies.clone());
         if let HostState::Running(runtime) = self.state() {
-            runtime.update(|machine, now, rng| machine.set_kubernetes_policies(policies, now, rng));
+            runtime
+                .update(|machine, now, rng| machine.set_orchestrator_policies(policies, now, rng));
         }
     }
 

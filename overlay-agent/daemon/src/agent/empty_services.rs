@@ -43,7 +43,7 @@ pub(super) async fn problems(
         addresses.any(|it| refused.contains(&(service.network, *it)))
     });
     let mut names = BTreeSet::new();
-    if let Some(state) = runtime.read(|machine| machine.kubernetes_state().cloned()) {
+    if let Some(state) = runtime.read(|machine| machine.orchestrator_services().cloned()) {
         for &address in &refused {
             names.extend(state.services.at(address).map(|it| it.name.clone()));
         }

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 
 use overlay_api::{ApiError, Code};
-use overlay_cluster::network::{networks::ClusterNetwork, origin::DOCKER_IPAM_LABEL};
+use overlay_cluster::network::{networks::ClusterNetwork, origin::ENGINE_ADDRESSES_LABEL};
 use overlay_runtime::NodeRuntime;
 
 /// Rejects an address in the range that the network's Docker daemon allocates from. Docker does not
 /// check whether such an address is already in use.
-pub fn check_outside_docker_range(
+pub fn check_outside_engine_range(
     network: &ClusterNetwork,
     address: IpAddr,
 ) -> Result<(), ApiError> {
@@ -16,7 +16,7 @@ pub fn check_outside_docker_range(
     let subnet = subnets.find(|subnet| subnet.net().contains(&address));
     match subnet {
         Some(subnet)
-            if network.labels.get(DOCKER_IPAM_LABEL).is_some()
+            if network.labels.get(ENGINE_ADDRESSES_LABEL).is_some()
                 && !subnet.range().contains(&address) =>
         {
             Err(ApiError::new(
@@ -32,7 +32,7 @@ pub fn check_outside_docker_range(
     }
 }
 
-/// Applies [`check_outside_docker_range`] to each address. Succeeds if `network` is unknown.
+/// Applies [`check_outside_engine_range`] to each address. Succeeds if `network` is unknown.
 pub(super) fn check_addresses(
     runtime: &NodeRuntime,
     network: &str,
@@ -44,5 +44,5 @@ pub(super) fn check_addresses(
         return Ok(());
     };
     let mut addresses = addresses.into_iter();
-    addresses.try_for_each(|address| check_outside_docker_range(network, address))
+    addresses.try_for_each(|address| check_outside_engine_range(network, address))
 }

@@ -25,7 +25,7 @@ use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_service::admission::allocate_addresses;
 
 use super::{
-    engine_range::check_outside_docker_range,
+    engine_range::check_outside_engine_range,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
 };
@@ -60,7 +60,7 @@ impl FloatingApi {
         let manager = require_manager(runtime)?;
         let network = find_network(runtime, &request.network)?;
         for address in &request.addresses {
-            check_outside_docker_range(&network, *address)?;
+            check_outside_engine_range(&network, *address)?;
         }
         let mut floating = ClusterFloating {
             network: network.vni,

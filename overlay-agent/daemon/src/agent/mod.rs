@@ -105,7 +105,7 @@ use self::{
     services::ServiceApi,
 };
 pub use self::{
-    backend::AgentBackend, current_node::CurrentNode, engine_range::check_outside_docker_range,
+    backend::AgentBackend, current_node::CurrentNode, engine_range::check_outside_engine_range,
     options::Options, problems::ReportedProblems, route_conflicts::host_routes,
     status::StatusReporter,
 };

@@ -15,7 +15,7 @@ use overlay_cluster::{
     names::NetworkName,
     network::{
         networks::{ClusterNetwork, NetworkError, NetworkRequest},
-        origin::is_swarm_network,
+        origin::is_orchestrated,
         row::NetworkAttributes,
     },
     replicated::{
@@ -49,8 +49,8 @@ pub struct NetworkApi {
     services: Arc<ServiceApi>,
     /// Serializes automatic subnet allocation, so that concurrent requests get different subnets.
     subnet_lock: tokio::sync::Mutex<()>,
-    /// The subnets of Docker Swarm's networks, which automatic allocation avoids.
-    pub swarm_subnets: watch::Sender<Vec<IpNet>>,
+    /// The subnets of an orchestrator's own networks, which automatic allocation avoids.
+    pub orchestrator_subnets: watch::Sender<Vec<IpNet>>,
 }
 
 impl NetworkApi {
@@ -59,7 +59,7 @@ impl NetworkApi {
             current,
             services,
             subnet_lock: tokio::sync::Mutex::default(),
-            swarm_subnets: watch::Sender::default(),
+            orchestrator_subnets: watch::Sender::default(),
         }
     }
 
@@ -182,8 +182,8 @@ impl NetworkApi {
 
     pub(super) async fn allocations(&self) -> Result<Allocations, ApiError> {
         let runtime = self.current.runtime()?;
-        let swarm_subnets = self.swarm_subnets.borrow().clone();
-        allocations::collect(&runtime, swarm_subnets).await
+        let orchestrator_subnets = self.orchestrator_subnets.borrow().clone();
+        allocations::collect(&runtime, orchestrator_subnets).await
     }
 
     /// Finds a subnet for a new network that overlaps no other network and no route of this host.
@@ -194,7 +194,7 @@ impl NetworkApi {
 
     /// Returns the subnets outside the cluster that a new network must avoid.
     fn foreign_subnets(&self, routes: Vec<(IpNet, String)>) -> Vec<IpNet> {
-        let mut subnets = self.swarm_subnets.borrow().clone();
+        let mut subnets = self.orchestrator_subnets.borrow().clone();
         subnets.extend(routes.into_iter().map(|(net, _)| net));
         subnets
     }
@@ -324,7 +324,7 @@ impl NetworkApi {
             .values()
             .filter(is_selected)
             // A Swarm network has no endpoints while its services have no tasks.
-            .filter(|network| !is_swarm_network(network))
+            .filter(|network| !is_orchestrated(network))
             .map(|network| network.vni)
             .filter(|vni| !counts.contains_key(vni))
             .collect();

@@ -159,7 +159,7 @@ impl Resolvers {
             // the move.
             NetnsRef::Runtime(_) => return Ok(()),
             NetnsRef::Host => return Ok(()),
-            NetnsRef::Path(path) if self.has_embedded_dns(path) => ResolverMode::WithDocker,
+            NetnsRef::Path(path) if self.has_embedded_dns(path) => ResolverMode::WithEmbeddedDns,
             _ if publishes_dns_port(endpoint) => ResolverMode::BesideServer,
             _ => ResolverMode::Standalone,
         };

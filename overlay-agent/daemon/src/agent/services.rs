@@ -35,7 +35,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     current_node::CurrentNode,
-    engine_range::check_outside_docker_range,
+    engine_range::check_outside_engine_range,
     ingress,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
@@ -91,7 +91,7 @@ impl ServiceApi {
 
     pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
-        if is_kubernetes_name(&name) {
+        if is_namespaced_name(&name) {
             let counts = count_connections(&runtime)?;
             if let Some(service) = find_cluster_ip(&runtime, &counts, &network, &name)? {
                 return Ok(service);
@@ -106,7 +106,7 @@ impl ServiceApi {
         require_manager(&runtime)?;
         let network = find_network(&runtime, &request.network)?;
         for address in &request.addresses {
-            check_outside_docker_range(&network, *address)?;
+            check_outside_engine_range(&network, *address)?;
         }
         let mut service = ClusterService {
             network: network.vni,
@@ -406,7 +406,7 @@ pub(super) fn check_declared_ports(
 }
 
 /// Whether `name` has the form `NAMESPACE/NAME`, which no service of the overlay can have.
-fn is_kubernetes_name(name: &str) -> bool {
+fn is_namespaced_name(name: &str) -> bool {
     name.contains('/')
 }
 
@@ -429,7 +429,7 @@ fn find_service(
     network: &str,
     name: &str,
 ) -> Result<(ClusterNetwork, ClusterService), ApiError> {
-    if is_kubernetes_name(name)
+    if is_namespaced_name(name)
         && let Some(service) =
             find_cluster_ip(runtime, &ConnectionCounts::default(), network, name)?
         && let Some(kubernetes) = service.kubernetes

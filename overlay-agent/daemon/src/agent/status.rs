@@ -430,7 +430,7 @@ fn encryption_status(
             || drop.reason == DropReason::CleartextEncryptedVni.name()
     };
     let has_egress = |network: &&&ClusterNetwork| {
-        ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(true)
+        ConnectivityOptions::from_labels(&network.labels).allows_engine_egress(true)
     };
     let summary = Encryption {
         encrypted_networks: encrypted.len(),

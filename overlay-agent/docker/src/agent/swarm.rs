@@ -7,7 +7,7 @@ use std::{
 
 use overlay_api::ApiError;
 use overlay_cluster::{
-    names::Labels, network::origin::is_swarm_network, replicated::row_error::check_min_release,
+    names::Labels, network::origin::is_orchestrated, replicated::row_error::check_min_release,
 };
 use overlay_daemon::agent::lookup;
 use overlay_dataplane::{
@@ -34,7 +34,7 @@ impl DockerHandle {
         let rows = lookup::visible_rows(&runtime);
         let networks = lookup::visible_networks(&runtime).into_values();
         let services = networks
-            .filter(is_swarm_network)
+            .filter(is_orchestrated)
             .flat_map(|network| ClusterService::in_network(&rows, network.vni));
         Ok(services.collect())
     }
@@ -50,7 +50,7 @@ impl DockerHandle {
                 .map(|it| (&it.name, &it.contact.software));
             check_min_release(releases, MIN_RELEASE).is_ok()
         });
-        let is_of_swarm = |it: &ClusterService| it.attributes.swarm_service().is_some();
+        let is_of_swarm = |it: &ClusterService| it.attributes.orchestrator_service().is_some();
         is_upgraded
             || (self.services_in_swarm_networks()).is_ok_and(|it| it.iter().any(is_of_swarm))
     }
@@ -65,7 +65,7 @@ impl DockerHandle {
             runtime.view(),
             runtime.read(|it| it.services().index().clone()),
         );
-        let networks = view.networks.values().filter(|it| is_swarm_network(it));
+        let networks = view.networks.values().filter(|it| is_orchestrated(it));
         let all = networks.flat_map(|network| services.in_network(network.vni));
         let is_named = |id: &&ServiceId| {
             (services.get(id)).is_some_and(|it| it.attributes.selector.is_empty())

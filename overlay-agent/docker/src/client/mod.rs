@@ -203,7 +203,7 @@ pub struct EndpointHealth {
     pub endpoint: DockerId,
     pub health: RuntimeHealth,
     /// The ID of the container's service, if the container is a task of Docker Swarm.
-    pub swarm_service: Option<String>,
+    pub orchestrator_service: Option<String>,
 }
 
 impl ContainerSummary {
@@ -454,7 +454,7 @@ impl DockerClient {
                 Some(EndpointHealth {
                     endpoint: network.endpoint.clone().try_into().ok()?,
                     health: container.runtime_health()?,
-                    swarm_service: container.labels.get(SERVICE_ID_LABEL).cloned(),
+                    orchestrator_service: container.labels.get(SERVICE_ID_LABEL).cloned(),
                 })
             })
         });

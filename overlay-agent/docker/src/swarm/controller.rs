@@ -70,7 +70,7 @@ impl Controller {
             return Ok(BUSY_INTERVAL);
         };
         let subnets = snapshot.swarm_networks.iter().flat_map(|it| it.subnets());
-        (driver.agent.networks.swarm_subnets).send_replace(subnets.collect());
+        (driver.agent.networks.orchestrator_subnets).send_replace(subnets.collect());
         let is_manager = matches!(driver.agent.describe_managers_if_worker(), Ok(None));
         let mut pause = MAX_RETRY_DELAY;
         if is_manager && self.drainer.sync(driver, &snapshot).await {
@@ -160,12 +160,13 @@ impl Controller {
             Action::CreateService {
                 vni,
                 name,
-                swarm_service,
+                orchestrator_service,
                 address,
             } => {
                 // The swarm reuses the addresses of stopped tasks, which their nodes still lease.
                 agent.current.runtime()?.reclaim_address(vni, address).await;
-                let selector = Labels::new([(SWARM_SERVICE_LABEL.into(), swarm_service)].into());
+                let selector =
+                    Labels::new([(SWARM_SERVICE_LABEL.into(), orchestrator_service)].into());
                 let request = ServiceCreate {
                     name,
                     network,

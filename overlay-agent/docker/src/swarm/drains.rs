@@ -94,7 +94,7 @@ impl TaskDrainer {
 async fn drain(driver: &Driver, snapshot: &Snapshot, task: &SwarmTask) -> bool {
     let mut owners = snapshot.swarm_services.iter();
     let owner = owners.find(|it| it.id == task.service);
-    let selects = |service: &&ClusterService| match service.attributes.swarm_service() {
+    let selects = |service: &&ClusterService| match service.attributes.orchestrator_service() {
         Some(id) => id == task.service,
         None => owner.is_some_and(|it| it.spec.name.eq_ignore_ascii_case(&service.name)),
     };

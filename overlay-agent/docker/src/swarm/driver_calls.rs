@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_api::{ApiError, Code};
-use overlay_cluster::network::{networks::ClusterNetwork, origin::is_swarm_network};
+use overlay_cluster::network::{networks::ClusterNetwork, origin::is_orchestrated};
 use tokio::time::sleep;
 
 use super::identity::{KnownNetworks, NETWORK_ID_LABEL, parse_options};
@@ -51,7 +51,7 @@ impl Driver {
             }
             // Another Swarm network with this subnet is probably being removed.
             if let Some((other, error)) = known.overlapping(&subnets)
-                && !is_swarm_network(other)
+                && !is_orchestrated(other)
             {
                 return Err(error);
             }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use overlay_api::status::{Problem, Severity};
-use overlay_cluster::{identity::Role, network::origin::is_swarm_network};
+use overlay_cluster::{identity::Role, network::origin::is_orchestrated};
 use overlay_primitives::diagnostic::ProblemCode;
 
 use crate::{
@@ -103,7 +103,7 @@ pub fn unmanaged_problem(driver: &Driver, info: &SwarmInfo) -> Option<Problem> {
     let managers = driver.agent.describe_managers_if_worker().ok()??;
     let view = driver.agent.current.runtime().ok()?.view();
     let mut peers = view.peers.values();
-    let is_managed = view.networks.values().any(is_swarm_network)
+    let is_managed = view.networks.values().any(is_orchestrated)
         || peers.any(|peer| {
             let address = peer.contact.control.ip();
             peer.role == Role::Manager && info.manager_addresses().any(|it| it == address)

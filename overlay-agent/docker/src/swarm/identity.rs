@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_api::{ApiError, Code, network_options::NetworkOptions};
-use overlay_cluster::network::{networks::ClusterNetwork, origin::is_swarm_network};
+use overlay_cluster::network::{networks::ClusterNetwork, origin::is_orchestrated};
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::nets_overlap;
@@ -39,7 +39,7 @@ impl KnownNetworks {
         let recorded = recorded
             .filter(move |(id, vni)| labelled.is_none() && id.is_swarm() && *vni == network.vni)
             .map(|(id, _)| id.as_str());
-        let is_owned = is_swarm_network(network) && !is_unnamed(network);
+        let is_owned = is_orchestrated(network) && !is_unnamed(network);
         labelled
             .into_iter()
             .chain(recorded)
@@ -54,7 +54,7 @@ impl KnownNetworks {
     /// Returns the network of an earlier release that has these settings and no known owner.
     pub fn unowned(&self, subnets: &BTreeSet<IpNet>, encrypted: bool) -> Option<&ClusterNetwork> {
         self.networks.values().find(|network| {
-            is_swarm_network(network)
+            is_orchestrated(network)
                 && !is_unnamed(network)
                 && self.owners(network).next().is_none()
                 && network.encrypted == encrypted

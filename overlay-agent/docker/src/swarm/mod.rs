@@ -166,7 +166,11 @@ impl Session {
             }
             None => {
                 self.controller = Controller::default();
-                driver.agent.networks.swarm_subnets.send_replace(Vec::new());
+                driver
+                    .agent
+                    .networks
+                    .orchestrator_subnets
+                    .send_replace(Vec::new());
             }
         }
         driver.set_swarm_problems(problems);

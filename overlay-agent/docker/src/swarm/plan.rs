@@ -74,7 +74,7 @@ pub enum Action {
     CreateService {
         vni: Vni,
         name: String,
-        swarm_service: String,
+        orchestrator_service: String,
         address: IpAddr,
     },
     SetPorts(String, BTreeSet<PublishedPort>),

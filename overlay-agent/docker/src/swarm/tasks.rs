@@ -75,7 +75,7 @@ impl Driver {
         let task = EndpointHealth {
             endpoint: id.clone(),
             health: container.state.runtime_health(),
-            swarm_service: Some(service.clone()),
+            orchestrator_service: Some(service.clone()),
         };
         self.add_task_if_healthy(&task).await;
         if !self.agent.serves_swarm_services() || !container.state.running {
@@ -98,7 +98,8 @@ impl Driver {
     /// Makes a task a backend when it first passes its health check. A service without ready
     /// backends would otherwise send traffic to tasks that have never been healthy.
     pub(crate) async fn add_task_if_healthy(&self, task: &EndpointHealth) {
-        let (Some(service), RuntimeHealth::Healthy) = (&task.swarm_service, task.health) else {
+        let (Some(service), RuntimeHealth::Healthy) = (&task.orchestrator_service, task.health)
+        else {
             return;
         };
         let _guard = self.ids.endpoint_lock(&task.endpoint).lock().await;

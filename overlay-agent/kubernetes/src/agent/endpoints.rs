@@ -3,7 +3,7 @@
 use overlay_api::ApiError;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
-use overlay_node::{KubernetesPolicies, NodeMachine};
+use overlay_node::{NodeMachine, OrchestratorPolicies};
 use overlay_policy::{Identity, PolicySource};
 use overlay_runtime::api_errors as errors;
 
@@ -34,8 +34,8 @@ impl KubernetesHandle {
 
     /// Replaces the policies and namespaces of Kubernetes. If no node is running, the next one
     /// receives them.
-    pub fn set_kubernetes_policies(&self, policies: KubernetesPolicies) {
-        self.current.set_kubernetes_policies(policies);
+    pub fn set_orchestrator_policies(&self, policies: OrchestratorPolicies) {
+        self.current.set_orchestrator_policies(policies);
     }
 
     /// Replaces and persists the identity of a pod's endpoint. Does nothing if the endpoint does not

@@ -22,7 +22,7 @@ use overlay_daemon::agent::{
 };
 use overlay_dataplane::{
     mtu,
-    routing::{ClusterIpRules, KubernetesState},
+    routing::{ClusterIpRules, OrchestratorServices},
 };
 use overlay_ebpf::{
     abi::{PeerIndex, Vni},
@@ -135,15 +135,15 @@ impl KubernetesHandle {
         Some(view.peers.get(&view.node)?.index)
     }
 
-    pub fn set_kubernetes_state(&self, desired: &KubernetesState) {
+    pub fn set_orchestrator_services(&self, desired: &OrchestratorServices) {
         // An equal state that was restored from a file is replaced too, which frees its memory.
         let is_current =
-            |it: &KubernetesState| it.services.ptr_eq(&desired.services) && it == desired;
+            |it: &OrchestratorServices| it.services.ptr_eq(&desired.services) && it == desired;
         if let Ok(runtime) = self.current.runtime()
-            && !runtime.read(|machine| machine.kubernetes_state().is_some_and(is_current))
+            && !runtime.read(|machine| machine.orchestrator_services().is_some_and(is_current))
         {
             runtime.update(|machine, now, rng| {
-                machine.set_kubernetes_state(desired.clone(), now, rng)
+                machine.set_orchestrator_services(desired.clone(), now, rng)
             });
             let state = &self.state_directory;
             if let Err(error) = service_subnets::write(state, &desired.cluster_ip_rules) {
@@ -155,7 +155,7 @@ impl KubernetesHandle {
     /// Returns the ClusterIP gateway rules that are currently in effect, if any.
     pub fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
         let runtime = self.current.runtime().ok()?;
-        runtime.read(|machine| Some(machine.kubernetes_state()?.cluster_ip_rules.clone()))
+        runtime.read(|machine| Some(machine.orchestrator_services()?.cluster_ip_rules.clone()))
     }
 
     /// Attaches this host to the network permanently, unless it is already attached. Also leases

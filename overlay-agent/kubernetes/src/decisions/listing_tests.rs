@@ -9,7 +9,7 @@ use super::{
 use overlay_dataplane::{routing::ClusterIpRules, testing::vni};
 use overlay_primitives::address::{port::Protocol, service_port::ServicePort};
 
-use overlay_dataplane::{cluster_ips::DelegationReason, routing::KubernetesState};
+use overlay_dataplane::{cluster_ips::DelegationReason, routing::OrchestratorServices};
 use overlay_service::cluster_ip_listing::{ListedService, list};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ const fn port(number: u16) -> NonZeroU16 {
 }
 
 /// Builds `count` Services from 10.96.0.0 on. Their UDP port has a backend outside the overlay.
-fn state(count: u32) -> KubernetesState {
+fn state(count: u32) -> OrchestratorServices {
     let backend = |address: [u8; 4], is_ready, is_serving| SliceBackend {
         address: address.into(),
         is_ready,

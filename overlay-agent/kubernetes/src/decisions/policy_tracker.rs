@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
-use overlay_node::KubernetesPolicies;
+use overlay_node::OrchestratorPolicies;
 use overlay_policy::{LabelSet, NetworkPolicy, PolicyId, PolicySource};
 use overlay_primitives::shared_map::SharedMap;
 
@@ -43,7 +43,7 @@ impl PolicyTracker {
         vni: Vni,
         policies: &Policies,
         namespaces: &Namespaces,
-    ) -> Option<KubernetesPolicies> {
+    ) -> Option<OrchestratorPolicies> {
         let mut is_changed = self.vni != Some(vni);
         if is_changed {
             *self = Self {
@@ -70,7 +70,7 @@ impl PolicyTracker {
             let name = CompactString::from(change.key.1.as_str());
             is_changed |= self.namespaces.set(name, change.new.cloned());
         }
-        is_changed.then(|| KubernetesPolicies {
+        is_changed.then(|| OrchestratorPolicies {
             vni,
             policies: self.policies.clone(),
             namespaces: self.namespaces.clone(),

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 use overlay_dataplane::{
     cluster_ips::ServiceDetails,
-    routing::{ClusterIpRules, KubernetesState, service_table::ServiceTable},
+    routing::{ClusterIpRules, OrchestratorServices, service_table::ServiceTable},
 };
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::shared_map::SharedMap;
@@ -94,8 +94,8 @@ impl ServiceTracker {
         self.details.set(text, has_details.then_some(details));
     }
 
-    pub fn state(&self, cluster_ip_rules: ClusterIpRules) -> KubernetesState {
-        KubernetesState {
+    pub fn state(&self, cluster_ip_rules: ClusterIpRules) -> OrchestratorServices {
+        OrchestratorServices {
             cluster_ip_rules,
             services: self.table.clone(),
             details: self.details.clone(),

@@ -150,13 +150,13 @@ impl BackendMonitor {
             return Ok(());
         };
         let counters = maps.stats.read()?;
-        let ((selected, _), kubernetes) = (self.snapshot(), self.kubernetes_state());
+        let ((selected, _), orchestrated) = (self.snapshot(), self.orchestrator_services());
         let is_live = |key: &BackendStatsKey| {
             let vni = Vni::new(u32::try_from(key.vni).ok()?).ok()?;
             let service = (vni, from_mapped_bytes(&key.service.bytes));
             let backend = from_mapped_bytes(&key.backend.bytes);
             let mut cluster_ips =
-                (kubernetes.iter()).flat_map(|it| it.services.fronting((vni, backend)));
+                (orchestrated.iter()).flat_map(|it| it.services.fronting((vni, backend)));
             let mut backends = selected.behind(service);
             Some(
                 cluster_ips.any(|it| it == service)

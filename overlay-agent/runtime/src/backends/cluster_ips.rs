@@ -7,7 +7,9 @@ use std::{
 
 use overlay_api::service::{KubernetesService, Service, ServiceBackend};
 use overlay_cluster::id::NodeId;
-use overlay_dataplane::{cluster_ips::BackendCondition, routing::KubernetesState, step::mapped_ip};
+use overlay_dataplane::{
+    cluster_ips::BackendCondition, routing::OrchestratorServices, step::mapped_ip,
+};
 use overlay_ebpf::abi::{ServiceKey, Vni};
 use overlay_kernel::bpf::{BpfError, PinnedBpf};
 use overlay_node::NodeMachine;
@@ -32,7 +34,7 @@ impl BackendMonitor {
         counts: &ConnectionCounts,
         filter: impl Fn(&str) -> bool,
     ) -> Result<Vec<Service>, BpfError> {
-        let Some(state) = self.kubernetes_state() else {
+        let Some(state) = self.orchestrator_services() else {
             return Ok(Vec::new());
         };
         let (view, outcome) = (self.machine.view(), self.machine.outcome());
@@ -90,9 +92,9 @@ impl BackendMonitor {
         Ok(listed.into_iter().map(describe).collect())
     }
 
-    pub(super) fn kubernetes_state(&self) -> Option<KubernetesState> {
+    pub(super) fn orchestrator_services(&self) -> Option<OrchestratorServices> {
         self.machine
-            .read(|machine| machine.kubernetes_state().cloned())
+            .read(|machine| machine.orchestrator_services().cloned())
     }
 
     fn installed_ports(&self) -> Result<BTreeSet<ServiceKey>, BpfError> {

@@ -36,7 +36,7 @@ impl ConnectivityOptions {
 
     /// Whether Docker containers in the network get egress. By default, they do in an unencrypted
     /// network and do not in an encrypted one.
-    pub fn allows_docker_egress(self, encrypted: bool) -> bool {
+    pub fn allows_engine_egress(self, encrypted: bool) -> bool {
         !self.internal && self.egress.unwrap_or(!encrypted)
     }
 
@@ -97,25 +97,25 @@ mod tests {
             ..ConnectivityOptions::default()
         };
         assert!(
-            unspecified.allows_docker_egress(false)
-                && !unspecified.allows_docker_egress(true)
+            unspecified.allows_engine_egress(false)
+                && !unspecified.allows_engine_egress(true)
                 && !unspecified.has_gateway_egress()
         );
         let requested = ConnectivityOptions {
             egress: Some(true),
             ..unspecified
         };
-        assert!(requested.allows_docker_egress(true) && requested.has_gateway_egress());
+        assert!(requested.allows_engine_egress(true) && requested.has_gateway_egress());
         let internal = ConnectivityOptions {
             internal: true,
             ..requested
         };
-        assert!(!internal.allows_docker_egress(false) && !internal.has_gateway_egress());
+        assert!(!internal.allows_engine_egress(false) && !internal.has_gateway_egress());
         // Release 0.3 stored `--opt egress` without the gateway option.
         let stored = ConnectivityOptions {
             gateway: false,
             ..requested
         };
-        assert!(stored.allows_docker_egress(true) && !stored.has_gateway_egress());
+        assert!(stored.allows_engine_egress(true) && !stored.has_gateway_egress());
     }
 }

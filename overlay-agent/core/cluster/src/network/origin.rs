@@ -4,11 +4,11 @@ use super::networks::ClusterNetwork;
 
 /// The label of a network in which the Docker daemon that created it allocates the lowest
 /// addresses. The label's value identifies that daemon's node. Release 0.3 wrote `true` instead.
-pub const DOCKER_IPAM_LABEL: &str = "overlay.engine-addresses";
+pub const ENGINE_ADDRESSES_LABEL: &str = "overlay.engine-addresses";
 
 /// Label that marks a network which belongs to Docker Swarm.
 pub const SWARM_LABEL: &str = "overlay.swarm";
 
-pub fn is_swarm_network(network: &ClusterNetwork) -> bool {
+pub fn is_orchestrated(network: &ClusterNetwork) -> bool {
     network.labels.get(SWARM_LABEL).is_some()
 }

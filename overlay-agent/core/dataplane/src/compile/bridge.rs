@@ -12,8 +12,8 @@ use overlay_primitives::diagnostic::ProblemCode;
 use super::maps::endpoint_key;
 use crate::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
-    docker_bridge::{DOCKER_BRIDGE, DockerBridge},
     endpoint_name::host_device_name,
+    engine_bridge::{ENGINE_BRIDGE, EngineBridge},
     objects::{Attachment, Objects, Program},
     problem::{Problem, ProblemSubject},
 };
@@ -28,7 +28,7 @@ const FINAL_HOLD_SECONDS: u16 = 15;
 /// Adds nothing unless `objects` has a policy target for an endpoint that may use the bridge.
 pub fn compile(
     desired: &DataPlane,
-    bridge: &DockerBridge,
+    bridge: &EngineBridge,
     objects: &mut Objects,
     problems: &mut Vec<Problem>,
 ) {
@@ -77,7 +77,7 @@ pub fn compile(
         let ifindex = port.ifindex;
         entries.insert(LocalPortKey { ifindex }, port_entry(bridge, &devices));
     }
-    attach(Program::BridgeTx, DOCKER_BRIDGE);
+    attach(Program::BridgeTx, ENGINE_BRIDGE);
     let ifindex = bridge.ifindex;
     entries.insert(LocalPortKey { ifindex }, hold_entry(desired));
 }
@@ -86,11 +86,11 @@ pub fn compile(
 /// not wait for a check. `known` has the objects of the previous pass.
 pub fn may_be_outdated(
     desired: &DataPlane,
-    bridge: Option<&DockerBridge>,
+    bridge: Option<&EngineBridge>,
     known: &Objects,
 ) -> bool {
     let entries = &known.maps.bridge_ports;
-    let is_incomplete = |it: &DockerBridge| it.ports.values().any(|it| it.endpoints.is_none());
+    let is_incomplete = |it: &EngineBridge| it.ports.values().any(|it| it.endpoints.is_none());
     !desired.policies.policies.is_empty()
         && (starting(desired).next().is_some()
             || entries.values().any(|it| it.starting != 0)
@@ -99,7 +99,7 @@ pub fn may_be_outdated(
 
 /// Whether `known` describes an earlier bridge. Attachments refer to a device by its name, so only a
 /// check notices that the new bridge lacks its program.
-pub fn is_recreated(bridge: Option<&DockerBridge>, known: &Objects) -> bool {
+pub fn is_recreated(bridge: Option<&EngineBridge>, known: &Objects) -> bool {
     let mut entries = known.maps.bridge_ports.iter();
     bridge.is_some_and(|bridge| {
         entries.any(|(key, entry)| entry.hold_seconds != 0 && key.ifindex != bridge.ifindex)
@@ -113,7 +113,7 @@ fn starting(desired: &DataPlane) -> impl Iterator<Item = &LocalEndpoint> {
     endpoints.filter(|it| matches!(it.netns, NetnsRef::Runtime(_)))
 }
 
-fn port_entry(bridge: &DockerBridge, devices: &[u32]) -> BridgePort {
+fn port_entry(bridge: &EngineBridge, devices: &[u32]) -> BridgePort {
     let mut entry = BridgePort {
         bridge_mac: bytemuck::cast(bridge.mac.0),
         ..BridgePort::zeroed()
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use crate::{
         diff::diff,
-        docker_bridge::Port,
+        engine_bridge::Port,
         step::Step,
         testing::{
             example,
@@ -175,7 +175,7 @@ mod tests {
     }
 
     /// Returns a bridge whose port `both` belongs to the container of both endpoints.
-    fn bridge() -> DockerBridge {
+    fn bridge() -> EngineBridge {
         let endpoints = example().local_endpoints.into_iter();
         let names = endpoints.map(|it| host_device_name(it.vni, it.mac));
         let both: BTreeMap<String, u32> = names.zip(20..).collect();
@@ -186,7 +186,7 @@ mod tests {
         ];
         let ports =
             ports.map(|(name, ifindex, endpoints)| (name.to_owned(), Port { ifindex, endpoints }));
-        DockerBridge {
+        EngineBridge {
             ifindex: BRIDGE.ifindex,
             mac: MacAddr([2, 0, 0, 0, 0, 1]),
             ports: ports.into(),
@@ -195,7 +195,7 @@ mod tests {
 
     fn compiled(desired: &DataPlane) -> Objects {
         let mut underlay = underlay_state(desired);
-        underlay.docker_bridge = Some(bridge());
+        underlay.engine_bridge = Some(bridge());
         crate::compile::compile(desired, &underlay).unwrap().objects
     }
 
@@ -235,7 +235,7 @@ mod tests {
     fn bridge_is_reported_until_the_host_paths_are_enforced() {
         let mut desired = isolated();
         let mut underlay = underlay_state(&desired);
-        underlay.docker_bridge = Some(bridge());
+        underlay.engine_bridge = Some(bridge());
         for is_enforced in [false, true] {
             desired.policies.modes.enforces_host_paths = is_enforced;
             let compiled = crate::compile::compile(&desired, &underlay).unwrap();
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn bridge_with_another_ifindex_is_recreated() {
         let known = compiled(&isolated());
-        let new = DockerBridge {
+        let new = EngineBridge {
             ifindex: 99,
             ..bridge()
         };

@@ -244,7 +244,7 @@ impl State {
             self.desired.policies = desired.policies.clone();
             self.desired.path_mtus = desired.path_mtus.clone();
             self.desired.routing.services = desired.routing.services.clone();
-            self.desired.routing.kubernetes = desired.routing.kubernetes.clone();
+            self.desired.routing.orchestrated = desired.routing.orchestrated.clone();
             self.underlay.routes = underlay.routes.clone();
             self.underlay.marked_routes = underlay.marked_routes.clone();
         } else {
@@ -282,7 +282,7 @@ impl State {
             return Err(errors);
         }
         let mut objects = self.objects.clone();
-        if let Some(found) = &self.underlay.docker_bridge {
+        if let Some(found) = &self.underlay.engine_bridge {
             bridge::compile(&self.desired, found, &mut objects, &mut problems);
         }
         let mut compiled = Compiled { objects, problems };
@@ -308,7 +308,7 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         unrelated_xfrm_destinations: old.unrelated_xfrm_destinations.clone(),
         missing_endpoints: old.missing_endpoints.clone(),
         shaping: old.shaping.clone(),
-        docker_bridge: old.docker_bridge.clone(),
+        engine_bridge: old.engine_bridge.clone(),
         steering: old.steering,
         queued_devices: old.queued_devices,
         ..new.with_routes_of(old)

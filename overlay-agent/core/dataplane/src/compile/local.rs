@@ -93,7 +93,7 @@ impl Local {
             owned,
             floating,
             services,
-            kubernetes,
+            orchestrated,
             chained,
         } = old;
         // Only published services affect the objects of local endpoints.
@@ -106,7 +106,7 @@ impl Local {
                 || part.all_backends().any(is_local)
         });
         let [rules, new_rules] =
-            [kubernetes, &new.kubernetes].map(|it| it.as_ref().map(|it| &it.cluster_ip_rules));
+            [orchestrated, &new.orchestrated].map(|it| it.as_ref().map(|it| &it.cluster_ip_rules));
         !affects_endpoints
             && rules == new_rules
             && *gateways == new.gateways

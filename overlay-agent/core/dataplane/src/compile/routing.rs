@@ -54,7 +54,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         owned_egress: BTreeSet::new(),
         forwarding_devices: enable_device_forwarding(plan, objects),
         cluster_ip_rules: routing
-            .kubernetes
+            .orchestrated
             .as_ref()
             .map(|it| it.cluster_ip_rules.clone()),
         has_portmap: (routing.gateways.iter()).any(|gateway| has_portmap(plan, gateway)),

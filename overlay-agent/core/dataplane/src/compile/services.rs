@@ -180,7 +180,7 @@ fn fill<'a>(inputs: &'a Inputs, tables: &mut Tables<'_>, keeps_draining: bool) -
         }
         if let Some(value) = tables.add(part, &list) {
             hints.extend(part.fragment_hint().map(|key| (key, value)));
-        } else if part.kubernetes.is_some() {
+        } else if part.orchestrated.is_some() {
             omitted.skipped.insert(&part.service.name);
         } else {
             list.draining.clear();

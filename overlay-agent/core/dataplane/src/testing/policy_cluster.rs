@@ -16,7 +16,7 @@ use super::{example, index, local, vni};
 use crate::{
     cluster_ips::{DelegatedPort, DelegationReason, ServiceDetails},
     desired::{DataPlane, LocalEndpoint, NetnsRef, RemoteEndpoint},
-    routing::{ClusterIpRules, DesiredService, KubernetesState},
+    routing::{ClusterIpRules, DesiredService, OrchestratorServices},
 };
 
 /// The unencrypted network of [`example`].
@@ -187,7 +187,7 @@ pub fn delegate(desired: &mut DataPlane, network: Vni, backends: Vec<SocketAddr>
         delegated_backends: vec![backends],
         ..ServiceDetails::default()
     };
-    desired.routing.kubernetes = Some(KubernetesState {
+    desired.routing.orchestrated = Some(OrchestratorServices {
         cluster_ip_rules: ClusterIpRules {
             vni: network,
             service_subnets: Default::default(),

@@ -218,7 +218,7 @@ impl PolicyEdit {
                 };
                 (desired.policies.modes.scopes).insert((None, Some(name.into())), mode);
             }
-            Self::Delegate(None) => desired.routing.kubernetes = None,
+            Self::Delegate(None) => desired.routing.orchestrated = None,
             Self::Delegate(Some((member, backends))) => {
                 let backends = backends.into_iter();
                 let backends = backends.map(|(it, port)| SocketAddr::new(pod(it).ipv4(), port));

@@ -66,7 +66,9 @@ impl DenialResolver {
     pub fn from_machine(machine: &NodeMachine, view: Arc<ClusterView>) -> Self {
         let local = machine.endpoints().iter().filter(|it| !it.is_gateway());
         Self {
-            pod_network: machine.kubernetes_state().map(|it| it.cluster_ip_rules.vni),
+            pod_network: machine
+                .orchestrator_services()
+                .map(|it| it.cluster_ip_rules.vni),
             local: local
                 .map(|it| ((it.vni, it.mac), it.name.clone()))
                 .collect(),
@@ -83,7 +85,7 @@ impl DenialResolver {
                     name: it.name,
                     mac: it.mac,
                 }),
-                None => machine.kubernetes_state().and_then(|state| {
+                None => machine.orchestrator_services().and_then(|state| {
                     let service = state.services.at((vni, address)).next()?;
                     // A node and several Services can share an external address.
                     let is_cluster_ip = !state.is_external_address((vni, address));

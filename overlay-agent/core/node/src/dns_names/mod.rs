@@ -41,8 +41,8 @@ use crate::NodeMachine;
 const MAX_LABEL_LEN: usize = 63;
 /// Maximum length of a DNS name in bytes (RFC 1035 section 2.3.4).
 const MAX_NAME_LEN: usize = 255;
-/// Maximum size of [`DnsNames::docker_names`]. Each name costs two nftables rules in a container.
-const MAX_DOCKER_NAMES: usize = 256;
+/// Maximum size of [`DnsNames::embedded_dns_names`]. Each name costs two nftables rules in a container.
+const MAX_EMBEDDED_DNS_NAMES: usize = 256;
 
 /// The forward and reverse DNS records of all networks that have local endpoints.
 #[derive(Debug, Clone, Default)]
@@ -167,7 +167,7 @@ impl DnsNames {
     pub fn forwarding(
         &self,
         endpoints: &[(Vni, Option<MacAddr>)],
-        is_docker: bool,
+        has_embedded_dns: bool,
     ) -> DnsForwarding {
         let unknown = NetworkZone::default();
         let decisions = endpoints.iter().map(|&(vni, mac)| {
@@ -178,7 +178,7 @@ impl DnsNames {
                 subnets: &zone.subnets,
                 connectivity: zone.connectivity,
                 is_encrypted: zone.is_encrypted,
-                is_docker,
+                has_embedded_dns,
                 identity: identity.map(|it| &**it),
             })
         });
@@ -190,12 +190,15 @@ impl DnsNames {
     ///
     /// That server forwards every name that it does not know, and it knows the local containers. A
     /// name with a dot is left out, because it would resolve externally once its container stops.
-    pub fn docker_names(&self, endpoints: &[(Vni, Option<MacAddr>)]) -> Option<BTreeSet<String>> {
+    pub fn embedded_dns_names(
+        &self,
+        endpoints: &[(Vni, Option<MacAddr>)],
+    ) -> Option<BTreeSet<String>> {
         (self.forwarding(endpoints, true) == DnsForwarding::Denied).then(|| {
             let zones = endpoints.iter().filter_map(|it| self.networks.get(&it.0));
             let names = zones.flat_map(|zone| zone.by_name.keys());
             let labels = names.filter(|name| !name.contains('.'));
-            labels.take(MAX_DOCKER_NAMES).cloned().collect()
+            labels.take(MAX_EMBEDDED_DNS_NAMES).cloned().collect()
         })
     }
 
@@ -651,7 +654,7 @@ mod tests {
         let mut names = names(&endpoints, &[(2, remote(BLUE, "db", 2, 1))]);
         let client = [(vni(BLUE), None)];
         names.policies.modes.enforces_host_paths = true;
-        assert_eq!(names.docker_names(&client), None);
+        assert_eq!(names.embedded_dns_names(&client), None);
         let no_egress = overlay_policy::NetworkPolicy {
             endpoints: overlay_policy::LabelSelector::from_labels([("app", "web")]),
             ingress: None,
@@ -660,9 +663,9 @@ mod tests {
         // The policy isolates the client, because the client's identity is unknown.
         names.policies.policies = [(overlay_policy::testing::id("a"), Arc::new(no_egress))].into();
         let expected = BTreeSet::from(["web".to_owned()]);
-        assert_eq!(names.docker_names(&client), Some(expected));
+        assert_eq!(names.embedded_dns_names(&client), Some(expected));
         names.policies.modes.enforces_host_paths = false;
-        assert_eq!(names.docker_names(&client), None);
+        assert_eq!(names.embedded_dns_names(&client), None);
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub(super) fn desired_routing(
         // `NodeMachine` fills in the following fields from its cached values.
         services: Default::default(),
         floating: Vec::new(),
-        kubernetes: None,
+        orchestrated: None,
         chained: (local.iter().filter(|it| !it.exposed.chained.is_empty()))
             .map(|it| (host_device_name(it.vni, it.mac), it.exposed.chained))
             .collect(),

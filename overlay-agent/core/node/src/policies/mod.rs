@@ -31,7 +31,7 @@ type Policies = SharedMap<PolicyId, Arc<NetworkPolicy>>;
 
 /// The NetworkPolicies and the namespaces of a Kubernetes cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KubernetesPolicies {
+pub struct OrchestratorPolicies {
     /// The pod network.
     pub vni: Vni,
     pub policies: SharedMap<PolicyId, Arc<NetworkPolicy>>,
@@ -54,7 +54,7 @@ pub(super) struct PolicyTracker {
     /// Takes the place of `stored` while the view is older than `origin`.
     restored: Option<RestoredPolicies>,
     origin: Option<PolicyOrigin>,
-    kubernetes: Policies,
+    orchestrated: Policies,
     namespaces: SharedMap<CompactString, Arc<LabelSet>>,
     pod_network: Option<Vni>,
     /// The stored policies and those of Kubernetes, as they were last merged into `set`.
@@ -87,7 +87,7 @@ impl PolicyTracker {
     fn merge_policies(&mut self) {
         let restored = self.restored.as_ref().map(|it| &it.policies);
         let stored = restored.unwrap_or(self.stored.policies());
-        let sources = [stored.clone(), self.kubernetes.clone()];
+        let sources = [stored.clone(), self.orchestrated.clone()];
         for (old, new) in self.merged.iter().zip(&sources) {
             for change in old.diff(new) {
                 let policy = change.new.cloned();
@@ -119,7 +119,7 @@ impl NodeMachine {
 
     /// Returns the pod network, if this is a Kubernetes node.
     pub fn pod_network(&self) -> Option<Vni> {
-        let of_services = self.kubernetes.as_ref().map(|it| it.cluster_ip_rules.vni);
+        let of_services = self.orchestrated.as_ref().map(|it| it.cluster_ip_rules.vni);
         self.policies.pod_network.or(of_services)
     }
 
@@ -130,18 +130,18 @@ impl NodeMachine {
     }
 
     /// Replaces the policies and namespaces of Kubernetes, including restored ones.
-    pub fn set_kubernetes_policies(
+    pub fn set_orchestrator_policies(
         &mut self,
-        new: KubernetesPolicies,
+        new: OrchestratorPolicies,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
         let tracker = &mut self.policies;
         self.plan_changed |= tracker.pod_network != Some(new.vni)
-            || tracker.kubernetes != new.policies
+            || tracker.orchestrated != new.policies
             || tracker.namespaces != new.namespaces;
         tracker.pod_network = Some(new.vni);
-        tracker.kubernetes = new.policies;
+        tracker.orchestrated = new.policies;
         tracker.namespaces = new.namespaces;
         self.recompute(now, rng);
     }
@@ -160,11 +160,11 @@ impl NodeMachine {
             policies.retain(|id, _| id.source == PolicySource::Cluster);
             tracker.restored = Some(RestoredPolicies { policies, modes });
         }
-        tracker.kubernetes = restored.policies;
+        tracker.orchestrated = restored.policies;
         tracker
-            .kubernetes
+            .orchestrated
             .retain(|id, _| id.source == PolicySource::Kubernetes);
-        tracker.pod_network = tracker.kubernetes.keys().find_map(|id| id.network);
+        tracker.pod_network = tracker.orchestrated.keys().find_map(|id| id.network);
         tracker.namespaces = restored.namespaces;
         tracker.identities = IdentityTable::restored(&restored.identities);
         self.plan_changed = true;

@@ -14,7 +14,7 @@ use overlay_cluster::{
     rows::log,
     testing::{BLUE, CLUSTER, GREEN, id, ip, vni},
 };
-use overlay_dataplane::routing::{ClusterIpRules, KubernetesState};
+use overlay_dataplane::routing::{ClusterIpRules, OrchestratorServices};
 use overlay_ebpf::abi::MacAddr;
 use overlay_endpoint::identity_row;
 use overlay_gossip::{
@@ -47,10 +47,10 @@ pub fn policy_id(name: &str, source: PolicySource) -> PolicyId {
 }
 
 /// Returns `count` policies of the pod network `BLUE`, and one namespace.
-pub fn kubernetes_policies(count: usize) -> KubernetesPolicies {
+pub fn orchestrator_policies(count: usize) -> OrchestratorPolicies {
     let ids = (0..count).map(|n| policy_id(&format!("p{n}"), PolicySource::Kubernetes));
     let labels = Arc::new(LabelSet::new([("team", "a")]));
-    KubernetesPolicies {
+    OrchestratorPolicies {
         vni: vni(BLUE),
         policies: ids.map(|id| (id, Arc::default())).collect(),
         namespaces: [("default".into(), labels)].into(),
@@ -104,9 +104,9 @@ impl Fixture {
 
     /// Sets the policies of Kubernetes, without running any timer.
     fn set_policies(&mut self, count: usize) {
-        let policies = kubernetes_policies(count);
+        let policies = orchestrator_policies(count);
         self.node
-            .set_kubernetes_policies(policies, self.now, &mut self.rng);
+            .set_orchestrator_policies(policies, self.now, &mut self.rng);
         self.take_data_plane();
     }
 
@@ -228,16 +228,18 @@ fn pod_network_is_audited_until_a_mode_is_stored_for_it_or_for_all_networks() {
 #[test]
 fn service_state_alone_identifies_the_pod_network() {
     let mut fixture = Fixture::starting();
-    fixture.node.restore_kubernetes_state(Some(KubernetesState {
-        cluster_ip_rules: ClusterIpRules {
-            vni: vni(BLUE),
-            service_subnets: Default::default(),
-            estimated_service_subnets: Default::default(),
-            former_subnets: Default::default(),
-        },
-        services: Default::default(),
-        details: Default::default(),
-    }));
+    fixture
+        .node
+        .restore_orchestrator_services(Some(OrchestratorServices {
+            cluster_ip_rules: ClusterIpRules {
+                vni: vni(BLUE),
+                service_subnets: Default::default(),
+                estimated_service_subnets: Default::default(),
+                former_subnets: Default::default(),
+            },
+            services: Default::default(),
+            details: Default::default(),
+        }));
     fixture.wait(Duration::ZERO);
     let modes = &fixture.node.policy_set().modes;
     assert_eq!(modes.of(vni(BLUE), None), PolicyMode::Audit);

@@ -49,7 +49,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use super::*;
 use crate::{
     NodeAction, attaching,
-    policies::tests::{identity, kubernetes_policies, policy_id},
+    policies::tests::{identity, orchestrator_policies, policy_id},
     testing::{NOW, endpoint, machine},
 };
 
@@ -151,7 +151,7 @@ enum Event {
     ToggleLocal,
     RelabelLocal,
     TogglePolicy,
-    SetKubernetesPolicies,
+    SetOrchestratorPolicies,
     FinishSync,
     ExpireRestored,
 }
@@ -288,10 +288,10 @@ impl Fixture {
                     .relabel(local.vni, &local.name, labels, now, rng)
                     .unwrap();
             }
-            Event::SetKubernetesPolicies => {
-                let policies = kubernetes_policies(usize::from(sample.block) - 2);
+            Event::SetOrchestratorPolicies => {
+                let policies = orchestrator_policies(usize::from(sample.block) - 2);
                 self.node
-                    .set_kubernetes_policies(policies, self.now, &mut self.rng);
+                    .set_orchestrator_policies(policies, self.now, &mut self.rng);
             }
             Event::FinishSync => self.node.set_has_synced(self.now),
             Event::ExpireRestored => self.now = self.now + Duration::from_secs(60),
@@ -499,7 +499,7 @@ fn change_view(view: &mut ClusterView, event: Event, sample: Sample) {
         Event::None
         | Event::ToggleLocal
         | Event::RelabelLocal
-        | Event::SetKubernetesPolicies
+        | Event::SetOrchestratorPolicies
         | Event::FinishSync
         | Event::ExpireRestored => {}
     }
@@ -548,7 +548,7 @@ fn any_event() -> impl Strategy<Value = (Event, Sample)> {
         Event::ToggleGrant,
         Event::RelabelLocal,
         Event::TogglePolicy,
-        Event::SetKubernetesPolicies,
+        Event::SetOrchestratorPolicies,
         Event::FinishSync,
     ];
     let event = prop_oneof![

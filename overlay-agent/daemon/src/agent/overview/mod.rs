@@ -254,7 +254,7 @@ pub(super) fn network_names(runtime: &NodeRuntime) -> NetworkNames {
     for network in lookup::visible_networks(runtime).values() {
         if !network.encrypted {
             names.plain.push(network.name.to_string());
-        } else if ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(true) {
+        } else if ConnectivityOptions::from_labels(&network.labels).allows_engine_egress(true) {
             names.egress.push(network.name.to_string());
         }
     }

@@ -329,7 +329,7 @@ impl FlowCounter {
             }
             let services = machine.services().iter();
             let services = services.map(|(it, _)| (it.network, &it.name, &it.attributes.addresses));
-            let cluster_ips = machine.kubernetes_state().into_iter();
+            let cluster_ips = machine.orchestrator_services().into_iter();
             let cluster_ips = cluster_ips.flat_map(|all| {
                 // A node and several Services can share an external address.
                 all.services.iter().filter(move |part| {

@@ -108,14 +108,14 @@ impl<'a> PartyResolver<'a> {
         port: u16,
     ) -> Result<Option<Service>, ApiError> {
         let owner = self.runtime.read(|machine| {
-            let state = machine.kubernetes_state()?;
+            let state = machine.orchestrator_services()?;
             let name = state.external_service(address, protocol_number(protocol), port);
             name.map(str::to_owned)
         });
-        owner.map_or(Ok(None), |it| self.kubernetes_service(&it))
+        owner.map_or(Ok(None), |it| self.cluster_ip_service(&it))
     }
 
-    fn kubernetes_service(&self, name: &str) -> Result<Option<Service>, ApiError> {
+    fn cluster_ip_service(&self, name: &str) -> Result<Option<Service>, ApiError> {
         let counts = ConnectionCounts::default();
         let found = self.runtime.cluster_ip_services(&counts, |it| it == name);
         Ok(found.map_err(|error| errors::internal(&error))?.pop())
@@ -127,7 +127,7 @@ impl<'a> PartyResolver<'a> {
         let vni = service.vni;
         let is_external = |address: IpAddr| {
             self.runtime.read(|machine| {
-                let state = machine.kubernetes_state();
+                let state = machine.orchestrator_services();
                 state.is_some_and(|it| it.is_external_address((vni, address)))
             })
         };

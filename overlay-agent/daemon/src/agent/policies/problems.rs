@@ -27,7 +27,9 @@ pub(in crate::agent) fn findings(
 ) -> Vec<Finding> {
     let (set, view) = (machine.policy_set(), machine.view());
     let mut findings = audit_findings(set, view, integrations);
-    let rules = machine.kubernetes_state().map(|it| &it.cluster_ip_rules);
+    let rules = machine
+        .orchestrator_services()
+        .map(|it| &it.cluster_ip_rules);
     if let Some(rules) = rules.filter(|it| !it.former_subnets.is_empty()) {
         findings.extend(enforced_migration_finding(
             set,

@@ -57,7 +57,7 @@ fn desired(snapshot: &Snapshot) -> BTreeMap<(Vni, &str), DesiredService<'_>> {
     let publishing = snapshot.services.iter();
     let publishing: BTreeSet<_> = publishing
         .filter(|it| !it.attributes.published.is_empty())
-        .filter_map(|it| Some((it.network, it.attributes.swarm_service()?)))
+        .filter_map(|it| Some((it.network, it.attributes.orchestrator_service()?)))
         .collect();
     let mut desired = BTreeMap::new();
     for service in &snapshot.swarm_services {
@@ -121,7 +121,7 @@ pub fn changes(snapshot: &Snapshot) -> Vec<Step> {
             network: network.name.to_string(),
             action,
         };
-        if let Some(id) = attributes.swarm_service() {
+        if let Some(id) = attributes.orchestrator_service() {
             let key = (service.network, id);
             let is_current =
                 (missing.get(&key)).is_some_and(|it| attributes.addresses.contains(&it.address));
@@ -183,7 +183,7 @@ pub fn changes(snapshot: &Snapshot) -> Vec<Step> {
                 (true, None) => Action::CreateService {
                     vni: network.vni,
                     name: name.unwrap_or_else(|| format!("swarm-{}", service.id)),
-                    swarm_service: service.id.clone(),
+                    orchestrator_service: service.id.clone(),
                     address: wanted.address,
                 },
                 (false, None) => Action::Wait(ApiError::new(

@@ -56,7 +56,7 @@ impl World {
         (self.snapshot.swarm_networks).push(from_value(network).unwrap());
     }
 
-    fn swarm_service(&mut self, name: &str, addresses: &[(&str, &str)], ports: &[u16]) {
+    fn orchestrator_service(&mut self, name: &str, addresses: &[(&str, &str)], ports: &[u16]) {
         let addresses = addresses.iter();
         let networks = addresses.clone().map(|(key, _)| json!({"Target": id(key)}));
         let spec = json!({"Name": name, "TaskTemplate": {"Networks": Vec::from_iter(networks)}});
@@ -103,10 +103,10 @@ impl World {
             Action::CreateService {
                 vni,
                 name,
-                swarm_service,
+                orchestrator_service,
                 address,
             } => {
-                let selector = [(SWARM_SERVICE_LABEL.to_owned(), swarm_service)];
+                let selector = [(SWARM_SERVICE_LABEL.to_owned(), orchestrator_service)];
                 let attributes = ServiceAttributes {
                     addresses: vec![address],
                     selector: Labels::new(selector.into()).unwrap(),
@@ -229,7 +229,7 @@ fn recreated_network_waits_for_its_predecessor_and_gets_its_own_options() {
 fn networks_and_services_of_another_swarm_are_left_alone() {
     let mut world = World::new();
     world.swarm_network("a", "shop", "10.0.1.0/24", json!({}));
-    world.swarm_service("web", &[("a", "10.0.1.2/24")], &[]);
+    world.orchestrator_service("web", &[("a", "10.0.1.2/24")], &[]);
     world.converge();
     world.snapshot.swarm.id = "other".into();
     world.snapshot.swarm_networks.clear();
@@ -265,8 +265,8 @@ fn ports_use_the_encrypted_network_and_can_be_swapped() {
         ("b", "10.0.2.2/24"),
     ];
     for (web_port, api_port) in [(81, 82), (82, 81)] {
-        world.swarm_service("Web", &web, &[web_port]);
-        world.swarm_service("api", &[("a", "10.0.1.3/24")], &[api_port]);
+        world.orchestrator_service("Web", &web, &[web_port]);
+        world.orchestrator_service("api", &[("a", "10.0.1.3/24")], &[api_port]);
         assert!(world.converge().is_empty());
         let expected = [
             format!("plain/api [10.0.1.3] [{api_port}]"),
@@ -291,7 +291,7 @@ fn service_of_a_user_keeps_its_name() {
         attributes: ServiceAttributes::default(),
     });
     for address in ["10.0.1.2", "10.0.1.9"] {
-        world.swarm_service("web", &[("a", &format!("{address}/24"))], &[]);
+        world.orchestrator_service("web", &[("a", &format!("{address}/24"))], &[]);
         world.converge();
         let own = format!("shop/swarm-{} [{address}] []", id("web"));
         assert_eq!(world.services(), [own, "shop/web [] []".into()].into());
@@ -318,9 +318,9 @@ fn ingress_network_conflicts_with_a_vni_only_while_docker_uses_it() {
         "Options": {"com.docker.network.driver.overlay.vxlanid_list": "4096"},
     });
     (world.snapshot.swarm_networks).push(from_value(ingress).unwrap());
-    world.swarm_service("ours", &[("a", "10.0.1.2/24")], &[81]);
+    world.orchestrator_service("ours", &[("a", "10.0.1.2/24")], &[81]);
     assert_eq!(vni_conflicts(&world.snapshot), []);
-    world.swarm_service("dockers", &[("ingress", "10.0.0.5/24")], &[82]);
+    world.orchestrator_service("dockers", &[("ingress", "10.0.0.5/24")], &[82]);
     assert_eq!(vni_conflicts(&world.snapshot).len(), 1);
 }
 
@@ -329,7 +329,7 @@ fn services_wait_for_the_upgrade_of_all_nodes() {
     let mut world = World::new();
     world.snapshot.serves_services = false;
     world.swarm_network("a", "shop", "10.0.1.0/24", json!({}));
-    world.swarm_service("web", &[("a", "10.0.1.2/24")], &[81]);
+    world.orchestrator_service("web", &[("a", "10.0.1.2/24")], &[81]);
     assert!(world.converge()[0].contains("before 0.6"));
     assert!(world.services().is_empty());
 }
@@ -338,7 +338,7 @@ fn services_wait_for_the_upgrade_of_all_nodes() {
 fn service_keeps_its_second_address_in_a_dual_stack_network() {
     let mut world = World::new();
     world.swarm_network("a", "shop", "10.0.1.0/24", json!({}));
-    world.swarm_service("web", &[("a", "10.0.1.2/24")], &[]);
+    world.orchestrator_service("web", &[("a", "10.0.1.2/24")], &[]);
     world.converge();
     let addresses = &mut world.snapshot.services[0].attributes.addresses;
     addresses.push("fd00::1".parse().unwrap());
@@ -367,8 +367,8 @@ fn virtual_ip_displaces_only_a_service_that_the_network_declares() {
             attributes: from_value(json!({"addresses": [address]})).unwrap(),
         });
     }
-    world.swarm_service("api", &[("a", "10.0.1.2/24")], &[]);
-    world.swarm_service("db", &[("a", "10.0.1.3/24")], &[]);
+    world.orchestrator_service("api", &[("a", "10.0.1.2/24")], &[]);
+    world.orchestrator_service("db", &[("a", "10.0.1.3/24")], &[]);
     let refusal = "Docker Swarm has given it the address 10.0.1.3 of overlay service own";
     assert_eq!(world.converge(), [refusal]);
     let expected = [
@@ -484,7 +484,7 @@ fn ports_move_only_to_an_encrypted_network_that_has_a_task() {
         (3, "c", Some("front")),
         (3, "", Some("secret")),
     ] {
-        world.swarm_service("web", &addresses[..count], &[81]);
+        world.orchestrator_service("web", &addresses[..count], &[81]);
         world.snapshot.awaited_networks = [(id("web"), id(awaited))].into();
         assert!(world.converge().is_empty());
         let services = world.services();

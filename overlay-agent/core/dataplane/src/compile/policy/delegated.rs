@@ -24,7 +24,7 @@ use crate::{
     cluster_ips::ServiceDetails,
     compile::maps::address_key,
     objects::PolicyEntries,
-    routing::{DesiredService, KubernetesState, service_table::NetworkAddress},
+    routing::{DesiredService, OrchestratorServices, service_table::NetworkAddress},
     step::mapped_ip,
 };
 
@@ -77,7 +77,7 @@ impl Delegated {
     /// [`Inputs`](super::Inputs) for `installed`.
     pub fn update_ports(
         &mut self,
-        state: Option<&KubernetesState>,
+        state: Option<&OrchestratorServices>,
         installed: Option<&SharedMap<ServiceKey, Service>>,
         host_addresses: BTreeSet<IpAddr>,
         enforces_host_paths: bool,
@@ -210,7 +210,7 @@ impl Delegated {
 }
 
 fn delegated_ports(
-    state: &KubernetesState,
+    state: &OrchestratorServices,
     installed: Option<&SharedMap<ServiceKey, Service>>,
 ) -> Ports {
     let mut ports = Ports::new();

@@ -161,15 +161,15 @@ impl State {
         let own_node = own_node_addresses(desired, local_addresses, &networks);
 
         let egress = self.selection.isolated_networks(&[PolicyDirection::Egress]);
-        let kubernetes = desired.routing.kubernetes.as_ref();
-        let kubernetes = kubernetes.filter(|it| egress.contains(&it.cluster_ip_rules.vni));
-        let pod_network = kubernetes.map(|it| it.cluster_ip_rules.vni);
+        let orchestrated = desired.routing.orchestrated.as_ref();
+        let orchestrated = orchestrated.filter(|it| egress.contains(&it.cluster_ip_rules.vni));
+        let pod_network = orchestrated.map(|it| it.cluster_ip_rules.vni);
         let in_pod_network = own_node.iter().filter(|it| Some(it.0) == pod_network);
         let host = in_pod_network
             .map(|it| it.1)
             .chain(local_addresses.iter().copied());
         let have_ports_changed = (self.delegated).update_ports(
-            kubernetes,
+            orchestrated,
             inputs.installed_services,
             host.collect(),
             desired.policies.modes.enforces_host_paths,

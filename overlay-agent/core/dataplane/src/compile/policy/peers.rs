@@ -231,7 +231,7 @@ pub fn own_node_addresses(
             .copied()
             .filter(|it| !is_in_network(it));
         own.extend(vteps.map(|ip| (vni, ip)));
-        if let Some(state) = &routing.kubernetes {
+        if let Some(state) = &routing.orchestrated {
             // A process on the host serves these ClusterIPs, as NodeLocal DNSCache does.
             let local = local_addresses.iter().map(|ip| (vni, *ip));
             let local = local.filter(|it| !state.is_external_address(*it));

@@ -10,7 +10,7 @@ use crate::{
     compile::backend_list::BackendList,
     objects::MapEntries,
     routing::{
-        KubernetesState, Routing,
+        OrchestratorServices, Routing,
         service_table::{NetworkAddress, ServiceTable, addresses_of},
     },
     step::from_mapped_bytes,
@@ -19,7 +19,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inputs {
     services: ServiceTable,
-    kubernetes: Option<KubernetesState>,
+    orchestrated: Option<OrchestratorServices>,
     /// The networks that have an entry in the `networks` map.
     networks: BTreeSet<u32>,
     /// The `addresses` map, which has an entry for every backend that this node can reach.
@@ -32,7 +32,7 @@ impl Inputs {
     pub fn new(routing: &Routing, local_addresses: &BTreeSet<IpAddr>, maps: &MapEntries) -> Self {
         Self {
             services: routing.services.clone(),
-            kubernetes: routing.kubernetes.clone(),
+            orchestrated: routing.orchestrated.clone(),
             networks: maps.networks.keys().map(|key| key.vni).collect(),
             addresses: maps.addresses.clone(),
             local_addresses: local_addresses.clone(),
@@ -40,8 +40,8 @@ impl Inputs {
     }
 
     /// Iterates over the tables of services, each with the value for [`Part::kubernetes`].
-    fn tables(&self) -> impl Iterator<Item = (&ServiceTable, Option<&KubernetesState>)> {
-        let cluster_ips = self.kubernetes.iter().map(|it| (&it.services, Some(it)));
+    fn tables(&self) -> impl Iterator<Item = (&ServiceTable, Option<&OrchestratorServices>)> {
+        let cluster_ips = self.orchestrated.iter().map(|it| (&it.services, Some(it)));
         std::iter::once((&self.services, None)).chain(cluster_ips)
     }
 
@@ -49,7 +49,7 @@ impl Inputs {
     /// traffic reaches the process that listens on the host, such as NodeLocal DNSCache.
     fn is_served(&self, part: &Part<'_>) -> bool {
         let (vni, address) = (part.service.vni, part.address);
-        let is_left_to_host = part.kubernetes.is_some_and(|state| {
+        let is_left_to_host = part.orchestrated.is_some_and(|state| {
             self.local_addresses.contains(&address) && !state.is_external_address((vni, address))
         });
         self.networks.contains(&vni.get()) && !is_left_to_host
@@ -58,12 +58,12 @@ impl Inputs {
     /// Iterates over all parts, starting with those of the overlay's own services.
     pub fn parts(&self) -> impl Iterator<Item = Part<'_>> {
         let services = (self.tables())
-            .flat_map(|(table, kubernetes)| table.iter().map(move |it| (it, kubernetes)));
-        let parts = services.flat_map(|(service, kubernetes)| {
+            .flat_map(|(table, orchestrated)| table.iter().map(move |it| (it, orchestrated)));
+        let parts = services.flat_map(|(service, orchestrated)| {
             service.addresses.iter().map(move |&address| Part {
                 service,
                 address,
-                kubernetes,
+                orchestrated,
             })
         });
         parts.filter(|part| self.is_served(part))
@@ -71,11 +71,11 @@ impl Inputs {
 
     /// Iterates over the parts that have one address, in the order of [`Self::parts`].
     pub fn parts_at(&self, (vni, address): NetworkAddress) -> impl Iterator<Item = Part<'_>> {
-        let parts = self.tables().flat_map(move |(table, kubernetes)| {
+        let parts = self.tables().flat_map(move |(table, orchestrated)| {
             table.at((vni, address)).map(move |service| Part {
                 service,
                 address,
-                kubernetes,
+                orchestrated,
             })
         });
         parts.filter(|part| self.is_served(part))
@@ -103,7 +103,7 @@ impl Inputs {
     /// Returns the service addresses whose entries may differ in `new`, or `None` if any may.
     /// `toggled` must be the result of [`Self::toggled_addresses`].
     pub fn affected(&self, new: &Self, toggled: &[AddressKey]) -> Option<BTreeSet<NetworkAddress>> {
-        let network = |it: &Self| it.kubernetes.as_ref().map(|it| it.cluster_ip_rules.vni);
+        let network = |it: &Self| it.orchestrated.as_ref().map(|it| it.cluster_ip_rules.vni);
         if self.networks != new.networks || network(self) != network(new) {
             return None;
         }
@@ -113,7 +113,7 @@ impl Inputs {
                 affected.extend(addresses_of(before.get(id)).chain(addresses_of(after.get(id))));
             }
         }
-        if let Some((before, after)) = self.kubernetes.as_ref().zip(new.kubernetes.as_ref()) {
+        if let Some((before, after)) = self.orchestrated.as_ref().zip(new.orchestrated.as_ref()) {
             let vni = after.cluster_ip_rules.vni;
             for details in before.details.diff(&after.details) {
                 let id = (vni, details.key.as_str().into());

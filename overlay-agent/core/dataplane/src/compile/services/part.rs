@@ -11,7 +11,7 @@ use overlay_primitives::address::port::Protocol;
 use crate::{
     cluster_ips::PortProtocol,
     compile::backend_list::BackendList,
-    routing::{DesiredService, KubernetesState},
+    routing::{DesiredService, OrchestratorServices},
     step::{mapped_ip, to_mapped_bytes},
 };
 
@@ -21,7 +21,7 @@ pub struct Part<'a> {
     pub service: &'a DesiredService,
     pub address: IpAddr,
     /// `None` for one of the overlay's own services.
-    pub kubernetes: Option<&'a KubernetesState>,
+    pub orchestrated: Option<&'a OrchestratorServices>,
 }
 
 impl Part<'_> {
@@ -49,7 +49,7 @@ impl Part<'_> {
     /// The target of a declared port is 0 if each backend has its own port.
     pub fn ports(&self) -> BTreeMap<ServiceKey, u16> {
         let declared = &self.service.ports;
-        let wildcards: &[u8] = match self.kubernetes {
+        let wildcards: &[u8] = match self.orchestrated {
             Some(_) => &[],
             None if declared.is_empty() => &[TCP, UDP, ICMP],
             None => &[ICMP],
@@ -83,7 +83,7 @@ impl Part<'_> {
     /// BPF programs also use that entry for a fragment that overtakes the first fragment, because
     /// such a fragment has no ports. An external address has no such key, because a host may own it.
     pub fn fragment_hint(&self) -> Option<ServiceKey> {
-        let state = self.kubernetes.filter(|_| has_udp(self.service))?;
+        let state = self.orchestrated.filter(|_| has_udp(self.service))?;
         if state.is_external_address((self.service.vni, self.address)) {
             return None;
         }

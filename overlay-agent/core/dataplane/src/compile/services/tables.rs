@@ -65,7 +65,8 @@ impl Tables<'_> {
         let users = self.list_users.get(&value.list).copied().unwrap_or(0);
         let fits =
             list.backend_count() <= MAX_LIST_LEN && list.entry_count() <= self.free_entries();
-        if (users == 0 && !fits) || (part.kubernetes.is_some() && !self.has_room_for(ports.keys()))
+        if (users == 0 && !fits)
+            || (part.orchestrated.is_some() && !self.has_room_for(ports.keys()))
         {
             return None;
         }

@@ -12,7 +12,7 @@ use crate::{
     compile::compile,
     diff::diff,
     objects::{Change, Objects},
-    routing::{BackendReadiness, ClusterIpRules, DesiredService, KubernetesState},
+    routing::{BackendReadiness, ClusterIpRules, DesiredService, OrchestratorServices},
     step::{Step, to_mapped_bytes},
     testing::{example, underlay_state},
 };
@@ -40,8 +40,8 @@ fn objects(backends: usize) -> Objects {
         .objects
 }
 
-fn kubernetes_state(services: Vec<DesiredService>) -> KubernetesState {
-    KubernetesState {
+fn orchestrator_services(services: Vec<DesiredService>) -> OrchestratorServices {
+    OrchestratorServices {
         cluster_ip_rules: ClusterIpRules {
             vni: services[0].vni,
             service_subnets: BTreeSet::new(),
@@ -70,7 +70,7 @@ fn cluster_ip_entries(ports: &[&str], delegated: &[&str], local: &[IpAddr]) -> V
         published: Vec::new(),
         backends: Vec::new(),
     });
-    let mut state = kubernetes_state(parts.collect());
+    let mut state = orchestrator_services(parts.collect());
     let reason = DelegationReason::ExternalBackend;
     let delegated = delegated.iter();
     let details = ServiceDetails {
@@ -81,7 +81,7 @@ fn cluster_ip_entries(ports: &[&str], delegated: &[&str], local: &[IpAddr]) -> V
     };
     state.details.insert("kube-system/kube-dns".into(), details);
     let routing = Routing {
-        kubernetes: Some(state),
+        orchestrated: Some(state),
         ..Routing::default()
     };
     let local = local.iter().copied().collect();
@@ -103,7 +103,7 @@ fn cluster_ip_that_the_host_holds_is_not_load_balanced() {
 fn external_address_that_the_host_holds_has_entries_only_for_its_ports() {
     let (mut maps, address) = (objects(0).maps, IpAddr::from([192, 0, 2, 1]));
     let vni = abi::Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
-    let mut state = kubernetes_state(vec![DesiredService {
+    let mut state = orchestrator_services(vec![DesiredService {
         vni,
         name: "shop/dns".into(),
         addresses: vec![address],
@@ -122,7 +122,7 @@ fn external_address_that_the_host_holds_has_entries_only_for_its_ports() {
     assert_eq!(state.external_service(address, udp, 53), Some("shop/dns"));
     assert_eq!(state.external_service(address, TCP, 53), None);
     let routing = Routing {
-        kubernetes: Some(state),
+        orchestrated: Some(state),
         ..Routing::default()
     };
     super::compile(&routing, &[address].into(), &mut maps, &mut Vec::new());
@@ -299,7 +299,7 @@ fn backends_exceeding_map_capacity_are_dropped_and_reported() {
         ..service
     });
     routing.services = Default::default();
-    routing.kubernetes = Some(kubernetes_state(cluster_ip.to_vec()));
+    routing.orchestrated = Some(orchestrator_services(cluster_ip.to_vec()));
     compile_within(limits, &routing, &mut maps, &mut problems);
     assert_eq!((maps.services.len(), maps.backends.len()), (1, 20));
     assert!(problems[1].reason.contains("including s2"), "{problems:?}");
@@ -383,8 +383,8 @@ fn part(vni: Vni, name: u8, (address, ports, active, draining): PartSpec) -> Des
 }
 
 fn apply(event: Event, routing: &mut Routing, local: &mut BTreeSet<IpAddr>, maps: &mut MapEntries) {
-    let kubernetes = routing.kubernetes.as_mut().unwrap();
-    let vni = kubernetes.cluster_ip_rules.vni;
+    let orchestrated = routing.orchestrated.as_mut().unwrap();
+    let vni = orchestrated.cluster_ip_rules.vni;
     match event {
         Event::Service {
             is_cluster_ip,
@@ -392,7 +392,7 @@ fn apply(event: Event, routing: &mut Routing, local: &mut BTreeSet<IpAddr>, maps
             parts,
         } => {
             let table = match is_cluster_ip {
-                true => &mut kubernetes.services,
+                true => &mut orchestrated.services,
                 false => &mut routing.services,
             };
             let parts = parts.into_iter().map(|it| part(vni, name, it));
@@ -400,12 +400,12 @@ fn apply(event: Event, routing: &mut Routing, local: &mut BTreeSet<IpAddr>, maps
         }
         Event::TargetPort { name, backend } => {
             let id = (vni, name.to_string().into());
-            let mut parts = kubernetes.services.get(&id).to_vec();
+            let mut parts = orchestrated.services.get(&id).to_vec();
             for part in &mut parts {
                 let ports = (0..5).map(|it| target(it, 80 + u16::from(it == backend)));
                 part.readiness.target_ports = ports.collect();
             }
-            kubernetes.services.set(id, parts);
+            orchestrated.services.set(id, parts);
         }
         Event::ToggleEndpoint(number) => {
             let key = abi::AddressKey {
@@ -433,12 +433,12 @@ fn apply(event: Event, routing: &mut Routing, local: &mut BTreeSet<IpAddr>, maps
                 "9/udp".parse().unwrap(),
                 DelegationReason::SeveralTargets,
             );
-            if kubernetes.details.remove(&name.to_string()).is_none() {
+            if orchestrated.details.remove(&name.to_string()).is_none() {
                 let details = ServiceDetails {
                     delegated_ports: vec![port],
                     ..ServiceDetails::default()
                 };
-                kubernetes.details.insert(name.to_string(), details);
+                orchestrated.details.insert(name.to_string(), details);
             }
         }
     }
@@ -453,7 +453,7 @@ proptest! {
         let mut maps = objects(0).maps;
         let vni = Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
         let first = part(vni, 0, (0, 1, [0].into(), [1].into()));
-        let mut routing = Routing { kubernetes: Some(kubernetes_state(vec![first])), ..Routing::default() };
+        let mut routing = Routing { orchestrated: Some(orchestrator_services(vec![first])), ..Routing::default() };
         let (mut state, mut local) = (ServiceState::default(), BTreeSet::new());
         for event in events {
             let before = routing.clone();
@@ -494,7 +494,7 @@ fn compile_with_target_ports(ports: &[u16], capacity: usize) -> MapEntries {
     let targets = (0..).zip(ports).map(|(it, port)| target(it, *port));
     service.readiness.target_ports = targets.collect();
     let mut routing = Routing {
-        kubernetes: Some(kubernetes_state(vec![service])),
+        orchestrated: Some(orchestrator_services(vec![service])),
         ..Routing::default()
     };
     for event in [0, 2, 3].map(Event::ToggleEndpoint) {
@@ -556,7 +556,7 @@ fn one_changed_endpoint_or_service_affects_only_its_service_addresses() {
     let vni = Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
     let parts = (0..200).map(|it| part(vni, it, (it, 1, [it / 2].into(), BTreeSet::new())));
     let mut routing = Routing {
-        kubernetes: Some(kubernetes_state(parts.collect())),
+        orchestrated: Some(orchestrator_services(parts.collect())),
         ..Routing::default()
     };
     let mut local = BTreeSet::new();
@@ -584,7 +584,7 @@ fn unchanged_backends_are_not_looked_up_again() {
         let vni = Vni::new(maps.services.keys().next().unwrap().vni).unwrap();
         let service = part(vni, 0, (0, 1, (0..backends).collect(), BTreeSet::new()));
         let mut routing = Routing {
-            kubernetes: Some(kubernetes_state(vec![service])),
+            orchestrated: Some(orchestrator_services(vec![service])),
             ..Routing::default()
         };
         let mut local = BTreeSet::new();

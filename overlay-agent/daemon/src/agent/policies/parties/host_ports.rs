@@ -178,14 +178,14 @@ impl PartyResolver<'_> {
         notes: &mut Vec<String>,
     ) -> Result<Option<Forwarded>, ApiError> {
         let found = self.runtime.read(|machine| {
-            let state = machine.kubernetes_state()?;
+            let state = machine.orchestrator_services()?;
             let (port, name) = state.node_port(protocol_number(query.protocol), query.port)?;
             Some((port, name.to_owned()))
         });
         let Some((port, name)) = found else {
             return Ok(None);
         };
-        let service = self.kubernetes_service(&name)?;
+        let service = self.cluster_ip_service(&name)?;
         Ok(service.and_then(|service| {
             let target = target_port(&service, query.protocol, port.service_port.get())?;
             notes.push(format!(

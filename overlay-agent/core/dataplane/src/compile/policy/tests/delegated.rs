@@ -96,7 +96,7 @@ fn cluster_ip_that_the_host_holds_needs_a_rule_for_itself_or_for_its_backends() 
     ] {
         let mut desired = with_egress(vec![tcp_rule([peer], [53])]);
         delegate(&mut desired, vni(NETWORK), Vec::new());
-        let services = &mut desired.routing.kubernetes.as_mut().unwrap().services;
+        let services = &mut desired.routing.orchestrated.as_mut().unwrap().services;
         let service = DesiredService {
             ports: vec!["53".parse().unwrap()],
             backends: vec![Pod::new(WEB).ipv4()],
@@ -155,7 +155,7 @@ fn cluster_ip_that_the_host_holds_belongs_to_the_own_node() {
 fn port_that_does_not_fit_in_the_service_maps_is_delegated() {
     let mut desired = with_egress(vec![tcp_rule([app_peer("web")], [8080])]);
     delegate(&mut desired, vni(NETWORK), Vec::new());
-    let services = &mut desired.routing.kubernetes.as_mut().unwrap().services;
+    let services = &mut desired.routing.orchestrated.as_mut().unwrap().services;
     let service = DesiredService {
         ports: ["80:8080", "81:8080", "82:9090"]
             .map(|it| it.parse().unwrap())
@@ -195,7 +195,7 @@ fn external_address_that_the_host_holds_is_decided_by_its_backends() {
     let mut desired = with_egress(vec![tcp_rule([block("198.51.100.0/24", &[])], [6443])]);
     let backends = vec!["198.51.100.1:6443".parse().unwrap()];
     delegate(&mut desired, vni(NETWORK), backends);
-    let state = desired.routing.kubernetes.as_mut().unwrap();
+    let state = desired.routing.orchestrated.as_mut().unwrap();
     for details in state.details.values_mut() {
         details.external_addresses.insert(CLUSTER_IP);
     }

@@ -96,11 +96,11 @@ fn decide(
         )
         .is_allowed()
     };
-    let kubernetes = desired.routing.kubernetes.as_ref().filter(|it| {
+    let orchestrated = desired.routing.orchestrated.as_ref().filter(|it| {
         (it.cluster_ip_rules.vni, direction, remote, protocol, port)
             == (local.0, Egress, CLUSTER_IP, TCP, 443)
     });
-    let Some(details) = kubernetes.and_then(|it| it.details.values().next()) else {
+    let Some(details) = orchestrated.and_then(|it| it.details.values().next()) else {
         return is_allowed(remote, port);
     };
     let backends = &details.delegated_backends[0];

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use overlay_dataplane::{
-    docker_bridge::{DOCKER_BRIDGE, DockerBridge, Port},
     endpoint_name::ENDPOINT_PREFIX,
+    engine_bridge::{ENGINE_BRIDGE, EngineBridge, Port},
 };
 
 use super::{
@@ -18,9 +18,9 @@ type Devices = BTreeMap<String, LinkDevice>;
 ///
 /// Docker moves a container's endpoints before its port, but a listing is not atomic and can show
 /// only the port as moved. A second listing then supplies the endpoints.
-pub async fn read(handle: &Handle, devices: &Devices) -> Result<Option<DockerBridge>, LinkError> {
+pub async fn read(handle: &Handle, devices: &Devices) -> Result<Option<EngineBridge>, LinkError> {
     let is_unmoved = |it: &LinkDevice| is_endpoint(it) && it.peer_netns_id.is_none();
-    let later = match devices.contains_key(DOCKER_BRIDGE) && devices.values().any(is_unmoved) {
+    let later = match devices.contains_key(ENGINE_BRIDGE) && devices.values().any(is_unmoved) {
         true => links::list(handle).await?,
         false => Devices::new(),
     };
@@ -33,8 +33,8 @@ fn is_endpoint(device: &LinkDevice) -> bool {
 
 /// Takes the ports from `devices`, and the endpoints from both listings. A port and an endpoint
 /// belong to the same container if their peers are in the same network namespace.
-fn observe(devices: &Devices, later: &Devices) -> Option<DockerBridge> {
-    let bridge = devices.get(DOCKER_BRIDGE)?;
+fn observe(devices: &Devices, later: &Devices) -> Option<EngineBridge> {
+    let bridge = devices.get(ENGINE_BRIDGE)?;
     let mut containers: BTreeMap<i32, BTreeMap<String, u32>> = BTreeMap::new();
     for device in devices.values().chain(later.values()) {
         if is_endpoint(device)
@@ -55,7 +55,7 @@ fn observe(devices: &Devices, later: &Devices) -> Option<DockerBridge> {
     let ports = devices
         .values()
         .filter(|it| it.master == Some(bridge.index));
-    Some(DockerBridge {
+    Some(EngineBridge {
         ifindex: bridge.index,
         mac: bridge.mac?,
         ports: ports.map(|it| (it.name.clone(), to_port(it))).collect(),
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn bridge_ports_are_matched_with_the_endpoints_of_their_namespace() {
         let devices = [
-            (DOCKER_BRIDGE, 1, None, None),
+            (ENGINE_BRIDGE, 1, None, None),
             ("ovle1", 2, None, Some(7)),
             ("ovle2", 3, None, None),
             ("veth-db", 4, Some(1), Some(7)),

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use overlay_ebpf::abi::MacAddr;
 
 /// The name of the bridge, and of its Docker network.
-pub const DOCKER_BRIDGE: &str = "docker_gwbridge";
+pub const ENGINE_BRIDGE: &str = "docker_gwbridge";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DockerBridge {
+pub struct EngineBridge {
     pub ifindex: u32,
     pub mac: MacAddr,
     /// The bridge's ports, keyed by device name.
