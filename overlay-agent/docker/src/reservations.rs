@@ -128,7 +128,7 @@ fn bridge_problem(network: &ClusterNetwork) -> Option<Problem> {
         subjects: vec![Subject::network(name)],
         message: format!(
             "containers cannot start in network {name} on this host, because Docker's bridge \
-             {DOCKER_BRIDGE} has the same subnet"
+             {ENGINE_BRIDGE} has the same subnet"
         ),
         remedy: format!("recreate network {name} with `--subnet` or `--ipam-driver {DRIVER}`"),
     })

@@ -195,7 +195,7 @@ impl DataPath for FakeDataPath {
         }
         Ok(InheritedState {
             sas: found,
-            kubernetes: None,
+            orchestrated: None,
             floating: Vec::new(),
             policies: Default::default(),
         })
