@@ -17,8 +17,9 @@ use overlay_control::roster::MemberInfo;
 use serde_json::json;
 
 use super::{
-    Controller, api_request, events::EventUpdate, informer::Informer,
-    manager_client::ManagerClient, objects::NETWORK_UNAVAILABLE,
+    api_request, context::Context, events::EventUpdate, informer::Informer,
+    manager_client::ManagerClient, membership::Membership, node_sync::NodeController,
+    objects::NETWORK_UNAVAILABLE,
 };
 use crate::decisions::{
     conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
@@ -48,23 +49,13 @@ impl ConditionSync {
     }
 }
 
-impl Controller {
+impl NodeController {
     pub(super) fn start_condition_sync(&self) -> ConditionSync {
-        let pods = Api::<Pod>::default_namespaced(self.client.clone());
+        let pods = Api::<Pod>::default_namespaced(self.context.client.clone());
         ConditionSync {
             pods: Informer::start(pods, AGENT_POD_SELECTOR, parse_agent_pod),
-            planner: ConditionPlanner::new(!self.settings.former_subnets.is_empty()),
+            planner: ConditionPlanner::new(!self.context.settings.former_subnets.is_empty()),
         }
-    }
-
-    /// Returns whether the agent's pod on any other Node is ready.
-    pub(super) async fn is_other_agent_ready(&self) -> Result<bool> {
-        let pods = Api::<Pod>::default_namespaced(self.client.clone());
-        let selected = ListParams::default().fields(AGENT_POD_SELECTOR);
-        let listed = api_request(pods.list(&selected)).await?;
-        let pods = listed.into_iter().flat_map(|it| it.items);
-        let mut agents = pods.filter_map(parse_agent_pod);
-        Ok(agents.any(|(node, pod)| pod.is_ready && node != self.node_name))
     }
 
     pub(super) async fn sync_conditions(
@@ -84,21 +75,37 @@ impl Controller {
         sync.planner.retain_nodes(|name| nodes.contains_key(name));
         let mut updates = Vec::new();
         for (name, node) in nodes {
-            let health = up.get(name).and_then(|id| self.agent.reported_health(*id));
+            let health = up
+                .get(name)
+                .and_then(|id| self.context.agent.reported_health(*id));
             let agent = AgentEvidence {
                 is_up: up.contains_key(name),
                 is_majority_up: 2 * up.len() > members.len(),
                 health: health.as_ref(),
                 pod: pods.get(name).copied(),
             };
-            updates.extend(sync.planner.plan(name, node, agent, self.now()));
+            updates.extend(sync.planner.plan(name, node, agent, self.context.now()));
             if updates.len() == MAX_UPDATES {
                 break;
             }
         }
-        self.write_conditions(updates).await
+        self.context.write_conditions(updates).await
     }
+}
 
+impl Membership {
+    /// Returns whether the agent's pod on any other Node is ready.
+    pub(super) async fn is_other_agent_ready(&self) -> Result<bool> {
+        let pods = Api::<Pod>::default_namespaced(self.context.client.clone());
+        let selected = ListParams::default().fields(AGENT_POD_SELECTOR);
+        let listed = api_request(pods.list(&selected)).await?;
+        let pods = listed.into_iter().flat_map(|it| it.items);
+        let mut agents = pods.filter_map(parse_agent_pod);
+        Ok(agents.any(|(node, pod)| pod.is_ready && node != self.context.node_name))
+    }
+}
+
+impl Context {
     /// Attempts every update, and returns the first error. The writes are concurrent, so that their
     /// timeouts do not add up.
     pub(super) async fn write_conditions(&self, updates: Vec<ConditionUpdate>) -> Result<()> {

@@ -13,15 +13,16 @@ use overlay_cluster::identity::Role;
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
-    Controller, api_request,
+    api_request,
     informer::Consistency,
     join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
+    membership::Membership,
     objects::{CONTROL_PLANE_LABELS, LocalKubernetesNode, MEMBER_ID_ANNOTATION},
     problem_error,
 };
 use crate::decisions::members::ROLE_LABEL;
 
-impl Controller {
+impl Membership {
     /// Handles an empty or missing Secret on a host that is not a member.
     pub(super) async fn try_create_cluster(
         &self,
@@ -29,7 +30,7 @@ impl Controller {
         lease: &mut LeaseObserver,
     ) -> Result<()> {
         if !own.node.is_manager_eligible() {
-            let namespace = self.client.default_namespace();
+            let namespace = self.context.client.default_namespace();
             return Err(problem_error(
                 Severity::Warning,
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
@@ -39,8 +40,8 @@ impl Controller {
         }
         if own.node.agent.is_some() {
             // This host has lost the state of that member, so other agents must not wait for it.
-            let writer = self.manager_client()?;
-            writer.set_member_id(&self.node_name, None).await?;
+            let writer = self.context.manager_client()?;
+            writer.set_member_id(&self.context.node_name, None).await?;
         }
         if let Some(node) = self.find_node_with_member_id().await? {
             return Err(problem_error(
@@ -56,12 +57,16 @@ impl Controller {
         }
         let (name, labels) = self.identity()?;
         let advertise = self.first_manager_addresses(own).await?;
-        if !self.try_acquire_lease(lease).await?
-            || self.read_join_secret(Consistency::Latest).await?.is_some()
+        if !self.secret.try_acquire_lease(lease).await?
+            || self
+                .secret
+                .read_join_secret(Consistency::Latest)
+                .await?
+                .is_some()
         {
             return Ok(());
         }
-        let created = self.api.init(InitRequest {
+        let created = self.context.api.init(InitRequest {
             advertise,
             listen: None,
             name: Some(name),
@@ -69,7 +74,7 @@ impl Controller {
             autolock: false,
             key_rotation_interval_seconds: None,
             subnet_pools: Vec::new(),
-            vxlan_port: self.settings.vxlan_port.map(u16::from),
+            vxlan_port: self.context.settings.vxlan_port.map(u16::from),
             store: None,
         });
         let created = created.await.map(drop);
@@ -83,20 +88,21 @@ impl Controller {
         secret: &JoinSecret,
         lease: &mut LeaseObserver,
     ) -> Result<bool> {
-        let LeaseHolder::Expired(renewed) = self.lease_holder(lease, Consistency::Latest).await?
+        let LeaseHolder::Expired(renewed) =
+            self.secret.lease_holder(lease, Consistency::Latest).await?
         else {
             return Ok(false);
         };
         let last_alive = match renewed {
             Some(_) => renewed,
-            None => self.join_secret_creation_time().await?,
+            None => self.secret.join_secret_creation_time().await?,
         };
         // Without a Lease, a ready agent on another Node is the only sign of a living cluster.
         let is_abandoned = self.are_all_nodes_newer(last_alive).await?
             && self.find_node_with_member_id().await?.is_none()
             && (renewed.is_some() || !self.is_other_agent_ready().await?);
         if is_abandoned {
-            self.clear_join_secret(secret).await?;
+            self.secret.clear_join_secret(secret).await?;
         }
         Ok(is_abandoned)
     }
@@ -104,8 +110,8 @@ impl Controller {
     /// Returns the name of another Node that may hold a cluster's Raft log. Workers are ignored,
     /// because their kubelets can forge the annotation.
     async fn find_node_with_member_id(&self) -> Result<Option<String>> {
-        find_manager_node(&self.client, |node| {
-            node.name_any() != self.node_name
+        find_manager_node(&self.context.client, |node| {
+            node.name_any() != self.context.node_name
                 && node.annotations().contains_key(MEMBER_ID_ANNOTATION)
         })
         .await
@@ -113,7 +119,7 @@ impl Controller {
 
     /// Returns whether every Kubernetes Node was created after `than`.
     async fn are_all_nodes_newer(&self, than: Option<Timestamp>) -> Result<bool> {
-        let nodes = Api::<Node>::all(self.client.clone());
+        let nodes = Api::<Node>::all(self.context.client.clone());
         let mut page = ListParams::default().limit(20);
         while let (Some(than), Some(found)) = (than, api_request(nodes.list_metadata(&page)).await?)
         {

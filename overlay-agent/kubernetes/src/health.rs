@@ -1,7 +1,7 @@
 //! Keeps this agent's health up to date for the readiness probe and for the leader.
 //! [`crate::decisions::health`] decides what the health is.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use overlay_api::{
@@ -11,9 +11,10 @@ use overlay_api::{
 use overlay_cni_host::plugin::{DEFAULT_CONF_DIR, POD_LIST};
 use overlay_daemon::agent::roster::MembershipState;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use tokio::time::sleep;
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::sleep};
 
-use super::{Controller, POLL_INTERVAL, ProblemError, problem};
+use super::{POLL_INTERVAL, ProblemError, context::Context, problem};
 use crate::decisions::{
     conditions::{AgentEvidence, ConditionPlanner},
     health::{Health, HealthState, HealthTracker, Observation, Progress, ignored_cni_config},
@@ -22,15 +23,24 @@ use crate::decisions::{
 /// Interval between health checks once the agent has started.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Controller {
+/// Tracks whether the pod network works on this Node.
+pub(super) struct HealthMonitor {
+    pub(super) context: Arc<Context>,
+    /// The result of the latest attempt to set up the pod network on this Node.
+    pub(super) setup: Mutex<Progress>,
+    /// `None` while the agent is starting.
+    pub(super) health: watch::Sender<Option<Health>>,
+}
+
+impl HealthMonitor {
     pub(super) async fn track_health(&self) {
         let mut tracker = HealthTracker::default();
         loop {
-            let health = tracker.update(&self.observe(), self.now()).cloned();
+            let health = tracker.update(&self.observe(), self.context.now()).cloned();
             if let Some(health) = &health {
-                self.agent.publish_health(health);
+                self.context.agent.publish_health(health);
                 let problem = cni_config_problem(health);
-                self.agent.problems.set_problem("runtime", problem);
+                self.context.agent.problems.set_problem("runtime", problem);
             }
             let pause = health.as_ref().map_or(POLL_INTERVAL, |_| CHECK_INTERVAL);
             self.health.send_replace(health);
@@ -40,15 +50,18 @@ impl Controller {
 
     fn observe(&self) -> Observation {
         let setup = self.setup.lock();
-        let network = self.pod_network();
+        let network = self.context.pod_network();
         Observation {
-            problems: self.agent.node_problems(),
-            data_path: network.map_or(Progress::Pending, |it| self.agent.data_path(it.vni)),
+            problems: self.context.agent.node_problems(),
+            data_path: network.map_or(Progress::Pending, |it| self.context.agent.data_path(it.vni)),
             setup: setup.clone(),
             has_cni_config: Path::new(DEFAULT_CONF_DIR).join(POD_LIST).exists(),
-            runtime_lacks_network: self.local_node().is_some_and(|it| it.runtime_lacks_network),
-            uses_former_network: self.has_moved() != Some(true),
-            unreachable_peers: self.agent.unreachable_peers(),
+            runtime_lacks_network: self
+                .context
+                .local_node()
+                .is_some_and(|it| it.runtime_lacks_network),
+            uses_former_network: self.context.has_moved() != Some(true),
+            unreachable_peers: self.context.agent.unreachable_peers(),
         }
     }
 
@@ -65,25 +78,27 @@ impl Controller {
 
     /// Writes this Node's condition while no leader can do so, if this Node has the managers' token.
     pub(super) async fn report_health_without_leader(&self) {
-        let mut planner = ConditionPlanner::new(!self.settings.former_subnets.is_empty());
+        let mut planner = ConditionPlanner::new(!self.context.settings.former_subnets.is_empty());
         loop {
             let has_leader = matches!(
-                self.agent.current.membership_state(),
+                self.context.agent.current.membership_state(),
                 MembershipState::Member { .. }
-            ) && self.agent.index_if_managers_lost().is_none();
+            ) && self.context.agent.index_if_managers_lost().is_none();
             let health = self.health.borrow().clone();
             let agent = AgentEvidence {
                 is_up: true,
                 health: health.as_ref(),
                 ..AgentEvidence::default()
             };
-            let own = self.local_node().map(|own| own.node);
+            let own = self.context.local_node().map(|own| own.node);
             let update = own
                 .filter(|own| !has_leader && own.is_manager_eligible())
-                .filter(|_| self.admission.manager_token.exists())
-                .and_then(|own| planner.plan(&self.node_name, &own, agent, self.now()));
-            let result = self.write_conditions(Vec::from_iter(update)).await;
-            self.report("own condition", result);
+                .filter(|_| self.context.admission.manager_token.exists())
+                .and_then(|own| {
+                    planner.plan(&self.context.node_name, &own, agent, self.context.now())
+                });
+            let result = self.context.write_conditions(Vec::from_iter(update)).await;
+            self.context.report("own condition", result);
             sleep(CHECK_INTERVAL).await;
         }
     }

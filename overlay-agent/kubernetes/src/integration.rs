@@ -20,8 +20,8 @@ use overlay_transport::control::request_handler::JoinPolicy;
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
-    Controller, admission::Admission, health, kubectl, new_pods::policies_unknown, problem,
-    readiness_probe,
+    admission::Admission, context::Context, controller::Controller, health, kubectl,
+    new_pods::policies_unknown, pod_labels::PodIdentities, problem, readiness_probe,
 };
 
 #[derive(Debug)]
@@ -29,14 +29,14 @@ pub struct KubernetesIntegration {
     /// `None` unless `kubernetes.enabled` is set.
     admission: Option<Arc<Admission>>,
     /// The controller starts after the agent has begun to serve CNI calls.
-    controller: OnceLock<Weak<Controller>>,
+    pods: OnceLock<Weak<PodIdentities>>,
 }
 
 impl KubernetesIntegration {
     pub fn new(config: &Config) -> Arc<Self> {
         Arc::new(Self {
             admission: Admission::new(config),
-            controller: OnceLock::new(),
+            pods: OnceLock::new(),
         })
     }
 
@@ -57,10 +57,10 @@ impl KubernetesIntegration {
             }
         };
         let run = async move {
-            match Controller::new(agent.clone(), config, admission, health.clone()).await {
-                Ok(controller) => {
-                    let controller = Arc::new(controller);
-                    self.controller.get_or_init(|| Arc::downgrade(&controller));
+            match Context::connect(agent.clone(), &config, admission).await {
+                Ok(context) => {
+                    let controller = Controller::new(context, &config, health);
+                    self.pods.get_or_init(|| Arc::downgrade(&controller.pods));
                     controller.run().await;
                 }
                 Err(error) => {
@@ -110,11 +110,8 @@ impl Integration for KubernetesIntegration {
             let Some(pod) = add.pod().filter(|_| self.is_enabled()) else {
                 return Ok(());
             };
-            let controller = self.controller.get().and_then(Weak::upgrade);
-            controller
-                .ok_or_else(policies_unknown)?
-                .identify(pod, add)
-                .await
+            let pods = self.pods.get().and_then(Weak::upgrade);
+            pods.ok_or_else(policies_unknown)?.identify(pod, add).await
         })
     }
 

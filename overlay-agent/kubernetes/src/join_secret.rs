@@ -8,6 +8,7 @@
 
 use std::{
     fmt::Debug,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -32,7 +33,7 @@ use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::{Controller, api_request, informer::Consistency, problem_error};
+use super::{api_request, context::Context, informer::Consistency, problem_error};
 
 /// The name of both the Secret and the Lease, in the agents' namespace.
 const OBJECT_NAME: &str = "overlay";
@@ -96,15 +97,20 @@ impl JoinSecret {
     }
 }
 
-impl Controller {
+/// Reads and writes the join Secret and its Lease.
+pub(super) struct JoinSecretStore {
+    pub(super) context: Arc<Context>,
+}
+
+impl JoinSecretStore {
     /// Reads the join Secret. Returns `None` if it is empty or missing.
     pub(super) async fn read_join_secret(&self, from: Consistency) -> Result<Option<JoinSecret>> {
-        let secret = get::<Secret>(&self.client, from).await?;
+        let secret = get::<Secret>(&self.context.client, from).await?;
         Ok(secret.as_ref().and_then(JoinSecret::from_secret))
     }
 
     pub(super) async fn join_secret_creation_time(&self) -> Result<Option<Timestamp>> {
-        let secret = get::<Secret>(&self.client, Consistency::Latest).await?;
+        let secret = get::<Secret>(&self.context.client, Consistency::Latest).await?;
         Ok(secret.and_then(|it| Some(it.metadata.creation_timestamp?.0)))
     }
 
@@ -155,7 +161,7 @@ impl Controller {
         observer: &mut LeaseObserver,
         from: Consistency,
     ) -> Result<LeaseHolder> {
-        Ok(observer.observe(get::<Lease>(&self.client, from).await?.as_ref()))
+        Ok(observer.observe(get::<Lease>(&self.context.client, from).await?.as_ref()))
     }
 
     /// Acquires the Lease unless another Node holds it. Returns whether this host holds it
@@ -168,7 +174,7 @@ impl Controller {
                 .spec
                 .as_ref()
                 .and_then(|it| it.holder_identity.as_ref());
-            let is_free = holder.is_none_or(|it| *it == self.node_name) || is_expired;
+            let is_free = holder.is_none_or(|it| *it == self.context.node_name) || is_expired;
             Ok(is_free && self.write_lease(client, lease).await?)
         })
         .await
@@ -185,7 +191,7 @@ impl Controller {
 
     async fn write_lease(&self, client: Client, mut lease: Lease) -> Result<bool> {
         lease.spec = Some(LeaseSpec {
-            holder_identity: Some(self.node_name.clone()),
+            holder_identity: Some(self.context.node_name.clone()),
             lease_duration_seconds: LEASE_DURATION.as_secs().try_into().ok(),
             renew_time: Some(MicroTime(Timestamp::now())),
             ..LeaseSpec::default()
@@ -201,9 +207,9 @@ impl Controller {
     where
         F: Future<Output = Result<R>>,
     {
-        match self.manager_client() {
+        match self.context.manager_client() {
             Ok(manager) => write(manager.client).await,
-            Err(no_token) => write(self.client.clone()).await.or(Err(no_token)),
+            Err(no_token) => write(self.context.client.clone()).await.or(Err(no_token)),
         }
     }
 }

@@ -1,7 +1,10 @@
 //! Tasks that run only on the Raft leader: publishing the join Secret, creating the pod network,
 //! and storing its policy mode.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result};
 use overlay_api::status::Severity;
@@ -11,11 +14,12 @@ use overlay_daemon::agent::roster::MembershipState;
 use overlay_ebpf::abi::Vni;
 use overlay_policy::pod_mode::{self, is_from_migration};
 use overlay_primitives::diagnostic::ProblemCode;
-use tokio::time::sleep;
+use tokio::{sync::OnceCell, time::sleep};
 
 use super::{
-    Controller, POLL_INTERVAL,
-    join_secret::{JoinSecret, LEASE_DURATION},
+    POLL_INTERVAL,
+    context::Context,
+    join_secret::{JoinSecret, JoinSecretStore, LEASE_DURATION},
     problem_error,
 };
 use crate::pod_network;
@@ -26,7 +30,15 @@ const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The content of the Secret when this leader last checked it, and the time of that check.
 type Published = Option<(JoinSecret, Instant)>;
 
-impl Controller {
+/// Maintains the join Secret and the pod network while this node is the leader.
+pub(super) struct LeaderTasks {
+    pub(super) context: Arc<Context>,
+    pub(super) secret: JoinSecretStore,
+    /// Set once this agent has seen an encrypted pod network, or has removed a network to get one.
+    pub(super) needs_encryption: OnceCell<()>,
+}
+
+impl LeaderTasks {
     pub(super) async fn run_leader_tasks(&self) {
         let mut published = None;
         let mut migration_checked = None;
@@ -35,10 +47,10 @@ impl Controller {
                 cluster,
                 voters: Some(_),
                 ..
-            } = self.agent.current.membership_state()
+            } = self.context.agent.current.membership_state()
             else {
                 published = None;
-                self.agent.problems.set_problem("duties", None);
+                self.context.agent.problems.set_problem("duties", None);
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
@@ -47,12 +59,12 @@ impl Controller {
                 self.ensure_pod_network().await?;
                 self.sync_migration_mode(&mut migration_checked).await
             };
-            self.report_and_sleep("duties", result.await).await;
+            self.context.report_and_sleep("duties", result.await).await;
         }
     }
 
     async fn sync_join_secret(&self, cluster: ClusterId, published: &mut Published) -> Result<()> {
-        let token = self.api.token(Role::Worker).await?;
+        let token = self.context.api.token(Role::Worker).await?;
         let desired = JoinSecret {
             cluster: cluster.to_string(),
             token: token.token,
@@ -63,14 +75,16 @@ impl Controller {
         if published.as_ref().is_some_and(is_fresh) {
             return Ok(());
         }
-        let actual = self.write_join_secret(&desired).await?;
+        let actual = self.secret.write_join_secret(&desired).await?;
         let actual = actual.context("another client modified the Secret `overlay` concurrently")?;
         if actual != desired {
             // This node created a cluster but went down before writing the join Secret, and another
             // Node has created a second cluster since. Leave this node's cluster if it is still
             // empty.
-            if self.api.networks().await?.is_empty() && self.api.nodes().await?.len() == 1 {
-                self.leave().await?;
+            if self.context.api.networks().await?.is_empty()
+                && self.context.api.nodes().await?.len() == 1
+            {
+                self.context.leave().await?;
             }
             return Err(problem_error(
                 Severity::Error,
@@ -83,24 +97,24 @@ impl Controller {
                  the pods on those nodes",
             ));
         }
-        self.renew_lease().await?;
+        self.secret.renew_lease().await?;
         *published = Some((actual, Instant::now()));
         Ok(())
     }
 
     async fn ensure_pod_network(&self) -> Result<()> {
-        let (None, Some(own)) = (self.pod_network(), self.local_node()) else {
+        let (None, Some(own)) = (self.context.pod_network(), self.context.local_node()) else {
             return Ok(());
         };
         let current = self.read_current_settings().await?;
-        let settings = current.as_ref().unwrap_or(&self.settings);
+        let settings = current.as_ref().unwrap_or(&self.context.settings);
         // This agent's own settings can be outdated, so they must not turn encryption off.
         anyhow::ensure!(
             current.is_some() || settings.encrypted || !self.needs_encryption.initialized(),
             "cannot create the pod network, because the ConfigMap `overlay` is missing, invalid or \
              not readable: apply the chart or the manifest again"
         );
-        let proxy_subnets = self.read_proxy_subnets().await?;
+        let proxy_subnets = self.context.read_proxy_subnets().await?;
         let families = self.pod_families(&own).await?;
         let request = pod_network::create_request(settings, &proxy_subnets, &families)?;
         // No selector matches the pods of the former network, so enforcement would cut them off.
@@ -109,8 +123,11 @@ impl Controller {
         }
         let create = async {
             // Reject an MTU that would close the network.
-            self.agent.check_mtu(request.mtu, request.encrypted).await?;
-            self.api.create_network(request).await
+            self.context
+                .agent
+                .check_mtu(request.mtu, request.encrypted)
+                .await?;
+            self.context.api.create_network(request).await
         };
         let created = create.await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
@@ -128,7 +145,7 @@ impl Controller {
     /// Audits the policies of the pod network during a migration, and enforces them afterwards.
     /// `checked` holds the pod network and the time of the last successful call.
     async fn sync_migration_mode(&self, checked: &mut Option<(Vni, Instant)>) -> Result<()> {
-        let Some(network) = self.pod_network() else {
+        let Some(network) = self.context.pod_network() else {
             return Ok(());
         };
         let pods = network.vni;
@@ -138,12 +155,12 @@ impl Controller {
         // During a rollout, this agent's own settings can be outdated. They would start the
         // enforcement too early, or end it again.
         let current = self.read_current_settings().await?;
-        let settings = current.as_ref().unwrap_or(&self.settings);
+        let settings = current.as_ref().unwrap_or(&self.context.settings);
         if pod_network::is_migration_complete(settings, &network.labels) {
             self.enforce_policies_by_default().await?;
         }
         let is_migrating = !settings.former_subnets.is_empty();
-        let stored = (self.agent)
+        let stored = (self.context.agent)
             .write_policy_modes(move |rows| pod_mode::audit_migration(rows, pods, is_migrating));
         stored
             .await
@@ -153,7 +170,10 @@ impl Controller {
     }
 
     async fn enforce_policies_by_default(&self) -> Result<()> {
-        let stored = self.agent.write_policy_modes(pod_mode::enforce_by_default);
+        let stored = self
+            .context
+            .agent
+            .write_policy_modes(pod_mode::enforce_by_default);
         stored
             .await
             .context("failed to store the policy mode for the pod network")

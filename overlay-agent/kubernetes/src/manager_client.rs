@@ -21,7 +21,7 @@ use overlay_primitives::diagnostic::ProblemCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{Controller, api_request, objects::MEMBER_ID_ANNOTATION, problem_error};
+use super::{api_request, context::Context, objects::MEMBER_ID_ANNOTATION, problem_error};
 use crate::decisions::members::{ROLE_LABEL, STANDBY_LABEL};
 
 /// The token file, relative to the run directory.
@@ -61,7 +61,7 @@ impl ManagerToken {
     }
 }
 
-impl Controller {
+impl Context {
     pub(super) fn manager_client(&self) -> Result<ManagerClient> {
         let client = self.admission.manager_token.client();
         let client = client.context("failed to load the managers' Kubernetes token")?;

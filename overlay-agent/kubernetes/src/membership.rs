@@ -2,6 +2,7 @@
 
 use std::{
     net::IpAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -21,9 +22,10 @@ use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::sleep;
 
 use super::{
-    Controller, RETRY_DELAY,
+    RETRY_DELAY,
+    context::Context,
     informer::Consistency,
-    join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
+    join_secret::{JoinSecret, JoinSecretStore, LeaseHolder, LeaseObserver},
     objects::LocalKubernetesNode,
     problem_error,
     public_addresses::resolve_managers,
@@ -33,7 +35,13 @@ use crate::decisions::members;
 /// Upper limit of the random delay that is added to the retries of a long failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
-impl Controller {
+/// Keeps this host in the Kubernetes cluster's overlay.
+pub(super) struct Membership {
+    pub(super) context: Arc<Context>,
+    pub(super) secret: JoinSecretStore,
+}
+
+impl Membership {
     pub(super) async fn sync_membership(&self) {
         let mut lease = LeaseObserver::default();
         let mut last_success = Instant::now();
@@ -44,25 +52,26 @@ impl Controller {
             }
             // While the cluster has no leader, all agents poll the API server.
             let backoff = MAX_BACKOFF.min(last_success.elapsed() / 10);
-            self.report_and_sleep("membership", result).await;
+            self.context.report_and_sleep("membership", result).await;
             sleep(backoff.mul_f64(rand::random())).await;
         }
     }
 
     async fn reconcile_membership(&self, lease: &mut LeaseObserver) -> Result<()> {
-        let Some(own) = self.local_node() else {
-            return self.local_node.check_health();
+        let Some(own) = self.context.local_node() else {
+            return self.context.local_node.check_health();
         };
-        self.report("public addresses", self.apply_public_addresses(&own));
-        match self.agent.current.membership_state() {
+        self.context
+            .report("public addresses", self.apply_public_addresses(&own));
+        match self.context.agent.current.membership_state() {
             MembershipState::NotMember => self.join_or_create(&own, lease).await,
             MembershipState::Stopped => Ok(()),
             // The Kubernetes Node was deleted, which evicted this member, and has been recreated.
             // Leave in order to join again.
-            MembershipState::Evicted => self.leave().await,
+            MembershipState::Evicted => self.context.leave().await,
             MembershipState::Member { cluster, .. } => {
                 sleep(RETRY_DELAY).await;
-                if let Some(index) = self.agent.index_if_managers_lost() {
+                if let Some(index) = self.context.agent.index_if_managers_lost() {
                     return self.rediscover_managers(&own, cluster, index, lease).await;
                 }
                 *lease = LeaseObserver::default();
@@ -76,17 +85,18 @@ impl Controller {
         own: &LocalKubernetesNode,
         lease: &mut LeaseObserver,
     ) -> Result<()> {
-        let Some(secret) = self.read_join_secret(Consistency::Cached).await? else {
+        let Some(secret) = self.secret.read_join_secret(Consistency::Cached).await? else {
             return self.try_create_cluster(own, lease).await;
         };
         let advertise = self.joining_addresses(own)?;
         let request = self.join_request(&secret, advertise).await?;
-        let Err(error) = self.api.join(request).await else {
+        let Err(error) = self.context.api.join(request).await else {
             self.store_manager_names(&secret).await;
             *lease = LeaseObserver::default();
             return Ok(());
         };
-        let LeaseHolder::Expired(_) = self.lease_holder(lease, Consistency::Cached).await? else {
+        let LeaseHolder::Expired(_) = self.secret.lease_holder(lease, Consistency::Cached).await?
+        else {
             return Err(error).context("failed to join the overlay cluster");
         };
         if own.node.is_manager_eligible() && self.clear_abandoned_cluster(&secret, lease).await? {
@@ -104,27 +114,27 @@ impl Controller {
         index: PeerIndex,
         lease: &mut LeaseObserver,
     ) -> Result<()> {
-        let secret = match self.lease_holder(lease, Consistency::Cached).await? {
+        let secret = match self.secret.lease_holder(lease, Consistency::Cached).await? {
             LeaseHolder::Unknown => None,
             LeaseHolder::Expired(_) => return Err(no_leader_error()),
-            LeaseHolder::Alive => self.read_join_secret(Consistency::Cached).await?,
+            LeaseHolder::Alive => self.secret.read_join_secret(Consistency::Cached).await?,
         };
         let Some(secret) = secret else {
             return Ok(());
         };
         if secret.cluster != cluster.to_string() {
             // Leaving disconnects all pods, so the cached Secret is not sufficient.
-            let latest = self.read_join_secret(Consistency::Latest).await?;
+            let latest = self.secret.read_join_secret(Consistency::Latest).await?;
             return match latest.is_some_and(|it| it.cluster == secret.cluster) {
-                true => self.leave().await,
+                true => self.context.leave().await,
                 false => Ok(()),
             };
         }
         let request = self.join_request(&secret, own.addresses.clone()).await?;
-        match self.api.join(request).await {
+        match self.context.api.join(request).await {
             // A new peer index means that this node had been removed from the cluster, so its
             // overlay IP addresses are invalid.
-            Ok(joined) if joined.index != index => self.leave().await,
+            Ok(joined) if joined.index != index => self.context.leave().await,
             Ok(_) => {
                 self.store_manager_names(&secret).await;
                 Ok(())
@@ -147,26 +157,22 @@ impl Controller {
             return;
         }
         let request = ManagerAddresses::new(names);
-        if let Err(error) = self.api.add_manager_addresses(request).await {
+        if let Err(error) = self.context.api.add_manager_addresses(request).await {
             tracing::warn!(%error, "failed to store the managers' DNS names");
         }
     }
 
-    pub(super) async fn leave(&self) -> Result<()> {
-        tracing::warn!(
-            "this host is not a member of the overlay cluster recorded in Kubernetes; it will \
-             rejoin, and its pods must be restarted"
-        );
-        self.api.leave(LeaveRequest { force: true }).await?;
-        Ok(())
-    }
-
     /// Returns the name and the labels of this host's member.
     pub(super) fn identity(&self) -> Result<(NodeName, Labels)> {
-        let labels =
-            Labels::new([(members::NODE_NAME_LABEL.into(), self.node_name.clone())].into());
+        let labels = Labels::new(
+            [(
+                members::NODE_NAME_LABEL.into(),
+                self.context.node_name.clone(),
+            )]
+            .into(),
+        );
         let labels = labels.context("the name of this Node is too long")?;
-        Ok((members::member_name(&self.node_name)?, labels))
+        Ok((members::member_name(&self.context.node_name)?, labels))
     }
 
     /// If `advertise` is empty, the agent sends its identity token. A member that joins again keeps
@@ -185,6 +191,17 @@ impl Controller {
             name: Some(name),
             labels,
         })
+    }
+}
+
+impl Context {
+    pub(super) async fn leave(&self) -> Result<()> {
+        tracing::warn!(
+            "this host is not a member of the overlay cluster recorded in Kubernetes; it will \
+             rejoin, and its pods must be restarted"
+        );
+        self.api.leave(LeaveRequest { force: true }).await?;
+        Ok(())
     }
 }
 

@@ -11,7 +11,8 @@ use overlay_policy::EndpointIdentity;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Controller, MIN_SYNC_INTERVAL,
+    MIN_SYNC_INTERVAL,
+    pod_labels::PodIdentities,
     raw_object::{self, RawObject},
 };
 use crate::decisions::pods::{PodInfo, Pods};
@@ -25,7 +26,7 @@ struct ResolvedPod {
     identity: EndpointIdentity,
 }
 
-impl Controller {
+impl PodIdentities {
     /// Adds the identity of `pod` to its CNI request.
     pub(super) async fn identify(&self, pod: PodRef, add: &mut AddRequest) -> Result<(), ApiError> {
         let resolved = self.resolve_pod(pod, &add.network).await?;
@@ -36,10 +37,15 @@ impl Controller {
 
     async fn resolve_pod(&self, pod: PodRef, network: &str) -> Result<ResolvedPod, ApiError> {
         let (found, is_namespace_known) = tokio::join!(
-            find_pod(&self.client, &self.node_name, self.pods.snapshot(), &pod),
+            find_pod(
+                &self.context.client,
+                &self.context.node_name,
+                self.pods.snapshot(),
+                &pod
+            ),
             self.wait_for_namespace(&pod.namespace),
         );
-        if network == POD_NETWORK_NAME && !self.has_policies() {
+        if network == POD_NETWORK_NAME && !self.policies.has_policies() {
             return Err(policies_unknown());
         }
         let resolved = resolved_pod(&pod, found, is_namespace_known);
@@ -58,7 +64,9 @@ impl Controller {
     async fn wait_for_namespace(&self, namespace: &str) -> bool {
         let started = Instant::now();
         // The namespace is checked first, so that the state that is published next includes it.
-        while self.policies.namespace_labels(namespace).is_none() || !self.publish_policies() {
+        while self.policies.namespace_labels(namespace).is_none()
+            || !self.policies.publish_policies()
+        {
             if started.elapsed() >= LOOKUP_TIMEOUT {
                 return false;
             }

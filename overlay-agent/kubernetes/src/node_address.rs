@@ -15,17 +15,19 @@ use overlay_api_server::Backend as _;
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
-    Controller, api_request,
+    api_request,
+    leader_tasks::LeaderTasks,
+    membership::Membership,
     objects::{self, LocalKubernetesNode},
     problem_error,
 };
 
-impl Controller {
+impl Membership {
     /// Returns the addresses for a join request. Without any, the agent advertises its source
     /// address toward the manager, and proves its Node with an identity token.
     pub(super) fn joining_addresses(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
         let is_provisional = own.addresses.is_empty();
-        self.agent.set_address_provisional(is_provisional)?;
+        self.context.agent.set_address_provisional(is_provisional)?;
         Ok(own.addresses.clone())
     }
 
@@ -39,7 +41,7 @@ impl Controller {
         }
         // Every Node has the IP family of the API server's address.
         let server = std::env::var("KUBERNETES_SERVICE_HOST").unwrap_or_default();
-        let candidates = self.agent.default_addresses().await?.iter();
+        let candidates = self.context.agent.default_addresses().await?.iter();
         let chosen = candidates.min_by_key(|it| it.is_ipv6() != server.contains(':'));
         chosen.map(|it| vec![it]).ok_or_else(|| {
             problem_error(
@@ -47,7 +49,7 @@ impl Controller {
                 ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
                 &format!(
                     "Kubernetes Node {} has no IP address, and this host has no default route",
-                    self.node_name
+                    self.context.node_name
                 ),
                 "set kubelet's `--node-ip` option",
             )
@@ -57,19 +59,19 @@ impl Controller {
     /// Replaces a provisional address with the Node's addresses. This happens only once, so that a
     /// later `overlay node update --advertise` stays in effect.
     pub(super) async fn adopt_node_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
-        if own.addresses.is_empty() || !self.agent.is_address_provisional() {
+        if own.addresses.is_empty() || !self.context.agent.is_address_provisional() {
             return Ok(());
         }
-        let advertised = BTreeSet::from_iter(self.agent.advertised_addresses());
+        let advertised = BTreeSet::from_iter(self.context.agent.advertised_addresses());
         // A member in another site has the Node's address, so the member list must keep the placeholder.
         let has_placeholder =
-            (self.agent.private_address()).is_some_and(|it| own.addresses.contains(&it));
+            (self.context.agent.private_address()).is_some_and(|it| own.addresses.contains(&it));
         if !has_placeholder && advertised != BTreeSet::from_iter(own.addresses.clone()) {
             let update = NodeUpdate {
                 advertise: own.addresses.clone(),
                 ..NodeUpdate::default()
             };
-            let updated = self.api.update_node("self".into(), update).await;
+            let updated = self.context.api.update_node("self".into(), update).await;
             updated.map_err(|error| {
                 problem_error(
                     Severity::Warning,
@@ -83,20 +85,22 @@ impl Controller {
                 )
             })?;
         }
-        Ok(self.agent.set_address_provisional(false)?)
+        Ok(self.context.agent.set_address_provisional(false)?)
     }
+}
 
+impl LeaderTasks {
     /// Returns one sample address for each IP family that pods must have.
     pub(super) async fn pod_families(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
         if !own.families.is_empty() {
             return Ok(own.families.clone());
         }
-        let ranges = Api::<ServiceCIDR>::all(self.client.clone());
+        let ranges = Api::<ServiceCIDR>::all(self.context.client.clone());
         let ranges = api_request(ranges.list(&ListParams::default().match_any())).await?;
         let ranges = ranges.into_iter().flat_map(|it| it.items);
         let subnets = Vec::from_iter(ranges.filter_map(objects::service_subnets).flatten());
         Ok(match subnets.is_empty() {
-            true => self.agent.advertised_addresses(),
+            true => self.context.agent.advertised_addresses(),
             false => subnets.iter().map(IpNet::addr).collect(),
         })
     }

@@ -9,7 +9,6 @@ use anyhow::Result;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
 use overlay_api::status::Severity;
-use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_control::roster::MemberInfo;
 use overlay_daemon::agent::roster::{ListOwner, MembershipState, Roster};
@@ -17,10 +16,10 @@ use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedMap};
 use tokio::time::sleep;
 
 use super::{
-    Controller,
     admission::Admission,
     api_request,
     conditions::ConditionSync,
+    context::Context,
     informer::{Informer, Subscription},
     objects, problem_error,
 };
@@ -98,16 +97,22 @@ impl ListOwner for ApiServerNodes<'_> {
     }
 }
 
-impl Controller {
+/// Keeps the members and the Nodes consistent with each other.
+pub(super) struct NodeController {
+    pub(super) context: Arc<Context>,
+}
+
+impl NodeController {
     pub(super) async fn sync_nodes(&self) {
         let mut sync: Option<NodeSync> = None;
         loop {
-            let has_token = self.admission.manager_token.exists()
+            let has_token = self.context.admission.manager_token.exists()
                 && self
+                    .context
                     .local_node()
                     .is_some_and(|own| own.node.is_manager_eligible());
-            let members_changed = self.agent.current.members_changed();
-            let result = match self.agent.current.membership_state() {
+            let members_changed = self.context.agent.current.members_changed();
+            let result = match self.context.agent.current.membership_state() {
                 MembershipState::Member {
                     id,
                     is_manager,
@@ -120,12 +125,12 @@ impl Controller {
                 }
                 _ => {
                     sync = None;
-                    self.admission.set_nodes(None);
+                    self.context.admission.set_nodes(None);
                     Ok(())
                 }
             };
             let has_succeeded = result.is_ok();
-            self.report_and_sleep("nodes", result).await;
+            self.context.report_and_sleep("nodes", result).await;
             if has_succeeded && let Some(sync) = &mut sync {
                 sync.wait_for_change(members_changed).await;
             }
@@ -133,18 +138,18 @@ impl Controller {
     }
 
     fn start_watches(&self) -> NodeSync {
-        let nodes = Api::<Node>::all(self.client.clone());
+        let nodes = Api::<Node>::all(self.context.client.clone());
         let nodes = Arc::new(Informer::start(nodes, "", |it| {
             Some(objects::parse_node(&it))
         }));
-        self.admission.set_nodes(Some(nodes.clone()));
-        let pods = Api::<Pod>::default_namespaced(self.client.clone());
+        self.context.admission.set_nodes(Some(nodes.clone()));
+        let pods = Api::<Pod>::default_namespaced(self.context.client.clone());
         NodeSync {
             node_changes: nodes.subscribe(),
             nodes,
             helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
             conditions: None,
-            roster: Roster::new(self.api.0.clone()),
+            roster: Roster::new(self.context.api.0.clone()),
         }
     }
 
@@ -165,7 +170,7 @@ impl Controller {
             .iter()
             .map(|((_, name), it)| (name.as_str(), it))
             .collect();
-        let external = &self.settings.external_members;
+        let external = &self.context.settings.external_members;
         let members = sync.roster.members(voters.unwrap_or_default(), |it| {
             (!external.contains(&it.name))
                 .then(|| members::kubernetes_node_name(&it.name, &it.labels))
@@ -177,9 +182,9 @@ impl Controller {
         };
         let mut result = sync.nodes.check_health();
         let api_server = ApiServerNodes {
-            api: Api::all(self.client.clone()),
+            api: Api::all(self.context.client.clone()),
             cached: &nodes,
-            admission: &self.admission,
+            admission: &self.context.admission,
         };
         result = result.and(
             sync.roster
@@ -203,10 +208,12 @@ impl Controller {
     /// managers' token so that they receive it. The leader itself can lack the token after an
     /// upgrade, or if its Node has lost a label.
     async fn announce(&self, id: NodeId, members: &[MemberInfo], nodes: &Nodes<'_>) -> Result<()> {
-        let writer = self.manager_client()?;
-        let own = nodes.get(self.node_name.as_str());
+        let writer = self.context.manager_client()?;
+        let own = nodes.get(self.context.node_name.as_str());
         if own.is_some_and(|own| own.agent != Some(id)) {
-            writer.set_member_id(&self.node_name, Some(id)).await?;
+            writer
+                .set_member_id(&self.context.node_name, Some(id))
+                .await?;
         }
         let managers = members.iter().filter(|it| it.is_manager);
         let managers = Vec::from_iter(managers.map(|it| it.node.as_str()));
@@ -230,7 +237,7 @@ impl Controller {
         members: &[MemberInfo],
         nodes: &Nodes<'_>,
     ) -> Result<()> {
-        let writer = self.manager_client()?;
+        let writer = self.context.manager_client()?;
         let mut result = Ok(());
         for (node, role) in plan.labels.iter().take(MAX_PATCHES) {
             // Just after a worker has joined, the leader does not know yet whether it is behind NAT.

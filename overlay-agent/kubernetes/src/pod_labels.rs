@@ -2,7 +2,7 @@
 //!
 //! An endpoint whose pod was deleted stays as it is, because the pod's containers may still run.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use anyhow::Result;
 use overlay_cni_host::labels;
@@ -11,10 +11,20 @@ use overlay_ebpf::abi::Vni;
 use overlay_policy::{EndpointIdentity, LabelSet};
 use tokio::time::sleep;
 
-use super::{Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL};
-use crate::decisions::pods::{Pods, Sandbox};
+use super::{
+    MIN_SYNC_INTERVAL, POLL_INTERVAL, context::Context, informer::Informer, policies::PolicyWatch,
+};
+use crate::decisions::pods::{PodInfo, Pods, Sandbox};
 
-impl Controller {
+/// Gives the endpoints of this Node's pods their identities.
+pub(super) struct PodIdentities {
+    pub(super) context: Arc<Context>,
+    pub(super) policies: Arc<PolicyWatch>,
+    /// The pods of this Node.
+    pub(super) pods: Informer<PodInfo>,
+}
+
+impl PodIdentities {
     pub(super) async fn sync_pod_labels(&self) {
         let mut pods = self.pods.subscribe();
         let mut namespaces = self.policies.namespaces.subscribe();
@@ -22,14 +32,17 @@ impl Controller {
         let mut verified = None;
         loop {
             let mut result = Ok(());
-            if let (Some(network), Some(cached)) = (self.pod_network(), self.pods.snapshot()) {
-                let endpoints = self.agent.endpoints();
+            if let (Some(network), Some(cached)) =
+                (self.context.pod_network(), self.pods.snapshot())
+            {
+                let endpoints = self.context.agent.endpoints();
                 if verified.as_ref() != Some(&endpoints) {
                     result = self.sync_endpoints(network.vni, &endpoints, &cached).await;
                     verified = result.is_ok().then_some(endpoints);
                 }
             }
-            self.report("pod labels", result.and(self.pods.check_health()));
+            self.context
+                .report("pod labels", result.and(self.pods.check_health()));
             sleep(MIN_SYNC_INTERVAL).await;
             tokio::select! {
                 () = pods.changed() => verified = None,
@@ -69,17 +82,17 @@ impl Controller {
         };
         let identity = &endpoint.exposed.identity;
         let is_current = matches!(identity, EndpointIdentity::Known(it) if *it == pod.identity);
-        if !is_current && self.agent.is_attached(endpoint) {
+        if !is_current && self.context.agent.is_attached(endpoint) {
             // The node must have the namespace's labels before it has a pod in that namespace.
-            self.publish_policies();
+            self.policies.publish_policies();
             let identity = pod.identity.clone();
-            self.agent.set_identity(vni, name, identity).await?;
+            self.context.agent.set_identity(vni, name, identity).await?;
         }
         if vni == pod_network {
             let (own, inherited) = (to_map(&pod.identity.labels), to_map(&namespace));
             let desired = labels::desired_endpoint_labels(&endpoint.labels, &own, &inherited);
-            if desired != endpoint.labels && self.agent.is_attached(endpoint) {
-                self.agent.relabel(vni, name, desired).await?;
+            if desired != endpoint.labels && self.context.agent.is_attached(endpoint) {
+                self.context.agent.relabel(vni, name, desired).await?;
             }
         }
         Ok(())

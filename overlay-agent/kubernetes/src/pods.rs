@@ -1,23 +1,39 @@
 //! Installs the CNI plugin and its configuration on this host.
 
+use std::{path::PathBuf, sync::Arc};
+
 use anyhow::Result;
 use overlay_api::{network::Network, status::Severity};
 use overlay_cni_host::plugin::pod_files::PodFiles;
 use overlay_primitives::diagnostic::ProblemCode;
+use tokio::sync::OnceCell;
 
-use super::{Controller, problem_error};
+use super::{
+    context::Context, health::HealthMonitor, policies::PolicyWatch, problem_error,
+    settings::ClusterOrigin,
+};
 use crate::decisions::health::Progress;
 
-impl Controller {
+/// Prepares this Node for pods.
+pub(super) struct PodSetup {
+    pub(super) context: Arc<Context>,
+    pub(super) policies: Arc<PolicyWatch>,
+    pub(super) health: Arc<HealthMonitor>,
+    /// The agent's API socket, which the CNI configuration names.
+    pub(super) socket: PathBuf,
+    pub(super) origin: OnceCell<ClusterOrigin>,
+}
+
+impl PodSetup {
     pub(super) async fn sync_pod_setup(&self) {
         let mut files = PodFiles::new(&self.socket);
         loop {
-            let setup = match self.pod_network() {
+            let setup = match self.context.pod_network() {
                 Some(network) => self.sync_cni_config(&network, &mut files).await,
                 None => Ok(false),
             };
-            self.record_setup(&setup);
-            self.report_and_sleep("pods", setup.map(drop)).await;
+            self.health.record_setup(&setup);
+            self.context.report_and_sleep("pods", setup.map(drop)).await;
         }
     }
 
@@ -30,20 +46,23 @@ impl Controller {
             return Ok(false);
         }
         // Every Node needs a gateway to reach pods through Services, even a Node that has no pods.
-        self.agent.ensure_persistent_gateway(network.vni).await?;
+        self.context
+            .agent
+            .ensure_persistent_gateway(network.vni)
+            .await?;
         // Until the Service CIDR is known, pod traffic for ClusterIPs could leave the node unencrypted.
-        let rules = self.agent.cluster_ip_rules();
+        let rules = self.context.agent.cluster_ip_rules();
         if rules.is_none_or(|it| it.vni != network.vni) {
             return Ok(false);
         }
         // Until the NetworkPolicies are known, no pod can start.
-        if !self.has_policies() {
+        if !self.policies.has_policies() {
             return Ok(false);
         }
-        let Some(has_moved) = self.has_moved() else {
+        let Some(has_moved) = self.context.has_moved() else {
             return Ok(false);
         };
-        if has_moved && self.agent.data_path(network.vni) != Progress::Done {
+        if has_moved && self.context.agent.data_path(network.vni) != Progress::Done {
             return Ok(false);
         }
         files.sync(has_moved).map(|()| true).map_err(|error| {

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use anyhow::Result;
 use k8s_openapi::api::{core::v1::Namespace, networking::v1::NetworkPolicy};
-use kube::{Api, Client};
+use kube::Api;
 use overlay_api::status::Severity;
 use overlay_policy::LabelSet;
 use overlay_primitives::diagnostic::ProblemCode;
@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{
-    Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL,
+    MIN_SYNC_INTERVAL, POLL_INTERVAL,
+    context::Context,
     informer::Informer,
     problem_error,
     raw_object::{self, RawObject},
@@ -21,6 +22,7 @@ use super::{
 use crate::decisions::policy_tracker::{PolicyInfo, PolicyTracker};
 
 pub(super) struct PolicyWatch {
+    context: Arc<Context>,
     pub(super) policies: Informer<PolicyInfo>,
     pub(super) namespaces: Informer<Arc<LabelSet>>,
     tracker: Mutex<PolicyTracker>,
@@ -28,7 +30,8 @@ pub(super) struct PolicyWatch {
 }
 
 impl PolicyWatch {
-    pub(super) fn start(client: &Client, run_directory: PathBuf) -> Self {
+    pub(super) fn start(context: Arc<Context>, run_directory: PathBuf) -> Self {
+        let client = &context.client;
         let policies = Api::<RawObject<NetworkPolicy>>::all(client.clone());
         let namespaces = Api::<RawObject<Namespace>>::all(client.clone());
         Self {
@@ -38,6 +41,7 @@ impl PolicyWatch {
             }),
             tracker: Mutex::default(),
             run_directory,
+            context,
         }
     }
 
@@ -52,16 +56,15 @@ impl PolicyWatch {
         self.policies.check_health()?;
         self.namespaces.check_health()
     }
-}
 
-impl Controller {
     pub(super) async fn sync_policies(&self) {
-        let mut policies = self.policies.policies.subscribe();
-        let mut namespaces = self.policies.namespaces.subscribe();
+        let mut policies = self.policies.subscribe();
+        let mut namespaces = self.namespaces.subscribe();
         loop {
             self.publish_policies();
-            self.report("policies", self.policies.check_health());
-            self.report("policy warnings", self.check_policy_warnings());
+            self.context.report("policies", self.check_health());
+            self.context
+                .report("policy warnings", self.check_policy_warnings());
             sleep(MIN_SYNC_INTERVAL).await;
             tokio::select! {
                 () = policies.changed() => {}
@@ -75,20 +78,20 @@ impl Controller {
     /// until both initial lists are complete, and the node keeps its existing rules until then.
     pub(super) fn publish_policies(&self) -> bool {
         // The lock keeps a concurrent caller from replacing these snapshots with older ones.
-        let mut tracker = self.policies.tracker.lock();
+        let mut tracker = self.tracker.lock();
         let (Some(network), Some(policies), Some(namespaces)) = (
-            self.pod_network(),
-            self.policies.policies.snapshot(),
-            self.policies.namespaces.snapshot(),
+            self.context.pod_network(),
+            self.policies.snapshot(),
+            self.namespaces.snapshot(),
         ) else {
             return false;
         };
         if let Some(state) = tracker.update(network.vni, &policies, &namespaces) {
-            let run = &self.policies.run_directory;
+            let run = &self.run_directory;
             if let Err(error) = no_network_policies::set(run, policies.is_empty()) {
                 tracing::warn!(%error, "cannot record whether the cluster has NetworkPolicies");
             }
-            self.agent.set_orchestrator_policies(state);
+            self.context.agent.set_orchestrator_policies(state);
         }
         true
     }
@@ -97,12 +100,12 @@ impl Controller {
     /// from the previous agent process.
     pub(super) fn has_policies(&self) -> bool {
         self.publish_policies()
-            || self.agent.has_kubernetes_policies()
-            || no_network_policies::is_set(&self.policies.run_directory)
+            || self.context.agent.has_kubernetes_policies()
+            || no_network_policies::is_set(&self.run_directory)
     }
 
     fn check_policy_warnings(&self) -> Result<()> {
-        let Some(warnings) = self.policies.tracker.lock().describe_warnings() else {
+        let Some(warnings) = self.tracker.lock().describe_warnings() else {
             return Ok(());
         };
         Err(problem_error(

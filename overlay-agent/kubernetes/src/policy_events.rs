@@ -2,31 +2,37 @@
 //! own limits through gossip, and only the leader writes to the API server.
 //! [`crate::decisions::policy_events`] decides what to write.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
 use overlay_daemon::agent::roster::MembershipState;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Controller, events::EventUpdate};
+use super::{context::Context, events::EventUpdate, policies::PolicyWatch};
 use crate::decisions::policy_events::{EventLimiter, PolicyEvent, desired_events};
 
 /// Pause between two passes. It also limits the rate at which a node's report changes.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-impl Controller {
+/// Records Events for the NetworkPolicies that cannot be enforced.
+pub(super) struct PolicyEventReporter {
+    pub(super) context: Arc<Context>,
+    pub(super) policies: Arc<PolicyWatch>,
+}
+
+impl PolicyEventReporter {
     pub(super) async fn sync_policy_events(&self) {
         let mut limiter = EventLimiter::default();
         loop {
-            self.agent.publish_policy_overflows();
-            for event in limiter.due(self.desired_policy_events(), self.now()) {
+            self.context.agent.publish_policy_overflows();
+            for event in limiter.due(self.desired_policy_events(), self.context.now()) {
                 let result = self.record_policy_event(&event).await;
                 if let Err(error) = &result {
                     let policy = format!("{}/{}", event.policy.0, event.policy.1);
                     tracing::warn!(%policy, "failed to record a Kubernetes Event: {error:#}");
                 }
-                limiter.record(event, result.is_ok(), self.now());
+                limiter.record(event, result.is_ok(), self.context.now());
             }
             sleep(INTERVAL).await;
         }
@@ -35,7 +41,7 @@ impl Controller {
     /// Returns no Events unless this node is the leader.
     fn desired_policy_events(&self) -> Vec<PolicyEvent> {
         let is_leader = matches!(
-            self.agent.current.membership_state(),
+            self.context.agent.current.membership_state(),
             MembershipState::Member {
                 voters: Some(_),
                 ..
@@ -43,14 +49,14 @@ impl Controller {
         );
         let policies = self.policies.policies.snapshot();
         match policies.filter(|it| is_leader && !it.is_empty()) {
-            Some(policies) => desired_events(&policies, &self.agent.policy_overflows()),
+            Some(policies) => desired_events(&policies, &self.context.agent.policy_overflows()),
             None => Vec::new(),
         }
     }
 
     async fn record_policy_event(&self, event: &PolicyEvent) -> Result<()> {
         let (namespace, name) = &event.policy;
-        let writer = self.manager_client()?;
+        let writer = self.context.manager_client()?;
         let update = EventUpdate {
             namespace,
             // A policy's name can be too long for the name of an Event.

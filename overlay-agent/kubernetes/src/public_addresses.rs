@@ -10,7 +10,8 @@ use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{net::lookup_host, time::timeout};
 
 use super::{
-    Controller,
+    leader_tasks::LeaderTasks,
+    membership::Membership,
     objects::{LocalKubernetesNode, PUBLIC_ADDRESSES_ANNOTATION},
     problem_error,
 };
@@ -19,7 +20,7 @@ use crate::decisions::members::KubernetesNode;
 /// Time for which a slow DNS name can delay a join through the other addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Controller {
+impl Membership {
     /// Passes the public addresses in this Node's annotation to the agent. An invalid annotation
     /// leaves the previous addresses in effect.
     pub(super) fn apply_public_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
@@ -30,20 +31,22 @@ impl Controller {
                 &format!("the annotation {PUBLIC_ADDRESSES_ANNOTATION} is ignored ({error})"),
                 &format!(
                     "correct or remove the annotation on Node {}",
-                    self.node_name
+                    self.context.node_name
                 ),
             )
         })?;
-        self.api.0.override_public_addresses(addresses);
+        self.context.api.0.override_public_addresses(addresses);
         Ok(())
     }
+}
 
+impl LeaderTasks {
     /// Returns the addresses and names for the join Secret, given the managers' advertised addresses.
     pub(super) fn join_addresses(&self, managers: &[SocketAddr]) -> Vec<HostPort> {
-        let nodes = self.admission.nodes().and_then(|it| it.snapshot());
+        let nodes = self.context.admission.nodes().and_then(|it| it.snapshot());
         let nodes = nodes.iter().flat_map(|all| all.values());
-        let own = self.api.0.public_addresses().into_iter();
-        let own = own.map(|it| it.or_port(self.control_port.get()));
+        let own = self.context.api.0.public_addresses().into_iter();
+        let own = own.map(|it| it.or_port(self.context.control_port.get()));
         with_public_addresses(managers, nodes, own)
     }
 }

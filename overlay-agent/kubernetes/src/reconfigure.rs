@@ -16,7 +16,8 @@ use overlay_daemon::agent::roster::MembershipState;
 use tokio::time::sleep;
 
 use super::{
-    Controller, api_request,
+    api_request,
+    leader_tasks::LeaderTasks,
     raw_object::{RawObject, parse_pod},
 };
 use crate::mismatch;
@@ -27,27 +28,29 @@ const CONFIG_KEY: &str = "overlay-agent.toml";
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const PODS_PER_PAGE: u32 = 500;
 
-impl Controller {
+impl LeaderTasks {
     pub(super) async fn sync_network_settings(&self) {
         loop {
-            self.report("network settings", self.remove_outdated_network().await);
+            self.context
+                .report("network settings", self.remove_outdated_network().await);
             sleep(CHECK_INTERVAL).await;
         }
     }
 
     async fn remove_outdated_network(&self) -> Result<()> {
         let is_leader = matches!(
-            self.agent.current.membership_state(),
+            self.context.agent.current.membership_state(),
             MembershipState::Member {
                 voters: Some(_),
                 ..
             }
         );
-        let network = self.pod_network();
+        let network = self.context.pod_network();
         if network.as_ref().is_some_and(|it| it.encrypted) {
             let _already_set = self.needs_encryption.set(());
         }
-        let Some(network) = network.filter(|it| is_leader && self.agent.is_unused(it.vni)) else {
+        let Some(network) = network.filter(|it| is_leader && self.context.agent.is_unused(it.vni))
+        else {
             return Ok(());
         };
         let Some(settings) = self.read_current_settings().await? else {
@@ -60,7 +63,11 @@ impl Controller {
             let _already_set = self.needs_encryption.set(());
         }
         // The removal fails if the network has gained an endpoint meanwhile.
-        let removed = self.api.remove_network(network.vni.to_string()).await;
+        let removed = self
+            .context
+            .api
+            .remove_network(network.vni.to_string())
+            .await;
         removed.context("failed to remove the unused pod network, whose settings have changed")?;
         tracing::info!("removed the unused pod network, because its settings have changed");
         Ok(())
@@ -69,7 +76,7 @@ impl Controller {
     /// Returns the settings that a new agent would get. Returns `None` if the ConfigMap is missing
     /// or invalid, or if the agents have the permissions of release 0.5, which exclude it.
     pub(super) async fn read_current_settings(&self) -> Result<Option<Kubernetes>> {
-        let maps = Api::<ConfigMap>::default_namespaced(self.client.clone());
+        let maps = Api::<ConfigMap>::default_namespaced(self.context.client.clone());
         let read = async {
             match maps.get(CONFIG_MAP).await {
                 Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
@@ -85,7 +92,7 @@ impl Controller {
     /// Returns whether a pod in etcd has an address in `network`. Gossip is insufficient, because
     /// a leader that has just started does not know the endpoints of the other nodes yet.
     async fn has_pod_in(&self, network: &Network) -> Result<bool> {
-        let pods = Api::<RawObject<Pod>>::all(self.client.clone());
+        let pods = Api::<RawObject<Pod>>::all(self.context.client.clone());
         let mut page = ListParams::default().limit(PODS_PER_PAGE);
         loop {
             let found = api_request(pods.list(&page)).await?;

@@ -1,6 +1,6 @@
 //! Watches Kubernetes Services and their backends, and passes the ClusterIPs to the data plane.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
 use anyhow::Result;
 use ipnet::IpNet;
@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
 use super::{
-    Controller, MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, informer::Informer, objects,
+    MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, context::Context, informer::Informer, objects,
     problem_error,
 };
 use crate::decisions::{
@@ -42,17 +42,24 @@ struct TrackedServices {
     rules: Option<ClusterIpRules>,
 }
 
-impl Controller {
+/// Passes the Services to the data plane.
+pub(super) struct ServiceSync {
+    pub(super) context: Arc<Context>,
+}
+
+impl ServiceSync {
     pub(super) async fn sync_services(&self) {
         loop {
             let result = async {
-                if let Some(own) = self.local_node() {
+                if let Some(own) = self.context.local_node() {
                     let informers = self.watch_services(own.zone.clone()).await?;
                     self.sync_services_in_zone(own.zone, informers).await;
                 }
                 Ok(())
             };
-            self.report_and_sleep("services", result.await).await;
+            self.context
+                .report_and_sleep("services", result.await)
+                .await;
         }
     }
 
@@ -60,9 +67,9 @@ impl Controller {
     /// after the agent has started.
     async fn sync_services_in_zone(&self, zone: Option<String>, mut informers: ServiceInformers) {
         let mut tracked: Option<TrackedServices> = None;
-        while self.local_node().is_none_or(|own| own.zone == zone) {
+        while self.context.local_node().is_none_or(|own| own.zone == zone) {
             let started = Instant::now();
-            let network = self.pod_network();
+            let network = self.context.pod_network();
             if tracked.as_ref().map(|it| &it.network) != network.as_ref() {
                 tracked = network.map(|network| {
                     let subnets = network.subnets.iter().map(|it| it.subnet).collect();
@@ -87,7 +94,7 @@ impl Controller {
             if let Some(tracked) = &mut tracked
                 && let Some(desired) = self.desired_state(tracked, &informers)
             {
-                self.agent.set_orchestrator_services(&desired);
+                self.context.agent.set_orchestrator_services(&desired);
                 let estimated = &desired.cluster_ip_rules.estimated_service_subnets;
                 if tracked.network.encrypted && !estimated.is_empty() {
                     let subnets = Vec::from_iter(estimated.iter().map(IpNet::to_string)).join(", ");
@@ -103,7 +110,7 @@ impl Controller {
                     )));
                 }
             }
-            self.report("services", checked);
+            self.context.report("services", checked);
             sleep(
                 MIN_SYNC_INTERVAL
                     .max(started.elapsed() * 10)
@@ -119,12 +126,12 @@ impl Controller {
     }
 
     async fn watch_services(&self, zone: Option<String>) -> Result<ServiceInformers> {
-        let node = self.node_name.clone();
+        let node = self.context.node_name.clone();
         let slices = self.api_if_served::<EndpointSlice>().await?;
         let subnets = self.api_if_served::<ServiceCIDR>().await?;
         // Unlike EndpointSlices, Endpoints objects cover only a Service's first IP family.
         let families = if slices.is_some() { 2 } else { 1 };
-        let services = Api::<core::Service>::all(self.client.clone());
+        let services = Api::<core::Service>::all(self.context.client.clone());
         Ok(ServiceInformers {
             services: Informer::start(services, "", move |service| {
                 let mut service = objects::parse_service(service)?;
@@ -135,11 +142,11 @@ impl Controller {
                 Some(api) => Informer::start(api, "", move |it| {
                     objects::parse_endpoint_slice(it, &node, zone.as_deref())
                 }),
-                None => {
-                    Informer::start(Api::<Endpoints>::all(self.client.clone()), "", move |it| {
-                        objects::parse_endpoints(it, &node)
-                    })
-                }
+                None => Informer::start(
+                    Api::<Endpoints>::all(self.context.client.clone()),
+                    "",
+                    move |it| objects::parse_endpoints(it, &node),
+                ),
             },
             subnets: subnets.map(|api| Informer::start(api, "", objects::service_subnets)),
         })
@@ -150,7 +157,7 @@ impl Controller {
     where
         K: Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
     {
-        let api = Api::all(self.client.clone());
+        let api = Api::all(self.context.client.clone());
         // The selector keeps the response small. A page size would bypass the watch cache.
         let probe = ListParams::default().fields("metadata.name=kubernetes");
         let listed = api_request(api.list_metadata(&probe.match_any())).await?;
@@ -177,7 +184,7 @@ impl Controller {
         network: &Network,
         informers: &ServiceInformers,
     ) -> Option<ClusterIpRules> {
-        let mut service_subnets = self.settings.service_subnets.clone();
+        let mut service_subnets = self.context.settings.service_subnets.clone();
         let mut estimated = Vec::new();
         match &informers.subnets {
             Some(reported) => {
@@ -191,7 +198,7 @@ impl Controller {
             vni: network.vni,
             service_subnets: aggregate(&service_subnets),
             estimated_service_subnets: aggregate(&estimated),
-            former_subnets: aggregate(&self.settings.former_subnets),
+            former_subnets: aggregate(&self.context.settings.former_subnets),
         })
     }
 
@@ -207,16 +214,27 @@ impl Controller {
             api_service: all
                 .get(&api_name)
                 .and_then(|it| it.addresses.first().copied()),
-            outside: self.settings.former_subnets.clone(),
+            outside: self.context.settings.former_subnets.clone(),
         })?;
         let outside = &mut evidence.outside;
         outside.extend(network.subnets.iter().map(|it| it.subnet));
-        outside.extend(self.local_node()?.addresses.into_iter().map(IpNet::from));
+        outside.extend(
+            self.context
+                .local_node()?
+                .addresses
+                .into_iter()
+                .map(IpNet::from),
+        );
         let earlier = self
+            .context
             .agent
             .cluster_ip_rules()
             .map(|it| it.estimated_service_subnets);
         let earlier = Vec::from_iter(earlier.into_iter().flatten());
-        Some(evidence.estimate(network.encrypted, &self.settings.service_subnets, &earlier))
+        Some(evidence.estimate(
+            network.encrypted,
+            &self.context.settings.service_subnets,
+            &earlier,
+        ))
     }
 }

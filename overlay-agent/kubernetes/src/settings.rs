@@ -10,7 +10,7 @@ use kube::{
 use overlay_api::{Time, network::Network, status::Severity};
 use overlay_primitives::diagnostic::ProblemCode;
 
-use super::{Controller, api_request, objects, problem_error};
+use super::{api_request, context::Context, objects, pods::PodSetup, problem_error};
 use crate::{mismatch, pod_network};
 
 /// The properties of the Kubernetes cluster that reveal whether the pod network was created for it.
@@ -19,21 +19,22 @@ pub(super) struct ClusterOrigin {
     proxy_subnets: Vec<IpNet>,
 }
 
-impl Controller {
+impl PodSetup {
     /// Fails if a setting cannot take effect. Returns `false` if the check is not possible yet.
     pub(super) async fn check_settings(&self, network: &Network) -> Result<bool> {
-        let Some((vxlan_port, control_port)) = self.agent.ports() else {
+        let Some((vxlan_port, control_port)) = self.context.agent.ports() else {
             return Ok(false);
         };
-        let mut found = mismatch::of_network(&self.settings, network)
-            .or_else(|| mismatch::of_vxlan_port(&self.settings, vxlan_port))
-            .or_else(|| mismatch::of_control_port(self.control_port, control_port));
-        if found.is_none() && self.settings.subnets.is_empty() {
-            let Some(own) = self.local_node() else {
+        let mut found = mismatch::of_network(&self.context.settings, network)
+            .or_else(|| mismatch::of_vxlan_port(&self.context.settings, vxlan_port))
+            .or_else(|| mismatch::of_control_port(self.context.control_port, control_port));
+        if found.is_none() && self.context.settings.subnets.is_empty() {
+            let Some(own) = self.context.local_node() else {
                 return Ok(false);
             };
             let origin = self.origin.get_or_try_init(|| self.read_origin()).await?;
-            let chosen = pod_network::subnets(&self.settings, &origin.proxy_subnets, &own.families);
+            let chosen =
+                pod_network::subnets(&self.context.settings, &origin.proxy_subnets, &own.families);
             found = mismatch::of_rebuilt_cluster(origin.created, &chosen, network);
         }
         found.map_or(Ok(true), |found| {
@@ -49,17 +50,19 @@ impl Controller {
     async fn read_origin(&self) -> Result<ClusterOrigin> {
         // The API server creates this namespace on its first start, and never deletes it.
         let selected = ListParams::default().fields("metadata.name=kube-system");
-        let namespaces = Api::<Namespace>::all(self.client.clone());
+        let namespaces = Api::<Namespace>::all(self.context.client.clone());
         let listed = api_request(namespaces.list_metadata(&selected.match_any())).await?;
         let created =
             listed.and_then(|it| it.items.into_iter().next()?.metadata.creation_timestamp);
         let seconds = created.and_then(|it| it.0.as_second().try_into().ok());
         Ok(ClusterOrigin {
             created: Time::from_secs(seconds.unwrap_or(0)),
-            proxy_subnets: self.read_proxy_subnets().await?,
+            proxy_subnets: self.context.read_proxy_subnets().await?,
         })
     }
+}
 
+impl Context {
     /// Returns the pod subnets in kube-proxy's configuration, if it has any.
     pub(super) async fn read_proxy_subnets(&self) -> Result<Vec<IpNet>> {
         let maps = Api::<ConfigMap>::namespaced(self.client.clone(), "kube-system");

@@ -1,0 +1,114 @@
+//! The connections and settings that all parts of the controller share.
+
+use std::{sync::Arc, time::Instant};
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::Node;
+use kube::{Api, Client};
+use overlay_api::{
+    ProblemCode,
+    network::Network,
+    status::{Problem, Severity},
+};
+use overlay_cni_host::pod_list::POD_NETWORK_NAME;
+use overlay_config::{Config, Kubernetes, Port};
+use overlay_daemon::agent::{Agent, AgentBackend};
+use tokio::time::sleep;
+
+use crate::{
+    NODE_NAME_ENV, POLL_INTERVAL, ProblemError, RETRY_DELAY, admission::Admission,
+    agent::KubernetesHandle, client, informer::Informer, objects::LocalKubernetesNode,
+};
+
+pub(super) struct Context {
+    pub agent: KubernetesHandle,
+    pub api: AgentBackend,
+    /// A Kubernetes client that uses the agents' read-only token.
+    pub client: Client,
+    pub admission: Arc<Admission>,
+    pub settings: Kubernetes,
+    pub control_port: Port,
+    pub node_name: String,
+    pub local_node: Informer<LocalKubernetesNode>,
+    started: Instant,
+}
+
+impl Context {
+    pub async fn connect(
+        agent: Arc<Agent>,
+        config: &Config,
+        admission: Arc<Admission>,
+    ) -> anyhow::Result<Self> {
+        let node_name = std::env::var(NODE_NAME_ENV);
+        let node_name = node_name.with_context(|| {
+            format!("the environment variable {NODE_NAME_ENV} must be set to the name of this Node")
+        })?;
+        let client = client::connect().await?;
+        let selector = format!("metadata.name={node_name}");
+        let nodes = Api::<Node>::all(client.clone());
+        Ok(Self {
+            local_node: Informer::start(nodes, &selector, |node| {
+                Some(LocalKubernetesNode::from_node(&node))
+            }),
+            agent: KubernetesHandle::new(&agent),
+            api: AgentBackend(agent),
+            admission,
+            settings: config.kubernetes.clone(),
+            control_port: config.control.port,
+            client,
+            node_name,
+            started: Instant::now(),
+        })
+    }
+
+    pub fn now(&self) -> overlay_primitives::time::Instant {
+        overlay_primitives::time::Instant::from_start(self.started.elapsed())
+    }
+
+    /// Returns this host's Kubernetes Node, or `None` if it has not been listed yet or does not
+    /// exist.
+    pub fn local_node(&self) -> Option<LocalKubernetesNode> {
+        self.local_node.read(|all| all.values().next().cloned())?
+    }
+
+    /// Returns whether this Node's new pods use the overlay rather than the former pod network of a
+    /// migration, or `None` if that is not known yet.
+    pub fn has_moved(&self) -> Option<bool> {
+        if self.settings.former_subnets.is_empty() {
+            return Some(true);
+        }
+        self.local_node().map(|own| own.node.is_moved)
+    }
+
+    /// Returns the pod network, or `None` until this host has joined and has learned of the
+    /// network.
+    pub fn pod_network(&self) -> Option<Network> {
+        self.agent.network(POD_NETWORK_NAME)
+    }
+
+    /// Reports `result` in the status, then sleeps for [`POLL_INTERVAL`], or for [`RETRY_DELAY`]
+    /// after an error.
+    pub async fn report_and_sleep(&self, source: &'static str, result: anyhow::Result<()>) {
+        let pause = if result.is_ok() {
+            POLL_INTERVAL
+        } else {
+            RETRY_DELAY
+        };
+        self.report(source, result);
+        sleep(pause).await;
+    }
+
+    pub fn report(&self, source: &'static str, result: anyhow::Result<()>) {
+        let problem = result
+            .err()
+            .map(|error| match error.downcast::<ProblemError>() {
+                Ok(ProblemError(problem)) => problem,
+                Err(error) => Problem::from_error(
+                    Severity::Error,
+                    ProblemCode::KUBERNETES_SYNC_FAILED,
+                    &format_args!("{error:#}"),
+                ),
+            });
+        self.agent.problems.set_problem(source, problem);
+    }
+}

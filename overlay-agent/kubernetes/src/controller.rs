@@ -1,0 +1,107 @@
+//! Creates the parts of the controller, and runs their loops.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use kube::Api;
+use overlay_config::Config;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, watch};
+
+use crate::{
+    context::Context,
+    decisions::health::Health,
+    health::HealthMonitor,
+    informer::Informer,
+    join_secret::JoinSecretStore,
+    leader_tasks::LeaderTasks,
+    membership::Membership,
+    node_sync::NodeController,
+    pod_labels::PodIdentities,
+    pods::PodSetup,
+    policies::PolicyWatch,
+    policy_events::PolicyEventReporter,
+    raw_object::{self, RawObject},
+    services::ServiceSync,
+};
+
+pub(super) struct Controller {
+    membership: Membership,
+    leader: LeaderTasks,
+    nodes: NodeController,
+    setup: PodSetup,
+    pub pods: Arc<PodIdentities>,
+    services: ServiceSync,
+    policies: Arc<PolicyWatch>,
+    policy_events: PolicyEventReporter,
+    health: Arc<HealthMonitor>,
+}
+
+impl Controller {
+    pub fn new(context: Context, config: &Config, health: watch::Sender<Option<Health>>) -> Self {
+        let context = Arc::new(context);
+        let secret = || JoinSecretStore {
+            context: context.clone(),
+        };
+        let run_directory = config.directories.run.to_path_buf();
+        let policies = Arc::new(PolicyWatch::start(context.clone(), run_directory));
+        let health = Arc::new(HealthMonitor {
+            context: context.clone(),
+            setup: Mutex::default(),
+            health,
+        });
+        let pods = Api::<RawObject<Pod>>::all(context.client.clone());
+        let selector = format!("spec.nodeName={}", context.node_name);
+        Self {
+            membership: Membership {
+                context: context.clone(),
+                secret: secret(),
+            },
+            leader: LeaderTasks {
+                context: context.clone(),
+                secret: secret(),
+                needs_encryption: OnceCell::new(),
+            },
+            nodes: NodeController {
+                context: context.clone(),
+            },
+            setup: PodSetup {
+                context: context.clone(),
+                policies: policies.clone(),
+                health: health.clone(),
+                socket: config.api.socket.to_path_buf(),
+                origin: OnceCell::new(),
+            },
+            pods: Arc::new(PodIdentities {
+                context: context.clone(),
+                policies: policies.clone(),
+                pods: Informer::start(pods, &selector, |pod| Some(raw_object::parse_pod(&pod))),
+            }),
+            services: ServiceSync {
+                context: context.clone(),
+            },
+            policy_events: PolicyEventReporter {
+                context,
+                policies: policies.clone(),
+            },
+            policies,
+            health,
+        }
+    }
+
+    pub async fn run(&self) {
+        tokio::join!(
+            self.membership.sync_membership(),
+            self.leader.run_leader_tasks(),
+            self.leader.sync_network_settings(),
+            self.nodes.sync_nodes(),
+            self.setup.sync_pod_setup(),
+            self.pods.sync_pod_labels(),
+            self.services.sync_services(),
+            self.policies.sync_policies(),
+            self.policy_events.sync_policy_events(),
+            self.health.track_health(),
+            self.health.report_health_without_leader(),
+        );
+    }
+}
