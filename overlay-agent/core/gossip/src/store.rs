@@ -83,6 +83,8 @@ pub struct RecordChange {
     pub owner: NodeId,
     /// The keys whose content changed. Empty if the owner republished identical content.
     pub keys: Vec<RecordKey>,
+    /// Whether the record replaced an older version with identical content.
+    pub is_renewal: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -176,7 +178,7 @@ impl RecordStore {
         owner.newest = owner.newest.max(version);
         owner.digest ^= signed.hash();
         owner.tombstones += usize::from(matches!(content, RecordContent::Deleted(_)));
-        let mut keys = Vec::new();
+        let (mut keys, mut is_renewal) = (Vec::new(), false);
         match owner.records.insert(signed, key) {
             None => {
                 self.record_count += 1;
@@ -190,7 +192,8 @@ impl RecordStore {
                 owner.digest ^= old.hash();
                 let old = old.record().content;
                 owner.tombstones -= usize::from(matches!(old, RecordContent::Deleted(_)));
-                if old.body() != content.body() {
+                is_renewal = old.body() == content.body();
+                if !is_renewal {
                     keys.push(key);
                 }
             }
@@ -213,7 +216,11 @@ impl RecordStore {
                 false
             });
         }
-        RecordChange { owner: name, keys }
+        RecordChange {
+            owner: name,
+            keys,
+            is_renewal,
+        }
     }
 
     /// Drops all records of `owner`, and returns the keys of the live records among them.

@@ -136,6 +136,11 @@ impl NodeMachine {
                 GossipAction::RecordChanged { owner, key } => {
                     self.on_record_changed(owner, key, now)
                 }
+                GossipAction::EndpointRenewed { owner, key } => {
+                    if self.superseded.contains_key(&owner) {
+                        self.validation.schedule_record(owner, key, now);
+                    }
+                }
                 GossipAction::MemberHint { node, up } => {
                     match up {
                         true => self.up_nodes.insert(node),

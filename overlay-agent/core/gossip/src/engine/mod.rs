@@ -45,6 +45,9 @@ pub enum GossipAction {
     Send { to: SocketAddr, bytes: Vec<u8> },
     /// A record was added, updated or deleted. Read its current value from [`Gossip::store`].
     RecordChanged { owner: NodeId, key: RecordKey },
+    /// Another node has published an endpoint again with identical content. The version matters only
+    /// if several endpoints of that node have the same address.
+    EndpointRenewed { owner: NodeId, key: RecordKey },
     /// The failure detector considers a member up or down. This is only for display: it must not
     /// affect the data plane.
     MemberHint { node: NodeId, up: bool },
@@ -470,6 +473,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
         if rebroadcast && let Some(signed) = self.store.get_signed(owner, &key) {
             self.membership.broadcast(&signed);
             self.timers.schedule_gossip(now);
+        }
+        if change.is_renewal && matches!(key, RecordKey::Endpoint { .. }) {
+            actions.push(GossipAction::EndpointRenewed { owner, key });
         }
         let keys = change.keys.into_iter();
         actions.extend(keys.map(|key| GossipAction::RecordChanged { owner, key }));

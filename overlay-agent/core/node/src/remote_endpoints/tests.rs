@@ -789,6 +789,18 @@ fn successor_at_the_same_address_replaces_an_endpoint_whose_tombstone_is_late() 
 }
 
 #[test]
+fn endpoint_that_is_published_again_takes_its_address_back() {
+    let mut fixture = Fixture::new(&[]);
+    let first = Sample::honest(2, BLUE);
+    let mac = MacAddr([2, 9, 9, 9, 9, 9]);
+    for newest in [first, Sample { mac, ..first }, first] {
+        fixture.gossip(newest, RecordKind::Endpoint, true);
+        let accepted = fixture.settle().accepted;
+        assert_eq!(accepted.endpoints_of(&id(2)), [newest.record()]);
+    }
+}
+
+#[test]
 fn local_endpoint_keeps_an_address_that_was_leased_to_another_node() {
     let mut fixture = node_with_three_peers();
     let local = fixture.node.endpoints.to_vec().remove(0);

@@ -248,7 +248,8 @@ impl Fixture {
     fn check_actions(&mut self, actions: Vec<GossipAction>) {
         for action in actions {
             match action {
-                GossipAction::RecordChanged { owner, .. } => {
+                GossipAction::RecordChanged { owner, .. }
+                | GossipAction::EndpointRenewed { owner, .. } => {
                     assert!(owner != id(BYSTANDER), "accepted a forged record");
                     self.accepted_record |= owner == id(ATTACKER);
                 }
