@@ -107,7 +107,7 @@ impl GossipLoop {
                 let source = SocketAddr::new(from.ip().to_canonical(), from.port());
                 let datagram = &bytes[..len];
                 // QUIC gets only the datagrams from addresses at which a peer has authenticated.
-                if is_quic(datagram) && machine.is_routed_address(source) {
+                if is_quic(datagram) && machine.reachability().is_routed_address(source) {
                     let _dropped_if_full = self.quic.try_send((source, datagram.to_vec()));
                 } else {
                     machine.handle_datagram(source, datagram, now, rng);

@@ -37,7 +37,7 @@ pub(super) async fn prune_drains(
         };
         drains.retain(|key, drain| {
             !rows.contains_key(&ClusterService::key(key.network, &key.service))
-                || machine.read(|machine| machine.is_drain_obsolete(key, drain))
+                || machine.read(|machine| machine.backends().is_drain_obsolete(key, drain))
         });
         obsolete = drains;
         let mut write = RowWrite::default();

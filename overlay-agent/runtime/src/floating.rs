@@ -59,7 +59,7 @@ pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
             }
             continue;
         }
-        let candidates = machine.read(|machine| machine.floating_candidates());
+        let candidates = machine.read(|machine| machine.lookup().floating_candidates());
         if worker.is_none() && !candidates.is_empty() {
             let started = NetnsWorker::start();
             worker = started
@@ -144,7 +144,7 @@ pub(super) async fn announce_holders(machine: Arc<SharedMachine>) {
     let (mut announced, mut to_repeat) = (Holders::new(), Holders::new());
     loop {
         let (holders, attempt) = machine.inspect(|machine, state| {
-            let claims = machine.hosted_floating_claims();
+            let claims = machine.lookup().hosted_floating_claims();
             let holders = floating_holders(&claims).map(|it| ((it.vni, it.address), it.mac));
             (holders.collect::<Holders>(), state.desired_attempt)
         });

@@ -118,7 +118,9 @@ impl SecretSearch<'_> {
         let mut round = 0;
         sleep(MEMBER_DELAY).await;
         while !self.missing().is_empty() {
-            let sources = self.machine.read(|machine| machine.secret_sources(round));
+            let sources = self
+                .machine
+                .read(|machine| machine.reachability().secret_sources(round));
             let responses = self.run_round(&sources).await;
             let mut refusal = None;
             for shared in &responses {

@@ -345,7 +345,7 @@ impl AddressLeaser {
                 let soon = self.machine.clock.now() + PROPAGATION_DELAY;
                 if !self
                     .machine
-                    .read(|machine| machine.can_yield_address(&request, split, soon))
+                    .read(|machine| machine.endpoints().can_yield_address(&request, split, soon))
                 {
                     return false;
                 }

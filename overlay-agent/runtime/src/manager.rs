@@ -407,12 +407,16 @@ impl Liveness for ManagerRole {
     }
 
     fn address_use(&self) -> Option<AddressUse> {
-        Some(self.runtime()?.machine().read(|it| it.address_use()))
+        Some(
+            self.runtime()?
+                .machine()
+                .read(|it| it.lookup().address_use()),
+        )
     }
 
     fn host_networks(&self) -> HostNetworks {
         let node = self.runtime();
-        node.map(|it| it.machine().read(|it| it.host_networks()))
+        node.map(|it| it.machine().read(|it| it.reachability().host_networks()))
             .unwrap_or_default()
     }
 

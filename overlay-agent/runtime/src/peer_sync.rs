@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_cluster::id::NodeId;
-use overlay_node::{NodeMachine, tcp_checks::TcpChecks};
+use overlay_node::tcp_checks::TcpChecks;
 use overlay_transport::control::client::{ClientError, ControlClient, ControlConnection};
 use parking_lot::Mutex;
 use rand::RngExt as _;
@@ -69,7 +69,7 @@ impl PeerSync {
     /// Periodically connects over TCP to the absent members, to distinguish a blocked UDP port, a
     /// stopped agent and a host that is cut off.
     pub(super) async fn check_down_nodes(self: Arc<Self>) {
-        let absent = || self.machine.read(NodeMachine::absent_members);
+        let absent = || self.machine.read(|it| it.reachability().absent_members());
         tcp_checks::run(&self.machine, &self.client, &self.absent, absent).await;
     }
 

@@ -85,11 +85,12 @@ pub(super) async fn report_routes(
             tracing::info!(peer = %peer.name, address, "the route to a peer changed: {why}");
         }
         logged = routes;
-        if machine.read(NodeMachine::spans_sites) {
+        if machine.read(|it| it.reachability().spans_sites()) {
             let wall = UNIX_EPOCH.elapsed().unwrap_or_default();
             machine.update(|machine, now, _| machine.set_wall_clock(wall, now));
         }
-        let problem = machine.read(|machine| describe(machine, &machine.unreachable_peers()));
+        let problem =
+            machine.read(|machine| describe(machine, &machine.reachability().unreachable_peers()));
         reporter.set_problem(ProblemCode::PEER_BEHIND_NAT, problem);
     }
 }
@@ -97,7 +98,8 @@ pub(super) async fn report_routes(
 fn describe(machine: &NodeMachine, unreachable: &[NodeId]) -> Option<Message> {
     let view = machine.view();
     // A peer in another IP family has a problem of its own.
-    let peers = (unreachable.iter()).filter(|node| !machine.is_in_another_family(node));
+    let peers =
+        (unreachable.iter()).filter(|node| !machine.reachability().is_in_another_family(node));
     let peers = peers.filter_map(|node| view.peers.get(node));
     let mut names = Vec::from_iter(peers.map(|peer| peer.name.as_str()));
     names.first()?;

@@ -181,8 +181,8 @@ impl NodeRuntime {
                 tcp_reachable: self.tcp_reachable_peers(),
                 rejecting: self.peers.rejecting(),
                 unreachable: (self.peers.unreachable().into_iter())
-                    .filter(|node| !machine.is_out_of_service(node))
-                    .map(|node| (node, machine.gossip_address(&node)))
+                    .filter(|node| !machine.reachability().is_out_of_service(node))
+                    .map(|node| (node, machine.reachability().gossip_address(&node)))
                     .collect(),
                 records: machine.gossip().tracked_objects(),
                 counters: machine.gossip().counters(),

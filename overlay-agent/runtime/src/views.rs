@@ -144,7 +144,7 @@ impl ViewSync {
     fn locate_moved_managers(&self) {
         let moved = self
             .machine
-            .read(|machine| machine.moved_managers().collect());
+            .read(|machine| machine.reachability().moved_managers().collect());
         self.upstream.set_moved_managers(moved);
     }
 

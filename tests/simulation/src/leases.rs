@@ -283,7 +283,11 @@ impl Simulation {
         match command {
             Some(command) => self.propose(number, command, Continuation::Handover(handover)),
             None if now.since(handover.started) < HANDOVER_TIMEOUT
-                && machine.can_yield_address(&handover.request, true, now + PROPAGATION_DELAY) =>
+                && machine.endpoints().can_yield_address(
+                    &handover.request,
+                    true,
+                    now + PROPAGATION_DELAY,
+                ) =>
             {
                 self.schedule(ms(250), Event::Handover(handover));
             }

@@ -298,6 +298,7 @@ impl Simulation {
         };
         let used_addresses = match (&proposal.command, &self.hosts[leader].machine) {
             (Command::LeaseBlock { network, .. }, Some(machine)) => machine
+                .lookup()
                 .address_use()
                 .possibly_unleased(self.cluster(), *network),
             _ => BTreeSet::new(),

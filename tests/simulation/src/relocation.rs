@@ -62,7 +62,7 @@ impl Simulation {
         let (Some(assigned), Some(machine)) = (assigned, &mut host.machine) else {
             return;
         };
-        let (node, private) = (host.id, machine.private_address());
+        let (node, private) = (host.id, machine.reachability().private_address());
         let peers = machine.view().peers.clone();
         let Some(listed) = peers.get(&node).map(|it| it.contact.clone()) else {
             return;
@@ -88,7 +88,7 @@ impl Simulation {
         let is_shared = |address: IpAddr| {
             let others = peers.iter().filter(|(other, _)| **other != node);
             let mut addresses = others.flat_map(|(_, peer)| peer.contact.addresses());
-            machine.spans_sites() && addresses.any(|it| it == address)
+            machine.reachability().spans_sites() && addresses.any(|it| it == address)
         };
         let relocation = (host.history.relocation).poll(&location, &addresses, is_shared, self.now);
         if let Some(contact) = relocation.proposal

@@ -14,7 +14,10 @@ impl Simulation {
             return;
         }
         let mut responses = Vec::new();
-        for (node, _) in machine.secret_sources(self.now.since_start().as_secs() as usize) {
+        for (node, _) in machine
+            .reachability()
+            .secret_sources(self.now.since_start().as_secs() as usize)
+        {
             if let Some(member) = self.host_by_id(&node)
                 && self.can_reach(number, member)
                 && let Some(member) = &self.hosts[member].machine

@@ -79,7 +79,7 @@ impl Simulation {
     /// Whether the route that host `from` has selected leads to host `to`.
     pub fn route_works(&self, from: usize, to: usize) -> bool {
         let machine = self.hosts[from].machine.as_ref();
-        let route = machine.and_then(|it| it.peer_route(&self.hosts[to].id));
+        let route = machine.and_then(|it| it.reachability().peer_route(&self.hosts[to].id));
         let address = route.and_then(|it| it.address);
         self.has_bound_address(from) && address.is_some_and(|it| self.arrives(from, to, it))
     }

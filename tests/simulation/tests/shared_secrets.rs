@@ -86,7 +86,7 @@ fn rebooted_host_asks_its_neighbours_first_and_finds_a_distant_member() {
     sim.kill(0);
     sim.start(28);
     // The address of host 28 ends in 29, and those of hosts 27 and 29 end in 28 and 30.
-    let sources = machine(&sim, 28).secret_sources(0);
+    let sources = machine(&sim, 28).reachability().secret_sources(0);
     assert_eq!(sources[0].0, sim.hosts[27].id);
     assert_eq!(sources[1].0, sim.hosts[29].id);
     assert_eq!(machine(&sim, 28).missing_secrets().len(), 1);

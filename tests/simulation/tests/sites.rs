@@ -68,6 +68,7 @@ fn missing_pairs(sim: &Simulation) -> Vec<(usize, usize, &'static str)> {
         let route = sim.hosts[from]
             .machine
             .as_ref()?
+            .reachability()
             .peer_route(&sim.hosts[to].id)?;
         Some(route.reason == RouteReason::Nat)
     };
@@ -198,7 +199,10 @@ fn worker_does_not_miss_a_worker_to_which_it_needs_no_path() {
     sim.run(seconds(30));
     let misses_host_5 = |number: usize| {
         let machine = sim.hosts[number].machine.as_ref().unwrap();
-        machine.absent_members().contains_key(&sim.hosts[5].id)
+        machine
+            .reachability()
+            .absent_members()
+            .contains_key(&sim.hosts[5].id)
     };
     assert!(misses_host_5(0));
     assert!(!misses_host_5(6));

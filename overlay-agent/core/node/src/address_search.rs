@@ -52,7 +52,7 @@ impl AddressSearch {
         error: &BlockError,
     ) -> SearchStep {
         let candidate = |node: NodeId| {
-            let at = machine.live_peer_address(&node)?;
+            let at = machine.reachability().live_peer_address(&node)?;
             (!self.declined.contains(&node)).then_some((node, at))
         };
         let (next, request) = match (command, error) {
@@ -71,7 +71,7 @@ impl AddressSearch {
                     family: *family,
                     address: None,
                 };
-                let mut holders = machine.spare_addresses.holders(*network, *family);
+                let mut holders = machine.remote.spare_addresses.holders(*network, *family);
                 (holders.find_map(candidate), request)
             }
             (Command::ClaimBlock { network, block, .. }, BlockError::Taken { holder, .. }) => {
@@ -98,19 +98,5 @@ impl AddressSearch {
         if !yielded {
             self.declined.insert(node);
         }
-    }
-}
-
-impl NodeMachine {
-    /// Returns the control address of another node, or `None` if gossip does not consider that node
-    /// up.
-    fn live_peer_address(&self, node: &NodeId) -> Option<SocketAddr> {
-        let peer = self
-            .view()
-            .peers
-            .get(node)
-            .filter(|_| *node != self.view().node)?;
-        let is_up = self.gossip().membership().is_up(*node);
-        is_up.then_some(peer.contact.control)
     }
 }

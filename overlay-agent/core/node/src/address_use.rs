@@ -11,7 +11,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_endpoint::owner_table::OwnerLists;
 use overlay_gossip::record::EndpointRecord;
 
-use super::NodeMachine;
+use crate::policies::lookup::EndpointLookup;
 
 /// A snapshot of the addresses that one node knows to be in use.
 #[derive(Debug, Clone)]
@@ -23,16 +23,30 @@ pub struct AddressUse {
     uncertain: BTreeSet<NodeId>,
 }
 
-impl NodeMachine {
-    pub fn address_use(&self) -> AddressUse {
-        let local = self.endpoints.iter();
+impl EndpointLookup<'_> {
+    pub fn address_use(self) -> AddressUse {
+        let local = self.local.endpoints.iter();
         let local = local.flat_map(|it| it.addresses.iter().map(|(ip, _)| (it.vni, *ip)));
         AddressUse {
-            version: self.view.version,
+            version: self.shared.view.version,
             local: local.collect(),
-            remote: self.accepted.lists().clone(),
-            uncertain: &self.unleased_owners | self.validation.owners(),
+            remote: self.remote.accepted.lists().clone(),
+            uncertain: &self.remote.unleased_owners | self.remote.validation.owners(),
         }
+    }
+
+    /// Returns the addresses of all local and remote endpoints in a network.
+    pub fn used_addresses(self, network: Vni) -> BTreeSet<IpAddr> {
+        self.address_use().addresses(network, None)
+    }
+
+    /// Whether a local or remote endpoint in a network has one of `addresses`.
+    pub fn uses_any(self, network: Vni, addresses: &[IpAddr]) -> bool {
+        let own = self.local.endpoints.iter().filter(|it| it.vni == network);
+        let mut own = own.flat_map(|endpoint| &endpoint.addresses);
+        let is_remote =
+            |address: &IpAddr| self.remote.accepted.by_address(network, *address).is_some();
+        own.any(|(address, _)| addresses.contains(address)) || addresses.iter().any(is_remote)
     }
 }
 

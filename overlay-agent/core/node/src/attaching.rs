@@ -15,7 +15,7 @@ use overlay_primitives::{shared_map::SharedMap, time::Instant};
 use overlay_service::readiness::EndpointKey;
 use serde::{Deserialize, Serialize};
 
-use super::NodeMachine;
+use crate::shared::SharedState;
 
 /// The row that exists while its endpoint is being attached.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -50,14 +50,27 @@ impl AttachingEndpoints {
     pub(super) fn of(&self, owner: &NodeId) -> impl Iterator<Item = EndpointKey> {
         self.0.get(owner).into_iter().flatten().copied()
     }
-}
 
-impl NodeMachine {
+    pub fn start(&mut self, shared: &mut SharedState, endpoint: EndpointKey, now: Instant) {
+        let own = self.0.get_or_default(shared.view.node);
+        own.insert(endpoint);
+        // Ignore a failure: the peers then use the endpoint as soon as they know it.
+        let _unpublished = shared.publish(RecordBody::Row(to_row(endpoint)), now);
+    }
+
+    pub fn finish(&mut self, shared: &mut SharedState, endpoint: EndpointKey, now: Instant) {
+        let own = self.0.get_or_default(shared.view.node);
+        own.remove(&endpoint);
+        let key = RecordKey::Row(row_key(endpoint).hash());
+        // A tombstone needs no room, so this fails only if the node has been removed.
+        let _removed = shared.withdraw(key, now);
+    }
+
     /// Reads the endpoints that another node is attaching. `rows` must be all rows of that node.
     ///
     /// The row of a previous agent is ignored, because gossip keeps it for up to a minute.
-    pub(super) fn read_attaching(&mut self, owner: NodeId, rows: &[NodeRow]) {
-        let store = self.gossip.store();
+    pub(super) fn read(&mut self, shared: &SharedState, owner: NodeId, rows: &[NodeRow]) {
+        let store = shared.gossip.store();
         let is_current = |row: &NodeRow| {
             let signed = store.get_signed(owner, &RecordKey::Row(row.key.hash()));
             let running = store.node_record(owner).map(|it| it.0.generation);
@@ -69,28 +82,27 @@ impl NodeMachine {
             _ => None,
         });
         let endpoints = Some(BTreeSet::from_iter(endpoints)).filter(|it| !it.is_empty());
-        self.attaching.0.set(owner, endpoints);
+        self.0.set(owner, endpoints);
     }
+}
 
-    /// Hides a new local endpoint from clients until [`Self::finish_attaching`]. Call this directly
-    /// after [`Self::attach`], so that gossip sends the row together with the endpoint.
-    pub fn start_attaching(&mut self, endpoint: EndpointKey, now: Instant) {
-        let own = self.attaching.0.get_or_default(self.view.node);
-        own.insert(endpoint);
-        // Ignore a failure: the peers then use the endpoint as soon as they know it.
-        if let Ok(actions) = self.gossip.publish(now, RecordBody::Row(to_row(endpoint))) {
-            self.handle_gossip_actions(actions, now);
-        }
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{NOW, endpoint, shared};
 
-    /// Ends [`Self::start_attaching`], once the kernel has the endpoint or it was detached.
-    pub fn finish_attaching(&mut self, endpoint: EndpointKey, now: Instant) {
-        let own = self.attaching.0.get_or_default(self.view.node);
-        own.remove(&endpoint);
-        let key = RecordKey::Row(row_key(endpoint).hash());
-        // A tombstone needs no room, so this fails only if the node has been removed.
-        if let Ok(actions) = self.gossip.withdraw(now, key) {
-            self.handle_gossip_actions(actions, now);
-        }
+    #[test]
+    fn row_of_an_attach_exists_until_the_attach_ends() {
+        let (mut shared, mut own) = (shared(), AttachingEndpoints::default());
+        let (node, key) = (shared.view.node, (endpoint().vni, endpoint().mac));
+        let is_seen_by_peers = |shared: &SharedState| {
+            let mut peer = AttachingEndpoints::default();
+            peer.read(shared, node, &shared.rows_of(node));
+            peer.contains(&node, key)
+        };
+        own.start(&mut shared, key, NOW);
+        assert!(own.contains(&node, key) && is_seen_by_peers(&shared));
+        own.finish(&mut shared, key, NOW);
+        assert!(!own.contains(&node, key) && !is_seen_by_peers(&shared));
     }
 }

@@ -8,7 +8,8 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use overlay_cluster::identity::Role;
 use overlay_primitives::time::Instant;
 
-use super::{NodeMachine, relocation::HostAddresses};
+use super::relocation::HostAddresses;
+use crate::reachability::Reachability;
 
 /// How long a changed default route must be stable before the node follows it.
 const FAILOVER_DELAY: Duration = Duration::from_secs(2);
@@ -89,38 +90,30 @@ pub struct FailoverEvidence {
     pub responding: Vec<IpAddr>,
 }
 
-impl NodeMachine {
-    /// Makes `uplink` the VTEP for the peers across NAT. Call it before [`Self::announce`].
-    pub const fn restore_uplink(&mut self, uplink: Option<IpAddr>) {
-        self.uplink = uplink;
-    }
-
-    /// Returns the address of the uplink to which the host has failed over, if any.
-    pub const fn uplink(&self) -> Option<IpAddr> {
-        self.uplink
-    }
-
+impl Reachability<'_> {
     /// Samples the peers whose address has the IP family of `vtep`.
-    pub fn failover_evidence(&self, vtep: IpAddr) -> FailoverEvidence {
+    pub fn failover_evidence(self, vtep: IpAddr) -> FailoverEvidence {
         let silent = BTreeSet::from_iter(self.silent_peers());
         let mut evidence = FailoverEvidence::default();
-        for (node, member) in self.view.peers.iter() {
+        for (node, member) in self.shared.view.peers.iter() {
             let routed = self.peer_route(node).and_then(|route| route.address);
             let address = routed.unwrap_or(member.contact.control).ip();
-            if *node == self.view.node || address.is_ipv4() != vtep.is_ipv4() {
+            if *node == self.shared.view.node || address.is_ipv4() != vtep.is_ipv4() {
                 continue;
             }
             // A worker without a route of its own gets no probes, so it is never known as silent.
             let is_probed =
-                member.role == Role::Manager || self.traversal.routes().contains_key(node);
-            let sample =
-                if routed.is_none() || silent.contains(node) || !self.up_nodes.contains(node) {
-                    &mut evidence.silent
-                } else if is_probed {
-                    &mut evidence.responding
-                } else {
-                    continue;
-                };
+                member.role == Role::Manager || self.routes.traversal.routes().contains_key(node);
+            let sample = if routed.is_none()
+                || silent.contains(node)
+                || !self.shared.up_nodes.contains(node)
+            {
+                &mut evidence.silent
+            } else if is_probed {
+                &mut evidence.responding
+            } else {
+                continue;
+            };
             if sample.len() < MAX_SAMPLED_PEERS {
                 sample.push(address);
             }

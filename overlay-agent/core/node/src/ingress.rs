@@ -3,16 +3,14 @@
 
 use std::{collections::BTreeSet, net::Ipv6Addr};
 
+use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::routing::Gateway;
 use overlay_ebpf::abi::Vni;
-use overlay_primitives::{
-    address::{host_socket::HostSocket, kept_sockets::is_wide, port::PublishedPort},
-    time::Instant,
+use overlay_endpoint::attach::LocalEndpoints;
+use overlay_primitives::address::{
+    host_socket::HostSocket, kept_sockets::is_wide, port::PublishedPort,
 };
-use overlay_service::row::ClusterService;
-use rand::CryptoRng;
-
-use super::NodeMachine;
+use overlay_service::{backends::ServiceBackends, row::ClusterService};
 
 /// Maximum number of sockets that are exempt from the published ports. It bounds the size of the
 /// firewall rules.
@@ -55,67 +53,103 @@ fn without_swarm_sockets(
     })
 }
 
-impl NodeMachine {
+/// The host's sockets, as the published ports of this node see them.
+#[derive(Debug, Default)]
+pub(crate) struct HostPorts {
+    check: PortCheck,
+    /// The host's sockets at the last time that the agent listed them.
+    pub sockets: BTreeSet<HostSocket>,
+    /// The UDP sockets on ephemeral ports in the previous listing. `None` if there is no recent one.
+    pub ephemeral: Option<BTreeSet<HostSocket>>,
+}
+
+impl HostPorts {
+    pub const fn published<'a>(
+        &'a self,
+        view: &'a ClusterView,
+        endpoints: &'a LocalEndpoints,
+        services: &'a ServiceBackends,
+    ) -> PublishedPorts<'a> {
+        PublishedPorts {
+            view,
+            endpoints,
+            services,
+            state: self,
+        }
+    }
+
+    /// Replaces the host's sockets. `None` closes the published ports. Returns whether the data plane
+    /// must change.
+    pub fn set_sockets(
+        &mut self,
+        view: &ClusterView,
+        endpoints: &LocalEndpoints,
+        services: &ServiceBackends,
+        sockets: Option<&[HostSocket]>,
+    ) -> bool {
+        let publishes_ports = self.published(view, endpoints, services).publishes_ports();
+        let (mut check, mut has_changed) = (PortCheck::default(), false);
+        if let Some(settled) = self.settled_sockets(sockets, publishes_ports) {
+            let listed = settled.iter().copied().collect();
+            if listed != self.sockets {
+                let before = self.published(view, endpoints, services).all_kept_sockets();
+                self.sockets = listed;
+                has_changed =
+                    self.published(view, endpoints, services).all_kept_sockets() != before;
+            }
+            check = self
+                .published(view, endpoints, services)
+                .check_ports(&settled);
+        }
+        has_changed |= check != self.check;
+        self.check = check;
+        has_changed
+    }
+}
+
+/// Read-only access to the ports that the endpoints and services publish on this node.
+#[derive(Clone, Copy)]
+pub struct PublishedPorts<'a> {
+    view: &'a ClusterView,
+    pub(crate) endpoints: &'a LocalEndpoints,
+    services: &'a ServiceBackends,
+    pub(crate) state: &'a HostPorts,
+}
+
+impl<'a> PublishedPorts<'a> {
     /// Iterates over the services that publish ports on this node.
-    pub fn published_services(&self) -> impl Iterator<Item = &ClusterService> {
+    pub fn published_services(self) -> impl Iterator<Item = &'a ClusterService> {
         let services = self.services.index().published();
-        services.filter(|it| it.attributes.is_published_on(&self.view.labels))
+        services.filter(move |it| it.attributes.is_published_on(&self.view.labels))
     }
 
     /// Returns the networks in which this node needs a gateway for the routing mesh.
-    pub fn ingress_networks(&self) -> BTreeSet<Vni> {
+    pub fn ingress_networks(self) -> BTreeSet<Vni> {
         self.published_services().map(|it| it.network).collect()
     }
 
     /// Whether the desired data plane forwards the published ports of `service`.
-    pub fn has_opened_ports(&self, service: &ClusterService) -> bool {
+    pub fn has_opened_ports(self, service: &ClusterService) -> bool {
         self.endpoints.gateway(service.network).is_some()
             && service
                 .attributes
                 .published
-                .is_subset(&self.port_check.ports)
+                .is_subset(&self.state.check.ports)
     }
 
     /// Iterates over the host's sockets that keep their traffic although `port` is published.
-    pub fn sockets_using(&self, port: PublishedPort) -> impl Iterator<Item = &HostSocket> {
-        let sockets = self.port_check.sockets.iter();
+    pub fn sockets_using(self, port: PublishedPort) -> impl Iterator<Item = &'a HostSocket> {
+        let sockets = self.state.check.sockets.iter();
         sockets.filter(move |socket| socket.is_hidden_by(&port))
     }
 
     /// Whether `socket` has one of the overlay's own ports, which every published range leaves out.
-    pub fn is_own_socket(&self, socket: &HostSocket) -> bool {
+    pub fn is_own_socket(self, socket: &HostSocket) -> bool {
         let mut own = self.own_sockets();
         own.any(|own| (own.port, own.is_udp) == (socket.port, socket.is_udp))
     }
 
-    /// Opens the published ports around `sockets`, which must list all sockets of the host. `None`
-    /// closes the ports.
-    pub fn set_host_sockets(
-        &mut self,
-        sockets: Option<&[HostSocket]>,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        self.restore_host_sockets(sockets);
-        self.recompute(now, rng);
-    }
-
-    /// Like [`Self::set_host_sockets`], but for use before [`Self::announce`]. The first data plane
-    /// after an agent restart then keeps the ports open.
-    pub fn restore_host_sockets(&mut self, sockets: Option<&[HostSocket]>) {
-        let settled = self.settled_sockets(sockets);
-        let sockets = settled.as_deref();
-        if let Some(sockets) = sockets {
-            self.remember_host_sockets(sockets);
-        }
-        let check = sockets.map_or_else(PortCheck::default, |it| self.check_ports(it));
-        if check != self.port_check {
-            self.port_check = check;
-            self.plan_changed = true;
-        }
-    }
-
-    fn check_ports(&self, sockets: &[HostSocket]) -> PortCheck {
+    fn check_ports(self, sockets: &[HostSocket]) -> PortCheck {
         let ports = self.published_services();
         let ports: BTreeSet<_> = ports
             .flat_map(|it| &it.attributes.published)
@@ -130,7 +164,7 @@ impl NodeMachine {
             .filter(|socket| {
                 ports
                     .iter()
-                    .any(|port| self.port_check.yields(port, socket))
+                    .any(|port| self.state.check.yields(port, socket))
             })
             .collect();
         // Other users must not be able to push the administrator's sockets over the limit.
@@ -142,7 +176,7 @@ impl NodeMachine {
     }
 
     /// Returns the overlay's own ports, which do not have a socket at all times.
-    pub(super) fn own_sockets(&self) -> impl Iterator<Item = HostSocket> {
+    pub(crate) fn own_sockets(self) -> impl Iterator<Item = HostSocket> {
         let settings = &self.view.settings;
         let own = self.view.peers.get(&self.view.node);
         let control = own.map(|own| own.contact.control.port());
@@ -164,13 +198,13 @@ impl NodeMachine {
     }
 
     /// Adds the published ports of services to the gateways of their networks.
-    pub(super) fn add_service_ports(&self, gateways: &mut [Gateway]) {
+    pub(crate) fn add_service_ports(self, gateways: &mut [Gateway]) {
         for service in self.published_services() {
             let Some(gateway) = gateways.iter_mut().find(|it| it.vni == service.network) else {
                 continue;
             };
             let attributes = &service.attributes;
-            for &port in attributes.published.intersection(&self.port_check.ports) {
+            for &port in attributes.published.intersection(&self.state.check.ports) {
                 for &address in attributes.addresses.iter().filter(|it| port.serves(**it)) {
                     gateway.ports.push((port, address));
                     gateway.ingress.service_addresses.insert(address);

@@ -3,30 +3,54 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::{
-    id::{EpochName, NodeId},
+    id::EpochName,
     key::{
-        rotation::{self, Acknowledgement, Direction, RotationError, SaUsage, SlotKey},
-        sas::InstalledSa,
+        rotation::{self, Rotation, RotationError},
+        sas::SaTracker,
         schedule::EpochSecrets,
     },
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::record::{RecordBody, RecordKey};
-use overlay_primitives::{
-    shared_map::{SharedMap, SharedSet},
-    time::Instant,
-};
+use overlay_primitives::{secret::Secret, shared_map::SharedMap, time::Instant};
 use rand::CryptoRng;
 
 use super::{
-    NodeAction, NodeMachine, ResumeEvidence,
+    NodeAction,
     plan::{epochs, topology::TopologyPeer},
 };
+use crate::{plan::PeerTopology, shared::SharedState, shared_secrets::RelayedEpochs};
 
-impl NodeMachine {
-    /// Processes the secrets of an epoch, which another node has returned.
-    pub fn handle_secrets(
+/// The key rotation, with its secrets and its SAs.
+pub(crate) struct Keys {
+    pub(crate) rotation: Rotation,
+    pub(crate) sas: SaTracker,
+    /// The gossip secrets that this node has fetched for the live epochs.
+    pub(crate) secrets: BTreeMap<EpochName, Secret>,
+    /// The epochs that a member has relayed, for as long as they supersede those in the view.
+    pub(crate) relayed_epochs: Option<RelayedEpochs>,
+    /// The peers that the key rotation already knows. When a peer is added, its ephemeral key
+    /// records are replayed from the gossip store, because they may have arrived earlier.
+    paired: SharedMap<PeerIndex, rotation::RotationMember>,
+    /// A counter that numbers the cluster views that are passed to the key rotation.
+    revision: u64,
+}
+
+impl Keys {
+    pub(crate) fn new(rotation: Rotation) -> Self {
+        Self {
+            rotation,
+            sas: SaTracker::default(),
+            secrets: BTreeMap::new(),
+            relayed_epochs: None,
+            paired: SharedMap::new(),
+            revision: 0,
+        }
+    }
+
+    pub(crate) fn handle_secrets(
         &mut self,
+        shared: &mut SharedState,
         name: EpochName,
         secrets: EpochSecrets,
         now: Instant,
@@ -34,71 +58,17 @@ impl NodeMachine {
     ) -> Result<(), RotationError> {
         let gossip = secrets.gossip.clone();
         self.rotation.handle_secrets(name, secrets, now, rng)?;
-        if self.epochs().live.contains(&name) {
+        if self.epochs(&shared.view).live.contains(&name) {
             self.secrets.insert(name, gossip);
         }
-        self.sync_epochs();
-        self.recompute(now, rng);
+        self.sync_epochs(shared);
         Ok(())
-    }
-
-    /// Processes a key rotation acknowledgement that `peer` sent over its own connection.
-    pub fn handle_acknowledgement(
-        &mut self,
-        peer: NodeId,
-        message: &Acknowledgement,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) -> Result<(), RotationError> {
-        self.rotation.handle_acknowledgement(peer, message, now)?;
-        self.recompute(now, rng);
-        Ok(())
-    }
-
-    /// Processes the result of a [`NodeAction::Apply`]. `installed` holds the SAs that are in the
-    /// kernel after that attempt.
-    pub fn handle_applied(
-        &mut self,
-        attempt: u64,
-        installed: &SharedSet<InstalledSa>,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        for (peer, slot, event) in self.sas.finish_attempt(attempt, installed) {
-            self.rotation.handle_kernel_event(peer, slot, event, now);
-        }
-        self.recompute(now, rng);
-    }
-
-    /// Passes the kernel's usage counters of the key slots to the key rotation.
-    pub fn handle_usage(
-        &mut self,
-        slots: &BTreeMap<(PeerIndex, SlotKey), SaUsage>,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        if let Some(limit) = self.view.settings.hard_byte_limit {
-            self.rotation.lower_byte_limit(limit);
-        }
-        for (&(peer, slot), &usage) in slots {
-            let transmit = self.rotation.transmit(peer).map(|it| it.slot);
-            if usage.has_regressed
-                && slot.direction == Direction::Out
-                && transmit == Some(slot.slot)
-            {
-                let generation = self.rotation.generation();
-                self.renew_keys(ResumeEvidence::SequenceNumber, generation, now, rng);
-            } else {
-                self.rotation.handle_usage(peer, slot, usage, now);
-            }
-        }
-        self.recompute(now, rng);
     }
 
     /// Updates the gossip engine's secrets to match the live epochs.
-    pub(super) fn sync_epochs(&mut self) {
-        let current = self.epochs().current;
-        let retained: BTreeSet<_> = self.epochs().live.iter().copied().collect();
+    pub(crate) fn sync_epochs(&mut self, shared: &mut SharedState) {
+        let current = self.epochs(&shared.view).current;
+        let retained: BTreeSet<_> = self.epochs(&shared.view).live.iter().copied().collect();
         let expired: Vec<_> = self
             .secrets
             .keys()
@@ -107,34 +77,47 @@ impl NodeMachine {
             .collect();
         for name in expired {
             self.secrets.remove(&name);
-            self.gossip.retire_epoch(name);
+            shared.gossip.retire_epoch(name);
         }
         for (name, secret) in &self.secrets {
             if *name == current {
-                self.gossip.activate_epoch(*name, secret);
+                shared.gossip.activate_epoch(*name, secret);
             } else {
-                self.gossip.accept_epoch(*name, secret);
+                shared.gossip.accept_epoch(*name, secret);
             }
         }
     }
 
-    fn next_log_view(&mut self) -> rotation::LogView {
+    fn next_log_view(
+        &mut self,
+        shared: &SharedState,
+        topology: &PeerTopology,
+    ) -> rotation::LogView {
         self.revision += 1;
         rotation::LogView {
-            epochs: rotation::LogView::roles(self.epochs().current, self.epochs().phase),
-            ..epochs::log_view(&self.view, self.revision, &self.topology)
+            epochs: rotation::LogView::roles(
+                self.epochs(&shared.view).current,
+                self.epochs(&shared.view).phase,
+            ),
+            ..epochs::log_view(&shared.view, self.revision, topology)
         }
     }
 
     /// Updates the key rotation with the current epochs and with the peers that share an encrypted
     /// network with this node.
-    pub(super) fn sync_rotation_peers(&mut self, now: Instant, rng: &mut impl CryptoRng) {
-        let view = self.next_log_view();
+    pub(crate) fn sync_peers(
+        &mut self,
+        shared: &mut SharedState,
+        topology: &PeerTopology,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        let view = self.next_log_view(shared, topology);
         self.rotation.handle_log_view(&view, now, rng);
-        self.withdraw_expired_keys(now);
+        self.withdraw_expired_keys(shared, now);
         for member in self.paired.diff(&view.peers).filter_map(|it| it.new) {
             let is_ephemeral = |key: &RecordKey| matches!(key, RecordKey::Ephemeral { .. });
-            for body in self.gossip.store().bodies_of(member.node, is_ephemeral) {
+            for body in shared.gossip.store().bodies_of(member.node, is_ephemeral) {
                 if let RecordBody::Ephemeral(record) = body {
                     let _known = self.rotation.handle_record(member.node, &record, now);
                 }
@@ -144,16 +127,18 @@ impl NodeMachine {
     }
 
     /// Ends the pairing with each peer whose VTEP a new route has changed. The SAs are bound to the
-    /// old VTEP, and their keys cannot be installed again. [`Self::sync_rotation_peers`] then pairs
+    /// old VTEP, and their keys cannot be installed again. [`Self::sync_peers`] then pairs
     /// the nodes with new keys.
-    pub(super) fn unpair_rerouted_peers(
+    pub(crate) fn unpair_rerouted_peers(
         &mut self,
+        shared: &SharedState,
+        topology: &PeerTopology,
         before: &SharedMap<PeerIndex, TopologyPeer>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
         let mut kept = self.paired.clone();
-        for change in before.diff(self.topology.peers()) {
+        for change in before.diff(topology.peers()) {
             if let (Some(old), Some(new)) = (change.old, change.new)
                 && old.vtep != new.vtep
                 && (old.has_route || new.has_route)
@@ -162,7 +147,7 @@ impl NodeMachine {
             }
         }
         if kept.len() != self.paired.len() {
-            let mut view = self.next_log_view();
+            let mut view = self.next_log_view(shared, topology);
             view.peers = kept;
             self.rotation.handle_log_view(&view, now, rng);
             self.paired = view.peers;
@@ -170,30 +155,32 @@ impl NodeMachine {
     }
 
     /// Executes the key rotation's pending actions, or forwards them to the caller as
-    /// [`NodeAction`]s.
-    pub(super) fn handle_rotation_actions(&mut self, now: Instant) {
+    /// [`NodeAction`]s. Returns whether the desired SAs have changed.
+    pub(crate) fn handle_rotation_actions(
+        &mut self,
+        shared: &mut SharedState,
+        actions: &mut Vec<NodeAction>,
+        now: Instant,
+    ) -> bool {
+        let mut has_changed = false;
         while let Some(action) = self.rotation.next_action() {
             match action {
-                rotation::RotationAction::Alarm(alarm) => {
-                    self.actions.push(NodeAction::Alarm(alarm))
-                }
+                rotation::RotationAction::Alarm(alarm) => actions.push(NodeAction::Alarm(alarm)),
                 rotation::RotationAction::PullSecrets(name) => {
-                    self.actions.push(NodeAction::PullSecrets(name))
+                    actions.push(NodeAction::PullSecrets(name))
                 }
                 rotation::RotationAction::Publish(record) => {
                     // Ignore a failure: a removed node is not in the member list, so other nodes
                     // would reject its record anyway.
-                    if let Ok(actions) = self.gossip.publish(now, RecordBody::Ephemeral(record)) {
-                        self.handle_gossip_actions(actions, now);
-                    }
+                    let _unpublished = shared.publish(RecordBody::Ephemeral(record), now);
                 }
                 rotation::RotationAction::Apply { peer, sas } => {
                     self.sas.set_desired(peer, sas);
-                    self.plan_changed = true;
+                    has_changed = true;
                 }
                 rotation::RotationAction::Send { message, .. } => {
-                    if let Some(peer) = self.view.peers.get(&message.to) {
-                        self.actions.push(NodeAction::Acknowledge {
+                    if let Some(peer) = shared.view.peers.get(&message.to) {
+                        actions.push(NodeAction::Acknowledge {
                             peer: message.to,
                             address: peer.contact.control,
                             message,
@@ -201,19 +188,20 @@ impl NodeMachine {
                     }
                 }
                 rotation::RotationAction::Digest(digest) => {
-                    self.actions.push(NodeAction::ReportDigest(digest))
+                    actions.push(NodeAction::ReportDigest(digest))
                 }
             }
         }
+        has_changed
     }
 
     /// Withdraws this node's ephemeral key records for retired epochs from gossip.
-    fn withdraw_expired_keys(&mut self, now: Instant) {
+    fn withdraw_expired_keys(&self, shared: &mut SharedState, now: Instant) {
         let live: BTreeSet<_> = self.rotation.records().map(|record| record.epoch).collect();
-        let expired: Vec<_> = self
+        let expired: Vec<_> = shared
             .gossip
             .store()
-            .records_of(self.view.node)
+            .records_of(shared.view.node)
             .filter_map(|signed| match signed.record().content.body() {
                 Some(RecordBody::Ephemeral(record)) if !live.contains(&record.epoch) => {
                     Some(record.epoch)
@@ -222,9 +210,33 @@ impl NodeMachine {
             })
             .collect();
         for epoch in expired {
-            if let Ok(actions) = self.gossip.withdraw(now, RecordKey::Ephemeral { epoch }) {
-                self.handle_gossip_actions(actions, now);
-            }
+            let _unpublished = shared.withdraw(RecordKey::Ephemeral { epoch }, now);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::testing::view;
+    use rand::{SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+    use crate::testing::{NOW, machine};
+
+    #[test]
+    fn secrets_that_do_not_match_their_epoch_stay_missing() {
+        let crate::NodeMachine {
+            mut keys,
+            mut shared,
+            ..
+        } = machine(view());
+        let (current, rng) = (shared.view.epochs.current, &mut StdRng::seed_from_u64(99));
+        let other = EpochSecrets::random(rng);
+        assert!(
+            keys.handle_secrets(&mut shared, current, other, NOW, rng)
+                .is_err()
+        );
+        assert!(keys.missing_secrets().contains(&current));
+        assert!(keys.secrets.is_empty());
     }
 }

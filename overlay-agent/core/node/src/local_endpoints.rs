@@ -1,13 +1,17 @@
 //! Attaches, detaches and renames this node's endpoints, and manages their addresses.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
-use overlay_cluster::{network::blocks::AddressReleaseRequest, replicated::command::Command};
-use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
-use overlay_ebpf::abi::Vni;
-use overlay_endpoint::attach::{
-    self,
-    reservation::{Reservation, ReservationNotFound, ReservationRequest},
+use overlay_cluster::replicated::view::ClusterView;
+use overlay_dataplane::{
+    desired::{LocalEndpoint, NetnsRef},
+    validate::ValidationError,
+};
+use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_endpoint::{
+    aliases::LocalAliases,
+    attach::{self, LocalEndpoints},
+    gateway::has_network,
 };
 use overlay_gossip::{
     engine::PublishError,
@@ -15,10 +19,11 @@ use overlay_gossip::{
 };
 use overlay_policy::link_scope::link_local_address;
 use overlay_primitives::time::Instant;
-use overlay_service::readiness::RuntimeHealth;
-use rand::CryptoRng;
+use overlay_service::{local_readiness::LocalReadiness, readiness::RuntimeHealth};
 
-use super::NodeMachine;
+use crate::{
+    attributes::withdraw_attributes, policies::publish::UnpublishedIdentities, shared::SharedState,
+};
 
 /// Why an endpoint could not be attached or published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,34 +43,46 @@ pub enum NodeDetachError {
     Publish(#[from] PublishError),
 }
 
-impl NodeMachine {
-    /// Attaches an endpoint and publishes it through gossip.
-    ///
-    /// On [`attach::EndpointError::LeaseNeeded`], the caller should propose the included command,
-    /// pull the view and retry. If the managers reject the command, an
-    /// [`AddressSearch`](super::address_search::AddressSearch) determines the next step and the
-    /// value of `reuse_quarantined`.
-    pub fn attach(
+/// This node's endpoints, with everything that it publishes about them.
+#[derive(Debug, Default)]
+pub struct OwnEndpoints {
+    pub(crate) endpoints: LocalEndpoints,
+    pub(crate) aliases: LocalAliases,
+    pub(crate) readiness: LocalReadiness,
+    pub(crate) unpublished: UnpublishedIdentities,
+}
+
+impl OwnEndpoints {
+    /// Returns the networks in which this node has endpoints.
+    pub(crate) fn hosted_networks(&self, view: &ClusterView) -> BTreeSet<Vni> {
+        let connected = self.endpoints.iter().filter(|it| has_network(view, it));
+        connected.map(|endpoint| endpoint.vni).collect()
+    }
+
+    /// Adds and publishes an endpoint. Unless the request has a MAC address, `choose_mac` can replace
+    /// the one that is derived from the IP address.
+    pub(crate) fn attach(
         &mut self,
+        shared: &mut SharedState,
         request: attach::EndpointRequest,
         reuse_quarantined: bool,
+        choose_mac: impl FnOnce(&SharedState, Vni, MacAddr) -> MacAddr,
         now: Instant,
-        rng: &mut impl CryptoRng,
     ) -> Result<LocalEndpoint, NodeAttachError> {
         let (network, has_mac) = (request.network.clone(), request.mac.is_some());
         let attached = self
             .endpoints
-            .attach(&self.view, request, reuse_quarantined, now);
+            .attach(&shared.view, request, reuse_quarantined, now);
         let mut endpoint = attached?.clone();
         if !has_mac {
-            endpoint.mac = self.mac_for_new_endpoint(endpoint.vni, endpoint.mac, rng);
+            endpoint.mac = choose_mac(shared, endpoint.vni, endpoint.mac);
             self.endpoints.set_mac(&endpoint);
         }
-        if let Err(error) = self.publish_endpoint(&endpoint, now) {
+        if let Err(error) = publish_endpoint(shared, &endpoint, now) {
             // The endpoint was attached just above, so this cannot fail.
             let _rolled_back = self
                 .endpoints
-                .detach(&self.view, &network, &endpoint.name, now);
+                .detach(&shared.view, &network, &endpoint.name, now);
             return Err(error.into());
         }
         let health = match endpoint.netns {
@@ -75,33 +92,39 @@ impl NodeMachine {
         self.readiness.attach((endpoint.vni, endpoint.mac), health);
         // Ignore a failure, because the endpoint works without its labels and aliases being
         // published.
-        let _unpublished = self.publish_attributes(&endpoint, now);
-        self.on_local_endpoint_changed(&endpoint);
-        self.recompute(now, rng);
+        let _unpublished = self.publish_attributes(shared, &endpoint, now);
         Ok(endpoint)
     }
 
-    /// Detaches an endpoint and withdraws its gossip records.
-    pub fn detach(
+    /// Takes over and publishes the endpoints of the previous agent process. Returns the invalid ones.
+    pub(crate) fn adopt(
         &mut self,
-        network: &str,
-        name: &str,
+        shared: &mut SharedState,
+        endpoints: Vec<LocalEndpoint>,
         now: Instant,
-        rng: &mut impl CryptoRng,
-    ) -> Result<LocalEndpoint, NodeDetachError> {
-        let endpoint = self.endpoints.detach(&self.view, network, name, now)?;
-        let key = RecordKey::Endpoint {
-            vni: endpoint.vni,
-            mac: endpoint.mac,
-        };
-        let withdrawn = self.gossip.withdraw(now, key);
-        self.on_local_endpoint_changed(&endpoint);
-        self.readiness.detach((endpoint.vni, endpoint.mac));
-        self.withdraw_identity((endpoint.vni, endpoint.mac), 0, now);
-        let actions = withdrawn?;
-        self.handle_gossip_actions(actions, now);
-        self.publish_aliases(endpoint.vni, name, &BTreeSet::new(), now)?;
-        self.withdraw_attributes(&endpoint, now)?;
+    ) -> Result<Vec<(LocalEndpoint, ValidationError)>, PublishError> {
+        let invalid = self.endpoints.adopt(&shared.view, endpoints, now);
+        for endpoint in self.endpoints.to_vec() {
+            publish_endpoint(shared, &endpoint, now)?;
+            let _unpublished = self.publish_attributes(shared, &endpoint, now);
+        }
+        Ok(invalid)
+    }
+
+    /// Withdraws all records of an endpoint that has been detached.
+    pub(crate) fn withdraw(
+        &mut self,
+        shared: &mut SharedState,
+        endpoint: &LocalEndpoint,
+        now: Instant,
+    ) -> Result<(), PublishError> {
+        let (vni, mac) = (endpoint.vni, endpoint.mac);
+        let withdrawn = shared.withdraw(RecordKey::Endpoint { vni, mac }, now);
+        self.readiness.detach((vni, mac));
+        self.withdraw_identity(shared, (vni, mac), now);
+        withdrawn?;
+        self.publish_aliases(shared, vni, &endpoint.name, &BTreeSet::new(), now)?;
+        withdraw_attributes(shared, endpoint, now)?;
         if !endpoint.exposed.ports.is_empty() {
             // The container's other endpoints may have taken over the ports.
             let siblings = self
@@ -109,140 +132,38 @@ impl NodeMachine {
                 .iter()
                 .filter(|it| it.netns == endpoint.netns);
             for sibling in Vec::from_iter(siblings.cloned()) {
-                let _unpublished = self.publish_attributes(&sibling, now);
+                let _unpublished = self.publish_attributes(shared, &sibling, now);
             }
         }
-        self.publish_readiness((endpoint.vni, endpoint.mac), now)?;
-        self.recompute(now, rng);
-        Ok(endpoint)
+        self.publish_readiness(shared, (vni, mac), now)
     }
 
-    /// Updates the reference to an endpoint's network namespace, and the name of its interface
-    /// there.
-    pub fn set_endpoint_netns(
+    /// Returns `false` if the endpoint does not exist, or if `to` is not a valid and unused name.
+    pub(crate) fn rename(
         &mut self,
-        vni: Vni,
-        name: &str,
-        netns: NetnsRef,
-        interface: String,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        if self.endpoints.set_netns(vni, name, netns, interface) {
-            self.plan_changed = true;
-            self.recompute(now, rng);
-        }
-    }
-
-    /// Renames an endpoint if `to` is a valid and unused name. Returns whether the endpoint has the
-    /// name `to` afterwards.
-    pub fn rename_endpoint(
-        &mut self,
+        shared: &mut SharedState,
         vni: Vni,
         from: &str,
         to: &str,
         now: Instant,
-        rng: &mut impl CryptoRng,
     ) -> Result<bool, PublishError> {
         let Some(endpoint) = self.endpoints.rename(vni, from, to).cloned() else {
-            return Ok(from == to);
+            return Ok(false);
         };
         self.aliases.rename(vni, from, to);
         // An identity's rows are bound to the endpoint's name.
-        self.publish_identity(&endpoint, now);
-        self.publish_endpoint(&endpoint, now)?;
-        self.plan_changed = true;
-        self.backends_changed = true;
-        self.recompute(now, rng);
+        self.publish_identity(shared, &endpoint, now);
+        publish_endpoint(shared, &endpoint, now)?;
         Ok(true)
     }
+}
 
-    /// Reserves an address, so that it is assigned only on explicit request. Handle errors as for
-    /// [`Self::attach`].
-    pub fn reserve(
-        &mut self,
-        request: ReservationRequest,
-        reuse_quarantined: bool,
-        now: Instant,
-    ) -> Result<Reservation, attach::EndpointError> {
-        self.endpoints
-            .reserve(&self.view, request, reuse_quarantined, now)
-    }
-
-    pub fn unreserve(
-        &mut self,
-        network: &str,
-        address: IpAddr,
-    ) -> Result<Reservation, ReservationNotFound> {
-        self.endpoints.unreserve(&self.view, network, address)
-    }
-
-    /// Returns the addresses of all local and remote endpoints in a network.
-    pub fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
-        self.address_use().addresses(network, None)
-    }
-
-    /// Whether a local or remote endpoint in a network has one of `addresses`.
-    pub fn uses_any(&self, network: Vni, addresses: &[IpAddr]) -> bool {
-        let own = self.endpoints.iter().filter(|it| it.vni == network);
-        let mut own = own.flat_map(|endpoint| &endpoint.addresses);
-        let is_remote = |address: &IpAddr| self.accepted.by_address(network, *address).is_some();
-        own.any(|(address, _)| addresses.contains(address)) || addresses.iter().any(is_remote)
-    }
-
-    /// Returns the command for the next due change of this node's leases, if any. See
-    /// [`LocalEndpoints::next_lease_command`](attach::LocalEndpoints::next_lease_command).
-    pub fn next_lease_command(&mut self, now: Instant) -> Option<Command> {
-        self.endpoints.next_lease_command(&self.view, now)
-    }
-
-    /// Returns the command to propose in order to free a spare address for another node. See
-    /// [`LocalEndpoints::yield_address`](attach::LocalEndpoints::yield_address).
-    pub fn yield_address(
-        &mut self,
-        request: &AddressReleaseRequest,
-        split: bool,
-        now: Instant,
-    ) -> Option<Command> {
-        self.endpoints
-            .yield_address(&self.view, request, split, now)
-    }
-
-    /// Whether [`Self::yield_address`] would find an address at time `at`, assuming that nothing
-    /// else changes.
-    pub fn can_yield_address(
-        &self,
-        request: &AddressReleaseRequest,
-        split: bool,
-        at: Instant,
-    ) -> bool {
-        self.endpoints.can_yield_address(request, split, at)
-    }
-
-    pub(super) fn publish_endpoint(
-        &mut self,
-        endpoint: &LocalEndpoint,
-        now: Instant,
-    ) -> Result<(), PublishError> {
-        let body = RecordBody::Endpoint(endpoint_record(endpoint));
-        let actions = self.gossip.publish(now, body)?;
-        self.handle_gossip_actions(actions, now);
-        Ok(())
-    }
-
-    /// Updates the derived state after a local endpoint was attached or detached. The nodes that
-    /// claim the same MAC or IP address are validated again.
-    fn on_local_endpoint_changed(&mut self, endpoint: &LocalEndpoint) {
-        for (address, _) in &endpoint.addresses {
-            self.services.remove_restored(endpoint.vni, *address);
-        }
-        let rivals = self.rivals_of(endpoint);
-        if !rivals.is_empty() {
-            self.validation.request(rivals);
-        }
-        self.on_local_identity_changed(endpoint);
-        self.topology_changed = true;
-    }
+fn publish_endpoint(
+    shared: &mut SharedState,
+    endpoint: &LocalEndpoint,
+    now: Instant,
+) -> Result<(), PublishError> {
+    shared.publish(RecordBody::Endpoint(endpoint_record(endpoint)), now)
 }
 
 /// Returns the gossip record that announces a local endpoint.
@@ -256,5 +177,25 @@ pub(super) fn endpoint_record(endpoint: &LocalEndpoint) -> EndpointRecord {
         mac: endpoint.mac,
         ips: addresses.chain(placeholder).collect(),
         name: endpoint.name.as_str().into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{NOW, endpoint, shared};
+
+    #[test]
+    fn rename_publishes_the_new_name_unless_it_is_invalid() {
+        let (mut shared, mut own, endpoint) = (shared(), OwnEndpoints::default(), endpoint());
+        own.adopt(&mut shared, vec![endpoint.clone()], NOW).unwrap();
+        for (to, is_renamed, published) in [("", false, "web-1"), ("api", true, "api")] {
+            assert_eq!(
+                own.rename(&mut shared, endpoint.vni, "web-1", to, NOW),
+                Ok(is_renamed)
+            );
+            let names = shared.endpoints_of(shared.view.node).map(|it| it.name);
+            assert_eq!(Vec::from_iter(names), [published]);
+        }
     }
 }

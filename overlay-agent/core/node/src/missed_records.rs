@@ -11,7 +11,8 @@ use std::time::Duration;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_primitives::time::Instant;
 
-use super::{NodeAction, NodeMachine};
+use super::NodeAction;
+use crate::{routes::PeerRoutes, shared::SharedState};
 
 /// The minimum time between two exchanges with workers whose paths have recovered.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,52 +20,50 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 
-impl NodeMachine {
+impl PeerRoutes {
     /// Fetches the changes that this node has missed while it had no path to `peer`. The peer's
     /// records can hold the new addresses of further nodes, and gossip contacts a node that is down
     /// only every few seconds.
-    pub(super) fn catch_up_with(&mut self, peer: NodeId, now: Instant) {
+    pub(crate) fn catch_up_with(
+        &mut self,
+        shared: &SharedState,
+        peer: NodeId,
+        actions: &mut Vec<NodeAction>,
+        now: Instant,
+    ) {
         let is_routed =
             self.traversal.has_address_rows() || self.traversal.routes().contains_key(&peer);
-        let Some(member) = self.view.peers.get(&peer).filter(|_| is_routed) else {
+        let Some(member) = shared.view.peers.get(&peer).filter(|_| is_routed) else {
             return;
         };
         let is_manager = member.role == Role::Manager;
-        self.actions
-            .push(NodeAction::Reconnect { peer, is_manager });
-        if is_manager || (!self.up_nodes.contains(&peer) && self.next_catch_up <= now) {
+        actions.push(NodeAction::Reconnect { peer, is_manager });
+        if is_manager || (!shared.up_nodes.contains(&peer) && self.next_catch_up <= now) {
             self.next_catch_up = now + CATCH_UP_INTERVAL;
             let address = member.contact.control;
-            self.actions.push(NodeAction::Sync { peer, address });
+            actions.push(NodeAction::Sync { peer, address });
         }
     }
 
-    /// Exchanges records with a manager, or else with any member that responds, while this node lacks
-    /// a path to some member.
-    pub(super) fn poll_records(&mut self, now: Instant) {
+    /// Returns the member with which to exchange records now, while this node lacks a path to some
+    /// member. That is a manager, or else any member that responds.
+    pub(crate) fn poll_records(&mut self, shared: &SharedState, now: Instant) -> Option<NodeId> {
         if now < self.next_poll
             || !self.traversal.has_address_rows()
             || !self.traversal.lacks_a_path()
         {
-            return;
+            return None;
         }
         let responds = |node: &&NodeId| self.traversal.responds(node);
         // Each node has its own order of the managers, which spreads the load.
-        let own = self.view.node.as_bytes();
+        let own = shared.view.node.as_bytes();
         let managers = self.traversal.managers().iter().filter(responds);
         let manager = managers.min_by_key(|it| it.as_bytes()[0] ^ own[0]);
-        let is_manager = self.traversal.managers().contains(&self.view.node);
-        let mut workers = self.up_nodes.iter().filter(|_| !is_manager);
-        let Some(&peer) = manager.or_else(|| workers.find(responds)) else {
-            return;
-        };
-        let members = u32::try_from(self.view.peers.len()).unwrap_or(u32::MAX);
+        let is_manager = self.traversal.managers().contains(&shared.view.node);
+        let mut workers = shared.up_nodes.iter().filter(|_| !is_manager);
+        let peer = *manager.or_else(|| workers.find(responds))?;
+        let members = u32::try_from(shared.view.peers.len()).unwrap_or(u32::MAX);
         self.next_poll = now + (POLL_INTERVAL_PER_MEMBER * members).max(MIN_POLL_INTERVAL);
-        let address = self.view.peers.get(&peer).map(|it| it.contact.control);
-        (self.actions).extend(address.map(|address| NodeAction::Sync { peer, address }));
-        if self.traversal.managers().contains(&peer) {
-            let actions = self.gossip.request_live_members(now, peer);
-            self.handle_gossip_actions(actions, now);
-        }
+        Some(peer)
     }
 }

@@ -5,29 +5,29 @@
 
 use overlay_cluster::id::NodeId;
 use overlay_endpoint::gateway::is_gateway_of;
-use overlay_gossip::record::{EndpointRecord, RecordBody, RecordKey};
+use overlay_gossip::record::EndpointRecord;
 
-use super::NodeMachine;
+use crate::policies::lookup::EndpointLookup;
 
-impl NodeMachine {
+impl EndpointLookup<'_> {
     /// Whether [`Self::known_endpoints_of`] is complete. A node that is down may be cut off, and
     /// may have attached endpoints since its last record.
-    pub fn knows_all_endpoints_of(&self, owner: NodeId) -> bool {
-        owner == self.view.node
-            || (self.gossip.membership().is_up(owner) && self.has_records_of(owner))
+    pub fn knows_all_endpoints_of(self, owner: NodeId) -> bool {
+        owner == self.shared.view.node
+            || (self.shared.gossip.membership().is_up(owner)
+                && self.remote.has_records_of(self.shared, owner))
     }
 
     /// Returns the endpoints that `owner` has announced or had before this agent started, without
     /// its gateways. Unlike the accepted endpoints, they include the networks outside this node's view.
-    pub fn known_endpoints_of(&self, owner: NodeId) -> Vec<EndpointRecord> {
-        let is_endpoint = |key: &RecordKey| matches!(key, RecordKey::Endpoint { .. });
-        let announced = self.gossip.store().bodies_of(owner, is_endpoint);
-        let announced = announced.filter_map(|body| match body {
-            RecordBody::Endpoint(endpoint) => Some(endpoint),
-            _ => None,
-        });
-        let endpoints = self.restored_endpoints(owner).cloned().chain(announced);
-        let endpoints = endpoints.filter(|it| !is_gateway_of(&self.view, &owner, it.mac));
+    pub fn known_endpoints_of(self, owner: NodeId) -> Vec<EndpointRecord> {
+        let announced = self.shared.endpoints_of(owner);
+        let endpoints = self
+            .remote
+            .restored_endpoints(self.shared, owner)
+            .cloned()
+            .chain(announced);
+        let endpoints = endpoints.filter(|it| !is_gateway_of(&self.shared.view, &owner, it.mac));
         endpoints.collect()
     }
 }

@@ -1,21 +1,13 @@
-//! Restores the SAs, endpoints and reservations that the previous agent process left behind.
+//! Keeps the remote endpoints that the previous agent process left behind, until gossip replaces them.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_cluster::{
-    id::NodeId,
-    key::rotation::{AdoptedSa, Transmit},
-};
-use overlay_dataplane::{desired::LocalEndpoint, validate::ValidationError};
-use overlay_ebpf::abi::PeerIndex;
-use overlay_endpoint::{attach::reservation::Reservation, claims::AcceptedEndpoints};
-use overlay_gossip::{
-    engine::PublishError,
-    record::{EndpointRecord, RecordKey},
-};
+use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_endpoint::claims::AcceptedEndpoints;
+use overlay_gossip::record::{EndpointRecord, RecordKey};
 use overlay_primitives::time::Instant;
 
-use super::NodeMachine;
+use crate::{remote_endpoints::RemoteEndpoints, shared::SharedState};
 
 /// How long after startup the agent waits for the records of all members. A member whose records are
 /// still missing then counts as down.
@@ -51,77 +43,45 @@ impl RestoredEndpoints {
     }
 }
 
-impl NodeMachine {
-    /// Takes over the SAs that the previous agent process left in the kernel. Must be called before
-    /// any other method.
-    pub fn adopt_sas(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
-        self.rotation.adopt(peer, sas, transmit);
-    }
-
-    /// Takes over and publishes the local endpoints of the previous agent process. Invalid
-    /// endpoints are skipped and returned. Must be called before [`Self::announce`].
-    pub fn adopt_endpoints(
+impl RemoteEndpoints {
+    /// See [`NodeMachine::restore_remote_endpoints`](crate::NodeMachine::restore_remote_endpoints).
+    pub fn restore(
         &mut self,
-        endpoints: Vec<LocalEndpoint>,
-        now: Instant,
-    ) -> Result<Vec<(LocalEndpoint, ValidationError)>, PublishError> {
-        let invalid = self.endpoints.adopt(&self.view, endpoints, now);
-        for endpoint in self.endpoints.to_vec() {
-            self.publish_endpoint(&endpoint, now)?;
-            let _unpublished = self.publish_attributes(&endpoint, now);
-        }
-        self.request_validation();
-        Ok(invalid)
-    }
-
-    /// Takes over the address reservations of the previous agent process.
-    pub fn adopt_reservations(&mut self, reservations: Vec<Reservation>, now: Instant) {
-        self.endpoints
-            .adopt_reservations(&self.view, reservations, now);
-    }
-
-    /// Restores the remote endpoints that the previous agent process accepted. They stay in effect
-    /// until gossip delivers their owners' records, so that an agent restart removes nothing from
-    /// the kernel. Must be called before [`Self::announce`].
-    ///
-    /// The endpoints are treated as already accepted, because the stored view may be a second older
-    /// and lack their leases.
-    pub fn restore_remote_endpoints(
-        &mut self,
-        mut endpoints: Vec<(NodeId, EndpointRecord)>,
+        view: &ClusterView,
+        endpoints: Vec<(NodeId, EndpointRecord)>,
         now: Instant,
     ) {
-        // The BPF maps do not distinguish a floating address from its holder's own addresses.
-        for (_, endpoint) in &mut endpoints {
-            let is_own = |ip: &_| self.floating.attributes(endpoint.vni, *ip).is_none();
-            endpoint.ips = endpoint.ips.iter().copied().filter(is_own).collect();
-        }
         self.accepted = AcceptedEndpoints::from_restored(endpoints);
         self.restored.endpoints = self.accepted.clone();
         self.restored.starting_until = Some(now + STARTUP_TIMEOUT);
-        self.request_validation();
+        self.request_validation(view);
     }
 
     /// Whether the records of `owner` have arrived, and so replace its restored state.
-    pub(super) fn has_records_of(&self, owner: NodeId) -> bool {
+    pub(crate) fn has_records_of(&self, shared: &SharedState, owner: NodeId) -> bool {
         (self.has_synced || !self.restored.is_starting())
             && !self.restored.is_returning(owner)
-            && self.gossip.store().get(owner, &RecordKey::Node).is_some()
+            && shared.gossip.store().get(owner, &RecordKey::Node).is_some()
     }
 
     /// Whether `record` has the addresses of a restored endpoint, and its rows may still be on their
     /// way. Datagrams and anti-entropy messages can both separate a record from its rows.
-    pub(super) fn awaits_rows(&self, owner: NodeId, record: &EndpointRecord) -> bool {
+    pub(crate) fn awaits_rows(
+        &self,
+        shared: &SharedState,
+        owner: NodeId,
+        record: &EndpointRecord,
+    ) -> bool {
         let restored = self
             .restored
             .endpoints
             .get(&owner, (record.vni, record.mac));
         restored.is_some_and(|it| record.ips.iter().all(|ip| it.ips.contains(ip)))
-            && !self.has_records_of(owner)
+            && !self.has_records_of(shared, owner)
     }
 
     /// Starts to replace the restored state of `owner`, whose node record has arrived.
-    pub(super) fn replace_restored(&mut self, owner: NodeId, now: Instant) {
+    pub(crate) fn replace_restored(&mut self, shared: &SharedState, owner: NodeId, now: Instant) {
         let is_restored = match self.restored.is_starting() {
             true => self.restored_owners.contains(&owner),
             false => !self.restored.endpoints.endpoints_of(&owner).is_empty(),
@@ -129,7 +89,7 @@ impl NodeMachine {
         if !is_restored {
             return;
         }
-        if self.gossip.is_caught_up() || !self.restored.is_starting() {
+        if shared.gossip.is_caught_up() || !self.restored.is_starting() {
             let until = now + RETURN_TIMEOUT;
             self.restored.returning.entry(owner).or_insert(until);
         }
@@ -137,13 +97,14 @@ impl NodeMachine {
     }
 
     /// Iterates over the restored endpoints of `owner` whose records may still arrive.
-    pub(super) fn restored_endpoints(
-        &self,
+    pub(crate) fn restored_endpoints<'a>(
+        &'a self,
+        shared: &'a SharedState,
         owner: NodeId,
-    ) -> impl Iterator<Item = &EndpointRecord> {
-        let store = self.gossip.store();
+    ) -> impl Iterator<Item = &'a EndpointRecord> {
+        let store = shared.gossip.store();
         let endpoints = self.restored.endpoints.endpoints_of(&owner);
-        let is_used = !endpoints.is_empty() && !self.has_records_of(owner);
+        let is_used = !endpoints.is_empty() && !self.has_records_of(shared, owner);
         let endpoints = if is_used { endpoints } else { &[] };
         endpoints.iter().filter(move |it| {
             let (vni, mac) = (it.vni, it.mac);
@@ -154,47 +115,67 @@ impl NodeMachine {
 
     /// Records that an anti-entropy exchange has succeeded, or that none is needed. The restored
     /// state then no longer applies to the nodes whose records have arrived.
-    pub(super) fn set_has_synced(&mut self, now: Instant) {
+    pub(crate) fn set_has_synced(&mut self, shared: &SharedState, now: Instant) {
         if !std::mem::replace(&mut self.has_synced, true) {
             let is_restored = self.restored.is_starting() || !self.restored.endpoints.is_empty();
-            let owners = self.view.peers.keys().filter(|_| is_restored);
+            let owners = shared.view.peers.keys().filter(|_| is_restored);
             self.validation.schedule(owners.copied(), now);
         }
     }
 
-    /// Runs the timers of the restored state that have expired at `now`.
-    pub(super) fn expire_restored(&mut self, now: Instant) {
+    /// Runs the timers of the restored state that have expired at `now`. If that drops restored
+    /// endpoints, returns the remaining ones, which belong to the members that are down.
+    pub fn expire_restored(
+        &mut self,
+        shared: &SharedState,
+        now: Instant,
+    ) -> Option<&AcceptedEndpoints> {
         let restored = &mut self.restored;
-        if restored.deadline().is_none_or(|at| at > now) {
-            return;
-        }
+        restored.deadline().filter(|at| *at <= now)?;
         restored.starting_until.take_if(|until| *until <= now);
         let returned = restored.returning.extract_if(.., |_, until| *until <= now);
         self.validation.request(returned.map(|(owner, _)| owner));
-        if !restored.is_starting() {
-            self.drop_replaced_state();
+        if restored.is_starting() {
+            return None;
         }
-    }
-
-    /// Drops the restored endpoints, backends, identities and floating claims, except those of the
-    /// members that are down.
-    fn drop_replaced_state(&mut self) {
-        let claimants = self.floating.restored.iter().map(|claim| &claim.node);
-        let unsynced = self.view.peers.keys().filter(|_| !self.has_synced);
-        let owners = claimants.chain(unsynced).chain(&self.restored_owners);
-        self.validation.request(owners.copied());
-
-        let down =
-            self.restored.endpoints.lists().keys().filter(|owner| {
-                self.view.peers.contains_key(*owner) && !self.has_records_of(**owner)
-            });
+        let unsynced = shared.view.peers.keys().filter(|_| !self.has_synced);
+        self.validation
+            .request(unsynced.chain(&self.restored_owners).copied());
+        let down = self.restored.endpoints.lists().keys().filter(|owner| {
+            shared.view.peers.contains_key(*owner) && !self.has_records_of(shared, **owner)
+        });
         let mut kept = AcceptedEndpoints::default();
         for owner in down {
             kept.set(*owner, self.restored.endpoints.endpoints_of(owner).to_vec());
         }
-        (self.services).retain_restored(|vni, address| kept.by_address(vni, address).is_some());
-        (self.floating.restored).retain(|it| kept.get(&it.node, (it.vni, it.mac)).is_some());
-        self.retain_restored_identities(&kept);
         self.restored.endpoints = kept;
+        Some(&self.restored.endpoints)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::testing::id;
+
+    use super::*;
+    use crate::{
+        local_endpoints::endpoint_record,
+        testing::{NOW, endpoint, shared},
+    };
+
+    #[test]
+    fn restored_endpoints_outlast_the_startup_only_for_members_that_are_down() {
+        let (shared, mut remote) = (shared(), RemoteEndpoints::default());
+        let (down, removed) = (id(2), id(9));
+        let restored = [down, removed].map(|owner| (owner, endpoint_record(&endpoint())));
+        remote.restore(&shared.view, restored.into(), NOW);
+        assert_eq!(
+            remote.expire_restored(&shared, NOW + STARTUP_TIMEOUT / 2),
+            None
+        );
+        let kept = remote
+            .expire_restored(&shared, NOW + STARTUP_TIMEOUT)
+            .unwrap();
+        assert_eq!(Vec::from_iter(kept.lists().keys()), [&down]);
     }
 }

@@ -9,16 +9,15 @@ use ed25519_dalek::SigningKey;
 use overlay_cluster::{
     checkpoint::{Checkpoint, Position},
     id::{Generation, NodeId},
+    replicated::view::ClusterView,
 };
-use overlay_gossip::{
-    envelope::BootNonce, limits::DatagramLimiter, member_keys::MemberKeyLookup as _,
-};
+use overlay_gossip::{limits::DatagramLimiter, member_keys::MemberKeyLookup as _};
+use overlay_paths::traversal::Traversal;
 use overlay_primitives::time::{Instant, Timestamp};
-use rand::{CryptoRng, RngExt as _};
 
-use super::{NodeAction, NodeMachine};
+use crate::shared::SharedState;
 
-/// The interval at which [`NodeMachine::check_for_resume`] must be called.
+/// The interval at which [`crate::NodeMachine::check_for_resume`] must be called.
 pub const RESUME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of members that receive this node's checkpoints.
 const WITNESSES: usize = 2;
@@ -56,7 +55,7 @@ pub(super) struct ResumeDetector {
     /// Both clocks at the previous check.
     clocks: Option<(Instant, Timestamp)>,
     /// The latest proven resume that affected encrypted traffic.
-    exposure: Option<(Instant, ResumeEvidence)>,
+    pub exposure: Option<(Instant, ResumeEvidence)>,
 }
 
 impl ResumeDetector {
@@ -71,119 +70,145 @@ impl ResumeDetector {
             exposure: None,
         }
     }
-}
 
-impl NodeMachine {
-    /// Compares the clocks, and sends a checkpoint to this node's witnesses.
-    pub fn check_for_resume(&mut self, wall: Timestamp, now: Instant, rng: &mut impl CryptoRng) {
-        if let Some((before, wall_before)) = self.resume.clocks.replace((now, wall))
-            && wall.since(wall_before) >= now.since(before) + MIN_CLOCK_STEP
-        {
-            self.renew_keys(
-                ResumeEvidence::ClockStep,
-                self.rotation.generation(),
-                now,
-                rng,
-            );
-            self.recompute(now, rng);
-        }
-        (self.resume.held).retain(|node, _| self.view.peers.contains_key(node));
-        if now >= self.resume.awaits_proof_until {
-            self.resume.position.0 = self.rotation.generation();
-        }
-        self.resume.position.1 += 1;
-        let checkpoint =
-            Checkpoint::sign(self.view.cluster, &self.resume.key, self.resume.position);
-        for (_, address) in self.witnesses() {
-            self.send_datagram(address, checkpoint.encode());
-        }
+    /// Compares the clocks with those at the previous call. Returns whether the wall clock has jumped.
+    pub fn has_clock_stepped(&mut self, wall: Timestamp, now: Instant) -> bool {
+        let previous = self.clocks.replace((now, wall));
+        previous.is_some_and(|(before, wall_before)| {
+            wall.since(wall_before) >= now.since(before) + MIN_CLOCK_STEP
+        })
     }
 
-    /// Returns when and how this node last found that its encrypted traffic may have reused nonces.
-    pub const fn last_nonce_exposure(&self) -> Option<(Instant, ResumeEvidence)> {
-        self.resume.exposure
-    }
-
-    /// Returns the live members that follow this node in the order of their IDs. A resumed node thus
-    /// selects the same witnesses as it did after the snapshot was taken.
-    fn witnesses(&self) -> Vec<(NodeId, SocketAddr)> {
-        let (own, members) = (self.view.node, &self.view.peers);
-        let ring = members.range(own..).chain(members.range(..own));
-        let able = ring.filter(|(node, member)| {
-            self.up_nodes.contains(*node)
-                && member.contact.software.release() >= Some(WITNESS_RELEASE)
-                && self.traversal.destination(member.contact.control).is_some()
-        });
-        let able = able.map(|(node, member)| (*node, member.contact.control));
-        able.take(WITNESSES).collect()
+    /// Returns the next checkpoint for this node's witnesses.
+    pub fn next_checkpoint(
+        &mut self,
+        view: &ClusterView,
+        generation: Generation,
+        now: Instant,
+    ) -> Checkpoint {
+        self.held.retain(|node, _| view.peers.contains_key(node));
+        if now >= self.awaits_proof_until {
+            self.position.0 = generation;
+        }
+        self.position.1 += 1;
+        Checkpoint::sign(view.cluster, &self.key, self.position)
     }
 
     /// Processes another member's checkpoint, or one of this node that a witness has returned.
-    pub(super) fn handle_checkpoint(
+    pub fn handle_checkpoint(
         &mut self,
+        shared: &SharedState,
         from: SocketAddr,
         checkpoint: Checkpoint,
         now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
+    ) -> Option<Regression> {
         let Checkpoint { node, position, .. } = checkpoint;
-        let key = self.view.peers.public_key(node);
-        let is_member = self.gossip.is_member_address(from.ip());
-        if !self.resume.limiter.admit(now, from.ip(), is_member)
-            || !key.is_some_and(|key| checkpoint.verify(self.view.cluster, key))
+        let key = shared.view.peers.public_key(node);
+        let is_member = shared.gossip.is_member_address(from.ip());
+        if !self.limiter.admit(now, from.ip(), is_member)
+            || !key.is_some_and(|key| checkpoint.verify(shared.view.cluster, key))
         {
-            return;
+            return None;
         }
-        if node == self.view.node {
-            if position > self.resume.position {
-                // The node may have used the next generation before it appeared in a checkpoint.
-                let known = Generation(position.0.0.saturating_add(1));
-                self.renew_keys(ResumeEvidence::Checkpoint, known, now, rng);
-                self.resume.position.0 = self.rotation.generation().max(known);
-            }
-            return;
+        if node == shared.view.node {
+            // The node may have used the next generation before it appeared in a checkpoint.
+            let known = Generation(position.0.0.saturating_add(1));
+            return (position > self.position).then_some(Regression::Own(known));
         }
-        let held = self.resume.held.entry(node).or_insert(checkpoint);
+        let held = self.held.entry(node).or_insert(checkpoint);
         if held.position <= position {
             *held = checkpoint;
-        } else if let Some(member) = self.view.peers.get(&node) {
-            let (address, bytes) = (member.contact.control, held.encode());
-            self.send_datagram(address, bytes);
+            return None;
         }
+        Some(Regression::Member(shared.control_address(&node)?, *held))
     }
 
-    /// Continues with new keys in a generation above `known`. After proof of a resume, encrypted
-    /// traffic to each peer is dropped until that pair has new SAs.
-    pub(super) fn renew_keys(
-        &mut self,
-        evidence: ResumeEvidence,
-        known: Generation,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        if !self.view.peers.contains_key(&self.view.node) {
-            return;
-        }
-        if evidence != ResumeEvidence::ClockStep {
-            if self.rotation.peers().any(|(_, sends, _)| sends.is_some()) {
-                self.resume.exposure = Some((now, evidence));
-            }
-            self.rotation.release_outbound_sas(now);
-        }
-        let boot = BootNonce::from_bytes(rng.random());
-        let current = self.epochs().current;
-        let epoch = self.secrets.get(&current).map(|secret| (current, secret));
-        let Some((generation, actions)) = self.gossip.renew(now, known, boot, epoch) else {
-            return;
+    /// Records that the node has renewed its keys.
+    pub fn on_renewed(&mut self, now: Instant) {
+        self.awaits_proof_until = now + PROOF_TIME;
+    }
+
+    /// Continues the checkpoints in `generation`, after a witness has proved a resume.
+    pub const fn on_proof(&mut self, generation: Generation) {
+        self.position.0 = generation;
+    }
+}
+
+/// A checkpoint has shown that a node has returned to an earlier state.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Regression {
+    /// This node must continue above this generation.
+    Own(Generation),
+    /// The member with this listed address must get its later checkpoint back.
+    Member(SocketAddr, Checkpoint),
+}
+
+/// Returns the live members that follow this node in the order of their IDs. A resumed node thus
+/// selects the same witnesses as it did after the snapshot was taken.
+pub(crate) fn witnesses(shared: &SharedState, traversal: &Traversal) -> Vec<(NodeId, SocketAddr)> {
+    let (own, members) = (shared.view.node, &shared.view.peers);
+    let ring = members.range(own..).chain(members.range(..own));
+    let able = ring.filter(|(node, member)| {
+        shared.up_nodes.contains(*node)
+            && member.contact.software.release() >= Some(WITNESS_RELEASE)
+            && traversal.destination(member.contact.control).is_some()
+    });
+    let able = able.map(|(node, member)| (*node, member.contact.control));
+    able.take(WITNESSES).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::testing::{id, signing_key};
+
+    use super::*;
+    use crate::testing::{NOW, shared};
+
+    #[test]
+    fn only_a_wall_clock_that_outruns_the_monotonic_clock_has_stepped() {
+        let mut detector = ResumeDetector::new(signing_key(1), Generation(1), NOW);
+        let mut check = |wall, uptime| {
+            detector.has_clock_stepped(
+                Timestamp::from_secs(wall),
+                NOW + Duration::from_secs(uptime),
+            )
         };
-        self.handle_gossip_actions(actions, now);
-        self.rotation.renew(generation, now, rng);
-        self.resume.awaits_proof_until = now + PROOF_TIME;
-        // Other nodes accept this node's datagrams only once they have the new node record.
-        for (peer, address) in self.witnesses() {
-            self.actions.push(NodeAction::Sync { peer, address });
-        }
-        self.actions.push(NodeAction::PullView);
-        self.actions.push(NodeAction::ReportResume(evidence));
+        assert!(!check(1000, 0));
+        assert!(!check(1062, 60));
+        assert!(check(1066, 61));
+        assert!(!check(500, 62));
+    }
+
+    #[test]
+    fn earlier_checkpoint_of_a_member_gets_the_later_one_back() {
+        let (shared, mut detector) = (
+            shared(),
+            ResumeDetector::new(signing_key(1), Generation(1), NOW),
+        );
+        let from = shared.control_address(&id(2)).unwrap();
+        let at = |counter| {
+            Checkpoint::sign(
+                shared.view.cluster,
+                &signing_key(2),
+                (Generation(1), counter),
+            )
+        };
+        assert_eq!(detector.handle_checkpoint(&shared, from, at(5), NOW), None);
+        let outcome = detector.handle_checkpoint(&shared, from, at(4), NOW);
+        assert_eq!(outcome, Some(Regression::Member(from, at(5))));
+    }
+
+    #[test]
+    fn own_checkpoint_from_the_future_proves_a_resume() {
+        let (shared, mut detector) = (
+            shared(),
+            ResumeDetector::new(signing_key(1), Generation(1), NOW),
+        );
+        let from = shared.control_address(&id(2)).unwrap();
+        let sent = detector.next_checkpoint(&shared.view, Generation(1), NOW);
+        assert_eq!(detector.handle_checkpoint(&shared, from, sent, NOW), None);
+        let later = Checkpoint::sign(shared.view.cluster, &signing_key(1), (Generation(3), 0));
+        let outcome = detector.handle_checkpoint(&shared, from, later, NOW);
+        assert_eq!(outcome, Some(Regression::Own(Generation(4))));
     }
 }

@@ -1,5 +1,5 @@
 //! Selects the backends of each service from the local and remote endpoints, and holds the service
-//! state from Kubernetes.
+//! state from an orchestrator.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,20 +13,21 @@ use overlay_cluster::{
 };
 use overlay_dataplane::routing::OrchestratorServices;
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::{
-    claims::endpoint_key, gateway::has_network, row::EndpointAttributes, scope::Scope,
-};
+use overlay_endpoint::{claims::endpoint_key, row::EndpointAttributes, scope::Scope};
 use overlay_paths::probe::PathId;
-use overlay_primitives::time::Instant;
 use overlay_service::{
-    backends::{Backend, BackendCandidate, RestoredBackends, ServiceBackends},
+    backends::{Backend, BackendCandidate, ServiceBackends},
     readiness::EndpointReadiness,
+    site::RemoteSite,
 };
-use rand::CryptoRng;
 
-use super::{NodeMachine, attributes::attributes_from_row};
+use super::attributes::attributes_from_row;
+use crate::{
+    attaching::AttachingEndpoints, floating::FloatingAddresses, local_endpoints::OwnEndpoints,
+    remote_endpoints::RemoteEndpoints, shared::SharedState,
+};
 
-/// A cheap summary of the inputs of [`NodeMachine::backend_paths`]. Equal summaries yield equal
+/// A cheap summary of the inputs of [`BackendLookup::backend_paths`]. Equal summaries yield equal
 /// paths.
 #[derive(Debug, PartialEq, Eq)]
 pub struct BackendPathInputs {
@@ -37,88 +38,36 @@ pub struct BackendPathInputs {
     pub contested: BTreeSet<PathId>,
 }
 
-impl NodeMachine {
-    pub const fn services(&self) -> &ServiceBackends {
-        &self.services
-    }
+/// The services that this node balances.
+#[derive(Debug, Default)]
+pub(crate) struct Services {
+    /// The services in the cluster state, with their backends.
+    pub backends: ServiceBackends,
+    pub orchestrated: Option<OrchestratorServices>,
+    /// Whether the local backends, or the set of backends that receive new connections, may have
+    /// changed.
+    pub is_outdated: bool,
+}
 
-    /// Restores the service backends that the previous agent process left in the kernel. They
-    /// stay as long as the endpoints from [`Self::restore_remote_endpoints`].
-    pub fn restore_backends(&mut self, restored: RestoredBackends) {
-        self.services.restore(restored);
-    }
-
-    /// Restores the Kubernetes state of the previous agent process, because the API server may be
-    /// unreachable at startup. Must be called before [`Self::announce`].
-    pub fn restore_orchestrator_services(&mut self, restored: Option<OrchestratorServices>) {
-        self.orchestrated = restored;
-    }
-
-    pub const fn orchestrator_services(&self) -> Option<&OrchestratorServices> {
-        self.orchestrated.as_ref()
-    }
-
-    pub fn set_orchestrator_services(
-        &mut self,
-        state: OrchestratorServices,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        self.orchestrated = Some(state);
-        self.plan_changed = true;
-        self.recompute(now, rng);
-    }
-
-    /// Returns the data paths to the remote backends of all services in the networks that this node
-    /// hosts, and to the nodes that compete for a floating address.
-    pub fn backend_paths(&self) -> BTreeSet<PathId> {
-        let hosted = self.hosted_networks();
-        let paths = self.services.paths(&self.view, &hosted);
-        paths.chain(self.contested_claim_paths()).collect()
-    }
-
-    pub fn backend_path_inputs(&self) -> BackendPathInputs {
-        BackendPathInputs {
-            view: self.view.version,
-            revision: self.services.paths_revision(),
-            hosted: self.hosted_networks(),
-            contested: self.contested_claim_paths(),
-        }
-    }
-
-    /// Whether [`Self::backend_paths`] can contain a path.
-    pub fn needs_health_checks(&self) -> bool {
-        !self.services.is_empty() || !self.floating.is_empty()
-    }
-
-    /// Sets the backend paths that fail their health checks. Backends on those paths receive no new
-    /// connections.
-    pub fn set_unreachable_paths(
-        &mut self,
-        paths: BTreeSet<PathId>,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        self.set_unreachable_claim_paths(&paths);
-        self.backends_changed |= self.services.set_unreachable(&self.view, paths);
-        self.recompute(now, rng);
-    }
-
-    /// Returns the networks in which this node has endpoints.
-    pub fn hosted_networks(&self) -> BTreeSet<Vni> {
-        let connected = self
-            .endpoints
-            .iter()
-            .filter(|it| has_network(&self.view, it));
-        connected.map(|endpoint| endpoint.vni).collect()
-    }
-
+impl Services {
     /// Selects service backends among the accepted endpoints in `scope` of the remote node `owner`.
     /// Must be called whenever the accepted endpoints or the `rows` of `owner` have changed,
     /// including when the node has been removed.
-    pub(super) fn select_backends_of(&mut self, owner: NodeId, scope: &Scope, rows: &[NodeRow]) {
-        self.read_site_of(owner, rows);
-        if self.services.is_empty() {
+    pub(crate) fn select_remote(
+        &mut self,
+        remote: &RemoteEndpoints,
+        attaching: &AttachingEndpoints,
+        owner: NodeId,
+        scope: &Scope,
+        rows: &[NodeRow],
+    ) {
+        let awaits_first_sync = remote.restored.is_starting() && !remote.has_synced;
+        let site = match awaits_first_sync || remote.restored_owners.contains(&owner) {
+            true => Some(RemoteSite::Pending),
+            false => RemoteSite::from_rows(owner, rows),
+        };
+        self.backends.set_site(owner, site);
+        if self.backends.is_empty() {
             return;
         }
         let mut attributes: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
@@ -135,17 +84,18 @@ impl NodeMachine {
                 *known = std::mem::take(known).merge(part);
             }
         }
-        let endpoints = self.accepted.endpoints_of(&owner).iter();
+        let endpoints = remote.accepted.endpoints_of(&owner).iter();
         let endpoints = endpoints.filter(|it| {
             let key = endpoint_key(it);
-            scope.contains(key) && !self.attaching.contains(&owner, key)
+            scope.contains(key) && !attaching.contains(&owner, key)
         });
         let candidates = endpoints.map(|endpoint| {
             let key = (endpoint.vni, endpoint.mac);
             let attributes = attributes.get(&key);
             let names = attributes.into_iter().flat_map(|it| &it.names);
-            let is_pending =
-                !self.has_synced || self.restored.is_returning(owner) || endpoint.name.is_empty();
+            let is_pending = !remote.has_synced
+                || remote.restored.is_returning(owner)
+                || endpoint.name.is_empty();
             BackendCandidate {
                 network: endpoint.vni,
                 backend: Backend {
@@ -162,38 +112,43 @@ impl NodeMachine {
                 pending: (is_pending, is_pending),
             }
         });
-        self.services.select_among(owner, scope.keys(), candidates);
-        self.backends_changed = true;
+        self.backends.select_among(owner, scope.keys(), candidates);
+        self.is_outdated = true;
     }
 
-    /// Selects the backends of changed services and those on this node, and updates the desired
-    /// services for the data plane.
-    pub(super) fn sync_backends(&mut self, now: Instant, rng: &mut impl CryptoRng) {
-        for node in self.services.take_stale_nodes() {
-            if node != self.view.node {
-                let rows = self.gossiped_rows(node);
-                self.select_backends_of(node, &Scope::All, &rows);
+    /// Selects the backends of changed services and those on this node.
+    pub(crate) fn select_outdated(
+        &mut self,
+        shared: &SharedState,
+        local: &OwnEndpoints,
+        remote: &RemoteEndpoints,
+        attaching: &AttachingEndpoints,
+    ) {
+        for node in self.backends.take_stale_nodes() {
+            if node != shared.view.node {
+                let rows = shared.rows_of(node);
+                self.select_remote(remote, attaching, node, &Scope::All, &rows);
             }
         }
-        self.backends_changed = false;
-        if !self.services.is_empty() {
+        self.is_outdated = false;
+        if !self.backends.is_empty() {
             let mut aliases: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for alias in self.aliases.iter() {
+            for alias in local.aliases.iter() {
                 let entry = aliases.entry((alias.vni, alias.addresses.first().copied()));
                 entry.or_default().push(alias.name.as_str());
             }
-            let endpoints = self.endpoints.iter();
+            let endpoints = local.endpoints.iter();
             let candidates = endpoints.map(|endpoint| {
                 let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
                 let aliases = aliases.remove(&(endpoint.vni, addresses.clone().next()));
                 BackendCandidate {
                     network: endpoint.vni,
                     backend: Backend {
-                        node: self.view.node,
+                        node: shared.view.node,
                         mac: endpoint.mac,
                         name: endpoint.name.as_str().into(),
                         addresses: addresses.collect(),
-                        readiness: self.readiness.get((endpoint.vni, endpoint.mac)).cloned(),
+                        readiness: local.readiness.get((endpoint.vni, endpoint.mac)).cloned(),
                     },
                     // Aliases may still be pending, because they are queried from the container
                     // runtime after startup.
@@ -202,11 +157,77 @@ impl NodeMachine {
                     labels: endpoint.labels.clone(),
                 }
             });
-            self.services.select_on(self.view.node, candidates);
+            self.backends.select_on(shared.view.node, candidates);
         }
-        self.sync_readiness(now, rng);
-        let hosted = self.hosted_networks();
-        // The agent also follows the services of other networks, and does so after each data plane.
-        self.plan_changed |= self.services.update_desired(&self.view, &hosted);
+    }
+}
+
+/// Read-only access to the backends of services, for the agent's health checks and drains.
+#[derive(Clone, Copy)]
+pub struct BackendLookup<'a> {
+    pub(crate) shared: &'a SharedState,
+    pub(crate) local: &'a OwnEndpoints,
+    pub(crate) remote: &'a RemoteEndpoints,
+    pub(crate) services: &'a Services,
+    pub(crate) floating: &'a FloatingAddresses,
+}
+
+impl BackendLookup<'_> {
+    /// Returns the data paths to the remote backends of all services in the networks that this node
+    /// hosts, and to the nodes that compete for a floating address.
+    pub fn backend_paths(self) -> BTreeSet<PathId> {
+        let hosted = self.local.hosted_networks(&self.shared.view);
+        let paths = self.services.backends.paths(&self.shared.view, &hosted);
+        paths
+            .chain(self.floating.contested_paths(&self.shared.view, self.local))
+            .collect()
+    }
+
+    pub fn backend_path_inputs(self) -> BackendPathInputs {
+        BackendPathInputs {
+            view: self.shared.view.version,
+            revision: self.services.backends.paths_revision(),
+            hosted: self.local.hosted_networks(&self.shared.view),
+            contested: self.floating.contested_paths(&self.shared.view, self.local),
+        }
+    }
+
+    /// Whether [`Self::backend_paths`] can contain a path.
+    pub fn needs_health_checks(self) -> bool {
+        !self.services.backends.is_empty() || !self.floating.claims.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::rows::log;
+    use overlay_service::row::{ClusterService, ServiceAttributes};
+
+    use super::*;
+    use crate::testing::{NOW, endpoint, shared};
+
+    #[test]
+    fn local_endpoint_becomes_a_backend_of_the_service_with_its_name() {
+        let (mut shared, mut own, endpoint) = (shared(), OwnEndpoints::default(), endpoint());
+        let service = ClusterService {
+            network: endpoint.vni,
+            name: endpoint.name.clone(),
+            attributes: ServiceAttributes::default(),
+        };
+        let write = service.to_row_write(&shared.view.rows);
+        log::write(&mut shared.view.rows, 1, write, |_| true).unwrap();
+        own.adopt(&mut shared, vec![endpoint.clone()], NOW).unwrap();
+        let mut services = Services {
+            is_outdated: true,
+            ..Services::default()
+        };
+        services.backends.sync_with_view(&shared.view);
+        services.select_outdated(&shared, &own, &Default::default(), &Default::default());
+        let backends = services.backends.backends_on(shared.view.node);
+        assert_eq!(
+            Vec::from_iter(backends.map(|(_, it)| it.mac)),
+            [endpoint.mac]
+        );
+        assert!(!services.is_outdated);
     }
 }

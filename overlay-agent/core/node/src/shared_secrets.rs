@@ -17,16 +17,14 @@ use std::{
 
 use overlay_cluster::{
     id::{EpochName, NodeId},
-    key::shared::SharedSecrets,
+    key::{schedule::EpochSecrets, shared::SharedSecrets},
     replicated::{
         history::{EpochStatement, EpochStatementError, Signed},
-        view::EpochsView,
+        view::{ClusterView, EpochsView},
     },
 };
-use overlay_primitives::time::Instant;
-use rand::CryptoRng;
 
-use super::NodeMachine;
+use crate::{keys::Keys, reachability::Reachability};
 
 /// Number of best-ranked members that a node asks in every round.
 const PREFERRED_SOURCES: usize = 4;
@@ -34,18 +32,18 @@ const PREFERRED_SOURCES: usize = 4;
 const OTHER_SOURCES: usize = 8;
 
 /// A verified statement of the epochs, with the signature and the list that other members need.
-pub(super) struct RelayedEpochs {
+pub(crate) struct RelayedEpochs {
     statement: EpochStatement,
     signed: Signed<EpochStatement>,
     members: Vec<NodeId>,
 }
 
-impl NodeMachine {
+impl Keys {
     /// Returns the epochs that this node uses. They can be newer than those in its view.
-    pub fn epochs(&self) -> &EpochsView {
+    pub fn epochs<'a>(&'a self, view: &'a ClusterView) -> &'a EpochsView {
         match &self.relayed_epochs {
             Some(relayed) => relayed.statement.epochs(),
-            None => &self.view.epochs,
+            None => &view.epochs,
         }
     }
 
@@ -57,51 +55,19 @@ impl NodeMachine {
             .collect()
     }
 
-    /// Returns the members to ask for secrets in this round, each with its listed address.
-    ///
-    /// A member ranks higher if it has a route, is up, has an address near this host's own, and
-    /// shares a network. The address finds the node's own site after a reboot, when gossip is empty.
-    pub fn secret_sources(&self, round: usize) -> Vec<(NodeId, SocketAddr)> {
-        let Some(own) = self.view.peers.get(&self.view.node) else {
-            return Vec::new();
-        };
-        let own_ip = self.private_address().unwrap_or(own.contact.control).ip();
-        let mut ranked = Vec::new();
-        for (node, peer) in self.view.peers.iter() {
-            if *node == self.view.node {
-                continue;
-            }
-            let address = self.traversal.route(node).and_then(|route| route.address);
-            let rank = (
-                address.is_none(),
-                !self.up_nodes.contains(node),
-                Reverse(address.map(|it| common_prefix_len(own_ip, it.ip()))),
-                !self.topology.peers().contains_key(&peer.index),
-                // Each node breaks ties in its own order, which spreads the load.
-                u128::from_be_bytes(*node.as_bytes())
-                    ^ u128::from_be_bytes(*self.view.node.as_bytes()),
-            );
-            ranked.push((rank, *node, peer.contact.control));
-        }
-        ranked.sort_unstable();
-        select_for_round(&ranked, round)
-            .map(|(_, node, address)| (*node, *address))
-            .collect()
-    }
-
     /// Returns the secrets for `caller`, which the control connection must have authenticated. The
     /// result is empty unless both nodes are members in this node's view.
-    pub fn share_secrets(&self, caller: &NodeId) -> SharedSecrets {
-        let members = &self.view.peers;
-        if !members.contains_key(caller) || !members.contains_key(&self.view.node) {
+    pub fn share_secrets(&self, view: &ClusterView, caller: &NodeId) -> SharedSecrets {
+        let members = &view.peers;
+        if !members.contains_key(caller) || !members.contains_key(&view.node) {
             return SharedSecrets::default();
         }
-        let live = &self.epochs().live;
+        let live = &self.epochs(view).live;
         let held = self.rotation.secrets();
         let held = held.filter(|(name, _)| live.contains(name));
         let (statement, members) = match &self.relayed_epochs {
             Some(relayed) => (Some(relayed.signed.clone()), relayed.members.clone()),
-            None => (self.view.signed_epochs(), members.keys().copied().collect()),
+            None => (view.signed_epochs(), members.keys().copied().collect()),
         };
         SharedSecrets {
             secrets: held
@@ -112,48 +78,55 @@ impl NodeMachine {
         }
     }
 
-    /// Takes the missing secrets from a member's response, and ignores the rest of the response.
-    pub fn accept_shared_secrets(
-        &mut self,
-        shared: &SharedSecrets,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        let hashes = match &self.relayed_epochs {
-            Some(relayed) => relayed.statement.hashes().to_vec(),
-            None => self.view.secret_hashes(),
+    /// Removes the nodes that the statement omits from a view that a lagging manager has updated.
+    /// Returns to the view's epochs if the statement no longer supersedes the view.
+    pub(crate) fn reapply_relayed_epochs(&mut self, view: &mut ClusterView) {
+        let Some(relayed) = self.relayed_epochs.take() else {
+            return;
         };
-        for name in self.missing_secrets() {
-            if let Some(secrets) = shared.verified(name, &hashes) {
-                let _verified = self.handle_secrets(name, secrets.clone(), now, rng);
-            }
+        let verified = relayed.signed.verify_against(view, &relayed.members);
+        if let Ok((_, reduced)) = verified {
+            *view = reduced;
+            self.relayed_epochs = Some(relayed);
         }
     }
 
-    /// Moves to the later epochs in a member's response, if a manager has signed them and this node
-    /// lacks the secrets of its own current epoch. Also removes the nodes that are no longer members
-    /// from the view, whose version stays the same.
-    ///
-    /// After the move, this node can create no SAs with members that still use the earlier epoch. Call
-    /// this only after [`Self::accept_shared_secrets`] has seen all responses of a round.
-    pub fn adopt_shared_epochs(
-        &mut self,
+    /// Returns the missing secrets that a member's response has, if they match their hashes.
+    pub fn usable_secrets(
+        &self,
+        view: &ClusterView,
         shared: &SharedSecrets,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) -> Result<(), EpochStatementError> {
-        let current = self.epochs().current;
+    ) -> Vec<(EpochName, EpochSecrets)> {
+        let hashes = match &self.relayed_epochs {
+            Some(relayed) => relayed.statement.hashes().to_vec(),
+            None => view.secret_hashes(),
+        };
+        let verified = |name| Some((name, shared.verified(name, &hashes)?.clone()));
+        self.missing_secrets()
+            .into_iter()
+            .filter_map(verified)
+            .collect()
+    }
+
+    /// See [`NodeMachine::adopt_shared_epochs`](crate::NodeMachine::adopt_shared_epochs). If this
+    /// node has moved to later epochs, returns `view` without the nodes that are no longer members.
+    pub fn adopt_epochs(
+        &mut self,
+        view: &ClusterView,
+        shared: &SharedSecrets,
+    ) -> Result<Option<ClusterView>, EpochStatementError> {
+        let current = self.epochs(view).current;
         if !self.missing_secrets().contains(&current)
             || shared.secrets.iter().all(|(name, _)| *name <= current)
         {
-            return Ok(());
+            return Ok(None);
         }
         let signed = shared.statement.as_ref();
         let signed = signed.ok_or(EpochStatementError::Unsigned)?;
-        let (statement, view) = signed.verify_against(&self.view, &shared.members)?;
+        let (statement, reduced) = signed.verify_against(view, &shared.members)?;
         let later = statement.epochs().current;
         if later.number <= current.number {
-            return Ok(());
+            return Ok(None);
         }
         if shared.verified(later, statement.hashes()).is_none() {
             return Err(EpochStatementError::Mismatch);
@@ -163,24 +136,45 @@ impl NodeMachine {
             signed: signed.clone(),
             members: shared.members.clone(),
         });
-        let before = std::mem::replace(&mut self.view, view);
-        self.on_leases_changed(&before.leases, now);
-        self.sync_with_view(now, rng);
-        self.accept_shared_secrets(shared, now, rng);
-        Ok(())
+        Ok(Some(reduced))
     }
+}
 
-    /// Removes the nodes that the statement omits from a view that a lagging manager has updated.
-    /// Returns to the view's epochs if the statement no longer supersedes the view.
-    pub(super) fn reapply_relayed_epochs(&mut self) {
-        let Some(relayed) = self.relayed_epochs.take() else {
-            return;
+impl Reachability<'_> {
+    /// Returns the members to ask for secrets in this round, each with its listed address.
+    ///
+    /// A member ranks higher if it has a route, is up, has an address near this host's own, and
+    /// shares a network. The address finds the node's own site after a reboot, when gossip is empty.
+    pub fn secret_sources(self, round: usize) -> Vec<(NodeId, SocketAddr)> {
+        let Some(own) = self.shared.view.peers.get(&self.shared.view.node) else {
+            return Vec::new();
         };
-        let verified = relayed.signed.verify_against(&self.view, &relayed.members);
-        if let Ok((_, view)) = verified {
-            self.view = view;
-            self.relayed_epochs = Some(relayed);
+        let own_ip = self.private_address().unwrap_or(own.contact.control).ip();
+        let mut ranked = Vec::new();
+        for (node, peer) in self.shared.view.peers.iter() {
+            if *node == self.shared.view.node {
+                continue;
+            }
+            let address = self
+                .routes
+                .traversal
+                .route(node)
+                .and_then(|route| route.address);
+            let rank = (
+                address.is_none(),
+                !self.shared.up_nodes.contains(node),
+                Reverse(address.map(|it| common_prefix_len(own_ip, it.ip()))),
+                !self.topology.peers().contains_key(&peer.index),
+                // Each node breaks ties in its own order, which spreads the load.
+                u128::from_be_bytes(*node.as_bytes())
+                    ^ u128::from_be_bytes(*self.shared.view.node.as_bytes()),
+            );
+            ranked.push((rank, *node, peer.contact.control));
         }
+        ranked.sort_unstable();
+        select_for_round(&ranked, round)
+            .map(|(_, node, address)| (*node, *address))
+            .collect()
     }
 }
 

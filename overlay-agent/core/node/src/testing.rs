@@ -45,3 +45,9 @@ pub fn endpoint() -> LocalEndpoint {
         exposed: Default::default(),
     }
 }
+
+/// Returns the shared state of a node that has announced itself, for the tests of a single part.
+#[cfg(test)]
+pub(crate) fn shared() -> crate::shared::SharedState {
+    machine(testing::view()).shared
+}

@@ -24,13 +24,13 @@ pub(super) fn problems(runtime: &NodeRuntime, gossip: &mut GossipStatus) -> Vec<
     let view = runtime.view();
     let (mut other_family, mut silent) = (BTreeSet::new(), BTreeSet::new());
     let sources = runtime.read(|machine| {
-        let failing = machine.peers_without_tunnel();
+        let failing = machine.reachability().peers_without_tunnel();
         let failing = failing.chain(gossip.unreachable.keys().copied());
-        other_family.extend(failing.filter(|it| machine.is_in_another_family(it)));
+        other_family.extend(failing.filter(|it| machine.reachability().is_in_another_family(it)));
         // These nodes are known to run, because they respond over TCP or through other members.
-        silent.extend(machine.unreachable_peers());
+        silent.extend(machine.reachability().unreachable_peers());
         silent.extend(&gossip.tcp_reachable);
-        machine.tunnel_sources()
+        machine.reachability().tunnel_sources()
     });
     (gossip.unreachable).retain(|node, _| !other_family.contains(node));
 

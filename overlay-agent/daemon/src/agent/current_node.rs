@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use overlay_api::ApiError;
 use overlay_cluster::member::Availability;
-use overlay_node::{NodeMachine, OrchestratorPolicies, plan::local_node_at};
+use overlay_node::{OrchestratorPolicies, plan::local_node_at};
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use parking_lot::{Mutex, RwLock};
@@ -178,7 +178,7 @@ async fn host_has_vteps(runtime: &NodeRuntime) -> bool {
     let Some(own) = view.peers.get(&view.node) else {
         return true;
     };
-    let private = runtime.read(NodeMachine::private_address);
+    let private = runtime.read(|it| it.reachability().private_address());
     host_addresses::check_assigned(&local_node_at(own, private).vteps)
         .await
         .is_ok()

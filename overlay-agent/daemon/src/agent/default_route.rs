@@ -9,10 +9,7 @@ use overlay_kernel::{
     routes::next_hop,
     rtnl::Handle,
 };
-use overlay_node::{
-    NodeMachine,
-    failover::{DefaultRoute, FailoverEvidence},
-};
+use overlay_node::failover::{DefaultRoute, FailoverEvidence};
 use overlay_paths::traversal::stand_in_vtep;
 use overlay_primitives::{address::family::Family, diagnostic::ProblemCode};
 use overlay_runtime::NodeRuntime;
@@ -46,9 +43,11 @@ pub(super) async fn is_dead_end(
 pub(super) async fn carrier_problem(runtime: &NodeRuntime) -> Option<Problem> {
     let view = runtime.view();
     let own = view.peers.get(&view.node)?;
-    let private = runtime.read(NodeMachine::private_address);
+    let private = runtime.read(|it| it.reachability().private_address());
     let vtep = own.contact.running_at(private).vteps.iter().next()?;
-    let silent = runtime.read(|it| it.failover_evidence(vtep)).silent;
+    let silent = runtime
+        .read(|it| it.reachability().failover_evidence(vtep))
+        .silent;
     if silent.is_empty() {
         return None;
     }

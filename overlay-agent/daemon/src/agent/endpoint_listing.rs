@@ -26,7 +26,7 @@ pub(super) fn list_endpoints(
         .collect();
     if all {
         let view = runtime.view();
-        let attributes = runtime.read(|machine| machine.endpoint_attributes(network));
+        let attributes = runtime.read(|machine| machine.lookup().endpoint_attributes(network));
         let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (node, grant) in owned::grants(&view.rows) {
             owned

@@ -20,7 +20,6 @@ use overlay_cluster::{
 use overlay_control::member::CommandProposalError;
 use overlay_dataplane::routing::{FloatingClaim, floating_holders};
 use overlay_endpoint::floating::admission;
-use overlay_node::NodeMachine;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_service::admission::allocate_addresses;
 
@@ -42,7 +41,7 @@ pub struct FloatingApi {
 impl FloatingApi {
     pub(super) fn floating_addresses(&self) -> Result<Vec<FloatingAddress>, ApiError> {
         let (rows, networks) = (visible_rows(&self.runtime), visible_networks(&self.runtime));
-        let claims = self.runtime.read(NodeMachine::floating_claims);
+        let claims = self.runtime.read(|it| it.lookup().floating_claims());
         let describe = |it: ClusterFloating| {
             let network = networks.get(&it.network)?;
             Some(self.describe(it, network, &claims))
@@ -71,7 +70,7 @@ impl FloatingApi {
                 selector: request.selector,
             },
         };
-        let mut used = runtime.read(|machine| machine.used_addresses(network.vni));
+        let mut used = runtime.read(|machine| machine.lookup().used_addresses(network.vni));
         for attempt in 1.. {
             let write = manager.with_log(|log| {
                 let log = log.ok_or_else(ApiError::not_member)?;

@@ -281,7 +281,7 @@ impl Gateways {
                         );
                     }
                 }
-                let ingress = node.read(NodeMachine::ingress_networks);
+                let ingress = node.read(|it| it.ports().ingress_networks());
                 for &vni in &ingress {
                     result = result.and(this.ensure_ingress_gateway(&node, vni).await);
                 }
@@ -295,7 +295,7 @@ impl Gateways {
                 node.set_problem(ProblemCode::GATEWAY_FAILED, problem);
                 let ingress_changed = async {
                     while views.changed().await.is_err()
-                        || node.read(NodeMachine::ingress_networks) == ingress
+                        || node.read(|it| it.ports().ingress_networks()) == ingress
                     {
                         tokio::time::sleep(VIEW_INTERVAL).await;
                     }
@@ -318,7 +318,7 @@ pub(super) fn find_any_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalE
 /// Returns the networks in which this host must keep its gateway.
 fn needed_gateways(machine: &NodeMachine) -> BTreeSet<Vni> {
     let mut networks = machine.endpoints().desired_gateways(machine.view());
-    networks.extend(machine.ingress_networks());
+    networks.extend(machine.ports().ingress_networks());
     networks
 }
 

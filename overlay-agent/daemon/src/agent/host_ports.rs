@@ -34,7 +34,7 @@ pub(super) async fn check(
     }
     // The node needs the current sockets before it opens the ports.
     let is_listed = ingress::check_ports(runtime, true).await;
-    let sockets = is_listed.then(|| runtime.read(|machine| machine.host_sockets().clone()));
+    let sockets = is_listed.then(|| runtime.read(|machine| machine.ports().host_sockets().clone()));
     let settings = &runtime.view().settings;
     let tunnels = [Some(settings.port), settings.esp_in_udp_port];
     for range in coalesce(ports.to_vec()) {
@@ -129,7 +129,7 @@ pub(super) fn kept_by_host(runtime: &NodeRuntime, ports: &[PublishedPort]) -> Ve
     if ports.is_empty() {
         return Vec::new();
     }
-    let sockets = runtime.read(|machine| machine.kept_sockets(ports));
+    let sockets = runtime.read(|machine| machine.ports().kept_sockets(ports));
     let mut seen = BTreeSet::new();
     let names = sockets.iter().map(ToString::to_string);
     // The wildcard sockets of the two IP families have the same text.

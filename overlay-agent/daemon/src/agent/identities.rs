@@ -29,7 +29,7 @@ pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
             problems.extend(problem(endpoint, finding));
         }
     }
-    for (endpoint, error) in machine.unpublished_identities() {
+    for (endpoint, error) in machine.local().unpublished_identities() {
         let text = format_args!(
             "policy selectors on other nodes cannot match endpoint {}, because {error}",
             endpoint.name

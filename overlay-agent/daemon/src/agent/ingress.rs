@@ -39,7 +39,7 @@ pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
     let node = runtime.clone();
     runtime.spawn(async move {
         let published = |machine: &NodeMachine| -> BTreeSet<_> {
-            let services = machine.published_services();
+            let services = machine.ports().published_services();
             services
                 .flat_map(|it| &it.attributes.published)
                 .copied()
@@ -50,7 +50,7 @@ pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
         loop {
             let ports = node.read(published);
             let (is_publishing, started) =
-                (node.read(NodeMachine::publishes_ports), Instant::now());
+                (node.read(|it| it.ports().publishes_ports()), Instant::now());
             if was_publishing || is_publishing {
                 check_ports(&node, is_publishing).await;
             }
@@ -91,7 +91,8 @@ pub(super) async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) -> b
 pub(super) async fn wait_until_open(runtime: &NodeRuntime, service: &ClusterService) {
     let deadline = Instant::now() + OPEN_TIMEOUT;
     let is_pending = |machine: &NodeMachine| {
-        machine.published_services().any(|it| it == service) && !machine.has_opened_ports(service)
+        machine.ports().published_services().any(|it| it == service)
+            && !machine.ports().has_opened_ports(service)
     };
     while runtime.read(is_pending) && Instant::now() < deadline {
         sleep(OPEN_POLL_INTERVAL).await;
@@ -100,9 +101,9 @@ pub(super) async fn wait_until_open(runtime: &NodeRuntime, service: &ClusterServ
 
 /// Lists the services whose published ports this node has opened.
 pub(super) fn open_services(machine: &NodeMachine) -> Vec<PublishedService> {
-    let services = machine.published_services();
+    let services = machine.ports().published_services();
     services
-        .filter(|it| machine.has_opened_ports(it))
+        .filter(|it| machine.ports().has_opened_ports(it))
         .map(|it| PublishedService {
             name: it.name.clone(),
             network: network_name(machine, it),
@@ -113,7 +114,7 @@ pub(super) fn open_services(machine: &NodeMachine) -> Vec<PublishedService> {
 
 /// Returns the reasons why external clients cannot reach a published service.
 pub(super) fn findings(machine: &NodeMachine) -> Vec<Finding> {
-    let services = machine.published_services();
+    let services = machine.ports().published_services();
     let conflicts = services.filter_map(|service| port_conflict(machine, service));
     conflicts.collect()
 }
@@ -121,9 +122,10 @@ pub(super) fn findings(machine: &NodeMachine) -> Vec<Finding> {
 fn port_conflict(machine: &NodeMachine, service: &ClusterService) -> Option<Finding> {
     let mut users = BTreeSet::new();
     for &port in &service.attributes.published {
-        let sockets = machine.sockets_using(port);
-        let sockets = sockets
-            .filter(|socket| !socket.has_private_address() && !machine.is_own_socket(socket));
+        let sockets = machine.ports().sockets_using(port);
+        let sockets = sockets.filter(|socket| {
+            !socket.has_private_address() && !machine.ports().is_own_socket(socket)
+        });
         users.extend(sockets.map(|socket| format!("a process listens on {socket}")));
         let endpoints = machine.endpoints().iter();
         let taken = endpoints.flat_map(|it| &it.exposed.ports);

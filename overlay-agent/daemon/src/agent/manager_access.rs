@@ -105,8 +105,8 @@ pub(super) fn manager_addresses(runtime: &NodeRuntime) -> Vec<SocketAddr> {
             return Some(manager.contact.control);
         }
         runtime.read(|machine| match *node == view.node {
-            true => machine.private_address(),
-            false => machine.peer_route(node)?.address,
+            true => machine.reachability().private_address(),
+            false => machine.reachability().peer_route(node)?.address,
         })
     });
     addresses.collect()

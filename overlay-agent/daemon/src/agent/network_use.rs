@@ -27,9 +27,9 @@ impl NetworkUse {
         let (mut announced, mut unknown_nodes) = (0, Vec::new());
         runtime.read(|machine| {
             for node in holders.unwrap_or_default() {
-                let endpoints = machine.known_endpoints_of(node);
+                let endpoints = machine.lookup().known_endpoints_of(node);
                 announced += endpoints.iter().filter(|it| it.vni == vni).count();
-                if !machine.knows_all_endpoints_of(node) {
+                if !machine.lookup().knows_all_endpoints_of(node) {
                     let peer = machine.view().peers.get(&node);
                     unknown_nodes.push(peer.map_or(node.to_string(), |it| it.name.to_string()));
                 }

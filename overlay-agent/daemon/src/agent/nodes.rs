@@ -337,7 +337,8 @@ pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result
 /// In a cluster with NAT, fails unless this node can open a TCP connection to `node`.
 async fn check_can_be_manager(runtime: &node::NodeRuntime, node: &Node) -> Result<(), ApiError> {
     let client = runtime.upstream.client();
-    let may_be_translated = runtime.read(|machine| machine.may_be_translated(&node.id));
+    let may_be_translated =
+        runtime.read(|machine| machine.reachability().may_be_translated(&node.id));
     if node.is_self || !may_be_translated {
         return Ok(());
     }

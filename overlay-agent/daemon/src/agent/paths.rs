@@ -24,7 +24,7 @@ pub(super) fn peer_paths(
     reports: &BTreeMap<PathId, PathReport>,
 ) -> Vec<PeerPath> {
     let kinds = runtime
-        .read(|machine| machine.shared_path_kinds(node))
+        .read(|machine| machine.reachability().shared_path_kinds(node))
         .into_iter();
     let path = |kind: PathKind| {
         let report = reports.get(&PathId { peer, kind });
@@ -47,7 +47,9 @@ pub(super) fn routes(
     runtime.read(|machine| {
         let members = view.peers.iter();
         members
-            .filter_map(|(id, peer)| Some((peer.index, machine.peer_route(id)?.into())))
+            .filter_map(|(id, peer)| {
+                Some((peer.index, machine.reachability().peer_route(id)?.into()))
+            })
             .collect()
     })
 }
@@ -76,7 +78,7 @@ impl PathApi {
     pub(super) async fn ping(&self, name_or_id: String) -> Result<Ping, ApiError> {
         let runtime = &self.runtime;
         let node = find_node(runtime, &name_or_id)?;
-        let kinds = runtime.read(|machine| machine.shared_path_kinds(&node.id));
+        let kinds = runtime.read(|machine| machine.reachability().shared_path_kinds(&node.id));
         let reject = |message, remedy| {
             Err(ApiError::new(
                 Code::Conflict,
@@ -97,7 +99,8 @@ impl PathApi {
             );
         }
         let pinged = runtime.ping(node.index, &kinds).await;
-        let route = runtime.read(|machine| machine.peer_route(&node.id).map(Route::from));
+        let route =
+            runtime.read(|machine| machine.reachability().peer_route(&node.id).map(Route::from));
         let has_no_path = route.as_ref().is_some_and(Route::has_no_path);
         let paths = kinds.into_iter().map(|kind| {
             let found = pinged.iter().find(|pinged| pinged.kind == kind);

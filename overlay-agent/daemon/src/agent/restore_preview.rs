@@ -46,8 +46,8 @@ fn compare(runtime: &NodeRuntime, restored: &ClusterState, preview: &mut Restore
     let (view, networks) = (runtime.view(), visible_networks(runtime));
     for (node, peer) in view.peers.iter() {
         let (is_complete, endpoints) = runtime.read(|machine| {
-            let endpoints = machine.known_endpoints_of(*node);
-            (machine.knows_all_endpoints_of(*node), endpoints)
+            let endpoints = machine.lookup().known_endpoints_of(*node);
+            (machine.lookup().knows_all_endpoints_of(*node), endpoints)
         });
         if !is_complete {
             preview.unknown_nodes.push(peer.name.clone());

@@ -248,7 +248,8 @@ impl Roster {
             return BTreeSet::new();
         };
         runtime.read(|machine| {
-            let reason = |node: &NodeId| machine.peer_route(node).map(|it| it.reason);
+            let reason =
+                |node: &NodeId| machine.reachability().peer_route(node).map(|it| it.reason);
             nodes
                 .filter(|it| matches!(reason(it), Some(RouteReason::Nat | RouteReason::NoPath)))
                 .collect()

@@ -21,7 +21,7 @@ pub(super) fn drain_changes(
     update: &ServiceUpdate,
 ) -> Result<RowWrite, ApiError> {
     let mut write = RowWrite::default();
-    let candidates = runtime.read(|machine| machine.drain_candidates(service));
+    let candidates = runtime.read(|machine| machine.backends().drain_candidates(service));
     for (names, is_drained) in [(&update.activate, false), (&update.drain, true)] {
         for name in names {
             let backend = find_backend(runtime, service, &candidates, name)?;

@@ -197,8 +197,10 @@ impl ServiceApi {
             // An endpoint has an address outside the leased blocks only after a backup was restored.
             // Collecting the addresses of all endpoints is too slow to do for every service.
             let chosen = &service.attributes.addresses;
-            if !has_endpoint_addresses && runtime.read(|it| it.uses_any(network.vni, chosen)) {
-                used.extend(runtime.read(|machine| machine.used_addresses(network.vni)));
+            if !has_endpoint_addresses
+                && runtime.read(|it| it.lookup().uses_any(network.vni, chosen))
+            {
+                used.extend(runtime.read(|machine| machine.lookup().used_addresses(network.vni)));
                 has_endpoint_addresses = true;
                 continue;
             }

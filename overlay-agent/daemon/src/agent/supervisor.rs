@@ -10,7 +10,6 @@ use std::{
 use overlay_cluster::{id::NodeId, member::Contact, replicated::command::Command};
 use overlay_kernel::rtnl::Handle;
 use overlay_node::{
-    NodeMachine,
     failover::FailoverDetector,
     relocation::{NodeLocation, RelocationDetector},
     route_changes::RouteChangeDetector,
@@ -120,7 +119,12 @@ impl NodeLifecycle {
         let Some(own) = view.peers.get(&view.node) else {
             return;
         };
-        let (private, uplink) = runtime.read(|it| (it.private_address(), it.uplink()));
+        let (private, uplink) = runtime.read(|it| {
+            (
+                it.reachability().private_address(),
+                it.reachability().uplink(),
+            )
+        });
         let routes = runtime.upstream.client().dialer.routes().clone();
         let (bound, stored_listen) = runtime.listen_addresses;
         let listed = &own.contact;
@@ -167,7 +171,7 @@ impl NodeLifecycle {
             runtime.update(|machine, now, rng| machine.on_host_routes_changed(now, rng));
         }
 
-        let spans_sites = runtime.read(NodeMachine::spans_sites);
+        let spans_sites = runtime.read(|it| it.reachability().spans_sites());
         let is_shared = |address: IpAddr| {
             let others = view.peers.iter().filter(|(node, _)| **node != view.node);
             let mut addresses = others.flat_map(|(_, peer)| peer.contact.addresses());
@@ -214,7 +218,7 @@ impl NodeLifecycle {
         if uplink.is_none()
             && let Some(route) = route
         {
-            let evidence = runtime.read(|machine| machine.failover_evidence(vtep));
+            let evidence = runtime.read(|machine| machine.reachability().failover_evidence(vtep));
             if !default_route::is_dead_end(&handle, vtep, route.device, &evidence).await {
                 return;
             }

@@ -213,7 +213,10 @@ impl DockerHandle {
         }
         let mac = request.mac.unwrap_or_else(|| {
             let derived = attach::default_mac(request.addresses.first().copied());
-            runtime.read(|it| it.mac_for_new_endpoint(request.vni, derived, &mut rand::rng()))
+            runtime.read(|it| {
+                it.lookup()
+                    .mac_for_new_endpoint(request.vni, derived, &mut rand::rng())
+            })
         });
         let request = attach::EndpointRequest {
             network: request.network,

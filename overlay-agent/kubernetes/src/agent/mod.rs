@@ -28,7 +28,6 @@ use overlay_ebpf::{
     abi::{PeerIndex, Vni},
     packet::mtu::Encapsulation,
 };
-use overlay_node::NodeMachine;
 use overlay_runtime::api_errors as errors;
 use overlay_storage::{StateError, provisional_address, service_subnets};
 
@@ -66,7 +65,7 @@ impl KubernetesHandle {
     /// Returns this host's address if the member list has a different one.
     pub fn private_address(&self) -> Option<IpAddr> {
         let runtime = self.current.runtime().ok()?;
-        Some(runtime.read(NodeMachine::private_address)?.ip())
+        Some(runtime.read(|it| it.reachability().private_address())?.ip())
     }
 
     /// Returns the source addresses of this host's default routes.

@@ -231,7 +231,7 @@ impl Probing {
             peers
                 .filter(|(_, peer)| failing.contains(&peer.index))
                 .filter(|(node, _)| machine.up_nodes().contains(*node))
-                .filter_map(|(node, _)| Some((*node, machine.peer_route(node)?)))
+                .filter_map(|(node, _)| Some((*node, machine.reachability().peer_route(node)?)))
                 .collect()
         })
     }
@@ -300,7 +300,10 @@ impl Probing {
                     };
                     let (report, receives_from_peer) =
                         *faulty.get(&path).filter(|_| up.contains(node))?;
-                    let address = machine.peer_route(node).and_then(|it| it.address);
+                    let address = machine
+                        .reachability()
+                        .peer_route(node)
+                        .and_then(|it| it.address);
                     let address = address.unwrap_or(peer.contact.control);
                     let evidence = if machine.is_rejected_on(path) {
                         Evidence::AddressesUnleased
@@ -315,7 +318,7 @@ impl Probing {
                         name: peer.name.as_str(),
                         kind,
                         report,
-                        protocol: machine.wire_protocol(node, kind),
+                        protocol: machine.reachability().wire_protocol(node, kind),
                         address,
                         evidence,
                         receives_from_peer,

@@ -12,7 +12,7 @@ use futures_util::FutureExt as _;
 use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{PeerIndex, PeerKey, PeerStats};
 use overlay_kernel::bpf;
-use overlay_node::{BackendPathInputs, NodeMachine};
+use overlay_node::BackendPathInputs;
 use overlay_paths::probe::{
     COUNTER_POLL_INTERVAL, ConnectOutcome, NEW_PATH_INTERVAL, PathId, PathKind, Probe,
     TICK_INTERVAL, TrafficCounters,
@@ -130,7 +130,10 @@ impl ProbeTask {
         }
         self.sync_backend_paths();
         self.handle_returned_peers();
-        let trial_peers = self.probing.machine.read(NodeMachine::esp_trial_peers);
+        let trial_peers = self
+            .probing
+            .machine
+            .read(|it| it.reachability().esp_trial_peers());
         self.drain_replies(socket);
         let round = {
             let (mut prober, now) = (self.probing.prober.lock(), self.now());
@@ -224,13 +227,15 @@ impl ProbeTask {
         }
         let (inputs, changed) = self.probing.machine.read(|machine| {
             let inputs = machine
+                .backends()
                 .needs_health_checks()
-                .then(|| machine.backend_path_inputs());
+                .then(|| machine.backends().backend_path_inputs());
             let is_same = known.is_some_and(|(old_inputs, old)| {
                 Some(old_inputs) == inputs.as_ref()
                     && (&old.paths, &old.keyless_peers) == (&outcome.paths, &outcome.keyless_peers)
             });
-            let changed = (inputs.is_some() && !is_same).then(|| machine.backend_paths());
+            let changed =
+                (inputs.is_some() && !is_same).then(|| machine.backends().backend_paths());
             (inputs, changed)
         });
         if inputs.is_none() || changed.is_some() {

@@ -112,7 +112,10 @@ impl ReadinessChecker {
     fn sync_backends(&mut self) -> Vec<EndpointKey> {
         let mut before = std::mem::take(&mut self.backends);
         let mut changed = Vec::new();
-        for backend in self.machine.read(|machine| machine.local_backends()) {
+        for backend in self
+            .machine
+            .read(|machine| machine.backends().local_backends())
+        {
             let endpoint = backend.endpoint;
             let unchanged = before.remove(&endpoint).filter(|it| *it.backend == backend);
             let watched = unchanged.unwrap_or_else(|| {
@@ -238,7 +241,7 @@ impl ReadinessChecker {
     /// Writes the readiness to disk if it has changed.
     async fn save(&mut self) {
         let changed = self.machine.read(|machine| {
-            let readiness = machine.local_readiness();
+            let readiness = machine.local().readiness();
             let entries = readiness.iter().map(|(key, it)| (key, it.clone()));
             (readiness.revision() != self.saved_revision)
                 .then(|| (readiness.revision(), entries.collect::<StoredReadiness>()))

@@ -79,7 +79,7 @@ impl DenialResolver {
     /// Records the endpoints, gateways and ClusterIP services that have these addresses.
     pub fn look_up(&mut self, machine: &NodeMachine, addresses: &[(Vni, IpAddr)]) {
         for &(vni, address) in addresses {
-            let owner = match machine.endpoint_by_address(vni, address) {
+            let owner = match machine.lookup().endpoint_by_address(vni, address) {
                 Some(it) if it.is_gateway => Some(Owner::Node(it.node)),
                 Some(it) => Some(Owner::Endpoint {
                     name: it.name,

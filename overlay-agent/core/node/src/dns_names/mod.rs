@@ -146,11 +146,11 @@ impl DnsNames {
         let (local, attaching) = (machine.endpoints().iter(), &machine.attaching);
         let local = local.filter(|it| !attaching.contains(&view.node, (it.vni, it.mac)));
         Self {
-            networks: local_zones(view, local, machine.local_aliases()),
+            networks: local_zones(view, local, machine.local.aliases.iter()),
             cluster: ClusterNames {
                 endpoints: machine.accepted_endpoints().clone(),
                 attaching: attaching.clone(),
-                aliases: machine.remote_aliases().clone(),
+                aliases: machine.remote.aliases.clone(),
                 services: SelectedBackends::clone(machine.services()),
                 local_node: Some(view.node),
                 members: view.peers.clone(),

@@ -6,35 +6,51 @@
 
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_gossip::record::RecordKey;
+use overlay_policy::PolicySet;
 use rand::CryptoRng;
 
-use crate::NodeMachine;
+use super::{EndpointLookup, has_policies};
+use crate::shared::SharedState;
 
-impl NodeMachine {
+impl EndpointLookup<'_> {
     /// Returns the MAC for a new endpoint whose address gives the MAC `derived`. Its first two bytes
     /// are random if the network has policies, and another node may still know `derived`.
     pub fn mac_for_new_endpoint(
-        &self,
+        self,
         vni: Vni,
         derived: MacAddr,
         rng: &mut impl CryptoRng,
     ) -> MacAddr {
-        // A tombstone outlasts the time in which gossip detects a failed member.
-        let was_used = |mac| {
-            let key = RecordKey::Endpoint { vni, mac };
-            self.gossip.store().contains(self.view.node, &key)
-        };
-        let all_follow = || {
-            let mut others = self.view.peers.keys().filter(|it| **it != self.view.node);
-            self.gossip.is_caught_up() && others.all(|it| self.up_nodes.contains(it))
-        };
-        if !self.has_policies(vni) || all_follow() && !was_used(derived) {
-            return derived;
-        }
-        // There are more variants than records of one node.
-        let mut variants = variants(derived, rng.next_u32() as u16);
-        variants.find(|it| !was_used(*it)).unwrap_or(derived)
+        fresh_mac(self.shared, &self.policies.set, vni, derived, rng)
     }
+}
+
+pub(crate) fn fresh_mac(
+    shared: &SharedState,
+    policies: &PolicySet,
+    vni: Vni,
+    derived: MacAddr,
+    rng: &mut impl CryptoRng,
+) -> MacAddr {
+    // A tombstone outlasts the time in which gossip detects a failed member.
+    let was_used = |mac| {
+        let key = RecordKey::Endpoint { vni, mac };
+        shared.gossip.store().contains(shared.view.node, &key)
+    };
+    let all_follow = || {
+        let mut others = shared
+            .view
+            .peers
+            .keys()
+            .filter(|it| **it != shared.view.node);
+        shared.gossip.is_caught_up() && others.all(|it| shared.up_nodes.contains(it))
+    };
+    if !has_policies(policies, vni) || all_follow() && !was_used(derived) {
+        return derived;
+    }
+    // There are more variants than records of one node.
+    let mut variants = variants(derived, rng.next_u32() as u16);
+    variants.find(|it| !was_used(*it)).unwrap_or(derived)
 }
 
 /// Returns the locally administered unicast addresses with the last four bytes of `mac`, starting at

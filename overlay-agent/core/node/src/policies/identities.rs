@@ -20,6 +20,7 @@ use std::{
 use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
+    attach::LocalEndpoints,
     claims::{AcceptedEndpoints, endpoint_key},
     gateway::is_gateway_of,
     identity_row::{self, Assembly},
@@ -30,7 +31,7 @@ use overlay_policy::Identity;
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
 use super::publish::local_identity;
-use crate::NodeMachine;
+use crate::{remote_endpoints::RemoteEndpoints, shared::SharedState};
 
 /// Minimum number of interned identities at which the unused ones are freed.
 const MIN_SWEEP_LEN: usize = 64;
@@ -38,7 +39,7 @@ const MIN_SWEEP_LEN: usize = 64;
 type Key = (Vni, MacAddr);
 
 #[derive(Debug, Default)]
-pub(super) struct IdentityTable {
+pub(crate) struct IdentityTable {
     known: SharedMap<Key, Arc<Identity>>,
     /// The networks that `known` covers.
     hosted: BTreeSet<Vni>,
@@ -56,11 +57,11 @@ pub(super) struct IdentityTable {
     sweep_at: usize,
     /// The number of times that an identity was read.
     #[cfg(test)]
-    pub(super) reads: usize,
+    pub(crate) reads: usize,
 }
 
 impl IdentityTable {
-    pub(super) fn restored(identities: &SharedMap<Key, Arc<Identity>>) -> Self {
+    pub(crate) fn restored(identities: &SharedMap<Key, Arc<Identity>>) -> Self {
         let mut table = Self::default();
         for (key, identity) in identities {
             let identity = table.intern(Identity::clone(identity));
@@ -72,7 +73,7 @@ impl IdentityTable {
     }
 
     /// Whether the table has the identities of network `vni`.
-    pub(super) fn covers(&self, vni: Vni) -> bool {
+    pub(crate) fn covers(&self, vni: Vni) -> bool {
         self.hosted.contains(&vni)
     }
 
@@ -84,13 +85,13 @@ impl IdentityTable {
     }
 
     #[cfg(test)]
-    pub(super) fn mark_all(&mut self) {
+    pub(crate) fn mark_all(&mut self) {
         self.hosted.clear();
         self.outdated.extend(self.known.keys().copied());
     }
 
     /// Removes an identity, so that a later endpoint with the same key cannot inherit it.
-    pub(super) fn remove(&mut self, key: Key) {
+    pub(crate) fn remove(&mut self, key: Key) {
         self.known.remove(&key);
         self.restored.remove(&key);
         self.mark(key);
@@ -151,30 +152,31 @@ fn first_row(key: Key) -> RecordKey {
     RecordKey::Row(identity_row::row_key(key, 0).hash())
 }
 
-impl NodeMachine {
-    /// Removes the restored identities, except those of the `kept` endpoints.
-    pub(crate) fn retain_restored_identities(&mut self, kept: &AcceptedEndpoints) {
-        let table = &mut self.policies.identities;
-        for key in table.restored.clone() {
-            if kept.holders(key).next().is_none() {
-                table.remove(key);
-                self.plan_changed = true;
-            }
+impl IdentityTable {
+    /// Removes the restored identities, except those of the `kept` endpoints. Returns whether it has
+    /// removed any.
+    pub fn retain_restored(&mut self, kept: &AcceptedEndpoints) -> bool {
+        let mut dropped = self.restored.clone();
+        dropped.retain(|key| kept.holders(*key).next().is_none());
+        for &key in &dropped {
+            self.remove(key);
         }
+        !dropped.is_empty()
     }
 
     /// Handles a changed record of another node if it is an identity row, and returns whether it is
     /// one. Such a row does not make the node validate any endpoint.
-    pub(crate) fn on_identity_row_changed(
+    pub(crate) fn on_row_changed(
         &mut self,
+        shared: &SharedState,
+        remote: &mut RemoteEndpoints,
         owner: NodeId,
         key: &RecordKey,
         now: Instant,
     ) -> bool {
-        let table = &mut self.policies.identities;
-        let Some(RecordBody::Row(row)) = self.gossip.store().get(owner, key) else {
-            if !table.hosted.is_empty() {
-                table.withdrawn.entry(owner).or_default().insert(*key);
+        let Some(RecordBody::Row(row)) = shared.gossip.store().get(owner, key) else {
+            if !self.hosted.is_empty() {
+                self.withdrawn.entry(owner).or_default().insert(*key);
             }
             return false;
         };
@@ -182,88 +184,97 @@ impl NodeMachine {
             return false;
         };
         // An endpoint that is accepted later is marked then.
-        if self.accepted.get(&owner, endpoint).is_none() {
+        if remote.accepted.get(&owner, endpoint).is_none() {
             return true;
         }
         // Another endpoint may have taken over the address while the agent was down.
         let is_other = |it: &Arc<Identity>| !identity_row::is_part_of(&row, it);
-        if table.restored.contains(&endpoint) && table.known.get(&endpoint).is_some_and(is_other) {
-            table.remove(endpoint);
+        if self.restored.contains(&endpoint) && self.known.get(&endpoint).is_some_and(is_other) {
+            self.remove(endpoint);
         }
-        if table.covers(endpoint.0) {
-            table.mark(endpoint);
-            self.validation.schedule([], now);
+        if self.covers(endpoint.0) {
+            self.mark(endpoint);
+            remote.validation.schedule([], now);
         }
         true
     }
 
-    /// Brings the identities of the policy set up to date.
-    pub(super) fn update_identities(&mut self) {
-        let mut table = std::mem::take(&mut self.policies.identities);
-        table.set_endpoints(self.accepted.lists());
+    /// Brings the identities up to date, and returns them.
+    pub fn update(
+        &mut self,
+        shared: &SharedState,
+        local: &LocalEndpoints,
+        remote: &RemoteEndpoints,
+    ) -> SharedMap<Key, Arc<Identity>> {
+        self.set_endpoints(remote.accepted.lists());
         // A local endpoint keeps its identity while its network is missing.
-        let hosted = BTreeSet::from_iter(self.endpoints.iter().map(|it| it.vni));
-        if hosted != table.hosted {
-            let local = self.endpoints.iter().map(|it| (it.vni, it.mac));
-            let remote = self.accepted.endpoints().map(|(_, it)| endpoint_key(it));
-            let is_new = |(vni, _): &Key| hosted.contains(vni) && !table.hosted.contains(vni);
-            table.outdated.extend(local.chain(remote).filter(is_new));
-            table.known.retain(|(vni, _), _| hosted.contains(vni));
-            table.hosted = hosted;
+        let hosted = BTreeSet::from_iter(local.iter().map(|it| it.vni));
+        if hosted != self.hosted {
+            let own = local.iter().map(|it| (it.vni, it.mac));
+            let others = remote.accepted.endpoints().map(|(_, it)| endpoint_key(it));
+            let is_new = |(vni, _): &Key| hosted.contains(vni) && !self.hosted.contains(vni);
+            self.outdated.extend(own.chain(others).filter(is_new));
+            self.known.retain(|(vni, _), _| hosted.contains(vni));
+            self.hosted = hosted;
         }
-        self.read_outdated_identities(&mut table);
-        self.policies.set.identities = table.known.clone();
-        self.policies.identities = table;
+        self.read_outdated(shared, local, remote);
+        self.known.clone()
     }
 
-    fn read_outdated_identities(&self, table: &mut IdentityTable) {
-        let outdated = std::mem::take(&mut table.outdated);
+    fn read_outdated(
+        &mut self,
+        shared: &SharedState,
+        local: &LocalEndpoints,
+        remote: &RemoteEndpoints,
+    ) {
+        let outdated = std::mem::take(&mut self.outdated);
         #[cfg(test)]
         {
-            table.reads += outdated.len();
+            self.reads += outdated.len();
         }
-        let local = self.endpoints.iter().map(|it| ((it.vni, it.mac), it));
+        let local = local.iter().map(|it| ((it.vni, it.mac), it));
         let local: BTreeMap<_, _> = local.filter(|(key, _)| outdated.contains(key)).collect();
         for key in outdated {
             if let Some(endpoint) = local.get(&key) {
-                table.set(key, local_identity(endpoint));
+                self.set(key, local_identity(endpoint));
                 continue;
             }
-            let Some((owner, record)) = self.remote_endpoint(key).filter(|_| table.covers(key.0))
+            let Some((owner, record)) = remote_endpoint(remote, key).filter(|_| self.covers(key.0))
             else {
-                table.set(key, None);
+                self.set(key, None);
                 continue;
             };
-            let was_restored = table.restored.contains(&key);
-            let has_arrived = || self.gossip.store().contains(owner, &first_row(key));
-            match self.gossiped_identity(owner, record) {
-                Assembly::Complete(identity) => table.set(key, Some(identity)),
-                Assembly::Missing if !was_restored || has_arrived() => table.set(key, None),
+            let was_restored = self.restored.contains(&key);
+            let has_arrived = || shared.gossip.store().contains(owner, &first_row(key));
+            match gossiped_identity(shared, owner, record) {
+                Assembly::Complete(identity) => self.set(key, Some(identity)),
+                Assembly::Missing if !was_restored || has_arrived() => self.set(key, None),
                 _ if !was_restored || is_restored(record) => {}
-                _ if self.awaits_rows(owner, record) => _ = table.outdated.insert(key),
+                _ if remote.awaits_rows(shared, owner, record) => _ = self.outdated.insert(key),
                 // Only the rows can prove that the record belongs to the same endpoint as before.
-                _ => table.set(key, None),
+                _ => self.set(key, None),
             }
         }
     }
+}
 
-    /// Returns the accepted endpoint with this key, and its node.
-    pub(super) fn remote_endpoint(&self, key: Key) -> Option<(NodeId, &EndpointRecord)> {
-        let owner = self.accepted.holders(key).next()?;
-        Some((owner, self.accepted.get(&owner, key)?))
-    }
+/// Returns the accepted endpoint with this key, and its node.
+pub(crate) fn remote_endpoint(
+    remote: &RemoteEndpoints,
+    key: Key,
+) -> Option<(NodeId, &EndpointRecord)> {
+    let owner = remote.accepted.holders(key).next()?;
+    Some((owner, remote.accepted.get(&owner, key)?))
+}
 
-    /// Reads the identity of an accepted endpoint from the rows of its own node.
-    pub(super) fn gossiped_identity(&self, owner: NodeId, record: &EndpointRecord) -> Assembly {
-        if is_gateway_of(&self.view, &owner, record.mac) {
-            return Assembly::Missing;
-        }
-        identity_row::assemble(record, |key| {
-            let key = RecordKey::Row(key.hash());
-            match self.gossip.store().get(owner, &key)? {
-                RecordBody::Row(row) => Some(row),
-                _ => None,
-            }
-        })
+/// Reads the identity of an accepted endpoint from the rows of its own node.
+pub(crate) fn gossiped_identity(
+    shared: &SharedState,
+    owner: NodeId,
+    record: &EndpointRecord,
+) -> Assembly {
+    if is_gateway_of(&shared.view, &owner, record.mac) {
+        return Assembly::Missing;
     }
+    identity_row::assemble(record, |key| shared.row(owner, &key))
 }

@@ -1,15 +1,30 @@
 //! Finds local and remote endpoints together with their identities.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_endpoint::{gateway::is_gateway_of, identity_row::Assembly, owner_table::LookupKey};
+use overlay_endpoint::{
+    gateway::is_gateway_of, identity_row::Assembly, owner_table::LookupKey, row::EndpointAttributes,
+};
+use overlay_gossip::record::EndpointRecord;
 use overlay_policy::{Identity, link_scope::link_local_owner};
+use overlay_primitives::address::port::PublishedPort;
 
-use super::publish::local_identity;
-use crate::NodeMachine;
+use super::{
+    PolicyTracker,
+    identities::{gossiped_identity, remote_endpoint},
+    publish::local_identity,
+};
+use crate::{
+    attributes::PORTS_GROUP, floating::FloatingAddresses, local_endpoints::OwnEndpoints,
+    remote_endpoints::RemoteEndpoints, shared::SharedState,
+};
 
 /// A local or remote endpoint, as policies see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,24 +40,34 @@ pub struct PolicyEndpoint {
     pub identity: Option<Arc<Identity>>,
 }
 
-impl NodeMachine {
+/// Read-only access to the local and remote endpoints.
+#[derive(Clone, Copy)]
+pub struct EndpointLookup<'a> {
+    pub(crate) shared: &'a SharedState,
+    pub(crate) local: &'a OwnEndpoints,
+    pub(crate) remote: &'a RemoteEndpoints,
+    pub(crate) policies: &'a PolicyTracker,
+    pub(crate) floating: &'a FloatingAddresses,
+}
+
+impl<'a> EndpointLookup<'a> {
     /// Returns the identity of a local or remote endpoint, even if no policy exists.
-    pub fn identity(&self, vni: Vni, mac: MacAddr) -> Option<Arc<Identity>> {
+    pub fn identity(self, vni: Vni, mac: MacAddr) -> Option<Arc<Identity>> {
         if self.policies.identities.covers(vni) {
             return self.policies.set.identities.get(&(vni, mac)).cloned();
         }
         if let Some(endpoint) = self.local_endpoint_by_mac(vni, mac) {
             return local_identity(endpoint).map(Arc::new);
         }
-        let (owner, record) = self.remote_endpoint((vni, mac))?;
-        match self.gossiped_identity(owner, record) {
+        let (owner, record) = remote_endpoint(self.remote, (vni, mac))?;
+        match gossiped_identity(self.shared, owner, record) {
             Assembly::Complete(identity) => Some(Arc::new(identity)),
             Assembly::Incomplete | Assembly::Missing => None,
         }
     }
 
     /// Returns the endpoint that has `address`, as its own, floating or link-local address.
-    pub fn endpoint_by_address(&self, vni: Vni, address: IpAddr) -> Option<PolicyEndpoint> {
+    pub fn endpoint_by_address(self, vni: Vni, address: IpAddr) -> Option<PolicyEndpoint> {
         let holder = || {
             let mut claims = self.floating_claims().into_iter();
             Some(
@@ -57,52 +82,57 @@ impl NodeMachine {
 
     /// Returns the endpoints that have `name` as their name or as an alias, sorted by MAC address.
     /// Letter case is ignored, as in DNS.
-    pub fn endpoints_by_name(&self, vni: Vni, name: &str) -> Vec<PolicyEndpoint> {
+    pub fn endpoints_by_name(self, vni: Vni, name: &str) -> Vec<PolicyEndpoint> {
         let is_match = |network: Vni, it: &str| network == vni && it.eq_ignore_ascii_case(name);
         let key = LookupKey::Name(vni, name);
         let mut macs = BTreeSet::new();
-        let local = self.endpoints.iter();
+        let local = self.local.endpoints.iter();
         macs.extend(
             local
                 .filter(|it| is_match(it.vni, &it.name))
                 .map(|it| it.mac),
         );
-        let remote = self.accepted.candidates(key).flat_map(|(_, all)| all);
+        let remote = self
+            .remote
+            .accepted
+            .candidates(key)
+            .flat_map(|(_, all)| all);
         macs.extend(
             remote
                 .filter(|it| is_match(it.vni, &it.name))
                 .map(|it| it.mac),
         );
-        let remote_aliases = self.remote_aliases.candidates(key).flat_map(|(_, all)| all);
-        let aliases = self.aliases.iter().chain(remote_aliases);
+        let remote_aliases = self.remote.aliases.candidates(key).flat_map(|(_, all)| all);
+        let aliases = self.local.aliases.iter().chain(remote_aliases);
         let aliases = aliases.filter(|it| is_match(it.vni, &it.name));
         macs.extend(aliases.filter_map(|it| self.mac_of(vni, *it.addresses.first()?)));
         let endpoints = macs.into_iter().map(|mac| self.policy_endpoint(vni, mac));
         endpoints.flatten().collect()
     }
 
-    fn local_endpoint_by_mac(&self, vni: Vni, mac: MacAddr) -> Option<&LocalEndpoint> {
-        self.endpoints
+    fn local_endpoint_by_mac(self, vni: Vni, mac: MacAddr) -> Option<&'a LocalEndpoint> {
+        self.local
+            .endpoints
             .iter()
             .find(|it| (it.vni, it.mac) == (vni, mac))
     }
 
     /// Returns the MAC address of the endpoint that has `address` as its own.
-    fn mac_of(&self, vni: Vni, address: IpAddr) -> Option<MacAddr> {
-        let mut local = self.endpoints.iter().filter(|it| it.vni == vni);
+    fn mac_of(self, vni: Vni, address: IpAddr) -> Option<MacAddr> {
+        let mut local = self.local.endpoints.iter().filter(|it| it.vni == vni);
         let local = local.find(|it| it.addresses.iter().any(|(own, _)| *own == address));
-        let remote = || Some(self.accepted.by_address(vni, address)?.1.mac);
+        let remote = || Some(self.remote.accepted.by_address(vni, address)?.1.mac);
         local.map(|it| it.mac).or_else(remote)
     }
 
-    fn policy_endpoint(&self, vni: Vni, mac: MacAddr) -> Option<PolicyEndpoint> {
+    fn policy_endpoint(self, vni: Vni, mac: MacAddr) -> Option<PolicyEndpoint> {
         let identity = self.identity(vni, mac);
         if let Some(local) = self.local_endpoint_by_mac(vni, mac) {
             return Some(PolicyEndpoint {
                 vni,
                 mac,
                 name: local.name.clone(),
-                node: self.view.node,
+                node: self.shared.view.node,
                 addresses: local
                     .addresses
                     .iter()
@@ -112,15 +142,39 @@ impl NodeMachine {
                 identity,
             });
         }
-        let (node, record) = self.remote_endpoint((vni, mac))?;
+        let (node, record) = remote_endpoint(self.remote, (vni, mac))?;
         Some(PolicyEndpoint {
             vni,
             mac,
             name: record.name.to_string(),
             node,
             addresses: record.ips.to_vec(),
-            is_gateway: is_gateway_of(&self.view, &node, mac),
+            is_gateway: is_gateway_of(&self.shared.view, &node, mac),
             identity,
         })
+    }
+
+    /// Iterates over the ports that the endpoints of another node publish.
+    pub fn published_ports_of(
+        self,
+        owner: NodeId,
+    ) -> impl Iterator<Item = (&'a EndpointRecord, PublishedPort)> {
+        let endpoints = self.remote.accepted.items_of(&owner).iter();
+        endpoints.flat_map(move |it| {
+            let ports = self
+                .shared
+                .read_groups(owner, (it.vni, it.mac), &[PORTS_GROUP])
+                .ports;
+            ports.into_iter().map(move |port| (it, port))
+        })
+    }
+
+    /// Returns the gossiped labels and aliases of the endpoints of all nodes. If `network` is
+    /// given, the result is limited to that network.
+    pub fn endpoint_attributes(
+        self,
+        network: Option<Vni>,
+    ) -> BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes> {
+        self.shared.endpoint_attributes(network)
     }
 }

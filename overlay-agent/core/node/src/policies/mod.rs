@@ -5,27 +5,29 @@
 //! - [`lookup`] finds endpoints for commands and reports.
 //! - [`fresh_mac`] separates the endpoints that have the same address one after another.
 
-mod fresh_mac;
+pub(crate) mod fresh_mac;
 mod identities;
-mod lookup;
-mod publish;
+pub(crate) mod lookup;
+pub(crate) mod publish;
 
 use std::sync::Arc;
 
 use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
-use rand::CryptoRng;
 
-use self::{identities::IdentityTable, publish::UnpublishedIdentities};
-pub use self::{lookup::PolicyEndpoint, publish::IdentityPublishError};
+use self::identities::IdentityTable;
+pub use self::{
+    lookup::{EndpointLookup, PolicyEndpoint},
+    publish::IdentityPublishError,
+};
+use crate::{remote_endpoints::RemoteEndpoints, shared::SharedState};
 use overlay_cluster::replicated::view::ClusterView;
+use overlay_endpoint::attach::LocalEndpoints;
 use overlay_policy::{
     LabelSet, NetworkPolicy, PolicyId, PolicyMode, PolicyModes, PolicySet, PolicySource,
     row::StoredPolicies, set::PolicyOrigin,
 };
-use overlay_primitives::{shared_map::SharedMap, time::Instant};
-
-use super::NodeMachine;
+use overlay_primitives::shared_map::SharedMap;
 
 type Policies = SharedMap<PolicyId, Arc<NetworkPolicy>>;
 
@@ -49,24 +51,87 @@ struct RestoredPolicies {
 /// The inputs of the [`PolicySet`], and its latest value.
 #[derive(Debug, Default)]
 pub(super) struct PolicyTracker {
-    set: PolicySet,
+    pub set: PolicySet,
     stored: StoredPolicies,
     /// Takes the place of `stored` while the view is older than `origin`.
     restored: Option<RestoredPolicies>,
     origin: Option<PolicyOrigin>,
     orchestrated: Policies,
     namespaces: SharedMap<CompactString, Arc<LabelSet>>,
-    pod_network: Option<Vni>,
+    pub pod_network: Option<Vni>,
     /// The stored policies and those of Kubernetes, as they were last merged into `set`.
     merged: [Policies; 2],
-    identities: IdentityTable,
-    unpublished: UnpublishedIdentities,
+    pub identities: IdentityTable,
 }
 
 impl PolicyTracker {
-    /// Returns the time at which [`NodeMachine::advance_policies`] has work to do.
-    pub(super) fn deadline(&self) -> Option<Instant> {
-        self.unpublished.deadline()
+    /// Replaces the policies and namespaces of the orchestrator. Returns whether they have changed.
+    pub fn set_orchestrated(&mut self, new: OrchestratorPolicies) -> bool {
+        let has_changed = self.pod_network != Some(new.vni)
+            || self.orchestrated != new.policies
+            || self.namespaces != new.namespaces;
+        self.pod_network = Some(new.vni);
+        self.orchestrated = new.policies;
+        self.namespaces = new.namespaces;
+        has_changed
+    }
+
+    /// Restores the previous agent process's policy set.
+    ///
+    /// The stored policies and modes stay until the view is at least as new as their origin.
+    /// The policies and namespaces of Kubernetes stay until the API server has been read. Remote
+    /// identities stay until gossip replaces them, and at most as long as the restored endpoints.
+    pub fn restore(&mut self, restored: PolicySet) {
+        self.origin = restored.origin;
+        if self.origin.is_some() {
+            let mut policies = restored.policies.clone();
+            let modes = (!policies.is_empty()).then_some(restored.modes);
+            policies.retain(|id, _| id.source == PolicySource::Cluster);
+            self.restored = Some(RestoredPolicies { policies, modes });
+        }
+        self.orchestrated = restored.policies;
+        self.orchestrated
+            .retain(|id, _| id.source == PolicySource::Kubernetes);
+        self.pod_network = self.orchestrated.keys().find_map(|id| id.network);
+        self.namespaces = restored.namespaces;
+        self.identities = IdentityTable::restored(&restored.identities);
+    }
+
+    /// Applies the changes of all inputs, and returns the policy set for the data plane. That set has
+    /// only its origin while there is no policy.
+    pub fn update(
+        &mut self,
+        shared: &SharedState,
+        local: &LocalEndpoints,
+        remote: &RemoteEndpoints,
+        pod_network: Option<Vni>,
+    ) -> PolicySet {
+        self.sync_with_view(&shared.view);
+        self.set.origin = self.origin;
+        self.merge_policies();
+        self.set.namespaces = self.namespaces.clone();
+        self.set.modes = effective_modes(self.stored_modes(), pod_network);
+        if self.set.policies.is_empty() {
+            self.identities = IdentityTable::default();
+            self.set.identities.clear();
+            return PolicySet {
+                origin: self.origin,
+                ..PolicySet::default()
+            };
+        }
+        self.set.identities = self.identities.update(shared, local, remote);
+        self.set.clone()
+    }
+
+    /// Discards the policy set, so that the next data plane computes it from all inputs. Remote
+    /// identities stay, because they are an input while the rows of a new version are incomplete.
+    #[cfg(test)]
+    pub fn discard_set(&mut self, view: &ClusterView) {
+        self.set = PolicySet::default();
+        self.stored = StoredPolicies::default();
+        self.stored.sync_with_view(view);
+        self.merged = Default::default();
+        self.identities.mark_all();
     }
 
     fn sync_with_view(&mut self, view: &ClusterView) {
@@ -98,6 +163,11 @@ impl PolicyTracker {
     }
 }
 
+/// Whether any policy in `set` applies to network `vni`.
+pub(crate) fn has_policies(set: &PolicySet, vni: Vni) -> bool {
+    set.policies.keys().any(|id| id.applies_to(vni))
+}
+
 /// Adds the default mode of the pod network to the stored modes. A pod network without a stored mode
 /// is replacing another one, or was created by a release that ignored NetworkPolicies. Enforcing the
 /// policies could cut off traffic in both cases.
@@ -108,106 +178,6 @@ fn effective_modes(stored: &PolicyModes, pod_network: Option<Vni>) -> PolicyMode
         mode.or_insert(PolicyMode::Audit);
     }
     modes
-}
-
-impl NodeMachine {
-    /// Returns the policies and modes that this node applies. The set has identities only while it
-    /// has a policy, and only for the networks in which this node has endpoints.
-    pub const fn policy_set(&self) -> &PolicySet {
-        &self.policies.set
-    }
-
-    /// Returns the pod network, if this is a Kubernetes node.
-    pub fn pod_network(&self) -> Option<Vni> {
-        let of_services = self.orchestrated.as_ref().map(|it| it.cluster_ip_rules.vni);
-        self.policies.pod_network.or(of_services)
-    }
-
-    /// Whether any policy applies to network `vni`.
-    pub fn has_policies(&self, vni: Vni) -> bool {
-        let mut ids = self.policies.set.policies.keys();
-        ids.any(|id| id.applies_to(vni))
-    }
-
-    /// Replaces the policies and namespaces of Kubernetes, including restored ones.
-    pub fn set_orchestrator_policies(
-        &mut self,
-        new: OrchestratorPolicies,
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        let tracker = &mut self.policies;
-        self.plan_changed |= tracker.pod_network != Some(new.vni)
-            || tracker.orchestrated != new.policies
-            || tracker.namespaces != new.namespaces;
-        tracker.pod_network = Some(new.vni);
-        tracker.orchestrated = new.policies;
-        tracker.namespaces = new.namespaces;
-        self.recompute(now, rng);
-    }
-
-    /// Restores the previous agent process's policy set. Must be called before [`Self::announce`].
-    ///
-    /// The stored policies and modes stay until the view is at least as new as their origin.
-    /// The policies and namespaces of Kubernetes stay until the API server has been read. Remote
-    /// identities stay until gossip replaces them, and at most as long as the restored endpoints.
-    pub fn restore_policies(&mut self, restored: PolicySet) {
-        let tracker = &mut self.policies;
-        tracker.origin = restored.origin;
-        if tracker.origin.is_some() {
-            let mut policies = restored.policies.clone();
-            let modes = (!policies.is_empty()).then_some(restored.modes);
-            policies.retain(|id, _| id.source == PolicySource::Cluster);
-            tracker.restored = Some(RestoredPolicies { policies, modes });
-        }
-        tracker.orchestrated = restored.policies;
-        tracker
-            .orchestrated
-            .retain(|id, _| id.source == PolicySource::Kubernetes);
-        tracker.pod_network = tracker.orchestrated.keys().find_map(|id| id.network);
-        tracker.namespaces = restored.namespaces;
-        tracker.identities = IdentityTable::restored(&restored.identities);
-        self.plan_changed = true;
-    }
-
-    /// Runs the timers that have expired at `now`.
-    pub(super) fn advance_policies(&mut self, now: Instant) {
-        self.retry_unpublished_identities(now);
-    }
-
-    /// Applies the changes of all inputs, and returns the policy set for the data plane. That set has
-    /// only its origin while there is no policy.
-    pub(super) fn update_policies(&mut self) -> PolicySet {
-        let pod_network = self.pod_network();
-        let tracker = &mut self.policies;
-        tracker.sync_with_view(&self.view);
-        tracker.set.origin = tracker.origin;
-        tracker.merge_policies();
-        tracker.set.namespaces = tracker.namespaces.clone();
-        tracker.set.modes = effective_modes(tracker.stored_modes(), pod_network);
-        if tracker.set.policies.is_empty() {
-            tracker.identities = IdentityTable::default();
-            tracker.set.identities.clear();
-            return PolicySet {
-                origin: tracker.origin,
-                ..PolicySet::default()
-            };
-        }
-        self.update_identities();
-        self.policies.set.clone()
-    }
-
-    /// Discards the policy set, so that the next data plane computes it from all inputs. Remote
-    /// identities stay, because they are an input while the rows of a new version are incomplete.
-    #[cfg(test)]
-    pub(super) fn discard_policy_set(&mut self) {
-        let tracker = &mut self.policies;
-        tracker.set = PolicySet::default();
-        tracker.stored = StoredPolicies::default();
-        tracker.stored.sync_with_view(&self.view);
-        tracker.merged = Default::default();
-        tracker.identities.mark_all();
-    }
 }
 
 #[cfg(test)]

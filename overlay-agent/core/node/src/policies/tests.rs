@@ -22,11 +22,12 @@ use overlay_gossip::{
     record::{EndpointRecord, Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
 };
 use overlay_policy::{Identity, row::PolicyWrite};
+use overlay_primitives::time::Instant;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{
-    NodeAction,
+    NodeAction, NodeMachine,
     testing::{NOW, endpoint, machine},
 };
 
@@ -111,9 +112,9 @@ impl Fixture {
     }
 
     fn store(&mut self, change: impl FnOnce(&mut PolicyWrite<'_>)) {
-        let mut view = self.node.view.clone();
+        let mut view = self.node.shared.view.clone();
         view.version.revision += 1;
-        let mut write = PolicyWrite::new(&self.node.view.rows);
+        let mut write = PolicyWrite::new(&self.node.shared.view.rows);
         change(&mut write);
         let revision = view.version.revision;
         log::write(&mut view.rows, revision, write.finish(), |_| true).unwrap();
@@ -228,18 +229,16 @@ fn pod_network_is_audited_until_a_mode_is_stored_for_it_or_for_all_networks() {
 #[test]
 fn service_state_alone_identifies_the_pod_network() {
     let mut fixture = Fixture::starting();
-    fixture
-        .node
-        .restore_orchestrator_services(Some(OrchestratorServices {
-            cluster_ip_rules: ClusterIpRules {
-                vni: vni(BLUE),
-                service_subnets: Default::default(),
-                estimated_service_subnets: Default::default(),
-                former_subnets: Default::default(),
-            },
-            services: Default::default(),
-            details: Default::default(),
-        }));
+    fixture.node.services.orchestrated = Some(OrchestratorServices {
+        cluster_ip_rules: ClusterIpRules {
+            vni: vni(BLUE),
+            service_subnets: Default::default(),
+            estimated_service_subnets: Default::default(),
+            former_subnets: Default::default(),
+        },
+        services: Default::default(),
+        details: Default::default(),
+    });
     fixture.wait(Duration::ZERO);
     let modes = &fixture.node.policy_set().modes;
     assert_eq!(modes.of(vni(BLUE), None), PolicyMode::Audit);

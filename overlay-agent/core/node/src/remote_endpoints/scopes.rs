@@ -13,32 +13,36 @@ use overlay_endpoint::{
 use overlay_gossip::record::{RecordBody, RecordKey};
 use overlay_service::readiness::EndpointReadiness;
 
+use super::RemoteEndpoints;
 use crate::{
-    NodeMachine, attaching,
+    attaching::{self, AttachingEndpoints},
     attributes::{LABELS_GROUP, NAMES_GROUP},
     pending_validation::Changes,
+    shared::SharedState,
 };
 
-impl NodeMachine {
+impl RemoteEndpoints {
     /// Returns the endpoints that `changes` affect, and those that compete with them for a MAC
     /// address.
-    pub(super) fn scopes_of(&self, changes: Changes) -> Scopes {
-        let Changes {
-            mut owners,
-            records,
-        } = changes;
-        // Gossip reports no change for the tombstone that withdraws a restored claim.
-        owners.extend(self.floating.restored.iter().map(|claim| claim.node));
+    pub(crate) fn scopes_of(
+        &mut self,
+        shared: &SharedState,
+        attaching: &AttachingEndpoints,
+        mut changes: Changes,
+    ) -> Scopes {
+        self.update_superseded(shared, &mut changes);
+        let Changes { owners, records } = changes;
+
         let mut scopes: Scopes = owners.into_iter().map(|it| (it, Scope::All)).collect();
         for (owner, keys) in records {
-            let scope = || self.scope_of_records(owner, keys);
+            let scope = || scope_of_records(shared, attaching, owner, keys);
             scopes.entry(owner).or_insert_with(scope);
         }
-        scopes.remove(&self.view.node);
+        scopes.remove(&shared.view.node);
 
         let mut rivals = Vec::new();
         for (&owner, scope) in &scopes {
-            let announced = self.announced_endpoints(owner, scope);
+            let announced = self.announced_endpoints(shared, owner, scope);
             let endpoints = announced.iter().chain(self.accepted.endpoints_of(&owner));
             let keys = endpoints.map(endpoint_key).filter(|it| scope.contains(*it));
             for key in keys.collect::<BTreeSet<_>>() {
@@ -52,39 +56,44 @@ impl NodeMachine {
         }
         scopes
     }
+}
 
-    /// Returns the endpoints that the changed records of `owner` describe.
-    fn scope_of_records(&self, owner: NodeId, keys: BTreeSet<RecordKey>) -> Scope {
-        let (mut endpoints, mut deleted_rows) = (BTreeSet::new(), Vec::new());
-        for key in keys {
-            match key {
-                RecordKey::Endpoint { vni, mac } => {
-                    endpoints.insert((vni, mac));
-                }
-                RecordKey::Row(hash) => match self.gossip.store().get(owner, &key) {
-                    Some(RecordBody::Row(row)) => {
-                        if let RowSubject::Endpoint { vni, mac } = row.key.of {
-                            endpoints.insert((vni, mac));
-                        }
+/// Returns the endpoints that the changed records of `owner` describe.
+fn scope_of_records(
+    shared: &SharedState,
+    attaching: &AttachingEndpoints,
+    owner: NodeId,
+    keys: BTreeSet<RecordKey>,
+) -> Scope {
+    let (mut endpoints, mut deleted_rows) = (BTreeSet::new(), Vec::new());
+    for key in keys {
+        match key {
+            RecordKey::Endpoint { vni, mac } => {
+                endpoints.insert((vni, mac));
+            }
+            RecordKey::Row(hash) => match shared.gossip.store().get(owner, &key) {
+                Some(RecordBody::Row(row)) => {
+                    if let RowSubject::Endpoint { vni, mac } = row.key.of {
+                        endpoints.insert((vni, mac));
                     }
-                    _ => deleted_rows.push(hash),
-                },
-                _ => return Scope::All,
-            }
+                }
+                _ => deleted_rows.push(hash),
+            },
+            _ => return Scope::All,
         }
-        // A tombstone has only the hash of a row's key. Rows are usually deleted together with their
-        // endpoint, so the hash is compared with the keys of the changed endpoints' rows.
-        if !deleted_rows.is_empty() {
-            let is_attached =
-                |it: &(Vni, MacAddr)| deleted_rows.contains(&attaching::row_key(*it).hash());
-            endpoints.extend(self.attaching.of(&owner).filter(is_attached));
-            let usual: Vec<_> = endpoints.iter().copied().flat_map(usual_rows).collect();
-            if !deleted_rows.iter().all(|it| usual.contains(it)) {
-                return Scope::All;
-            }
-        }
-        Scope::Only(endpoints)
     }
+    // A tombstone has only the hash of a row's key. Rows are usually deleted together with their
+    // endpoint, so the hash is compared with the keys of the changed endpoints' rows.
+    if !deleted_rows.is_empty() {
+        let is_attached =
+            |it: &(Vni, MacAddr)| deleted_rows.contains(&attaching::row_key(*it).hash());
+        endpoints.extend(attaching.of(&owner).filter(is_attached));
+        let usual: Vec<_> = endpoints.iter().copied().flat_map(usual_rows).collect();
+        if !deleted_rows.iter().all(|it| usual.contains(it)) {
+            return Scope::All;
+        }
+    }
+    Scope::Only(endpoints)
 }
 
 /// Returns the key hashes of the rows that an endpoint has unless its attributes are large.

@@ -25,14 +25,14 @@ use overlay_dataplane::{
 use overlay_endpoint::{
     aliases::RemoteAliases,
     attach::{EndpointRequest, leases::is_leased},
-    claims::validate_claims,
-    identity_row, owned,
+    claims::{RejectedEndpoint, validate_claims},
+    floating, identity_row, owned,
     row::EndpointAttributes,
 };
 use overlay_gossip::{
     anti_entropy::request_with_records,
     envelope::BootNonce,
-    record::{NodeRecord, Record, RecordContent, RecordVersion, SignedRecord},
+    record::{NodeRecord, Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
 };
 use overlay_paths::probe::PathId;
 use overlay_policy::{NetworkPolicy, PolicySet, PolicySource, row::PolicyWrite};
@@ -48,7 +48,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{
-    NodeAction, attaching,
+    NodeAction, NodeMachine, attaching,
     policies::tests::{identity, orchestrator_policies, policy_id},
     testing::{NOW, endpoint, machine},
 };
@@ -273,7 +273,10 @@ impl Fixture {
         let response = self
             .node
             .respond_to_sync(owner, &request, self.now, &mut self.rng);
-        assert_eq!(response.is_ok(), self.node.view.peers.contains_key(&owner));
+        assert_eq!(
+            response.is_ok(),
+            self.node.shared.view.peers.contains_key(&owner)
+        );
     }
 
     fn apply(&mut self, event: Event, sample: Sample) {
@@ -293,10 +296,10 @@ impl Fixture {
                 self.node
                     .set_orchestrator_policies(policies, self.now, &mut self.rng);
             }
-            Event::FinishSync => self.node.set_has_synced(self.now),
+            Event::FinishSync => self.node.remote.set_has_synced(&self.node.shared, self.now),
             Event::ExpireRestored => self.now = self.now + Duration::from_secs(60),
             _ => {
-                let mut view = self.node.view.clone();
+                let mut view = self.node.shared.view.clone();
                 view.version.revision += 1;
                 change_view(&mut view, event, sample);
                 let update = ViewUpdate::Full(Box::new(view));
@@ -332,7 +335,7 @@ impl Fixture {
         let attached = self.node.attach(request, true, now, rng);
         assert_eq!(
             attached.is_ok(),
-            self.node.view.networks.contains_key(&local.vni)
+            self.node.shared.view.networks.contains_key(&local.vni)
         );
     }
 
@@ -355,17 +358,21 @@ impl Fixture {
             }
         }
         let node = &self.node;
-        let services = node.services.iter();
+        let services = node.services.backends.iter();
         let backends = services.map(|(it, all)| (it.name.clone(), all.cloned().collect()));
         Derived {
-            accepted: node.accepted.clone(),
-            rejected: node.rejections.all().cloned().collect(),
-            aliases: node.remote_aliases.clone(),
-            exceptions: [node.unleased_owners.clone(), node.restored_owners.clone()],
-            floating: node.floating_claims(),
+            accepted: node.remote.accepted.clone(),
+            rejected: node.remote.rejections.all().cloned().collect(),
+            aliases: node.remote.aliases.clone(),
+            exceptions: [
+                node.remote.unleased_owners.clone(),
+                node.remote.restored_owners.clone(),
+            ],
+            floating: node.lookup().floating_claims(),
             backends: backends.collect(),
-            backend_paths: node.backend_paths(),
+            backend_paths: node.backends().backend_paths(),
             spare: node
+                .remote
                 .spare_addresses
                 .holders(vni(BLUE), Family::V4)
                 .collect(),
@@ -377,18 +384,18 @@ impl Fixture {
     /// they are an input of the validation.
     fn recompute_all(&mut self) -> Derived {
         let node = &mut self.node;
-        node.rejections = Default::default();
-        node.remote_aliases = Default::default();
-        node.unleased_owners.clear();
-        node.superseded.clear();
-        node.restored_owners.clear();
+        node.remote.rejections = Default::default();
+        node.remote.aliases = Default::default();
+        node.remote.unleased_owners.clear();
+        node.remote.superseded.clear();
+        node.remote.restored_owners.clear();
         node.floating = Default::default();
-        node.floating.sync_with_rows(&node.view.rows);
-        node.spare_addresses = Default::default();
+        node.floating.claims.sync_with_rows(&node.shared.view.rows);
+        node.remote.spare_addresses = Default::default();
         node.topology = Default::default();
         node.planner = Default::default();
-        node.discard_policy_set();
-        node.validation.request((1..=5).map(id));
+        node.policies.discard_set(&node.shared.view);
+        node.remote.validation.request((1..=5).map(id));
         node.recompute(self.now, &mut self.rng);
         self.derived()
     }
@@ -565,10 +572,14 @@ fn any_event() -> impl Strategy<Value = (Event, Sample)> {
 
 fn assert_unleased_addresses_are_listed(node: &NodeMachine) {
     let listed = node
+        .lookup()
         .address_use()
         .addresses(vni(BLUE), Some(BTreeSet::new()));
-    for address in node.used_addresses(vni(BLUE)).difference(&listed) {
-        assert!(is_leased(&node.view, vni(BLUE), *address), "{address}");
+    for address in node.lookup().used_addresses(vni(BLUE)).difference(&listed) {
+        assert!(
+            is_leased(&node.shared.view, vni(BLUE), *address),
+            "{address}"
+        );
     }
 }
 
@@ -580,9 +591,9 @@ fn assert_identities_follow_rows(node: &NodeMachine, previous: &(AcceptedEndpoin
         assert!(set.identities.is_empty());
         return;
     }
-    let mut count = node.endpoints.iter().count();
-    for (owner, record) in node.accepted.endpoints() {
-        let (key, rows) = (endpoint_key(record), node.gossiped_rows(*owner));
+    let mut count = node.local.endpoints.iter().count();
+    for (owner, record) in node.remote.accepted.endpoints() {
+        let (key, rows) = (endpoint_key(record), node.shared.rows_of(*owner));
         let known = set.identities.get(&key).map(|it| &**it);
         count += usize::from(known.is_some());
         match identity_row::assemble(record, |key| rows.iter().find(|it| it.key == key).cloned()) {
@@ -624,9 +635,9 @@ proptest! {
         }
         for (changes, (event, sample)) in steps {
             let previous_set = fixture.node.policy_set().clone();
-            let previous = fixture.node.accepted.clone();
+            let previous = fixture.node.remote.accepted.clone();
             let expires = matches!(event, Event::ExpireRestored);
-            let deadline = fixture.node.restored.deadline();
+            let deadline = fixture.node.remote.restored.deadline();
             for (sample, kind, is_live) in changes {
                 fixture.gossip(sample, kind, is_live);
             }
@@ -639,11 +650,11 @@ proptest! {
             let node = &fixture.node;
             if !expires && deadline.is_none_or(|at| at > fixture.now) {
                 let all = (2..=5).map(id).flat_map(|owner| {
-                    let announced = node.announced_endpoints(owner, &Scope::All);
+                    let announced = node.remote.announced_endpoints(&node.shared, owner, &Scope::All);
                     announced.into_iter().map(move |it| (owner, it))
                 });
-                let local = node.endpoints.iter().collect();
-                let (accepted, mut rejected) = validate_claims(&node.view, &previous, &local, all);
+                let local = node.local.endpoints.iter().collect();
+                let (accepted, mut rejected) = validate_claims(&node.shared.view, &previous, &local, all);
                 rejected.sort();
                 prop_assert_eq!(&incremental.accepted, &accepted);
                 prop_assert_eq!(&incremental.rejected, &rejected);
@@ -661,7 +672,7 @@ fn gossiped_sites_select_the_backends_of_a_service_that_prefers_its_site() {
     // This row arrives before any service exists.
     fixture.gossip(sample(2), RecordKind::Site("east"), true);
     fixture.settle();
-    let mut view = fixture.node.view.clone();
+    let mut view = fixture.node.shared.view.clone();
     view.version.revision += 1;
     view.labels = Labels::new([("site".into(), "east".into())].into()).unwrap();
     let service = ClusterService {
@@ -709,7 +720,7 @@ fn node_with_three_peers() -> Fixture {
 fn common_changes_do_not_validate_unrelated_nodes() {
     let mut fixture = node_with_three_peers();
     // A validation of node 4 would bring its endpoint back.
-    fixture.node.accepted.set(id(4), Vec::new());
+    fixture.node.remote.accepted.set(id(4), Vec::new());
     let second = Sample::second;
     fixture.gossip(second(2), RecordKind::Endpoint, true);
     fixture.gossip(second(3), RecordKind::Endpoint, true);
@@ -735,7 +746,7 @@ fn common_changes_do_not_validate_unrelated_nodes() {
 fn changed_records_do_not_validate_other_endpoints_of_their_owner() {
     let mut fixture = node_with_three_peers();
     // A validation of all endpoints of node 2 would bring its first endpoint back.
-    fixture.node.accepted.set(id(2), Vec::new());
+    fixture.node.remote.accepted.set(id(2), Vec::new());
     let second = Sample::second(2);
     for is_live in [true, false] {
         for kind in [
@@ -803,7 +814,7 @@ fn endpoint_that_is_published_again_takes_its_address_back() {
 #[test]
 fn local_endpoint_keeps_an_address_that_was_leased_to_another_node() {
     let mut fixture = node_with_three_peers();
-    let local = fixture.node.endpoints.to_vec().remove(0);
+    let local = fixture.node.local.endpoints.to_vec().remove(0);
     let IpAddr::V4(address) = local.addresses[0].0 else {
         panic!("{local:?}");
     };
@@ -848,9 +859,12 @@ fn restarted_without(down: Sample, has_other_peers: bool) -> Fixture {
         term: 1,
     };
     let node = &mut fixture.node;
-    node.restore_backends([((record.vni, record.ips[0]), vec![service])].into());
-    node.restore_floating_claims(vec![claim], fixture.now);
-    node.request_validation();
+    node.services
+        .backends
+        .restore([((record.vni, record.ips[0]), vec![service])].into());
+    node.floating
+        .restore(&mut node.shared, vec![claim], fixture.now);
+    node.remote.request_validation(&node.shared.view);
     if has_other_peers {
         fixture.apply(Event::FinishSync, down);
     }

@@ -157,7 +157,8 @@ fn drop_key(runtime: &NodeRuntime, summary: &DropSummary) -> FailureKey {
     let vni = (summary.network.as_ref()).and_then(|it| vni_by_name(runtime, it).ok());
     let name = |address: &String| {
         let owner = vni.zip(address.parse().ok());
-        let owner = owner.and_then(|(vni, ip)| runtime.read(|it| it.endpoint_by_address(vni, ip)));
+        let owner =
+            owner.and_then(|(vni, ip)| runtime.read(|it| it.lookup().endpoint_by_address(vni, ip)));
         let name = owner.map(|it| it.name).filter(|it| !it.is_empty());
         name.unwrap_or_else(|| address.clone())
     };

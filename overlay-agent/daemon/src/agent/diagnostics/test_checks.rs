@@ -155,7 +155,7 @@ impl<'a> TestChecks<'a> {
         let reachable = others.filter_map(|(id, peer)| {
             let route = self
                 .runtime
-                .read(|it| it.peer_route(id))
+                .read(|it| it.reachability().peer_route(id))
                 .and_then(|it| it.address);
             let is_direct = !peer.contact.is_placeholder(id)
                 && route.is_none_or(|it| it == peer.contact.control);

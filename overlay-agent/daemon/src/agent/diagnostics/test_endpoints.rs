@@ -222,9 +222,12 @@ async fn await_endpoints(
     let vni = vni_by_name(runtime, network)?;
     let has_endpoints = || {
         runtime.read(|machine| {
-            addresses
-                .iter()
-                .all(|it| machine.endpoint_by_address(vni, (*it).into()).is_some())
+            addresses.iter().all(|it| {
+                machine
+                    .lookup()
+                    .endpoint_by_address(vni, (*it).into())
+                    .is_some()
+            })
         })
     };
     // Listing the backends is expensive, so this condition is polled after the endpoints.

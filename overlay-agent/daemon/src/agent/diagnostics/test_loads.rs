@@ -84,7 +84,11 @@ impl TestLoads {
                 // The receiver, which may be a worker, has reported its endpoint's address itself.
                 let vni = vni_by_name(runtime, network)?;
                 if !plan.is_bare
-                    && !runtime.read(|it| it.endpoint_by_address(vni, plan.receiver).is_some())
+                    && !runtime.read(|it| {
+                        it.lookup()
+                            .endpoint_by_address(vni, plan.receiver)
+                            .is_some()
+                    })
                 {
                     let message = format!("{} is not a temporary endpoint", plan.receiver);
                     return Err(ApiError::new(Code::Conflict, message, "repeat the test"));

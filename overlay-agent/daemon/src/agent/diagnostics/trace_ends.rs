@@ -84,7 +84,7 @@ impl<'a> TraceEnds<'a> {
         // An address stands for the whole endpoint.
         let endpoint = self
             .runtime
-            .read(|it| it.endpoint_by_address(vni, end.address))?;
+            .read(|it| it.lookup().endpoint_by_address(vni, end.address))?;
         Some(Source {
             node: endpoint.node,
             network: self.runtime.view().networks.get(&vni)?.clone(),

@@ -124,7 +124,7 @@ fn find_endpoint(
         .ok()
         .filter(|_| caller.shows_network(network));
     let found = runtime.read(|machine| {
-        let mac = machine.endpoint_by_address(vni?, *address)?.mac;
+        let mac = machine.lookup().endpoint_by_address(vni?, *address)?.mac;
         let mut containers = machine.endpoints().iter().filter(|it| !it.is_gateway());
         containers
             .find(|it| Some(it.vni) == vni && it.mac == mac)

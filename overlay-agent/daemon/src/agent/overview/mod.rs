@@ -276,7 +276,7 @@ pub(super) fn query_problem(
     error: &OverviewError,
 ) -> Problem {
     let name = &node.name;
-    let routed = runtime.read(|machine| machine.gossip_address(&node.id));
+    let routed = runtime.read(|machine| machine.reachability().gossip_address(&node.id));
     let control = routed.unwrap_or(node.control);
     let (code, message, remedy) = match error {
         OverviewError::ConnectionRefused => (

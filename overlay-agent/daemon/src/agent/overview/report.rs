@@ -258,7 +258,9 @@ fn build_links(
             None => is_unreachable(path).then(|| {
                 let member = view.peers.iter().find(|(_, it)| it.index == path.peer);
                 let protocol = match member {
-                    Some((node, _)) => runtime.read(|it| it.wire_protocol(node, path.kind)),
+                    Some((node, _)) => {
+                        runtime.read(|it| it.reachability().wire_protocol(node, path.kind))
+                    }
                     None => WireProtocol::for_path(path.kind, &view.settings),
                 };
                 let address = route.and_then(|it| it.address);

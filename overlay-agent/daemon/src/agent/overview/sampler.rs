@@ -366,7 +366,7 @@ fn build_traffic_sample(
     let mut links = Vec::new();
     runtime.read(|machine| {
         for (node, peer) in &view.peers {
-            for kind in machine.shared_path_kinds(node) {
+            for kind in machine.reachability().shared_path_kinds(node) {
                 let rates = rates.get(&(peer.name.as_str(), kind == PathKind::Encrypted));
                 let path = PathId {
                     peer: peer.index,

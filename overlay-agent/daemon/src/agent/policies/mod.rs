@@ -233,7 +233,7 @@ impl PolicyApi {
         for keys in keys.chunks(LOOKUPS_PER_LOCK) {
             self.runtime.read(|machine| {
                 for &(vni, mac) in keys {
-                    identities.extend(machine.identity(vni, mac).map(|it| (vni, it)));
+                    identities.extend(machine.lookup().identity(vni, mac).map(|it| (vni, it)));
                 }
             });
         }

@@ -196,7 +196,9 @@ impl<'a> PartyResolver<'a> {
     fn named_endpoints(&self, vni: Vni, text: &str) -> Vec<Party> {
         let (namespace, name) = split_name(text);
         let name = name.to_ascii_lowercase();
-        let mut found = self.runtime.read(|it| it.endpoints_by_name(vni, &name));
+        let mut found = self
+            .runtime
+            .read(|it| it.lookup().endpoints_by_name(vni, &name));
         if text.contains('/') {
             found.retain(|it| {
                 it.identity
@@ -286,7 +288,9 @@ impl<'a> PartyResolver<'a> {
 
     pub fn party_at(&self, vni: Vni, address: IpAddr) -> Party {
         let addresses = vec![address];
-        let endpoint = self.runtime.read(|it| it.endpoint_by_address(vni, address));
+        let endpoint = self
+            .runtime
+            .read(|it| it.lookup().endpoint_by_address(vni, address));
         match (endpoint, self.nodes.get(&address)) {
             (Some(endpoint), _) => Party {
                 addresses,

@@ -54,8 +54,8 @@ impl Fixture {
     }
 
     fn own_row(&self, key: &RowKey) -> Option<NodeRow> {
-        let (store, key) = (self.node.gossip.store(), RecordKey::Row(key.hash()));
-        match store.get(self.node.view.node, &key)? {
+        let (store, key) = (self.node.shared.gossip.store(), RecordKey::Row(key.hash()));
+        match store.get(self.node.shared.view.node, &key)? {
             RecordBody::Row(row) => Some(row),
             _ => None,
         }
@@ -67,7 +67,7 @@ impl Fixture {
     }
 
     fn identity_row_count(&self) -> usize {
-        let rows = self.node.gossiped_rows(self.node.view.node);
+        let rows = self.node.shared.rows_of(self.node.shared.view.node);
         let subjects = rows
             .iter()
             .filter_map(|it| identity_row::subject_of(&it.key));
@@ -99,7 +99,10 @@ fn known_identity_is_in_the_data_plane_and_in_gossip_from_attach_to_detach() {
 fn pending_endpoint_has_no_identity_until_one_is_set() {
     let mut fixture = Fixture::with_policies(1);
     let container = fixture.attach("db", EndpointIdentity::Pending);
-    assert_eq!(fixture.node.identity(container.vni, container.mac), None);
+    assert_eq!(
+        fixture.node.lookup().identity(container.vni, container.mac),
+        None
+    );
     assert_eq!(fixture.published(&container), Assembly::Missing);
     assert!(fixture.set_identity("db", identity("old", 8)));
     assert!(fixture.set_identity("db", identity("db", 0)));
@@ -167,14 +170,19 @@ fn oversized_identity_applies_locally_and_is_withdrawn_and_reported() {
     fixture.set_identity("pod", identity("large", 500));
     assert_eq!(fixture.app(pod.mac), Some("large"));
     assert_eq!(fixture.published(&pod), Assembly::Missing);
-    let (reported, error) = fixture.node.unpublished_identities().next().unwrap();
+    let (reported, error) = fixture
+        .node
+        .local()
+        .unpublished_identities()
+        .next()
+        .unwrap();
     assert_eq!(reported.name, "pod");
     assert!(matches!(
         error,
         IdentityPublishError::Rows(IdentityRowError::TooLarge(_))
     ));
     fixture.set_identity("pod", identity("small", 0));
-    assert_eq!(fixture.node.unpublished_identities().count(), 0);
+    assert_eq!(fixture.node.local().unpublished_identities().count(), 0);
 }
 
 #[test]
@@ -183,12 +191,17 @@ fn gossip_holds_250_pods_with_60_longest_labels_and_publishes_more_once_there_is
     for n in 0..250 {
         fixture.attach(&format!("pod-{n}"), EndpointIdentity::Known(largest_pod()));
     }
-    assert_eq!(fixture.node.unpublished_identities().count(), 0);
+    assert_eq!(fixture.node.local().unpublished_identities().count(), 0);
 
     let large = identity("large", 400);
     let extra =
         ["x", "y", "z"].map(|it| fixture.attach(it, EndpointIdentity::Known(large.clone())));
-    let (reported, error) = fixture.node.unpublished_identities().next().unwrap();
+    let (reported, error) = fixture
+        .node
+        .local()
+        .unpublished_identities()
+        .next()
+        .unwrap();
     assert_eq!(
         (reported.name.as_str(), error),
         ("z", &IdentityPublishError::NoRoom)
@@ -201,13 +214,15 @@ fn gossip_holds_250_pods_with_60_longest_labels_and_publishes_more_once_there_is
         fixture.wait(Duration::from_secs(5));
     }
     assert_eq!(fixture.published(&extra[2]), Assembly::Complete(large));
-    assert_eq!(fixture.node.unpublished_identities().count(), 0);
+    assert_eq!(fixture.node.local().unpublished_identities().count(), 0);
 }
 
 #[test]
 fn mac_is_derived_only_if_no_node_can_know_an_earlier_endpoint_with_it() {
     let mac_of = |fixture: &mut Fixture, derived| {
-        (fixture.node).mac_for_new_endpoint(vni(BLUE), derived, &mut fixture.rng)
+        (fixture.node)
+            .lookup()
+            .mac_for_new_endpoint(vni(BLUE), derived, &mut fixture.rng)
     };
     let mut fixture = Fixture::with_policies(0);
     let old = fixture.attach("old", EndpointIdentity::FromLabels).mac;
@@ -219,7 +234,7 @@ fn mac_is_derived_only_if_no_node_can_know_an_earlier_endpoint_with_it() {
     assert_ne!(mac_of(&mut fixture, unused), unused, "members are down");
     let new = fixture.attach("new", EndpointIdentity::FromLabels);
     assert_ne!(new.mac.0[0], 2);
-    assert!(fixture.node.endpoints.iter().any(|it| *it == new));
+    assert!(fixture.node.local.endpoints.iter().any(|it| *it == new));
 
     let macs = std::collections::BTreeSet::from_iter((0..200).map(|_| mac_of(&mut fixture, old)));
     assert!(macs.len() > 190 && !macs.contains(&old));

@@ -18,7 +18,7 @@ fn identities_are_decoded_only_while_a_policy_exists() {
     };
     for (node, record) in [(2, &one), (3, &two), (2, &unhosted)] {
         fixture.publish_both(node, record, &identity("web", 8));
-        let found = fixture.node.identity(record.vni, record.mac);
+        let found = fixture.node.lookup().identity(record.vni, record.mac);
         assert_eq!(found.as_deref(), Some(&identity("web", 8)));
     }
     assert!(fixture.node.policy_set().identities.is_empty());
@@ -101,7 +101,10 @@ fn gateway_has_no_identity_even_if_its_node_publishes_one() {
         ..remote(2, 1, "node-2")
     };
     fixture.publish_both(2, &gateway, &identity("admin", 0));
-    let found = fixture.node.endpoint_by_address(vni(BLUE), gateway.ips[0]);
+    let found = fixture
+        .node
+        .lookup()
+        .endpoint_by_address(vni(BLUE), gateway.ips[0]);
     let found = found.unwrap();
     assert_eq!((found.is_gateway, found.identity), (true, None));
 }
@@ -148,8 +151,10 @@ fn endpoints_are_found_by_address_name_and_alias() {
     fixture.publish_both(2, &record, &identity("web", 0));
 
     let node = &fixture.node;
-    let own = node.endpoint_by_address(local.vni, local.addresses[0].0);
-    let other = node.endpoint_by_address(record.vni, record.ips[0]);
+    let own = node
+        .lookup()
+        .endpoint_by_address(local.vni, local.addresses[0].0);
+    let other = node.lookup().endpoint_by_address(record.vni, record.ips[0]);
     let (own, other) = (own.unwrap(), other.unwrap());
     assert_eq!((own.node, own.name.as_str()), (id(1), "web-1"));
     assert_eq!(
@@ -159,11 +164,24 @@ fn endpoints_are_found_by_address_name_and_alias() {
     assert_eq!((other.node, other.name.as_str()), (id(2), "web-2"));
     assert_eq!(other.identity.as_deref(), Some(&identity("web", 0)));
     let both = [own, other];
-    assert_eq!(node.endpoints_by_name(vni(BLUE), "web-1"), both[..1]);
-    assert_eq!(node.endpoints_by_name(vni(BLUE), "WEB-2"), both[1..]);
-    assert_eq!(node.endpoints_by_name(vni(BLUE), "web"), both);
-    assert!(node.endpoints_by_name(vni(GREEN), "web").is_empty());
-    assert_eq!(node.endpoint_by_address(vni(GREEN), record.ips[0]), None);
+    assert_eq!(
+        node.lookup().endpoints_by_name(vni(BLUE), "web-1"),
+        both[..1]
+    );
+    assert_eq!(
+        node.lookup().endpoints_by_name(vni(BLUE), "WEB-2"),
+        both[1..]
+    );
+    assert_eq!(node.lookup().endpoints_by_name(vni(BLUE), "web"), both);
+    assert!(
+        node.lookup()
+            .endpoints_by_name(vni(GREEN), "web")
+            .is_empty()
+    );
+    assert_eq!(
+        node.lookup().endpoint_by_address(vni(GREEN), record.ips[0]),
+        None
+    );
 }
 
 /// Returns a node that has restarted while node 2 had `record` with the label `app=old`, and the
@@ -178,7 +196,7 @@ fn restarted(record: &EndpointRecord) -> (Fixture, PolicySet) {
     };
     let node = &mut fixture.node;
     node.restore_remote_endpoints(vec![(id(2), nameless)], NOW);
-    node.restore_policies(before.applied.clone());
+    node.policies.restore(before.applied.clone());
     fixture.wait(Duration::ZERO);
     (fixture, before.applied)
 }
@@ -225,14 +243,17 @@ fn restored_identity_does_not_extend_to_another_address() {
 
 /// Delivers the node record of node 2, and ends the first anti-entropy exchange.
 fn finish_first_sync(fixture: &mut Fixture) {
-    let contact = &fixture.node.view.peers[&id(2)].contact;
+    let contact = &fixture.node.shared.view.peers[&id(2)].contact;
     let record = RecordBody::Node(NodeRecord {
         vteps: contact.vteps.iter().collect(),
         control: contact.control,
         software: contact.software.to_string(),
         boot: BootNonce::from_bytes([2; 16]),
     });
-    fixture.node.set_has_synced(fixture.now);
+    fixture
+        .node
+        .remote
+        .set_has_synced(&fixture.node.shared, fixture.now);
     fixture.publish(2, &[record]);
 }
 
@@ -257,7 +278,7 @@ fn stored_policy_that_was_deleted_during_a_restart_is_not_restored() {
         policies: [(deleted, Arc::default())].into(),
         ..PolicySet::default()
     };
-    fixture.node.restore_policies(restored);
+    fixture.node.policies.restore(restored);
     fixture.wait(Duration::ZERO);
     assert!(fixture.node.policy_set().policies.is_empty());
 }
@@ -289,7 +310,10 @@ fn validation_reads_only_the_identities_that_have_changed() {
         fixture.publish_both(2, &remote(2, host, "web"), &identity("web", 0));
     }
     let before = fixture.node.policies.identities.reads;
-    fixture.node.request_validation();
+    fixture
+        .node
+        .remote
+        .request_validation(&fixture.node.shared.view);
     fixture.wait(Duration::from_secs(1));
     assert_eq!(fixture.node.policies.identities.reads, before);
     let record = remote(2, 1, "web");

@@ -13,7 +13,7 @@ fn restart(view: ClusterView, applied: &PolicySet) -> Fixture {
     let mut fixture = Fixture::starting();
     fixture.node = machine(view);
     fixture.node.adopt_endpoints(vec![endpoint()], NOW).unwrap();
-    fixture.node.restore_policies(applied.clone());
+    fixture.node.policies.restore(applied.clone());
     fixture.wait(Duration::ZERO);
     fixture
 }
@@ -21,7 +21,7 @@ fn restart(view: ClusterView, applied: &PolicySet) -> Fixture {
 #[test]
 fn restored_policies_and_modes_stay_until_the_view_is_as_new_as_they_are() {
     let mut before = Fixture::starting();
-    let stored_view = before.node.view.clone();
+    let stored_view = before.node.shared.view.clone();
     add(&mut before, "applied");
     before.store(|write| {
         write.set_mode(None, None, Some(PolicyMode::Audit));
@@ -39,7 +39,7 @@ fn restored_policies_and_modes_stay_until_the_view_is_as_new_as_they_are() {
 fn removed_policy_does_not_return_from_an_older_view() {
     let mut before = Fixture::starting();
     add(&mut before, "removed");
-    let stored_view = before.node.view.clone();
+    let stored_view = before.node.shared.view.clone();
     before.store(|write| {
         write.remove_policy(&policy_id("removed", PolicySource::Cluster));
     });

@@ -95,6 +95,7 @@ impl PartyResolver<'_> {
         let (vni, name, own, target, addresses) = self.runtime.read(|machine| {
             if node != self.view.node {
                 return machine
+                    .lookup()
                     .published_ports_of(node)
                     .find_map(|(it, port)| forward(it.vni, &it.name, it.ips.to_vec(), &port, &[]));
             }
@@ -103,7 +104,7 @@ impl PartyResolver<'_> {
                 let port = |port: &&PublishedPort| port.host_ports().contains(query.port);
                 ports.iter().filter(port).find_map(|port| {
                     let own = it.addresses.iter().map(|it| it.0).collect();
-                    let kept = Vec::from_iter(machine.kept_sockets(ports));
+                    let kept = Vec::from_iter(machine.ports().kept_sockets(ports));
                     forward(it.vni, &it.name, own, port, &kept)
                 })
             })
@@ -142,7 +143,9 @@ impl PartyResolver<'_> {
                 let own = port.endpoint_port_for(query.port)?.get();
                 let target = target_port(service, query.protocol, own)?;
                 let kept: Vec<HostSocket> = match is_local {
-                    true => (self.runtime).read(|it| it.sockets_using(*port).copied().collect()),
+                    true => {
+                        (self.runtime).read(|it| it.ports().sockets_using(*port).copied().collect())
+                    }
                     false => Vec::new(),
                 };
                 Some((service, target, open_addresses(port, host, query, &kept)?))

@@ -187,7 +187,7 @@ impl PartyResolver<'_> {
         let first = party.addresses.first().copied();
         let found = |it| {
             self.runtime
-                .read(|machine| machine.endpoint_by_address(network.vni, it))
+                .read(|machine| machine.lookup().endpoint_by_address(network.vni, it))
         };
         if let Some(endpoint) = first.and_then(found) {
             party.addresses = vec![link_local_address(endpoint.mac)];
@@ -196,7 +196,10 @@ impl PartyResolver<'_> {
 
     /// Gives an endpoint its floating address as the source, if it connects to that address.
     fn use_own_address(&self, vni: Vni, address: IpAddr, sources: &mut [Party]) {
-        let Some(holder) = self.runtime.read(|it| it.endpoint_by_address(vni, address)) else {
+        let Some(holder) = self
+            .runtime
+            .read(|it| it.lookup().endpoint_by_address(vni, address))
+        else {
             return;
         };
         for source in sources {
@@ -217,7 +220,9 @@ impl PartyResolver<'_> {
         let names = BTreeSet::from_iter(examined.filter_map(|it| it.node.clone()));
         let by_name = names.into_iter().filter_map(|name| {
             let node = self.node_named(&name)?;
-            let route = self.runtime.read(|machine| machine.peer_route(&node));
+            let route = self
+                .runtime
+                .read(|machine| machine.reachability().peer_route(&node));
             let addresses = NodeAddresses {
                 gateway: self.gateway_addresses(node, destinations.vni),
                 underlay: self.view.peers[&node].contact.vteps.iter().collect(),

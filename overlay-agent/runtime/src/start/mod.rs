@@ -1,89 +1,57 @@
 //! Starts a node: takes over the state that the previous agent process left, creates the node's
 //! components, and spawns their tasks.
 
+mod assemble;
+mod inherit;
+mod tasks;
+
 use std::{
     net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 
 use overlay_cluster::{
-    identity::Role,
-    key::rotation::{AdoptedSa, RotationSettings},
-    replicated::view::ClusterView,
+    identity::Role, key::rotation::RotationSettings, replicated::view::ClusterView,
 };
 use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
-use overlay_endpoint::owned::grant_node;
-use overlay_gossip::envelope::BootNonce;
 use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_managers::etcd::api::EtcdConnector;
 use overlay_node::{
-    NodeMachine, NodeMachineConfig, NodeMachineError,
+    NodeMachineError,
     plan::{self, HostSettings},
 };
 use overlay_primitives::diagnostic::Message;
 use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
 use overlay_storage::{
-    Directories, endpoints,
+    Directories,
     manager::ManagerFiles,
     membership::{MembershipFiles, StoredMembership},
 };
 use overlay_transport::{
     control::{
         limits::ServerLimits,
-        quic,
         request_handler::{JoinPolicy, RequestHandler},
         server::ControlServer,
     },
     members::LiveMembers,
-    random::KernelRng,
     renewal::CertificateRenewer,
 };
-use parking_lot::Mutex;
-use rand::Rng as _;
 use tokio::{
     net::{TcpListener, UdpSocket},
-    task::JoinSet,
     time::{sleep, timeout},
 };
 
+use self::{assemble::NodeParts, inherit::StoredState};
 use super::{
-    NodeRuntime,
-    action_queues::ActionQueues,
-    attach,
-    backends::BackendMonitor,
-    calls::PeerCallQueue,
+    NodeRuntime, attach,
     clock::MonotonicClock,
-    datagrams::GossipLoop,
-    denials::DenialMonitor,
-    drains::prune_drains,
-    drops::emit_drop_events,
     error::StartError,
-    events::NodeEvents,
-    evidence, floating,
     gossip_sockets::GossipSockets,
-    key_safety, key_sync,
-    leases::AddressLeaser,
-    machine::SharedMachine,
     manager::{self, ManagerRole, ManagerStart},
-    node_files::{NodeFiles, StateWriter},
     node_tls::NodeTls,
-    outbox::Outbox,
-    overview_fanout::OverviewFanout,
-    peer_sync::PeerSync,
-    probing::Probing,
-    quic_socket::QuicSocket,
-    readiness::ReadinessChecker,
-    reporter::Reporter,
-    restored::{
-        restore_backends, restore_readiness, restore_remote_endpoints, restore_service_cidrs,
-    },
-    role::RoleController,
-    routes,
-    stop_signal::StopSignal,
     upstream::{Upstream, UpstreamError},
-    views::ViewSync,
 };
 
 /// Maximum time that a starting node waits for the managers to send the current cluster view.
@@ -91,10 +59,6 @@ use super::{
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// A cluster's only manager waits longer, because it must first elect itself and replay its Raft log.
 const SOLE_MANAGER_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of worker tasks that send queued calls to peers. Each worker serves one peer at a time.
-const CALL_WORKERS: usize = 16;
-/// Interval between passes that close idle connections to peers.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Corrects the endpoints that an earlier release has stored. It receives the state directory.
 type EndpointUpgrade = Box<dyn Fn(&mut [LocalEndpoint], &Path) + Send + Sync>;
@@ -252,197 +216,33 @@ impl NodeRuntime {
         probes: ProbeNetns,
         path: impl FnOnce() -> P + Send + 'static,
     ) -> Result<Arc<Self>, StartError> {
-        let NodeSetup {
-            stored,
-            directories,
-            host,
-            rotation,
-            socket,
-            additional_sockets,
-            uplink,
-            listen_addresses,
-            upgrade_endpoints,
-            connect_etcd: _,
-        } = setup;
-        members.update_from_view(&stored.view);
-        let own = stored.view.peers.get(&stored.view.node);
-        let own = own.ok_or(NodeMachineError::NotAMember(stored.view.node))?;
-        let contact = own.contact.clone();
-        let membership = MembershipFiles::new(&directories.state);
-        let private = membership.private_address(contact.control)?;
-        let newest_epoch = membership.newest_epoch()?;
-        probes.set_measured_mtus(membership.path_mtus());
-        let mut generation = membership.next_generation()?;
-        let mut stored_endpoints = endpoints::read(&directories.run)?;
-        upgrade_endpoints(&mut stored_endpoints, &directories.state);
-        let accepted = restore_remote_endpoints(&directories, &stored.view);
-        let backends = restore_backends(&directories.pins);
-        let mut direct_subnets = Vec::new();
-        let has_grants = stored.view.rows.keys().any(|it| grant_node(it).is_some());
-        if has_grants {
-            // The periodic scan reports a failure.
-            direct_subnets = overlay_kernel::direct_subnets::list()
-                .await
-                .unwrap_or_default();
-        }
+        members.update_from_view(&setup.stored.view);
+        let stored = StoredState::read(&setup, &probes).await?;
         let (reconciler, inherited, starter) = ReconcilerThread::start(path)
             .await
             .map_err(StartError::DataPath)?;
-        // The stored generation is behind the kernel's SAs if the state directory was restored, or if
-        // the previous agent exited while it raised the generation.
-        let sas = inherited.sas.values().flat_map(|(sas, _)| sas);
-        let used = sas.map(AdoptedSa::local_generation).max();
-        if let Some(used) = used.filter(|used| *used >= generation) {
-            membership.save_generation(used)?;
-            generation = membership.next_generation()?;
-        }
-        let orchestrator_services = inherited
-            .orchestrated
-            .or_else(|| restore_service_cidrs(&directories));
-
-        let clock = MonotonicClock::start();
-        let mut rng = KernelRng::default();
-        let (mut boot, mut seed) = ([0; 16], [0; 32]);
-        rng.fill_bytes(&mut boot);
-        rng.fill_bytes(&mut seed);
-        let settings = NodeMachineConfig {
-            key: stored.key.signing_key().clone(),
-            generation,
-            boot: BootNonce::from_bytes(boot),
-            seed,
-            newest_epoch,
-            host,
-            rotation,
-        };
-        let view = Arc::new(stored.view.clone());
-        let mut member = NodeMachine::new(settings, stored.view, clock.now())?;
+        let (clock, contact) = (MonotonicClock::start(), stored.contact.clone());
         let routes = upstream.client().dialer.routes().clone();
-        member.restore_routes(&routes, private, clock.now());
-        for (peer, (sas, transmit)) in inherited.sas {
-            member.adopt_sas(peer, &sas, transmit);
-        }
-        member.restore_remote_endpoints(accepted, clock.now());
-        for (endpoint, fault) in member.adopt_endpoints(stored_endpoints, clock.now())? {
-            tracing::error!(target: "overlay_agent::daemon::node", endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
-        }
-        member.adopt_reservations(membership.reservations()?, clock.now());
-        member.restore_policies(inherited.policies);
-        member.restore_backends(backends);
-        member.restore_direct_subnets(direct_subnets);
-        member.restore_uplink(uplink);
-        member.restore_floating_claims(inherited.floating, clock.now());
-        if member.publishes_ports() {
-            // The periodic check reports a failure.
-            member.restore_host_sockets(overlay_sockets::host_sockets::list().ok().as_deref());
-        }
-        member.restore_readiness(restore_readiness(&directories.run), clock.now());
-        member.restore_orchestrator_services(orchestrator_services);
-        member.announce(clock.now(), &mut rng)?;
-
-        upstream.update_managers(&view);
-        let upstream = Arc::new(upstream);
-        let client = upstream.client().clone();
-        let sockets = Arc::new(GossipSockets::new(socket, additional_sockets, uplink));
-        let stop = StopSignal::new();
-        let events = Arc::new(NodeEvents::default());
-        let reporter = Arc::new(Reporter::new(client.clone(), events.clone()));
-        let outbox = Arc::new(Outbox::new(Arc::downgrade(&sockets), stop.clone()));
-        let (quic_socket, quic_inbox) = QuicSocket::new(&outbox);
-        let endpoint = quic::endpoint(client.tls(), quic_socket);
-        let endpoint = endpoint.map_err(|error| rustls::Error::General(error.to_string()))?;
-        client.dialer.set_quic_endpoint(endpoint);
-        let calls = Arc::new(PeerCallQueue::default());
-        let changes = reconciler.changes.clone();
-        let queues = Arc::new(ActionQueues::new(
-            outbox.clone(),
-            calls.clone(),
-            changes.clone(),
+        let machine = stored.into_machine(&setup, inherited, &routes, &clock)?;
+        let sockets = Arc::new(GossipSockets::new(
+            setup.socket,
+            setup.additional_sockets,
+            setup.uplink,
         ));
-        let machine = Arc::new(SharedMachine::new(
-            member,
-            view,
-            clock,
-            queues.clone(),
-            reporter.clone(),
-            upstream.clone(),
-            members.clone(),
-        ));
-
-        let pins = directories.pins;
-        let readiness = ReadinessChecker::new(machine.clone(), directories.run.clone());
-        let files = NodeFiles::new(membership, directories.run);
-        let writer = Arc::new(StateWriter::new(
-            files,
-            machine.clone(),
-            queues.clone(),
-            reporter.clone(),
-        ));
-        let views = Arc::new(ViewSync::new(
-            machine.clone(),
-            upstream.clone(),
-            queues.clone(),
-            reporter.clone(),
-        ));
-        let role = Arc::new(RoleController::new(
-            machine.clone(),
-            manager.clone(),
-            members,
-            reporter.clone(),
-        ));
-        let leaser = Arc::new(AddressLeaser::new(
-            machine.clone(),
-            upstream.clone(),
-            views.clone(),
-            role.clone(),
-            reporter.clone(),
-            stop.clone(),
-        ));
-        let probing = Arc::new(Probing::new(
-            machine.clone(),
-            reporter.clone(),
-            client.clone(),
-            probes,
-            pins.clone(),
-        ));
-        let denials = DenialMonitor::new(machine.clone(), reporter.clone(), pins.clone());
-        let node = Arc::new(Self {
-            key: stored.key,
+        let parts = NodeParts {
+            key: setup.stored.key,
             contact,
-            listen_addresses,
-            address_problem: Mutex::default(),
-            gossip: Arc::new(GossipLoop::new(
-                machine.clone(),
-                outbox,
-                quic_inbox,
-                stop.clone(),
-            )),
-            peers: Arc::new(PeerSync::new(machine.clone(), calls, client.clone())),
-            backends: Arc::new(BackendMonitor::new(
-                machine.clone(),
-                reporter.clone(),
-                pins.clone(),
-            )),
-            overview: Arc::new(OverviewFanout::new(
-                machine.clone(),
-                client,
-                reporter.clone(),
-            )),
-            denials: Arc::new(denials),
-            manager,
-            upstream,
-            events,
+            listen_addresses: setup.listen_addresses,
+            view: Arc::new(setup.stored.view),
             machine,
-            reporter,
-            views,
-            role,
-            leaser,
-            writer,
-            probing,
-            changes,
-            reconciler: Mutex::new(Some(reconciler)),
-            tasks: Mutex::new(JoinSet::new()),
-            stop,
-        });
+            clock,
+            members,
+            upstream,
+            manager,
+            probes,
+            reconciler,
+        };
+        let (node, queues) = parts.assemble(&setup.directories, &sockets)?;
         let weak = Arc::downgrade(&node.machine);
         starter.start(move |event| {
             if let Some(machine) = weak.upgrade() {
@@ -451,94 +251,8 @@ impl NodeRuntime {
         });
         // An empty update dispatches the actions that the state machine queued during startup.
         node.update(|_, _, _| ());
-        node.start_tasks(sockets, &queues, pins);
-        node.spawn(readiness.run());
-        node.spawn(super::lookups::run(node.machine.clone(), queues.clone()));
-        node.spawn(routes::send_unsolicited_probes(
-            node.machine.clone(),
-            queues,
-        ));
+        node.start_tasks(sockets, queues, setup.directories);
         Ok(node)
-    }
-
-    fn start_tasks(&self, sockets: Arc<GossipSockets>, queues: &Arc<ActionQueues>, pins: PathBuf) {
-        self.peers.queue_initial_syncs();
-        self.tasks().spawn(self.gossip.clone().run_gossip(sockets));
-        self.spawn(self.views.clone().watch_view());
-        self.spawn(self.views.clone().pull_view_on_hints());
-        self.spawn(evidence::prove_position(
-            self.machine.clone(),
-            self.upstream.clone(),
-            self.views.clone(),
-        ));
-        self.spawn(evidence::prove_evictions(
-            self.machine.clone(),
-            self.upstream.clone(),
-        ));
-        self.spawn(key_sync::pull_secrets(
-            self.machine.clone(),
-            self.upstream.clone(),
-            queues.clone(),
-            self.reporter.clone(),
-        ));
-        self.spawn(key_sync::report_digests(
-            self.upstream.clone(),
-            queues.clone(),
-        ));
-        self.spawn(key_safety::check_for_resume(
-            self.machine.clone(),
-            self.reporter.clone(),
-        ));
-        self.spawn(self.views.clone().report_release());
-        self.spawn(self.writer.clone().persist_on_change());
-        self.spawn(prune_connections(
-            self.machine.clone(),
-            queues.calls.clone(),
-            self.overview.clone(),
-        ));
-        self.spawn(routes::report_routes(
-            self.machine.clone(),
-            self.upstream.client().clone(),
-            self.reporter.clone(),
-        ));
-        self.spawn(self.leaser.clone().maintain_leases());
-        let measured_mtus = self.probing.measured_mtus();
-        self.spawn(self.writer.clone().persist_path_mtus(measured_mtus));
-        self.spawn(self.probing.clone().run_probes());
-        self.spawn(self.backends.clone().watch_backends());
-        self.spawn(self.backends.clone().prune_counters());
-        self.spawn(prune_drains(
-            self.machine.clone(),
-            self.manager.clone(),
-            self.upstream.clone(),
-        ));
-        self.spawn(self.peers.clone().check_down_nodes());
-        self.spawn(super::reply_routes::follow(self.machine.outcomes()));
-        self.spawn(floating::watch_assignments(self.machine.clone()));
-        self.spawn(floating::announce_holders(self.machine.clone()));
-        self.spawn(emit_drop_events(
-            self.machine.clone(),
-            self.reporter.clone(),
-            pins,
-        ));
-        self.spawn(self.denials.clone().report_denials());
-        for _ in 0..CALL_WORKERS {
-            self.spawn(self.peers.clone().run_call_worker());
-        }
-    }
-}
-
-/// Periodically closes idle connections to peers, and drops the state of nodes that have left the cluster.
-async fn prune_connections(
-    machine: Arc<SharedMachine>,
-    calls: Arc<PeerCallQueue>,
-    overview: Arc<OverviewFanout>,
-) {
-    loop {
-        sleep(PRUNE_INTERVAL).await;
-        let view = machine.view();
-        calls.prune(|node| view.peers.contains_key(node));
-        overview.prune_overview();
     }
 }
 

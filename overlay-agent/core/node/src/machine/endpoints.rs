@@ -1,0 +1,241 @@
+//! The inputs that change this node's endpoints and their addresses.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use overlay_cluster::{
+    names::Labels, network::blocks::AddressReleaseRequest, replicated::command::Command,
+};
+use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::attach::{
+    self,
+    reservation::{Reservation, ReservationNotFound, ReservationRequest},
+};
+use overlay_gossip::engine::PublishError;
+use overlay_policy::Identity;
+use overlay_primitives::time::Instant;
+use overlay_service::readiness::EndpointKey;
+use rand::CryptoRng;
+
+use super::NodeMachine;
+use crate::{
+    local_endpoints::{NodeAttachError, NodeDetachError},
+    policies::fresh_mac::fresh_mac,
+    shared::SharedState,
+};
+
+impl NodeMachine {
+    /// Attaches an endpoint and publishes it through gossip.
+    ///
+    /// On [`attach::EndpointError::LeaseNeeded`], the caller should propose the included command,
+    /// pull the view and retry. If the managers reject the command, an
+    /// [`AddressSearch`](crate::address_search::AddressSearch) determines the next step and the
+    /// value of `reuse_quarantined`.
+    pub fn attach(
+        &mut self,
+        request: attach::EndpointRequest,
+        reuse_quarantined: bool,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<LocalEndpoint, NodeAttachError> {
+        let policies = &self.policies.set;
+        let choose_mac =
+            |shared: &SharedState, vni, derived| fresh_mac(shared, policies, vni, derived, rng);
+        let endpoint = self.local.attach(
+            &mut self.shared,
+            request,
+            reuse_quarantined,
+            choose_mac,
+            now,
+        )?;
+        self.on_local_endpoint_changed(&endpoint);
+        self.recompute(now, rng);
+        Ok(endpoint)
+    }
+
+    /// Detaches an endpoint and withdraws its gossip records.
+    pub fn detach(
+        &mut self,
+        network: &str,
+        name: &str,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<LocalEndpoint, NodeDetachError> {
+        let endpoint = self
+            .local
+            .endpoints
+            .detach(&self.shared.view, network, name, now)?;
+        self.on_local_endpoint_changed(&endpoint);
+        self.local.withdraw(&mut self.shared, &endpoint, now)?;
+        self.recompute(now, rng);
+        Ok(endpoint)
+    }
+
+    /// Renames an endpoint if `to` is a valid and unused name. Returns whether the endpoint has the
+    /// name `to` afterwards.
+    pub fn rename_endpoint(
+        &mut self,
+        vni: Vni,
+        from: &str,
+        to: &str,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<bool, PublishError> {
+        if !self.local.rename(&mut self.shared, vni, from, to, now)? {
+            return Ok(from == to);
+        }
+        self.outdated.plan = true;
+        self.services.is_outdated = true;
+        self.recompute(now, rng);
+        Ok(true)
+    }
+
+    /// Updates the reference to an endpoint's network namespace, and the name of its interface
+    /// there.
+    pub fn set_endpoint_netns(
+        &mut self,
+        vni: Vni,
+        name: &str,
+        netns: NetnsRef,
+        interface: String,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        if self.local.endpoints.set_netns(vni, name, netns, interface) {
+            self.outdated.plan = true;
+            self.recompute(now, rng);
+        }
+    }
+
+    /// Reserves an address, so that it is assigned only on explicit request. Handle errors as for
+    /// [`Self::attach`].
+    pub fn reserve(
+        &mut self,
+        request: ReservationRequest,
+        reuse_quarantined: bool,
+        now: Instant,
+    ) -> Result<Reservation, attach::EndpointError> {
+        self.local
+            .endpoints
+            .reserve(&self.shared.view, request, reuse_quarantined, now)
+    }
+
+    pub fn unreserve(
+        &mut self,
+        network: &str,
+        address: IpAddr,
+    ) -> Result<Reservation, ReservationNotFound> {
+        self.local
+            .endpoints
+            .unreserve(&self.shared.view, network, address)
+    }
+
+    /// Returns the command for the next due change of this node's leases, if any. See
+    /// [`LocalEndpoints::next_lease_command`](attach::LocalEndpoints::next_lease_command).
+    pub fn next_lease_command(&mut self, now: Instant) -> Option<Command> {
+        self.local
+            .endpoints
+            .next_lease_command(&self.shared.view, now)
+    }
+
+    /// Returns the command to propose in order to free a spare address for another node. See
+    /// [`LocalEndpoints::yield_address`](attach::LocalEndpoints::yield_address).
+    pub fn yield_address(
+        &mut self,
+        request: &AddressReleaseRequest,
+        split: bool,
+        now: Instant,
+    ) -> Option<Command> {
+        self.local
+            .endpoints
+            .yield_address(&self.shared.view, request, split, now)
+    }
+
+    /// Updates the derived state after a local endpoint was attached or detached. The nodes that
+    /// claim the same MAC or IP address are validated again.
+    fn on_local_endpoint_changed(&mut self, endpoint: &LocalEndpoint) {
+        for (address, _) in &endpoint.addresses {
+            self.services
+                .backends
+                .remove_restored(endpoint.vni, *address);
+        }
+        self.remote.validate_rivals_of(endpoint);
+        self.on_local_identity_changed(endpoint);
+        self.outdated.topology = true;
+    }
+
+    /// Replaces an endpoint's DNS aliases and publishes the change.
+    pub fn set_aliases(
+        &mut self,
+        vni: Vni,
+        endpoint: &str,
+        names: &BTreeSet<String>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<(), PublishError> {
+        self.services.is_outdated = true;
+        self.local
+            .publish_aliases(&mut self.shared, vni, endpoint, names, now)?;
+        self.recompute(now, rng);
+        Ok(())
+    }
+
+    /// Replaces an endpoint's labels and publishes the change. The network's label constraints are
+    /// not checked again.
+    pub fn relabel(
+        &mut self,
+        vni: Vni,
+        endpoint: &str,
+        labels: Labels,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<(), PublishError> {
+        if let Some(endpoint) = self.local.endpoints.relabel(vni, endpoint, labels).cloned() {
+            self.on_local_identity_changed(&endpoint);
+            self.local
+                .publish_attributes(&mut self.shared, &endpoint, now)?;
+            self.services.is_outdated = true;
+            self.recompute(now, rng);
+        }
+        Ok(())
+    }
+
+    /// Stores the identity that Kubernetes or the container runtime has reported for a local
+    /// endpoint. Returns `false` if the endpoint already has it, does not exist, or is a gateway.
+    pub fn set_identity(
+        &mut self,
+        vni: Vni,
+        endpoint: &str,
+        identity: Identity,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> bool {
+        let changed = self.local.endpoints.set_identity(vni, endpoint, identity);
+        let Some(endpoint) = changed.cloned() else {
+            return false;
+        };
+        self.local
+            .publish_identity(&mut self.shared, &endpoint, now);
+        self.on_local_identity_changed(&endpoint);
+        self.recompute(now, rng);
+        true
+    }
+
+    /// Updates the policy set after a local endpoint was attached, detached or relabeled.
+    fn on_local_identity_changed(&mut self, endpoint: &LocalEndpoint) {
+        let key = (endpoint.vni, endpoint.mac);
+        self.policies.identities.remove(key);
+        self.outdated.plan = true;
+    }
+
+    /// Hides a new local endpoint from clients until [`Self::finish_attaching`]. Call this directly
+    /// after [`Self::attach`], so that gossip sends the row together with the endpoint.
+    pub fn start_attaching(&mut self, endpoint: EndpointKey, now: Instant) {
+        self.attaching.start(&mut self.shared, endpoint, now);
+    }
+
+    /// Ends [`Self::start_attaching`], once the kernel has the endpoint or it was detached.
+    pub fn finish_attaching(&mut self, endpoint: EndpointKey, now: Instant) {
+        self.attaching.finish(&mut self.shared, endpoint, now);
+    }
+}
