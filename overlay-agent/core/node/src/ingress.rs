@@ -1,6 +1,8 @@
 //! This node's part of the routing mesh: the services whose ports it opens, and the host's sockets
 //! that those ports must leave alone.
 
+mod kept_sockets;
+
 use std::{collections::BTreeSet, net::Ipv6Addr};
 
 use overlay_cluster::replicated::view::ClusterView;

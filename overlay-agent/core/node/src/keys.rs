@@ -1,5 +1,7 @@
 //! Connects the key rotation to the cluster view, gossip and the SAs in the kernel.
 
+pub(crate) mod shared_secrets;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::{
@@ -15,11 +17,12 @@ use overlay_gossip::record::{RecordBody, RecordKey};
 use overlay_primitives::{secret::Secret, shared_map::SharedMap, time::Instant};
 use rand::CryptoRng;
 
+use self::shared_secrets::RelayedEpochs;
 use super::{
     NodeAction,
     plan::{epochs, topology::TopologyPeer},
 };
-use crate::{plan::PeerTopology, shared::SharedState, shared_secrets::RelayedEpochs};
+use crate::{plan::PeerTopology, shared::SharedState};
 
 /// The key rotation, with its secrets and its SAs.
 pub(crate) struct Keys {

@@ -4,40 +4,41 @@
 //! The caller passes in each input together with the current time, and then executes the actions
 //! from [`NodeMachine::take_actions`]. It also calls [`NodeMachine::advance`] at
 //! [`NodeMachine::deadline`].
+//!
+//! | Part | State |
+//! |---|---|
+//! | `shared` | The view and the gossip records, which all other parts read |
+//! | `routes` | The addresses at which this node reaches the other members |
+//! | `keys`, `resume` | The key rotation, and the detection of a resume from a snapshot |
+//! | `local_endpoints`, `remote_endpoints`, `attaching` | The endpoints of this node and of the others |
+//! | `services`, `ingress`, `floating` | Service backends, published ports and floating addresses |
+//! | `policies` | Network policies and the identities that they select |
+//! | `plan` | The peers that share a network with this node, and the last data plane |
 #![forbid(unsafe_code)]
 
-mod absence;
 mod action;
 pub mod address_search;
 mod address_use;
 mod attaching;
-mod attributes;
 pub mod denial;
 pub mod dns_names;
 pub mod failover;
 mod floating;
 mod ingress;
-mod kept_sockets;
 mod keys;
 mod local_endpoints;
 mod machine;
-mod missed_records;
 mod network_use;
-mod pending_validation;
 pub mod plan;
 mod policies;
 mod reachability;
-mod readiness;
 pub mod relocation;
 mod remote_endpoints;
-mod restore;
 mod resume;
 pub mod route_changes;
 mod routes;
 mod services;
 mod shared;
-mod shared_secrets;
-mod spare_addresses;
 pub mod tcp_checks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -47,11 +48,13 @@ pub use self::{
     address_use::AddressUse,
     floating::FloatingCandidate,
     ingress::PublishedPorts,
-    local_endpoints::{NodeAttachError, NodeDetachError, OwnEndpoints},
+    local_endpoints::{
+        NodeAttachError, NodeDetachError, OwnEndpoints, identity::IdentityPublishError,
+        readiness::LocalBackend,
+    },
     machine::{NodeMachine, NodeMachineConfig, NodeMachineError, RestoredState},
-    policies::{EndpointLookup, IdentityPublishError, OrchestratorPolicies, PolicyEndpoint},
+    policies::{EndpointLookup, OrchestratorPolicies, PolicyEndpoint},
     reachability::Reachability,
-    readiness::LocalBackend,
     resume::{RESUME_CHECK_INTERVAL, ResumeEvidence},
     services::{BackendLookup, BackendPathInputs},
 };

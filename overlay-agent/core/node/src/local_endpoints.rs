@@ -1,5 +1,9 @@
 //! Attaches, detaches and renames this node's endpoints, and manages their addresses.
 
+pub(crate) mod attributes;
+pub(crate) mod identity;
+pub(crate) mod readiness;
+
 use std::collections::BTreeSet;
 
 use overlay_cluster::replicated::view::ClusterView;
@@ -21,9 +25,8 @@ use overlay_policy::link_scope::link_local_address;
 use overlay_primitives::time::Instant;
 use overlay_service::{local_readiness::LocalReadiness, readiness::RuntimeHealth};
 
-use crate::{
-    attributes::withdraw_attributes, policies::publish::UnpublishedIdentities, shared::SharedState,
-};
+use self::{attributes::withdraw_attributes, identity::UnpublishedIdentities};
+use crate::shared::SharedState;
 
 /// Why an endpoint could not be attached or published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

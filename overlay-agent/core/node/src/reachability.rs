@@ -1,5 +1,7 @@
 //! Answers how this node reaches the other members.
 
+mod absence;
+
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},

@@ -4,7 +4,10 @@
 //! validates all its endpoints. Two rules involve other nodes. The endpoints that claim the same MAC
 //! address are validated together, and a new lease affects the nodes that still use its addresses.
 
+pub(crate) mod pending_validation;
+pub(crate) mod restore;
 mod scopes;
+pub(crate) mod spare_addresses;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,12 +32,14 @@ use overlay_endpoint::{
 use overlay_gossip::record::{EndpointRecord, RecordKey};
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
-use super::{attributes, pending_validation::Changes};
-use crate::{
-    pending_validation::PendingValidation,
+use self::{
+    pending_validation::{Changes, PendingValidation},
     restore::RestoredEndpoints,
-    shared::{SharedState, into_endpoint},
     spare_addresses::SpareAddresses,
+};
+use crate::{
+    local_endpoints::attributes,
+    shared::{SharedState, into_endpoint},
 };
 
 /// The endpoints of the other nodes, and the state of their validation.

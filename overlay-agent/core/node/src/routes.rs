@@ -1,5 +1,7 @@
 //! Connects the choice of the peers' addresses to gossip and to the data plane.
 
+mod missed_records;
+
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_cluster::{

@@ -21,10 +21,12 @@ use overlay_service::{
     site::RemoteSite,
 };
 
-use super::attributes::attributes_from_row;
 use crate::{
-    attaching::AttachingEndpoints, floating::FloatingAddresses, local_endpoints::OwnEndpoints,
-    remote_endpoints::RemoteEndpoints, shared::SharedState,
+    attaching::AttachingEndpoints,
+    floating::FloatingAddresses,
+    local_endpoints::{OwnEndpoints, attributes::attributes_from_row},
+    remote_endpoints::RemoteEndpoints,
+    shared::SharedState,
 };
 
 /// A cheap summary of the inputs of [`BackendLookup::backend_paths`]. Equal summaries yield equal

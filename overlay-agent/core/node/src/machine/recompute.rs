@@ -9,7 +9,7 @@ use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{NodeAction, pending_validation::Changes, plan};
+use crate::{NodeAction, plan, remote_endpoints::pending_validation::Changes};
 
 /// The number of services whose deferred backends one validation releases. It keeps the steps of a
 /// pass, and with them the peak memory, small.

@@ -30,8 +30,10 @@ use overlay_gossip::record::{EndpointRecord, RecordBody, RecordKey};
 use overlay_policy::Identity;
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
-use super::publish::local_identity;
-use crate::{remote_endpoints::RemoteEndpoints, shared::SharedState};
+use crate::{
+    local_endpoints::identity::local_identity, remote_endpoints::RemoteEndpoints,
+    shared::SharedState,
+};
 
 /// Minimum number of interned identities at which the unused ones are freed.
 const MIN_SWEEP_LEN: usize = 64;

@@ -19,11 +19,12 @@ use overlay_primitives::address::port::PublishedPort;
 use super::{
     PolicyTracker,
     identities::{gossiped_identity, remote_endpoint},
-    publish::local_identity,
 };
 use crate::{
-    attributes::PORTS_GROUP, floating::FloatingAddresses, local_endpoints::OwnEndpoints,
-    remote_endpoints::RemoteEndpoints, shared::SharedState,
+    floating::FloatingAddresses,
+    local_endpoints::{OwnEndpoints, attributes::PORTS_GROUP, identity::local_identity},
+    remote_endpoints::RemoteEndpoints,
+    shared::SharedState,
 };
 
 /// A local or remote endpoint, as policies see it.

@@ -1,6 +1,5 @@
 //! Builds the [`PolicySet`] of the data plane from the Raft log, Kubernetes and gossip.
 //!
-//! - [`publish`] gossips the identities of this node's endpoints.
 //! - [`identities`] tracks the identities that the policies are matched against.
 //! - [`lookup`] finds endpoints for commands and reports.
 //! - [`fresh_mac`] separates the endpoints that have the same address one after another.
@@ -8,7 +7,6 @@
 pub(crate) mod fresh_mac;
 mod identities;
 pub(crate) mod lookup;
-pub(crate) mod publish;
 
 use std::sync::Arc;
 
@@ -16,10 +14,7 @@ use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
 
 use self::identities::IdentityTable;
-pub use self::{
-    lookup::{EndpointLookup, PolicyEndpoint},
-    publish::IdentityPublishError,
-};
+pub use self::lookup::{EndpointLookup, PolicyEndpoint};
 use crate::{remote_endpoints::RemoteEndpoints, shared::SharedState};
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_endpoint::attach::LocalEndpoints;

@@ -13,11 +13,10 @@ use overlay_endpoint::{
 use overlay_gossip::record::{RecordBody, RecordKey};
 use overlay_service::readiness::EndpointReadiness;
 
-use super::RemoteEndpoints;
+use super::{RemoteEndpoints, pending_validation::Changes};
 use crate::{
     attaching::{self, AttachingEndpoints},
-    attributes::{LABELS_GROUP, NAMES_GROUP},
-    pending_validation::Changes,
+    local_endpoints::attributes::{LABELS_GROUP, NAMES_GROUP},
     shared::SharedState,
 };
 

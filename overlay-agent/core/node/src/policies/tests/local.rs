@@ -13,7 +13,7 @@ use overlay_gossip::record::RecordKey;
 use overlay_policy::EndpointIdentity;
 
 use super::*;
-use crate::local_endpoints::endpoint_record;
+use crate::local_endpoints::{endpoint_record, identity::IdentityPublishError};
 
 impl Fixture {
     fn attach(&mut self, name: &str, identity: EndpointIdentity) -> LocalEndpoint {

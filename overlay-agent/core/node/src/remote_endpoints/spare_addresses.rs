@@ -16,7 +16,7 @@ use overlay_primitives::{address::family::Family, shared_map::SharedMap};
 type Rank = ((Vni, Family), u128, NodeId);
 
 #[derive(Debug, Default)]
-pub(super) struct SpareAddresses {
+pub(crate) struct SpareAddresses {
     inputs: Inputs,
     ranks: BTreeSet<Rank>,
 }

@@ -20,7 +20,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Containers keep running while their agent is down, and no running agent may have their records.
 /// A member's endpoints therefore stay until its records arrive or it leaves the cluster.
 #[derive(Debug, Default)]
-pub(super) struct RestoredEndpoints {
+pub(crate) struct RestoredEndpoints {
     endpoints: AcceptedEndpoints,
     /// When [`STARTUP_TIMEOUT`] ends, or `None` if it has ended.
     starting_until: Option<Instant>,
@@ -29,15 +29,15 @@ pub(super) struct RestoredEndpoints {
 }
 
 impl RestoredEndpoints {
-    pub(super) const fn is_starting(&self) -> bool {
+    pub(crate) const fn is_starting(&self) -> bool {
         self.starting_until.is_some()
     }
 
-    pub(super) fn is_returning(&self, owner: NodeId) -> bool {
+    pub(crate) fn is_returning(&self, owner: NodeId) -> bool {
         self.returning.contains_key(&owner)
     }
 
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let returning = self.returning.values().copied();
         returning.chain(self.starting_until).min()
     }

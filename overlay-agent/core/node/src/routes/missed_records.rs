@@ -11,8 +11,7 @@ use std::time::Duration;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_primitives::time::Instant;
 
-use super::NodeAction;
-use crate::{routes::PeerRoutes, shared::SharedState};
+use crate::{NodeAction, routes::PeerRoutes, shared::SharedState};
 
 /// The minimum time between two exchanges with workers whose paths have recovered.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(500);

@@ -28,9 +28,9 @@ use crate::{local_endpoints::OwnEndpoints, shared::SharedState};
 /// The row group for an endpoint's labels. Labels and aliases are in separate groups, because
 /// labels are known when the agent starts, whereas aliases are known only after the container
 /// runtime has reported them.
-pub(super) const LABELS_GROUP: &str = "labels";
-pub(super) const NAMES_GROUP: &str = "names";
-pub(super) const PORTS_GROUP: &str = "ports";
+pub(crate) const LABELS_GROUP: &str = "labels";
+pub(crate) const NAMES_GROUP: &str = "names";
+pub(crate) const PORTS_GROUP: &str = "ports";
 /// Maximum number of port ranges that gossip carries for one endpoint.
 const MAX_PORT_RANGES: usize = 256;
 
@@ -149,7 +149,7 @@ impl SharedState {
     }
 }
 
-pub(super) fn attributes_from_row(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointAttributes)> {
+pub(crate) fn attributes_from_row(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointAttributes)> {
     match row.key.of {
         RowSubject::Endpoint { vni, mac } => Some((vni, mac, row.read()?)),
         _ => None,
@@ -157,7 +157,7 @@ pub(super) fn attributes_from_row(row: &NodeRow) -> Option<(Vni, MacAddr, Endpoi
 }
 
 /// Returns the valid aliases among an endpoint's gossiped attributes.
-pub(super) fn aliases_from_attributes(
+pub(crate) fn aliases_from_attributes(
     endpoint: &EndpointRecord,
     attributes: &EndpointAttributes,
 ) -> impl Iterator<Item = Alias> {

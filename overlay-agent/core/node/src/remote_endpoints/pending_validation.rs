@@ -38,7 +38,7 @@ const MAX_DEFERRAL: Duration = Duration::from_secs(60);
 
 /// The changes that the next validation must cover.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(crate) struct Changes {
     /// The nodes whose endpoints may all have changed.
     pub owners: BTreeSet<NodeId>,
     /// The changed endpoint records and rows of each node.
@@ -46,7 +46,7 @@ pub(super) struct Changes {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct PendingValidation {
+pub(crate) struct PendingValidation {
     changes: Changes,
     /// When the validation is due, or `None` if none is pending.
     due: Option<Instant>,
