@@ -17,7 +17,7 @@ use rtnetlink::packet_route::{
 };
 
 use super::{
-    links,
+    links, routes,
     rtnl::{self, Handle, Tolerate as _},
 };
 
@@ -99,13 +99,6 @@ pub async fn host_addresses(
         .collect())
 }
 
-/// Returns all addresses of the host, including those that the agent added.
-pub(super) async fn all_addresses(
-    handle: &Handle,
-) -> Result<impl Iterator<Item = IpAddr> + use<>, InterfaceAddressError> {
-    Ok(list_all(handle).await?.into_iter().map(|it| it.address))
-}
-
 /// Returns the addresses of the devices whose ifindex satisfies `is_selected`.
 pub(super) async fn on_devices(
     handle: &Handle,
@@ -183,12 +176,8 @@ pub(super) async fn add_by_index(
             .attributes
             .push(AddressAttribute::CacheInfo(lifetimes));
     }
-    request.execute().await.map_err(|error| {
-        rtnl::RtnlError::new(
-            format!("add address {address}/{prefix_length} to {device}"),
-            error,
-        )
-    })?;
+    let action = || format!("add address {address}/{prefix_length} to {device}");
+    request.execute().await.tolerate(action, &[])?;
     Ok(())
 }
 
@@ -199,11 +188,7 @@ pub(super) async fn remove_by_index(
     (address, prefix_length): (IpAddr, u8),
 ) -> Result<(), InterfaceAddressError> {
     let mut message = AddressMessage::default();
-    message.header.family = if address.is_ipv4() {
-        rtnetlink::packet_route::AddressFamily::Inet
-    } else {
-        rtnetlink::packet_route::AddressFamily::Inet6
-    };
+    message.header.family = routes::family(address);
     message.header.index = index;
     message.header.prefix_len = prefix_length;
     message.attributes.push(AddressAttribute::Local(address));

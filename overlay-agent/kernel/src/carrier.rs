@@ -8,7 +8,6 @@ use futures_util::TryStreamExt as _;
 use overlay_dataplane::objects::routing_rule::MAIN_TABLE;
 use overlay_primitives::address::family::Family;
 use rtnetlink::packet_route::{
-    RouteNetlinkMessage,
     link::LinkFlags,
     route::{RouteMessage, RouteType},
 };
@@ -30,20 +29,14 @@ pub async fn find_loss(handle: &Handle, device: u32, family: Family) -> Option<L
         return None;
     }
     let family = routing_rules::address_family(family);
-    let mut request = RouteMessage::default();
-    request.header.address_family = family;
-    let default_hops = |object| {
-        let RouteNetlinkMessage::NewRoute(route) = object else {
-            return None;
-        };
+    let default_hops = |route: RouteMessage| {
         let is_default = route.header.address_family == family
             && route.header.destination_prefix_length == 0
             && route.header.kind == RouteType::Unicast
             && routes::table(&route) == MAIN_TABLE;
         is_default.then(|| routes::hops(&route))
     };
-    let request = RouteNetlinkMessage::GetRoute(request);
-    let hops = handle.dump("routes", request, default_hops).await.ok()?;
+    let hops = handle.dump_routes(family, default_hops).await.ok()?;
     let mut alternative = None;
     for hop in hops.concat() {
         if let Some((name, true)) = read_device(handle, hop.ifindex).await {

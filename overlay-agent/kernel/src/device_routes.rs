@@ -4,15 +4,14 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_dataplane::objects::routing_rule::{DeviceRoute, table_of};
 use overlay_primitives::address::family::Family;
-use rtnetlink::packet_route::{
-    AddressFamily, RouteNetlinkMessage,
-    route::{RouteAttribute, RouteFlags, RouteMessage, RouteType, RouteVia},
+use rtnetlink::packet_route::route::{
+    RouteAttribute, RouteFlags, RouteMessage, RouteType, RouteVia,
 };
 
 use super::{
     route_ownership::PROTOCOL,
     routes,
-    routing_rules::address_family,
+    routing_rules::{address_family, ip_family},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -21,16 +20,9 @@ pub(super) async fn list(
     handle: &Handle,
     family: Family,
 ) -> Result<BTreeSet<DeviceRoute>, RtnlError> {
-    let mut request = RouteMessage::default();
-    request.header.address_family = address_family(family);
-    let route = |object| match object {
-        RouteNetlinkMessage::NewRoute(message) => parse(&message).filter(|it| it.family == family),
-        _ => None,
-    };
-    let request = RouteNetlinkMessage::GetRoute(request);
-    Ok(BTreeSet::from_iter(
-        handle.dump("routes", request, route).await?,
-    ))
+    let route = |message| parse(&message).filter(|it| it.family == family);
+    let found = handle.dump_routes(address_family(family), route).await?;
+    Ok(BTreeSet::from_iter(found))
 }
 
 /// Returns `None` for any route that [`set`] did not add.
@@ -39,11 +31,7 @@ pub(super) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
     if header.protocol != PROTOCOL || header.destination_prefix_length != 0 {
         return None;
     }
-    let family = match header.address_family {
-        AddressFamily::Inet => Family::V4,
-        AddressFamily::Inet6 => Family::V6,
-        _ => return None,
-    };
+    let family = ip_family(header.address_family)?;
     let hop = routes::hops(message).pop()?;
     (routes::table(message) == table_of(hop.ifindex)).then_some(DeviceRoute { family, hop })
 }

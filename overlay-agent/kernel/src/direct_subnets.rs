@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 use overlay_dataplane::endpoint_name::GATEWAY_PREFIX;
 use rtnetlink::packet_route::{
-    AddressFamily, RouteNetlinkMessage,
+    AddressFamily,
     route::{RouteAttribute, RouteMessage, RouteType},
 };
 
@@ -31,16 +31,8 @@ pub async fn list() -> Result<Vec<IpNet>, InterfaceAddressError> {
         }
     }
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        let select = |object| match object {
-            RouteNetlinkMessage::NewRoute(route) if is_on_link(&route, &devices) => {
-                routes::destination(&route)
-            }
-            _ => None,
-        };
-        let request = RouteNetlinkMessage::GetRoute(request);
-        subnets.extend(handle.dump("routes", request, select).await?);
+        let select = |route| routes::destination(&route).filter(|_| is_on_link(&route, &devices));
+        subnets.extend(handle.dump_routes(family, select).await?);
     }
     // VPN clients replace the default route with a few very short prefixes, such as 2000::/3.
     Ok(subnets

@@ -18,7 +18,7 @@
 use std::{collections::BTreeSet, io, net::SocketAddrV4};
 
 use overlay_nftables::{
-    BaseChain, Batch, Chain, CtKey, Expression, Family, Header, Hook, MetaKey, Position, Register,
+    BaseChain, Batch, CtKey, Expression, Family, Header, Hook, MetaKey, Position, Register,
     RuleBuilder, Side, TCP, Table, TableId, UDP, Verdict,
 };
 use overlay_primitives::address::family::Family as IpFamily;
@@ -137,14 +137,8 @@ fn redirect_table(spec: DnsRedirectSpec) -> Batch {
     let table = TableId::new(Family::IPV4, REDIRECT_TABLE);
     let mut batch = Batch::default();
     batch.add_table(&table, Table::OWNER);
-    let base = Some(BaseChain::new("nat", Hook::OUTPUT, PRIORITY));
-    batch.add_chain(
-        &table,
-        &Chain {
-            name: OUTPUT.into(),
-            base,
-        },
-    );
+    let base = BaseChain::new("nat", Hook::OUTPUT, PRIORITY);
+    batch.add_base_chain(&table, OUTPUT, base);
     for (protocol, server) in [(UDP, spec.udp), (TCP, spec.tcp)] {
         let rule = queries(spec, protocol).dnat_to_port((*server.ip()).into(), server.port());
         batch.add_rule(&table, &rule.build(OUTPUT), Position::Last);
@@ -156,14 +150,8 @@ fn redirect_table(spec: DnsRedirectSpec) -> Batch {
 /// listener's port, so that an agent on another port does not inherit the entries.
 fn add_zone_chain(batch: &mut Batch, spec: DnsRedirectSpec) {
     let table = TableId::new(Family::IPV4, REDIRECT_TABLE);
-    let base = Some(BaseChain::new("filter", Hook::OUTPUT, ZONE_PRIORITY));
-    batch.add_chain(
-        &table,
-        &Chain {
-            name: ZONE.into(),
-            base,
-        },
-    );
+    let base = BaseChain::new("filter", Hook::OUTPUT, ZONE_PRIORITY);
+    batch.add_base_chain(&table, ZONE, base);
     let rule = queries(spec, UDP)
         .constant(spec.udp.port().to_ne_bytes())
         // Responses stay in the default zone, so they need no rule.
@@ -210,14 +198,8 @@ fn names_table(spec: DnsRedirectSpec, allowed: &AllowedNames) -> Batch {
     // Replace any table that a previous agent left behind.
     batch.destroy_table(&table);
     batch.add_table(&table, 0);
-    let base = Some(BaseChain::new("filter", Hook::INPUT, 0));
-    batch.add_chain(
-        &table,
-        &Chain {
-            name: INPUT.into(),
-            base,
-        },
-    );
+    let base = BaseChain::new("filter", Hook::INPUT, 0);
+    batch.add_base_chain(&table, INPUT, base);
     batch.add_rule(&table, &rule.build(INPUT), Position::Last);
     for rule in allowed.iter().flat_map(|names| query_filter(spec, names)) {
         batch.add_rule(&table, &rule.build(INPUT), Position::Last);

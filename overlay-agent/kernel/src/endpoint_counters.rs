@@ -42,15 +42,9 @@ pub async fn read() -> Result<BTreeMap<String, EndpointCounters>, RtnlError> {
     });
     let mut all = BTreeMap::new();
     for pair in pairs.await? {
-        let stats = read_peer_counters(&handle, &pair).await?;
+        let counters = read_peer_counters(&handle, &pair).await?;
         let index = pair.index;
-        all.insert(
-            pair.name,
-            EndpointCounters {
-                index,
-                counters: stats,
-            },
-        );
+        all.insert(pair.name, EndpointCounters { index, counters });
     }
     Ok(all)
 }

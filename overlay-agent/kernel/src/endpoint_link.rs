@@ -297,63 +297,44 @@ fn build_endpoint_link(
 ) -> Result<EndpointLink, EndpointLinkError> {
     let (Alias { netns, .. }, inside) = match inspection {
         PeerInspection::Incomplete => {
-            return Ok(unknown_endpoint_link(
-                device,
-                "the endpoint was only partially created".to_owned(),
-            ));
+            let reason = "the endpoint was only partially created".to_owned();
+            return Ok(unknown_endpoint_link(device, Some(reason)));
         }
         PeerInspection::RuntimeManaged(Alias { netns, interface }, mac) => {
             return Ok(EndpointLink {
                 netns,
                 interface,
                 mac,
-                addresses: Default::default(),
-                routes: Default::default(),
-                mtu: device.mtu,
-                chained: ChainedPlugins::from_device_group(device.group),
-                has_upper_device: false,
                 has_overwritten_sysctls: sysctls::differ(sysctls::HOST_SIDE, &device.name)?,
-                altered: host_side_drift(device, device.mtu),
-                implied_routes: Default::default(),
-                reply_routes: Default::default(),
+                ..unknown_endpoint_link(device, host_side_drift(device, device.mtu))
             });
         }
         PeerInspection::Unreachable(Alias { netns, interface }, reason) => {
             return Ok(EndpointLink {
                 netns,
                 interface,
-                ..unknown_endpoint_link(device, reason)
+                ..unknown_endpoint_link(device, Some(reason))
             });
         }
         PeerInspection::Present(alias, inside) => (alias, inside),
     };
-    let ContainerSide {
-        interface,
-        mac,
-        mtu,
-        addresses,
-        routes,
-        implied_routes,
-        reply_routes,
-        altered,
-    } = inside;
     let chained = ChainedPlugins::from_device_group(device.group);
     // A lower MTU on the container side alone is a setting of the `tuning` plugin, and not drift.
     let mtu = match chained.tuning {
-        true => mtu.max(device.mtu),
-        false => mtu,
+        true => inside.mtu.max(device.mtu),
+        false => inside.mtu,
     };
-    let altered = altered.or_else(|| host_side_drift(device, mtu));
+    let altered = inside.altered.or_else(|| host_side_drift(device, mtu));
     let has_overwritten_sysctls = sysctls::differ(sysctls::HOST_SIDE, &device.name)?
-        || (netns == NetnsRef::Host && sysctls::differ(sysctls::GATEWAY, &interface)?);
+        || (netns == NetnsRef::Host && sysctls::differ(sysctls::GATEWAY, &inside.interface)?);
     Ok(EndpointLink {
         netns,
-        interface,
-        mac,
-        addresses,
-        routes,
-        implied_routes,
-        reply_routes,
+        interface: inside.interface,
+        mac: inside.mac,
+        addresses: inside.addresses,
+        routes: inside.routes,
+        implied_routes: inside.implied_routes,
+        reply_routes: inside.reply_routes,
         mtu,
         chained,
         has_upper_device: false,
@@ -378,7 +359,7 @@ fn with_upper_device(
 }
 
 /// Builds the observed state of an endpoint whose container side could not be inspected.
-fn unknown_endpoint_link(device: &LinkDevice, reason: String) -> EndpointLink {
+fn unknown_endpoint_link(device: &LinkDevice, altered: Option<String>) -> EndpointLink {
     EndpointLink {
         netns: NetnsRef::Path(Default::default()),
         interface: String::new(),
@@ -389,7 +370,7 @@ fn unknown_endpoint_link(device: &LinkDevice, reason: String) -> EndpointLink {
         chained: ChainedPlugins::from_device_group(device.group),
         has_upper_device: false,
         has_overwritten_sysctls: false,
-        altered: Some(reason),
+        altered,
         implied_routes: Default::default(),
         reply_routes: Default::default(),
     }

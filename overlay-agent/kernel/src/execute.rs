@@ -12,7 +12,7 @@ use super::{
     addresses, attachments, endpoint_link, firewall, gateway_table,
     host::{Host, HostError},
     links, map_entries, neighbours, policy_routing, return_paths, sysctl_overrides, unreachable,
-    xfrm,
+    xfrm::{self, single_result},
 };
 
 pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
@@ -104,10 +104,6 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
     Ok(())
 }
 
-fn single_result(results: Vec<Result<(), HostError>>) -> Result<(), HostError> {
-    results.into_iter().collect()
-}
-
 /// Maps each step to `$change` if all steps match the pattern `$kind`. Evaluates to `None`
 /// otherwise.
 macro_rules! all {
@@ -171,6 +167,5 @@ async fn install(host: &mut Host, states: &[(StateKey, &XfrmState)]) -> Vec<Resu
         results.resize_with(states.len(), || Err(HostError::LedgerNotWritten));
         return results;
     }
-    let results = host.xfrm.add_states(states).await;
-    results.into_iter().map(|result| Ok(result?)).collect()
+    into_host_results(host.xfrm.add_states(states).await)
 }

@@ -131,7 +131,7 @@ impl Host {
             return;
         };
         let until = u64::try_from(expiry.as_nanos()).unwrap_or(0);
-        match bpf.change_maps(|maps| maps.flow_lease.set(until)) {
+        match bpf.change_maps(|maps| maps.set_flow_lease(until)) {
             Ok(()) => self.flow_lease.leased = until > 0,
             Err(error) => {
                 tracing::warn!(%error, "failed to update the flowtable lease; the previous lease expires within a minute")

@@ -85,8 +85,8 @@ async fn flush_redirected_flows(
     if changed.is_empty() && changed_sockets.is_empty() {
         return Ok(());
     }
-    let local = addresses::all_addresses(&host.rtnl).await;
-    let local: BTreeSet<_> = local.map_err(io::Error::other)?.collect();
+    let local = addresses::on_devices(&host.rtnl, |_| true).await;
+    let local = local.map_err(io::Error::other)?;
     conntrack::flush_udp_flows(|to, is_forwarded| {
         (to.ip().is_loopback() || local.contains(&to.ip()))
             && (changed.iter().any(|(port, _)| port.matches(to))

@@ -19,7 +19,7 @@ use super::{
     flow_state::FlowLeaseState,
     links,
     modules::support::SupportCache,
-    neighbours, route_conflicts, routes, rtnl,
+    route_conflicts, routes, rtnl,
     stored_routes::RouteFile,
     sysctl,
     xdp_rejections::XdpRejections,
@@ -38,8 +38,6 @@ pub enum HostError {
     Addresses(#[from] addresses::InterfaceAddressError),
     #[error(transparent)]
     Routes(#[from] routes::RouteError),
-    #[error(transparent)]
-    Neighbours(#[from] neighbours::NeighbourError),
     #[error(transparent)]
     Xfrm(#[from] xfrm::XfrmError),
     #[error(transparent)]
@@ -361,7 +359,7 @@ pub(super) fn map_sizes(pinned: &PinnedBpf, desired: &MapSizes) -> MapSizes {
         connections: maps
             .service_maps
             .as_ref()
-            .map_or(desired.connections, |maps| maps.capacity()),
+            .map_or(desired.connections, |it| it.connections.capacity()),
         external_connections: (maps.external_connections.as_ref())
             .map_or(desired.external_connections, |table| table.capacity()),
         policy_peers: policy.map_or(desired.policy_peers, |it| it.peers.capacity()),

@@ -7,7 +7,7 @@
 use std::{io, net::Ipv4Addr};
 
 use overlay_nftables::{
-    BaseChain, Batch, Chain, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP, Verdict,
+    BaseChain, Batch, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP, Verdict,
 };
 use overlay_primitives::address::family::Family as IpFamily;
 
@@ -23,11 +23,7 @@ pub fn install(address: Ipv4Addr) -> io::Result<()> {
     let mut batch = Batch::default();
     batch.destroy_table(&table);
     batch.add_table(&table, 0);
-    let chain = Chain {
-        name: INPUT.into(),
-        base: Some(BaseChain::new("filter", Hook::INPUT, 0)),
-    };
-    batch.add_chain(&table, &chain);
+    batch.add_base_chain(&table, INPUT, BaseChain::new("filter", Hook::INPUT, 0));
     for protocol in [TCP, UDP] {
         let rule = RuleBuilder::for_family(IpFamily::V4)
             .address_is(Side::Destination, address.into())

@@ -28,22 +28,14 @@ use rtnetlink::{
 };
 
 use super::{
-    links::{self, LinkDevice},
-    reentry_route,
-    rtnl::{self, Handle, Tolerate as _},
+    links::{self, LinkDevice, LinkError},
+    reentry_route, routes,
+    rtnl::{Handle, Tolerate as _},
 };
 
 /// The `NDA_PROTOCOL` value that distinguishes the agent's neighbour entries from those of other
 /// software. The number is unassigned in `/etc/iproute2/rt_protos`.
 pub const PROTOCOL: u8 = 0x6f;
-
-#[derive(Debug, thiserror::Error)]
-pub enum NeighbourError {
-    #[error(transparent)]
-    Netlink(#[from] rtnl::RtnlError),
-    #[error(transparent)]
-    Link(#[from] links::LinkError),
-}
 
 /// One of the agent's neighbour entries, with the MAC address that the kernel resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +49,7 @@ pub struct ResolvedNeighbour {
 pub async fn observe(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
-) -> Result<BTreeSet<Neighbour>, NeighbourError> {
+) -> Result<BTreeSet<Neighbour>, LinkError> {
     Ok(resolutions(handle, devices)
         .await?
         .into_iter()
@@ -69,7 +61,7 @@ pub async fn observe(
 pub async fn resolutions(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
-) -> Result<Vec<ResolvedNeighbour>, NeighbourError> {
+) -> Result<Vec<ResolvedNeighbour>, LinkError> {
     let devices = devices.values();
     let names: BTreeMap<u32, &String> =
         devices.map(|device| (device.index, &device.name)).collect();
@@ -104,7 +96,7 @@ pub(super) fn is_own_entry_deleted(message: &[u8]) -> bool {
 
 /// Adds a managed neighbour entry, which the kernel resolves immediately and keeps resolved. An
 /// already resolved MAC address is preserved.
-pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), NeighbourError> {
+pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), LinkError> {
     let index = links::index(handle, &neighbour.device).await?;
     let mut request = handle.inner().neighbours().add(index, neighbour.address);
     request = if neighbour.device == REENTRY_DEVICE {
@@ -128,21 +120,15 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     request.message_mut().attributes.push(protocol);
     // Without the replace flag, the request fails if traffic has already created the entry.
     // Replacing does not change the entry's state (`__neigh_update` in net/core/neighbour.c).
-    request.replace().execute().await.map_err(|error| {
-        rtnl::RtnlError::new(
-            format!(
-                "add a managed neighbour entry for {} on {}",
-                neighbour.address, neighbour.device
-            ),
-            error,
-        )
-    })?;
+    let Neighbour { device, address } = neighbour;
+    let action = || format!("add a managed neighbour entry for {address} on {device}");
+    request.replace().execute().await.tolerate(action, &[])?;
     Ok(())
 }
 
 /// Updates the entries of earlier releases. Those of release 0.4 lack `NTF_EXT_LEARNED`, so they
 /// count toward `gc_thresh3`. The permanent IPv6 entries of release 0.5 lack their route.
-pub async fn update_inherited(handle: &Handle) -> Result<(), NeighbourError> {
+pub async fn update_inherited(handle: &Handle) -> Result<(), LinkError> {
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
     let outdated = |object| {
         let RouteNetlinkMessage::NewNeighbour(message) = object else {
@@ -175,7 +161,7 @@ pub async fn update_inherited(handle: &Handle) -> Result<(), NeighbourError> {
 }
 
 /// Removes a neighbour entry. Succeeds if the entry or its device does not exist.
-pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), NeighbourError> {
+pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), LinkError> {
     let device = links::find(handle, &neighbour.device).await?;
     if let (REENTRY_DEVICE, IpAddr::V6(vtep)) = (neighbour.device.as_str(), neighbour.address) {
         reentry_route::remove(handle, device.as_ref().map(|it| it.index), vtep).await?;
@@ -184,11 +170,7 @@ pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighb
         return Ok(());
     };
     let mut message = NeighbourMessage::default();
-    message.header.family = if neighbour.address.is_ipv4() {
-        rtnetlink::packet_route::AddressFamily::Inet
-    } else {
-        rtnetlink::packet_route::AddressFamily::Inet6
-    };
+    message.header.family = routes::family(neighbour.address);
     message.header.ifindex = device.index;
     message
         .attributes
@@ -196,21 +178,10 @@ pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighb
             IpAddr::V4(address) => NeighbourAddress::Inet(address),
             IpAddr::V6(address) => NeighbourAddress::Inet6(address),
         }));
-    handle
-        .inner()
-        .neighbours()
-        .del(message)
-        .execute()
-        .await
-        .tolerate(
-            || {
-                format!(
-                    "remove the neighbour entry for {} on {}",
-                    neighbour.address, neighbour.device
-                )
-            },
-            &[libc::ENOENT, libc::ENODEV],
-        )?;
+    let Neighbour { device, address } = neighbour;
+    let action = || format!("remove the neighbour entry for {address} on {device}");
+    let removed = handle.inner().neighbours().del(message).execute().await;
+    removed.tolerate(action, &[libc::ENOENT, libc::ENODEV])?;
     Ok(())
 }
 

@@ -10,10 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use overlay_dataplane::{compile::owned_egress, desired::DataPlane, endpoint_name::GATEWAY_PREFIX};
 use overlay_primitives::address::family::nets_overlap;
-use rtnetlink::packet_route::{
-    RouteNetlinkMessage,
-    route::{RouteAttribute, RouteMessage, RouteType},
-};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
 use super::{
     links::LinkDevice,
@@ -43,12 +40,7 @@ pub(super) async fn find_conflicts(
         .collect();
     let mut overlapping = Vec::new();
     for family in families.into_values() {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        let select = |object| {
-            let RouteNetlinkMessage::NewRoute(route) = object else {
-                return None;
-            };
+        let select = |route: RouteMessage| {
             // VPN clients replace the default route with two routes of length 1.
             let to = routes::destination(&route).filter(|to| to.prefix_len() > 1)?;
             // An `unreachable` route is the fallback for a route through a gateway.
@@ -56,8 +48,7 @@ pub(super) async fn find_conflicts(
                 && subnets.iter().any(|subnet| nets_overlap(subnet, &to)))
             .then(|| (to, route.attributes.iter().any(is_gateway)))
         };
-        let request = RouteNetlinkMessage::GetRoute(request);
-        overlapping.extend(handle.dump("routes", request, select).await?);
+        overlapping.extend(handle.dump_routes(family, select).await?);
     }
     Ok(subnets
         .into_iter()

@@ -1,18 +1,14 @@
 //! Lists, adds and removes the agent's routing rules on the host, and the routes in its tables.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_dataplane::objects::{
     Change, MarkAction, MarkRule, TableNextHop, TableRoute, policy_routing::MAIN_TABLE,
 };
-use overlay_primitives::address::family::Family;
+use overlay_primitives::address::family::address_from_u128;
 use rtnetlink::packet_route::{
-    AddressFamily, RouteNetlinkMessage,
-    route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType},
+    route::{RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 
@@ -22,7 +18,7 @@ use super::{
     links::{self, LinkDevice},
     route_ownership::PROTOCOL,
     routes,
-    routing_rules::{address_family, is_own},
+    routing_rules::{address_family, ip_family, is_own},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -41,14 +37,8 @@ pub(super) async fn observe_routes(
     let families: BTreeSet<_> = rules.iter().map(|rule| rule.family).collect();
     let mut found = BTreeMap::new();
     for family in families {
-        let mut request = RouteMessage::default();
-        request.header.address_family = address_family(family);
-        let own = |object| match object {
-            RouteNetlinkMessage::NewRoute(message) => parse_route(&message, devices),
-            _ => None,
-        };
-        let request = RouteNetlinkMessage::GetRoute(request);
-        found.extend(handle.dump("routes", request, own).await?);
+        let own = |message| parse_route(&message, devices);
+        found.extend(handle.dump_routes(address_family(family), own).await?);
     }
     // The agent's other tables belong to `return_paths`.
     found.retain(|route: &TableRoute, _| {
@@ -158,11 +148,7 @@ fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
         }
     }
     Some(MarkRule {
-        family: match message.header.family {
-            AddressFamily::Inet => Family::V4,
-            AddressFamily::Inet6 => Family::V6,
-            _ => return None,
-        },
+        family: ip_family(message.header.family)?,
         priority,
         mark,
         mask,
@@ -192,18 +178,13 @@ fn parse_route(
     {
         return None;
     }
-    let any = match header.address_family {
-        AddressFamily::Inet => IpAddr::from(Ipv4Addr::UNSPECIFIED),
-        AddressFamily::Inet6 => Ipv6Addr::UNSPECIFIED.into(),
-        _ => return None,
-    };
+    let any = address_from_u128(ip_family(header.address_family)?, 0);
     let to = routes::prefix(message).unwrap_or_else(|| IpNet::new_assert(any, 0));
     let (mut via, mut index) = (None, None);
     for attribute in &message.attributes {
-        match *attribute {
-            RouteAttribute::Gateway(RouteAddress::Inet(v4)) => via = Some(v4.into()),
-            RouteAttribute::Gateway(RouteAddress::Inet6(v6)) => via = Some(v6.into()),
-            RouteAttribute::Oif(value) => index = Some(value),
+        match attribute {
+            RouteAttribute::Gateway(gateway) => via = routes::to_ip_addr(gateway),
+            RouteAttribute::Oif(value) => index = Some(*value),
             _ => {}
         }
     }

@@ -4,7 +4,9 @@ use overlay_dataplane::{
     desired::{DataPlaneSettings, NetnsRef},
     reconcile::{self, ReconcileError, ReconcileReport},
 };
-use overlay_storage::{Directories, StateError, last_desired::LastDesired};
+use overlay_storage::{
+    Directories, StateError, last_desired::LastDesired, shared_ports::SharedPorts,
+};
 use sha2::{Digest as _, Sha512};
 
 use super::{
@@ -12,7 +14,7 @@ use super::{
     host::{Host, HostError},
     links,
     netns::Netns,
-    rtnl, shared_port,
+    rtnl,
 };
 
 /// An error that prevented the removal of the data plane.
@@ -55,7 +57,7 @@ pub async fn remove(
             }
         }
         LastDesired::remove(&directories.run)?;
-        shared_port::clear(&directories.state)?;
+        SharedPorts::new(&directories.state).clear()?;
     }
     Ok(report)
 }

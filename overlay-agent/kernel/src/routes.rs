@@ -10,7 +10,7 @@ use overlay_dataplane::{
     underlay::UnderlayRoute,
 };
 use rtnetlink::packet_route::{
-    AddressFamily, RouteNetlinkMessage,
+    AddressFamily,
     route::{
         RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
         RouteNextHop, RouteNextHopFlags, RouteType, RouteVia,
@@ -26,8 +26,6 @@ use super::{
 
 #[derive(Debug, thiserror::Error)]
 pub enum RouteError {
-    #[error(transparent)]
-    Link(#[from] links::LinkError),
     #[error(transparent)]
     Rtnl(#[from] rtnl::RtnlError),
     /// The kernel has no usable route to the VTEP.
@@ -93,8 +91,8 @@ impl<'a> RouteResolver<'a> {
         let mut next_hops = Vec::new();
         let mut mtu = info.mtu;
         for hop in info.next_hops {
-            let device = self.devices.get(&hop.device).ok_or_else(|| {
-                unreachable(format!("the route's device {} was deleted", hop.device))
+            let device = self.devices.get(&hop.ifindex).ok_or_else(|| {
+                unreachable(format!("the route's device {} was deleted", hop.ifindex))
             })?;
             if device.loopback {
                 return Err(unreachable("the address belongs to this host".to_owned()));
@@ -109,7 +107,7 @@ impl<'a> RouteResolver<'a> {
             mtu = Some(mtu.map_or(device_mtu, |mtu| mtu.min(device_mtu)));
             next_hops.push(Neighbour {
                 device: device.name.clone(),
-                address: hop.gateway.unwrap_or(vtep),
+                address: hop.via.unwrap_or(vtep),
             });
         }
         next_hops.sort_unstable();
@@ -126,8 +124,8 @@ impl<'a> RouteResolver<'a> {
         let mut request = lookup_request_without_source(destination);
         request.header.flags = RouteFlags::FibMatch;
         let next_hops = self.query(&request).await.ok()?.next_hops;
-        let device = next_hops.first()?.device;
-        let is_single = next_hops.iter().all(|hop| hop.device == device);
+        let device = next_hops.first()?.ifindex;
+        let is_single = next_hops.iter().all(|hop| hop.ifindex == device);
         let device = self.devices.get(&device).filter(|_| is_single)?;
         Some(device.name.clone())
     }
@@ -186,26 +184,10 @@ pub(super) async fn lookup_subnet(handle: &Handle, subnet: IpNet) -> SubnetLooku
 
 /// Returns whether any of the host's policy routing rules matches on a firewall mark.
 pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
-    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut request = RuleMessage::default();
-        request.header.family = family;
-        let uses_mark = |object| match object {
-            // The agent's own rules never match the marks of encapsulated packets.
-            RouteNetlinkMessage::NewRule(rule) if !routing_rules::is_own(&rule) => {
-                matches_fwmark(&rule).then_some(())
-            }
-            _ => None,
-        };
-        let request = RouteNetlinkMessage::GetRule(request);
-        match handle.dump("routing rules", request, uses_mark).await {
-            Ok(found) if found.is_empty() => {}
-            Ok(_) => return Ok(true),
-            // The kernel does not support policy routing or this address family.
-            Err(error) if matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT)) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(false)
+    let rules = routing_rules::list_all(handle).await?;
+    // The agent's own rules never match the marks of encapsulated packets.
+    let mut foreign = rules.iter().filter(|rule| !routing_rules::is_own(rule));
+    Ok(foreign.any(matches_fwmark))
 }
 
 fn matches_fwmark(rule: &RuleMessage) -> bool {
@@ -218,11 +200,7 @@ fn matches_fwmark(rule: &RuleMessage) -> bool {
 fn lookup_request(vtep: IpAddr, source: IpAddr, mark: Option<u32>) -> RouteMessage {
     let mut message = RouteMessage::default();
     let bits = if vtep.is_ipv4() { 32 } else { 128 };
-    message.header.address_family = if vtep.is_ipv4() {
-        AddressFamily::Inet
-    } else {
-        AddressFamily::Inet6
-    };
+    message.header.address_family = family(vtep);
     message.header.destination_prefix_length = bits;
     message.header.source_prefix_length = bits;
     message.attributes = vec![
@@ -274,23 +252,17 @@ pub async fn list_main_table(
         .collect();
     let mut found = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        let route = |object| {
-            let RouteNetlinkMessage::NewRoute(route) = object else {
-                return None;
-            };
+        let route = |route: RouteMessage| {
             let net = destination(&route).filter(&filter)?;
-            let hop = RouteInfo::from_message(&route).next_hops.into_iter().next();
-            let device = hop.and_then(|hop| names.get(&hop.device));
+            let hop = hops(&route).into_iter().next();
+            let device = hop.and_then(|hop| names.get(&hop.ifindex));
             let device = device.copied().unwrap_or(NO_DEVICE);
             let is_ours = links::OWN_DEVICES.contains(&device)
                 || device.starts_with(GATEWAY_PREFIX)
                 || route_ownership::is_own_route(&route);
             (!is_ours).then(|| (net, device.to_owned()))
         };
-        let request = RouteNetlinkMessage::GetRoute(request);
-        found.extend(handle.dump("routes", request, route).await?);
+        found.extend(handle.dump_routes(family, route).await?);
     }
     Ok(found)
 }
@@ -309,18 +281,16 @@ pub(super) async fn list_via_gateways(
     let is_overridden = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Priority(metric) if *metric >= route_ownership::METRIC);
     let mut found = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        let through_gateway = |object| match object {
-            RouteNetlinkMessage::NewRoute(route) if !route.attributes.iter().any(is_overridden) => {
-                let hops = RouteInfo::from_message(&route).next_hops;
-                let name = hops.iter().find_map(|hop| names.get(&hop.device))?;
-                Some((destination(&route)?, (*name).clone()))
+        let through_gateway = |route: RouteMessage| {
+            if route.attributes.iter().any(is_overridden) {
+                return None;
             }
-            _ => None,
+            let name = hops(&route)
+                .iter()
+                .find_map(|hop| names.get(&hop.ifindex))?;
+            Some((destination(&route)?, (*name).clone()))
         };
-        let request = RouteNetlinkMessage::GetRoute(request);
-        found.extend(handle.dump("routes", request, through_gateway).await?);
+        found.extend(handle.dump_routes(family, through_gateway).await?);
     }
     Ok(found)
 }
@@ -342,14 +312,18 @@ pub(super) fn table(route: &RouteMessage) -> u32 {
     table.unwrap_or_else(|| route.header.table.into())
 }
 
+pub(super) fn metric(route: &RouteMessage) -> u32 {
+    let mut attributes = route.attributes.iter();
+    let metric = attributes.find_map(|attribute| match attribute {
+        RouteAttribute::Priority(metric) => Some(*metric),
+        _ => None,
+    });
+    metric.unwrap_or(0)
+}
+
 /// Returns the next hops of a route, except those whose device is down.
 pub(super) fn hops(route: &RouteMessage) -> Vec<RouteHop> {
-    let hops = RouteInfo::from_message(route).next_hops.into_iter();
-    hops.map(|hop| RouteHop {
-        ifindex: hop.device,
-        via: hop.gateway,
-    })
-    .collect()
+    RouteInfo::from_message(route).next_hops
 }
 
 /// Returns a route's destination prefix, or `None` for default routes and routes outside the main
@@ -364,27 +338,26 @@ pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
 
 /// Returns the destination prefix of a route in any table, or `None` for a default route.
 pub(super) fn prefix(route: &RouteMessage) -> Option<IpNet> {
-    let address = route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(v4)) => Some(IpAddr::from(*v4)),
-            RouteAttribute::Destination(RouteAddress::Inet6(v6)) => Some(IpAddr::from(*v6)),
-            _ => None,
-        })?;
+    let mut attributes = route.attributes.iter();
+    let address = attributes.find_map(|attribute| match attribute {
+        RouteAttribute::Destination(address) => to_ip_addr(address),
+        _ => None,
+    })?;
     IpNet::new(address, route.header.destination_prefix_length).ok()
+}
+
+pub(super) fn to_ip_addr(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(v4) => Some((*v4).into()),
+        RouteAddress::Inet6(v6) => Some((*v6).into()),
+        _ => None,
+    }
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RouteInfo {
-    next_hops: Vec<NextHop>,
+    next_hops: Vec<RouteHop>,
     mtu: Option<u32>,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-struct NextHop {
-    device: u32,
-    gateway: Option<IpAddr>,
 }
 
 impl RouteInfo {
@@ -398,9 +371,9 @@ impl RouteInfo {
                     // The kernel does not use dead next hops, whose device is down.
                     let alive = |hop: &&RouteNextHop| !hop.flags.contains(RouteNextHopFlags::Dead);
                     info.next_hops
-                        .extend(hops.iter().filter(alive).map(|hop| NextHop {
-                            device: hop.interface_index,
-                            gateway: gateway(&hop.attributes),
+                        .extend(hops.iter().filter(alive).map(|hop| RouteHop {
+                            ifindex: hop.interface_index,
+                            via: gateway(&hop.attributes),
                         }));
                 }
                 RouteAttribute::Metrics(metrics) => {
@@ -413,9 +386,9 @@ impl RouteInfo {
             }
         }
         if info.next_hops.is_empty() {
-            info.next_hops.extend(device.map(|device| NextHop {
-                device,
-                gateway: gateway(&route.attributes),
+            info.next_hops.extend(device.map(|device| RouteHop {
+                ifindex: device,
+                via: gateway(&route.attributes),
             }));
         }
         info
@@ -465,9 +438,9 @@ mod tests {
         assert_eq!(
             RouteInfo::from_message(&route),
             RouteInfo {
-                next_hops: vec![NextHop {
-                    device: 3,
-                    gateway: Some("fe80::1".parse().unwrap()),
+                next_hops: vec![RouteHop {
+                    ifindex: 3,
+                    via: Some("fe80::1".parse().unwrap()),
                 }],
                 mtu: Some(1400)
             }
@@ -489,7 +462,7 @@ mod tests {
         ])];
         let hops = RouteInfo::from_message(&route).next_hops;
         assert_eq!(
-            hops.iter().map(|hop| hop.device).collect::<Vec<_>>(),
+            hops.iter().map(|hop| hop.ifindex).collect::<Vec<_>>(),
             [3, 5]
         );
     }

@@ -30,6 +30,14 @@ pub(super) const fn address_family(family: Family) -> AddressFamily {
     }
 }
 
+pub(super) const fn ip_family(family: AddressFamily) -> Option<Family> {
+    match family {
+        AddressFamily::Inet => Some(Family::V4),
+        AddressFamily::Inet6 => Some(Family::V6),
+        _ => None,
+    }
+}
+
 /// Returns all rules of one IP family, in the order in which the kernel evaluates them.
 pub(super) async fn list(handle: &Handle, family: Family) -> Result<Vec<RuleMessage>, RtnlError> {
     let mut request = RuleMessage::default();
@@ -161,11 +169,7 @@ pub(super) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
     {
         return None;
     }
-    let family = match header.family {
-        AddressFamily::Inet => Family::V4,
-        AddressFamily::Inet6 => Family::V6,
-        _ => return None,
-    };
+    let family = ip_family(header.family)?;
     let mut rule = RoutingRule::lookup(family, 0, header.table.into());
     rule.selects_source = header.flags.contains(FIND_SOURCE);
     let subnet = |address: &IpAddr, length| IpNet::new(*address, length).ok().map(|it| it.trunc());

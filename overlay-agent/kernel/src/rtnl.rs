@@ -11,8 +11,9 @@ use overlay_primitives::diagnostic::REMEDY;
 use rtnetlink::{
     packet_core::{NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload},
     packet_route::{
-        RouteNetlinkMessage,
+        AddressFamily, RouteNetlinkMessage,
         nsid::{NsidAttribute, NsidMessage},
+        route::RouteMessage,
     },
 };
 
@@ -76,6 +77,22 @@ impl Handle {
             }
         }
         Err(RtnlError::DumpInterrupted { action: action() })
+    }
+
+    /// Dumps the routes of all tables. A kernel without `family` returns those of all families.
+    pub(super) async fn dump_routes<T>(
+        &self,
+        family: AddressFamily,
+        mut filter_map: impl FnMut(RouteMessage) -> Option<T>,
+    ) -> Result<Vec<T>, RtnlError> {
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        let route = |object| match object {
+            RouteNetlinkMessage::NewRoute(route) => filter_map(route),
+            _ => None,
+        };
+        self.dump("routes", RouteNetlinkMessage::GetRoute(request), route)
+            .await
     }
 }
 

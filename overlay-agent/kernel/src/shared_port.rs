@@ -3,7 +3,7 @@
 //! Once detected, the port is treated as shared until this host leaves its cluster. Otherwise the
 //! agent could claim the port exclusively when the other software happens to start later.
 
-use std::{collections::BTreeMap, path::Path};
+use std::collections::BTreeMap;
 
 use overlay_dataplane::{
     objects::{GRO_DEVICE, SHARED_GRO_DEVICE},
@@ -89,9 +89,4 @@ pub async fn describe_other_users(port: u16) -> Result<Vec<String>, HostError> {
         others.push("a socket (`ss -ulnp` may show its process)".to_owned());
     }
     Ok(others)
-}
-
-/// Deletes the stored list of shared ports.
-pub(super) fn clear(state: &Path) -> Result<(), HostError> {
-    Ok(SharedPorts::new(state).clear()?)
 }

@@ -84,7 +84,7 @@ mod tests {
         (file, routes)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn file_that_is_being_saved_loses_only_the_deleted_line() {
         let truncate = |path: &Path| fs::write(path, "").unwrap();
         let rename = |path: &Path| fs::rename(path, path.with_extension("bak")).unwrap();
@@ -100,7 +100,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn unreadable_file_keeps_its_routes() {
         let directory = Directory::new();
         let (state, path) = (directory.path(), unreachable::path(directory.path()));
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(file.read(state).await, routes);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn own_deletions_cause_no_delay() {
         let directory = Directory::new();
         let (file, _) = file_with_two_routes(directory.path()).await;
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(read.await, Ok(Routes::new()));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn plan_does_not_restore_a_line_that_was_deleted_after_it_was_made() {
         let (directory, file) = (tempfile::tempdir().unwrap(), RouteFile::default());
         let (state, subnet) = (directory.path(), |text: &str| text.parse().unwrap());

@@ -306,20 +306,6 @@ fn read_sysctl_u8(path: &str) -> Result<u8, HostError> {
         .unwrap_or(0))
 }
 
-/// Returns the devices for which the sysctl at `path(device)` exists and is nonzero.
-fn devices_with_sysctl(
-    devices: &BTreeSet<String>,
-    path: impl Fn(&str) -> String,
-) -> Result<BTreeSet<String>, HostError> {
-    let mut found = BTreeSet::new();
-    for device in devices {
-        if read_sysctl_u8(&path(device))? > 0 {
-            found.insert(device.clone());
-        }
-    }
-    Ok(found)
-}
-
 /// Returns the devices that accepted router advertisements before the agent enabled IPv6
 /// forwarding. A device accepts them if `accept_ra` is 2, or if it is 1 and forwarding is off
 /// (`ipv6_accept_ra`, include/net/ipv6.h).
@@ -351,7 +337,11 @@ fn devices_with_disable_xfrm(devices: &BTreeSet<String>) -> Result<BTreeSet<Stri
     if read_sysctl_u8("net/ipv4/conf/all/disable_xfrm")? > 0 {
         return Ok(devices.clone());
     }
-    devices_with_sysctl(devices, |device| {
-        format!("net/ipv4/conf/{device}/disable_xfrm")
-    })
+    let mut found = BTreeSet::new();
+    for device in devices {
+        if read_sysctl_u8(&format!("net/ipv4/conf/{device}/disable_xfrm"))? > 0 {
+            found.insert(device.clone());
+        }
+    }
+    Ok(found)
 }

@@ -14,7 +14,7 @@ use overlay_storage::gateways;
 use rtnetlink::{
     RouteMessageBuilder,
     packet_route::{
-        AddressFamily, RouteNetlinkMessage,
+        AddressFamily,
         route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType},
     },
 };
@@ -31,16 +31,11 @@ use super::{
 async fn list_installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol>, RtnlError> {
     let mut found = BTreeMap::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        let own_route = |object| match object {
-            RouteNetlinkMessage::NewRoute(route) if is_own_route(&route) => {
-                Some((destination(&route)?, route.header.protocol))
-            }
-            _ => None,
+        let own_route = |route: RouteMessage| {
+            let to = destination(&route).filter(|_| is_own_route(&route))?;
+            Some((to, route.header.protocol))
         };
-        let request = RouteNetlinkMessage::GetRoute(request);
-        found.extend(handle.dump("routes", request, own_route).await?);
+        found.extend(handle.dump_routes(family, own_route).await?);
     }
     Ok(found)
 }

@@ -12,8 +12,7 @@ use overlay_dataplane::{
 };
 use overlay_primitives::address::family::{Family, address_from_u128, nets_overlap};
 use rtnetlink::packet_route::{
-    RouteNetlinkMessage,
-    route::{RouteAttribute, RouteFlags, RouteMessage, RouteType},
+    route::{RouteFlags, RouteMessage, RouteType},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 
@@ -79,12 +78,7 @@ pub(super) async fn gather(
             .keys()
             .chain(routing.owned.iter().map(|it| &it.subnet)),
     );
-    let mut request = RouteMessage::default();
-    request.header.address_family = routing_rules::address_family(family);
-    let relevant = |object| {
-        let RouteNetlinkMessage::NewRoute(route) = object else {
-            return None;
-        };
+    let relevant = |route: RouteMessage| {
         let (header, table) = (&route.header, routes::table(&route));
         let is_relevant = match table {
             MAIN_TABLE => header.destination_prefix_length == 0,
@@ -97,11 +91,13 @@ pub(super) async fn gather(
             let subnet_route = subnet_route(&route, family, &subnets);
             let mut hops = routes::hops(&route);
             hops.retain(|_| header.kind == RouteType::Unicast);
-            (table, metric(&route), hops, subnet_route)
+            (table, routes::metric(&route), hops, subnet_route)
         })
     };
-    let request = RouteNetlinkMessage::GetRoute(request);
-    for (table, metric, hops, subnet_route) in handle.dump("routes", request, relevant).await? {
+    for (table, metric, hops, subnet_route) in handle
+        .dump_routes(routing_rules::address_family(family), relevant)
+        .await?
+    {
         uplinks.subnet_routes.extend(subnet_route);
         let hops = hops.into_iter();
         let hops = hops.filter(|hop| names.contains_key(&hop.ifindex));
@@ -210,7 +206,7 @@ fn subnet_route(
     (table != MAIN_TABLE && subnets.iter().any(|it| nets_overlap(it, &to))).then(|| SubnetRoute {
         table,
         to,
-        metric: metric(route),
+        metric: routes::metric(route),
         action,
     })
 }
@@ -231,15 +227,6 @@ fn reject_rule(message: &RuleMessage) -> Option<RoutingRule> {
 fn has_rp_filter(device: &str) -> Result<bool, SysctlError> {
     let value = sysctl::read(&format!("net/ipv4/conf/{device}/rp_filter"))?;
     Ok(value.is_some_and(|value| value != "0"))
-}
-
-fn metric(route: &RouteMessage) -> u32 {
-    let mut attributes = route.attributes.iter();
-    let metric = attributes.find_map(|attribute| match attribute {
-        RouteAttribute::Priority(metric) => Some(*metric),
-        _ => None,
-    });
-    metric.unwrap_or(0)
 }
 
 /// Returns the rule if it selects a table for the host's own packets by their source address.

@@ -479,7 +479,7 @@ async fn resolve_existing(
     }
 }
 
-fn single_result(results: Vec<Result<(), XfrmError>>) -> Result<(), XfrmError> {
+pub(super) fn single_result<E>(results: Vec<Result<(), E>>) -> Result<(), E> {
     results.into_iter().collect()
 }
 

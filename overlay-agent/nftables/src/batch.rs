@@ -9,7 +9,7 @@ use super::{
     component::Component,
     expression::{ANONYMOUS_SET, Expression, SetReference},
     message::{RequestHeader, flag, kind},
-    object::{COUNTER_OBJECT, Chain, Family, Flowtable, Rule, TableId},
+    object::{BaseChain, COUNTER_OBJECT, Chain, Family, Flowtable, Rule, TableId},
     query::Generation,
     set::{Element, Set},
 };
@@ -88,6 +88,11 @@ impl Batch {
         if chain.base.as_ref().is_some_and(|base| base.kind == "nat") {
             self.require(&[Component::NatChain]);
         }
+    }
+
+    pub fn add_base_chain(&mut self, table: &TableId, name: &str, base: BaseChain) {
+        let (name, base) = (name.to_owned(), Some(base));
+        self.add_chain(table, &Chain { name, base });
     }
 
     /// Adds a rule and its anonymous sets.

@@ -7,7 +7,12 @@
 //! programs' changes to a packet, but an earlier program that returns `TC_ACT_OK` would end the
 //! chain. Other software could then disable a barrier with an ordinary verdict.
 
-use std::{collections::BTreeSet, io, os::fd::AsFd as _};
+use std::{
+    collections::BTreeSet,
+    io,
+    os::fd::{AsFd as _, BorrowedFd},
+    path::Path,
+};
 
 use overlay_dataplane::objects::{Attachment, Program};
 use overlay_ebpf::abi::program;
@@ -88,7 +93,7 @@ impl Bpf {
                 None => return Err(BpfError::OtherNamespace { pin: link.path }),
                 Some((found, _)) if *found == mode => return self.update_link(&link),
                 // A device can run XDP in only one mode at a time.
-                Some(_) => remove_link(&link)?,
+                Some(_) => remove_link(link.fd.as_fd(), &link.path)?,
             }
         } else if let Some((mode, id)) = running.first() {
             return Err(BpfError::ForeignXdp {
@@ -115,7 +120,7 @@ impl Bpf {
         match open_link(path, name)? {
             Some(link) if link.info.ifindex == ifindex => Ok(Some(link)),
             Some(link) => {
-                remove_link(&link)?;
+                remove_link(link.fd.as_fd(), &link.path)?;
                 Ok(None)
             }
             None => Ok(None),
@@ -191,13 +196,13 @@ impl Bpf {
                         .running_xdp(ifindex)?
                         .contains(&(mode, link.info.program)) =>
                 {
-                    remove_link(&link)
+                    remove_link(link.fd.as_fd(), &link.path)
                 }
                 _ => Ok(()),
             },
             _ => {
                 if let Some(link) = link {
-                    remove_link(&link)?;
+                    remove_link(link.fd.as_fd(), &link.path)?;
                 }
                 clsact::detach(
                     &mut self.netlink()?,
@@ -269,13 +274,13 @@ impl Bpf {
 }
 
 /// Detaches a link, even if another process holds it, and removes its pin.
-pub(super) fn remove_link(link: &PinnedLink) -> Result<(), BpfError> {
-    match sys::link_detach(link.fd.as_fd()) {
+pub(super) fn remove_link(link: BorrowedFd<'_>, path: &Path) -> Result<(), BpfError> {
+    match sys::link_detach(link) {
         // `ENOLINK`: the link's device was deleted.
         Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {}
-        result => result.map_err(BpfError::pin("detach the BPF link at", &link.path))?,
+        result => result.map_err(BpfError::pin("detach the BPF link at", path))?,
     }
-    pin_root::unpin(&link.path)
+    pin_root::unpin(path)
 }
 
 const LAST_UPDATE_STAGE: u8 = 2;

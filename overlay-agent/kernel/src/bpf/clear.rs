@@ -3,7 +3,7 @@
 use std::{fs, io, os::fd::AsFd as _, path::Path, time::Duration};
 
 use super::{
-    attach::removal_order,
+    attach::{removal_order, remove_link},
     clsact,
     error::BpfError,
     hook,
@@ -39,12 +39,7 @@ pub(super) fn clear_locked(root: &Path, lock: PinLock) -> Result<(), BpfError> {
     for path in links {
         let link =
             sys::object_get(&path).map_err(BpfError::pin("open the pinned BPF object", &path))?;
-        match sys::link_detach(link.as_fd()) {
-            // `ENOLINK`: the link's device was deleted.
-            Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {}
-            result => result.map_err(BpfError::pin("detach the BPF link at", &path))?,
-        }
-        pin_root::unpin(&path)?;
+        remove_link(link.as_fd(), &path)?;
     }
 
     let mut netlink = Netlink::open().map_err(BpfError::netlink("open an rtnetlink socket"))?;

@@ -5,9 +5,8 @@ use std::os::fd::AsFd as _;
 
 use aya::maps::MapData;
 use overlay_ebpf::abi::Connection;
-use rustix::time::{ClockId, clock_gettime};
 
-use super::{error::BpfError, pin_root::PinRoot, single::map_error, sys};
+use super::{error::BpfError, events::monotonic_now, pin_root::PinRoot, sys};
 
 const CONNECTION_SIZE: usize = size_of::<Connection>();
 /// Maximum number of connections read per system call.
@@ -23,11 +22,14 @@ pub struct ConnectionTable {
 impl ConnectionTable {
     /// Opens a table. Returns `None` for the data plane of an older release that lacks it.
     pub(super) fn open(pins: &PinRoot, name: &'static str) -> Result<Option<Self>, BpfError> {
-        if !pins.map_path(name).exists() {
+        if !pins.has_map(name) {
             return Ok(None);
         }
         let map = pins.open_map(name)?;
-        let capacity = map.info().map_err(map_error("open", name))?.max_entries();
+        let capacity = map
+            .info()
+            .map_err(BpfError::map("open", name))?
+            .max_entries();
         Ok(Some(Self {
             name,
             map,
@@ -42,8 +44,7 @@ impl ConnectionTable {
 
     /// Calls `visit` for each established entry of the connection table that has not expired.
     pub(super) fn for_each_live(&self, mut visit: impl FnMut(&Connection)) -> Result<(), BpfError> {
-        let time = clock_gettime(ClockId::Monotonic);
-        let now = Connection::tick(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64);
+        let now = Connection::tick(monotonic_now().as_nanos() as u64);
         let (mut keys, mut values) = (
             vec![[0; 4]; BATCH_SIZE],
             vec![[0; CONNECTION_SIZE]; BATCH_SIZE],
@@ -51,7 +52,7 @@ impl ConnectionTable {
         let mut cursor = None;
         loop {
             let batch = sys::batch_read(self.map.fd().as_fd(), cursor, &mut keys, &mut values)
-                .map_err(|error| map_error("read", self.name)(error.into()))?;
+                .map_err(|error| BpfError::map("read", self.name)(error.into()))?;
             for value in &values[..batch.entries] {
                 let entry: Connection = bytemuck::pod_read_unaligned(value);
                 if entry.seen > Connection::CLAIMED && !entry.has_expired(entry.seen, now) {

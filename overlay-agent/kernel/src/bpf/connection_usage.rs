@@ -14,7 +14,6 @@ use super::{
     pin_root::PinRoot,
     pinned_table::{open_table, table},
     single::SingleEntryMap,
-    table::Table,
 };
 
 /// The result of [`Maps::count_open_connections`].
@@ -100,7 +99,7 @@ impl Maps {
 pub fn may_have_many_connections(root: &Path) -> Result<bool, BpfError> {
     let pins = PinRoot::checked(root)?;
     let table = ConnectionTable::open(&pins, map::CONNECTIONS)?;
-    let Some(table) = table.filter(|_| pins.map_path(map::TOTAL_USAGE).exists()) else {
+    let Some(table) = table.filter(|_| pins.has_map(map::TOTAL_USAGE)) else {
         return Ok(false);
     };
     let total: [u8; size_of::<TotalUsage>()] =
@@ -114,8 +113,7 @@ pub fn may_have_many_connections(root: &Path) -> Result<bool, BpfError> {
 /// a full map would deny every connection of a new endpoint.
 pub fn prune_client_usage(root: &Path) -> Result<(), BpfError> {
     let pins = PinRoot::checked(root)?;
-    let is_pinned = |name| pins.map_path(name).exists();
-    if !is_pinned(map::CLIENT_USAGE) || !is_pinned(map::LOCAL_PORTS) {
+    if !pins.has_map(map::CLIENT_USAGE) || !pins.has_map(map::LOCAL_PORTS) {
         return Ok(());
     }
     let mut usage: table!(LocalPortKey => u64) = open_table(&pins, map::CLIENT_USAGE)?;

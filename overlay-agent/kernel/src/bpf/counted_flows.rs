@@ -12,7 +12,6 @@ use super::{
     pinned_table::{open_table, table},
     report_usage::ReportUsage,
     single::SingleEntryMap,
-    table::Table,
 };
 
 type FlowMap = table!(CountedFlowKey => CountedFlow);
@@ -34,7 +33,7 @@ impl CountedFlows {
     /// `root`.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
         let pins = PinRoot::new(root);
-        if !pins.map_path(map::COUNTED_PAIRS).exists() {
+        if !pins.has_map(map::COUNTED_PAIRS) {
             return Ok(None);
         }
         Ok(Some(Self {

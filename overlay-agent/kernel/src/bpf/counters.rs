@@ -8,7 +8,7 @@ use overlay_ebpf::abi::{CounterKey, Direction, DropReason, PacketCount, PeerKey,
 use super::{
     error::BpfError,
     pin_root::PinRoot,
-    table::{for_each_entry, from_array, to_array},
+    table::{errno, for_each_entry, from_array, to_array},
 };
 
 const PEER_KEY_SIZE: usize = size_of::<PeerKey>();
@@ -64,7 +64,7 @@ pub fn stats_of_peers(
                 stats.insert(*peer, sum_peer_stats(&key, &values)?);
             }
             Err(MapError::KeyNotFound) => {}
-            Err(source) => return Err(data.map_error("read", source)),
+            Err(source) => return Err(BpfError::map("read", data.name)(source)),
         }
     }
     Ok(stats)
@@ -113,7 +113,7 @@ impl PeerCounters {
     }
 }
 
-fn possible_cpus() -> Result<usize, BpfError> {
+pub(super) fn possible_cpus() -> Result<usize, BpfError> {
     aya::util::nr_cpus()
         .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))
 }
@@ -133,11 +133,7 @@ impl<const KS: usize, const VS: usize> std::fmt::Debug for PerCpu<KS, VS> {
 
 impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
     fn open(pins: &PinRoot, name: &'static str) -> Result<Self, BpfError> {
-        let failed = |source| BpfError::Map {
-            attempt: "open",
-            map: name,
-            source,
-        };
+        let failed = BpfError::map("open", name);
         let data = pins.open_map(name)?;
         let capacity = data.info().map_err(failed)?.max_entries();
         let map = Map::from_map_data(data)
@@ -154,7 +150,7 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
         &self,
         visit: impl FnMut(&[u8; KS], &[[u8; VS]]) -> Result<(), BpfError>,
     ) -> Result<(), BpfError> {
-        let failed = |source: io::Error| self.map_error("read", source.into());
+        let failed = |source: io::Error| BpfError::map("read", self.name)(source.into());
         for_each_entry(self.map.map().fd().as_fd(), possible_cpus()?, failed, visit)
     }
 
@@ -162,44 +158,24 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
         /// Update flag that leaves an existing entry unchanged (include/uapi/linux/bpf.h).
         const BPF_NOEXIST: u64 = 1;
         let zero = PerCpuValues::try_from(vec![[0; VS]; possible_cpus()?])
-            .map_err(|source| self.map_error("prepare a value for", source.into()))?;
-        match self.map.insert(key, zero, BPF_NOEXIST) {
-            Ok(()) => Ok(()),
-            Err(MapError::SyscallError(error))
-                if error.io_error.raw_os_error() == Some(libc::EEXIST) =>
-            {
-                Ok(())
-            }
-            Err(MapError::SyscallError(error))
-                if error.io_error.raw_os_error() == Some(libc::E2BIG) =>
-            {
-                Err(BpfError::MapFull {
-                    map: self.name,
-                    capacity: self.capacity,
-                    setting: Some(setting),
-                })
-            }
-            Err(source) => Err(self.map_error("write to", source)),
+            .map_err(|source| BpfError::map("prepare a value for", self.name)(source.into()))?;
+        let result = self.map.insert(key, zero, BPF_NOEXIST);
+        match errno(&result) {
+            Some(libc::EEXIST) => Ok(()),
+            Some(libc::E2BIG) => Err(BpfError::MapFull {
+                map: self.name,
+                capacity: self.capacity,
+                setting: Some(setting),
+            }),
+            _ => result.map_err(BpfError::map("write to", self.name)),
         }
     }
 
     fn delete(&mut self, key: &[u8; KS]) -> Result<(), BpfError> {
-        match self.map.remove(key) {
-            Ok(()) => Ok(()),
-            Err(MapError::SyscallError(error))
-                if error.io_error.raw_os_error() == Some(libc::ENOENT) =>
-            {
-                Ok(())
-            }
-            Err(source) => Err(self.map_error("delete from", source)),
-        }
-    }
-
-    fn map_error(&self, attempt: &'static str, source: MapError) -> BpfError {
-        BpfError::Map {
-            attempt,
-            map: self.name,
-            source,
+        let result = self.map.remove(key);
+        match errno(&result) {
+            Some(libc::ENOENT) => Ok(()),
+            _ => result.map_err(BpfError::map("delete from", self.name)),
         }
     }
 }

@@ -7,7 +7,7 @@ use aya::maps::{CpuMap, Map, MapData, PerCpuArray, xdp::XdpMapError};
 use overlay_ebpf::abi::{PacketCount, map};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
-use super::{error::BpfError, pin_root::PinRoot, single::map_error, table::from_array};
+use super::{error::BpfError, pin_root::PinRoot, table::from_array};
 
 /// Maximum number of packets queued for one CPU. It must not exceed the replay window, because
 /// newer packets overtake the queued ones when steering stops.
@@ -31,15 +31,15 @@ impl fmt::Debug for CpuMaps {
 
 impl CpuMaps {
     pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
-        if !(pins.map_path(map::PROCESSORS).exists() && pins.map_path(map::DECRYPTED).exists()) {
+        if !(pins.has_map(map::PROCESSORS) && pins.has_map(map::DECRYPTED)) {
             return Ok(Self(None));
         }
         let cpu_map = Map::from_map_data(pins.open_map(map::PROCESSORS)?)
             .and_then(CpuMap::try_from)
-            .map_err(map_error("open", map::PROCESSORS))?;
+            .map_err(BpfError::map("open", map::PROCESSORS))?;
         let decrypted = Map::from_map_data(pins.open_map(map::DECRYPTED)?)
             .and_then(PerCpuArray::try_from)
-            .map_err(map_error("open", map::DECRYPTED))?;
+            .map_err(BpfError::map("open", map::DECRYPTED))?;
         Ok(Self(Some(OpenCpuMaps { cpu_map, decrypted })))
     }
 
@@ -59,7 +59,7 @@ impl CpuMaps {
                 && let Err(XdpMapError::MapError(error)) =
                     cpu_map.set(index, CPU_QUEUE_SIZE, None, 0)
             {
-                return Err(map_error("write to", map::PROCESSORS)(error));
+                return Err(BpfError::map("write to", map::PROCESSORS)(error));
             }
         }
         Ok(())
@@ -73,7 +73,7 @@ impl CpuMaps {
         };
         let counts = decrypted
             .get(&0, 0)
-            .map_err(map_error("read", map::DECRYPTED))?;
+            .map_err(BpfError::map("read", map::DECRYPTED))?;
         counts
             .iter()
             .map(|count| from_array(map::DECRYPTED, "value", &[], count))

@@ -11,33 +11,28 @@ use super::{
     error::BpfError,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    single::map_error,
-    table::Table,
 };
 
 /// Marks every local endpoint as a client of services, if the pinned programs track connections
 /// without maintaining `device_flags`. The new programs in `ebpf` would otherwise not translate the
 /// replies of the existing connections.
 pub(super) fn mark_inherited_clients(ebpf: &mut Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
-    let is_pinned = |name: &str| pins.map_path(name).exists();
-    if !is_pinned(map::CONNECTIONS) || !is_pinned(map::LOCAL_PORTS) || is_maintained(pins) {
+    if !pins.has_map(map::CONNECTIONS) || !pins.has_map(map::LOCAL_PORTS) || is_maintained(pins) {
         return Ok(());
     }
     let name = map::DEVICE_FLAGS;
-    let flags = ebpf
-        .map_mut(name)
-        .ok_or(BpfError::Missing { kind: "map", name })?;
-    let mut flags = Array::<_, u64>::try_from(flags).map_err(map_error("open", name))?;
+    let flags = ebpf.map_mut(name).ok_or(BpfError::missing_map(name))?;
+    let mut flags = Array::<_, u64>::try_from(flags).map_err(BpfError::map("open", name))?;
     let ports: table!(LocalPortKey => LocalPort) = open_table(pins, map::LOCAL_PORTS)?;
     for LocalPortKey { ifindex } in ports.read()?.into_keys() {
         let slot = DeviceFlags::slot(ifindex);
-        let current = flags.get(&slot, 0).map_err(map_error("read", name))?;
+        let current = flags.get(&slot, 0).map_err(BpfError::map("read", name))?;
         let current = current & u64::from(u32::MAX);
         let entry =
             DeviceFlags::entry(ifindex, current | DeviceFlags::CLIENT | DeviceFlags::SHARED);
         flags
             .set(slot, entry, 0)
-            .map_err(map_error("write to", name))?;
+            .map_err(BpfError::map("write to", name))?;
     }
     Ok(())
 }

@@ -275,6 +275,37 @@ impl BpfError {
         }
     }
 
+    pub(super) fn map(
+        attempt: &'static str,
+        map: &'static str,
+    ) -> impl Fn(MapError) -> Self + Copy {
+        move |source| Self::Map {
+            attempt,
+            map,
+            source,
+        }
+    }
+
+    pub(super) fn program(
+        attempt: &'static str,
+        program: &'static str,
+    ) -> impl Fn(ProgramError) -> Self + Copy {
+        move |source| Self::Program {
+            attempt,
+            program,
+            source,
+        }
+    }
+
+    pub(super) const fn missing_map(name: &'static str) -> Self {
+        Self::Missing { kind: "map", name }
+    }
+
+    pub(super) const fn missing_program(name: &'static str) -> Self {
+        let kind = "program";
+        Self::Missing { kind, name }
+    }
+
     pub(super) fn netlink(attempt: impl Into<String>) -> impl FnOnce(NetlinkError) -> Self {
         let attempt = attempt.into();
         move |source| Self::Netlink { attempt, source }

@@ -21,13 +21,6 @@ pub struct RingBufReader<T> {
     _record: PhantomData<T>,
 }
 
-impl DropEvents {
-    /// Must be called within a tokio runtime.
-    pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
-        Self::open_map(pins, map::EVENTS)
-    }
-}
-
 impl RingBufReader<DroppedPacket> {
     /// Opens the ring buffer with samples of dropped packets, in the data plane pinned at `root`.
     pub fn open_samples(root: &Path) -> Result<Self, BpfError> {
@@ -42,23 +35,14 @@ impl RingBufReader<DroppedPacket> {
 }
 
 impl<T: CheckedBitPattern> RingBufReader<T> {
-    fn open_map(pins: &PinRoot, map: &'static str) -> Result<Self, BpfError> {
+    pub(super) fn open_map(pins: &PinRoot, map: &'static str) -> Result<Self, BpfError> {
         let ring = Map::from_map_data(pins.open_map(map)?)
             .and_then(RingBuf::try_from)
-            .map_err(|source| BpfError::Map {
-                attempt: "open",
-                map,
-                source,
-            })?;
+            .map_err(BpfError::map("open", map))?;
         // SAFETY: the ring buffer owns its descriptor, never changes it, and closes it when it is
         // dropped, which `AsyncFd` does after it has deregistered it.
-        let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }.map_err(
-            |error| BpfError::Map {
-                attempt: "wait for",
-                map,
-                source: error.into_parts().1.into(),
-            },
-        )?;
+        let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }
+            .map_err(|error| BpfError::map("wait for", map)(error.into_parts().1.into()))?;
         Ok(Self {
             ring,
             map,
@@ -84,11 +68,7 @@ impl<T: CheckedBitPattern> RingBufReader<T> {
                 .ring
                 .readable_mut()
                 .await
-                .map_err(|source| BpfError::Map {
-                    attempt: "wait for",
-                    map: self.map,
-                    source: source.into(),
-                })?;
+                .map_err(|source| BpfError::map("wait for", self.map)(source.into()))?;
             // Readiness is edge-triggered, so check the ring buffer again after clearing it.
             ready.clear_ready();
         }
@@ -98,15 +78,10 @@ impl<T: CheckedBitPattern> RingBufReader<T> {
 /// Instructs the BPF programs to capture every packet that they drop in network `vni`, until
 /// `duration` has elapsed.
 pub fn enable_capture(root: &Path, vni: Vni, duration: Duration) -> Result<(), BpfError> {
-    let error = |attempt, source| BpfError::Map {
-        attempt,
-        map: map::WATCH,
-        source,
-    };
     let map = Map::from_map_data(PinRoot::new(root).open_map(map::WATCH)?);
     let mut watch: Array<_, [u8; size_of::<Watch>()]> = map
         .and_then(Array::try_from)
-        .map_err(|source| error("open", source))?;
+        .map_err(BpfError::map("open", map::WATCH))?;
     let value = Watch {
         until: u64::try_from((monotonic_now() + duration).as_nanos()).unwrap_or(u64::MAX),
         vni: vni.get(),
@@ -115,7 +90,7 @@ pub fn enable_capture(root: &Path, vni: Vni, duration: Duration) -> Result<(), B
     let value: [u8; size_of::<Watch>()] = bytemuck::cast(value);
     watch
         .set(0, value, 0)
-        .map_err(|source| error("write", source))
+        .map_err(BpfError::map("write", map::WATCH))
 }
 
 /// Returns the current time of `CLOCK_MONOTONIC`, the clock that the BPF programs use.

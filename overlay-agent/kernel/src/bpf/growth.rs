@@ -6,7 +6,7 @@
 //! connection tables. Nothing changes the copied entries in the meantime, except that a backend's
 //! counter can miss the connections that open during the switch.
 
-use aya::{Ebpf, maps::Map};
+use aya::maps::Map;
 use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::map;
 
@@ -46,13 +46,14 @@ impl Bpf {
         let programs = bridge::needed_programs(&pins);
         let mut ebpf = loader::load_with_pinned_maps(bytes, &specs, &pins, &kept, programs)?;
         for (name, table) in &replaced {
-            table.copy_entries(new_map(&mut ebpf, name)?)?;
+            table.copy_entries(ebpf.map_mut(name).ok_or(BpfError::missing_map(name))?)?;
         }
 
         // Without this record, the next agent loads the programs again with the pinned maps.
         pins.set_object(None)?;
         for (name, _) in &replaced {
-            replace_pin(new_map(&mut ebpf, name)?, &pins, name)?;
+            let map = ebpf.map(name).ok_or(BpfError::missing_map(name))?;
+            replace_pin(map, &pins, name)?;
         }
         loader::pin_programs(&ebpf, &pins, programs)?;
         pins.set_object(Some(&loader::object_digest(bytes)))?;
@@ -86,11 +87,6 @@ fn growable(maps: &Maps) -> Vec<(&'static str, &dyn CopyEntries)> {
         tables.push((map::BACKEND_STATS, &maps.stats));
     }
     tables
-}
-
-fn new_map<'a>(ebpf: &'a mut Ebpf, name: &'static str) -> Result<&'a mut Map, BpfError> {
-    let map = ebpf.map_mut(name);
-    map.ok_or(BpfError::Missing { kind: "map", name })
 }
 
 /// Pins `map` in place of the pinned map `name`, atomically.

@@ -183,7 +183,7 @@ impl<'a> Loader<'a> {
 /// Invalidates the BPF programs' flow caches. The last process that changed the maps may have
 /// exited before it advanced the generation.
 fn invalidate_flow_caches(pins: &PinRoot) -> Result<(), BpfError> {
-    if pins.map_path(map::GENERATION).exists() {
+    if pins.has_map(map::GENERATION) {
         return GenerationMap::open(pins)?.advance();
     }
     // A new generation map counts from 0 again and would eventually match stale cache entries, so
@@ -266,11 +266,8 @@ fn check_pinned_maps(pins: &PinRoot, specs: &[MapSpec]) -> Result<Vec<&'static s
     for spec in specs {
         let path = pins.map_path(spec.name);
         if path.exists() {
-            let info = MapInfo::from_pin(&path).map_err(|source| BpfError::Map {
-                attempt: "open the pinned",
-                map: spec.name,
-                source,
-            })?;
+            let info =
+                MapInfo::from_pin(&path).map_err(BpfError::map("open the pinned", spec.name))?;
             spec.check(&info)?;
             pinned.push(spec.name);
         }
@@ -285,7 +282,7 @@ fn pin_maps(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&str]) -> Result<(), BpfError
         }
         let path = pins.map_path(name);
         ebpf.map(name)
-            .ok_or(BpfError::Missing { kind: "map", name })?
+            .ok_or(BpfError::missing_map(name))?
             .pin(&path)
             .map_err(|error| {
                 BpfError::pin("pin a BPF map at", &path)(std::io::Error::other(error.to_string()))
@@ -304,15 +301,8 @@ pub(super) fn pin_programs(
     let mut programs = Vec::new();
     let mut same = true;
     for &name in names {
-        let program = ebpf.program(name).ok_or(BpfError::Missing {
-            kind: "program",
-            name,
-        })?;
-        let failed = |source| BpfError::Program {
-            attempt: "query",
-            program: name,
-            source,
-        };
+        let program = ebpf.program(name).ok_or(BpfError::missing_program(name))?;
+        let failed = BpfError::program("query", name);
         let info = program.info().map_err(failed)?;
         same &= ProgramInfo::from_pin(pins.program_path(name))
             .is_ok_and(|old| is_same_program(&old, &info));

@@ -31,26 +31,14 @@ impl<T: log::Log> LogReader<T> {
         let logger =
             EbpfLogger::init_from_id_with_logger(program, sink).map_err(|error| match error {
                 Error::MapNotFound => BpfError::NoLogs(pinned.root().to_path_buf()),
-                Error::MapError(source) => BpfError::Map {
-                    attempt: "open",
-                    map: LOG_MAP,
-                    source,
-                },
+                Error::MapError(source) => BpfError::map("open", LOG_MAP)(source),
                 Error::ProgramNotFound => BpfError::ConcurrentModification(LOG_MAP),
-                Error::ProgramError(source) => BpfError::Program {
-                    attempt: "query",
-                    program: name,
-                    source,
-                },
+                Error::ProgramError(source) => BpfError::program("query", name)(source),
             })?;
         // SAFETY: the logger owns the descriptor of its ring buffer, never changes it, and closes it
         // when it is dropped, which `AsyncFd` does after it has deregistered it.
         let logger = unsafe { AsyncFd::register_with_interest(logger, Interest::READABLE) }
-            .map_err(|error| BpfError::Map {
-                attempt: "wait for",
-                map: LOG_MAP,
-                source: error.into_parts().1.into(),
-            })?;
+            .map_err(|error| BpfError::map("wait for", LOG_MAP)(error.into_parts().1.into()))?;
         Ok(Self { logger, program })
     }
 
@@ -67,11 +55,7 @@ impl<T: log::Log> LogReader<T> {
             .logger
             .readable_mut()
             .await
-            .map_err(|source| BpfError::Map {
-                attempt: "wait for",
-                map: LOG_MAP,
-                source: source.into(),
-            })?;
+            .map_err(|source| BpfError::map("wait for", LOG_MAP)(source.into()))?;
         // Readiness is edge-triggered. The next call flushes the buffer again before it waits.
         ready.clear_ready();
         Ok(())

@@ -6,7 +6,7 @@ use aya_obj::{Object, generated::bpf_map_type};
 use overlay_dataplane::desired::MapSizes;
 use overlay_ebpf::abi::{self, map};
 
-use super::error::BpfError;
+use super::{counters::possible_cpus, error::BpfError};
 
 /// The expected definition of a BPF map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,16 +152,11 @@ fn ring_size(bytes: u32) -> u32 {
 
 /// Reads the maps of an object, checks them against the ABI, and applies the sizes.
 pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, BpfError> {
-    let cpus = aya::util::nr_cpus()
-        .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))?;
-    let cpus = u32::try_from(cpus).unwrap_or(u32::MAX);
+    let cpus = u32::try_from(possible_cpus()?).unwrap_or(u32::MAX);
     map::ALL
         .into_iter()
         .map(|name| {
-            let definition = object
-                .maps
-                .get(name)
-                .ok_or(BpfError::Missing { kind: "map", name })?;
+            let definition = object.maps.get(name).ok_or(BpfError::missing_map(name))?;
             let (map_type, key_size, value_size) = abi_shape(name);
             let size = size_setting(name, sizes);
             let spec = MapSpec {

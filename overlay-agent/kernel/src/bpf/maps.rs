@@ -19,7 +19,6 @@ use super::{
     counters::PeerCounters,
     cpus::CpuMaps,
     error::BpfError,
-    flow_lease::FlowLeaseMap,
     in_place::InPlaceWriter,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
@@ -46,7 +45,7 @@ pub struct Maps {
     /// `None` for a data plane of release 0.4, which must open so that the agent can take it over.
     pub udp_paths: Option<table!(VtepKey => UdpPath)>,
     pub memberships: table!(MembershipKey => Membership),
-    pub flow_lease: FlowLeaseMap,
+    flow_lease: Option<SingleEntryMap<u64>>,
     pub cpus: CpuMaps,
     pub service_maps: Option<ServiceMaps>,
     pub service_ranges: trie!(PortRangeKey => Service),
@@ -112,23 +111,23 @@ impl Maps {
             flood_lists: open_table(pins, map::FLOOD_LISTS)?,
             sas: open_table(pins, map::SAS)?,
             vteps: open_table(pins, map::VTEPS)?,
-            udp_paths: (pins.map_path(map::UDP_PATHS).exists())
+            udp_paths: pins
+                .has_map(map::UDP_PATHS)
                 .then(|| open_table(pins, map::UDP_PATHS))
                 .transpose()?,
             memberships: open_table(pins, map::MEMBERSHIPS)?,
-            flow_lease: FlowLeaseMap::open(pins)?,
+            flow_lease: SingleEntryMap::open_optional(pins, map::FLOW_LEASE)?,
             cpus: CpuMaps::open(pins)?,
             service_maps: ServiceMaps::open(pins)?,
             service_ranges: Trie::open(pins, map::SERVICE_RANGES)?,
             published_ports: Trie::open(pins, map::PUBLISHED_PORTS)?,
             external_connections: ConnectionTable::open(pins, map::EXTERNAL_CONNS)?,
             policy: PolicyMaps::open(pins)?,
-            bridge_ports: (pins.map_path(map::BRIDGE_PORTS).exists())
+            bridge_ports: pins
+                .has_map(map::BRIDGE_PORTS)
                 .then(|| open_table(pins, map::BRIDGE_PORTS))
                 .transpose()?,
-            queued_devices: (pins.map_path(map::QUEUED_DEVICES).exists())
-                .then(|| SingleEntryMap::open(pins, map::QUEUED_DEVICES))
-                .transpose()?,
+            queued_devices: SingleEntryMap::open_optional(pins, map::QUEUED_DEVICES)?,
             backend_flags: InPlaceWriter::new(offset_of!(Address, reserved)),
         })
     }
@@ -216,18 +215,14 @@ impl Maps {
     /// Returns the service maps for writing. Missing maps are an error, because a process that
     /// writes maps has already loaded the current release's data plane, which includes them.
     pub fn service_maps_mut(&mut self) -> Result<&mut ServiceMaps, BpfError> {
-        self.service_maps.as_mut().ok_or(BpfError::Missing {
-            kind: "map",
-            name: map::SERVICES,
-        })
+        self.service_maps
+            .as_mut()
+            .ok_or(BpfError::missing_map(map::SERVICES))
     }
 
     /// Changes an entry of `udp_paths`. See [`Self::service_maps_mut`].
     pub fn apply_udp_path(&mut self, change: &Change<VtepKey, UdpPath>) -> Result<(), BpfError> {
-        let missing = BpfError::Missing {
-            kind: "map",
-            name: map::UDP_PATHS,
-        };
+        let missing = BpfError::missing_map(map::UDP_PATHS);
         self.udp_paths.as_mut().ok_or(missing)?.apply_change(change)
     }
 
@@ -240,10 +235,7 @@ impl Maps {
         &mut self,
         change: &Change<LocalPortKey, BridgePort>,
     ) -> Result<(), BpfError> {
-        let missing = BpfError::Missing {
-            kind: "map",
-            name: map::BRIDGE_PORTS,
-        };
+        let missing = BpfError::missing_map(map::BRIDGE_PORTS);
         self.bridge_ports
             .as_mut()
             .ok_or(missing)?
@@ -259,20 +251,24 @@ impl Maps {
 
     /// Writes `queued_devices`. See [`Self::service_maps_mut`].
     pub fn set_queued_devices(&mut self, devices: &QueuedDevices) -> Result<(), BpfError> {
-        let missing = BpfError::Missing {
-            kind: "map",
-            name: map::QUEUED_DEVICES,
-        };
+        let missing = BpfError::missing_map(map::QUEUED_DEVICES);
         let map = self.queued_devices.as_mut().ok_or(missing)?;
         map.set(devices.ifindexes)
     }
 
+    /// Sets the lease's expiry time, in nanoseconds of `CLOCK_MONOTONIC`. A value of 0 expires the
+    /// lease immediately.
+    pub fn set_flow_lease(&mut self, until: u64) -> Result<(), BpfError> {
+        self.flow_lease
+            .as_mut()
+            .map_or(Ok(()), |map| map.set(until))
+    }
+
     /// Returns the maps of network policies for writing. See [`Self::service_maps_mut`].
     pub fn policy_mut(&mut self) -> Result<&mut PolicyMaps, BpfError> {
-        self.policy.as_mut().ok_or(BpfError::Missing {
-            kind: "map",
-            name: map::POLICY_STATE,
-        })
+        self.policy
+            .as_mut()
+            .ok_or(BpfError::missing_map(map::POLICY_STATE))
     }
 }
 
@@ -280,7 +276,7 @@ impl Maps {
 /// if no data plane is pinned at `root`.
 pub fn peer_underlay_ifindexes(root: &Path) -> Result<BTreeSet<u32>, BpfError> {
     let pins = PinRoot::new(root);
-    if !pins.map_path(map::PEERS).exists() {
+    if !pins.has_map(map::PEERS) {
         return Ok(BTreeSet::new());
     }
     let peers: table!(PeerKey => Peer) = open_table(&pins, map::PEERS)?;

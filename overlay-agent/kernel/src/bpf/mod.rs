@@ -22,7 +22,6 @@ mod cpus;
 mod device_flags;
 mod error;
 mod events;
-mod flow_lease;
 mod generation;
 mod grace;
 mod growth;
@@ -109,12 +108,7 @@ impl Bpf {
 
     /// Loads every program of the embedded object into the kernel and unloads it again.
     pub fn verify() -> Result<Vec<ProgramVerdict>, BpfError> {
-        Self::verify_object(crate::bpf_object::BPF_OBJECT)
-    }
-
-    /// Like [`Self::verify`], but for `object` instead of the embedded BPF object.
-    pub fn verify_object(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
-        verify::verify(object)
+        verify::verify(crate::bpf_object::BPF_OBJECT)
     }
 
     /// Runs `change` with write access to the maps, then invalidates the BPF programs' flow caches.

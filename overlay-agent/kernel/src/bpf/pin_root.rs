@@ -62,6 +62,10 @@ impl PinRoot {
         self.maps_dir().join(name)
     }
 
+    pub(super) fn has_map(&self, name: &str) -> bool {
+        self.map_path(name).exists()
+    }
+
     /// Opens a pinned map, or returns [`BpfError::NotPinned`] if the pin does not exist.
     pub(super) fn open_map(&self, name: &'static str) -> Result<MapData, BpfError> {
         let path = self.map_path(name);
@@ -72,11 +76,7 @@ impl PinRoot {
                 path,
             });
         }
-        MapData::from_pin(&path).map_err(|source| BpfError::Map {
-            attempt: "open the pinned",
-            map: name,
-            source,
-        })
+        MapData::from_pin(&path).map_err(BpfError::map("open the pinned", name))
     }
 
     pub(super) fn program_path(&self, name: &str) -> PathBuf {

@@ -11,7 +11,7 @@ use aya::programs::{Program as AyaProgram, ProgramError, ProgramFd, SchedClassif
 use aya_obj::programs::XdpAttachType;
 use overlay_dataplane::objects::{Attachment, Program};
 use overlay_ebpf::abi::{
-    BackendStatsKey, Direction, DropReason, PacketCount, PeerKey, PeerStats, program,
+    BackendStatsKey, Direction, DropReason, PacketCount, PeerKey, PeerStats, map, program,
 };
 use parking_lot::RwLock;
 
@@ -179,7 +179,7 @@ impl PinnedBpf {
 
     /// Opens the stream of sampled drop events. Must be called within a tokio runtime.
     pub fn events(&self) -> Result<DropEvents, BpfError> {
-        DropEvents::open(&self.pins)
+        DropEvents::open_map(&self.pins, map::EVENTS)
     }
 
     /// Returns a program by its name in [`overlay_ebpf::abi::program`], for use with
@@ -296,18 +296,13 @@ impl PinnedBpf {
     pub(super) fn fd(&self, name: &'static str) -> Result<BorrowedFd<'_>, BpfError> {
         fd(&self.loaded(name)?.program)
             .map(ProgramFd::as_fd)
-            .map_err(|source| BpfError::Program {
-                attempt: "use",
-                program: name,
-                source,
-            })
+            .map_err(BpfError::program("use", name))
     }
 
     fn loaded(&self, name: &'static str) -> Result<&LoadedProgram, BpfError> {
-        self.programs.get(name).ok_or(BpfError::Missing {
-            kind: "program",
-            name,
-        })
+        self.programs
+            .get(name)
+            .ok_or(BpfError::missing_program(name))
     }
 
     pub(super) fn netlink(&self) -> Result<Netlink, BpfError> {
@@ -338,11 +333,7 @@ pub(super) fn open_program(pins: &PinRoot, name: &'static str) -> Result<LoadedP
     } else {
         SchedClassifier::from_pin(&path).map(AyaProgram::SchedClassifier)
     };
-    let failed = |source| BpfError::Program {
-        attempt: "open the pinned",
-        program: name,
-        source,
-    };
+    let failed = BpfError::program("open the pinned", name);
     let program = program.map_err(failed)?;
     let id = program.info().map_err(failed)?.id();
     Ok(LoadedProgram { program, id })

@@ -13,7 +13,7 @@ use super::{
     in_place::InPlaceWriter,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    single::{SingleEntryMap, map_error},
+    single::SingleEntryMap,
     table::{Table, to_array},
     trie::{LENGTH_SIZE, Trie, trie},
 };
@@ -49,11 +49,11 @@ impl PolicyMaps {
             map::POLICY_RULES,
             map::POLICY_CONNS,
         ];
-        if !names.iter().all(|name| pins.map_path(name).exists()) {
+        if !names.iter().all(|name| pins.has_map(name)) {
             return Ok(None);
         }
         let connections = pins.open_map(map::POLICY_CONNS)?.info();
-        let connections = connections.map_err(map_error("open", map::POLICY_CONNS))?;
+        let connections = connections.map_err(BpfError::map("open", map::POLICY_CONNS))?;
         Ok(Some(Self {
             targets: open_table(pins, map::POLICY_TARGETS)?,
             peers: open_table(pins, map::POLICY_PEERS)?,

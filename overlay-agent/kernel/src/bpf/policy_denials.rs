@@ -8,7 +8,6 @@ use super::{
     error::BpfError,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    table::Table,
 };
 
 type DenialMap = table!(PolicyDenialKey => u64);
@@ -22,7 +21,7 @@ impl PolicyDenials {
     /// Opens the map. Returns `None` if no data plane with this map is pinned at `root`.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
         let pins = PinRoot::new(root);
-        if !pins.map_path(map::POLICY_DENIALS).exists() {
+        if !pins.has_map(map::POLICY_DENIALS) {
             return Ok(None);
         }
         Ok(Some(Self(open_table(&pins, map::POLICY_DENIALS)?)))

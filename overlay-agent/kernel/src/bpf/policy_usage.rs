@@ -13,9 +13,7 @@ use super::{
     events::monotonic_now,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    single::map_error,
     sys,
-    table::Table,
 };
 
 /// Number of buckets that are read. A keyed hash selects each connection's bucket, so the first
@@ -36,7 +34,7 @@ impl PolicyUsage {
     pub fn sample(root: &Path) -> Result<Self, BpfError> {
         let pins = PinRoot::new(root);
         let names = [map::POLICY_CONNS, map::POLICY_OWNERS, map::LOCAL_PORTS];
-        if !names.iter().all(|name| pins.map_path(name).exists()) {
+        if !names.iter().all(|name| pins.has_map(name)) {
             return Ok(Self::default());
         }
         let ports: table!(LocalPortKey => LocalPort) = open_table(&pins, map::LOCAL_PORTS)?;
@@ -79,10 +77,13 @@ fn read_start<const SIZE: usize>(
     name: &'static str,
 ) -> Result<(Vec<[u8; SIZE]>, u64), BpfError> {
     let map = pins.open_map(name)?;
-    let length = map.info().map_err(map_error("open", name))?.max_entries();
+    let length = map
+        .info()
+        .map_err(BpfError::map("open", name))?
+        .max_entries();
     let (mut keys, mut values) = (vec![[0; 4]; SAMPLE_LEN], vec![[0; SIZE]; SAMPLE_LEN]);
     let batch = sys::batch_read(map.fd().as_fd(), None, &mut keys, &mut values)
-        .map_err(|error| map_error("read", name)(error.into()))?;
+        .map_err(|error| BpfError::map("read", name)(error.into()))?;
     values.truncate(batch.entries);
     Ok((values, length.into()))
 }

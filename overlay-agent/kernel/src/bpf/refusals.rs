@@ -9,14 +9,13 @@ use super::{
     events::monotonic_now,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    table::Table,
 };
 
 /// Returns the service addresses that have refused a client within the last `period`. The result is
 /// empty if no data plane with the map `refusals` is pinned at `root`.
 pub fn recent_refusals(root: &Path, period: Duration) -> Result<Vec<AddressKey>, BpfError> {
     let pins = PinRoot::new(root);
-    if !pins.map_path(map::REFUSALS).exists() {
+    if !pins.has_map(map::REFUSALS) {
         return Ok(Vec::new());
     }
     let refusals: table!(AddressKey => u64) = open_table(&pins, map::REFUSALS)?;

@@ -8,7 +8,6 @@ use super::{
     error::BpfError,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    table::Table,
 };
 
 type UsageMap = table!(ReportUser => u64);
@@ -23,7 +22,7 @@ impl ReportUsage {
     /// Opens the map. Returns `None` if no data plane with this map is pinned at `root`.
     pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
         let pins = PinRoot::new(root);
-        if !pins.map_path(map::REPORT_USAGE).exists() {
+        if !pins.has_map(map::REPORT_USAGE) {
             return Ok(None);
         }
         let usage: UsageMap = open_table(&pins, map::REPORT_USAGE)?;

@@ -8,7 +8,6 @@ use super::{
     error::BpfError,
     pin_root::PinRoot,
     pinned_table::{open_table, table},
-    table::Table,
 };
 
 #[derive(Debug)]
@@ -26,7 +25,7 @@ impl ServiceMaps {
     /// must still open so that the agent can take it over.
     pub(super) fn open(pins: &PinRoot) -> Result<Option<Self>, BpfError> {
         let names = [map::SERVICES, map::BACKENDS, map::BACKEND_STATS];
-        if !names.iter().all(|name| pins.map_path(name).exists()) {
+        if !names.iter().all(|name| pins.has_map(name)) {
             return Ok(None);
         }
         let Some(connections) = ConnectionTable::open(pins, map::CONNECTIONS)? else {
@@ -41,10 +40,5 @@ impl ServiceMaps {
             stats: open_table(pins, map::BACKEND_STATS)?,
             connections,
         }))
-    }
-
-    /// Returns the capacity of the connection table.
-    pub const fn capacity(&self) -> u32 {
-        self.connections.capacity()
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use aya::{
     Pod,
-    maps::{Array, Map, MapData, MapError},
+    maps::{Array, Map, MapData},
 };
 
 use super::{error::BpfError, pin_root::PinRoot};
@@ -25,27 +25,28 @@ impl<V: Pod> SingleEntryMap<V> {
     pub(super) fn open(pins: &PinRoot, name: &'static str) -> Result<Self, BpfError> {
         let map = Map::from_map_data(pins.open_map(name)?)
             .and_then(Array::try_from)
-            .map_err(map_error("open", name))?;
+            .map_err(BpfError::map("open", name))?;
         Ok(Self { name, map })
     }
 
+    /// Returns `None` if the map is not pinned, because an earlier release loaded the programs.
+    pub(super) fn open_optional(
+        pins: &PinRoot,
+        name: &'static str,
+    ) -> Result<Option<Self>, BpfError> {
+        pins.has_map(name)
+            .then(|| Self::open(pins, name))
+            .transpose()
+    }
+
     pub(super) fn get(&self) -> Result<V, BpfError> {
-        self.map.get(&0, 0).map_err(map_error("read", self.name))
+        self.map
+            .get(&0, 0)
+            .map_err(BpfError::map("read", self.name))
     }
 
     pub(super) fn set(&mut self, value: V) -> Result<(), BpfError> {
         let set = self.map.set(0, value, 0);
-        set.map_err(map_error("write to", self.name))
-    }
-}
-
-pub(super) fn map_error(
-    attempt: &'static str,
-    map: &'static str,
-) -> impl FnOnce(MapError) -> BpfError {
-    move |source| BpfError::Map {
-        attempt,
-        map,
-        source,
+        set.map_err(BpfError::map("write to", self.name))
     }
 }

@@ -67,11 +67,7 @@ where
         const {
             assert!(size_of::<K>() == KS && size_of::<V>() == VS);
         }
-        let failed = |source| BpfError::Map {
-            attempt: "open",
-            map: name,
-            source,
-        };
+        let failed = BpfError::map("open", name);
         let fd = data.fd().as_fd().try_clone_to_owned();
         let fd = fd.map_err(|error| failed(error.into()))?;
         let capacity = data.info().map_err(failed)?.max_entries();
@@ -104,7 +100,7 @@ where
         match self.map.get(&key, 0) {
             Ok(value) => from_array(self.name, "value", &key, &value).map(Some),
             Err(MapError::KeyNotFound) => Ok(None),
-            Err(source) => Err(self.map_error("look up an entry in", source)),
+            Err(source) => Err(BpfError::map("look up an entry in", self.name)(source)),
         }
     }
 
@@ -125,9 +121,9 @@ where
         const BPF_ANY: u64 = 0;
         const BPF_NOEXIST: u64 = 1;
         if let ReuseHazard::Pending(cookie) = self.reuse {
-            cookie
-                .synchronize()
-                .map_err(|source| self.map_error("wait for the readers of", source.into()))?;
+            cookie.synchronize().map_err(|source| {
+                BpfError::map("wait for the readers of", self.name)(source.into())
+            })?;
             self.reuse = ReuseHazard::Clear;
         }
         let (key, value) = (to_array(key), to_array(value));
@@ -143,7 +139,7 @@ where
                 setting: self.setting,
             });
         }
-        result.map_err(|source| self.map_error("write to", source))
+        result.map_err(BpfError::map("write to", self.name))
     }
 
     /// Deletes an entry. Returns whether the entry existed.
@@ -155,14 +151,14 @@ where
         self.record_free();
         result
             .map(|()| true)
-            .map_err(|source| self.map_error("delete from", source))
+            .map_err(BpfError::map("delete from", self.name))
     }
 
     /// Deletes an entry and returns its final value, or `None` if the map has no such entry.
     pub fn take(&mut self, key: &K) -> Result<Option<V>, BpfError> {
         let key: [u8; KS] = to_array(key);
         let value = sys::take_entry::<KS, VS>(self.fd(), &key)
-            .map_err(|source| self.map_error("delete from", source.into()))?;
+            .map_err(|source| BpfError::map("delete from", self.name)(source.into()))?;
         self.record_free();
         let decoded = value.map(|value| from_array(self.name, "value", &key, &value));
         decoded.transpose()
@@ -184,14 +180,9 @@ where
 
     /// Reads all entries. Each hash bucket is read atomically, but the map as a whole is not.
     pub fn read(&self) -> Result<BTreeMap<K, V>, BpfError> {
-        let mut entries = Vec::new();
-        self.for_each(|key, value| {
-            entries.push(self.decode_entry(key, value)?);
-            Ok(())
-        })?;
         // Collecting in bulk fills the B-tree's nodes. Inserting entries one by one would leave the
         // nodes half empty.
-        Ok(entries.into_iter().collect())
+        Ok(self.entries(0)?.into_iter().collect())
     }
 
     /// Reads all entries and maps their values with `convert`. The result shares the unchanged
@@ -201,11 +192,7 @@ where
         known: &SharedMap<K, W>,
         convert: impl Fn(V) -> W,
     ) -> Result<SharedMap<K, W>, BpfError> {
-        let mut found = Vec::with_capacity(known.len());
-        self.for_each(|key, value| {
-            found.push(self.decode_entry(key, value)?);
-            Ok(())
-        })?;
+        let mut found = self.entries(known.len())?;
         // The kernel returns the keys in random order, in which every lookup misses the CPU's cache.
         found.sort_unstable_by_key(|it| it.0);
         let found = found.into_iter().map(|(key, value)| (key, convert(value)));
@@ -229,27 +216,16 @@ where
         Ok(false)
     }
 
-    fn decode_entry(&self, key: &[u8; KS], value: &[u8; VS]) -> Result<(K, V), BpfError> {
-        Ok((
-            from_array(self.name, "key", key, key)?,
-            from_array(self.name, "value", key, value)?,
-        ))
-    }
-
-    fn for_each(
-        &self,
-        mut visit: impl FnMut(&[u8; KS], &[u8; VS]) -> Result<(), BpfError>,
-    ) -> Result<(), BpfError> {
-        let failed = |source: io::Error| self.map_error("read", source.into());
-        for_each_entry(self.fd(), 1, failed, |key, values| visit(key, &values[0]))
-    }
-
-    fn map_error(&self, attempt: &'static str, source: MapError) -> BpfError {
-        BpfError::Map {
-            attempt,
-            map: self.name,
-            source,
-        }
+    /// Reads all entries in the kernel's order. `expected` is the likely number of entries.
+    fn entries(&self, expected: usize) -> Result<Vec<(K, V)>, BpfError> {
+        let mut entries = Vec::with_capacity(expected);
+        let failed = |source: io::Error| BpfError::map("read", self.name)(source.into());
+        for_each_entry::<KS, VS>(self.fd(), 1, failed, |bytes, values| {
+            let key = from_array(self.name, "key", bytes, bytes)?;
+            entries.push((key, from_array(self.name, "value", bytes, &values[0])?));
+            Ok(())
+        })?;
+        Ok(entries)
     }
 }
 
@@ -271,7 +247,7 @@ where
     }
 
     fn copy_entries(&self, target: &mut Map) -> Result<(), BpfError> {
-        let failed = |source: MapError| self.map_error("enlarge", source);
+        let failed = BpfError::map("enlarge", self.name);
         let mut target = HashMap::<_, [u8; KS], [u8; VS]>::try_from(target).map_err(failed)?;
         let unreadable = |source: io::Error| failed(source.into());
         for_each_entry::<KS, VS>(self.fd(), 1, unreadable, |key, values| {
@@ -344,7 +320,7 @@ fn share_unchanged<K: Copy + Ord, W: Clone + PartialEq>(
     entries
 }
 
-fn errno(result: &Result<(), MapError>) -> Option<i32> {
+pub(super) fn errno(result: &Result<(), MapError>) -> Option<i32> {
     match result {
         Err(MapError::SyscallError(error)) => error.io_error.raw_os_error(),
         _ => None,

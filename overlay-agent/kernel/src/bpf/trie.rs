@@ -7,7 +7,11 @@ use bytemuck::Pod;
 use overlay_dataplane::objects::Change;
 use overlay_primitives::shared_map::SharedMap;
 
-use super::{error::BpfError, pin_root::PinRoot, single::map_error, table::to_array};
+use super::{
+    error::BpfError,
+    pin_root::PinRoot,
+    table::{errno, to_array},
+};
 
 /// Size of the prefix length with which every key starts.
 pub(super) const LENGTH_SIZE: usize = size_of::<u32>();
@@ -42,9 +46,9 @@ impl<K: Pod + Ord, V: Pod, const KS: usize, const VS: usize> Trie<K, V, KS, VS> 
             assert!(size_of::<K>() == LENGTH_SIZE + KS && size_of::<V>() == VS);
         }
         let mut map = None;
-        if pins.map_path(name).exists() {
+        if pins.has_map(name) {
             let trie = Map::from_map_data(pins.open_map(name)?).and_then(LpmTrie::try_from);
-            map = Some(trie.map_err(map_error("open", name))?);
+            map = Some(trie.map_err(BpfError::map("open", name))?);
         }
         Ok(Self {
             name,
@@ -101,7 +105,7 @@ impl<K: Pod + Ord, V: Pod, const KS: usize, const VS: usize> Trie<K, V, KS, VS> 
         match trie.get(&Self::encode(key), 0) {
             Ok(value) => Ok(Some(bytemuck::pod_read_unaligned(&value))),
             Err(MapError::KeyNotFound) => Ok(None),
-            Err(error) => Err(map_error("look up an entry in", self.name)(error)),
+            Err(error) => Err(BpfError::map("look up an entry in", self.name)(error)),
         }
     }
 
@@ -114,7 +118,7 @@ impl<K: Pod + Ord, V: Pod, const KS: usize, const VS: usize> Trie<K, V, KS, VS> 
 
     fn entries(&self) -> impl Iterator<Item = Result<(K, V), BpfError>> {
         self.map.iter().flat_map(LpmTrie::iter).map(move |entry| {
-            let (prefix, value) = entry.map_err(map_error("read", self.name))?;
+            let (prefix, value) = entry.map_err(BpfError::map("read", self.name))?;
             let mut key = K::zeroed();
             let (length, data) = bytemuck::bytes_of_mut(&mut key).split_at_mut(LENGTH_SIZE);
             length.copy_from_slice(&prefix.prefix_len().to_ne_bytes());
@@ -125,19 +129,15 @@ impl<K: Pod + Ord, V: Pod, const KS: usize, const VS: usize> Trie<K, V, KS, VS> 
 
     pub fn apply_change(&mut self, change: &Change<K, V>) -> Result<(), BpfError> {
         let name = self.name;
-        let trie = (self.map.as_mut()).ok_or(BpfError::Missing { kind: "map", name })?;
+        let trie = (self.map.as_mut()).ok_or(BpfError::missing_map(name))?;
         let key = Self::encode(change.key());
         let result = match change.value() {
             Some(value) => trie.insert(&key, to_array::<V, VS>(value), 0),
             None => trie.remove(&key),
         };
-        match result {
-            Err(MapError::SyscallError(error))
-                if error.io_error.raw_os_error() == Some(libc::ENOENT) =>
-            {
-                Ok(())
-            }
-            result => result.map_err(map_error("write to", name)),
+        match errno(&result) {
+            Some(libc::ENOENT) => Ok(()),
+            _ => result.map_err(BpfError::map("write to", name)),
         }
     }
 }

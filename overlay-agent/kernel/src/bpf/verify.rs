@@ -47,7 +47,7 @@ pub(super) fn verify(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
             program: name,
             outcome: match ebpf.program_mut(name) {
                 Some(program) => load_program(name, program),
-                None => Err(missing_program(name)),
+                None => Err(BpfError::missing_program(name)),
             },
         })
         .collect())
@@ -60,7 +60,9 @@ pub(super) fn load_programs(ebpf: &mut Ebpf, names: &[&'static str]) -> Result<(
     thread::scope(|scope| {
         let mut loads = Vec::new();
         for &name in names {
-            let program = programs.remove(name).ok_or_else(|| missing_program(name))?;
+            let program = programs
+                .remove(name)
+                .ok_or(BpfError::missing_program(name))?;
             loads.push(scope.spawn(move || load_program(name, program)));
         }
         for load in loads {
@@ -68,13 +70,6 @@ pub(super) fn load_programs(ebpf: &mut Ebpf, names: &[&'static str]) -> Result<(
         }
         Ok(())
     })
-}
-
-const fn missing_program(name: &'static str) -> BpfError {
-    BpfError::Missing {
-        kind: "program",
-        name,
-    }
 }
 
 fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramReport, BpfError> {
@@ -86,11 +81,7 @@ fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramRepo
     }
     .map_err(|error| load_error(name, error, lacks_btf(Path::new("/sys/kernel"))))?;
     let load_time_us = start.elapsed().as_micros() as u64;
-    let info = program.info().map_err(|source| BpfError::Program {
-        attempt: "query",
-        program: name,
-        source,
-    })?;
+    let info = program.info().map_err(BpfError::program("query", name))?;
     Ok(ProgramReport {
         verified_insns: info.verified_instruction_count(),
         jited_bytes: info.size_jitted(),
@@ -120,11 +111,7 @@ fn load_error(program: &'static str, error: ProgramError, lacks_btf: bool) -> Bp
             source: io_error,
             log: log_tail(&verifier_log.to_string()),
         },
-        source => BpfError::Program {
-            attempt: "load",
-            program,
-            source,
-        },
+        source => BpfError::program("load", program)(source),
     }
 }
 

@@ -58,14 +58,8 @@ pub(super) async fn inspect(
             let Some(device) = find_peer(&handle, &host_side).await? else {
                 return Ok(None);
             };
-            let routes::FoundRoutes {
-                explicit: routes,
-                implied: implied_routes,
-                tables,
-                connected,
-                ..
-            } = routes::list(&handle, device.index).await?;
-            let reply_routes = replies::observe(&handle, device.index, &tables).await?;
+            let found = routes::list(&handle, device.index).await?;
+            let reply_routes = replies::observe(&handle, device.index, &found.tables).await?;
             let addresses = addresses::list_owned(&handle, device.index).await?;
             let altered = if !device.up {
                 Some(format!("{} is down in its namespace", device.name))
@@ -86,7 +80,7 @@ pub(super) async fn inspect(
                     device.name
                 ))
             } else if device.name.starts_with(GATEWAY_PREFIX)
-                && addresses.iter().any(|it| lacks_route(it, &connected))
+                && addresses.iter().any(|it| lacks_route(it, &found.connected))
             {
                 Some(format!(
                     "the route to a subnet of {} was deleted",
@@ -99,8 +93,8 @@ pub(super) async fn inspect(
                 mac: device.mac.unwrap_or(MacAddr([0; 6])),
                 mtu: device.mtu,
                 addresses,
-                routes,
-                implied_routes,
+                routes: found.explicit,
+                implied_routes: found.implied,
                 reply_routes: reply_routes.unwrap_or_default(),
                 interface: device.name,
                 altered,
@@ -282,12 +276,8 @@ async fn limit_gso(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointL
             device.gso_ipv4_max_size,
         )))
         .build();
-    Ok(links::change(
-        handle,
-        format!("limit the GSO size of {}", device.name),
-        message,
-    )
-    .await?)
+    let action = format!("limit the GSO size of {}", device.name);
+    Ok(links::change(handle, action, message).await?)
 }
 
 /// Whether `connected` lacks the route that the kernel adds for the subnet of an address.

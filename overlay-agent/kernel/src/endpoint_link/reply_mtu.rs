@@ -14,7 +14,6 @@ use overlay_dataplane::{
 use overlay_primitives::address::family::{self, Family};
 use parking_lot::Mutex;
 use rtnetlink::packet_route::{
-    RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType},
     rule::{RuleAttribute, RuleMessage},
 };
@@ -175,19 +174,11 @@ async fn invalidate_cached_route(handle: &Handle, prefix: IpNet) -> Result<(), R
 /// Lists the routes of all tables, without the cached path MTUs.
 async fn list_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, RtnlError> {
     let family = routing_rules::address_family(family);
-    let mut request = RouteMessage::default();
-    request.header.address_family = family;
-    let route = |object| match object {
-        RouteNetlinkMessage::NewRoute(it)
-            if it.header.address_family == family
-                && !it.header.flags.contains(RouteFlags::Cloned) =>
-        {
-            Some(it)
-        }
-        _ => None,
+    let route = |it: RouteMessage| {
+        let is_cached = it.header.flags.contains(RouteFlags::Cloned);
+        (it.header.address_family == family && !is_cached).then_some(it)
     };
-    let request = RouteNetlinkMessage::GetRoute(request);
-    handle.dump("routes", request, route).await
+    handle.dump_routes(family, route).await
 }
 
 fn single_hop(message: &RouteMessage) -> Option<RouteHop> {
@@ -199,13 +190,9 @@ fn single_hop(message: &RouteMessage) -> Option<RouteHop> {
 
 fn parse_main(message: &RouteMessage, family: Family) -> Option<MainRoute> {
     let default = IpNet::new_assert(family::address_from_u128(family, 0), 0);
-    let metric = message.attributes.iter().find_map(|it| match it {
-        RouteAttribute::Priority(metric) => Some(*metric),
-        _ => None,
-    });
     (routes::table(message) == MAIN_TABLE).then(|| MainRoute {
         to: routes::prefix(message).unwrap_or(default),
-        metric: metric.unwrap_or(0),
+        metric: routes::metric(message),
         hop: single_hop(message),
     })
 }

@@ -1,24 +1,21 @@
 //! Lists, adds and removes the agent's routes in a container's network namespace.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    ops::Range,
-};
+use std::{collections::BTreeSet, net::IpAddr, ops::Range};
 
 use overlay_dataplane::{desired::Route, objects::routing_rule::DeviceRoute};
+use overlay_primitives::address::family::address_from_u128;
 use rtnetlink::packet_route::{
-    AddressFamily, RouteNetlinkMessage,
+    AddressFamily,
     route::{
-        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol,
-        RouteScope, RouteType,
+        RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
     },
 };
 
 use crate::{
     device_routes,
     route_ownership::PROTOCOL,
-    routes::family,
+    routes::{family, to_ip_addr},
+    routing_rules::ip_family,
     rtnl::{self, Handle, Tolerate as _},
 };
 
@@ -56,20 +53,12 @@ pub(super) struct FoundRoutes {
 pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtnl::RtnlError> {
     let mut found = FoundRoutes::default();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        let request = RouteNetlinkMessage::GetRoute(request);
-        let route = |object| match object {
-            RouteNetlinkMessage::NewRoute(message)
-                if message.header.protocol == PROTOCOL
-                    || is_main_default(&message.header)
-                    || is_connected(&message.header) =>
-            {
-                Some(message)
-            }
-            _ => None,
+        let route = |message: RouteMessage| {
+            let header = &message.header;
+            (header.protocol == PROTOCOL || is_main_default(header) || is_connected(header))
+                .then_some(message)
         };
-        for message in handle.dump("routes", request, route).await? {
+        for message in handle.dump_routes(family, route).await? {
             if is_connected(&message.header) {
                 found
                     .connected
@@ -153,27 +142,17 @@ async fn find_sbr_table(
     target: RouteTarget,
     route: &Route,
 ) -> Result<Option<u8>, rtnl::RtnlError> {
-    let mut request = RouteMessage::default();
-    request.header.address_family = family(route.to.0);
     let device = RouteAttribute::Oif(target.index);
-    let table = |object| match object {
-        RouteNetlinkMessage::NewRoute(message)
-            if message.header.protocol == RouteProtocol::Kernel
-                && SBR_TABLES.contains(&message.header.table)
-                && message.attributes.contains(&device) =>
-        {
-            Some(message.header.table)
-        }
-        _ => None,
+    let table = |RouteMessage {
+                     header, attributes, ..
+                 }| {
+        let is_connected = header.protocol == RouteProtocol::Kernel && attributes.contains(&device);
+        (is_connected && SBR_TABLES.contains(&header.table)).then_some(header.table)
     };
-    let request = RouteNetlinkMessage::GetRoute(request);
+    let tables = handle.dump_routes(family(route.to.0), table).await?;
     // The plugin also copies the IPv6 subnet's route into the table of the IPv4 address, which has
     // the lower number.
-    Ok(handle
-        .dump("routes", request, table)
-        .await?
-        .into_iter()
-        .max())
+    Ok(tables.into_iter().max())
 }
 
 fn route_message(RouteTarget { index, implied }: RouteTarget, route: &Route) -> RouteMessage {
@@ -222,11 +201,7 @@ fn parse_owned_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)
 
 fn parse_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
     let header = &message.header;
-    let mut address = match header.address_family {
-        AddressFamily::Inet => IpAddr::from(Ipv4Addr::UNSPECIFIED),
-        AddressFamily::Inet6 => Ipv6Addr::UNSPECIFIED.into(),
-        _ => return None,
-    };
+    let mut address = address_from_u128(ip_family(header.address_family)?, 0);
     let (mut via, mut device) = (None, None);
     for attribute in &message.attributes {
         match attribute {
@@ -241,14 +216,6 @@ fn parse_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
         .attributes
         .contains(&RouteAttribute::Priority(IMPLIED_METRIC_BASE + index));
     (device == Some(index)).then_some((Route { to, via }, implied))
-}
-
-fn to_ip_addr(address: &RouteAddress) -> Option<IpAddr> {
-    match address {
-        RouteAddress::Inet(v4) => Some((*v4).into()),
-        RouteAddress::Inet6(v6) => Some((*v6).into()),
-        _ => None,
-    }
 }
 
 #[cfg(test)]

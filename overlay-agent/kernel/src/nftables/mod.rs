@@ -18,8 +18,8 @@ use overlay_primitives::diagnostic::REMEDY;
 use tokio::{runtime::Handle, sync::Mutex, task::spawn_blocking, time::timeout};
 
 use self::hint::hint;
-pub use self::hint::module;
 pub use self::{
+    hint::module,
     socket::NftablesSocket,
     tables::{DesiredTable, TableSnapshot, replace_tables},
 };

@@ -82,8 +82,6 @@ pub struct Usage {
     pub integrity_failed: u32,
     /// Time at which the SA was installed, in seconds since the Unix epoch.
     pub installed_at: u64,
-    /// Time at which the SA was first used, in seconds since the Unix epoch, or 0 if it is unused.
-    pub first_used_at: u64,
 }
 
 /// An SA as reported by the kernel, which may belong to any software. The key material is
@@ -139,7 +137,6 @@ impl KernelSa {
             replayed: info.stats.replay,
             integrity_failed: info.stats.integrity_failed,
             installed_at: info.lifetime_cur.add_time,
-            first_used_at: info.lifetime_cur.use_time,
             ..Usage::default()
         };
         let mut larval = true;
