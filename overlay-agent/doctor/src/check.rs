@@ -47,6 +47,22 @@ pub fn problem_check(
     }
 }
 
+pub fn warning_check(
+    check: &'static str,
+    detail: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Check {
+    problem_check(Verdict::Warn, check, detail, remedy)
+}
+
+pub fn failed_check(
+    check: &'static str,
+    detail: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Check {
+    problem_check(Verdict::Fail, check, detail, remedy)
+}
+
 /// Joins multi-line text, such as another program's error output, into one line.
 fn join_lines(text: &str) -> String {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());

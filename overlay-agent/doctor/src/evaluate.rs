@@ -5,7 +5,7 @@ use overlay_kernel::firewall::FlowTableError;
 
 use super::{
     Check, Findings, Jit, Verdict,
-    check::{passed_check, problem_check},
+    check::{failed_check, passed_check, problem_check, warning_check},
     kernel::{BTF_REMEDY, OPTION_CHECK, check_kernel, check_options},
     modules::{check_esp_offload, check_ipsec, check_modules},
     tuning::advise,
@@ -50,8 +50,7 @@ pub fn evaluate(findings: &Findings) -> Vec<Check> {
     } else if !missing_capabilities(findings.capabilities).is_empty() {
         for check in &mut checks {
             if PRIVILEGED_CHECKS.contains(&check.check) {
-                *check = problem_check(
-                    Verdict::Warn,
+                *check = warning_check(
                     check.check,
                     "not checked: this check requires the missing capabilities",
                     "run `overlay doctor` as root",
@@ -98,8 +97,7 @@ fn check_capabilities(findings: &Findings) -> Check {
         )
     } else if findings.capabilities == 0 {
         // Only warn: an unprivileged user ran the command, and the agent has its own capabilities.
-        problem_check(
-            Verdict::Warn,
+        warning_check(
             "privileges",
             format!(
                 "this process has no capabilities, so these checks were skipped: {}",
@@ -108,8 +106,7 @@ fn check_capabilities(findings: &Findings) -> Check {
             "run `overlay doctor` as root",
         )
     } else {
-        problem_check(
-            Verdict::Fail,
+        failed_check(
             "privileges",
             format!("this process lacks {}", missing.join(", ")),
             "run as root, or grant these capabilities to the process",
@@ -119,16 +116,14 @@ fn check_capabilities(findings: &Findings) -> Check {
 
 fn check_bpf(findings: &Findings) -> Check {
     if !findings.btf {
-        return problem_check(
-            Verdict::Warn,
+        return warning_check(
             "BPF",
             "the kernel has no BTF (/sys/kernel/btf/vmlinux), which the BPF programs need",
             BTF_REMEDY,
         );
     }
     if !findings.bpffs {
-        return problem_check(
-            Verdict::Warn,
+        return warning_check(
             "BPF",
             "no BPF file system is mounted",
             "run `mount -t bpf bpf /sys/fs/bpf`; loading the data plane also mounts it if \
@@ -140,21 +135,18 @@ fn check_bpf(findings: &Findings) -> Check {
             "BPF",
             "BTF, the BPF file system and the JIT compiler are available",
         ),
-        Jit::Off => problem_check(
-            Verdict::Warn,
+        Jit::Off => warning_check(
             "BPF",
             "the JIT compiler is disabled, so BPF programs are interpreted",
             "run `sysctl -w net.core.bpf_jit_enable=1`",
         ),
-        Jit::Missing => problem_check(
-            Verdict::Warn,
+        Jit::Missing => warning_check(
             "BPF",
             "the JIT compiler is missing or disabled, so BPF programs are interpreted",
             "run `sysctl -w net.core.bpf_jit_enable=1` on the host; if that sysctl does not \
              exist, use a kernel with CONFIG_BPF_JIT",
         ),
-        Jit::Unknown => problem_check(
-            Verdict::Warn,
+        Jit::Unknown => warning_check(
             "BPF",
             "cannot load a test BPF program to check the JIT compiler",
             "run `overlay doctor` as root",
@@ -169,8 +161,7 @@ fn check_tcx(findings: &Findings) -> Check {
             "available: BPF programs are attached as pinned links",
         )
     } else {
-        problem_check(
-            Verdict::Warn,
+        warning_check(
             "TCX",
             "not available (added in Linux 6.6): BPF programs are attached with clsact instead",
             "use Linux 6.6 or later, where `tc` commands cannot remove the BPF programs",
@@ -185,8 +176,7 @@ fn check_program_order(findings: &Findings) -> Check {
             "no other software's BPF program runs before the overlay's programs",
         );
     }
-    problem_check(
-        Verdict::Warn,
+    warning_check(
         "program order",
         findings.preceding_programs.join("; "),
         "the overlay's BPF programs run only if these programs return TC_ACT_UNSPEC: make sure \
@@ -203,14 +193,12 @@ fn check_aes_gcm(findings: &Findings) -> Check {
         None if findings.ipsec_error.is_some() || findings.ipsec_skipped => {
             passed_check("AES-GCM", "not checked, because IPsec is not in use")
         }
-        None => problem_check(
-            Verdict::Warn,
+        None => warning_check(
             "AES-GCM",
             "/proc/crypto does not list rfc4106(gcm(aes)) yet",
             "no action is needed: the kernel loads the cipher when the first SA is installed",
         ),
-        Some(driver) if SOFTWARE_DRIVERS.iter().any(|name| driver.contains(name)) => problem_check(
-            Verdict::Warn,
+        Some(driver) if SOFTWARE_DRIVERS.iter().any(|name| driver.contains(name)) => warning_check(
             "AES-GCM",
             format!("not hardware-accelerated ({driver})"),
             "load the crypto module for this CPU (such as aesni_intel or ghash_ce), or use a CPU \
@@ -254,8 +242,7 @@ fn check_disable_xfrm(findings: &Findings) -> Check {
         passed_check("disable_xfrm", "not set on any device")
     } else {
         let devices = findings.disable_xfrm.join(", ");
-        problem_check(
-            Verdict::Fail,
+        failed_check(
             "disable_xfrm",
             format!(
                 "set on {devices}: packets sent through these devices bypass all IPsec policies"
@@ -276,15 +263,13 @@ fn check_rp_filter(findings: &Findings) -> Check {
 
 fn check_firewall(findings: &Findings) -> Check {
     match &findings.firewall_error {
-        _ if !findings.nft => problem_check(
-            Verdict::Fail,
+        _ if !findings.nft => failed_check(
             "nft",
             "the kernel's nftables is not available, so encrypted networks stay closed (their \
              traffic is dropped)",
             "run as root, on a kernel with the module nf_tables",
         ),
-        Some(error) => problem_check(
-            Verdict::Fail,
+        Some(error) => failed_check(
             "nft",
             format!("the overlay's firewall rules are not installed correctly: {error}"),
             "the agent restores the rules within a second; if the problem persists, check the \
@@ -296,8 +281,7 @@ fn check_firewall(findings: &Findings) -> Check {
 
 fn check_flow_table(findings: &Findings) -> Check {
     match &findings.flow_table_error {
-        _ if !findings.nft => problem_check(
-            Verdict::Warn,
+        _ if !findings.nft => warning_check(
             "flowtable",
             "not checked: the kernel's nftables is not available",
             "run as root, on a kernel with the module nf_tables",
@@ -310,8 +294,7 @@ fn check_flow_table(findings: &Findings) -> Check {
                  25% longer to process: {reason}"
             ),
         ),
-        Some(error) => problem_check(
-            Verdict::Warn,
+        Some(error) => warning_check(
             "flowtable",
             format!(
                 "the kernel cannot use a flowtable for encrypted traffic, so small packets take \
@@ -334,12 +317,7 @@ fn check_flow_table(findings: &Findings) -> Check {
 fn check_forward_chains(findings: &Findings) -> Check {
     if !findings.owned_tables.is_empty() {
         let (tables, remedies): (Vec<_>, Vec<_>) = findings.owned_tables.iter().cloned().unzip();
-        return problem_check(
-            Verdict::Warn,
-            "FORWARD",
-            tables.join("; "),
-            remedies.join("; "),
-        );
+        return warning_check("FORWARD", tables.join("; "), remedies.join("; "));
     }
     if findings.foreign_chains.is_empty() {
         passed_check(
@@ -383,8 +361,7 @@ fn check_vxlan_port(findings: &Findings) -> Check {
 fn check_key_ledger(findings: &Findings) -> Check {
     match &findings.volatile_state_dir {
         None => passed_check("ledger", "the ledger of used keys survives a reboot"),
-        Some(directory) => problem_check(
-            Verdict::Warn,
+        Some(directory) => warning_check(
             "ledger",
             format!(
                 "{directory} is on an in-memory file system, so a reboot erases the ledger of \
@@ -417,7 +394,7 @@ fn check_cpu_balance(findings: &Findings) -> Check {
     }
     let mut remedy = tuning_advice(findings);
     remedy.push("One connection always uses one CPU: see docs/tuning.md".to_owned());
-    problem_check(Verdict::Warn, CHECK, detail, remedy.join(". "))
+    warning_check(CHECK, detail, remedy.join(". "))
 }
 
 /// Returns one sentence for each NIC whose throughput a setting can raise.
@@ -432,8 +409,7 @@ fn tuning_advice(findings: &Findings) -> Vec<String> {
 
 fn check_ipv6(findings: &Findings) -> Check {
     if !findings.ipv6 {
-        return problem_check(
-            Verdict::Warn,
+        return warning_check(
             "IPv6",
             "IPv6 is disabled in the kernel, so nodes cannot use IPv6 underlay (VTEP) addresses",
             "if you need an IPv6 underlay, boot without ipv6.disable=1",
@@ -470,8 +446,7 @@ fn check_devices(findings: &Findings) -> Vec<Check> {
                     inner_mtu(device.mtu, Family::V4, carrier).unwrap_or(0)
                 ),
             ),
-            _ => problem_check(
-                Verdict::Warn,
+            _ => warning_check(
                 "MTU",
                 format!(
                     "{name}: MTU {} gives encrypted networks an MTU below {MIN_INNER_MTU_IPV6}, the \
@@ -494,8 +469,7 @@ fn check_devices(findings: &Findings) -> Vec<Check> {
             continue;
         }
         checks.push(if device.offloads.is_empty() {
-            problem_check(
-                Verdict::Warn,
+            warning_check(
                 "offloads",
                 format!("{name}: not checked: the kernel did not report the device's offloads"),
                 format!("check them with `ethtool -k {name}`"),
@@ -503,8 +477,7 @@ fn check_devices(findings: &Findings) -> Vec<Check> {
         } else if off.is_empty() {
             passed_check("offloads", format!("{name}: GRO, GSO and TSO are enabled"))
         } else {
-            problem_check(
-                Verdict::Warn,
+            warning_check(
                 "offloads",
                 format!("{name}: {} disabled", off.join(", ")),
                 format!(

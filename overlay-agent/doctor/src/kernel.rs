@@ -1,11 +1,10 @@
 //! Evaluates the doctor checks for the kernel's features. No verdict depends on the kernel's
 //! version, because vendors backport features.
 
-use crate::options::{KernelOption, OptionState};
-
 use super::{
     Check, Findings, Verdict,
-    check::{passed_check, problem_check},
+    check::{failed_check, passed_check, problem_check, warning_check},
+    options::{KernelOption, OptionState},
 };
 
 pub(super) const OPTION_CHECK: &str = "kernel options";
@@ -15,14 +14,12 @@ pub(super) fn check_kernel(findings: &Findings) -> Check {
     let release = &findings.kernel_release;
     match &findings.programs_error {
         None => passed_check("kernel", format!("Linux {release}")),
-        Some(_) if !findings.btf => problem_check(
-            Verdict::Fail,
+        Some(_) if !findings.btf => failed_check(
             "kernel",
             format!("Linux {release} cannot load the BPF programs, because it has no BTF"),
             BTF_REMEDY,
         ),
-        Some(error) => problem_check(
-            Verdict::Fail,
+        Some(error) => failed_check(
             "kernel",
             format!("Linux {release} cannot load the BPF programs: {error}"),
             "use Linux 6.1 or later, or a kernel with its BPF features backported; `overlay \
@@ -34,8 +31,7 @@ pub(super) fn check_kernel(findings: &Findings) -> Check {
 /// Returns one check for each unusable option, or a single passed check.
 pub(super) fn check_options(findings: &Findings) -> Vec<Check> {
     if let Some(error) = &findings.options_error {
-        return vec![problem_check(
-            Verdict::Warn,
+        return vec![warning_check(
             OPTION_CHECK,
             format!("not checked: cannot create a network namespace: {error}"),
             "run as root, on a kernel with CONFIG_NET_NS",

@@ -3,7 +3,7 @@
 use overlay_api::status::Problem;
 use overlay_primitives::diagnostic::ProblemCode;
 
-use super::{Check, Verdict, check::problem_check};
+use super::{Check, check::warning_check};
 
 /// Returns a check for each of the agent's `problems` that concerns nonces.
 pub fn check_keys(problems: Vec<Problem>) -> impl Iterator<Item = Check> {
@@ -11,5 +11,5 @@ pub fn check_keys(problems: Vec<Problem>) -> impl Iterator<Item = Check> {
     problems
         .into_iter()
         .filter(move |problem| codes.contains(&problem.code))
-        .map(|problem| problem_check(Verdict::Warn, "keys", problem.message, problem.remedy))
+        .map(|problem| warning_check("keys", problem.message, problem.remedy))
 }

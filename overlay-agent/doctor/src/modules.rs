@@ -5,7 +5,7 @@ use overlay_kernel::modules::{ModulePresence, ModuleStatus};
 
 use super::{
     Check, Findings, Verdict,
-    check::{passed_check, problem_check},
+    check::{failed_check, passed_check, problem_check, warning_check},
 };
 
 const MODULE_CHECK: &str = "module";
@@ -36,8 +36,7 @@ fn check_forbidden_module(
     rule: &ForbiddenModule,
 ) -> Check {
     if status.presence == ModulePresence::Loaded {
-        return problem_check(
-            Verdict::Warn,
+        return warning_check(
             MODULE_CHECK,
             format!("{rule}, but the module is already loaded, so the overlay can use it"),
             "the rule only prevents loading: reboot the host to unload the module, or remove the rule",
@@ -83,8 +82,7 @@ fn check_allowed_module(
             MODULE_CHECK,
             format!("{name} is installed and will be loaded when a network needs it"),
         ),
-        ModulePresence::Missing => problem_check(
-            Verdict::Warn,
+        ModulePresence::Missing => warning_check(
             MODULE_CHECK,
             format!(
                 "{name} is not installed; it is needed for {}",
@@ -99,8 +97,7 @@ fn check_offload_module(findings: &Findings, status: &ModuleStatus) -> Check {
     let name = status.module.name;
     let is_faulty = findings.esp_offload.is_some_and(EspOffload::is_kernel_bug);
     match (is_faulty, status.presence) {
-        (true, ModulePresence::Loaded) => problem_check(
-            Verdict::Warn,
+        (true, ModulePresence::Loaded) => warning_check(
             MODULE_CHECK,
             format!(
                 "{name} is loaded and faulty: the overlay avoids the bug, but other software \
@@ -115,8 +112,7 @@ fn check_offload_module(findings: &Findings, status: &ModuleStatus) -> Check {
             MODULE_CHECK,
             format!("{name} is intentionally not loaded, because it is faulty in this kernel"),
         ),
-        (false, ModulePresence::Installed) if findings.has_encrypted_network => problem_check(
-            Verdict::Warn,
+        (false, ModulePresence::Installed) if findings.has_encrypted_network => warning_check(
             MODULE_CHECK,
             format!(
                 "{name} is not loaded: encrypted networks are slower without {}",
@@ -147,7 +143,7 @@ pub(super) fn check_esp_offload(offload: EspOffload) -> Check {
         }
         _ => return passed_check(OFFLOAD_CHECK, offload.describe()),
     };
-    problem_check(Verdict::Warn, OFFLOAD_CHECK, offload.describe(), remedy)
+    warning_check(OFFLOAD_CHECK, offload.describe(), remedy)
 }
 
 pub(super) fn check_ipsec(findings: &Findings) -> Check {
@@ -189,8 +185,7 @@ pub(super) fn check_ipsec(findings: &Findings) -> Check {
         }
         None => "required kernel modules are not installed",
     };
-    problem_check(
-        Verdict::Fail,
+    failed_check(
         IPSEC_CHECK,
         match missing.is_empty() {
             true => error.to_owned(),

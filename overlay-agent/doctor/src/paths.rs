@@ -3,8 +3,8 @@
 use overlay_api::status::{NetworkKind, Peer};
 
 use super::{
-    Check, Verdict,
-    check::{passed_check, problem_check},
+    Check,
+    check::{failed_check, passed_check},
 };
 
 const CHECK: &str = "data path";
@@ -26,8 +26,7 @@ pub fn check_data_path(peers: &[Peer]) -> Check {
         })
         .collect();
     if !blocked.is_empty() {
-        return problem_check(
-            Verdict::Fail,
+        return failed_check(
             CHECK,
             format!("no response to probes from {}", blocked.join(", ")),
             "run `overlay status`, which shows the addresses that were tried and what to check",
