@@ -18,20 +18,15 @@ fn each_result(results: &NodeResults) -> impl Iterator<Item = (&str, &CheckResul
 
 pub fn count(results: &NodeResults) -> Vec<CheckSummary> {
     let mut counts = BTreeMap::new();
-    for (
-        _,
-        &CheckResult {
-            check, ref outcome, ..
-        },
-    ) in each_result(results)
-    {
+    for result in results.values().flatten() {
+        let check = result.check;
         let summary = (counts.entry(check)).or_insert(CheckSummary {
             check,
             passed: 0,
             failed: 0,
             skipped: 0,
         });
-        match outcome {
+        match result.outcome {
             CheckOutcome::Passed => summary.passed += 1,
             CheckOutcome::Skipped(_) => summary.skipped += 1,
             CheckOutcome::Failed { .. } => summary.failed += 1,

@@ -40,19 +40,15 @@ pub fn merge(seconds: u32, time: Time, reports: Vec<(String, HistoryReport)>) ->
                 node: node.clone(),
                 ..it
             }));
-        history
-            .failures
-            .extend(report.failures.into_iter().map(|it| {
-                Failure {
-                    key: it.key,
-                    node: node.clone(),
-                    count: it.count,
-                    last_seen: Time(
-                        time.0
-                            .saturating_sub(Duration::from_secs(it.age_seconds.into())),
-                    ),
-                }
-            }));
+        for failure in report.failures {
+            let age = Duration::from_secs(failure.age_seconds.into());
+            history.failures.push(Failure {
+                key: failure.key,
+                node: node.clone(),
+                count: failure.count,
+                last_seen: Time(time.0.saturating_sub(age)),
+            });
+        }
         history
             .problems
             .extend(report.omits_failures.then(|| omission(&node)));

@@ -17,10 +17,10 @@ use overlay_node::denial::{
     drop_reason,
     resolver::{DenialResolver, Owner},
 };
-use overlay_policy::link_scope::link_ranges;
 use overlay_policy::{
     PolicyDirection, PolicyMode, PolicySet,
     evaluate::{Connection, End},
+    link_scope::link_ranges,
 };
 
 /// Returns the addresses whose owners the resolver for [`add_denials`] must know.

@@ -29,6 +29,16 @@ use crate::{
 /// Maximum number of ports, sockets or backends in a message.
 const MAX_LISTED: usize = 4;
 
+/// The reasons for which the load balancer drops a packet.
+const SERVICE_DROPS: [DropReason; 6] = [
+    DropReason::ServiceNoPort,
+    DropReason::ServiceNoBackend,
+    DropReason::ServiceNoConnection,
+    DropReason::ServiceTableFull,
+    DropReason::ServiceQuota,
+    DropReason::ServicePortsExhausted,
+];
+
 /// A hop without its kind.
 struct Finding(HopResult, String, String);
 
@@ -198,7 +208,7 @@ fn service(evidence: &Evidence) -> Finding {
         };
         return failed(format!("service {name} does not forward {port}"), remedy);
     }
-    match evidence.drop(|it| it.name().starts_with("Service")) {
+    match evidence.drop(|it| SERVICE_DROPS.contains(&it)) {
         Some(drop) if drop.reason == DropReason::ServiceNoBackend.name() => {
             return no_backend(service);
         }
