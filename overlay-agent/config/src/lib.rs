@@ -20,11 +20,11 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_cluster::{key::DEFAULT_MAX_AGE, names::NodeName};
-use overlay_dataplane::validate::map_size_faults;
 use overlay_dataplane::{
     desired,
     desired::MapSettings,
     file::{self, XdpMode},
+    validate::map_size_faults,
 };
 use overlay_node::plan::HostSettings;
 use overlay_paths::traversal::TransportPolicy;

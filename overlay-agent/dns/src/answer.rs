@@ -142,6 +142,11 @@ impl Query {
         encode(&self.empty_response(code))
     }
 
+    fn reject(&self, code: ResponseCode) -> QueryVerdict {
+        let response = self.error_response(code);
+        response.map_or(QueryVerdict::Drop, QueryVerdict::Respond)
+    }
+
     /// Returns whether an upstream response is SERVFAIL, REFUSED or NOTIMP, in which case the next
     /// resolver should be tried.
     pub fn is_upstream_failure(response: &[u8]) -> bool {
@@ -157,9 +162,7 @@ impl Query {
     /// Responds with NXDOMAIN, or with SERVFAIL while the name table is incomplete.
     fn name_not_found(&self) -> QueryVerdict {
         match self.names_incomplete {
-            true => self
-                .error_response(ResponseCode::ServFail)
-                .map_or(QueryVerdict::Drop, QueryVerdict::Respond),
+            true => self.reject(ResponseCode::ServFail),
             false => self.authoritative_response(ResponseCode::NXDomain, []),
         }
     }
@@ -250,11 +253,6 @@ fn decide_query(
     forward_to: ForwardTarget<'_>,
     seed: u64,
 ) -> QueryVerdict {
-    let reject = |code| {
-        query
-            .error_response(code)
-            .map_or(QueryVerdict::Drop, QueryVerdict::Respond)
-    };
     let (forwards_to_docker, search) = match forward_to {
         ForwardTarget::Host { search } => (false, search),
         ForwardTarget::Docker => (true, [].as_slice()),
@@ -262,10 +260,10 @@ fn decide_query(
     let name = query.question.name();
     let query_type = query.question.query_type();
     if query.question.query_class() != DNSClass::IN {
-        return reject(ResponseCode::Refused);
+        return query.reject(ResponseCode::Refused);
     }
     if matches!(query_type, RecordType::AXFR | RecordType::IXFR) {
-        return reject(ResponseCode::Refused);
+        return query.reject(ResponseCode::Refused);
     }
     if name.is_localhost() && !forwards_to_docker {
         let loopback = [
@@ -366,8 +364,7 @@ fn parse_query(bytes: &[u8], transport: Transport) -> Result<Query, QueryVerdict
         names_incomplete: false,
     };
     if query.edns.is_some_and(|edns| edns.version != 0) {
-        let response = query.error_response(ResponseCode::BADVERS);
-        return Err(response.map_or(QueryVerdict::Drop, QueryVerdict::Respond));
+        return Err(query.reject(ResponseCode::BADVERS));
     }
     Ok(query)
 }

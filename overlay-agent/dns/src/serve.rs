@@ -110,7 +110,6 @@ impl Scope {
 /// The DNS resolver of one container. Dropping it closes its sockets.
 #[derive(Debug)]
 pub struct Resolver {
-    scope: Arc<Mutex<Arc<Scope>>>,
     servers: watch::Sender<Arc<OwnServers>>,
     context: Arc<ResolverContext>,
     listener: Arc<TcpListener>,
@@ -132,14 +131,13 @@ impl Resolver {
             Some(Interception { redirect, docker }) => (Some(redirect), docker),
             None => (None, None),
         };
-        let scope = Arc::new(Mutex::new(Arc::new(scope)));
         let context = Arc::new(ResolverContext {
             limiter: tokio::sync::Mutex::new(QueryRateLimiter::new(
                 shared.limits.rate,
                 shared.limits.burst,
             )),
             forward_permits: Arc::new(Semaphore::new(shared.limits.forwarded)),
-            scope: Arc::clone(&scope),
+            scope: Mutex::new(Arc::new(scope)),
             servers: servers.subscribe(),
             redirect: Mutex::new(redirect),
             docker,
@@ -155,7 +153,6 @@ impl Resolver {
         let listener = Arc::new(sockets.tcp);
         let tcp = tokio::spawn(serve_tcp(Arc::clone(&listener), Arc::clone(&context)));
         Self {
-            scope,
             servers,
             context,
             listener,
@@ -208,7 +205,7 @@ impl Resolver {
     }
 
     pub fn set_scope(&self, scope: Scope) {
-        *self.scope.lock() = Arc::new(scope);
+        *self.context.scope.lock() = Arc::new(scope);
     }
 
     /// Applies the current names and policies to the queries that reach Docker's DNS server.
@@ -229,7 +226,7 @@ impl Drop for Resolver {
 #[derive(Debug)]
 struct ResolverContext {
     shared: Arc<Shared>,
-    scope: Arc<Mutex<Arc<Scope>>>,
+    scope: Mutex<Arc<Scope>>,
     servers: watch::Receiver<Arc<OwnServers>>,
     limiter: tokio::sync::Mutex<QueryRateLimiter>,
     forward_permits: Arc<Semaphore>,

@@ -23,12 +23,12 @@ mod tree;
 mod yaml;
 
 pub use self::{
-    error::PolicyFileError,
+    error::{PolicyFileError, quote},
     file::{PolicyDocument, parse_file},
     manifest::{to_manifest, to_yaml},
     spec::from_kubernetes_spec,
+    yaml::check_single_document,
 };
-pub use self::{error::quote, yaml::check_single_document};
 
 const API_VERSION: &str = "networking.k8s.io/v1";
 const KIND: &str = "NetworkPolicy";

@@ -637,19 +637,17 @@ impl Reconciler {
         let cached_scope = &mut self.underlay_scope;
         let shaping = |known: &KernelSnapshot| known.underlay.shaping.clone();
         let shaping_before = self.known.as_ref().map(shaping);
-        let uplinks = |known: &KernelSnapshot| {
+        let uplinks = |KernelSnapshot { underlay, .. }: &KernelSnapshot| {
             (
-                known.underlay.uplinks.clone(),
-                known.underlay.overlapping_routes.clone(),
+                underlay.uplinks.clone(),
+                underlay.overlapping_routes.clone(),
             )
         };
         let queued = |known: &KernelSnapshot| known.underlay.queued_devices;
         let queued_before = self.known.as_ref().map(queued);
         let uplinks_before = self.known.as_ref().map(uplinks);
-        let addresses_before = self
-            .known
-            .as_ref()
-            .map(|it| it.underlay.local_addresses.clone());
+        let addresses = |known: &KernelSnapshot| known.underlay.local_addresses.clone();
+        let addresses_before = self.known.as_ref().map(addresses);
         let mut endpoints_before = SharedMap::new();
         let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
             endpoints_before.clone_from(&found.objects.endpoints);

@@ -41,12 +41,12 @@ use self::periodic::MemoryRelease;
 use super::{
     ApplyOutcome, DataPath, InheritedState, PendingChanges, ReconcilerEvent,
     auditor::Auditor,
+    checks::{CheckError, DriftEvent, Reconciler, changes_host_objects},
     desired_saver::{self, DesiredSaver},
     installed_sas::{self, InstalledSas},
     map_usage::map_usage,
     pass_times::{PassKind, PassTimes},
 };
-use crate::checks::{CheckError, DriftEvent, Reconciler, changes_host_objects};
 
 /// The [`DataPath`] that applies the desired state to this host's kernel.
 pub struct HostDataPath {
@@ -273,12 +273,8 @@ impl HostDataPath {
             let endpoint = failure.step.endpoint_device();
             endpoint.is_some_and(|endpoint| devices.iter().any(|device| device == endpoint))
         });
-        if let Some(StepFailure {
-            step,
-            cause: reason,
-        }) = failed
-        {
-            let (FailureCause::Rejected(reason) | FailureCause::Blocked(reason)) = reason;
+        if let Some(StepFailure { step, cause }) = failed {
+            let (FailureCause::Rejected(reason) | FailureCause::Blocked(reason)) = cause;
             tracing::warn!(
                 "failed to set up probes, so paths to other nodes are not probed: {step}: {reason}"
             );

@@ -21,7 +21,7 @@ use overlay_kernel::{
 use overlay_storage::{Directories, last_desired::LastDesired};
 use serde::Serialize;
 
-use super::map_usage::map_usage;
+use super::map_usage::{MapUsage, map_usage};
 
 /// The output of `overlay dataplane show`. It contains no secrets: keys appear only as
 /// fingerprints.
@@ -33,7 +33,7 @@ pub struct DataPlaneReport {
     pub security_associations: Vec<SaInfo>,
     pub endpoints: Vec<EndpointInfo>,
     /// The usage of the BPF maps that hold the network policies.
-    pub policy_maps: Vec<MapInfo>,
+    pub policy_maps: Vec<MapUsage>,
     pub attachments: Vec<AttachmentInfo>,
     /// Packets dropped by the BPF programs.
     pub drops: Vec<DropInfo>,
@@ -101,13 +101,6 @@ pub struct EndpointInfo {
     /// `local DEVICE`, `gateway DEVICE` or `peer INDEX`.
     pub location: String,
     pub altered: Option<String>,
-}
-
-#[derive(Debug, Serialize)]
-pub struct MapInfo {
-    pub map: &'static str,
-    pub entries: usize,
-    pub capacity: u32,
 }
 
 #[derive(Debug, Serialize)]
@@ -199,11 +192,6 @@ async fn build_report(
         policy_maps: map_usage(&observed)
             .into_iter()
             .filter(|usage| usage.map.starts_with("policy_"))
-            .map(|usage| MapInfo {
-                map: usage.map,
-                entries: usage.entries,
-                capacity: usage.capacity,
-            })
             .collect(),
         attachments: observed
             .attachments
@@ -318,6 +306,10 @@ fn collect_sas(
 }
 
 fn collect_endpoints(observed: &Objects) -> Vec<EndpointInfo> {
+    let link = |device: &str| {
+        let lower = lower_device_name(device).unwrap_or(device);
+        observed.endpoints.get(lower)
+    };
     observed
         .maps
         .endpoints
@@ -336,10 +328,7 @@ fn collect_endpoints(observed: &Objects) -> Vec<EndpointInfo> {
                 EndpointEntry::Local { device } => format!("local {device}"),
                 // A shaped endpoint has the same kind of entry as a gateway.
                 EndpointEntry::Gateway { device }
-                    if (observed
-                        .endpoints
-                        .get(lower_device_name(device).unwrap_or(device)))
-                    .is_some_and(|link| link.netns != NetnsRef::Host) =>
+                    if link(device).is_some_and(|link| link.netns != NetnsRef::Host) =>
                 {
                     format!("local {device}")
                 }
@@ -348,10 +337,7 @@ fn collect_endpoints(observed: &Objects) -> Vec<EndpointInfo> {
             },
             altered: match entry {
                 EndpointEntry::Local { device } | EndpointEntry::Gateway { device } => {
-                    match observed
-                        .endpoints
-                        .get(lower_device_name(device).unwrap_or(device))
-                    {
+                    match link(device) {
                         Some(link) => link.altered.clone(),
                         None => Some("the endpoint's device no longer exists".into()),
                     }

@@ -5,7 +5,7 @@ use overlay_dataplane::objects::Objects;
 use overlay_ebpf::abi::{MAX_POLICY_BLOCKS, PolicyRuleKey, map};
 
 /// The number of entries in a BPF map, and the map's capacity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 pub struct MapUsage {
     pub map: &'static str,
     pub entries: usize,

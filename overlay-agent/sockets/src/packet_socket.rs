@@ -2,9 +2,11 @@
 
 use std::{
     io,
-    os::fd::{AsRawFd, FromRawFd as _, OwnedFd},
+    os::fd::{AsRawFd, OwnedFd},
     time::Duration,
 };
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 /// `SIOCGSTAMPNS` of asm-generic/sockios.h.
 const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
@@ -20,19 +22,13 @@ pub struct ReceivedFrame {
 
 /// Opens a non-blocking packet socket, which receives no frames until it is bound.
 pub fn open() -> io::Result<OwnedFd> {
-    // SAFETY: the call takes no pointers, and a non-negative result is a new descriptor that
-    // nothing else owns.
-    unsafe {
-        let fd = libc::socket(
-            libc::AF_PACKET,
-            libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK,
-            0,
-        );
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        Ok(OwnedFd::from_raw_fd(fd))
-    }
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    Ok(socket_with(
+        AddressFamily::PACKET,
+        SocketType::RAW,
+        flags,
+        None,
+    )?)
 }
 
 /// Sets the socket's receive buffer size in bytes, overriding the host's `rmem_max` limit.
@@ -57,11 +53,7 @@ fn set_option(socket: &impl AsRawFd, level: i32, name: i32, value: i32) -> io::R
             size_of_val(&value) as u32,
         )
     };
-    if result == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    check(result)
 }
 
 /// Binds the socket to a device and an EtherType, or to all types with `ETH_P_ALL`. A socket does
@@ -81,11 +73,7 @@ pub fn bind(socket: &OwnedFd, ifindex: u32, ether_type: u16) -> io::Result<()> {
             size_of_val(&address) as u32,
         )
     };
-    if result == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    check(result)
 }
 
 /// Receives one frame, truncated to the size of `buffer`.
@@ -120,9 +108,7 @@ pub fn last_timestamp(socket: &impl AsRawFd) -> io::Result<Duration> {
     };
     // SAFETY: the ioctl writes one native `timespec`, which is the type of `time`.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGSTAMPNS, &raw mut time) };
-    if result < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    check(result)?;
     Ok(Duration::new(
         time.tv_sec.unsigned_abs(),
         u32::try_from(time.tv_nsec).unwrap_or(0),
@@ -147,10 +133,16 @@ pub fn take_drop_count(socket: &impl AsRawFd) -> io::Result<u32> {
             &raw mut length,
         )
     };
-    if result < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    check(result)?;
     Ok(stats.tp_drops)
+}
+
+/// Converts the return value of a system call.
+fn check(result: libc::c_int) -> io::Result<()> {
+    match result {
+        0.. => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 fn zeroed_address() -> libc::sockaddr_ll {

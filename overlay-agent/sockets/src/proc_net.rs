@@ -21,20 +21,7 @@ pub fn parse_socket_line(line: &str, is_udp: bool) -> Option<HostSocket> {
     if state != LISTENING && !is_udp {
         return None;
     }
-    let word = |at: usize| {
-        Some(
-            u32::from_str_radix(address.get(at..at + 8)?, 16)
-                .ok()?
-                .to_ne_bytes(),
-        )
-    };
-    let address: IpAddr = match address.len() {
-        8 => Ipv4Addr::from(word(0)?).into(),
-        _ => {
-            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
-            Ipv6Addr::from(<[u8; 16]>::try_from(words.as_flattened()).ok()?).to_canonical()
-        }
-    };
+    let address = parse_address(address)?.to_canonical();
     Some(HostSocket {
         port: u16::from_str_radix(port, 16).ok()?,
         is_udp,
@@ -42,6 +29,22 @@ pub fn parse_socket_line(line: &str, is_udp: bool) -> Option<HostSocket> {
         is_root: columns.nth(3) == Some("0"),
         is_connected: is_udp && state != UNCONNECTED,
     })
+}
+
+/// Parses an address of a socket table, which consists of hexadecimal words in host byte order.
+pub(crate) fn parse_address(text: &str) -> Option<IpAddr> {
+    let word = |at: usize| {
+        let digits = text.get(at..at + 8)?;
+        Some(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes())
+    };
+    match text.len() {
+        8 => Some(Ipv4Addr::from(word(0)?).into()),
+        32 => {
+            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
+            Some(Ipv6Addr::from(bytemuck::cast::<_, [u8; 16]>(words)).into())
+        }
+        _ => None,
+    }
 }
 
 /// Returns whether `table`, the text of `/proc/net/packet`, has a socket that receives all frames

@@ -1,10 +1,8 @@
 //! Finds bound UDP sockets by parsing `/proc/net/udp` and `udp6`.
 
-use std::{
-    collections::BTreeSet,
-    fs, io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-};
+use std::{collections::BTreeSet, fs, io, net::IpAddr};
+
+use crate::proc_net::parse_address;
 
 /// Returns the local addresses of the sockets bound to `port` in the calling thread's network
 /// namespace.
@@ -40,18 +38,7 @@ fn parse(table: &str, port: u16) -> impl Iterator<Item = IpAddr> + '_ {
         if u16::from_str_radix(bound, 16).ok()? != port {
             return None;
         }
-        let word = |at: usize| {
-            let digits = address.get(at..at + 8)?;
-            Some(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes())
-        };
-        match address.len() {
-            8 => Some(Ipv4Addr::from(word(0)?).into()),
-            32 => {
-                let words = [word(0)?, word(8)?, word(16)?, word(24)?];
-                Some(Ipv6Addr::from(bytemuck::cast::<_, [u8; 16]>(words)).into())
-            }
-            _ => None,
-        }
+        parse_address(address)
     })
 }
 

@@ -40,12 +40,7 @@ pub fn replace_with(
     create_directory(directory)?;
     let new = path.with_extension("new");
     // An agent that was killed during a write may have left this temporary file.
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(StateError::io("remove", new)(error));
-        }
-        _ => {}
-    }
+    remove(&new)?;
     let file = private_file::create(&new).map_err(StateError::io("create", &new))?;
     let mut file = BufWriter::new(file);
     write(&mut file)
@@ -107,36 +102,4 @@ pub fn set_marker(path: &Path, is_set: bool) -> Result<(), StateError> {
 }
 
 #[cfg(any(test, feature = "testing"))]
-pub mod testing {
-    use std::{
-        path::{Path, PathBuf},
-        sync::atomic::{AtomicU32, Ordering},
-    };
-
-    /// A temporary directory for one test, which is deleted on drop.
-    pub struct Directory(PathBuf);
-
-    impl Directory {
-        #[allow(clippy::new_without_default, reason = "this creates a directory")]
-        pub fn new() -> Self {
-            static NUMBER: AtomicU32 = AtomicU32::new(0);
-            let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-            let path = std::env::temp_dir().join(format!(
-                "overlay-state-test-{}-{number}",
-                std::process::id()
-            ));
-            super::create_directory(&path).unwrap();
-            Self(path)
-        }
-
-        pub fn path(&self) -> &Path {
-            &self.0
-        }
-    }
-
-    impl Drop for Directory {
-        fn drop(&mut self) {
-            let _ = std::fs::remove_dir_all(&self.0);
-        }
-    }
-}
+pub mod testing;
