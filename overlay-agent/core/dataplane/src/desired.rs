@@ -115,7 +115,8 @@ pub struct DataPlaneSettings {
 pub use crate::map_growth::MapSettings;
 
 /// How the XDP program `underlay_rx_xdp` is attached to the underlay devices.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum XdpMode {
     /// Attach in native mode only while ESP must be steered across CPUs because one CPU cannot
     /// decrypt it all, and only if the driver can attach XDP without resetting the link.

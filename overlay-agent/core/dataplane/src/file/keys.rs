@@ -11,13 +11,15 @@ use serde::{Deserialize, Deserializer, de};
 use zeroize::{Zeroize as _, Zeroizing};
 
 /// The key of one SA from node `sender` to node `receiver`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct KeyEntry {
     pub sender: PeerIndex,
     pub receiver: PeerIndex,
     pub epoch: Epoch,
     pub slot: Slot,
     pub lane: Lane,
+    #[serde(deserialize_with = "material")]
     pub key: KeyMaterial,
 }
 
@@ -36,30 +38,7 @@ pub struct KeysError {
 #[serde(deny_unknown_fields)]
 struct Keys {
     #[serde(default)]
-    key: Vec<Entry>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Entry {
-    #[serde(deserialize_with = "node")]
-    sender: PeerIndex,
-    #[serde(deserialize_with = "node")]
-    receiver: PeerIndex,
-    epoch: u32,
-    slot: u8,
-    #[serde(deserialize_with = "lane")]
-    lane: Lane,
-    #[serde(deserialize_with = "material")]
-    key: KeyMaterial,
-}
-
-fn node<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PeerIndex, D::Error> {
-    PeerIndex::new(u32::deserialize(deserializer)?).map_err(de::Error::custom)
-}
-
-fn lane<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Lane, D::Error> {
-    Lane::new(u8::deserialize(deserializer)?).map_err(de::Error::custom)
+    key: Vec<KeyEntry>,
 }
 
 fn material<'de, D: Deserializer<'de>>(deserializer: D) -> Result<KeyMaterial, D::Error> {
@@ -105,18 +84,7 @@ pub fn parse(text: &str) -> Result<Vec<KeyEntry>, KeysError> {
             line: newlines.count() + 1,
         }
     })?;
-    Ok(keys
-        .key
-        .into_iter()
-        .map(|entry| KeyEntry {
-            sender: entry.sender,
-            receiver: entry.receiver,
-            epoch: Epoch::new(entry.epoch),
-            slot: Slot::new(entry.slot),
-            lane: entry.lane,
-            key: entry.key,
-        })
-        .collect())
+    Ok(keys.key)
 }
 
 /// Formats `entries` as a keys file that [`parse`] can read.

@@ -17,9 +17,10 @@ use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 
 use self::{keys::KeyEntry, schema as s};
 pub use self::{
-    schema::{File, SettingsSection, XdpMode},
+    schema::{File, SettingsSection},
     serialize::{DataPlaneAsFile, LazySeq},
 };
+pub use super::desired::XdpMode;
 use overlay_primitives::{
     shared_map::{SharedMap, SharedSet},
     text::parse_error,
@@ -147,7 +148,7 @@ impl File {
     /// Converts the file to a desired data plane. Each entry of `keys` between this node and one of
     /// its peers becomes an SA.
     pub fn to_data_plane(&self, keys: &[KeyEntry]) -> Result<DataPlane, FileError> {
-        let own = self.node.index.0;
+        let own = self.node.index;
         let (networks, names) = self.networks()?;
         let find = |name: &str, describe: &dyn Fn() -> String| {
             names
@@ -160,7 +161,7 @@ impl File {
         };
         let mut peers = SharedMap::new();
         for peer in &self.peers {
-            let index = peer.index.0;
+            let index = peer.index;
             let converted = Peer {
                 index,
                 name: peer.name.clone(),
@@ -175,7 +176,7 @@ impl File {
                     .iter()
                     .map(|name| find(name, &|| format!("peer {}", peer.name)))
                     .collect::<Result<_, _>>()?,
-                transmit: peer.transmit.map(Into::into),
+                transmit: peer.transmit,
                 sas: keys
                     .iter()
                     .filter_map(|entry| entry.security_association(own, index))
@@ -221,10 +222,10 @@ impl File {
             .collect::<Result<_, FileError>>()?;
         let mut remote_endpoints = SharedSet::default();
         for endpoint in &self.remote_endpoints {
-            let describe = || format!("remote endpoint on peer {}", endpoint.peer.0);
+            let describe = || format!("remote endpoint on peer {}", endpoint.peer);
             let endpoint = RemoteEndpoint {
                 vni: find(&endpoint.network, &describe)?,
-                peer: endpoint.peer.0,
+                peer: endpoint.peer,
                 mac: mac_or_default(endpoint.mac, endpoint.addresses.iter().copied())
                     .ok_or_else(|| FileError::NoMac(describe()))?,
                 addresses: endpoint.addresses.iter().copied().collect(),
@@ -250,7 +251,7 @@ impl File {
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
             spans_sites: false,
-            policies: policies::to_policy_set(self).map_err(FileError::RepeatedEntry)?,
+            policies: policies::to_policy_set(self)?,
             routing: Default::default(),
         })
     }
@@ -260,7 +261,7 @@ impl File {
         let mut networks = BTreeMap::new();
         let mut names = BTreeMap::new();
         for network in &self.networks {
-            let vni = network.vni.0;
+            let vni = network.vni;
             let converted = DesiredNetwork {
                 name: network.name.clone(),
                 vni,

@@ -10,7 +10,10 @@ use overlay_policy::{
 };
 use serde::ser::SerializeStruct;
 
-use super::schema::{File, IdentitySection, Mac, PolicyModeSection, PolicySection, VniNumber};
+use super::{
+    FileError,
+    schema::{File, IdentitySection, Mac, PolicyModeSection, PolicySection},
+};
 
 /// Writes the sections that are not empty, in the order of the fields of [`File`].
 pub(super) fn serialize<S: SerializeStruct>(set: &PolicySet, file: &mut S) -> Result<(), S::Error> {
@@ -18,7 +21,7 @@ pub(super) fn serialize<S: SerializeStruct>(set: &PolicySet, file: &mut S) -> Re
         let policies = set.policies.iter().map(|(id, policy)| PolicySection {
             namespace: id.namespace.clone(),
             name: id.name.clone(),
-            vni: id.network.map(VniNumber),
+            vni: id.network,
             source: id.source,
             endpoints: policy.endpoints.clone(),
             ingress: policy.ingress.clone(),
@@ -35,7 +38,7 @@ pub(super) fn serialize<S: SerializeStruct>(set: &PolicySet, file: &mut S) -> Re
     }
     if !set.modes.scopes.is_empty() {
         let modes = (set.modes.scopes.iter()).map(|((vni, namespace), mode)| PolicyModeSection {
-            vni: vni.map(VniNumber),
+            vni: *vni,
             namespace: namespace.clone(),
             mode: *mode,
         });
@@ -55,7 +58,7 @@ fn group_identities(set: &PolicySet) -> Vec<IdentitySection> {
         macs.push(Mac(*mac));
     }
     let sections = groups.into_iter().map(|((vni, it), macs)| IdentitySection {
-        vni: VniNumber(vni),
+        vni,
         namespace: it.namespace.clone(),
         labels: it.labels.clone(),
         ports: it.ports.clone(),
@@ -64,15 +67,15 @@ fn group_identities(set: &PolicySet) -> Vec<IdentitySection> {
     sections.collect()
 }
 
-/// Builds the policy set. The error describes an entry that is listed twice.
-pub(super) fn to_policy_set(file: &File) -> Result<PolicySet, String> {
+/// Builds the policy set. Fails if an entry is listed twice.
+pub(super) fn to_policy_set(file: &File) -> Result<PolicySet, FileError> {
     let mut set = PolicySet::default();
     set.modes.enforces_host_paths = file.enforce_host_paths;
     for section in &file.policies {
         let id = PolicyId {
             namespace: section.namespace.clone(),
             name: section.name.clone(),
-            network: section.vni.map(|it| it.0),
+            network: section.vni,
             source: section.source,
         };
         let policy = NetworkPolicy {
@@ -81,7 +84,7 @@ pub(super) fn to_policy_set(file: &File) -> Result<PolicySet, String> {
             egress: section.egress.clone(),
         };
         if set.policies.insert(id.clone(), Arc::new(policy)).is_some() {
-            return Err(format!("policy {id}"));
+            return Err(FileError::RepeatedEntry(format!("policy {id}")));
         }
     }
     for section in &file.identities {
@@ -91,13 +94,15 @@ pub(super) fn to_policy_set(file: &File) -> Result<PolicySet, String> {
             ports: section.ports.clone(),
         });
         for mac in &section.macs {
-            let (vni, mac) = (section.vni.0, mac.0);
+            let (vni, mac) = (section.vni, mac.0);
             if set
                 .identities
                 .insert((vni, mac), identity.clone())
                 .is_some()
             {
-                return Err(format!("the identity of {mac} in VNI {vni}"));
+                return Err(FileError::RepeatedEntry(format!(
+                    "the identity of {mac} in VNI {vni}"
+                )));
             }
         }
     }
@@ -105,9 +110,11 @@ pub(super) fn to_policy_set(file: &File) -> Result<PolicySet, String> {
         (set.namespaces).insert(name.clone(), Arc::new(in_stored_form(labels)));
     }
     for section in &file.policy_modes {
-        let key = (section.vni.map(|it| it.0), section.namespace.clone());
+        let key = (section.vni, section.namespace.clone());
         if set.modes.scopes.insert(key, section.mode).is_some() {
-            return Err("the policy mode for the same `vni` and `namespace`".into());
+            return Err(FileError::RepeatedEntry(
+                "the policy mode for the same `vni` and `namespace`".into(),
+            ));
         }
     }
     Ok(set)

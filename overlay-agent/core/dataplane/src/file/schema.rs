@@ -4,12 +4,11 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv6Addr},
     path::PathBuf,
-    str::FromStr,
 };
 
 use compact_str::CompactString;
 use ipnet::IpNet;
-use overlay_ebpf::abi::{Epoch, MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Slot, Vni};
+use overlay_ebpf::abi::{MacAddr, MarkLayout, ParseMacAddrError, PeerIndex, Vni};
 use overlay_policy::{
     LabelSelector, LabelSet, NamedPort, PolicyMode, PolicyRule, PolicySource,
     identity::DEFAULT_NAMESPACE,
@@ -17,7 +16,7 @@ use overlay_policy::{
 use overlay_primitives::text::HEX_DIGITS;
 use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
 
-use crate::desired::{self, NetnsRef};
+use crate::desired::{self, NetnsRef, Transmit, XdpMode};
 
 /// The contents of a data-plane file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +56,7 @@ pub struct File {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSection {
-    pub index: NodeIndex,
+    pub index: PeerIndex,
     pub name: String,
     pub vteps: Vec<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -93,20 +92,11 @@ pub struct Mark {
     pub shift: u32,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum XdpMode {
-    Auto,
-    Native,
-    Generic,
-    Off,
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSection {
     pub name: String,
-    pub vni: VniNumber,
+    pub vni: Vni,
     /// Whether the network is encrypted. Defaults to `true`.
     #[serde(default = "yes")]
     pub encrypted: bool,
@@ -129,7 +119,7 @@ fn yes() -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerSection {
-    pub index: NodeIndex,
+    pub index: PeerIndex,
     pub name: String,
     pub vtep: IpAddr,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -142,14 +132,6 @@ pub struct PeerSection {
     pub networks: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transmit: Option<Transmit>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Transmit {
-    pub epoch: u32,
-    pub slot: u8,
-    pub lanes: u8,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,7 +165,7 @@ fn eth0() -> String {
 #[serde(deny_unknown_fields)]
 pub struct RemoteEndpoint {
     pub network: String,
-    pub peer: NodeIndex,
+    pub peer: PeerIndex,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
     pub addresses: Vec<IpAddr>,
@@ -197,7 +179,7 @@ pub struct PolicySection {
     pub namespace: CompactString,
     pub name: CompactString,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vni: Option<VniNumber>,
+    pub vni: Option<Vni>,
     #[serde(default = "cluster")]
     pub source: PolicySource,
     #[serde(default)]
@@ -220,7 +202,7 @@ fn cluster() -> PolicySource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IdentitySection {
-    pub vni: VniNumber,
+    pub vni: Vni,
     #[serde(default = "default_namespace")]
     pub namespace: CompactString,
     #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
@@ -234,48 +216,10 @@ pub struct IdentitySection {
 #[serde(deny_unknown_fields)]
 pub struct PolicyModeSection {
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vni: Option<VniNumber>,
+    pub vni: Option<Vni>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<CompactString>,
     pub mode: PolicyMode,
-}
-
-/// A node index, written as a number and range-checked on deserialization.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "u32", into = "u32")]
-pub struct NodeIndex(pub PeerIndex);
-
-impl TryFrom<u32> for NodeIndex {
-    type Error = overlay_ebpf::abi::IdError;
-
-    fn try_from(index: u32) -> Result<Self, Self::Error> {
-        PeerIndex::new(index).map(Self)
-    }
-}
-
-impl From<NodeIndex> for u32 {
-    fn from(index: NodeIndex) -> Self {
-        index.0.get()
-    }
-}
-
-/// A VNI, written as a number and range-checked on deserialization.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "u32", into = "u32")]
-pub struct VniNumber(pub Vni);
-
-impl TryFrom<u32> for VniNumber {
-    type Error = overlay_ebpf::abi::IdError;
-
-    fn try_from(vni: u32) -> Result<Self, Self::Error> {
-        Vni::new(vni).map(Self)
-    }
-}
-
-impl From<VniNumber> for u32 {
-    fn from(vni: VniNumber) -> Self {
-        vni.0.get()
-    }
 }
 
 /// A MAC address, written as `02:42:0a:00:00:01`.
@@ -283,21 +227,13 @@ impl From<VniNumber> for u32 {
 #[serde(try_from = "String")]
 pub struct Mac(pub MacAddr);
 
-impl FromStr for Mac {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        text.parse()
-            .map(Self)
-            .map_err(|error: ParseMacAddrError| format!("`{text}` is {error}"))
-    }
-}
-
 impl TryFrom<String> for Mac {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
         text.parse()
+            .map(Self)
+            .map_err(|error: ParseMacAddrError| format!("`{text}` is {error}"))
     }
 }
 
@@ -445,16 +381,6 @@ impl From<Netns> for String {
     }
 }
 
-impl From<Transmit> for desired::Transmit {
-    fn from(transmit: Transmit) -> Self {
-        Self {
-            epoch: Epoch::new(transmit.epoch),
-            slot: Slot::new(transmit.slot),
-            lanes: transmit.lanes,
-        }
-    }
-}
-
 impl Default for Mark {
     fn default() -> Self {
         let MarkLayout { value, mask, shift } = MarkLayout::DEFAULT;
@@ -465,17 +391,6 @@ impl Default for Mark {
 impl Default for SettingsSection {
     fn default() -> Self {
         (&desired::DataPlaneSettings::default()).into()
-    }
-}
-
-impl From<XdpMode> for desired::XdpMode {
-    fn from(mode: XdpMode) -> Self {
-        match mode {
-            XdpMode::Auto => Self::Auto,
-            XdpMode::Native => Self::Native,
-            XdpMode::Generic => Self::Generic,
-            XdpMode::Off => Self::Off,
-        }
     }
 }
 
@@ -492,7 +407,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             block_priority: settings.block_priority,
             hard_byte_limit: (settings.hard_byte_limit != 0).then_some(settings.hard_byte_limit),
             hard_age_limit: settings.hard_age_limit.filter(|seconds| *seconds != 0),
-            xdp: settings.xdp.into(),
+            xdp: settings.xdp,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,
         }

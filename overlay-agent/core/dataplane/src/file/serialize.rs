@@ -2,12 +2,12 @@
 
 use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{PeerIndex, Vni};
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::schema::{
-    Destination, EndpointSection, Mac, Mark, Netns, NetworkSection, NodeIndex, NodeSection,
-    PeerSection, Prefix, Route, SettingsSection, Transmit, VniNumber, XdpMode,
+    Destination, EndpointSection, Mac, Mark, Netns, NetworkSection, NodeSection, PeerSection,
+    Prefix, Route, SettingsSection,
 };
 use crate::desired::{self, DataPlane};
 
@@ -21,20 +21,20 @@ impl Serialize for DataPlaneAsFile<'_> {
         let Self(desired) = self;
         let name = |vni: &Vni| network_name(&desired.networks, *vni).into_owned();
         let node = NodeSection {
-            index: NodeIndex(desired.node.index),
+            index: desired.node.index,
             name: desired.node.name.clone(),
             vteps: desired.node.vteps.clone(),
             udp_port: desired.node.udp_port,
         };
         let peers = desired.peers.values().map(|peer| PeerSection {
-            index: NodeIndex(peer.index),
+            index: peer.index,
             name: peer.name.clone(),
             vtep: peer.vtep,
             udp_address: peer.udp.map(|udp| udp.address),
             udp_spreads_lanes: peer.udp.is_some_and(|udp| udp.spreads_lanes),
             udp_nat: peer.udp.is_some_and(|udp| udp.is_translated),
             networks: peer.networks.iter().map(name).collect(),
-            transmit: peer.transmit.map(Into::into),
+            transmit: peer.transmit,
         });
         let endpoints = desired
             .local_endpoints
@@ -53,7 +53,7 @@ impl Serialize for DataPlaneAsFile<'_> {
             .iter()
             .map(|endpoint| RemoteEndpointRef {
                 network: network_name(&desired.networks, endpoint.vni),
-                peer: NodeIndex(endpoint.peer),
+                peer: endpoint.peer,
                 mac: Mac(endpoint.mac),
                 addresses: &endpoint.addresses,
             });
@@ -62,7 +62,7 @@ impl Serialize for DataPlaneAsFile<'_> {
         file.serialize_field("settings", &SettingsSection::from(&desired.settings))?;
         let networks = desired.networks.values().map(|network| NetworkSection {
             name: network.name.clone(),
-            vni: VniNumber(network.vni),
+            vni: network.vni,
             encrypted: network.encrypted,
             replicate: network.replicate,
             mtu: network.mtu,
@@ -82,7 +82,7 @@ impl Serialize for DataPlaneAsFile<'_> {
 #[derive(Serialize)]
 struct RemoteEndpointRef<'a> {
     network: Cow<'a, str>,
-    peer: NodeIndex,
+    peer: PeerIndex,
     mac: Mac,
     addresses: &'a [IpAddr],
 }
@@ -118,16 +118,6 @@ impl From<desired::Route> for Route {
     }
 }
 
-impl From<desired::Transmit> for Transmit {
-    fn from(transmit: desired::Transmit) -> Self {
-        Self {
-            epoch: transmit.epoch.get(),
-            slot: transmit.slot.get(),
-            lanes: transmit.lanes,
-        }
-    }
-}
-
 impl From<&desired::DataPlaneSettings> for SettingsSection {
     fn from(settings: &desired::DataPlaneSettings) -> Self {
         Self {
@@ -144,12 +134,7 @@ impl From<&desired::DataPlaneSettings> for SettingsSection {
             block_priority: settings.block_priority,
             hard_byte_limit: settings.hard_byte_limit.unwrap_or(0),
             hard_age_limit: settings.hard_age_limit,
-            xdp: match settings.xdp {
-                desired::XdpMode::Auto => XdpMode::Auto,
-                desired::XdpMode::Native => XdpMode::Native,
-                desired::XdpMode::Generic => XdpMode::Generic,
-                desired::XdpMode::Off => XdpMode::Off,
-            },
+            xdp: settings.xdp,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,
         }

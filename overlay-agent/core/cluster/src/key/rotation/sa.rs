@@ -3,6 +3,7 @@
 
 use overlay_ebpf::abi::{Epoch, Lane, Slot};
 use overlay_primitives::secret::KeyMaterial;
+use serde::{Deserialize, Serialize};
 
 use crate::id::Generation;
 
@@ -37,7 +38,10 @@ pub struct Sa {
 }
 
 /// Selects the outbound SAs that carry traffic to a peer: lanes 0 to `lanes - 1` of one slot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+///
+/// The data-plane file stores this type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Transmit {
     pub epoch: Epoch,
     pub slot: Slot,
