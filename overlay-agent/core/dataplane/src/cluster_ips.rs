@@ -8,7 +8,8 @@ use std::{
     num::NonZeroU16,
 };
 
-use overlay_ebpf::packet::ip_protocol;
+/// The protocol of a Kubernetes Service port.
+pub use overlay_policy::PolicyProtocol as PortProtocol;
 use overlay_primitives::address::{port::Protocol, service_port::ServicePort};
 use serde::{Deserialize, Serialize};
 
@@ -98,26 +99,6 @@ impl From<SerializedPort> for DelegatedPort {
                 true => DelegationReason::SourceRanges,
                 false => it.reason,
             },
-        }
-    }
-}
-
-/// The protocol of a Kubernetes Service port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PortProtocol {
-    Tcp,
-    Udp,
-    Sctp,
-}
-
-impl PortProtocol {
-    /// Returns the IP protocol number.
-    pub const fn number(self) -> u8 {
-        match self {
-            Self::Tcp => ip_protocol::TCP,
-            Self::Udp => ip_protocol::UDP,
-            Self::Sctp => ip_protocol::SCTP,
         }
     }
 }
