@@ -90,19 +90,7 @@ impl fmt::Display for HealthCheck {
     }
 }
 
-impl TryFrom<String> for HealthCheck {
-    type Error = ParseHealthCheckError;
-
-    fn try_from(text: String) -> Result<Self, ParseHealthCheckError> {
-        text.parse()
-    }
-}
-
-impl From<HealthCheck> for String {
-    fn from(check: HealthCheck) -> Self {
-        check.to_string()
-    }
-}
+overlay_primitives::string_conversions!(HealthCheck, ParseHealthCheckError);
 
 impl HttpCheck {
     /// Returns the request to send to the backend at `server`.

@@ -121,19 +121,7 @@ impl From<SocketAddr> for HostPort {
     }
 }
 
-impl TryFrom<String> for HostPort {
-    type Error = HostPortError;
-
-    fn try_from(text: String) -> Result<Self, HostPortError> {
-        text.parse()
-    }
-}
-
-impl From<HostPort> for String {
-    fn from(host: HostPort) -> Self {
-        host.to_string()
-    }
-}
+overlay_primitives::string_conversions!(HostPort, HostPortError);
 
 #[cfg(test)]
 mod tests {

@@ -191,19 +191,7 @@ impl fmt::Display for PublishedPort {
     }
 }
 
-impl TryFrom<String> for PublishedPort {
-    type Error = ParsePublishedPortError;
-
-    fn try_from(text: String) -> Result<Self, ParsePublishedPortError> {
-        text.parse()
-    }
-}
-
-impl From<PublishedPort> for String {
-    fn from(port: PublishedPort) -> Self {
-        port.to_string()
-    }
-}
+crate::string_conversions!(PublishedPort, ParsePublishedPortError);
 
 #[cfg(test)]
 mod tests {

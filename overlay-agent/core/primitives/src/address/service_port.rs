@@ -101,19 +101,7 @@ impl fmt::Display for ServicePort {
     }
 }
 
-impl TryFrom<String> for ServicePort {
-    type Error = ParseServicePortError;
-
-    fn try_from(text: String) -> Result<Self, ParseServicePortError> {
-        text.parse()
-    }
-}
-
-impl From<ServicePort> for String {
-    fn from(port: ServicePort) -> Self {
-        port.to_string()
-    }
-}
+crate::string_conversions!(ServicePort, ParseServicePortError);
 
 #[cfg(test)]
 mod tests {

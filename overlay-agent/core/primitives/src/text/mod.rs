@@ -7,6 +7,7 @@
 //! - [`subnet`]: parses subnets in CIDR notation strictly
 //! - [`visible`]: escapes the characters that a terminal would interpret
 
+mod conversions;
 pub mod encoding;
 pub mod mistake;
 pub mod name_list;
