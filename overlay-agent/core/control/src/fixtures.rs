@@ -32,7 +32,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
     handler::{Caller, ControlHandler},
-    join::{JoinParams, token_hash},
+    join::JoinParams,
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -122,7 +122,7 @@ impl ControlFixture {
     /// Applies the command that adds node `n` to the cluster.
     pub(super) fn admit(&mut self, n: u8, token: &JoinToken) -> CommandOutcome {
         self.apply(Command::Join {
-            token: token_hash(token, CLUSTER),
+            token: token.hash(CLUSTER),
             applicant: applicant(n),
         })
     }

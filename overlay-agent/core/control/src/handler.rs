@@ -33,7 +33,7 @@ use overlay_cluster::{
 use overlay_primitives::time::Timestamp;
 
 use super::{
-    join::{JoinAdmissionError, JoinGrant, JoinParams, token_hash},
+    join::{JoinAdmissionError, JoinGrant, JoinParams},
     member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
     permission::check_permission,
     renew::{CertificateRenewalError, RenewedCertificate},
@@ -160,7 +160,7 @@ impl<'a> ControlHandler<'a> {
         )
         .map_err(|error| JoinAdmissionError::Log(error.into()))?;
         let command = command.then(|| Command::Join {
-            token: token_hash(&join.token, log.id()),
+            token: join.token.hash(log.id()),
             applicant: candidate,
         });
         Ok(AcceptedJoin { grant, command })
@@ -369,7 +369,7 @@ impl<'a> ControlHandler<'a> {
         // when it applies the join.
         let actual_role = log
             .tokens()
-            .role_of(log.id(), &token_hash(token, log.id()), log.now(self.now))
+            .role_of(log.id(), &token.hash(log.id()), log.now(self.now))
             .map_err(JoinAdmissionError::Token)?;
         if actual_role != token.role {
             return Err(JoinAdmissionError::TokenRoleMismatch {

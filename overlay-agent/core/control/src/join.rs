@@ -12,7 +12,7 @@ use overlay_cluster::{
         authority::AuthorityError,
         csr::CertificateRequest,
         node_key::NodeKey,
-        token::{JoinToken, TokenHash, TokenParseError},
+        token::{JoinToken, TokenParseError},
         trust::{RootDigest, TrustBundle},
     },
     log::tokens::JoinTokenError,
@@ -241,11 +241,6 @@ impl JoinAdmissionError {
         };
         format!("rejected a join request with the node name {name}: {self}{advice}")
     }
-}
-
-/// Returns the hash that identifies a join token in Raft log commands.
-pub fn token_hash(token: &JoinToken, cluster: ClusterId) -> TokenHash {
-    token.hash(cluster)
 }
 
 /// The origin of a join request, as the manager sees it.

@@ -81,10 +81,6 @@ pub struct TokenHash([u8; Self::LEN]);
 impl TokenHash {
     pub const LEN: usize = 32;
 
-    pub const fn new(hash: [u8; Self::LEN]) -> Self {
-        Self(hash)
-    }
-
     pub fn from_secret(secret: &TokenSecret, cluster: ClusterId) -> Self {
         let hash = Sha256::new()
             .chain_update(b"overlay-cluster join token v1\0")
