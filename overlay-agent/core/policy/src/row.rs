@@ -19,8 +19,8 @@ mod tests;
 use std::sync::Arc;
 
 use compact_str::CompactString;
-use overlay_cluster::names::SoftwareVersion;
 use overlay_cluster::{
+    names::SoftwareVersion,
     replicated::{row_error::RowWriteError, state::ClusterState, view::ClusterView},
     rows::{
         ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,

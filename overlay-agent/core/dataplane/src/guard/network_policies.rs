@@ -12,10 +12,10 @@
 
 use std::collections::BTreeSet;
 
-use overlay_ebpf::abi::{
-    AddressKey, EndpointKey, NetworkFlags, NetworkKey, PolicyRuleKey, PolicyTarget,
+use overlay_ebpf::{
+    abi::{AddressKey, EndpointKey, NetworkFlags, NetworkKey, PolicyRuleKey, PolicyTarget},
+    packet::ndp,
 };
-use overlay_ebpf::packet::ndp;
 
 use crate::{
     objects::{Change, EndpointEntry, MapEntries},

@@ -5,11 +5,13 @@ use std::collections::{BTreeSet, VecDeque};
 
 use overlay_cluster::id::NodeId;
 
-use super::message::{
-    BATCH_BYTES, Listing, ListingEntry, MAX_DOWN_NODES, MAX_LISTED_RECORDS, MAX_ROUNDS, SyncError,
-    SyncRequest, SyncResponse, check_buckets, decode, decode_records, encode,
+use super::{
+    message::{
+        BATCH_BYTES, Listing, ListingEntry, MAX_DOWN_NODES, MAX_LISTED_RECORDS, MAX_ROUNDS,
+        SyncError, SyncRequest, SyncResponse, check_buckets, decode, decode_records, encode,
+    },
+    position_index::PositionIndex,
 };
-use super::position_index::PositionIndex;
 use crate::{record::SignedRecord, store::RecordStore};
 
 /// The data that the caller must apply after a sync response.

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::id::NodeId;
 
-use super::message::{
-    BATCH_BYTES, Listing, ListingEntry, MAX_DOWN_NODES, MAX_LISTED_RECORDS, SyncError, SyncRequest,
-    SyncResponse, decode, decode_records, encode, is_ascending,
+use super::{
+    message::{
+        BATCH_BYTES, Listing, ListingEntry, MAX_DOWN_NODES, MAX_LISTED_RECORDS, SyncError,
+        SyncRequest, SyncResponse, decode, decode_records, encode, is_ascending,
+    },
+    position_index::PositionIndex,
 };
-use super::position_index::PositionIndex;
 use crate::{
     member_keys::MemberKeyLookup,
     record::{RecordKey, SignedRecord, StoredRecord},

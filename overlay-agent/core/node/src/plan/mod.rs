@@ -20,10 +20,6 @@ use std::{
     time::Duration,
 };
 
-use overlay_ebpf::abi::PeerIndex;
-use overlay_paths::traversal::HostPort;
-
-pub use self::topology::PeerTopology;
 use overlay_cluster::{
     id::NodeId,
     key::{DEFAULT_MAX_AGE, rotation::PeerSas},
@@ -34,10 +30,12 @@ use overlay_cluster::{
 use overlay_dataplane::desired::{
     self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSettings, XdpMode,
 };
+use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::gateway::has_network;
-use overlay_paths::traversal::TransportPolicy;
+use overlay_paths::traversal::{HostPort, TransportPolicy};
 use overlay_primitives::shared_map::SharedMap;
 
+pub use self::topology::PeerTopology;
 use self::{peers::DesiredPeers, subnets::RoutedSubnets};
 
 /// Settings of the data plane that each host chooses for itself.
