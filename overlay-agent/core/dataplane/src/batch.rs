@@ -74,9 +74,8 @@ mod tests {
     use crate::{
         compile::compile,
         diff::diff,
-        guard::step_block_reason,
         objects::{Objects, StateMode},
-        testing::{any_data_plane, example, index, peer, underlay_state},
+        testing::{any_data_plane, example, index, peer, step_block_reason, underlay_state},
     };
 
     /// Splits `steps` into the batches in which they would be executed.

@@ -41,8 +41,8 @@ pub fn diff(desired: &Objects, observed: &Objects) -> Vec<Step> {
     diff_from(desired, observed, false)
 }
 
-/// Like [`diff`]. If `is_safe`, the caller knows that `observed` has no [`guard::violations`], so the
-/// unchanged peers are not checked.
+/// Like [`diff`]. If `is_safe`, the caller knows that `observed` violates no [safety rule](guard),
+/// so the unchanged peers are not checked.
 pub(super) fn diff_from(desired: &Objects, observed: &Objects, is_safe: bool) -> Vec<Step> {
     let mut diff = Diff {
         desired,

@@ -4,8 +4,10 @@ pub mod large;
 #[cfg(test)]
 pub mod policies;
 pub mod policy_cluster;
+mod policy_lookup;
 #[cfg(test)]
 pub mod policy_strategies;
+mod safety;
 #[cfg(test)]
 mod strategies;
 
@@ -19,10 +21,9 @@ use std::{
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, PeerIndex, Slot, Vni};
 use overlay_primitives::{secret::KeyMaterial, shared_map::SharedSet};
 
-use super::{
-    desired::*, guard, key_id::KeyId, objects::*, reconcile::Kernel, step::Step, underlay::*,
-};
+use super::{desired::*, key_id::KeyId, objects::*, reconcile::Kernel, step::Step, underlay::*};
 
+pub use self::safety::{step_block_reason, violations};
 #[cfg(test)]
 pub use self::{
     policies::{identity, policy},
@@ -316,12 +317,12 @@ impl Kernel for SimulatedKernel {
         }
         // Some rules apply to the step itself instead of the resulting state. For example, an open
         // network must never become unencrypted.
-        if let Some(reason) = guard::step_block_reason(&self.objects, step) {
+        if let Some(reason) = step_block_reason(&self.objects, step) {
             self.violations.push(format!("{step}: {reason}"));
         }
-        let broken_before = guard::violations(&self.objects);
+        let broken_before = violations(&self.objects);
         self.objects.apply(step);
-        for broken in guard::violations(&self.objects) {
+        for broken in violations(&self.objects) {
             if !broken_before.contains(&broken) {
                 self.violations.push(format!("after {step}: {broken}"));
             }

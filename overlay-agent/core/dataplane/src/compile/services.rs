@@ -45,23 +45,12 @@ pub struct ServiceState {
     list_users: SharedMap<u64, u32>,
 }
 
-/// Sets the service and backend entries in `maps`, which must already contain the networks and
-/// endpoint addresses. Entries that `maps` already has stay shared with their earlier clones.
-pub fn compile(
-    routing: &Routing,
-    local_addresses: &BTreeSet<IpAddr>,
-    maps: &mut MapEntries,
-    problems: &mut Vec<Problem>,
-) -> ServiceState {
-    let mut state = ServiceState::default();
-    state.update(routing, local_addresses, maps, problems);
-    state
-}
-
 impl ServiceState {
-    /// Has the same result as [`compile`], but recompiles only the services that are affected by a
-    /// change in the arguments. The maps `services`, `service_ranges` and `backends` must be as the
-    /// previous call left them.
+    /// Sets the service and backend entries in `maps`, which must already contain the networks and
+    /// endpoint addresses. Entries that `maps` already has stay shared with their earlier clones.
+    ///
+    /// Only the services that are affected by a change in the arguments are recompiled. The maps
+    /// `services`, `service_ranges` and `backends` must be as the previous call left them.
     pub fn update(
         &mut self,
         routing: &Routing,

@@ -572,7 +572,7 @@ proptest! {
         let report = apply(&mut kernel, &b);
         prop_assert!(report.failed.is_empty(), "{:?}", report.failed);
         prop_assert_eq!(&kernel.violations, &Vec::<String>::new());
-        prop_assert_eq!(guard::violations(&kernel.objects), Vec::<String>::new());
+        prop_assert_eq!(violations(&kernel.objects), Vec::<String>::new());
         prop_assert_eq!(installed_objects(&kernel), desired_objects(&kernel, &b));
         prop_assert!(apply(&mut kernel, &b).done.is_empty());
         prop_assert!(kernel.installed.values().all(|&times| times == 1));
@@ -588,7 +588,7 @@ proptest! {
         apply(&mut kernel, &a);
         apply(&mut kernel, &b);
         prop_assert_eq!(&kernel.violations, &Vec::<String>::new());
-        prop_assert_eq!(guard::violations(&kernel.objects), Vec::<String>::new());
+        prop_assert_eq!(violations(&kernel.objects), Vec::<String>::new());
         prop_assert!(kernel.installed.values().all(|&times| times == 1));
     }
 

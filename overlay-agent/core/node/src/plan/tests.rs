@@ -108,7 +108,7 @@ fn build_data_plane(
     remote: &AcceptedEndpoints,
     sas: &SharedMap<PeerIndex, PeerSas>,
 ) -> Result<DataPlane, PlanError> {
-    let topology = PeerTopology::new(view, local, remote);
+    let topology = new_topology(view, local, remote);
     let mut planner = Planner::default();
     planner.set_peers(&topology, sas);
     planner.data_plane(
@@ -130,6 +130,16 @@ fn plan(local: &[LocalEndpoint], records: &[(NodeId, EndpointRecord)]) -> DataPl
         &sas,
     )
     .unwrap()
+}
+
+fn new_topology(
+    view: &ClusterView,
+    local: &[LocalEndpoint],
+    remote: &AcceptedEndpoints,
+) -> PeerTopology {
+    let mut topology = PeerTopology::default();
+    topology.update(view, local, remote);
+    topology
 }
 
 #[test]
@@ -165,7 +175,7 @@ fn key_rotation_covers_only_peers_of_encrypted_networks() {
         hash: [1; 8],
     };
     let roles = |view: &ClusterView| {
-        let log_view = epochs::log_view(view, 5, &PeerTopology::new(view, &local, &accepted));
+        let log_view = epochs::log_view(view, 5, &new_topology(view, &local, &accepted));
         assert_eq!((log_view.revision, log_view.is_member), (5, true));
         assert_eq!(
             log_view.peers.keys().copied().collect::<Vec<_>>(),
@@ -188,7 +198,7 @@ fn key_rotation_covers_only_peers_of_encrypted_networks() {
     };
     assert_eq!(roles(&view), [(name(1), Retiring), (name(2), Active)]);
     view.peers.remove(&id(1));
-    let topology = PeerTopology::new(&view, &local, &accepted);
+    let topology = new_topology(&view, &local, &accepted);
     assert!(!epochs::log_view(&view, 6, &topology).is_member);
 }
 
@@ -216,7 +226,7 @@ fn topology_does_not_look_up_the_unchanged_endpoints_of_a_node() {
     let (view, local) = (view(), [local(BLUE, 9)]);
     let records: Vec<_> = (10..70).map(|host| announced(BLUE, 2, host)).collect();
     let (before, after) = (accept(&records[1..]), accept(&records));
-    let mut topology = topology::PeerTopology::new(&view, &local, &before);
+    let mut topology = new_topology(&view, &local, &before);
     let visits = VISITS.get();
     topology.update(&view, &local, &after);
     assert!(VISITS.get() - visits < 30);

@@ -134,14 +134,6 @@ impl Inputs {
 }
 
 impl PeerTopology {
-    /// Computes the topology for the node that owns `view` and has the endpoints `local`. The
-    /// result is empty if that node is not a member.
-    pub fn new(view: &ClusterView, local: &[LocalEndpoint], remote: &AcceptedEndpoints) -> Self {
-        let mut topology = Self::default();
-        topology.update(view, local, remote);
-        topology
-    }
-
     /// Sets the routes for the next [`Self::update`]. `private` is this host's address if the member
     /// list has a different one.
     pub fn set_routes(
@@ -152,8 +144,10 @@ impl PeerTopology {
         (self.private, self.routes) = (private, routes.clone());
     }
 
-    /// Makes the topology equal to the result of [`Self::new`]. It visits only the nodes that have
-    /// changed, unless this node's networks or VTEPs have changed.
+    /// Computes the topology for the node that owns `view` and has the endpoints `local`. The
+    /// result is empty if that node is not a member.
+    ///
+    /// It visits only the nodes that have changed, unless this node's networks or VTEPs have changed.
     pub fn update<'a>(
         &mut self,
         view: &ClusterView,

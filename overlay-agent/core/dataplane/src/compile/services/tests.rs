@@ -17,6 +17,18 @@ use crate::{
     testing::{example, underlay_state},
 };
 
+/// Compiles the services from scratch.
+fn compile_services(
+    routing: &Routing,
+    local_addresses: &BTreeSet<IpAddr>,
+    maps: &mut MapEntries,
+    problems: &mut Vec<Problem>,
+) -> ServiceState {
+    let mut state = ServiceState::default();
+    state.update(routing, local_addresses, maps, problems);
+    state
+}
+
 /// Compiles a data plane with one service. Its backends are the first `backends` remote
 /// endpoints of a network, plus one address that no endpoint has.
 fn objects(backends: usize) -> Objects {
@@ -85,7 +97,7 @@ fn cluster_ip_entries(ports: &[&str], delegated: &[&str], local: &[IpAddr]) -> V
         ..Routing::default()
     };
     let local = local.iter().copied().collect();
-    super::compile(&routing, &local, &mut maps, &mut Vec::new());
+    compile_services(&routing, &local, &mut maps, &mut Vec::new());
     // Established connections need the address entry.
     assert_eq!(address_entries(&routing).count(), 1);
     let keys = maps.services.keys();
@@ -125,7 +137,7 @@ fn external_address_that_the_host_holds_has_entries_only_for_its_ports() {
         orchestrated: Some(state),
         ..Routing::default()
     };
-    super::compile(&routing, &[address].into(), &mut maps, &mut Vec::new());
+    compile_services(&routing, &[address].into(), &mut maps, &mut Vec::new());
     let keys = maps.services.keys().map(|it| (it.protocol as u8, it.port));
     assert_eq!(Vec::from_iter(keys), [(udp, 53)]);
 }
@@ -596,7 +608,7 @@ fn unchanged_backends_are_not_looked_up_again() {
                 &mut maps,
             );
         }
-        let mut state = super::compile(&routing, &local, &mut maps, &mut Vec::new());
+        let mut state = compile_services(&routing, &local, &mut maps, &mut Vec::new());
         let listed = maps.backends.len();
         apply(
             Event::ToggleEndpoint(0),
