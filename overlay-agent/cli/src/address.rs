@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
-use overlay_api::address::{IpFamily, Reservation, ReserveRequest};
+use overlay_api::address::{IpFamily, ReserveRequest};
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys, listing::ListOptions, table::or_dash, values,
@@ -93,18 +93,11 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
         |it| it.address.to_string(),
         ["ADDRESS", "NETWORK", "ENDPOINT", "OWNER"],
         |it| {
-            let Reservation {
-                network,
-                address,
-                owner,
-                endpoint,
-                ..
-            } = it;
             [
-                address.to_string(),
-                network.clone(),
-                or_dash(endpoint.as_ref()),
-                owner.clone(),
+                it.address.to_string(),
+                it.network.clone(),
+                or_dash(it.endpoint.as_ref()),
+                it.owner.clone(),
             ]
         },
     )

@@ -16,7 +16,7 @@ use overlay_storage::{
     last_desired::{DesiredRecord, LastDesired},
 };
 
-use super::{CliError, Outcome, human, report, stop::StopSignal};
+use super::{CliError, Outcome, human, listing::join, report, stop::StopSignal};
 
 const DATA_PLANE_FILE: FileSpec = FileSpec {
     name: "data-plane file",
@@ -59,15 +59,22 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     if let Some(known) = &known {
         host.renew_flow_lease(&known.objects).await;
     }
-    let report = match applied {
-        Ok(report) => report,
-        Err(error @ ReconcileError::Invalid(_)) => return Err(CliError::input(error)),
-        Err(error) => return Err(error.into()),
-    };
+    let report = applied.map_err(to_cli_error)?;
     if report.failed.is_empty() && !report.interrupted {
         DesiredRecord::settled(&desired).write(&directories.run)?;
     }
     Ok(report::print(&report, !arguments.quiet))
+}
+
+/// Treats an invalid data plane as invalid input.
+pub(super) fn to_cli_error<E>(error: ReconcileError<E>) -> CliError
+where
+    ReconcileError<E>: Into<anyhow::Error>,
+{
+    match error {
+        ReconcileError::Invalid(_) => CliError::input(error),
+        _ => CliError::from(error),
+    }
 }
 
 /// Opens a [`Host`] that also recognizes the kernel objects created under the settings of
@@ -100,8 +107,11 @@ pub(super) fn read_desired(path: &Path) -> Result<DataPlane, CliError> {
         .with_context(|| format!("{}", path.display()))
         .map_err(CliError::Input)?;
     validate::validate(&desired).map_err(|errors| {
-        let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        CliError::Input(anyhow!("{}:\n  {}", path.display(), lines.join("\n  ")))
+        CliError::Input(anyhow!(
+            "{}:\n  {}",
+            path.display(),
+            join(errors.iter(), "\n  ")
+        ))
     })?;
     Ok(desired)
 }
@@ -110,10 +120,8 @@ async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, CliErr
     let host_state = host.underlay_state(desired).await?;
     let observed = host.observe().await?;
     let used = host.used_keys()?;
-    let plan = reconcile::plan(desired, &host_state, &observed, &used).map_err(|errors| {
-        let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        CliError::Input(anyhow!("{}", lines.join("\n")))
-    })?;
+    let plan = reconcile::plan(desired, &host_state, &observed, &used)
+        .map_err(|errors| CliError::Input(anyhow!(join(errors.iter(), "\n"))))?;
     for step in &plan.steps {
         println!("would {step}");
     }

@@ -124,21 +124,17 @@ pub async fn restore(
     warn_about_tunnels(context, &arguments.advertise).await?;
     let store = arguments.store_options.resolve(&arguments.store)?;
     let from_etcd = store.is_some();
-    let from_files = match (&arguments.file, &arguments.key_file) {
+    let (backup, key) = match (&arguments.file, &arguments.key_file) {
         (Some(file), Some(key_file)) => {
             let backup = read_backup(file)?;
             let key = secret_file::read(key_file, "Backup key", &mut context.terminal)?;
-            Some((Blob(backup), key.into()))
+            (Blob(backup), key.into())
         }
         (None, Some(key_file)) => {
             let key = secret_file::read(key_file, "Cluster key", &mut context.terminal)?;
-            Some((Blob::default(), key.into()))
+            (Blob::default(), key.into())
         }
-        (_, None) => None,
-    };
-    let (backup, key) = match from_files {
-        Some(from_files) => from_files,
-        None => {
+        (_, None) => {
             let created = context.client.backup().await?;
             (created.backup, created.key)
         }
@@ -213,31 +209,27 @@ fn accepts_unknown_roots(software: &str) -> bool {
     SoftwareVersion::new(software).is_ok_and(|it| it.release() >= Some((0, 7)))
 }
 
-pub async fn ca(context: &mut Context, ca: &CaCommand) -> Result<Outcome, CliError> {
-    match ca {
-        CaCommand::Rotate => {
-            let nodes = context.client.nodes().await?;
-            let down = nodes.iter().filter(|it| it.status == NodeStatus::Down);
-            for node in down.filter(|it| !accepts_unknown_roots(&it.software)) {
-                context.terminal.eprint_line(format!(
-                    "warning: node {} is down and runs release {}, so it must be upgraded or join \
-                     again after this rotation",
-                    node.name, node.software
-                ))?;
-            }
-            context
-                .terminal
-                .eprint_line("Waiting until all running nodes trust the new root certificate.")?;
-            let rotation = context.client.rotate_ca().await?;
-            let until = rotation.old_until.map_or(String::new(), |until| {
-                format!("\nThe old root certificate is trusted until {until}.")
-            });
-            context.terminal.print_line(format!(
-                "Rotated the cluster's root certificate to {}.{until}\nExisting join tokens are \
-                 no longer valid. Run `overlay token show` to print the new ones.",
-                rotation.root
-            ))?;
-            Ok(Outcome::Success)
-        }
+pub async fn ca(context: &mut Context, CaCommand::Rotate: &CaCommand) -> Result<Outcome, CliError> {
+    let nodes = context.client.nodes().await?;
+    let down = nodes.iter().filter(|it| it.status == NodeStatus::Down);
+    for node in down.filter(|it| !accepts_unknown_roots(&it.software)) {
+        context.terminal.eprint_line(format!(
+            "warning: node {} is down and runs release {}, so it must be upgraded or join \
+             again after this rotation",
+            node.name, node.software
+        ))?;
     }
+    context
+        .terminal
+        .eprint_line("Waiting until all running nodes trust the new root certificate.")?;
+    let rotation = context.client.rotate_ca().await?;
+    let until = rotation.old_until.map_or(String::new(), |until| {
+        format!("\nThe old root certificate is trusted until {until}.")
+    });
+    context.terminal.print_line(format!(
+        "Rotated the cluster's root certificate to {}.{until}\nExisting join tokens are \
+         no longer valid. Run `overlay token show` to print the new ones.",
+        rotation.root
+    ))?;
+    Ok(Outcome::Success)
 }

@@ -1,6 +1,6 @@
 //! `overlay events`: prints the agent's events, and optionally follows them across agent restarts.
 
-use std::{fmt::Write as _, time::Duration};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use overlay_api::{
@@ -11,7 +11,10 @@ use overlay_api::{
 use overlay_primitives::text::visible;
 use tokio::time::{Instant, sleep};
 
-use super::{CliError, Context, Format, Outcome, filter_keys, human, listing::Filters};
+use super::{
+    CliError, Context, Format, Outcome, filter_keys, human,
+    listing::{Filters, join},
+};
 
 /// How long `--follow` waits for a stopped agent to restart.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,7 +50,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             follow: arguments.follow,
             after: arguments.after,
         };
-        let mut pid = agent_pid(&context.client).await?;
+        let mut pid = context.client.version().await?.pid;
         let mut events = context.client.events(query).await?;
         loop {
             let result = print_events(
@@ -58,12 +61,8 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
                 &mut query.after,
             )
             .await;
-            if !arguments.follow {
+            if !arguments.follow || result.as_ref().is_err_and(|it| !is_disconnect(it)) {
                 return result;
-            }
-            match result {
-                Err(error) if !is_disconnect(&error) => return Err(error),
-                Ok(()) | Err(_) => {}
             }
             context
                 .terminal
@@ -88,10 +87,6 @@ fn is_disconnect(error: &CliError) -> bool {
     matches!(error.downcast_ref(), Some(ClientError::Broken(_)))
 }
 
-async fn agent_pid(client: &ApiClient) -> Result<u32, ClientError> {
-    Ok(client.version().await?.pid)
-}
-
 /// Waits until an agent accepts the event query, and returns its PID and the event stream. A PID
 /// other than `previous_pid` clears `query.after`, because a restarted agent numbers its events
 /// from the start.
@@ -104,7 +99,7 @@ async fn reconnect(
     loop {
         sleep(RECONNECT_INTERVAL).await;
         let found = async {
-            let pid = agent_pid(client).await?;
+            let pid = client.version().await?.pid;
             if pid != previous_pid {
                 query.after = None;
             }
@@ -181,21 +176,13 @@ fn matches_filters(filters: &Filters, event: &Event) -> bool {
 
 /// Formats an event in the style of `docker events`.
 fn format_event(event: &Event) -> String {
-    let mut text = format!(
-        "{} {} {} {}",
-        event.time,
-        event.kind.name(),
-        event.action,
-        event.name
-    );
-    for (number, (key, value)) in event.attributes.iter().enumerate() {
-        let separator = if number == 0 { " (" } else { ", " };
-        let _ = write!(text, "{separator}{key}={value}");
+    let (kind, action) = (event.kind.name(), &event.action);
+    let text = format!("{} {kind} {action} {}", event.time, event.name);
+    if event.attributes.is_empty() {
+        return text;
     }
-    if !event.attributes.is_empty() {
-        text.push(')');
-    }
-    text
+    let attributes = event.attributes.iter().map(|(k, v)| format!("{k}={v}"));
+    format!("{text} ({})", join(attributes, ", "))
 }
 
 #[cfg(test)]

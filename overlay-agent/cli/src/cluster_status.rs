@@ -29,7 +29,7 @@ pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliEr
 fn render(overview: &Overview) -> String {
     let hosts = &overview.hosts;
     let mut text = render_summary(overview) + "\n";
-    let rows: Vec<_> = hosts.iter().map(|host| host_row(host, overview)).collect();
+    let rows = hosts.iter().map(|host| host_row(host, overview));
     let headers = [
         "HOST",
         "ROLE",
@@ -44,7 +44,7 @@ fn render(overview: &Overview) -> String {
         "SOFTIRQ",
         "QUEUE DROPS",
     ];
-    text += &table::render_columns(headers, &rows);
+    text += &table::render_columns(headers, rows);
     let problems = find_causes(overview).into_iter().map(|cause| cause.problem);
     text + &status::render_problems(&Vec::from_iter(problems))
 }
@@ -84,12 +84,7 @@ fn describe_responding_hosts(hosts: &[Host]) -> String {
 
 fn describe_encryption(overview: &Overview) -> String {
     let NetworkNames { plain, egress, .. } = &overview.networks;
-    let reports = || {
-        overview
-            .hosts
-            .iter()
-            .filter_map(|host| host.report.as_ref())
-    };
+    let reports = || overview.hosts.iter().flat_map(|host| &host.report);
     let mut text = match plain[..] {
         [] if reports().all(|it| it.plain_networks == 0) => "all networks are encrypted".to_owned(),
         [] => status::plain_note("networks that are not visible to this worker"),

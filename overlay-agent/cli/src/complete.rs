@@ -22,74 +22,44 @@ pub fn add_completers(command: Command) -> Command {
         if !argument.is_positional() {
             return argument;
         }
-        let name = || NonEmptyStringValueParser::new();
-        match argument.get_id().as_str() {
-            "network" | "networks" => argument
-                .value_parser(name())
-                .add(ArgValueCompleter::new(complete_networks)),
-            "node" | "nodes" => argument
-                .value_parser(name())
-                .add(ArgValueCompleter::new(complete_nodes)),
-            "service" | "services" => argument
-                .value_parser(name())
-                .add(ArgValueCompleter::new(complete_services)),
-            "policies" => argument
-                .value_parser(name())
-                .add(ArgValueCompleter::new(complete_policies)),
-            "endpoint" | "endpoints" => argument.value_parser(name()),
-            _ => argument,
-        }
+        let name = NonEmptyStringValueParser::new();
+        let completer = match argument.get_id().as_str() {
+            "network" | "networks" => ArgValueCompleter::new(complete_networks),
+            "node" | "nodes" => ArgValueCompleter::new(complete_nodes),
+            "service" | "services" => ArgValueCompleter::new(complete_services),
+            "policies" => ArgValueCompleter::new(complete_policies),
+            "endpoint" | "endpoints" => return argument.value_parser(name),
+            _ => return argument,
+        };
+        argument.value_parser(name).add(completer)
     });
     command.mut_subcommands(add_completers)
 }
 
 fn complete_networks(prefix: &OsStr) -> Vec<CompletionCandidate> {
-    let names = async |client: ApiClient| {
-        let networks = client.networks().await?;
-        let networks = networks.into_iter();
-        Ok(networks.map(|network| network.name.to_string()).collect())
-    };
-    query_candidates(prefix, names)
+    query_candidates(prefix, ApiClient::networks, |it| it.name.to_string())
 }
 
 fn complete_services(prefix: &OsStr) -> Vec<CompletionCandidate> {
-    let names = async |client: ApiClient| {
-        let services = client.services().await?.into_iter();
-        Ok(services.map(|service| service.name).collect())
-    };
-    query_candidates(prefix, names)
+    query_candidates(prefix, ApiClient::services, |it| it.name)
 }
 
 fn complete_policies(prefix: &OsStr) -> Vec<CompletionCandidate> {
-    let names = async |client: ApiClient| {
-        let policies = client.policies(&PolicyQuery::default()).await?.into_iter();
-        Ok(policies
-            .map(|it| format!("{}/{}", it.namespace, it.name))
-            .collect())
-    };
-    query_candidates(prefix, names)
+    let list = async |client: &ApiClient| client.policies(&PolicyQuery::default()).await;
+    query_candidates(prefix, list, |it| format!("{}/{}", it.namespace, it.name))
 }
 
 fn complete_nodes(prefix: &OsStr) -> Vec<CompletionCandidate> {
-    let names = async |client: ApiClient| {
-        let nodes = client.nodes().await?;
-        Ok(nodes
-            .into_iter()
-            .map(|node| node.name.to_string())
-            .collect())
-    };
-    query_candidates(prefix, names)
+    query_candidates(prefix, ApiClient::nodes, |it| it.name.to_string())
 }
 
 /// Fetches names from the agent and returns those that start with `prefix`. Returns no candidates
 /// if the agent is unavailable.
-fn query_candidates<F>(
+fn query_candidates<T>(
     prefix: &OsStr,
-    names: impl FnOnce(ApiClient) -> F,
-) -> Vec<CompletionCandidate>
-where
-    F: Future<Output = Result<Vec<String>, ClientError>>,
-{
+    list: impl AsyncFnOnce(&ApiClient) -> Result<Vec<T>, ClientError>,
+    name: impl Fn(T) -> String,
+) -> Vec<CompletionCandidate> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -99,9 +69,11 @@ where
     let env_path = |variable| std::env::var_os(variable).map(PathBuf::from);
     let run = env_path("OVERLAY_RUN_DIR").unwrap_or_else(|| DEFAULT_RUN_DIR.into());
     let socket = env_path("OVERLAY_SOCKET").unwrap_or_else(|| run.join(SOCKET_NAME));
-    let names = runtime.block_on(names(ApiClient::new(socket).within(COMPLETION_TIMEOUT)));
-    let names = names.unwrap_or_default().into_iter();
-    names
+    let client = ApiClient::new(socket).within(COMPLETION_TIMEOUT);
+    let listed = runtime.block_on(list(&client)).unwrap_or_default();
+    listed
+        .into_iter()
+        .map(name)
         .filter(|name| name.starts_with(prefix))
         .map(CompletionCandidate::new)
         .collect()

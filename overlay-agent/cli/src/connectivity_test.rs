@@ -187,10 +187,7 @@ fn render_checks(test: &ConnectivityTest) -> String {
         let [passed, failed, skipped] = [it.passed, it.failed, it.skipped].map(|it| it.to_string());
         [it.check.name().replace('_', " "), passed, failed, skipped]
     });
-    table::render_columns(
-        ["CHECK", "PASSED", "FAILED", "SKIPPED"],
-        &Vec::from_iter(rows),
-    ) + "\n"
+    table::render_columns(["CHECK", "PASSED", "FAILED", "SKIPPED"], rows) + "\n"
 }
 
 fn render_outcome(test: &ConnectivityTest) -> String {

@@ -4,9 +4,6 @@
 use std::time::Duration;
 
 use overlay_dataplane::desired::DataPlaneSettings;
-use overlay_storage::{Directories, last_desired::LastDesired, membership::MembershipFiles};
-
-use super::{CliError, Context, Format, FormatArguments, Outcome, docker::DockerCommands, table};
 use overlay_doctor::{
     Check, Verdict,
     check::passed_check,
@@ -16,6 +13,9 @@ use overlay_doctor::{
     paths::check_data_path,
     ports::{self, Ports},
 };
+use overlay_storage::{Directories, last_desired::LastDesired, membership::MembershipFiles};
+
+use super::{CliError, Context, Format, FormatArguments, Outcome, docker::DockerCommands, table};
 
 /// Limits how long a hung agent can delay the command.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,29 +90,24 @@ fn port_checks(ports: &Ports) -> Vec<Check> {
 }
 
 fn render_ports(ports: &Ports) -> String {
-    let rows: Vec<[String; 2]> = ports::required_ports(ports)
-        .map(|(port, purpose)| [port, purpose.into()])
-        .collect();
+    let rows = ports::required_ports(ports).map(|(port, purpose)| [port, purpose.into()]);
     table::render_titled(
         "Firewalls must allow this traffic between all nodes, in both directions",
         ["OPEN", "FOR"],
-        &rows,
+        rows,
     )
 }
 
 fn render(checks: &[Check]) -> String {
-    let rows: Vec<[String; 3]> = checks
-        .iter()
-        .map(|check| {
-            let verdict = match check.verdict {
-                Verdict::Ok => "ok",
-                Verdict::Warn => "WARN",
-                Verdict::Fail => "FAIL",
-            };
-            [verdict.into(), check.check.into(), check.detail.clone()]
-        })
-        .collect();
-    let mut text = table::render_titled("Checks", ["RESULT", "CHECK", "FOUND"], &rows);
+    let rows = checks.iter().map(|check| {
+        let verdict = match check.verdict {
+            Verdict::Ok => "ok",
+            Verdict::Warn => "WARN",
+            Verdict::Fail => "FAIL",
+        };
+        [verdict.into(), check.check.into(), check.detail.clone()]
+    });
+    let mut text = table::render_titled("Checks", ["RESULT", "CHECK", "FOUND"], rows);
     for check in checks {
         if let Some(remedy) = &check.remedy {
             text += &format!("{}: {}\n  remedy: {remedy}\n", check.check, check.detail);

@@ -77,7 +77,7 @@ pub struct AttachOptions {
     #[arg(long, visible_alias = "ip6", value_name = "ADDR", value_parser = values::parse_address)]
     ip: Vec<IpAddr>,
     /// MAC address [default: derived from the IP address]
-    #[arg(long, visible_alias = "mac-address", value_name = "MAC", value_parser = values::parse_mac)]
+    #[arg(long, visible_alias = "mac-address", value_name = "MAC")]
     mac: Option<MacAddr>,
     /// Name of the interface in the network namespace
     #[arg(long, value_name = "NAME", default_value = DEFAULT_INTERFACE)]
@@ -164,32 +164,20 @@ pub struct InspectArguments {
 
 pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outcome, CliError> {
     match command {
-        EndpointCommand::Attach(arguments) if arguments.place.host => {
-            let gateway = context.client.attach_host(&arguments.network).await?;
-            print_attached(context, &gateway, arguments.options.format)
-        }
         EndpointCommand::Attach(arguments) => {
-            let AttachTarget {
-                netns, pid, path, ..
-            } = arguments.place;
-            let netns = match (netns, pid, path) {
+            let (network, place, options) = (arguments.network, arguments.place, arguments.options);
+            let netns = match (place.netns, place.pid, place.path) {
                 (Some(name), ..) => Netns::Name(name),
                 (_, Some(pid), _) => Netns::Pid(pid),
                 (.., Some(path)) => Netns::Path(path),
                 (None, None, None) => {
-                    return Err(CliError::Input(anyhow!(
-                        "no network namespace was specified: pass --netns, --pid or --path"
-                    )));
+                    // The group requires one of its options.
+                    debug_assert!(place.host);
+                    let gateway = context.client.attach_host(&network).await?;
+                    return print_attached(context, &gateway, options.format);
                 }
             };
-            attach(
-                context,
-                arguments.network,
-                netns,
-                arguments.options,
-                arguments.managed,
-            )
-            .await
+            attach(context, network, netns, options, arguments.managed).await
         }
         EndpointCommand::Detach(arguments) => {
             for name in &arguments.endpoints {
@@ -276,15 +264,12 @@ fn print_attached(
     if let Some(kept) = describe_kept_ports(endpoint) {
         context.terminal.eprint_line(format!("overlay: {kept}"))?;
     }
-    match &endpoint.problem {
-        None => Ok(Outcome::Success),
-        Some(problem) => {
-            context
-                .terminal
-                .eprint_line(format!("overlay: {problem}"))?;
-            Ok(Outcome::Problem)
-        }
+    if let Some(problem) = &endpoint.problem {
+        context
+            .terminal
+            .eprint_line(format!("overlay: {problem}"))?;
     }
+    Ok(Outcome::success_if(endpoint.problem.is_none()))
 }
 
 async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, CliError> {
@@ -316,27 +301,18 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
             "OWNS",
         ],
         |endpoint| {
-            let Endpoint {
-                network,
-                name,
-                node,
-                mac,
-                addresses,
-                netns,
-                problem,
-                ..
-            } = endpoint;
+            let is_open = endpoint.problem.is_none();
             [
-                name.clone(),
-                network.clone(),
-                join_with_commas(addresses),
-                mac.to_string(),
-                node.clone(),
+                endpoint.name.clone(),
+                endpoint.network.clone(),
+                join_with_commas(&endpoint.addresses),
+                endpoint.mac.to_string(),
+                endpoint.node.clone(),
                 match endpoint.gateway {
                     true => "(host)".into(),
-                    false => table::or_dash(netns.as_ref()),
+                    false => table::or_dash(endpoint.netns.as_ref()),
                 },
-                if problem.is_some() { "closed" } else { "open" }.into(),
+                if is_open { "open" } else { "closed" }.into(),
                 join_with_commas(&endpoint.published),
                 join_with_commas(&endpoint.owns),
             ]
@@ -354,11 +330,9 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
         .terminal
         .eprint_line(format!("overlay: {number} closed (traffic is dropped):"))?;
     for (endpoint, problem) in closed {
-        let labels = format_labels(&endpoint.labels);
-        let labels = if labels.is_empty() {
-            labels
-        } else {
-            format!(" ({labels})")
+        let labels = match endpoint.labels.is_empty() {
+            true => String::new(),
+            false => format!(" ({})", format_labels(&endpoint.labels)),
         };
         context
             .terminal

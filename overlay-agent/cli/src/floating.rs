@@ -9,8 +9,8 @@ use overlay_endpoint::floating::admission;
 
 use super::{
     CliError, Context, Format, Outcome, by_name, filter_keys,
-    listing::{ListOptions, format_labels, join_with_commas},
-    table::{self, or_dash},
+    listing::{ListOptions, format_labels, join_lines, join_with_commas},
+    table::{self, dash_if_empty, render_field},
     values,
 };
 
@@ -88,9 +88,7 @@ pub async fn run(context: &mut Context, command: FloatingCommand) -> Result<Outc
         FloatingCommand::Ls(listing) => return ls(context, &listing).await,
         FloatingCommand::Inspect(arguments) => {
             let found = find(context, &arguments.selection).await?;
-            context.print(arguments.format, &found, || {
-                found.iter().map(render).collect::<Vec<_>>().join("\n")
-            })?;
+            context.print_each(arguments.format, &found, render)?;
         }
         FloatingCommand::Rm(arguments) => {
             let found = find(context, &arguments.selection).await?;
@@ -126,11 +124,7 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
     };
     let created = context.client.create_floating_address(&request).await?;
     context.print(arguments.format, &created, || {
-        created
-            .addresses
-            .iter()
-            .map(|it| format!("{it}\n"))
-            .collect()
+        join_lines(&created.addresses)
     })?;
     if !created.multicast {
         context
@@ -179,10 +173,8 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
     });
     let claimants = |it: &FloatingAddress, holder: bool| {
         let claims = it.claims.iter().filter(|claim| claim.holder == holder);
-        let names: BTreeSet<_> = claims
-            .map(|it| format!("{}@{}", it.endpoint, it.node))
-            .collect();
-        or_dash((!names.is_empty()).then(|| join_with_commas(names)))
+        let names = claims.map(|it| format!("{}@{}", it.endpoint, it.node));
+        dash_if_empty(join_with_commas(BTreeSet::from_iter(names)))
     };
     listing.print(
         context,
@@ -202,25 +194,16 @@ async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, Cli
 }
 
 fn render(floating: &FloatingAddress) -> String {
-    let (names, selector) = (&floating.endpoints, &floating.selector);
-    let head = [
-        ("Name:", floating.name.clone()),
-        ("Network:", floating.network.clone()),
-        ("Addresses:", join_with_commas(&floating.addresses)),
-        (
-            "Endpoints:",
-            or_dash((!names.is_empty()).then(|| join_with_commas(names))),
-        ),
-        (
-            "Selector:",
-            or_dash((!selector.is_empty()).then(|| format_labels(selector))),
-        ),
-    ];
-    let hint = (!floating.multicast).then(|| ("Note:", multicast_hint(floating)));
-    let head = head.into_iter().chain(hint);
-    let head: String = head
-        .map(|(name, value)| format!("{name:<14}{value}\n"))
-        .collect();
+    let mut text = String::new();
+    let mut field = |name, value: String| text += &render_field(14, name, dash_if_empty(value));
+    field("Name", floating.name.clone());
+    field("Network", floating.network.clone());
+    field("Addresses", join_with_commas(&floating.addresses));
+    field("Endpoints", join_with_commas(&floating.endpoints));
+    field("Selector", format_labels(&floating.selector));
+    if !floating.multicast {
+        field("Note", multicast_hint(floating));
+    }
     let rows = floating.claims.iter().map(|it| {
         let state = if it.holder { "holder" } else { "superseded" };
         [
@@ -231,5 +214,5 @@ fn render(floating: &FloatingAddress) -> String {
         ]
     });
     let titles = ["ADDRESS", "ENDPOINT", "NODE", "STATE"];
-    head + "\n" + &table::render_columns(titles, &rows.collect::<Vec<_>>())
+    text + "\n" + &table::render_columns(titles, rows)
 }

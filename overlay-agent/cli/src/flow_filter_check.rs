@@ -47,12 +47,10 @@ pub async fn find_unknown_value(
             network: None,
             all: true,
         };
-        known.endpoints = (client.endpoints(&all).await?.into_iter())
-            .map(|it| it.name)
-            .collect();
-        known.services = (client.services().await?.into_iter())
-            .map(|it| it.name)
-            .collect();
+        let endpoints = client.endpoints(&all).await?.into_iter();
+        known.endpoints = endpoints.map(|it| it.name).collect();
+        let services = client.services().await?.into_iter();
+        known.services = services.map(|it| it.name).collect();
     }
     Ok(describe_unknown_value(filters, &known))
 }
@@ -63,12 +61,11 @@ fn describe_unknown_value(filters: &FlowFilters, known: &KnownNames) -> Option<S
         ("node", &filters.node, &known.nodes),
     ] {
         if let Some(value) = values.iter().find(|it| !names.contains(it)) {
-            let names = Vec::from_iter(names.iter().map(String::as_str));
             let remedy = match names[..] {
                 [] => format!("the cluster has no {key}"),
                 _ => format!(
                     "use one of {}",
-                    name_list::abbreviate(&names, MAX_LISTED_NAMES)
+                    name_list::abbreviate(names, MAX_LISTED_NAMES)
                 ),
             };
             return Some(format!(

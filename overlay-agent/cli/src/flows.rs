@@ -7,7 +7,7 @@ use overlay_api::{
     Code,
     flow::{Flow, FlowFilters, FlowParty, HandshakeFailure},
     overview::OverviewQuery,
-    status::{Problem, Severity},
+    status::Problem,
 };
 use overlay_diagnostics::overview::flows::{FlowId, flow_id, sort_key};
 use overlay_policy::PolicyMode;
@@ -17,8 +17,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     CliError, Context, Format, Outcome, causes::find_causes, filter_keys,
-    flow_filter_check::find_unknown_value, history, human, listing::Filters, ping::format_millis,
-    status, table, values,
+    flow_filter_check::find_unknown_value, history, human, listing::Filters, status, table, values,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,6 +47,12 @@ pub struct Arguments {
 struct CollectedFlows {
     flows: BTreeMap<FlowId, Flow>,
     problems: Vec<Problem>,
+}
+
+impl CollectedFlows {
+    fn has_problem(&self, problem: &Problem) -> bool {
+        self.problems.iter().any(|it| it.is_same(problem))
+    }
 }
 
 /// The filters on a flow's denial. The CLI applies them, because agents before release 0.5 reject a
@@ -106,7 +111,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     if arguments.follow {
         return Ok(Outcome::Success);
     }
-    let mut flows: Vec<Flow> = collected.flows.into_values().collect();
+    let mut flows = Vec::from_iter(std::mem::take(&mut collected.flows).into_values());
     if flows.is_empty()
         && let Some(message) = find_unknown_value(&client, &filters).await?
     {
@@ -127,30 +132,21 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         "VERDICT",
     ];
     context.print(arguments.format, &flows, || {
-        table::render_columns(headers, &flows.iter().map(flow_row).collect::<Vec<_>>())
+        table::render_columns(headers, flows.iter().map(flow_row))
     })?;
     // A fault of the cluster may explain a flow, or its absence.
-    if let Ok(overview) = client
-        .overview(&OverviewQuery {
-            live: true,
-            ..OverviewQuery::default()
-        })
-        .await
-    {
+    let query = OverviewQuery {
+        live: true,
+        ..OverviewQuery::default()
+    };
+    if let Ok(overview) = client.overview(&query).await {
         for cause in find_causes(&overview) {
-            let is_printed = collected
-                .problems
-                .iter()
-                .any(|it| it.is_same(&cause.problem));
-            if !is_printed && !cause.problem.is_reminder() {
+            if !collected.has_problem(&cause.problem) && !cause.problem.is_reminder() {
                 context.terminal.print_problem(&cause.problem)?;
             }
         }
     }
-    let mut problems = collected.problems.iter();
-    Ok(Outcome::success_if(
-        problems.all(|it| it.severity == Severity::Warning),
-    ))
+    Ok(Outcome::from_problems(&collected.problems))
 }
 
 async fn poll_flows(
@@ -189,11 +185,7 @@ async fn poll_flows(
         let is_last = !arguments.follow
             && (requested_at - started).saturating_sub(POLL_INTERVAL) >= arguments.duration;
         for problem in &response.problems {
-            if !collected
-                .problems
-                .iter()
-                .any(|known| known.is_same(problem))
-            {
+            if !collected.has_problem(problem) {
                 context.terminal.print_problem(problem)?;
                 collected.problems.push(problem.clone());
             }
@@ -202,12 +194,9 @@ async fn poll_flows(
             print_changes(context, arguments.format, &collected.flows, &response.flows)?;
             collected.flows.clear();
         }
-        collected.flows.extend(
-            response
-                .flows
-                .into_iter()
-                .map(|flow| (flow_id(&flow), flow)),
-        );
+        for flow in response.flows {
+            collected.flows.insert(flow_id(&flow), flow);
+        }
         if is_last {
             return Ok(());
         }
@@ -354,7 +343,7 @@ fn flow_row(flow: &Flow) -> [String; 11] {
         human::bytes(sum(|party| party.bytes)),
         table::or_dash(
             flow.round_trip_microseconds()
-                .map(|time| format_millis(time.into())),
+                .map(|time| human::millis(time.into())),
         ),
         table::or_dash(has_retransmits.then(|| sum(|party| party.retransmits.unwrap_or(0)))),
         verdict,

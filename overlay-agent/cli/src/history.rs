@@ -7,7 +7,6 @@ use ipnet::IpNet;
 use overlay_api::{
     flow::FlowFilters,
     history::{Failure, FailureKind, HISTORY_SECONDS, History, HistoryQuery, HostHistory},
-    status::Severity,
 };
 
 use super::{
@@ -52,11 +51,8 @@ async fn fetch(context: &mut Context, seconds: u32) -> Result<(History, Outcome)
             humantime::format_duration(Duration::from_secs(shortest.covered_seconds.into())),
         ))?;
     }
-    let is_complete = history
-        .problems
-        .iter()
-        .all(|it| it.severity == Severity::Warning);
-    Ok((history, Outcome::success_if(is_complete)))
+    let outcome = Outcome::from_problems(&history.problems);
+    Ok((history, outcome))
 }
 
 pub async fn print_traffic(
@@ -99,7 +95,7 @@ fn render_traffic(history: &History) -> String {
     let headers = [
         "HOST", "SENT", "RECEIVED", "DROPPED", "DENIED", "FAILED", "TRAFFIC",
     ];
-    let text = table::render_columns(headers, &Vec::from_iter(hosts));
+    let text = table::render_columns(headers, hosts);
     let headers = [
         "CONTAINER",
         "HOST",
@@ -109,7 +105,7 @@ fn render_traffic(history: &History) -> String {
         "FAILED",
         "NETWORK",
     ];
-    text + "\n" + &table::render_columns(headers, &Vec::from_iter(containers))
+    text + "\n" + &table::render_columns(headers, containers)
 }
 
 /// Draws the peaks of `rates` relative to the highest one. A dot stands for a time without data.
@@ -191,7 +187,7 @@ pub async fn print_failures(
         "CAUSE",
     ];
     context.print(format, &history.failures, || {
-        table::render_columns(headers, &Vec::from_iter(history.failures.iter().map(row)))
+        table::render_columns(headers, history.failures.iter().map(row))
     })?;
     Ok(outcome)
 }

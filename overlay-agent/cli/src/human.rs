@@ -60,6 +60,11 @@ pub fn rate(bytes_per_second: u64) -> String {
     bytes(bytes_per_second.saturating_mul(8)).replace('B', "bit/s")
 }
 
+/// Formats a latency, such as `1.250 ms`.
+pub fn millis(microseconds: u64) -> String {
+    format!("{}.{:03} ms", microseconds / 1000, microseconds % 1000)
+}
+
 /// Formats a fraction between 0 and 1 as a percentage. Values below 1% get more decimal places.
 pub fn percent(share: f64) -> String {
     let percent = share * 100.0;

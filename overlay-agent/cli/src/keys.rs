@@ -9,7 +9,11 @@ use overlay_api::{
     keys::{ClusterKeys, KeysStatus, PeerKeys, Phase, PolicyRequest},
 };
 
-use super::{CliError, Context, FormatArguments, Outcome, human, table, values};
+use super::{
+    CliError, Context, FormatArguments, Outcome, human,
+    table::{self, or_dash},
+    values,
+};
 
 /// How often `keys rotate --wait` polls the progress of the rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -95,13 +99,10 @@ fn render(keys: &KeysStatus, now: Time) -> String {
         None => text += "No manager is reachable, and this node has no keys for any peer.\n",
     }
     text.push('\n');
-    let rows: Vec<[String; 8]> = keys.peers.iter().map(peer_row).collect();
-    text += &table::render_columns(
-        [
-            "PEER", "STATE", "EPOCH", "SLOT", "LANES", "AGE", "BYTES", "SEQUENCE",
-        ],
-        &rows,
-    );
+    let headers = [
+        "PEER", "STATE", "EPOCH", "SLOT", "LANES", "AGE", "BYTES", "SEQUENCE",
+    ];
+    text += &table::render_columns(headers, keys.peers.iter().map(peer_row));
     for peer in &keys.peers {
         if let Some(lag) = &peer.lag {
             text += &format!("{} {lag}\n", peer.name);
@@ -115,24 +116,18 @@ fn render_cluster(cluster: &ClusterKeys, now: Time) -> String {
         "Epoch:          {} (incarnation {}, {})\n",
         cluster.epoch.number, cluster.epoch.incarnation, cluster.epoch.hash
     );
-    let phase = match (&cluster.next, cluster.since) {
-        (Some(next), Some(since)) => format!(
-            "{} epoch {} for {}",
-            cluster.phase.name(),
-            next.number,
-            human::duration_lowercase(since.age(now))
-        ),
-        (None, Some(since)) => format!(
-            "{} for {}",
-            cluster.phase.name(),
-            human::duration_lowercase(since.age(now))
-        ),
+    let name = cluster.phase.name();
+    let since = cluster
+        .since
+        .map(|it| human::duration_lowercase(it.age(now)));
+    let phase = match (&cluster.next, since) {
+        (Some(next), Some(since)) => format!("{name} epoch {} for {since}", next.number),
+        (None, Some(since)) => format!("{name} for {since}"),
         (_, None) if cluster.keepers > 0 => format!(
-            "{}: {} SAs of the previous epoch for late packets",
-            cluster.phase.name(),
+            "{name}: {} SAs of the previous epoch for late packets",
             human::pluralize(cluster.keepers, "node still holds", "nodes still hold")
         ),
-        (_, None) => cluster.phase.name().into(),
+        (_, None) => name.into(),
     };
     text += &format!("Phase:          {phase}\n");
     let age = Duration::from_secs(cluster.age_seconds);
@@ -161,32 +156,18 @@ fn render_cluster(cluster: &ClusterKeys, now: Time) -> String {
 }
 
 fn peer_row(peer: &PeerKeys) -> [String; 8] {
-    let name = peer.name.clone();
-    match &peer.sends {
-        None => {
-            let none = || String::from("–");
-            [
-                name,
-                "closed".into(),
-                none(),
-                none(),
-                none(),
-                none(),
-                none(),
-                none(),
-            ]
-        }
-        Some(sends) => [
-            name,
-            "open".into(),
-            sends.epoch.to_string(),
-            sends.slot.to_string(),
-            sends.lanes.to_string(),
-            human::duration_lowercase(Duration::from_secs(sends.age_seconds)),
-            human::bytes(sends.bytes),
-            human::percent(sends.sequence_share),
-        ],
-    }
+    let sends = peer.sends.as_ref();
+    let age = sends.map(|it| Duration::from_secs(it.age_seconds));
+    [
+        peer.name.clone(),
+        if sends.is_some() { "open" } else { "closed" }.into(),
+        or_dash(sends.map(|it| it.epoch)),
+        or_dash(sends.map(|it| it.slot)),
+        or_dash(sends.map(|it| it.lanes)),
+        or_dash(age.map(human::duration_lowercase)),
+        or_dash(sends.map(|it| human::bytes(it.bytes))),
+        or_dash(sends.map(|it| human::percent(it.sequence_share))),
+    ]
 }
 
 async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Outcome, CliError> {

@@ -79,10 +79,14 @@ mod web;
 
 use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode};
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::CompleteEnv;
-use overlay_api::{SOCKET_NAME, client::ApiClient};
+use overlay_api::{
+    SOCKET_NAME,
+    client::ApiClient,
+    status::{Problem, Severity},
+};
 use overlay_kernel::bpf::PinnedBpf;
 use overlay_program::{arguments, log_layer::EscapingLayer, log_targets::TargetFilter};
 use overlay_storage::{DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories};
@@ -341,6 +345,11 @@ impl Outcome {
             Self::Problem
         }
     }
+
+    /// Returns [`Self::Success`] if all `problems` are only warnings.
+    fn from_problems(problems: &[Problem]) -> Self {
+        Self::success_if(problems.iter().all(|it| it.severity == Severity::Warning))
+    }
 }
 
 /// Joins an error and its sources into one line. Sources that already appear in the text are
@@ -379,6 +388,18 @@ impl Context {
         };
         Ok(self.terminal.print(text)?)
     }
+
+    /// Like [`Self::print`] for the objects of an `inspect` command, with an empty line between them.
+    fn print_each<T: Serialize>(
+        &mut self,
+        format: Format,
+        items: &[T],
+        render: impl Fn(&T) -> String,
+    ) -> Result<(), CliError> {
+        self.print(format, &items, || {
+            listing::join(items.iter().map(render), "\n")
+        })
+    }
 }
 
 /// Returns the full clap definition of the CLI, including examples, filter keys and completers.
@@ -403,15 +424,13 @@ pub fn main(agent_definition: fn() -> clap::Command, docker: &dyn DockerCommands
     init_logging(arguments.verbose);
     // Use a single-threaded runtime, because the current network namespace is a per-thread
     // property.
-    let runtime = match tokio::runtime::Builder::new_current_thread()
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-    {
+        .context("failed to start the async runtime");
+    let runtime = match runtime {
         Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("overlay: failed to start the async runtime: {error}");
-            return ExitCode::from(1);
-        }
+        Err(error) => return report_error(&error, 1),
     };
     match runtime.block_on(run(arguments, agent_definition, docker)) {
         Ok(Outcome::Success) => ExitCode::SUCCESS,

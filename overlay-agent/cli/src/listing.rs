@@ -1,9 +1,10 @@
 //! Options and output helpers that all list commands share: `--format`, `--quiet` and `--filter`.
 
+use anyhow::anyhow;
+use overlay_cluster::names::Labels;
 use serde::Serialize;
 
 use super::{CliError, Context, Format, Outcome, filter_keys::FilterKeys, table};
-use anyhow::anyhow;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ListOptions {
@@ -65,7 +66,7 @@ impl Filters {
     }
 
     /// Returns whether `labels` satisfies every `label=KEY` and `label=KEY=VALUE` filter.
-    pub fn matches_labels(&self, labels: &overlay_cluster::names::Labels) -> bool {
+    pub fn matches_labels(&self, labels: &Labels) -> bool {
         self.values("label")
             .all(|selector| match selector.split_once('=') {
                 Some((key, value)) => labels.get(key) == Some(value),
@@ -84,17 +85,11 @@ impl ListOptions {
         headers: [&str; N],
         row: impl Fn(&T) -> [String; N],
     ) -> Result<Outcome, CliError> {
-        let text = if self.quiet {
-            items.iter().map(|item| name(item) + "\n").collect()
-        } else {
-            match self.format {
-                Format::Json => to_json(items)?,
-                Format::Table => {
-                    table::render_columns(headers, &items.iter().map(row).collect::<Vec<_>>())
-                }
-            }
-        };
-        context.terminal.print(text)?;
+        // `--quiet` conflicts with `--format`, so the format is then the default.
+        context.print(self.format, &items, || match self.quiet {
+            true => join_lines(items.iter().map(name)),
+            false => table::render_columns(headers, items.iter().map(row)),
+        })?;
         Ok(Outcome::Success)
     }
 }
@@ -105,16 +100,20 @@ pub fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
 }
 
 /// Formats labels as comma-separated `KEY=VALUE` pairs, like `docker network ls`.
-pub fn format_labels(labels: &overlay_cluster::names::Labels) -> String {
-    let labels: Vec<String> = labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
-    labels.join(",")
+pub fn format_labels(labels: &Labels) -> String {
+    join_with_commas(labels.iter().map(|(key, value)| format!("{key}={value}")))
 }
 
 /// Joins values without spaces, for use in a single table cell.
 pub fn join_with_commas<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    items.join(",")
+    join(items, ",")
+}
+
+pub fn join<T: ToString>(items: impl IntoIterator<Item = T>, separator: &str) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
+}
+
+/// Puts each value on a line of its own.
+pub fn join_lines<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    items.into_iter().map(|it| it.to_string() + "\n").collect()
 }

@@ -116,18 +116,9 @@ pub struct LeaveArguments {
 }
 
 pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Outcome, CliError> {
-    let InitArguments {
-        advertise,
-        place,
-        autolock,
-        key_rotation_interval,
-        pools,
-        vxlan_port,
-        store,
-        store_options,
-        format,
-    } = arguments;
-    let store = store_options.resolve(&store)?;
+    let (advertise, place, pools) = (arguments.advertise, arguments.place, arguments.pools);
+    let (vxlan_port, interval) = (arguments.vxlan_port, arguments.key_rotation_interval);
+    let store = arguments.store_options.resolve(&arguments.store)?;
     values::validate_node_addresses(&advertise, place.listen)?;
     warn_about_tunnels(context, &advertise).await?;
     if !pools.is_empty() {
@@ -145,30 +136,28 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
              whole cluster."
         ))?;
     }
-    let response = context
-        .client
-        .init(&InitRequest {
-            advertise,
-            listen: place.listen,
-            name: place.name,
-            labels: values::collect_labels(&place.labels)?,
-            autolock,
-            key_rotation_interval_seconds: key_rotation_interval.map(|interval| interval.as_secs()),
-            subnet_pools: pools,
-            vxlan_port,
-            store,
-        })
-        .await?;
-    context.print(format, &response, || render_init_result(&response))?;
+    let request = InitRequest {
+        advertise,
+        listen: place.listen,
+        name: place.name,
+        labels: values::collect_labels(&place.labels)?,
+        autolock: arguments.autolock,
+        key_rotation_interval_seconds: interval.map(|interval| interval.as_secs()),
+        subnet_pools: pools,
+        vxlan_port,
+        store,
+    };
+    let response = context.client.init(&request).await?;
+    context.print(arguments.format, &response, || {
+        render_init_result(&response)
+    })?;
     Ok(Outcome::Success)
 }
 
 /// Describes the other software on this host that uses the VXLAN UDP `port`. Returns `None` if
 /// there is none or if the lookup fails.
 async fn other_port_users(port: u16) -> Option<String> {
-    let others = shared_port::describe_other_users(port)
-        .await
-        .unwrap_or_default();
+    let others = shared_port::describe_other_users(port).await.ok()?;
     (!others.is_empty()).then(|| others.join(", "))
 }
 
@@ -218,16 +207,11 @@ pub fn unlock_instructions(key: &SecretText) -> String {
 }
 
 pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Outcome, CliError> {
-    let JoinArguments {
-        token_file,
-        managers,
-        advertise,
-        place,
-    } = arguments;
+    let (managers, advertise, place) = (arguments.managers, arguments.advertise, arguments.place);
     values::validate_node_addresses(&advertise, place.listen)?;
     warn_about_tunnels(context, &advertise).await?;
     let labels = values::collect_labels(&place.labels)?;
-    let token = secret_file::read(&token_file, "Join token", &mut context.terminal)?;
+    let token = secret_file::read(&arguments.token_file, "Join token", &mut context.terminal)?;
     token.parse::<token::JoinToken>().map_err(CliError::input)?;
     let mut addresses = Vec::new();
     for manager in &managers {
@@ -242,17 +226,15 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
              same VNI."
         ))?;
     }
-    let joined = context
-        .client
-        .join(&JoinRequest {
-            token: token.into(),
-            managers: addresses,
-            advertise,
-            listen: place.listen,
-            name: place.name,
-            labels,
-        })
-        .await?;
+    let request = JoinRequest {
+        token: token.into(),
+        managers: addresses,
+        advertise,
+        listen: place.listen,
+        name: place.name,
+        labels,
+    };
+    let joined = context.client.join(&request).await?;
     context.terminal.print_line(format!(
         "Node {} ({}) joined cluster {} as a {}.",
         joined.name, joined.node, joined.cluster, joined.role

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
-use overlay_api::node::{Availability, ManagerStatus, Node, NodeUpdate, RemoveQuery};
+use overlay_api::node::{Availability, Node, NodeUpdate, RemoveQuery};
 use overlay_cluster::{identity::Role, names::NodeName};
 
 use super::{
@@ -11,8 +11,10 @@ use super::{
     advertise::warn_about_tunnels,
     eviction::warn_about_uninformed_hosts,
     filter_keys,
-    listing::{ListOptions, format_labels, join_with_commas, to_json},
-    ownable, values,
+    listing::{ListOptions, format_labels, join_with_commas},
+    ownable,
+    table::render_field,
+    values,
 };
 
 #[derive(Debug, Subcommand)]
@@ -88,8 +90,8 @@ pub struct NodeChangeArguments {
     #[arg(long, value_parser = ["active", "drain", "pause"])]
     availability: Option<String>,
     /// New role of the node
-    #[arg(long, value_parser = ["worker", "manager"])]
-    role: Option<String>,
+    #[arg(long, value_parser = values::role_parser())]
+    role: Option<Role>,
     /// New addresses at which other nodes can reach the node: one address, or one IPv4 and one IPv6
     /// address
     #[arg(
@@ -125,23 +127,12 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
         }
         NodeCommand::Drain(nodes) => {
             let message = "is drained and accepts no new endpoints";
-            update_nodes(
-                context,
-                &nodes,
-                &availability_update(Availability::Drain),
-                message,
-            )
-            .await
+            let update = availability_update(Availability::Drain);
+            update_nodes(context, &nodes, &update, message).await
         }
         NodeCommand::Activate(nodes) => {
-            let message = "is active";
-            update_nodes(
-                context,
-                &nodes,
-                &availability_update(Availability::Active),
-                message,
-            )
-            .await
+            let update = availability_update(Availability::Active);
+            update_nodes(context, &nodes, &update, "is active").await
         }
         NodeCommand::Rm(arguments) => rm(context, &arguments).await,
         NodeCommand::Update(arguments) => {
@@ -185,12 +176,7 @@ fn build_update(change: &NodeChangeArguments) -> Result<NodeUpdate, CliError> {
     }
     Ok(NodeUpdate {
         name: change.name.clone(),
-        role: change
-            .role
-            .as_deref()
-            .map(str::parse)
-            .transpose()
-            .map_err(CliError::input)?,
+        role: change.role,
         availability,
         labels_add: values::collect_labels(&change.label_add)?,
         labels_remove: change.label_rm.clone(),
@@ -226,15 +212,9 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
     context.terminal.confirm(arguments.yes, &warning)?;
     let mut last_evicted = None;
     for node in &arguments.nodes.nodes {
-        let removed = context
-            .client
-            .remove_node(
-                node,
-                &RemoveQuery {
-                    force: arguments.force,
-                },
-            )
-            .await?;
+        let force = arguments.force;
+        let query = RemoveQuery { force };
+        let removed = context.client.remove_node(node, &query).await?;
         context.terminal.print_line(&removed.name)?;
         if let Some(until) = removed.no_joins_until {
             context.terminal.eprint_line(format!(
@@ -306,47 +286,33 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
     for node in &arguments.nodes {
         nodes.push(context.client.node(node).await?);
     }
-    let text = if arguments.pretty || arguments.format == Format::Table {
-        nodes.iter().map(render_node).collect::<Vec<_>>().join("\n")
-    } else {
-        to_json(&nodes)?
+    let format = match arguments.pretty {
+        true => Format::Table,
+        false => arguments.format,
     };
-    context.terminal.print(text)?;
+    context.print_each(format, &nodes, render_node)?;
     Ok(Outcome::Success)
 }
 
 fn render_node(node: &Node) -> String {
-    let mut rows = vec![
-        ("ID", node.id.to_string()),
-        ("Name", node.name.to_string()),
-        ("Index", node.index.to_string()),
-        ("Role", node.role.to_string()),
-        (
-            "Status",
-            match &node.reason {
-                Some(reason) => format!("{}: {reason}", node.status.name()),
-                None => node.status.name().to_owned(),
-            },
-        ),
-        ("Availability", node.availability.name().to_owned()),
-    ];
-    if let Some(status) = node.manager_status {
-        let status: ManagerStatus = status;
-        rows.push(("Manager status", status.name().to_owned()));
+    let mut text = String::new();
+    let mut field = |name, value: String| text += &render_field(18, name, value);
+    field("ID", node.id.to_string());
+    field("Name", node.name.to_string());
+    field("Index", node.index.to_string());
+    field("Role", node.role.to_string());
+    match &node.reason {
+        Some(reason) => field("Status", format!("{}: {reason}", node.status.name())),
+        None => field("Status", node.status.name().to_owned()),
     }
-    rows.extend([
-        ("Tunnel addresses", join_with_commas(&node.vteps)),
-        ("Control address", node.control.to_string()),
-        ("Labels", format_labels(&node.labels)),
-        ("Joined", node.joined.to_string()),
-        ("Version", node.software.clone()),
-    ]);
-    rows.iter()
-        .map(|(name, value)| {
-            format!("{:<18}{value}", format!("{name}:"))
-                .trim_end()
-                .to_owned()
-                + "\n"
-        })
-        .collect()
+    field("Availability", node.availability.name().to_owned());
+    if let Some(status) = node.manager_status {
+        field("Manager status", status.name().to_owned());
+    }
+    field("Tunnel addresses", join_with_commas(&node.vteps));
+    field("Control address", node.control.to_string());
+    field("Labels", format_labels(&node.labels));
+    field("Joined", node.joined.to_string());
+    field("Version", node.software.clone());
+    text
 }

@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use overlay_api::node::OwnableSubnets;
 
-use super::{CliError, Context, Outcome, values};
+use super::{CliError, Context, Outcome, listing::join, values};
 
 #[derive(Debug, clap::Args)]
 #[group(id = "allowed", multiple = false)]
@@ -33,10 +33,7 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
     let subnets = match current.allowed.as_deref() {
         None => "any subnet that no other node reaches directly".to_owned(),
         Some([]) => "no subnet".to_owned(),
-        Some(ranges) => {
-            let ranges = Vec::from_iter(ranges.iter().map(IpNet::to_string));
-            format!("subnets within {}", ranges.join(", "))
-        }
+        Some(ranges) => format!("subnets within {}", join(ranges, ", ")),
     };
     context
         .terminal

@@ -8,7 +8,6 @@ use overlay_api::{
 use super::{
     CliError, Context, Outcome, filter_keys, human,
     listing::{ListOptions, join_with_commas},
-    ping::format_millis,
     table::or_dash,
 };
 
@@ -56,7 +55,7 @@ pub async fn run(context: &mut Context, listing: &ListOptions) -> Result<Outcome
                 human::bytes(peer.tx_bytes),
                 human::bytes(peer.rx_bytes),
                 describe_path(peer),
-                worst_of_paths(peer, |path| path.latency_microseconds, format_millis),
+                worst_of_paths(peer, |path| path.latency_microseconds, human::millis),
                 worst_of_paths(peer, |path| path.loss_percent, |loss| format!("{loss}%")),
             ]
         },
@@ -139,6 +138,5 @@ fn worst_of_paths<T: Ord>(
     value: impl Fn(&PeerPath) -> Option<T>,
     text: impl Fn(T) -> String,
 ) -> String {
-    let max = peer.paths.iter().filter_map(value).max();
-    max.map_or_else(|| "–".to_owned(), text)
+    or_dash(peer.paths.iter().filter_map(value).max().map(text))
 }

@@ -10,7 +10,7 @@ use overlay_api::{
 use serde::Serialize;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{CliError, Context, Format, Outcome, listing::to_json, ping_all};
+use super::{CliError, Context, Format, Outcome, human, ping_all};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -62,25 +62,15 @@ struct PingReport {
     route: Option<Route>,
 }
 
-/// The probe results so far. Each round has one result per network kind.
-#[derive(Debug, Default)]
-struct ProbeRounds(Vec<Vec<PingedPath>>);
-
-impl ProbeRounds {
-    fn push(&mut self, paths: Vec<PingedPath>) {
-        self.0.push(paths);
-    }
-
-    fn summaries(&self) -> Vec<PathSummary> {
-        let all = || self.0.iter().flatten();
-        [NetworkKind::Plain, NetworkKind::Encrypted]
-            .into_iter()
-            .filter_map(|kind| {
-                let paths: Vec<_> = all().filter(|path| path.network == kind).collect();
-                (!paths.is_empty()).then(|| summarize_path(kind, &paths))
-            })
-            .collect()
-    }
+/// Summarizes the results of all probes for each network kind.
+fn summarize(results: &[PingedPath]) -> Vec<PathSummary> {
+    [NetworkKind::Plain, NetworkKind::Encrypted]
+        .into_iter()
+        .filter_map(|kind| {
+            let paths = Vec::from_iter(results.iter().filter(|path| path.network == kind));
+            (!paths.is_empty()).then(|| summarize_path(kind, &paths))
+        })
+        .collect()
 }
 
 fn summarize_path(network: NetworkKind, paths: &[&PingedPath]) -> PathSummary {
@@ -113,8 +103,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     let (Some(node), false) = (&arguments.node, arguments.all) else {
         return ping_all::run(context, arguments.format).await;
     };
-    let is_text = arguments.format == Format::Table;
-    let mut rounds = ProbeRounds::default();
+    let mut results = Vec::new();
     let mut name = node.clone();
     let mut route = None;
     let mut ticks = interval(PROBE_INTERVAL);
@@ -134,50 +123,37 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             }
         };
         name = response.node.to_string();
-        if is_text {
+        if arguments.format == Format::Table {
             for path in &response.paths {
                 context.terminal.print_line(format_probe(&name, path))?;
             }
         }
-        rounds.push(response.paths);
+        results.extend(response.paths);
         route = response.route;
     }
-    let paths = rounds.summaries();
-    let unresponsive = paths.iter().any(|path| path.answered == 0);
-    if is_text {
-        context
-            .terminal
-            .print(render(&name, route.as_ref(), &paths))?;
-    } else {
-        context.terminal.print(to_json(&PingReport {
-            node: name,
-            paths,
-            route,
-        })?)?;
-    }
-    Ok(Outcome::success_if(!unresponsive))
-}
-
-pub(super) fn format_millis(microseconds: u64) -> String {
-    format!("{}.{:03} ms", microseconds / 1000, microseconds % 1000)
+    let report = PingReport {
+        node: name,
+        paths: summarize(&results),
+        route,
+    };
+    context.print(arguments.format, &report, || {
+        render(&report.node, report.route.as_ref(), &report.paths)
+    })?;
+    Ok(Outcome::success_if(
+        report.paths.iter().all(|it| it.answered > 0),
+    ))
 }
 
 /// Formats the output line for a single probe.
 fn format_probe(node: &str, path: &PingedPath) -> String {
     let network = path.network.name();
-    let response = match (path.latency_microseconds, path.mtu) {
+    let response = match (path.latency_microseconds.map(human::millis), path.mtu) {
         (None, _) => "no response".to_owned(),
-        (Some(latency), Some(mtu)) => {
-            format!(
-                "response in {}, packets of {mtu} bytes get through",
-                format_millis(latency)
-            )
+        (Some(time), Some(mtu)) => {
+            format!("response in {time}, packets of {mtu} bytes get through")
         }
-        (Some(latency), None) => {
-            format!(
-                "response in {}, but full-size packets do not get through",
-                format_millis(latency)
-            )
+        (Some(time), None) => {
+            format!("response in {time}, but full-size packets do not get through")
         }
     };
     format!("{node}: {network}: {response}")
@@ -211,7 +187,7 @@ fn render(node: &str, route: Option<&Route>, paths: &[PathSummary]) -> String {
             path.loss_percent
         );
         if let Some(LatencyStats { min, average, max }) = path.latency_microseconds {
-            let [min, average, max] = [min, average, max].map(format_millis);
+            let [min, average, max] = [min, average, max].map(human::millis);
             text += &format!("; round-trip min {min}, avg {average}, max {max}");
         }
         text.push('\n');
@@ -267,15 +243,15 @@ mod tests {
 
     #[test]
     fn probe_results_are_summarized_per_network_kind() {
-        let mut rounds = ProbeRounds::default();
-        assert_eq!(rounds.summaries(), []);
+        let mut rounds = Vec::new();
+        assert_eq!(summarize(&rounds), []);
         for latency in [Some(1000), None, Some(4000)] {
-            rounds.push(vec![
+            rounds.extend([
                 path(NetworkKind::Plain, latency),
                 path(NetworkKind::Encrypted, None),
             ]);
         }
-        let summaries = rounds.summaries();
+        let summaries = summarize(&rounds);
         let [plain, encrypted] = &summaries[..] else {
             panic!("{summaries:?}");
         };

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::{
     CliError, Context, Format, Outcome,
-    listing::{join_with_commas, to_json},
+    listing::{join_lines, join_with_commas},
     ping::format_route,
 };
 
@@ -38,14 +38,8 @@ pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliEr
     let results = others.map(|node| probe(client, node));
     let results: Vec<_> = results.buffered(CONCURRENT_PROBES).collect().await;
     let results = results.into_iter().collect::<Result<Vec<_>, _>>()?;
-    match format {
-        Format::Json => context.terminal.print(to_json(&results)?)?,
-        Format::Table => {
-            for result in &results {
-                context.terminal.print_line(escape_line(&render(result)))?;
-            }
-        }
-    }
+    let line = |it| escape_line(&render(it)).into_owned();
+    context.print(format, &results, || join_lines(results.iter().map(line)))?;
     let all_reachable = results.iter().all(|it| it.problem.is_none());
     Ok(Outcome::success_if(all_reachable))
 }

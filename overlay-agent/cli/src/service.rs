@@ -23,7 +23,7 @@ use overlay_service::{
 
 use super::{
     CliError, Context, Format, Outcome, by_name, filter_keys,
-    listing::{ListOptions, format_labels, join_with_commas},
+    listing::{ListOptions, format_labels, join, join_lines, join_with_commas},
     table, values,
 };
 
@@ -210,8 +210,6 @@ impl ServiceOptions {
         spec.check_published().map_err(CliError::input)?;
         Ok(ServiceUpdate {
             published: Some(self.published.clone()).filter(|ports| !ports.is_empty()),
-            publish_remove: Vec::new(),
-            publish_add: Vec::new(),
             publish_on: Some(values::collect_labels(&self.publish_on)?)
                 .filter(|labels| !labels.is_empty()),
             ports: Some(self.ports.clone()).filter(|ports| !ports.is_empty()),
@@ -237,13 +235,7 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
         ServiceCommand::Ls(listing) => return ls(context, &listing).await,
         ServiceCommand::Inspect(arguments) => {
             let found = find_services(context, &arguments.services, &arguments.place).await?;
-            context.print(arguments.format, &found, || {
-                found
-                    .iter()
-                    .map(render_service)
-                    .collect::<Vec<_>>()
-                    .join("\n")
-            })?;
+            context.print_each(arguments.format, &found, render_service)?;
         }
         ServiceCommand::Update(arguments) => {
             let mut update = arguments.choices.to_update()?;
@@ -312,11 +304,7 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
     };
     let created = context.client.create_service(&request).await?;
     context.print(arguments.format, &created, || {
-        created
-            .addresses
-            .iter()
-            .map(|it| format!("{it}\n"))
-            .collect()
+        join_lines(&created.addresses)
     })
 }
 
@@ -487,7 +475,7 @@ fn format_handlers(service: &Service) -> String {
         false => reason.to_string(),
     });
     let overlay = uses_overlay.then(|| "overlay".to_owned());
-    Vec::from_iter(overlay.into_iter().chain(others)).join("; ")
+    join(overlay.into_iter().chain(others), "; ")
 }
 
 /// Counts the backends that are not ready by their reason, as in `1 drained, 2 not listening`.
@@ -496,10 +484,8 @@ fn summarize_reasons(service: &Service) -> String {
     for reason in service.backends.iter().filter_map(|it| it.reason) {
         *counts.entry(reason.name().replace('_', " ")).or_default() += 1;
     }
-    let counts = counts
-        .iter()
-        .map(|(reason, count)| format!("{count} {reason}"));
-    counts.collect::<Vec<_>>().join(", ")
+    let describe = |(reason, count)| format!("{count} {reason}");
+    join(counts.into_iter().map(describe), ", ")
 }
 
 fn format_ports(service: &Service) -> String {
@@ -535,20 +521,20 @@ fn render_service(service: &Service) -> String {
         Preference::Any => "any",
         Preference::Site => "site",
     };
-    let head = [
-        ("Name:", service.name.clone()),
-        ("Network:", service.network.clone()),
-        ("Addresses:", join_with_commas(&service.addresses)),
-        ("Ports:", format_ports(service)),
-        ("Published:", format_published(service)),
-        ("Backends:", backends),
-        ("Affinity:", affinity.into()),
-        ("Prefer:", prefer.into()),
-        ("Health check:", service.health.to_string()),
-    ];
-    let handlers = (service.kubernetes.as_ref()).map(|_| ("Handled by:", format_handlers(service)));
-    let head = head.into_iter().chain(handlers);
-    let head = Vec::from_iter(head.map(|(name, value)| format!("{name:<14}{value}\n")));
+    let mut text = String::new();
+    let mut field = |name, value: &str| text += &table::render_field(14, name, value);
+    field("Name", &service.name);
+    field("Network", &service.network);
+    field("Addresses", &join_with_commas(&service.addresses));
+    field("Ports", &format_ports(service));
+    field("Published", &format_published(service));
+    field("Backends", &backends);
+    field("Affinity", affinity);
+    field("Prefer", prefer);
+    field("Health check", &service.health.to_string());
+    if service.kubernetes.is_some() {
+        field("Handled by", &format_handlers(service));
+    }
     let rows = service.backends.iter().map(|it| {
         [
             it.endpoint.clone(),
@@ -569,5 +555,5 @@ fn render_service(service: &Service) -> String {
         "TOTAL",
         "REASON",
     ];
-    head.concat() + "\n" + &table::render_columns(titles, &rows.collect::<Vec<_>>())
+    text + "\n" + &table::render_columns(titles, rows)
 }

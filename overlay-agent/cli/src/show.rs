@@ -30,7 +30,7 @@ fn render(report: &DataPlaneReport) -> String {
     text += &table::render_titled(
         "Networks",
         ["VNI", "NAME", "ENCRYPTED", "REPLICATE", "MTU", "STATE"],
-        &rows(&report.networks, |n| {
+        report.networks.iter().map(|n| {
             [
                 n.vni.to_string(),
                 or_dash(n.name.clone()),
@@ -46,7 +46,7 @@ fn render(report: &DataPlaneReport) -> String {
         [
             "INDEX", "NAME", "VTEP", "DEVICE", "PATH MTU", "EPOCH", "SLOT", "LANES", "TX", "RX",
         ],
-        &rows(&report.peers, |p| {
+        report.peers.iter().map(|p| {
             [
                 p.index.to_string(),
                 or_dash(p.name.clone()),
@@ -82,7 +82,7 @@ fn render(report: &DataPlaneReport) -> String {
             "WINDOW",
             "INTEGRITY",
         ],
-        &rows(&report.security_associations, |sa| {
+        report.security_associations.iter().map(|sa| {
             [
                 sa.spi.clone(),
                 sa.direction.into(),
@@ -103,7 +103,7 @@ fn render(report: &DataPlaneReport) -> String {
     text += &table::render_titled(
         "Endpoints",
         ["VNI", "MAC", "ADDRESSES", "LOCATION", "ALTERED"],
-        &rows(&report.endpoints, |e| {
+        report.endpoints.iter().map(|e| {
             [
                 e.vni.to_string(),
                 e.mac.clone(),
@@ -117,22 +117,24 @@ fn render(report: &DataPlaneReport) -> String {
         text += &table::render_titled(
             "Network policies",
             ["MAP", "ENTRIES", "CAPACITY"],
-            &rows(&report.policy_maps, |m| {
-                [m.map.into(), m.entries.to_string(), m.capacity.to_string()]
-            }),
+            report
+                .policy_maps
+                .iter()
+                .map(|m| [m.map.into(), m.entries.to_string(), m.capacity.to_string()]),
         );
     }
     text += &table::render_titled(
         "Programs",
         ["PROGRAM", "DEVICE"],
-        &rows(&report.attachments, |a| {
-            [a.program.clone(), a.device.clone()]
-        }),
+        report
+            .attachments
+            .iter()
+            .map(|a| [a.program.clone(), a.device.clone()]),
     );
     text += &table::render_titled(
         "Drops",
         ["REASON", "WHERE", "PACKETS", "BYTES", "MEANING"],
-        &rows(&report.drops, |d| {
+        report.drops.iter().map(|d| {
             [
                 d.reason.into(),
                 d.direction.into(),
@@ -145,7 +147,7 @@ fn render(report: &DataPlaneReport) -> String {
     text += &table::render_titled(
         "Drops by XFRM and the firewall",
         ["COUNTER", "PACKETS", "BYTES", "MEANING"],
-        &rows(&report.kernel_drops, |d| {
+        report.kernel_drops.iter().map(|d| {
             [
                 d.counter.clone(),
                 or_dash(d.packets),
@@ -176,8 +178,4 @@ fn render(report: &DataPlaneReport) -> String {
 
 fn yes_no(yes: bool) -> String {
     if yes { "yes" } else { "no" }.into()
-}
-
-fn rows<T, const N: usize>(items: &[T], row: impl Fn(&T) -> [String; N]) -> Vec<[String; N]> {
-    items.iter().map(row).collect()
 }

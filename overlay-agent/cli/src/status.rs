@@ -42,31 +42,22 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
 
 fn render(status: &DetailedStatus, now: Time) -> String {
     let mut text = String::new();
-    let mut row = |name: &str, value: &str| text += &format!("{:<13}{value}\n", format!("{name}:"));
+    let mut row = |name, value: &str| text += &table::render_field(13, name, value);
     let cluster = status.cluster.map_or(String::new(), |id| id.to_string());
-    match status.state {
-        State::Member => row("Cluster", &cluster),
-        State::NoCluster => row(
-            "Cluster",
-            "none: create a cluster with `overlay init`, or join one with `overlay join`",
-        ),
-        State::Locked => row(
-            "Cluster",
-            "locked: run `overlay unlock` to unlock this manager",
-        ),
-        State::Joining => row("Cluster", "joining (this should take only a moment)"),
-        State::Stopped => row(
-            "Cluster",
-            "this node is a cluster member, but is not running",
-        ),
-        State::Evicted => row(
-            "Cluster",
-            &format!(
-                "{cluster} (this node was removed from the cluster): join again as a new node"
-            ),
-        ),
-        State::Unknown => row("Cluster", &format!("{cluster} (unknown state)")),
-    }
+    let state = match status.state {
+        State::Member => cluster.as_str(),
+        State::NoCluster => {
+            "none: create a cluster with `overlay init`, or join one with `overlay join`"
+        }
+        State::Locked => "locked: run `overlay unlock` to unlock this manager",
+        State::Joining => "joining (this should take only a moment)",
+        State::Stopped => "this node is a cluster member, but is not running",
+        State::Evicted => {
+            &format!("{cluster} (this node was removed from the cluster): join again as a new node")
+        }
+        State::Unknown => &format!("{cluster} (unknown state)"),
+    };
+    row("Cluster", state);
     if let Some(node) = &status.node {
         row(
             "Node",
@@ -180,25 +171,19 @@ fn render(status: &DetailedStatus, now: Time) -> String {
     for peer in &status.encryption.closed {
         text += &format!("closed: {}: {}\n", peer.name, peer.why);
     }
-    let mut drops = status
-        .drops
-        .iter()
-        .filter(|drop| drop.is_notable())
-        .peekable();
+    let mut drops = status.drops.iter().filter(|it| it.is_notable()).peekable();
     if drops.peek().is_some() {
-        let rows: Vec<[String; 5]> = drops
-            .map(|drop| {
-                [
-                    drop.reason.clone(),
-                    drop.direction.clone(),
-                    drop.packets.to_string(),
-                    table::or_dash(drop.bytes.map(human::bytes)),
-                    drop.text.clone(),
-                ]
-            })
-            .collect();
+        let rows = drops.map(|drop| {
+            [
+                drop.reason.clone(),
+                drop.direction.clone(),
+                drop.packets.to_string(),
+                table::or_dash(drop.bytes.map(human::bytes)),
+                drop.text.clone(),
+            ]
+        });
         text.push('\n');
-        text += &table::render_columns(["DROPPED", "WHERE", "PACKETS", "BYTES", "MEANING"], &rows);
+        text += &table::render_columns(["DROPPED", "WHERE", "PACKETS", "BYTES", "MEANING"], rows);
     }
     text + &render_problems(&status.problems)
 }
@@ -253,14 +238,8 @@ fn describe_encryption(encryption: &Encryption) -> String {
     let mut text = match (encrypted_networks, peers) {
         (0, _) => "no encrypted network has an endpoint on this node".to_owned(),
         (_, 0) => format!("{networks}, not shared with any other node"),
-        _ if open == peers => format!(
-            "{networks}, {} open",
-            if *peers == 1 {
-                "the only peer is".into()
-            } else {
-                format!("all {peers} peers are")
-            }
-        ),
+        (_, 1) if open == peers => format!("{networks}, the only peer is open"),
+        _ if open == peers => format!("{networks}, all {peers} peers are open"),
         _ => format!(
             "{networks}, only {open} of {peers} peers are open; encrypted traffic to the other \
              peers is dropped"
@@ -271,14 +250,9 @@ fn describe_encryption(encryption: &Encryption) -> String {
     }
     text += &egress_suffix(egress);
     if *cleartext_stopped > 0 {
-        text += &format!(
-            "; {} blocked",
-            human::pluralize(
-                usize::try_from(*cleartext_stopped).unwrap_or(usize::MAX),
-                "cleartext packet",
-                "cleartext packets"
-            )
-        );
+        let packets =
+            human::pluralize_u64(*cleartext_stopped, "cleartext packet", "cleartext packets");
+        text += &format!("; {packets} blocked");
     }
     text
 }

@@ -8,7 +8,10 @@ use std::{
     thread,
 };
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::{
+    runtime,
+    signal::unix::{Signal, SignalKind, signal},
+};
 
 /// SIGINT, SIGTERM and SIGHUP, for a command that must clean up before it exits.
 pub struct ExitSignals([Signal; 3]);
@@ -49,30 +52,20 @@ impl StopSignal {
         thread::Builder::new()
             .name("signals".into())
             .spawn(move || {
-                let watching = tokio::runtime::Builder::new_current_thread()
-                    .enable_all()
-                    .build()
-                    .and_then(|runtime| {
-                        let _guard = runtime.enter();
-                        let interrupt = signal(SignalKind::interrupt())?;
-                        let terminate = signal(SignalKind::terminate())?;
-                        drop(_guard);
-                        Ok((runtime, interrupt, terminate))
-                    });
-                match watching {
-                    Ok((runtime, mut interrupt, mut terminate)) => {
-                        let _ = ready.send(Ok(()));
-                        runtime.block_on(async {
-                            tokio::select! {
-                                _ = interrupt.recv() => {}
-                                _ = terminate.recv() => {}
-                            }
-                        });
-                        flag.0.store(true, Ordering::Relaxed);
+                let listen = async {
+                    let mut interrupt = signal(SignalKind::interrupt())?;
+                    let mut terminate = signal(SignalKind::terminate())?;
+                    let _ = ready.send(Ok(()));
+                    tokio::select! {
+                        _ = interrupt.recv() => {}
+                        _ = terminate.recv() => {}
                     }
-                    Err(error) => {
-                        let _ = ready.send(Err(error));
-                    }
+                    flag.0.store(true, Ordering::Relaxed);
+                    Ok(())
+                };
+                let runtime = runtime::Builder::new_current_thread().enable_all().build();
+                if let Err(error) = runtime.and_then(|it| it.block_on(listen)) {
+                    let _ = ready.send(Err(error));
                 }
             })?;
         wait.recv().unwrap_or(Ok(()))?;

@@ -9,8 +9,8 @@ use overlay_api::{
 use overlay_cluster::replicated::store::EtcdLocation;
 
 use super::{
-    CliError, Context, Format, FormatArguments, Outcome, listing::to_json,
-    store_options::StoreOptions,
+    CliError, Context, Format, FormatArguments, Outcome, store_options::StoreOptions,
+    table::render_field,
 };
 
 #[derive(Debug, Subcommand)]
@@ -57,13 +57,10 @@ pub struct RotateKeyArguments {
 }
 
 pub async fn run(context: &mut Context, command: &StoreCommand) -> Result<Outcome, CliError> {
-    let text = match command {
+    match command {
         StoreCommand::Show(arguments) => {
             let store = context.client.store().await?;
-            match arguments.format {
-                Format::Json => to_json(&store)?,
-                Format::Table => render_store(&store),
-            }
+            context.print(arguments.format, &store, || render_store(&store))?;
         }
         StoreCommand::Move(arguments) => {
             let urls: &[String] = match arguments.target.as_slice() {
@@ -73,35 +70,29 @@ pub async fn run(context: &mut Context, command: &StoreCommand) -> Result<Outcom
             let etcd = arguments.options.resolve(urls)?;
             let request = StoreMoveRequest { etcd };
             let moved = context.client.move_store(&request).await?;
-            match arguments.format {
-                Format::Json => to_json(&moved)?,
-                Format::Table => render_move(&moved),
-            }
+            context.print(arguments.format, &moved, || render_move(&moved))?;
         }
         StoreCommand::Repair(arguments) => {
             let store = context.client.repair_store().await?;
-            match arguments.format {
-                Format::Json => to_json(&store)?,
-                Format::Table => format!(
+            context.print(arguments.format, &store, || {
+                format!(
                     "Wrote this manager's cluster state to {}.\n",
                     describe(&store)
-                ),
-            }
+                )
+            })?;
         }
         StoreCommand::RotateKey(arguments) => {
             let rotated = context.client.rotate_cluster_key().await?;
-            match arguments.format {
-                _ if arguments.quiet => format!("{}\n", rotated.cluster_key.expose()),
-                Format::Json => to_json(&rotated)?,
-                Format::Table => format!(
+            context.print(arguments.format, &rotated, || match arguments.quiet {
+                true => format!("{}\n", rotated.cluster_key.expose()),
+                false => format!(
                     "Rotated the cluster key. Existing backups of etcd still need the old \
                      key.\n\n{}",
                     cluster_key_instructions(&rotated.cluster_key)
                 ),
-            }
+            })?;
         }
-    };
-    context.terminal.print(text)?;
+    }
     Ok(Outcome::Success)
 }
 
@@ -123,15 +114,15 @@ fn describe(store: &Store) -> String {
 }
 
 fn render_store(store: &Store) -> String {
-    let line = |name: &str, value: &str| format!("{name:<14}{value}\n");
-    let mut text = line("Store:", &store.kind);
+    let line = |name: &str, value: &str| render_field(14, name, value);
+    let mut text = line("Store", &store.kind);
     if let Some(etcd) = &store.etcd {
-        text += &line("Endpoints:", &etcd.endpoints.join(","));
-        text += &line("Prefix:", &etcd.prefix);
+        text += &line("Endpoints", &etcd.endpoints.join(","));
+        text += &line("Prefix", &etcd.prefix);
         for (name, path) in [
-            ("CA:", &etcd.ca_file),
-            ("Certificate:", &etcd.cert_file),
-            ("Key:", &etcd.key_file),
+            ("CA", &etcd.ca_file),
+            ("Certificate", &etcd.cert_file),
+            ("Key", &etcd.key_file),
         ] {
             if let Some(path) = path {
                 text += &line(name, path);

@@ -17,7 +17,7 @@ pub fn render(results: &Throughput) -> String {
         [
             it.load.name().replace('_', " "),
             format_value(it),
-            bare.map_or_else(|| "–".to_owned(), format_value),
+            table::or_dash(bare.map(format_value)),
             format!("{}%", it.sender_cpus.busiest_percent),
             format!("{}%", it.receiver_cpus.busiest_percent),
         ]
@@ -37,7 +37,7 @@ pub fn render(results: &Throughput) -> String {
                 "SENDER CPU",
                 "RECEIVER CPU"
             ],
-            &Vec::from_iter(rows),
+            rows,
         )
     );
     for limit in &results.limits {
@@ -53,7 +53,7 @@ pub fn render(results: &Throughput) -> String {
 fn format_value(measurement: &Measurement) -> String {
     let value = measurement.value;
     match measurement.load {
-        ThroughputLoad::Latency => format!("{}.{:03} ms", value / 1000, value % 1000),
+        ThroughputLoad::Latency => human::millis(value),
         ThroughputLoad::OneStream | ThroughputLoad::ManyStreams => human::rate(value),
         ThroughputLoad::SmallPackets => format!("{value} packets/s"),
         ThroughputLoad::Unknown => value.to_string(),

@@ -6,10 +6,7 @@ use clap::Subcommand;
 use overlay_api::cluster::{JoinToken, RotateToken};
 use overlay_cluster::identity::Role;
 
-use super::{
-    CliError, Context, Format, Outcome, human, listing::to_json, membership::join_instructions,
-    values,
-};
+use super::{CliError, Context, Format, Outcome, human, membership::join_instructions, values};
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
@@ -22,8 +19,8 @@ pub enum TokenCommand {
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// Role of the nodes that join with this token
-    #[arg(value_name = "ROLE", value_parser = ["worker", "manager"])]
-    role: String,
+    #[arg(value_name = "ROLE", value_parser = values::role_parser())]
+    role: Role,
     /// Print only the token
     #[arg(short, long, conflicts_with = "format")]
     quiet: bool,
@@ -44,23 +41,19 @@ pub struct RotateArguments {
 pub async fn run(context: &mut Context, token: &TokenCommand) -> Result<Outcome, CliError> {
     match token {
         TokenCommand::Show(arguments) => {
-            let token = context.client.token(parse_role(arguments)?).await?;
+            let token = context.client.token(arguments.role).await?;
             print_token(context, arguments, &token, "")
         }
         TokenCommand::Rotate(rotate) => {
             let request = RotateToken {
                 expires_in_seconds: rotate.expires.map(|expires| expires.as_secs()),
             };
-            let role = parse_role(&rotate.token)?;
+            let role = rotate.token.role;
             let token = context.client.rotate_token(role, &request).await?;
             let prefix = format!("Rotated the {role} token.\n\n");
             print_token(context, &rotate.token, &token, &prefix)
         }
     }
-}
-
-fn parse_role(arguments: &Arguments) -> Result<Role, CliError> {
-    arguments.role.parse().map_err(CliError::input)
 }
 
 fn print_token(
@@ -69,21 +62,16 @@ fn print_token(
     token: &JoinToken,
     prefix: &str,
 ) -> Result<Outcome, CliError> {
-    let text = match arguments.format {
-        _ if arguments.quiet => format!("{}\n", token.token.expose()),
-        Format::Json => to_json(token)?,
-        Format::Table => {
-            let instructions = join_instructions(token.role, &token.token, &token.managers);
-            let expires = token.expires.map_or(String::new(), |expires| {
-                let left = human::duration_lowercase(expires.until(overlay_program::clock::now()));
-                format!("The token expires in {left} ({expires}).\n")
-            });
-            format!(
-                "{prefix}{}{expires}",
-                instructions.trim_end_matches('\n').to_owned() + "\n"
-            )
+    context.print(arguments.format, token, || {
+        if arguments.quiet {
+            return format!("{}\n", token.token.expose());
         }
-    };
-    context.terminal.print(text)?;
+        let instructions = join_instructions(token.role, &token.token, &token.managers);
+        let expires = token.expires.map_or(String::new(), |expires| {
+            let left = human::duration_lowercase(expires.until(overlay_program::clock::now()));
+            format!("The token expires in {left} ({expires}).\n")
+        });
+        format!("{prefix}{}\n{expires}", instructions.trim_end_matches('\n'))
+    })?;
     Ok(Outcome::Success)
 }

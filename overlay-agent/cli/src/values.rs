@@ -8,15 +8,16 @@ use std::{
 };
 
 use anyhow::anyhow;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use ipnet::IpNet;
 use overlay_api::{DEFAULT_PORT, cluster::SubnetPool};
 use overlay_cluster::{
+    identity::Role,
     key::epochs::RotationPolicy,
     member::{Contact, Vteps},
     names::{Labels, SoftwareVersion, check_new_label},
 };
 use overlay_config::HostPort;
-use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::{
     address::family::Family,
     text::{
@@ -86,9 +87,8 @@ pub fn parse_subnet(text: &str) -> Result<IpNet, String> {
     subnet::parse(text).map_err(|error| error.to_string())
 }
 
-pub fn parse_mac(text: &str) -> Result<MacAddr, String> {
-    text.parse()
-        .map_err(|error: overlay_ebpf::abi::ParseMacAddrError| error.to_string())
+pub fn role_parser() -> impl TypedValueParser<Value = Role> {
+    PossibleValuesParser::new(["worker", "manager"]).try_map(|it| it.parse::<Role>())
 }
 
 /// Parses an address pool in the form `NET[,size=PREFIX]`.

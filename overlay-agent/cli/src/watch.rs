@@ -6,12 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_dataplane::{
-    drift::CheckScheduler,
-    reconcile::{ReconcileError, ReconcileReport},
-};
+use overlay_dataplane::{drift::CheckScheduler, reconcile::ReconcileReport};
 use overlay_kernel::monitor::NetlinkMonitor;
-use overlay_reconciler::checks::{CheckError, DriftEvent, Reconciler, next_poll_delay};
+use overlay_reconciler::checks::{DriftEvent, Reconciler, next_poll_delay};
 use overlay_storage::{Directories, last_desired::DesiredRecord};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -142,18 +139,11 @@ impl DataPlaneWatcher {
                 &mut |drift: DriftEvent| drift.log(),
             )
             .await;
-        let report = checked.map_err(to_cli_error)?;
+        let report = checked.map_err(apply::to_cli_error)?;
         if self.unsettled && report.failed.is_empty() && !report.interrupted {
             self.unsettled = false;
             DesiredRecord::settled(self.reconciler.desired()).write(&self.directories.run)?;
         }
         Ok(report)
-    }
-}
-
-fn to_cli_error(error: ReconcileError<CheckError>) -> CliError {
-    match error {
-        error @ ReconcileError::Invalid(_) => CliError::input(error),
-        error => error.into(),
     }
 }

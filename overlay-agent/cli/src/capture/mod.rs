@@ -19,7 +19,7 @@ use overlay_kernel::bpf::{self, RingBufReader};
 use overlay_storage::Directories;
 use tokio::{
     sync::mpsc,
-    time::{Instant, MissedTickBehavior, interval, sleep_until},
+    time::{MissedTickBehavior, interval, sleep},
 };
 
 use self::{
@@ -125,13 +125,13 @@ pub async fn run(
         open: BTreeMap::new(),
         missed: 0,
     };
-    let deadline = arguments.duration.map(|duration| Instant::now() + duration);
+    let deadline = sleep(arguments.duration.unwrap_or(Duration::MAX));
     let (mut flush_timer, mut poll_timer) =
         (interval(FLUSH_INTERVAL), interval(ENDPOINT_POLL_INTERVAL));
     flush_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let interrupted = tokio::signal::ctrl_c();
-    tokio::pin!(interrupted);
+    tokio::pin!(interrupted, deadline);
     loop {
         tokio::select! {
             biased;
@@ -139,12 +139,7 @@ pub async fn run(
                 interrupted?;
                 break;
             }
-            () = async {
-                match deadline {
-                    Some(deadline) => sleep_until(deadline).await,
-                    None => std::future::pending().await,
-                }
-            } => break,
+            () = &mut deadline => break,
             _ = poll_timer.tick() => {
                 bpf::enable_capture(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
                 // If the agent is briefly unavailable, keep capturing on the current endpoints.
@@ -171,9 +166,7 @@ pub async fn run(
         capture.reorder.push_seen(packet);
     }
     capture.write_until(Duration::MAX)?;
-    let Capture {
-        written, dropped, ..
-    } = capture;
+    let (written, dropped) = (capture.written, capture.dropped);
     context.terminal.eprint_line(format!(
         "overlay: captured {} in network {name}, of which the data plane dropped {dropped}",
         human::pluralize_u64(written, "packet", "packets")

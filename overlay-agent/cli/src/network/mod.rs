@@ -149,10 +149,7 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
         NetworkCommand::Ls(listing) => ls(context, &listing).await,
         NetworkCommand::Inspect(arguments) => inspect(context, &arguments).await,
         NetworkCommand::Update(arguments) => {
-            let UpdateArguments {
-                network,
-                description,
-            } = arguments;
+            let (network, description) = (arguments.network, arguments.description);
             let update = NetworkUpdate { description };
             context.client.update_network(&network, &update).await?;
             context.terminal.print_line(&network)?;
@@ -160,13 +157,8 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
         }
         NetworkCommand::Rm(arguments) => rm(context, &arguments).await,
         NetworkCommand::Connect(arguments) => {
-            let ConnectArguments {
-                options,
-                network,
-                container,
-                ..
-            } = *arguments;
-            endpoint::attach(context, network, container, options, false).await
+            let (network, netns) = (arguments.network, arguments.container);
+            endpoint::attach(context, network, netns, arguments.options, false).await
         }
         NetworkCommand::Disconnect(arguments) => disconnect(context, &arguments).await,
         NetworkCommand::Prune(arguments) => prune(context, &arguments).await,
@@ -176,16 +168,13 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
 async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::NETWORKS)?;
     let mut networks = context.client.networks().await?;
-    let matches_bool = |value: &str, actual: bool| value == if actual { "true" } else { "false" };
     networks.retain(|network| {
         filters.matches("name", |part| network.name.as_str().contains(part))
             && filters.matches("id", |id| network.vni.to_string() == id)
             && filters.matches("driver", |driver| driver == DRIVER)
             && filters.matches("scope", |scope| scope == SCOPE)
-            && filters.matches("encrypted", |value| matches_bool(value, network.encrypted))
-            && filters.matches("attachable", |value| {
-                matches_bool(value, network.attachable)
-            })
+            && filters.matches("encrypted", |it| it.parse() == Ok(network.encrypted))
+            && filters.matches("attachable", |it| it.parse() == Ok(network.attachable))
             && filters.matches_labels(&network.labels)
     });
     listing.print(
@@ -224,24 +213,15 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
     for network in &arguments.networks {
         networks.push(context.client.network(network).await?);
     }
-    context.print(arguments.format, &networks, || {
-        let now = overlay_program::clock::now();
-        let texts: Vec<String> = networks
-            .iter()
-            .map(|detail| render_network(detail, now))
-            .collect();
-        texts.join("\n")
-    })?;
+    let now = overlay_program::clock::now();
+    context.print_each(arguments.format, &networks, |it| render_network(it, now))?;
     Ok(Outcome::Success)
 }
 
 fn render_network(detail: &NetworkDetail, now: Time) -> String {
     let network = &detail.network;
     let mut text = String::new();
-    let mut row = |name: &str, value: String| {
-        text += (format!("{:<14}{value}", format!("{name}:"))).trim_end();
-        text.push('\n');
-    };
+    let mut row = |name, value: String| text += &table::render_field(14, name, value);
     row("Name", network.name.to_string());
     row("VNI", network.vni.to_string());
     if !detail.description.is_empty() {
@@ -250,44 +230,24 @@ fn render_network(detail: &NetworkDetail, now: Time) -> String {
     row("Encrypted", network.encrypted.to_string());
     row("Attachable", network.attachable.to_string());
     for subnet in &network.subnets {
-        row(
-            "Subnet",
-            format!(
-                "{} gateway {} range {}",
-                subnet.subnet, subnet.gateway, subnet.ip_range
-            ),
-        );
+        let (net, gateway, range) = (subnet.subnet, subnet.gateway, &subnet.ip_range);
+        row("Subnet", format!("{net} gateway {gateway} range {range}"));
     }
-    row(
-        "MTU",
-        network
-            .mtu
-            .map_or("derived from the underlay".into(), |mtu| mtu.to_string()),
-    );
+    let mtu = network.mtu.map(|mtu| mtu.to_string());
+    row("MTU", mtu.unwrap_or("derived from the underlay".into()));
     row("Constraints", join_with_commas(&network.rules));
     row("Labels", format_labels(&network.labels));
-    row(
-        "Created",
-        format!(
-            "{} ago",
-            human::duration_lowercase(network.created.age(now))
-        ),
-    );
-    text.push('\n');
-    let rows: Vec<[String; 4]> = detail
-        .endpoints
-        .iter()
-        .map(|endpoint| {
-            [
-                endpoint.name.clone(),
-                endpoint.node.clone(),
-                join_with_commas(&endpoint.addresses),
-                endpoint.mac.to_string(),
-            ]
-        })
-        .collect();
-    text += &table::render_columns(["ENDPOINT", "NODE", "ADDRESSES", "MAC"], &rows);
-    text
+    let age = human::duration_lowercase(network.created.age(now));
+    row("Created", format!("{age} ago"));
+    let rows = detail.endpoints.iter().map(|endpoint| {
+        [
+            endpoint.name.clone(),
+            endpoint.node.clone(),
+            join_with_commas(&endpoint.addresses),
+            endpoint.mac.to_string(),
+        ]
+    });
+    text + "\n" + &table::render_columns(["ENDPOINT", "NODE", "ADDRESSES", "MAC"], rows)
 }
 
 async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, CliError> {

@@ -8,7 +8,7 @@ use overlay_diagnostics::policy_report::decision::describe_side;
 use overlay_primitives::text::{name_list, visible::escape_line};
 
 use super::{
-    super::{CliError, Context, Outcome, listing::to_json},
+    super::{CliError, Context, Outcome, listing::join_lines},
     OutputOptions,
 };
 
@@ -59,10 +59,8 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
         network: arguments.network,
     };
     let explanation = context.client.explain_policy(&query).await?;
-    context.terminal.print(match arguments.output.is_json() {
-        true => to_json(&explanation)?,
-        false => render(&query, &explanation),
-    })?;
+    let format = arguments.output.format();
+    context.print(format, &explanation, || render(&query, &explanation))?;
     Ok(Outcome::Success)
 }
 
@@ -98,23 +96,18 @@ fn render(query: &ExplainQuery, explanation: &Explanation) -> String {
             port_text(query.protocol, pairs.port),
             pairs.network
         ));
-        lines.push(format!(
-            "  egress:  {}",
-            describe_side(&pairs.egress, "source")
-        ));
-        lines.push(format!(
-            "  ingress: {}",
-            describe_side(&pairs.ingress, "destination")
-        ));
+        let egress = describe_side(&pairs.egress, "source");
+        let ingress = describe_side(&pairs.ingress, "destination");
+        lines.extend([
+            format!("  egress:  {egress}"),
+            format!("  ingress: {ingress}"),
+        ]);
     }
     if !results.is_empty() && !explanation.notes.is_empty() {
         lines.push(String::new());
     }
     lines.extend(explanation.notes.iter().map(|it| format!("note: {it}")));
-    lines
-        .iter()
-        .map(|it| escape_line(it).into_owned() + "\n")
-        .collect()
+    join_lines(lines.iter().map(|it| escape_line(it)))
 }
 
 const fn verdict(allowed: bool) -> &'static str {

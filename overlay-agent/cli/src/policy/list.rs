@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::super::{
     CliError, Context, Format, Outcome, filter_keys,
     listing::{ListOptions, join_with_commas, to_json},
-    table::or_dash,
+    table::{dash_if_empty, render_field},
 };
 
 #[derive(Debug, clap::Args)]
@@ -134,11 +134,11 @@ pub async fn inspect(
             )));
         }
     }
-    let text = match arguments.json || arguments.format == Format::Json {
-        true => to_json(&found)?,
-        false => Vec::from_iter(found.into_iter().map(render)).join("\n"),
+    let format = match arguments.json {
+        true => Format::Json,
+        false => arguments.format,
     };
-    context.terminal.print(text)?;
+    context.print_each(format, &found, |it| render(it))?;
     Ok(Outcome::Success)
 }
 
@@ -159,7 +159,7 @@ fn directions(policy: &PolicyDetail) -> String {
     let directions = join_with_commas(ingress.into_iter().chain(egress));
     match policy.undecodable {
         true => format!("{directions} (undecodable)"),
-        false => or_dash(Some(directions).filter(|it| !it.is_empty())),
+        false => dash_if_empty(directions),
     }
 }
 
@@ -178,30 +178,26 @@ fn mode(policy: &PolicyDetail) -> String {
 fn render(listed: &ListedPolicy) -> String {
     let policy = &listed.policy;
     let selected = format!("{} (at present: {})", policy.selector, policy.endpoints);
-    let mut lines = vec![
-        ("Name:", full_name(policy)),
-        ("Source:", source_name(policy).to_owned()),
-        ("Network:", listed.network_name()),
-        ("Mode:", mode(policy)),
-        ("Directions:", directions(policy)),
-        ("Selects:", selected),
-    ];
-    for (title, rules) in [("Ingress:", &policy.ingress), ("Egress:", &policy.egress)] {
+    let mut text = String::new();
+    let mut field = |name, value: &str| text += &render_field(14, name, escape_line(value));
+    field("Name", &full_name(policy));
+    field("Source", source_name(policy));
+    field("Network", &listed.network_name());
+    field("Mode", &mode(policy));
+    field("Directions", &directions(policy));
+    field("Selects", &selected);
+    for (title, rules) in [("Ingress", &policy.ingress), ("Egress", &policy.egress)] {
         match rules.as_deref() {
-            None => lines.push((title, "not isolated".to_owned())),
-            Some([]) => lines.push((title, "allows nothing".to_owned())),
+            None => field(title, "not isolated"),
+            Some([]) => field(title, "allows nothing"),
             Some(rules) => {
-                let rules = rules.iter().enumerate();
-                lines.extend(
-                    rules.map(|(at, rule)| (title, format!("rule {} allows {rule}", at + 1))),
-                );
+                for (at, rule) in rules.iter().enumerate() {
+                    field(title, &format!("rule {} allows {rule}", at + 1));
+                }
             }
         }
     }
-    let lines = lines.iter();
-    lines
-        .map(|(title, value)| format!("{title:<14}{}\n", escape_line(value)))
-        .collect()
+    text
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 mod explain;
 mod files;
+pub mod identities;
 mod list;
 mod mode;
 mod suggest;
@@ -53,8 +54,8 @@ struct OutputOptions {
 }
 
 impl OutputOptions {
-    fn is_json(&self) -> bool {
-        self.json || self.format == Format::Json
+    const fn format(&self) -> Format {
+        if self.json { Format::Json } else { self.format }
     }
 }
 
@@ -137,7 +138,7 @@ fn print_changes(
     output: &OutputOptions,
     suffix: &str,
 ) -> Result<Outcome, CliError> {
-    if output.is_json() {
+    if output.format() == Format::Json {
         context.terminal.print(to_json(result)?)?;
         return Ok(Outcome::Success);
     }

@@ -6,7 +6,7 @@ use overlay_api::policy::{
 };
 
 use super::{
-    super::{CliError, Context, Outcome, listing::to_json, table},
+    super::{CliError, Context, Outcome, table},
     OutputOptions,
 };
 
@@ -45,15 +45,13 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
         Mode::Enforce => PolicyMode::Enforce,
         Mode::Audit => PolicyMode::Audit,
     });
+    let format = arguments.output.format();
     if arguments.host_paths {
         let current = match mode.map(HostPathsMode::new) {
             Some(update) => context.client.set_host_paths_mode(&update).await?,
             None => context.client.host_paths_mode().await?,
         };
-        context.terminal.print(match arguments.output.is_json() {
-            true => to_json(&current)?,
-            false => format!("{}\n", current.mode),
-        })?;
+        context.print(format, &current, || format!("{}\n", current.mode))?;
         return Ok(Outcome::Success);
     }
     let modes = match mode {
@@ -74,9 +72,8 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
         [or_all(&it.network), or_all(&it.namespace), mode]
     };
     let headers = ["NETWORK", "NAMESPACE", "MODE"];
-    context.terminal.print(match arguments.output.is_json() {
-        true => to_json(&modes)?,
-        false => table::render_columns(headers, &Vec::from_iter(modes.iter().map(row))),
+    context.print(format, &modes, || {
+        table::render_columns(headers, modes.iter().map(row))
     })?;
     Ok(Outcome::Success)
 }
@@ -91,15 +88,10 @@ async fn list(
     let network = match network {
         // A removed network keeps its modes, but cannot be looked up.
         Some(name) if modes.iter().any(|it| it.network.as_ref() == Some(&name)) => Some(name),
-        Some(given) => Some(
-            context
-                .client
-                .network(given)
-                .await?
-                .network
-                .name
-                .to_string(),
-        ),
+        Some(given) => {
+            let network = context.client.network(given).await?.network;
+            Some(network.name.to_string())
+        }
         None => None,
     };
     let overlaps = |a: &Option<String>, b: &Option<String>| a.is_none() || b.is_none() || a == b;

@@ -5,8 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use overlay_api::{
     client::{ApiClient, ClientError},
     flow::FlowFilters,
-    policy::IdentityQuery,
-    status::{Problem, Severity},
+    status::Problem,
 };
 use overlay_diagnostics::policy_report::observed::Observations;
 use overlay_manifests::to_yaml;
@@ -18,11 +17,12 @@ use overlay_policy::{
 use overlay_primitives::text::visible::escape_line;
 use tokio::time::{Instant, sleep_until};
 
-use super::super::{CliError, Context, Outcome, status::STATUS_TIMEOUT, values};
+use super::{
+    super::{CliError, Context, Outcome, status::STATUS_TIMEOUT, values},
+    identities,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of addresses in one request, which keeps its body within the API's limit.
-const ADDRESSES_PER_REQUEST: usize = 2048;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -46,14 +46,10 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         "overlay: monitoring connections for {duration}; press Ctrl-C to finish early"
     ))?;
     let (mut seen, mut problems) = (Observations::default(), Vec::new());
-    let monitored = tokio::select! {
-        result = monitor(&client, &filters, arguments.duration, &mut seen, &mut problems) => result,
-        interrupted = tokio::signal::ctrl_c() => {
-            interrupted?;
-            Ok(())
-        }
-    };
-    monitored?;
+    tokio::select! {
+        result = monitor(&client, &filters, arguments.duration, &mut seen, &mut problems) => result?,
+        interrupted = tokio::signal::ctrl_c() => interrupted?,
+    }
     seen.resolve_services(&client.services().await?);
     // An interruption can fall between a listing and the lookup of its addresses.
     resolve(&client, &mut seen).await?;
@@ -85,8 +81,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         let documents = Vec::from_iter(suggestions.iter().map(render));
         (context.terminal).print(comments(&notes) + &documents.join("---\n"))?;
     }
-    let is_complete = problems.iter().all(|it| it.severity == Severity::Warning);
-    Ok(Outcome::success_if(is_complete))
+    Ok(Outcome::from_problems(&problems))
 }
 
 async fn monitor(
@@ -120,15 +115,9 @@ async fn monitor(
 
 async fn resolve(client: &ApiClient, seen: &mut Observations) -> Result<(), ClientError> {
     for (network, addresses) in seen.unresolved() {
-        for addresses in addresses.chunks(ADDRESSES_PER_REQUEST) {
-            let query = IdentityQuery {
-                network: network.clone(),
-                addresses: addresses.to_vec(),
-            };
-            let owners = client.address_identities(&query).await?;
-            for (address, owner) in addresses.iter().zip(owners) {
-                seen.set_owner(&network, *address, owner);
-            }
+        let owners = identities::look_up(client, &network, &addresses).await?;
+        for (address, owner) in addresses.iter().zip(owners) {
+            seen.set_owner(&network, *address, owner);
         }
     }
     Ok(())

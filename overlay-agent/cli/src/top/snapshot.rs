@@ -93,9 +93,9 @@ impl<'a> TopSnapshot<'a> {
         for problem in &self.problems {
             text += &format!("Problem:     {}\n", visible::escape_line(&problem.message));
         }
-        text = text + "\n" + &table::render_columns(HOST_HEADERS, &host_rows(overview)) + "\n";
-        let rows = Vec::from_iter(self.containers.iter().map(container_row));
-        text += &table::render_columns(CONTAINER_HEADERS, &rows);
+        text = text + "\n" + &table::render_columns(HOST_HEADERS, host_rows(overview)) + "\n";
+        text +=
+            &table::render_columns(CONTAINER_HEADERS, self.containers.iter().map(container_row));
         match self.other_containers {
             0 => text,
             others => format!("{text}and {others} more\n"),
@@ -131,18 +131,9 @@ pub fn container_row(ContainerEntry { node, traffic }: &ContainerEntry) -> [Stri
         Some(service) => format!("{service}/{}", partner.name),
         None => partner.name.clone(),
     };
-    let mut partner_list = join_with_commas(
-        traffic
-            .partners
-            .iter()
-            .take(MAX_LISTED_PARTNERS)
-            .map(partner),
-    );
-    let others = traffic
-        .partners
-        .len()
-        .saturating_sub(MAX_LISTED_PARTNERS)
-        .saturating_add(traffic.other_partners);
+    let listed = traffic.partners.iter().take(MAX_LISTED_PARTNERS);
+    let others = (traffic.partners.len() - listed.len()).saturating_add(traffic.other_partners);
+    let mut partner_list = join_with_commas(listed.map(partner));
     if others > 0 {
         partner_list += &format!(" +{others}");
     }
@@ -151,12 +142,7 @@ pub fn container_row(ContainerEntry { node, traffic }: &ContainerEntry) -> [Stri
         (*node).to_owned(),
         human::rate(traffic.per_second.sent_bytes),
         human::rate(traffic.per_second.received_bytes),
-        join_with_commas(
-            traffic
-                .encryption
-                .iter()
-                .map(|encryption| encryption.name()),
-        ),
+        join_with_commas(traffic.encryption.iter().map(|it| it.name())),
         format!("{}/s", traffic.per_second.retransmits),
         partner_list,
         traffic.network.clone(),

@@ -5,17 +5,15 @@ use std::{collections::BTreeMap, net::IpAddr};
 use overlay_api::{
     client::{ApiClient, ClientError},
     flow::{Flow, FlowFilters, Flows},
-    policy::IdentityQuery,
     status::Problem,
 };
 use serde::Serialize;
 
 use super::workload::Membership;
+use crate::policy::identities;
 
 /// Maximum number of flows in a response, which bounds the work of the browser and the lookups.
 const MAX_FLOWS: usize = 5000;
-/// Maximum number of addresses in one lookup, which keeps its body within the API's limit.
-const ADDRESSES_PER_REQUEST: usize = 2048;
 
 #[derive(Serialize)]
 pub struct GroupedFlows {
@@ -83,14 +81,7 @@ async fn find_owners(
     names: &BTreeMap<IpAddr, String>,
 ) -> Result<BTreeMap<IpAddr, Owner>, ClientError> {
     let addresses = Vec::from_iter(names.keys().copied());
-    let mut identities = Vec::new();
-    for addresses in addresses.chunks(ADDRESSES_PER_REQUEST) {
-        let query = IdentityQuery {
-            network: network.to_owned(),
-            addresses: addresses.to_vec(),
-        };
-        identities.extend(client.address_identities(&query).await?);
-    }
+    let identities = identities::look_up(client, network, &addresses).await?;
     let mut owners = BTreeMap::new();
     for ((address, name), found) in names.iter().zip(identities) {
         let membership = found.identity.map(|it| Membership::of(name, &it));

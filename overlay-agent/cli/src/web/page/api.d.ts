@@ -1,4 +1,4 @@
-// The fields of the agent's responses that the web UI uses. They are documented in overlay-agent/protocols/src/api.
+// The fields of the agent's responses that the web UI uses. They are documented in overlay-agent/api/src.
 
 export type Subject = { kind: string; name: string; network?: string };
 export type Problem = { severity: string; message: string; remedy: string; code?: string; subjects?: Subject[] };
