@@ -569,8 +569,8 @@ mod tests {
             files.extend(crate::workspace::source_files(&root.join(directory)));
         }
         // The CNI plugin runs only other plugins, and the sans-I/O crates run nothing.
-        let skipped = ["cni", "core", "protocols"].map(|it| root.join("overlay-agent").join(it));
-        files.retain(|file| !skipped.iter().any(|it| file.starts_with(it)));
+        let plugin = root.join("overlay-agent/cni");
+        files.retain(|file| !file.starts_with(&plugin) && !crate::workspace::is_sans_io(file));
         let mut seen = 0;
         for file in files {
             let text = fs::read_to_string(&file).expect("UTF-8");

@@ -122,6 +122,17 @@ pub fn read_doc(name: &str) -> String {
     std::fs::read_to_string(root_in_tests().join("docs").join(name)).unwrap()
 }
 
+/// Whether `path` is in one of the agent's crates that perform no I/O.
+pub fn is_sans_io(path: &Path) -> bool {
+    let is_in = |name: &&str| {
+        let directory = Path::new("overlay-agent").join(name);
+        path.ancestors().any(|it| it.ends_with(&directory))
+    };
+    ["core", "diagnostics", "manifests", "nftables"]
+        .iter()
+        .any(is_in)
+}
+
 /// Returns the Rust files in `directory` and below. A missing directory has none.
 pub fn source_files(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::targets::{END_TO_END_TARGET, TESTS_CRATE, TestTarget, packages};
 use crate::build::QUICK_PROFILE;
 use crate::command;
-use crate::workspace::Workspace;
+use crate::workspace::{self, Workspace};
 
 /// A compiled test binary, or one module of the end-to-end test binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,10 +30,14 @@ pub struct TestBinary {
 }
 
 impl TestBinary {
-    /// Whether `filter` selects all tests of this binary, which is possible in the `tests` crate.
+    /// Whether `filter` selects all tests of this binary: by a part of its name in the `tests`
+    /// crate, and by the whole name of an integration test in other crates.
     pub fn is_named_by(&self, filter: &str) -> bool {
         let name = self.name.replace('-', "_");
-        self.directory.ends_with("tests") && name.contains(filter)
+        match self.directory.ends_with("tests") {
+            true => name.contains(filter),
+            false => name.split_once(' ').is_some_and(|(_, it)| it == filter),
+        }
     }
 }
 
@@ -69,10 +73,13 @@ pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<V
         built.append(&mut build(workspace, &arguments)?);
     }
     if !with_io.is_empty() {
-        built.append(&mut build(
-            workspace,
-            &["test", "--no-run", "--workspace", "--lib"],
-        )?);
+        let mut arguments = vec!["test", "--no-run", "--workspace"];
+        if with_io.iter().any(|target| target.unit) {
+            arguments.push("--lib");
+        }
+        let programs = with_io.into_iter().filter(|target| !target.unit);
+        arguments.extend(programs.flat_map(|target| ["--test", cargo_target_name(target)]));
+        built.append(&mut build(workspace, &arguments)?);
     }
     if !end_to_end.is_empty() {
         // With a single invocation, cargo can link the agent while it compiles the tests.
@@ -85,14 +92,15 @@ pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<V
     find_binaries(targets, &built)
 }
 
-/// Whether `target` is the library of the `tests` crate, or of an agent crate that performs I/O.
+/// Whether `target` is the library of the `tests` crate, or of an agent crate that performs I/O, or
+/// a parser test, which links most of those crates.
 fn uses_io_libraries(target: &TestTarget) -> bool {
     let is_in = |directory: &str| target.source.ancestors().any(|it| it.ends_with(directory));
-    let is_sans_io = is_in("overlay-agent/core") || is_in("overlay-agent/protocols");
-    target.source.ends_with("src/lib.rs")
+    let is_library_with_io = target.source.ends_with("src/lib.rs")
         && (target.package == TESTS_CRATE
             || is_in("tests/testbed")
-            || (is_in("overlay-agent") && !is_sans_io))
+            || (is_in("overlay-agent") && !workspace::is_sans_io(&target.source)));
+    is_library_with_io || is_in("tests/parsers")
 }
 
 /// Returns the name of the cargo target that contains the tests of `target`.

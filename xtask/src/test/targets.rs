@@ -112,7 +112,7 @@ pub fn select(all: &[TestTarget], filters: &[String]) -> Result<Selection> {
 }
 
 /// Returns the targets of the `tests` crate whose names match `filter`. If there are none, returns
-/// every target whose sources define a matching test.
+/// the integration tests named `filter`, and every target whose sources define a matching test.
 fn matching<'a>(all: &'a [TestTarget], filter: &str) -> Vec<&'a TestTarget> {
     let module = filter.split("::").next().unwrap_or(filter);
     let is_named = |it: &&TestTarget| {
@@ -135,7 +135,10 @@ fn matching<'a>(all: &'a [TestTarget], filter: &str) -> Vec<&'a TestTarget> {
                         || (target.module.is_some() && text.contains(&format!("mod {name}"))))
             })
     };
-    all.iter().filter(has_matching_test).collect()
+    let is_program = |it: &&TestTarget| !it.unit && it.name == filter;
+    all.iter()
+        .filter(|it| is_program(it) || has_matching_test(it))
+        .collect()
 }
 
 /// Returns the source files of a target: its root file, and all Rust files in the directory of its
@@ -228,6 +231,15 @@ mod tests {
         );
         assert!(selected("plain_").unwrap().len() > 5);
         assert!(selected("vm_soak there_is_no_such_test").is_err());
+    }
+
+    #[test]
+    fn filter_selects_an_integration_test_of_another_crate_by_name() {
+        assert!(
+            selected("policy_cases")
+                .unwrap()
+                .contains(&"policy_cases".to_owned())
+        );
     }
 
     #[test]

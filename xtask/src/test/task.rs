@@ -6,6 +6,7 @@ use super::binaries::TestBinary;
 use super::environments::TestEnvironment;
 use super::listing::TestKind;
 use crate::vm::Flavour;
+use crate::workspace;
 
 /// One invocation of a test binary in one environment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,15 +65,15 @@ impl Task {
         matches!(self.env, TestEnvironment::Guest(Flavour::Debian, _))
     }
 
-    /// Whether the task can run while packages and images are still being built. Crates without I/O
-    /// depend on neither.
+    /// Whether the task can run while packages and images are still being built. Crates without I/O,
+    /// the parser tests and the simulation depend on neither.
     pub fn can_start_early(&self) -> bool {
         let directory = &self.binary.directory;
-        let is_core = directory
-            .parent()
-            .is_some_and(|it| it.ends_with("overlay-agent/core"));
-        let others = ["overlay-agent/protocols", "tests/simulation"];
-        !self.is_exclusive && (is_core || others.iter().any(|it| directory.ends_with(it)))
+        let is_self_contained = workspace::is_sans_io(directory)
+            || ["tests/parsers", "tests/simulation"]
+                .iter()
+                .any(|it| directory.ends_with(it));
+        !self.is_exclusive && is_self_contained
     }
 
     /// Returns the libtest arguments for this task.
