@@ -178,7 +178,12 @@ fn parse_jobs(text: &str) -> Result<NonZero<usize>, &'static str> {
 /// Returns the property test seed from the environment, or else a fixed seed. With a random seed, a
 /// change could fail on an unrelated input that no earlier run had tried.
 pub fn seed() -> String {
-    std::env::var(SEED_ENV).unwrap_or_else(|_| "1".to_owned())
+    const CARGO_CONFIG: &str = include_str!("../../../.cargo/config.toml");
+    std::env::var(SEED_ENV).unwrap_or_else(|_| {
+        let mut lines = CARGO_CONFIG.lines();
+        let seed = lines.find_map(|line| line.strip_prefix(SEED_ENV)?.split('"').nth(1));
+        seed.expect(".cargo/config.toml sets the seed").to_owned()
+    })
 }
 
 pub fn is_ci() -> bool {
