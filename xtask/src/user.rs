@@ -1,6 +1,7 @@
 //! Checks the privileges of the user who runs xtask.
 
 use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 
 use rustix::thread::{CapabilitySet, capabilities};
 
@@ -35,11 +36,16 @@ pub fn note_foreign_clone(workspace: &Workspace) {
         return;
     }
     // With `sudo -E`, the caches are in the user's home directory too.
-    let home = std::env::home_dir().filter(|it| it.metadata().is_ok_and(|it| it.uid() != 0));
-    let caches = home
-        .iter()
-        .flat_map(|it| [it.join(".cargo"), workspace.store.root().to_owned()]);
-    let dirs = std::iter::once(workspace.target.clone()).chain(caches);
+    let is_foreign = |path: &PathBuf| path.metadata().is_ok_and(|it| it.uid() != 0);
+    let home = std::env::home_dir().filter(is_foreign);
+    let cargo_home = match std::env::var_os("CARGO_HOME").filter(|it| !it.is_empty()) {
+        Some(path) => Some(PathBuf::from(path)).filter(is_foreign),
+        None => home.as_ref().map(|it| it.join(".cargo")),
+    };
+    let store = home.map(|_| workspace.store.root().to_owned());
+    let dirs = std::iter::once(workspace.target.clone())
+        .chain(cargo_home)
+        .chain(store);
     let dirs = Vec::from_iter(dirs.map(|it| command::quote(&it.to_string_lossy())));
     ui::note(format_args!(
         "root will own the new files; to build as the clone's owner again, run:\n      \
