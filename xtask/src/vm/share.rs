@@ -6,6 +6,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result};
@@ -96,8 +97,13 @@ impl VirtiofsShare {
 /// releases announce mount points by default, and only those have the option.
 fn submount_option(program: &str) -> Option<&'static str> {
     const OPTION: &str = "--no-announce-submounts";
-    let help = command::capture(Command::new(program).arg("--help")).ok()?;
-    help.contains(OPTION).then_some(OPTION)
+    // All shares use the same program.
+    static HAS_OPTION: OnceLock<bool> = OnceLock::new();
+    let has_option = HAS_OPTION.get_or_init(|| {
+        command::capture(Command::new(program).arg("--help"))
+            .is_ok_and(|help| help.contains(OPTION))
+    });
+    has_option.then_some(OPTION)
 }
 
 impl Drop for VirtiofsShare {
