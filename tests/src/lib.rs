@@ -21,6 +21,11 @@ pub use overlay_testbed::{
 };
 pub use shared_fixture::{PerFamily, SharedFixture};
 
+/// Whether the agent under test is an optimized build, which can run more hosts on the same CPUs.
+pub fn is_optimized() -> bool {
+    std::env::var_os("OVERLAY_OPTIMIZED").is_some()
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;

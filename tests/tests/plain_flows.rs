@@ -523,7 +523,7 @@ fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
 #[ignore = "measures up to 100 agents: `cargo xtask test plain_flows --long --release`"]
 fn overview_of_a_large_cluster_takes_under_two_seconds() -> Result<()> {
     // A hundred idle agents of a debug build can saturate two CPUs.
-    let is_optimized = std::env::var_os("OVERLAY_OPTIMIZED").is_some();
+    let is_optimized = overlay_tests::is_optimized();
     let hosts = if is_optimized { 100 } else { 32 };
     let spec = (0..hosts).fold(Spec::new().default_map_sizes(), |spec, _| {
         spec.node(NodeSpec::new())

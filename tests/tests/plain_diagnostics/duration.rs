@@ -47,7 +47,7 @@ fn connectivity_test_of_a_large_cluster_takes_at_most_30_seconds() -> Result<()>
 
 fn measure() -> Result<()> {
     // A debug build needs several times the CPU time.
-    let is_optimized = env::var_os("OVERLAY_OPTIMIZED").is_some();
+    let is_optimized = overlay_tests::is_optimized();
     let (nodes, peers) = if is_optimized { (100, 16) } else { (24, 12) };
     let spec = Spec::new().default_map_sizes();
     let cluster = Cluster::up((0..nodes).fold(spec, |spec, _| spec.node(NodeSpec::new())))?;
