@@ -39,7 +39,7 @@ impl HealthMonitor {
             let health = tracker.update(&self.observe(), self.context.now()).cloned();
             if let Some(health) = &health {
                 self.context.agent.publish_health(health);
-                let problem = cni_config_problem(health);
+                let problem = tracker.is_cni_config_ignored.then(cni_config_problem);
                 self.context.agent.problems.set_problem("runtime", problem);
             }
             let pause = health.as_ref().map_or(POLL_INTERVAL, |_| CHECK_INTERVAL);
@@ -111,16 +111,14 @@ pub(super) fn without_controller(problem: &Problem) -> Health {
 
 /// Returns the status problem for a container runtime that ignores the CNI configuration. The other
 /// faults in a [`Health`] originate from the status.
-fn cni_config_problem(health: &Health) -> Option<Problem> {
+fn cni_config_problem() -> Problem {
     let cause = ignored_cni_config();
-    (*health == Health::faulty(HealthState::NotReady, &cause)).then(|| {
-        problem(
-            Severity::Error,
-            ProblemCode::KUBERNETES_CNI_INSTALL_FAILED,
-            cause.description(),
-            cause.remedy(),
-        )
-    })
+    problem(
+        Severity::Error,
+        ProblemCode::KUBERNETES_CNI_INSTALL_FAILED,
+        cause.description(),
+        cause.remedy(),
+    )
 }
 
 fn message_of(problem: &Problem) -> Message {

@@ -194,6 +194,8 @@ pub struct Observation {
 struct Assessment {
     health: Health,
     delay: Duration,
+    /// Whether the fault is [`ignored_cni_config`].
+    is_cni_config_ignored: bool,
 }
 
 impl Observation {
@@ -206,6 +208,7 @@ impl Observation {
             Assessment {
                 health: Health::faulty(state, cause),
                 delay,
+                is_cni_config_ignored: false,
             }
         };
         if let Some(cause) = self.own_fault() {
@@ -232,11 +235,15 @@ impl Observation {
         // The kubelet's report does not depend on the agent's readiness, so this cannot deadlock. The
         // Node is already not ready, so it needs no `NetworkUnavailable`.
         if self.runtime_lacks_network && !self.uses_former_network {
-            return fault(false, &ignored_cni_config(), RUNTIME_DELAY);
+            return Assessment {
+                is_cni_config_ignored: true,
+                ..fault(false, &ignored_cni_config(), RUNTIME_DELAY)
+            };
         }
         Assessment {
             health: Health::ready(),
             delay: Duration::ZERO,
+            is_cni_config_ignored: false,
         }
     }
 
@@ -289,6 +296,9 @@ impl Observation {
 #[derive(Debug, Default)]
 pub struct HealthTracker {
     reported: Option<Health>,
+    /// Whether the reported fault is [`ignored_cni_config`]. Only this host needs to know, so the
+    /// gossiped [`Health`] lacks it.
+    pub is_cni_config_ignored: bool,
     /// The time at which `reported` was last set.
     reported_at: Instant,
     /// The time of the first observation since the agent was last found ready.
@@ -300,7 +310,11 @@ pub struct HealthTracker {
 impl HealthTracker {
     /// Returns the health to report, or `None` while the agent is still starting.
     pub fn update(&mut self, observation: &Observation, now: Instant) -> Option<&Health> {
-        let Assessment { health, mut delay } = observation.assess();
+        let Assessment {
+            health,
+            mut delay,
+            is_cni_config_ignored,
+        } = observation.assess();
         if self.reported.is_some() {
             delay = delay.min(ISOLATION_DELAY);
         } else if health.state == HealthState::Ready && observation.unreachable_peers.len() > 1 {
@@ -321,6 +335,7 @@ impl HealthTracker {
         let is_held = is_same_isolation && now.since(self.reported_at) < ISOLATION_REWORD_INTERVAL;
         if !is_held && (now.since(since) >= delay || is_overdue) {
             self.reported = Some(health);
+            self.is_cni_config_ignored = is_cni_config_ignored;
             self.reported_at = now;
         }
         self.reported.as_ref()

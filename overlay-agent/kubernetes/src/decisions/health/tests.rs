@@ -155,9 +155,11 @@ fn agent_is_not_ready_until_the_runtime_has_loaded_the_cni_config() {
     assert_eq!(tracker.update(&ignored, at(29)), None);
     let health = tracker.update(&ignored, at(30)).unwrap();
     assert!(health.state == NotReady && health.message.contains("`cni.confDir`"));
+    assert!(tracker.is_cni_config_ignored);
     assert_eq!(tracker.update(&working(), at(31)), Some(&Health::ready()));
     // A restart of the container runtime is a transient fault.
     assert_eq!(tracker.update(&ignored, at(500)), Some(&Health::ready()));
+    assert!(!tracker.is_cni_config_ignored);
     // Until a migration has moved the Node, the agent installs no CNI configuration.
     ignored.uses_former_network = true;
     assert_eq!(state(&ignored), Ready);
