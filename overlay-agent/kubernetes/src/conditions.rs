@@ -38,15 +38,8 @@ const MAX_FAILURE_CHARS: usize = 400;
 /// The leader's state for maintaining the conditions of all Nodes.
 pub(super) struct ConditionSync {
     /// The agents' pods, each with the name of its Node.
-    pods: Informer<(String, AgentPod)>,
+    pub pods: Informer<(String, AgentPod)>,
     planner: ConditionPlanner,
-}
-
-impl ConditionSync {
-    /// Waits for a change of the agents' pods since the last pass.
-    pub(super) async fn pods_changed(&self) {
-        self.pods.changed().await;
-    }
 }
 
 impl NodeController {

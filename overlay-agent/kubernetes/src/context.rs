@@ -12,7 +12,7 @@ use overlay_api::{
 };
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
 use overlay_config::{Config, Kubernetes, Port};
-use overlay_daemon::agent::{Agent, AgentBackend};
+use overlay_daemon::agent::{Agent, AgentBackend, roster::MembershipState};
 use tokio::time::sleep;
 
 use crate::{
@@ -78,6 +78,12 @@ impl Context {
             return Some(true);
         }
         self.local_node().map(|own| own.node.is_moved)
+    }
+
+    /// Returns whether this node is the leader and has a quorum.
+    pub fn is_leader(&self) -> bool {
+        let state = self.agent.current.membership_state();
+        matches!(state, MembershipState::Member { voters, .. } if voters.is_some())
     }
 
     /// Returns the pod network, or `None` until this host has joined and has learned of the

@@ -12,7 +12,10 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::{Api, api::ListParams};
 use overlay_api::{node::NodeUpdate, status::Severity};
 use overlay_api_server::Backend as _;
+use overlay_daemon::agent::host_addresses;
 use overlay_primitives::diagnostic::ProblemCode;
+use overlay_runtime::api_errors as errors;
+use overlay_storage::provisional_address;
 
 use super::{
     api_request,
@@ -27,7 +30,7 @@ impl Membership {
     /// address toward the manager, and proves its Node with an identity token.
     pub(super) fn joining_addresses(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
         let is_provisional = own.addresses.is_empty();
-        self.context.agent.set_address_provisional(is_provisional)?;
+        provisional_address::set(&self.context.agent.state_directory, is_provisional)?;
         Ok(own.addresses.clone())
     }
 
@@ -41,7 +44,8 @@ impl Membership {
         }
         // Every Node has the IP family of the API server's address.
         let server = std::env::var("KUBERNETES_SERVICE_HOST").unwrap_or_default();
-        let candidates = self.context.agent.default_addresses().await?.iter();
+        let found = host_addresses::default_addresses().await;
+        let candidates = found.map_err(|error| errors::internal(&error))?.iter();
         let chosen = candidates.min_by_key(|it| it.is_ipv6() != server.contains(':'));
         chosen.map(|it| vec![it]).ok_or_else(|| {
             problem_error(
@@ -59,7 +63,8 @@ impl Membership {
     /// Replaces a provisional address with the Node's addresses. This happens only once, so that a
     /// later `overlay node update --advertise` stays in effect.
     pub(super) async fn adopt_node_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
-        if own.addresses.is_empty() || !self.context.agent.is_address_provisional() {
+        let state = &self.context.agent.state_directory;
+        if own.addresses.is_empty() || !provisional_address::is_set(state) {
             return Ok(());
         }
         let advertised = BTreeSet::from_iter(self.context.agent.advertised_addresses());
@@ -85,7 +90,7 @@ impl Membership {
                 )
             })?;
         }
-        Ok(self.context.agent.set_address_provisional(false)?)
+        Ok(provisional_address::set(state, false)?)
     }
 }
 

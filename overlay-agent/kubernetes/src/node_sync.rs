@@ -59,7 +59,7 @@ impl NodeSync {
         let conditions = self.conditions.as_ref();
         let agent_pods_changed = async move {
             match conditions {
-                Some(conditions) => conditions.pods_changed().await,
+                Some(conditions) => conditions.pods.changed().await,
                 None => pending().await,
             }
         };

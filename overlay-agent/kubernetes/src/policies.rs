@@ -91,7 +91,7 @@ impl PolicyWatch {
             if let Err(error) = no_network_policies::set(run, policies.is_empty()) {
                 tracing::warn!(%error, "cannot record whether the cluster has NetworkPolicies");
             }
-            self.context.agent.set_orchestrator_policies(state);
+            self.context.agent.current.set_orchestrator_policies(state);
         }
         true
     }

@@ -5,7 +5,6 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use overlay_daemon::agent::roster::MembershipState;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -40,13 +39,7 @@ impl PolicyEventReporter {
 
     /// Returns no Events unless this node is the leader.
     fn desired_policy_events(&self) -> Vec<PolicyEvent> {
-        let is_leader = matches!(
-            self.context.agent.current.membership_state(),
-            MembershipState::Member {
-                voters: Some(_),
-                ..
-            }
-        );
+        let is_leader = self.context.is_leader();
         let policies = self.policies.policies.snapshot();
         match policies.filter(|it| is_leader && !it.is_empty()) {
             Some(policies) => desired_events(&policies, &self.context.agent.policy_overflows()),

@@ -12,7 +12,6 @@ use kube::{Api, api::ListParams};
 use overlay_api::network::Network;
 use overlay_api_server::Backend as _;
 use overlay_config::{Config, Kubernetes};
-use overlay_daemon::agent::roster::MembershipState;
 use tokio::time::sleep;
 
 use super::{
@@ -38,13 +37,7 @@ impl LeaderTasks {
     }
 
     async fn remove_outdated_network(&self) -> Result<()> {
-        let is_leader = matches!(
-            self.context.agent.current.membership_state(),
-            MembershipState::Member {
-                voters: Some(_),
-                ..
-            }
-        );
+        let is_leader = self.context.is_leader();
         let network = self.context.pod_network();
         if network.as_ref().is_some_and(|it| it.encrypted) {
             let _already_set = self.needs_encryption.set(());

@@ -3,7 +3,7 @@
 use overlay_api::ApiError;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
-use overlay_node::{NodeMachine, OrchestratorPolicies};
+use overlay_node::NodeMachine;
 use overlay_policy::{Identity, PolicySource};
 use overlay_runtime::api_errors as errors;
 
@@ -30,12 +30,6 @@ impl KubernetesHandle {
             ids.any(|id| id.source == PolicySource::Kubernetes)
         };
         self.current.runtime().is_ok_and(|it| it.read(has_any))
-    }
-
-    /// Replaces the policies and namespaces of Kubernetes. If no node is running, the next one
-    /// receives them.
-    pub fn set_orchestrator_policies(&self, policies: OrchestratorPolicies) {
-        self.current.set_orchestrator_policies(policies);
     }
 
     /// Replaces and persists the identity of a pod's endpoint. Does nothing if the endpoint does not

@@ -8,7 +8,6 @@ use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
 use overlay_api::{ApiError, network::Network};
 use overlay_cluster::{
-    member::Vteps,
     names::Labels,
     rows::log::{RowWrite, Rows},
 };
@@ -29,7 +28,7 @@ use overlay_ebpf::{
     packet::mtu::Encapsulation,
 };
 use overlay_runtime::api_errors as errors;
-use overlay_storage::{StateError, provisional_address, service_subnets};
+use overlay_storage::service_subnets;
 
 /// The Kubernetes controller's access to the agent, in addition to the API.
 pub struct KubernetesHandle {
@@ -68,12 +67,6 @@ impl KubernetesHandle {
         Some(runtime.read(|it| it.reachability().private_address())?.ip())
     }
 
-    /// Returns the source addresses of this host's default routes.
-    pub async fn default_addresses(&self) -> Result<Vteps, ApiError> {
-        let found = host_addresses::default_addresses().await;
-        found.map_err(|error| errors::internal(&error))
-    }
-
     /// Fails if this host's underlay devices cannot carry a network with the MTU `requested`.
     pub async fn check_mtu(&self, requested: Option<u32>, encrypted: bool) -> Result<(), ApiError> {
         let own = self.advertised_addresses();
@@ -91,14 +84,6 @@ impl KubernetesHandle {
             paths.map(|path| mtu::network_mtu([path], Encapsulation::new(encrypted, 0), requested));
         let fit = fit.reduce(Result::or).transpose();
         fit.map(drop).map_err(|error| ApiError::bad_request(&error))
-    }
-
-    pub fn is_address_provisional(&self) -> bool {
-        provisional_address::is_set(&self.state_directory)
-    }
-
-    pub fn set_address_provisional(&self, value: bool) -> Result<(), StateError> {
-        provisional_address::set(&self.state_directory, value)
     }
 
     /// Returns the network called `name`, or `None` if the network is unknown or no node is
