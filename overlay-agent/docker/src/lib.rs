@@ -125,6 +125,35 @@ pub struct Driver {
 }
 
 impl Driver {
+    /// Creates a driver for each scope. The drivers share the state that concerns the whole host.
+    fn for_scopes(agent: &Agent, engine: &Path, scopes: [Scope; 2]) -> [Arc<Self>; 2] {
+        let agent = &Arc::new(DockerHandle::new(agent));
+        let ids = Arc::new(DockerIdStore::load(agent));
+        let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
+        let health_outdated = Arc::<Notify>::default();
+        let (signals, refusals) = (Arc::<SwarmSignals>::default(), Arc::<Refusals>::default());
+        let may_have_failed_containers = Arc::new(AtomicBool::new(true));
+        scopes.map(|scope| {
+            Arc::new(Self {
+                agent: agent.clone(),
+                docker: DockerClient::new(engine),
+                ids: ids.clone(),
+                scope,
+                wake: wake.clone(),
+                health_outdated: health_outdated.clone(),
+                addresses: addresses.clone(),
+                swarm: signals.clone(),
+                refusals: refusals.clone(),
+                recently_removed: Mutex::default(),
+                naming: tokio::sync::Mutex::default(),
+                restart_problems: Mutex::default(),
+                may_have_failed_containers: may_have_failed_containers.clone(),
+                interface_problems: Mutex::default(),
+                plugin_problem: Mutex::default(),
+            })
+        })
+    }
+
     /// Dispatches one plugin call from Docker and returns the JSON response.
     async fn handle_call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
         // Docker does not repeat a failed call, so the container would stay stopped.
@@ -226,36 +255,12 @@ impl DockerPlugin {
     /// Spawns the plugin's tasks, which serve the driver as soon as Docker is present on this host.
     /// If the driver is disabled, Docker's calls get an error that says so.
     pub fn start(agent: &Agent, config: &overlay_config::Docker) -> Self {
-        let agent = &Arc::new(DockerHandle::new(agent));
         let (stop, stopped) = watch::channel(false);
-        let ids = Arc::new(DockerIdStore::load(agent));
-        let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
-        let health_outdated = Arc::<Notify>::default();
-        let (signals, refusals) = (Arc::<SwarmSignals>::default(), Arc::<Refusals>::default());
-        let may_have_failed_containers = Arc::new(AtomicBool::new(true));
-        let driver = |scope| {
-            Arc::new(Driver {
-                agent: agent.clone(),
-                docker: DockerClient::new(config.engine.to_path_buf()),
-                ids: ids.clone(),
-                scope,
-                wake: wake.clone(),
-                health_outdated: health_outdated.clone(),
-                addresses: addresses.clone(),
-                swarm: signals.clone(),
-                refusals: refusals.clone(),
-                recently_removed: Mutex::default(),
-                naming: tokio::sync::Mutex::default(),
-                restart_problems: Mutex::default(),
-                may_have_failed_containers: may_have_failed_containers.clone(),
-                interface_problems: Mutex::default(),
-                plugin_problem: Mutex::default(),
-            })
-        };
-        let local = driver(match config.enabled {
+        let scope = match config.enabled {
             true => Scope::Local,
             false => Scope::Off,
-        });
+        };
+        let [local, swarm] = Driver::for_scopes(agent, &config.engine, [scope, Scope::Swarm]);
         let directory = &config.plugins;
         let plugin = directory.join(format!("{DRIVER}.sock"));
         let serve = |driver, path| {
@@ -268,7 +273,6 @@ impl DockerPlugin {
         };
         let mut tasks = vec![serve(local.clone(), plugin)];
         if config.enabled {
-            let swarm = driver(Scope::Swarm);
             tasks.extend([
                 serve(swarm.clone(), directory.join(RELAY_SOCKET)),
                 serve(swarm, agent.directories().run.join(SWARM_SOCKET)),
@@ -376,5 +380,44 @@ async fn wait_for_network_change(
         if views.changed().await.is_err() {
             return std::future::pending().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::{DEFAULT_PORT, key::rotation::RotationSettings};
+    use overlay_daemon::agent::Options;
+    use overlay_node::plan::HostSettings;
+    use overlay_storage::Directories;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn swarm_call_while_no_endpoint_is_accepted_makes_the_local_driver_check_containers() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        let options = Options {
+            directories: Directories {
+                pins: path("pins"),
+                state: path("state"),
+                run: path("run"),
+            },
+            host: HostSettings::default(),
+            rotation: RotationSettings::default(),
+            name: "n1".parse().unwrap(),
+            listen: None,
+            port: DEFAULT_PORT,
+            integrations: Arc::new([]),
+            connect_etcd: |_| unreachable!("the test uses no etcd"),
+        };
+        // Like a drained node, a host outside a cluster accepts no endpoint.
+        let agent = Agent::start(options, None).await;
+        let scopes = [Scope::Local, Scope::Swarm];
+        let [local, swarm] = Driver::for_scopes(&agent, &path("docker.sock"), scopes);
+        let may_have_failed = &local.may_have_failed_containers;
+        may_have_failed.store(false, Ordering::Relaxed);
+
+        swarm.handle_call(DriverRequest::Activate).await.unwrap();
+        assert!(may_have_failed.load(Ordering::Relaxed));
     }
 }
