@@ -262,7 +262,7 @@ mod tests {
         assert!(matches!(receive_from_bytes(&[]).await, Ok(None)));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn slowly_sent_control_message_times_out() {
         let (mut near, mut far) = duplex(64);
         let slow = tokio::spawn(async move {
@@ -281,7 +281,7 @@ mod tests {
         slow.abort();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn idle_receive_and_blocked_send_time_out_on_control_channel() {
         let (mut near, _far) = duplex(64);
         let received = receive::<MemberResponse>(&mut near, TRANSFER.base, TRANSFER).await;
