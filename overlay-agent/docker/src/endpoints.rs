@@ -181,7 +181,7 @@ impl Driver {
             ));
         }
         let interface = pending_device_name(endpoint.vni, endpoint.mac);
-        self.ids.left_endpoints().remove(id);
+        self.ids.left_endpoints.lock().remove(id);
         let sandbox = sandbox_path(&join.sandbox);
         if self.agent.has_policies(endpoint.vni) {
             self.identify_before_start(&join.ids).await;
@@ -243,7 +243,7 @@ impl Driver {
                 // The container failed to start, and its endpoint has been removed.
                 return;
             };
-            if self.ids.left_endpoints().contains(&at.endpoint) {
+            if self.ids.left_endpoints.lock().contains(&at.endpoint) {
                 // The container exited before the agent found its interface.
                 return;
             }
@@ -284,7 +284,7 @@ impl Driver {
     /// no further call to the driver before the container's process starts.
     async fn start_resolver_early(&self, id: &DockerId, sandbox: &Path) -> bool {
         let _guard = self.ids.endpoint_lock(id).lock().await;
-        if !sandbox.exists() || self.ids.left_endpoints().contains(id) {
+        if !sandbox.exists() || self.ids.left_endpoints.lock().contains(id) {
             return false;
         }
         let Ok(Some(endpoint)) = self.endpoint_locked(id) else {
@@ -300,7 +300,7 @@ impl Driver {
         let _guard = self.ids.endpoint_lock(id).lock().await;
         // After `Leave`, the interface stays in the container until Docker removes it, and must not
         // be adopted.
-        if self.ids.left_endpoints().contains(id) {
+        if self.ids.left_endpoints.lock().contains(id) {
             return Ok(false);
         }
         match self.endpoint_locked(id)? {
@@ -455,7 +455,7 @@ impl Driver {
     pub(super) async fn leave(&self, at: EndpointRef) -> Result<Value, ApiError> {
         let _guard = self.ids.endpoint_lock(&at.endpoint).lock().await;
         if let Some(endpoint) = self.endpoint_locked(&at.endpoint)? {
-            self.ids.left_endpoints().insert(at.endpoint.clone());
+            self.ids.left_endpoints.lock().insert(at.endpoint.clone());
             self.agent
                 .release_interface(endpoint.vni, &endpoint.name)
                 .await?;

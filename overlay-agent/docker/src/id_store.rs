@@ -9,7 +9,7 @@ use std::{
 
 use overlay_ebpf::abi::Vni;
 use overlay_storage::StateError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -26,7 +26,7 @@ pub struct DockerIdStore {
     endpoints: PersistentMap<StoredDockerEndpoint>,
     endpoint_locks: [tokio::sync::Mutex<()>; 64],
     /// Endpoints for which Docker has called `Leave`, until their next `Join` or their deletion.
-    left_endpoints: Mutex<BTreeSet<DockerId>>,
+    pub left_endpoints: Mutex<BTreeSet<DockerId>>,
 }
 
 /// A map that is saved to a file. Each change is on disk when the call returns.
@@ -107,7 +107,7 @@ where
 
 impl DockerIdStore {
     pub fn load(agent: &Arc<DockerHandle>) -> Self {
-        let state = &agent.directories().state;
+        let state = &agent.directories.state;
         Self {
             networks: PersistentMap::load(state.join(id_files::NETWORKS_FILE)),
             endpoints: PersistentMap::load(state.join(id_files::ENDPOINTS_FILE)),
@@ -122,12 +122,6 @@ impl DockerIdStore {
     pub fn endpoint_lock(&self, id: &DockerId) -> &tokio::sync::Mutex<()> {
         let sum = id.as_str().bytes().fold(0, u8::wrapping_add);
         &self.endpoint_locks[usize::from(sum) % self.endpoint_locks.len()]
-    }
-
-    /// Returns the endpoints for which Docker has called `Leave`. The agent must not touch their
-    /// interfaces.
-    pub fn left_endpoints(&self) -> MutexGuard<'_, BTreeSet<DockerId>> {
-        self.left_endpoints.lock()
     }
 
     fn is_current_cluster(&self, cluster: &str) -> bool {
@@ -183,7 +177,7 @@ impl DockerIdStore {
     }
 
     pub async fn remove_endpoint(&self, id: &DockerId) -> Result<(), StateError> {
-        self.left_endpoints().remove(id);
+        self.left_endpoints.lock().remove(id);
         self.endpoints.set(id, None).await
     }
 

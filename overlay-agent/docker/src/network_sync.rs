@@ -55,7 +55,7 @@ impl Driver {
             Ok(docker_networks) => docker_networks,
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
-                self.agent.problems.set_engine_problems(Vec::new());
+                self.agent.problems.engine_problems.lock().clear();
                 return RESYNC_INTERVAL;
             }
         };
@@ -119,7 +119,7 @@ impl Driver {
         problems.extend(self.plugin_problem.lock().clone());
         problems.extend_from_slice(&self.swarm.problems.borrow());
         problems.extend(self.refusals.problems(Instant::now()));
-        self.agent.problems.set_engine_problems(problems);
+        *self.agent.problems.engine_problems.lock() = problems;
         next
     }
 
@@ -222,12 +222,7 @@ impl Driver {
             // The cluster already has a network with this name. Leave the Docker network unmapped,
             // so that its containers fail to start. If it were mapped to the existing cluster
             // network, traffic that the user wanted encrypted could be sent unencrypted.
-            let _absent = self
-                .agent
-                .networks
-                .remove_network(unnamed.name.to_string())
-                .await;
-            let _ignored = self.ids.remove_network(id).await;
+            self.discard_placeholder(unnamed, id).await;
             return Err(name_conflict_problem(
                 name,
                 "created by `docker network create`",
@@ -242,15 +237,17 @@ impl Driver {
             Err(error) => {
                 // The Docker network remains without a cluster network, and the status reports it.
                 tracing::warn!(network = %name, %error, "failed to add a Docker network to the cluster");
-                let _absent = self
-                    .agent
-                    .networks
-                    .remove_network(unnamed.name.to_string())
-                    .await;
-                let _ignored = self.ids.remove_network(id).await;
+                self.discard_placeholder(unnamed, id).await;
                 Ok(true)
             }
         }
+    }
+
+    /// Removes the placeholder network, and its mapping from the Docker network `id`.
+    async fn discard_placeholder(&self, unnamed: &ClusterNetwork, id: &DockerId) {
+        let name = unnamed.name.to_string();
+        let _absent = self.agent.networks.remove_network(name).await;
+        let _ignored = self.ids.remove_network(id).await;
     }
 
     /// Replaces the placeholder network by a network with the Docker network's name. Returns the

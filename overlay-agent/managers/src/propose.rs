@@ -53,24 +53,7 @@ impl ClusterManager {
         self.0.eviction_lock.lock().await
     }
 
-    /// Starts a key rotation, forwarding the command to the leader if necessary.
-    /// [`CommandOutcome::Done`] means that the rotation has started. The leader completes it in the
-    /// background.
-    pub async fn rotate(
-        &self,
-        reason: RotationReason,
-    ) -> Result<CommandOutcome, CommandProposalError> {
-        let command = self.0.stage_epoch_command(reason)?;
-        match self.propose(command.clone()).await {
-            Err(CommandProposalError::NotLeader {
-                leader: Some((node, address)),
-            }) => forward_to_leader(&self.0.context.setup.client, node, address, command).await,
-            result => result,
-        }
-    }
-
-    /// Builds the command that starts a key rotation, with newly generated secrets, for callers
-    /// that propose it themselves.
+    /// Builds the command that starts a key rotation, with newly generated secrets.
     pub fn stage_epoch_command(
         &self,
         reason: RotationReason,

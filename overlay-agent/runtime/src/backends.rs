@@ -58,20 +58,12 @@ fn backend_stats_keys(
 
 /// Counts the connections of service backends, and reports their changes.
 pub(super) struct BackendMonitor {
-    machine: Arc<SharedMachine>,
-    reporter: Arc<Reporter>,
-    pins: PathBuf,
+    pub machine: Arc<SharedMachine>,
+    pub reporter: Arc<Reporter>,
+    pub pins: PathBuf,
 }
 
 impl BackendMonitor {
-    pub fn new(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) -> Self {
-        Self {
-            machine,
-            reporter,
-            pins,
-        }
-    }
-
     /// Counts the connections of each backend. This reads both BPF connection tables, unless
     /// the node knows neither services nor ClusterIPs.
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {

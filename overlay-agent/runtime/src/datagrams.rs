@@ -23,27 +23,13 @@ const RECV_BUFFER_LEN: usize = 2048;
 
 /// Feeds received datagrams and timer expirations to the state machine, and drains the outbox.
 pub(super) struct GossipLoop {
-    machine: Arc<SharedMachine>,
-    outbox: Arc<Outbox>,
-    quic: QuicInbox,
-    stop: StopSignal,
+    pub machine: Arc<SharedMachine>,
+    pub outbox: Arc<Outbox>,
+    pub quic: QuicInbox,
+    pub stop: StopSignal,
 }
 
 impl GossipLoop {
-    pub fn new(
-        machine: Arc<SharedMachine>,
-        outbox: Arc<Outbox>,
-        quic: QuicInbox,
-        stop: StopSignal,
-    ) -> Self {
-        Self {
-            machine,
-            outbox,
-            quic,
-            stop,
-        }
-    }
-
     /// Exchanges datagrams and runs the timers until the node stops. Then it closes the sockets.
     pub(super) async fn run_gossip(self: Arc<Self>, sockets: Arc<GossipSockets>) {
         tokio::select! {
@@ -78,7 +64,7 @@ impl GossipLoop {
             tokio::select! {
                 biased;
                 () = sleep_until(deadline) => {}
-                () = self.machine.deadline_changed() => {}
+                () = self.machine.deadline_changed.notified() => {}
                 () = self.outbox.send_queued(sockets) => {}
                 received = sockets.receive(&mut bytes) => {
                     // Ignore receive errors: they report that an earlier outgoing datagram was
@@ -121,15 +107,5 @@ impl GossipLoop {
             }
             MAX_RECEIVE_BURST
         })
-    }
-
-    /// Returns the number of outgoing datagrams that were not sent.
-    pub fn unsent(&self) -> u64 {
-        self.outbox.unsent()
-    }
-
-    /// Returns the number of incoming datagrams that the kernel dropped because the socket's buffer was full.
-    pub fn overflowed(&self) -> u64 {
-        self.outbox.overflowed()
     }
 }

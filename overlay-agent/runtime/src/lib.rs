@@ -99,7 +99,7 @@ use overlay_cluster::{
 };
 use overlay_control::handler::Caller;
 use overlay_primitives::diagnostic::Message;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::timeout};
 
 pub use self::{
@@ -172,7 +172,7 @@ impl NodeRuntime {
     /// This function is not generic, so that Tokio's task code is compiled only once for all callers.
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
-        self.tasks().spawn(async move {
+        self.tasks.lock().spawn(async move {
             tokio::select! {
                 biased;
                 () = stop.stopped() => {}
@@ -200,7 +200,7 @@ impl NodeRuntime {
         });
         let cleared = self.changes.clear().await;
         self.shutdown().await;
-        self.writer.remove_files()?;
+        self.writer.files.remove_all()?;
         cleared
             .unwrap_or_else(|_| Err("the data plane reconciler has stopped".to_owned()))
             .map_err(LeaveError::DataPath)
@@ -219,7 +219,7 @@ impl NodeRuntime {
         };
         self.update(|machine, now, _| machine.leave(now));
         self.stop.trigger();
-        let mut tasks = std::mem::take(&mut *self.tasks());
+        let mut tasks = std::mem::take(&mut *self.tasks.lock());
         let all_finished = async { while tasks.join_next().await.is_some() {} };
         if timeout(SHUTDOWN_TIMEOUT, all_finished).await.is_err() {
             tracing::warn!("aborting node tasks that did not stop in time");
@@ -227,10 +227,6 @@ impl NodeRuntime {
         tasks.shutdown().await;
         reconciler.stop().await;
         self.writer.persist_state().await;
-    }
-
-    fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.tasks.lock()
     }
 }
 

@@ -18,12 +18,9 @@ use overlay_cluster::{
 };
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_diagnostics::finding::Finding;
-use overlay_ebpf::abi::{PeerIndex, Vni};
-use overlay_endpoint::{attach::reservation::Reservation, gateway::is_gateway_of};
-use overlay_gossip::{
-    anti_entropy::SyncError,
-    record::{EndpointRecord, RecordBody},
-};
+use overlay_ebpf::abi::PeerIndex;
+use overlay_endpoint::attach::reservation::Reservation;
+use overlay_gossip::anti_entropy::SyncError;
 use overlay_node::{NodeAction, NodeMachine};
 use overlay_primitives::{diagnostic::Message, time::Instant};
 use overlay_reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent};
@@ -52,8 +49,9 @@ pub(super) struct SharedMachine {
     members: Arc<LiveMembers>,
     view: watch::Sender<Arc<ClusterView>>,
     outcome: watch::Sender<Arc<ApplyOutcome>>,
-    /// Notified when the state machine's next timer deadline may have changed.
-    deadline_changed: Notify,
+    /// Notified when the state machine's next timer deadline may have changed. Only one task may
+    /// wait for this.
+    pub deadline_changed: Notify,
 }
 
 /// Runtime state that is derived from the state machine's actions and their results.
@@ -285,11 +283,6 @@ impl SharedMachine {
         self.outcome.borrow().clone()
     }
 
-    /// Completes when the next timer deadline may have changed. Only one task may wait for this.
-    pub async fn deadline_changed(&self) {
-        self.deadline_changed.notified().await;
-    }
-
     /// Calls `read` with both the state machine and the [`NodeState`] locked.
     pub fn inspect<T>(&self, read: impl FnOnce(&NodeMachine, &NodeState) -> T) -> T {
         let machine = self.machine.lock();
@@ -365,52 +358,6 @@ impl SharedMachine {
 
     pub fn reservations(&self) -> Vec<Reservation> {
         self.read(|machine| machine.endpoints().reservations().cloned().collect())
-    }
-
-    /// Returns the accepted endpoints of all nodes, including this node. A local endpoint is
-    /// included only after it has been announced through gossip.
-    pub fn cluster_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
-        let mut endpoints = Vec::new();
-        self.for_each_cluster_endpoint(|_, node, it| endpoints.push((*node, it.clone())));
-        endpoints
-    }
-
-    /// Counts the [`Self::cluster_endpoints`] of each network that has any. Gateways are excluded,
-    /// because they are removed together with their network.
-    pub fn endpoint_counts(&self) -> BTreeMap<Vni, u32> {
-        let mut counts = BTreeMap::<Vni, u32>::new();
-        self.for_each_cluster_endpoint(|view, node, endpoint| {
-            if !is_gateway_of(view, node, endpoint.mac) {
-                *counts.entry(endpoint.vni).or_default() += 1;
-            }
-        });
-        counts
-    }
-
-    fn for_each_cluster_endpoint(
-        &self,
-        mut visit: impl FnMut(&ClusterView, &NodeId, &EndpointRecord),
-    ) {
-        self.read(|machine| {
-            let view = machine.view();
-            for signed in machine.gossip().store().records_of(view.node) {
-                if let Some(RecordBody::Endpoint(endpoint)) = signed.record().content.into_body() {
-                    visit(view, &view.node, &endpoint);
-                }
-            }
-            for (node, endpoint) in machine.accepted_endpoints().endpoints() {
-                visit(view, node, endpoint);
-            }
-        });
-    }
-
-    /// Returns the reason why the endpoint with the host device `device` cannot carry traffic: its
-    /// setup failed, or this host drops all traffic of its network. Returns `None` if the endpoint
-    /// works.
-    pub fn endpoint_problem(&self, vni: Vni, device: &str) -> Option<Message> {
-        let outcome = self.outcome.borrow();
-        let failure = outcome.failed_endpoints.get(device);
-        failure.or_else(|| outcome.closed.get(&vni)).cloned()
     }
 
     /// Returns the nodes that gossip reports as up, including this node.

@@ -12,10 +12,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_cluster::{
-    id::Generation,
-    replicated::view::{ClusterView, ViewVersion},
-};
+use overlay_cluster::replicated::view::{ClusterView, ViewVersion};
 use overlay_dataplane::{desired::LocalEndpoint, path_mtu::MeasuredMtus};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
@@ -64,31 +61,26 @@ impl NodeFiles {
     /// Saves the current key epoch and then the view. The epoch is written first, because the view
     /// can be fetched from the managers again if its write is lost.
     pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
-        self.with_membership(|files| {
-            // After a failed write, it is unknown which view is on disk.
-            *self.saved_view.lock() = None;
-            files.save_epoch(view.epochs.current)?;
-            files.save_view(view)?;
-            *self.saved_view.lock() = Some(view.clone());
-            Ok(())
-        })
+        let files = self.membership.lock();
+        // After a failed write, it is unknown which view is on disk.
+        *self.saved_view.lock() = None;
+        files.save_epoch(view.epochs.current)?;
+        files.save_view(view)?;
+        *self.saved_view.lock() = Some(view.clone());
+        Ok(())
     }
 
     /// Saves only the changes since the view was last written in full, if they are a small part of
     /// a large view. Otherwise saves the whole view.
     fn save_view_or_changes(&self, view: &ClusterView) -> Result<(), StateError> {
-        let is_saved = self.with_membership(|files| {
+        {
+            let files = self.membership.lock();
             let base = self.saved_view.lock().clone();
-            match base.and_then(|base| view.small_delta_from(&base)) {
-                Some(delta) => files.save_view_changes(view.node, delta).map(|()| true),
-                None => Ok(false),
+            if let Some(delta) = base.and_then(|base| view.small_delta_from(&base)) {
+                return files.save_view_changes(view.node, delta);
             }
-        })?;
-        if is_saved {
-            Ok(())
-        } else {
-            self.save_view(view)
         }
+        self.save_view(view)
     }
 
     /// Saves the view if the stored view lacks the network of one of `endpoints`. Otherwise, the
@@ -115,10 +107,6 @@ impl NodeFiles {
         }
     }
 
-    pub fn save_generation(&self, generation: Generation) -> Result<(), StateError> {
-        self.with_membership(|files| files.save_generation(generation))
-    }
-
     /// Saves the endpoint list, unless this `version` or a later one is already on disk.
     pub fn save_endpoints(&self, version: u64, list: &[LocalEndpoint]) -> Result<(), StateError> {
         let mut saved = self.endpoints_version.lock();
@@ -136,13 +124,12 @@ impl NodeFiles {
         &self,
         list: impl FnOnce() -> Vec<Reservation>,
     ) -> Result<(), StateError> {
-        self.with_membership(|files| {
-            let list = list();
-            match files.reservations() {
-                Ok(saved) if saved == list => Ok(()),
-                _ => files.save_reservations(&list),
-            }
-        })
+        let files = self.membership.lock();
+        let list = list();
+        match files.reservations() {
+            Ok(saved) if saved == list => Ok(()),
+            _ => files.save_reservations(&list),
+        }
     }
 
     /// Deletes the stored endpoints and membership files, after the node has left the cluster.
@@ -150,21 +137,13 @@ impl NodeFiles {
         endpoints::remove(&self.run)?;
         readiness::remove(&self.run)?;
         applied_policies::remove(&self.run)?;
-        self.with_membership(MembershipFiles::clear)
-    }
-
-    fn with_membership<T>(
-        &self,
-        work: impl FnOnce(&MembershipFiles) -> Result<T, StateError>,
-    ) -> Result<T, StateError> {
-        let files = self.membership.lock();
-        work(&files)
+        self.membership.lock().clear()
     }
 }
 
 /// Writes the state machine's persistent state to the [`NodeFiles`], on blocking threads.
 pub(super) struct StateWriter {
-    files: NodeFiles,
+    pub files: NodeFiles,
     machine: Arc<SharedMachine>,
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
@@ -203,14 +182,15 @@ impl StateWriter {
         let result = write_blocking(move || {
             let generation = writer.queues.pending().generation.take();
             if let Some(generation) = generation {
-                writer.files.save_generation(generation).inspect_err(|_| {
+                let saved = writer.files.membership.lock().save_generation(generation);
+                saved.inspect_err(|_| {
                     writer.queues.pending().generation.get_or_insert(generation);
                 })?;
             }
             let view = writer.machine.view();
             let is_removed = writer.machine.is_evicted();
             if is_removed || view.version != writer.first_version {
-                (writer.files).with_membership(|files| files.set_removed(is_removed))?;
+                writer.files.membership.lock().set_removed(is_removed)?;
             }
             if view.peers.contains_key(&view.node) {
                 writer.write_routes()?;
@@ -227,13 +207,12 @@ impl StateWriter {
     }
 
     fn write_routes(&self) -> Result<(), StateError> {
-        self.files.with_membership(|files| {
-            let Some(routes) = self.queues.pending().routes.take() else {
-                return Ok(());
-            };
-            files.save_routes(&routes).inspect_err(|_| {
-                self.queues.pending().routes.get_or_insert(routes.clone());
-            })
+        let files = self.files.membership.lock();
+        let Some(routes) = self.queues.pending().routes.take() else {
+            return Ok(());
+        };
+        files.save_routes(&routes).inspect_err(|_| {
+            self.queues.pending().routes.get_or_insert(routes.clone());
         })
     }
 
@@ -294,7 +273,7 @@ impl StateWriter {
                 let view = writer.machine.view();
                 let members = BTreeSet::from_iter(view.peers.values().map(|it| it.index));
                 measured.retain(|path, _| members.contains(&path.peer));
-                (writer.files).with_membership(|files| files.save_path_mtus(&measured))
+                writer.files.membership.lock().save_path_mtus(&measured)
             });
             if let Err(error) = write.await {
                 tracing::warn!(%error, "failed to store the path MTUs; a restarted agent measures them again");
@@ -319,11 +298,6 @@ impl StateWriter {
             writer.files.save_endpoints(number, &list)
         })
         .await
-    }
-
-    /// Deletes the node's state files, after the node has left the cluster.
-    pub fn remove_files(&self) -> Result<(), StateError> {
-        self.files.remove_all()
     }
 }
 

@@ -11,25 +11,21 @@ use std::{
 use overlay_api::service::Service;
 use overlay_cluster::{id::NodeId, identity::unlock::UnlockKey, replicated::view::ClusterView};
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_ebpf::abi::{PeerIndex, Vni};
-use overlay_endpoint::attach::reservation::Reservation;
-use overlay_gossip::record::EndpointRecord;
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{attach::reservation::Reservation, gateway::is_gateway_of};
+use overlay_gossip::record::{EndpointRecord, RecordBody};
 use overlay_kernel::bpf::BpfError;
 use overlay_node::NodeMachine;
-use overlay_paths::probe::{PathId, PathKind, cause::PathProblem};
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
-    time::{Instant, Timestamp},
+    time::Instant,
 };
 use overlay_reconciler::ApplyOutcome;
 use overlay_service::row::ClusterService;
 use overlay_transport::random::KernelRng;
 use tokio::sync::watch;
 
-use super::{
-    NodeRuntime, backends::ConnectionCounts, error::StartError, overview_fanout::OverviewError,
-    probing::PathPingResult, upstream::UpstreamError,
-};
+use super::{NodeRuntime, backends::ConnectionCounts, error::StartError, upstream::UpstreamError};
 
 /// Access to the state machine, the cluster view and the manager role.
 impl NodeRuntime {
@@ -60,16 +56,50 @@ impl NodeRuntime {
         self.machine.endpoints()
     }
 
+    /// Returns the accepted endpoints of all nodes, including this node. A local endpoint is
+    /// included only after it has been announced through gossip.
     pub fn cluster_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
-        self.machine.cluster_endpoints()
+        let mut endpoints = Vec::new();
+        self.for_each_cluster_endpoint(|_, node, it| endpoints.push((*node, it.clone())));
+        endpoints
     }
 
+    /// Counts the [`Self::cluster_endpoints`] of each network that has any. Gateways are excluded,
+    /// because they are removed together with their network.
     pub fn endpoint_counts(&self) -> BTreeMap<Vni, u32> {
-        self.machine.endpoint_counts()
+        let mut counts = BTreeMap::<Vni, u32>::new();
+        self.for_each_cluster_endpoint(|view, node, endpoint| {
+            if !is_gateway_of(view, node, endpoint.mac) {
+                *counts.entry(endpoint.vni).or_default() += 1;
+            }
+        });
+        counts
     }
 
+    fn for_each_cluster_endpoint(
+        &self,
+        mut visit: impl FnMut(&ClusterView, &NodeId, &EndpointRecord),
+    ) {
+        self.read(|machine| {
+            let view = machine.view();
+            for signed in machine.gossip().store().records_of(view.node) {
+                if let Some(RecordBody::Endpoint(endpoint)) = signed.record().content.into_body() {
+                    visit(view, &view.node, &endpoint);
+                }
+            }
+            for (node, endpoint) in machine.accepted_endpoints().endpoints() {
+                visit(view, node, endpoint);
+            }
+        });
+    }
+
+    /// Returns the reason why the endpoint with the host device `device` cannot carry traffic: its
+    /// setup failed, or this host drops all traffic of its network. Returns `None` if the endpoint
+    /// works.
     pub fn endpoint_problem(&self, vni: Vni, device: &str) -> Option<Message> {
-        self.machine.endpoint_problem(vni, device)
+        let outcome = self.machine.outcome();
+        let failure = outcome.failed_endpoints.get(device);
+        failure.or_else(|| outcome.closed.get(&vni)).cloned()
     }
 
     pub fn live_nodes(&self) -> BTreeSet<NodeId> {
@@ -120,16 +150,8 @@ impl NodeRuntime {
     }
 }
 
-/// Operations for path probing, services and overview requests.
+/// Operations on services.
 impl NodeRuntime {
-    pub async fn ping(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<PathPingResult> {
-        self.probing.ping_peer(peer, kinds).await
-    }
-
-    pub fn diagnose_path(&self, path: PathId) -> Option<PathProblem> {
-        self.probing.diagnose_path(path)
-    }
-
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
         self.backends.count_connections()
     }
@@ -148,17 +170,5 @@ impl NodeRuntime {
         filter: impl Fn(&str) -> bool,
     ) -> Result<Vec<Service>, BpfError> {
         self.backends.cluster_ip_services(counts, filter)
-    }
-
-    pub async fn query_overview(
-        &self,
-        live: bool,
-        request: impl Fn(&NodeId) -> Option<Vec<u8>>,
-    ) -> BTreeMap<NodeId, Result<Vec<u8>, OverviewError>> {
-        self.overview.query_overview(live, request).await
-    }
-
-    pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {
-        self.overview.last_seen(node)
     }
 }

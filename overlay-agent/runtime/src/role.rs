@@ -34,27 +34,13 @@ const SUPERVISOR_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts, stops and supervises the [`ManagerRole`] as the node's assigned role requires.
 pub(super) struct RoleController {
-    machine: Arc<SharedMachine>,
-    manager: Arc<ManagerRole>,
-    members: Arc<LiveMembers>,
-    reporter: Arc<Reporter>,
+    pub machine: Arc<SharedMachine>,
+    pub manager: Arc<ManagerRole>,
+    pub members: Arc<LiveMembers>,
+    pub reporter: Arc<Reporter>,
 }
 
 impl RoleController {
-    pub fn new(
-        machine: Arc<SharedMachine>,
-        manager: Arc<ManagerRole>,
-        members: Arc<LiveMembers>,
-        reporter: Arc<Reporter>,
-    ) -> Self {
-        Self {
-            machine,
-            manager,
-            members,
-            reporter,
-        }
-    }
-
     /// Unlocks the manager state with the operator's unlock key, and starts Raft.
     pub async fn unlock(&self, key: &UnlockKey) -> Result<(), StartError> {
         let _guard = self.manager.transition_lock.lock().await;

@@ -186,8 +186,8 @@ impl NodeRuntime {
                     .collect(),
                 records: machine.gossip().tracked_objects(),
                 counters: machine.gossip().counters(),
-                unsent: self.gossip.unsent(),
-                overflowed: self.gossip.overflowed(),
+                unsent: self.gossip.outbox.unsent(),
+                overflowed: self.gossip.outbox.overflowed(),
             },
             kernel: KernelStatus {
                 desired: state.desired_attempt,

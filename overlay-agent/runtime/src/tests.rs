@@ -515,7 +515,7 @@ impl NodeTestCluster {
         let client = ControlClient::new(tls.clone(), ClientLimits::default()).unwrap();
         let backend = TestBackend::new(log);
         let own = host.key.node_id();
-        let handler = RequestHandler::new(own, backend.clone(), client.clone());
+        let handler = RequestHandler::new(own, backend.clone(), client.clone(), None);
         let upstream = Upstream::new(own, client.clone(), handler.clone());
         let manager = ManagerFiles::new(&path("state"), stored.view.cluster);
         let connect_etcd: overlay_managers::etcd::api::EtcdConnector =
@@ -838,7 +838,7 @@ fn worker_upstream(host: &NodeTestHost, limits: ClientLimits) -> Upstream {
     let tls = Tls::new(Arc::new(own), known, Arc::new(FixedClock(NOW)));
     let client = ControlClient::new(tls, limits).unwrap();
     let node = host.key.node_id();
-    let handler = RequestHandler::new(node, TestBackend::new(None), client.clone());
+    let handler = RequestHandler::new(node, TestBackend::new(None), client.clone(), None);
     Upstream::new(node, client, handler)
 }
 

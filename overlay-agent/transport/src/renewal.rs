@@ -97,35 +97,17 @@ pub enum RenewalStep {
 
 /// Renews the certificate of this node whenever it is due.
 pub struct CertificateRenewer<R> {
-    key: NodeKey,
-    identity: Arc<TlsIdentity>,
-    client: ControlClient,
-    context: Arc<R>,
-    files: Arc<MembershipFiles>,
-    rng: StdRng,
+    pub key: NodeKey,
+    /// The TLS identity that `client` and this node's control server use.
+    pub identity: Arc<TlsIdentity>,
+    pub client: ControlClient,
+    pub context: Arc<R>,
+    pub files: Arc<MembershipFiles>,
+    /// Must be seeded by the operating system.
+    pub rng: StdRng,
 }
 
 impl<R: RenewalContext> CertificateRenewer<R> {
-    /// `identity` must be the TLS identity that `client` and this node's control server use. `rng`
-    /// must be seeded by the operating system.
-    pub fn new(
-        key: NodeKey,
-        identity: Arc<TlsIdentity>,
-        client: ControlClient,
-        context: Arc<R>,
-        files: Arc<MembershipFiles>,
-        rng: StdRng,
-    ) -> Self {
-        Self {
-            key,
-            identity,
-            client,
-            context,
-            files,
-            rng,
-        }
-    }
-
     /// Renews the certificate whenever it is due. Checks again each time `changed` signals a change
     /// of the cluster state. Returns when the sender of `changed` is dropped.
     pub async fn run(mut self, mut changed: watch::Receiver<u64>) {
@@ -371,14 +353,14 @@ mod tests {
             files.save_view(&view(&context.state.read(), n)).unwrap();
             let tls = Tls::new(identity.clone(), members.clone(), clock);
             let client = ControlClient::new(tls, ClientLimits::default()).unwrap();
-            let renewer = CertificateRenewer::new(
-                key(n),
-                identity.clone(),
+            let renewer = CertificateRenewer {
+                key: key(n),
+                identity: identity.clone(),
                 client,
-                context.clone(),
-                files.clone(),
-                rng(8),
-            );
+                context: context.clone(),
+                files: files.clone(),
+                rng: rng(8),
+            };
             Self {
                 context,
                 members,

@@ -20,7 +20,9 @@ use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::time::timeout;
 
 use super::{
-    manager_access::{manager_addresses as addresses, require_manager, token_text},
+    manager_access::{
+        manager_addresses as addresses, no_cluster_state, require_manager, token_text,
+    },
     system::{now, rng},
 };
 
@@ -102,10 +104,9 @@ impl ClusterApi {
             ));
         }
         let time = |log: Option<&ClusterState>| log.map(ClusterState::time);
-        let none = || ApiError::unavailable("this manager has not received the cluster state yet");
-        let before = manager.with_log(time).ok_or_else(none)?;
+        let before = manager.with_log(time).ok_or_else(no_cluster_state)?;
         runtime.upstream.propose(Command::ConfirmTime).await?;
-        let now = manager.with_log(time).ok_or_else(none)?;
+        let now = manager.with_log(time).ok_or_else(no_cluster_state)?;
         Ok(ConfirmedTime {
             time: Time(now),
             before: Time(before),
@@ -212,9 +213,7 @@ pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<RootDigest, 
         let authority = Authority::generate(log.id(), &Validity::default(), now, &mut rng);
         Some((log.trust().issuer().digest(), authority))
     });
-    let (expected, authority) = generated.ok_or_else(|| {
-        ApiError::unavailable("this manager has not received the cluster state yet")
-    })?;
+    let (expected, authority) = generated.ok_or_else(no_cluster_state)?;
     let authority = authority.map_err(|error| errors::internal(&error))?;
     let root = authority.root().digest();
     let command = Command::IntroduceRoot {

@@ -97,7 +97,7 @@ impl EndpointApi {
     ) -> Result<LocalEndpoint, ApiError> {
         let granting = match request.exposed.owns.is_empty() {
             true => None,
-            false => Some(self.grants.lock().await),
+            false => Some(self.grants.grant_lock.lock().await),
         };
         let network = request.network.clone();
         let attached = runtime.attach(request).await;
@@ -153,7 +153,7 @@ impl EndpointApi {
         self.resolvers.update_dns_names(&runtime);
         if !endpoint.exposed.owns.is_empty() && !runtime.has_lost_managers() {
             // Release the subnets before returning, because another node may request them next.
-            let _guard = self.grants.lock().await;
+            let _guard = self.grants.grant_lock.lock().await;
             let _ignored = exposed::sync_subnet_grants(&runtime).await;
         }
         Ok(())

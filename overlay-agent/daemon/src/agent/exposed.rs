@@ -7,12 +7,12 @@ use overlay_cluster::replicated::command::Command;
 use overlay_endpoint::owned;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_runtime::NodeRuntime;
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::Mutex;
 
 use super::gateways::{POLL_INTERVAL, RETRY_INTERVAL};
 
 /// Requests the managers' permission (a grant) for each subnet that is routed to an endpoint of
-/// this node, and releases this node's other grants. The caller must hold [`SubnetGrants::lock`].
+/// this node, and releases this node's other grants. The caller must hold [`SubnetGrants::grant_lock`].
 pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let Some(write) =
         runtime.read(|machine| owned::pending_write(machine.view(), machine.endpoints().iter()))
@@ -36,22 +36,17 @@ pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiE
 #[derive(Default)]
 pub struct SubnetGrants {
     /// Held during a request to the managers to grant or release owned subnets.
-    grant_lock: Mutex<()>,
+    pub(super) grant_lock: Mutex<()>,
 }
 
 impl SubnetGrants {
-    /// Keeps other tasks from requesting or releasing grants until the guard is dropped.
-    pub(super) async fn lock(&self) -> MutexGuard<'_, ()> {
-        self.grant_lock.lock().await
-    }
-
     /// Spawns a task that periodically calls [`sync_subnet_grants`]. This releases the grants that
     /// were left behind by a reboot or while the managers were unreachable.
     pub(super) fn spawn_grant_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (grants, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             loop {
-                let guard = grants.lock().await;
+                let guard = grants.grant_lock.lock().await;
                 let failed = sync_subnet_grants(&node).await.err();
                 drop(guard);
                 let pause = if failed.is_none() {

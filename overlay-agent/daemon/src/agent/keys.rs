@@ -10,7 +10,7 @@ use overlay_cluster::{key::epochs::RotationReason, replicated::command::Command}
 use overlay_ebpf::abi::PeerIndex;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 
-use super::manager_access::require_manager;
+use super::manager_access::{no_cluster_state, require_manager};
 
 /// Handles one API call about key epochs.
 pub struct KeyApi {
@@ -56,9 +56,7 @@ impl KeyApi {
         let runtime = &self.runtime;
         let manager = require_manager(runtime)?;
         let policy = manager.with_log(|log| log.map(|log| *log.epochs().policy()));
-        let mut policy = policy.ok_or_else(|| {
-            ApiError::unavailable("this manager has not received the cluster state yet")
-        })?;
+        let mut policy = policy.ok_or_else(no_cluster_state)?;
         for (setting, requested) in [
             (&mut policy.interval, request.interval_seconds),
             (&mut policy.deadline, request.deadline_seconds),

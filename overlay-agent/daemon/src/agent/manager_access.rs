@@ -117,5 +117,9 @@ pub(super) fn token_text(runtime: &NodeRuntime, role: Role) -> Result<SecretText
     require_manager(runtime)?
         .with_log(|log| Some(log?.join_token(role).to_text()))
         .map(SecretText::from)
-        .ok_or_else(|| ApiError::unavailable("this manager has not received the cluster state yet"))
+        .ok_or_else(no_cluster_state)
+}
+
+pub(super) fn no_cluster_state() -> ApiError {
+    ApiError::unavailable("this manager has not received the cluster state yet")
 }

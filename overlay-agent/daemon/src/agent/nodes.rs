@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use super::{
     cluster::introduce_root,
     gossip_unreachable, host_addresses,
-    manager_access::require_manager,
+    manager_access::{no_cluster_state, require_manager},
     system::{now, rng},
 };
 use crate::integration::Integrations;
@@ -141,9 +141,7 @@ impl NodeApi {
                 .with_log(|log| Some(log?.tokens().regenerate(log?.now(now), &mut rng)));
             Command::Evict {
                 node: node.id,
-                tokens: tokens.ok_or_else(|| {
-                    ApiError::unavailable("this manager has not received the cluster state yet")
-                })?,
+                tokens: tokens.ok_or_else(no_cluster_state)?,
             }
         } else {
             Command::Remove {
@@ -366,7 +364,7 @@ async fn check_can_be_manager(runtime: &node::NodeRuntime, node: &Node) -> Resul
     }
 }
 
-fn apply_label_changes(
+pub(super) fn apply_label_changes(
     labels: &Labels,
     add: &Labels,
     remove: &[String],

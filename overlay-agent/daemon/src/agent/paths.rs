@@ -98,7 +98,7 @@ impl PathApi {
                 "attach a container on each node to the same network",
             );
         }
-        let pinged = runtime.ping(node.index, &kinds).await;
+        let pinged = runtime.probing.ping_peer(node.index, &kinds).await;
         let route =
             runtime.read(|machine| machine.reachability().peer_route(&node.id).map(Route::from));
         let has_no_path = route.as_ref().is_some_and(Route::has_no_path);
@@ -128,6 +128,7 @@ fn pinged_path(
     let problem = match pinged {
         Some(_) if latency.is_some() => None,
         Some(_) => runtime
+            .probing
             .diagnose_path(PathId {
                 peer: node.index,
                 kind,

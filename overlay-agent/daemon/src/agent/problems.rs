@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 /// Problems outside the node, such as those of Docker, Kubernetes and the metrics server.
 #[derive(Default)]
 pub struct ReportedProblems {
-    /// The current problems with this host's container engine.
-    engine_problems: Mutex<Vec<Problem>>,
+    /// The current problems with this host's container engine. These are not logged.
+    pub engine_problems: Mutex<Vec<Problem>>,
     /// All other current problems, keyed by the component that reported each one.
     external_problems: Mutex<BTreeMap<&'static str, Problem>>,
 }
@@ -36,15 +36,5 @@ impl ReportedProblems {
         all.sort_by(|a, b| a.message.cmp(&b.message));
         all.dedup();
         all
-    }
-
-    /// Replaces the container engine's problems that the status shows.
-    pub fn set_engine_problems(&self, problems: Vec<Problem>) {
-        *self.engine_problems.lock() = problems;
-    }
-
-    /// Returns the problems from the latest [`Self::set_engine_problems`]. These are not logged.
-    pub(super) fn engine_problems(&self) -> Vec<Problem> {
-        self.engine_problems.lock().clone()
     }
 }

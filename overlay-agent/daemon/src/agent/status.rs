@@ -221,7 +221,7 @@ impl StatusReporter {
             shared_with: Vec::new(),
         });
         self.collect_problems(&runtime, &node, &mut problems);
-        problems.extend(self.problems.engine_problems());
+        problems.extend(self.problems.engine_problems.lock().clone());
         if let Some(reason) = &node.eviction_reason {
             // The cluster's managers and nodes no longer matter here, and only a new join helps.
             problems.truncate(host_problems);

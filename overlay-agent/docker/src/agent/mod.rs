@@ -106,10 +106,6 @@ impl DockerHandle {
         }
     }
 
-    pub const fn directories(&self) -> &Directories {
-        &self.directories
-    }
-
     /// Returns all networks on a manager. On a worker, returns the networks that this node may
     /// host.
     pub fn cluster_networks(&self) -> Result<Networks, ApiError> {

@@ -487,7 +487,7 @@ impl RaftTestCluster {
         let tls = Tls::new(own.clone(), backend.clone(), self.time.clone());
         let mut client = ControlClient::new(tls, ClientLimits::default()).expect("a client");
         client.address_overrides = self.address_overrides.clone();
-        let handler = RequestHandler::new(node(n), backend.clone(), client.clone());
+        let handler = RequestHandler::new(node(n), backend.clone(), client.clone(), None);
         let directory = tempfile::tempdir().expect("a directory");
         let clock = Arc::new(SkewedClock {
             time: self.time.clone(),

@@ -6,9 +6,25 @@ use overlay_cluster::{
     key::epochs::{RotationPhase, RotationReason},
     replicated::command::CommandOutcome,
 };
+use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::{Epoch, PeerIndex};
+use overlay_transport::control::request_handler::forward_to_leader;
 
 use super::harness::{RaftTestCluster, node, policy};
+use crate::ClusterManager;
+
+impl ClusterManager {
+    /// Starts a key rotation, forwarding the command to the leader if necessary.
+    async fn rotate(&self, reason: RotationReason) -> Result<CommandOutcome, CommandProposalError> {
+        let command = self.stage_epoch_command(reason)?;
+        match self.propose(command.clone()).await {
+            Err(CommandProposalError::NotLeader {
+                leader: Some((node, address)),
+            }) => forward_to_leader(&self.0.context.setup.client, node, address, command).await,
+            result => result,
+        }
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_rotation_continues_after_leader_failover() {

@@ -54,7 +54,7 @@ pub(super) async fn run(probing: Arc<Probing>) {
     loop {
         task.sync_paths(&mut outcomes);
         task.sync_backend_paths();
-        if task.is_idle() {
+        if task.probing.prober.lock().is_idle() {
             task.publish_results();
             if outcomes.changed().await.is_err() {
                 return;
@@ -90,10 +90,6 @@ impl ProbeTask {
         self.probing.machine.clock.now()
     }
 
-    fn is_idle(&self) -> bool {
-        self.probing.prober.lock().is_idle()
-    }
-
     /// Sends probes and processes their replies. Returns when no path is left to probe.
     async fn exchange_probes(&mut self, socket: &UdpSocket, outcomes: &mut Outcomes) {
         let mut ticks = interval(TICK_INTERVAL);
@@ -102,7 +98,7 @@ impl ProbeTask {
         steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut watched = self.probing.watched.subscribe();
         watched.mark_changed();
-        while !self.is_idle() {
+        while !self.probing.prober.lock().is_idle() {
             let has_new_paths = self.probing.prober.lock().has_new_paths();
             tokio::select! {
                 reply = receive_reply(socket) => self.handle_reply(reply),

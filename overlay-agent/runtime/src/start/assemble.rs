@@ -120,12 +120,12 @@ impl NodeParts {
             queues.clone(),
             reporter.clone(),
         ));
-        let role = Arc::new(RoleController::new(
-            machine.clone(),
-            manager.clone(),
+        let role = Arc::new(RoleController {
+            machine: machine.clone(),
+            manager: manager.clone(),
             members,
-            reporter.clone(),
-        ));
+            reporter: reporter.clone(),
+        });
         let leaser = Arc::new(AddressLeaser::new(
             machine.clone(),
             upstream.clone(),
@@ -147,18 +147,18 @@ impl NodeParts {
             contact,
             listen_addresses,
             address_problem: Mutex::default(),
-            gossip: Arc::new(GossipLoop::new(
-                machine.clone(),
+            gossip: Arc::new(GossipLoop {
+                machine: machine.clone(),
                 outbox,
-                quic_inbox,
-                stop.clone(),
-            )),
+                quic: quic_inbox,
+                stop: stop.clone(),
+            }),
             peers: Arc::new(PeerSync::new(machine.clone(), calls, client.clone())),
-            backends: Arc::new(BackendMonitor::new(
-                machine.clone(),
-                reporter.clone(),
-                pins.clone(),
-            )),
+            backends: Arc::new(BackendMonitor {
+                machine: machine.clone(),
+                reporter: reporter.clone(),
+                pins,
+            }),
             overview: Arc::new(OverviewFanout::new(
                 machine.clone(),
                 client,

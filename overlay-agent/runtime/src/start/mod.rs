@@ -101,12 +101,7 @@ impl NodeRuntime {
         let tls = client.tls().clone();
         let node_key = setup.stored.key.signing_key().clone();
         let manager = ManagerRole::new(files, client.clone(), setup.connect_etcd, node_key);
-        let handler = RequestHandler::with_join_policy(
-            view.node,
-            manager.clone(),
-            client.clone(),
-            join_policy,
-        );
+        let handler = RequestHandler::new(view.node, manager.clone(), client.clone(), join_policy);
         let upstream = Upstream::new(view.node, client.clone(), handler.clone());
         let server = ControlServer::new(tls, handler, ServerLimits::default())?;
         let rng = manager::rng()?;
@@ -125,23 +120,23 @@ impl NodeRuntime {
         node.role.reconcile_role().await;
         if let Some(endpoint) = client.dialer.quic_endpoint().cloned() {
             let serving = server.clone().serve_quic(endpoint, node.stop.subscribe());
-            node.tasks().spawn(serving);
+            node.tasks.lock().spawn(serving);
         }
         for listener in listeners {
             let serving = server.clone().serve(listener, node.stop.subscribe());
-            node.tasks().spawn(serving);
+            node.tasks.lock().spawn(serving);
         }
         if let Some(manager) = manager.cluster_manager() {
             node.spawn(manager.resume_elections());
         }
-        let renewer = CertificateRenewer::new(
-            node.key.clone(),
+        let renewer = CertificateRenewer {
+            key: node.key.clone(),
             identity,
             client,
-            node.role.clone(),
-            Arc::new(membership),
+            context: node.role.clone(),
+            files: Arc::new(membership),
             rng,
-        );
+        };
         node.spawn(renewer.run(manager.changed.subscribe()));
         node.spawn(node.role.clone().watch_role());
         node.spawn(node.role.clone().watch_log());

@@ -26,7 +26,9 @@ impl NodeRuntime {
         directories: Directories,
     ) {
         self.peers.queue_initial_syncs();
-        self.tasks().spawn(self.gossip.clone().run_gossip(sockets));
+        self.tasks
+            .lock()
+            .spawn(self.gossip.clone().run_gossip(sockets));
         self.spawn(self.views.clone().watch_view());
         self.spawn(self.views.clone().pull_view_on_hints());
         self.spawn(evidence::prove_position(

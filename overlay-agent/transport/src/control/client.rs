@@ -290,21 +290,6 @@ impl ControlClient {
     }
 }
 
-/// Joins a cluster through the manager at `address`. If `cluster` is given, the manager must belong
-/// to that cluster.
-///
-/// Returns the manager's identity and its validated response. The response holds a certificate for
-/// the key in the request, and a set of root CAs that includes the root pinned by the join token.
-pub async fn join(
-    address: SocketAddr,
-    join: JoinParams,
-    cluster: Option<ClusterId>,
-    clock: Arc<dyn TimeProvider>,
-    limits: ClientLimits,
-) -> Result<(CertificateIdentity, JoinGrant), ClientError> {
-    join_from(JoinOrigin::default(), address, join, cluster, clock, limits).await
-}
-
 /// How a host proves its name to a manager that has a join policy.
 #[derive(Debug, Clone, Default)]
 pub struct JoinOrigin {
@@ -313,7 +298,11 @@ pub struct JoinOrigin {
     pub identity: Option<IdentityToken>,
 }
 
-/// Like [`join`], but proves this host's name with `origin`.
+/// Joins a cluster through the manager at `address`. If `cluster` is given, the manager must belong
+/// to that cluster.
+///
+/// Returns the manager's identity and its validated response. The response holds a certificate for
+/// the key in the request, and a set of root CAs that includes the root pinned by the join token.
 pub async fn join_from(
     JoinOrigin { source, identity }: JoinOrigin,
     address: SocketAddr,

@@ -68,11 +68,6 @@ impl<K: Eq + Hash + Copy> ConnectionPermits<K> {
             key,
         })
     }
-
-    /// Returns the number of permits that are currently held, over all keys.
-    pub fn in_use(&self) -> usize {
-        self.in_use.lock().total
-    }
 }
 
 impl<K: Eq + Hash> Drop for ConnectionPermit<K> {
@@ -107,7 +102,7 @@ mod tests {
             Some(ConnectionLimitError::Total(3))
         );
         drop(first);
-        assert_eq!(permits.in_use(), 2);
+        assert_eq!(permits.in_use.lock().total, 2);
         let _fourth = permits.try_acquire('c').expect("free");
         assert!(permits.in_use.lock().by_key.len() == 3);
     }

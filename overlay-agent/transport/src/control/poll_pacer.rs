@@ -51,7 +51,7 @@ impl PollPacer {
 
     /// Waits until the response to a node whose view has the version `have` may be sent.
     pub async fn wait_for_turn(&self, have: ViewVersion) {
-        let delay = self.reserve(self.started.elapsed());
+        let delay = self.pacer.lock().reserve(self.started.elapsed());
         if delay.is_zero() {
             return;
         }
@@ -65,11 +65,6 @@ impl PollPacer {
         let elapsed = latest.duration_since(self.started);
         let steps = elapsed.as_millis() / TIMEOUT_GRANULARITY.as_millis();
         u32::try_from(steps).map_or(latest, |steps| self.started + TIMEOUT_GRANULARITY * steps)
-    }
-
-    fn reserve(&self, now: Duration) -> Duration {
-        let mut pacer = self.pacer.lock();
-        pacer.reserve(now)
     }
 }
 
@@ -89,7 +84,7 @@ mod tests {
         };
         let pacer = PollPacer::default();
         // A reservation in the future gives the next responses the longest delay.
-        pacer.reserve(Duration::from_secs(3600));
+        pacer.pacer.lock().reserve(Duration::from_secs(3600));
         pacer.observe_evictions(0, version(6));
         let mut waiting = pin!(pacer.wait_for_turn(version(5)));
         assert!(waiting.as_mut().now_or_never().is_none());

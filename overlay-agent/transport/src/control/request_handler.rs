@@ -193,11 +193,7 @@ pub struct RequestHandler {
 }
 
 impl RequestHandler {
-    pub fn new(own: NodeId, backend: Arc<dyn ControlBackend>, client: ControlClient) -> Arc<Self> {
-        Self::with_join_policy(own, backend, client, None)
-    }
-
-    pub fn with_join_policy(
+    pub fn new(
         local_id: NodeId,
         backend: Arc<dyn ControlBackend>,
         client: ControlClient,

@@ -17,7 +17,7 @@ use overlay_cluster::id::NodeId;
 use overlay_control::{
     grant_encoder::GrantEncoder,
     handler::Caller,
-    join::{JoinGrant, JoinRequest, JoinResponse},
+    join::{JoinRequest, JoinResponse},
     member::{MemberRequest, MemberResponse},
     message::ControlMessage,
     raft::{RaftRequest, RaftResponse},
@@ -370,18 +370,13 @@ impl ControlServer {
         if let Some(request) = frame::receive(stream, transfer.base, transfer).await? {
             match self.with_timeout(self.service.join(from, request)).await? {
                 JoinResponse::Joined(grant) => {
-                    let encoded = self.encode_grant(&grant);
+                    let encoded = self.grants.lock().encode(&grant);
                     frame::send_encoded::<JoinResponse>(stream, &encoded, transfer).await?;
                 }
                 rejection => frame::send(stream, &rejection, transfer).await?,
             }
         }
         Ok(())
-    }
-
-    fn encode_grant(&self, grant: &JoinGrant) -> Vec<u8> {
-        let mut encoder = self.grants.lock();
-        encoder.encode(grant)
     }
 
     async fn serve_renewal(

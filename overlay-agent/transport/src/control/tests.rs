@@ -60,7 +60,7 @@ use tokio::{
 };
 
 use super::{
-    client::{ClientError, ControlClient, exchange, join},
+    client::{ClientError, ControlClient, JoinOrigin, exchange, join_from},
     frame::FrameError,
     limits::{ClientLimits, ServerLimits, TransferTimeout},
     quic,
@@ -270,7 +270,7 @@ impl ControlChannelFixture {
             .expect("issues");
         let tls = tls(&own, &certificate, &members, NOW);
         let client = ControlClient::new(tls.clone(), client_limits()).expect("a client");
-        let handler = RequestHandler::new(own.node_id(), manager.clone(), client);
+        let handler = RequestHandler::new(own.node_id(), manager.clone(), client, None);
         let server = ControlServer::new(tls, handler, limits()).expect("a server");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.expect("a port");
@@ -295,7 +295,7 @@ impl ControlChannelFixture {
         let own = TlsIdentity::new(key(1), &certificate.expect("issues")).expect("an identity");
         let tls = Tls::new(Arc::new(own), members, Arc::new(FixedClock(NOW)));
         let client = ControlClient::new(tls.clone(), client_limits()).expect("a client");
-        let handler = RequestHandler::new(self.id, self.manager.clone(), client);
+        let handler = RequestHandler::new(self.id, self.manager.clone(), client, None);
         let server = ControlServer::new(tls.clone(), handler, limits()).expect("a server");
         (tls, server)
     }
@@ -315,7 +315,8 @@ impl ControlChannelFixture {
     /// node's new certificate.
     async fn join(&self, n: u8) -> ControlClient {
         let clock = Arc::new(FixedClock(NOW));
-        let joined = join(
+        let joined = join_from(
+            JoinOrigin::default(),
             self.address,
             self.join_request(n),
             None,
@@ -462,7 +463,8 @@ async fn join_fails_on_name_conflict_and_on_foreign_manager() {
         name: name(1),
         ..fixture.join_request(2)
     };
-    let rejection = join(
+    let rejection = join_from(
+        JoinOrigin::default(),
         fixture.address,
         request,
         None,
@@ -479,7 +481,8 @@ async fn join_fails_on_name_conflict_and_on_foreign_manager() {
     );
 
     let other = ControlChannelFixture::new(9).await;
-    let rejection = join(
+    let rejection = join_from(
+        JoinOrigin::default(),
         other.address,
         fixture.join_request(2),
         None,
@@ -705,7 +708,7 @@ async fn view_is_rejected_before_its_body_unless_it_was_requested() {
 async fn waiting_long_poll_holds_little_memory() {
     let fixture = ControlChannelFixture::new(1).await;
     let client = fixture.join(2).await;
-    let handler = RequestHandler::new(fixture.id, fixture.manager.clone(), client);
+    let handler = RequestHandler::new(fixture.id, fixture.manager.clone(), client, None);
     let caller = Caller {
         node: key(2).node_id(),
         role: Role::Worker,

@@ -81,7 +81,7 @@ impl OverviewClient {
             Host {
                 last_seen: match response {
                     Ok(_) => Some(now),
-                    Err(_) => runtime.last_seen(&node.id).map(Into::into),
+                    Err(_) => runtime.overview.last_seen(&node.id).map(Into::into),
                 },
                 silence: response
                     .as_ref()
@@ -209,7 +209,9 @@ impl OverviewClient {
         request: impl Fn(&NodeId) -> Option<OverviewRequest>,
     ) -> Result<Vec<(ListedNode, Result<T, OverviewError>)>, ApiError> {
         let view = runtime.view();
-        let others = runtime.query_overview(live, |node| Some(encode(&request(node)?)));
+        let others = runtime
+            .overview
+            .query_overview(live, |node| Some(encode(&request(node)?)));
         let local = async { Some(self.query_self(&request(&view.node)?).await) };
         let (local, mut responses) = tokio::join!(local, others);
         responses.extend(local.map(|it| (view.node, it)));
