@@ -89,7 +89,6 @@ macro_rules! each_target {
             rotation("overlay-node") {
                 acknowledgement = rotation::acknowledgement, 400;
                 digest = rotation::digest, 1200;
-                ephemeral_record = rotation::ephemeral_record, 1024;
                 hostile_peer = rotation::hostile_peer, 1600;
             }
             text("overlay-node") {

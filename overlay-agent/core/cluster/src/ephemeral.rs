@@ -86,55 +86,8 @@ pub struct EphemeralRecord {
     pub lanes: u8,
 }
 
-/// An error from decoding an [`EphemeralRecord`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EphemeralRecordError {
-    /// This release does not support the format version in the first byte.
-    #[error("the ephemeral key record has format version {0}, but this release supports version \
-         {version}; upgrade the older node", version = EphemeralRecord::VERSION)]
-    Version(u8),
-    /// The input is empty or is not valid postcard.
-    #[error("the ephemeral key record is malformed: {0}")]
-    Malformed(#[from] postcard::Error),
-    /// The given number of unexpected bytes follows the record.
-    #[error("the ephemeral key record has {0} unexpected bytes at its end")]
-    Trailing(usize),
-    /// The number of SA lanes is outside the range 1 to 16.
-    #[error("the ephemeral key record requests {0} lanes, but the allowed range is 1 to 16")]
-    Lanes(u8),
-}
-
-impl EphemeralRecord {
-    pub const VERSION: u8 = 1;
-
-    /// Encodes the record as a version byte followed by postcard.
-    pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = vec![Self::VERSION];
-        bytes.extend(postcard::to_stdvec(self).expect("fixed fields encode"));
-        bytes
-    }
-
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, EphemeralRecordError> {
-        let (version, body) = bytes
-            .split_first()
-            .ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
-        if *version != Self::VERSION {
-            return Err(EphemeralRecordError::Version(*version));
-        }
-        let (record, rest) = postcard::take_from_bytes::<Self>(body)?;
-        if !rest.is_empty() {
-            return Err(EphemeralRecordError::Trailing(rest.len()));
-        }
-        if !(1..=16).contains(&record.lanes) {
-            return Err(EphemeralRecordError::Lanes(record.lanes));
-        }
-        Ok(record)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
@@ -154,37 +107,5 @@ mod tests {
         let printed = format!("{key:?}");
         assert_eq!(printed, format!("EphemeralKey({})", key.public()));
         assert!(!printed.contains("abab"));
-    }
-
-    proptest! {
-        #[test]
-        fn ephemeral_key_records_round_trip(
-            incarnation: u32, number: u32, hash: [u8; 8], generation: u64, public: [u8; 32], lanes in 1..=16u8,
-        ) {
-            let record = EphemeralRecord {
-                epoch: EpochName { incarnation, number, hash },
-                generation: Generation(generation),
-                public: PublicKey::from_bytes(public),
-                lanes,
-            };
-            let bytes = record.to_bytes();
-            prop_assert_eq!(EphemeralRecord::from_bytes(&bytes), Ok(record));
-            for len in 0..bytes.len() {
-                prop_assert!(EphemeralRecord::from_bytes(&bytes[..len]).is_err());
-            }
-        }
-
-        #[test]
-        fn ephemeral_key_record_parser_never_panics_on_random_input(bytes: Vec<u8>) {
-            let _ = EphemeralRecord::from_bytes(&bytes);
-        }
-    }
-
-    #[test]
-    fn unknown_ephemeral_key_record_version_is_reported() {
-        assert_eq!(
-            EphemeralRecord::from_bytes(&[9, 0]),
-            Err(EphemeralRecordError::Version(9))
-        );
     }
 }

@@ -10,6 +10,6 @@
 pub mod epoch_secrets;
 pub mod pair;
 
-pub use crate::ephemeral::{EphemeralKey, EphemeralRecord, EphemeralRecordError, PublicKey};
+pub use crate::ephemeral::{EphemeralKey, EphemeralRecord, PublicKey};
 pub use epoch_secrets::{EpochSecrets, SecretsMismatchError};
 pub use pair::{PairError, PairSecret, SaParty, SaTranscript};

@@ -21,21 +21,7 @@ use crate::harness::Target;
 
 /// The fuzz targets for the message parsers. [`hostile_peer`] is not listed, because it accepts any
 /// input and has no sample input (seed).
-pub const TARGETS: [Target; 3] = [
-    ("ephemeral_record", ephemeral_record),
-    ("acknowledgement", acknowledgement),
-    ("digest", digest),
-];
-
-/// Checks that the body of an ephemeral key record is within its bounds and round-trips.
-pub fn ephemeral_record(bytes: &[u8]) -> bool {
-    let Ok(record) = EphemeralRecord::from_bytes(bytes) else {
-        return false;
-    };
-    assert!((1..=16).contains(&record.lanes));
-    assert_eq!(EphemeralRecord::from_bytes(&record.to_bytes()), Ok(record));
-    true
-}
+pub const TARGETS: [Target; 2] = [("acknowledgement", acknowledgement), ("digest", digest)];
 
 /// Checks that an acknowledgement is within its bounds and round-trips.
 pub fn acknowledgement(bytes: &[u8]) -> bool {
@@ -305,12 +291,6 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         number: 300,
         hash: *b"epoch300",
     };
-    let record = EphemeralRecord {
-        epoch,
-        generation: Generation(1_800_000_000),
-        public: PublicKey::from_bytes([7; 32]),
-        lanes: 4,
-    };
     let message = Acknowledgement {
         cluster: CLUSTER,
         from: PEER,
@@ -359,6 +339,5 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("acknowledgement", message.to_bytes()),
         ("digest", digest.to_bytes()),
-        ("ephemeral_record", record.to_bytes()),
     ]
 }
