@@ -10,7 +10,8 @@ use axum::{
 };
 use http_body_util::BodyExt as _;
 use overlay_api::{
-    ApiError, Code, Empty, cluster::RestoreRequest, parse, policy::PolicyApply, types::PluginCall,
+    ApiError, Code, Empty, cluster::RestoreRequest, dry_run::DryRun, parse, policy::PolicyApply,
+    types::PluginCall,
 };
 use overlay_manifests::MAX_FILE_BYTES;
 use serde::{Serialize, de::DeserializeOwned};
@@ -27,8 +28,8 @@ const MAX_PLUGIN_CALL_BYTES: usize = 16 * 1024 * 1024;
 const MAX_POLICY_APPLY_BYTES: usize = 3 * MAX_FILE_BYTES;
 
 /// Extracts a JSON request body of limited size. A [`RestoreRequest`] has a higher limit, because
-/// it contains a backup. So does a [`PluginCall`], which can list every port, and a
-/// [`PolicyApply`].
+/// it contains a backup. So does a [`PluginCall`], which can list every port, a
+/// [`PolicyApply`] and a [`DryRun`].
 pub struct Json<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
@@ -40,7 +41,8 @@ impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
             limits.backup_bytes
         } else if TypeId::of::<T>() == TypeId::of::<PluginCall>() {
             MAX_PLUGIN_CALL_BYTES
-        } else if TypeId::of::<T>() == TypeId::of::<PolicyApply>() {
+        } else if [TypeId::of::<PolicyApply>(), TypeId::of::<DryRun>()].contains(&TypeId::of::<T>())
+        {
             MAX_POLICY_APPLY_BYTES
         } else {
             limits.body_bytes

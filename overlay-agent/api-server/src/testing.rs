@@ -19,6 +19,7 @@ use overlay_api::{
         RestoreRequest, Restored, RotateToken, Store, StoreMoveRequest, StoreMoved, UnlockKey,
         UnlockRequest,
     },
+    dry_run::{ChangeCall, DryRun, DryRunOutcome},
     endpoint::{Endpoint, EndpointAttach, EndpointQuery, Netns},
     event::{Event, EventQuery, Kind},
     floating::{FloatingAddress, FloatingCreate},
@@ -635,12 +636,27 @@ impl Backend for FakeBackend {
         self.respond(format!("prune_networks {request:?}"), pruned)
     }
 
-    fn allocations(&self) -> ApiFuture<'_, Allocations> {
-        let allocations = Allocations {
-            node_addresses: [([192, 0, 2, 1].into(), name("n1"))].into(),
-            ..Allocations::default()
+    fn dry_run(&self, request: DryRun) -> ApiFuture<'_, DryRunOutcome> {
+        let hides_node = |call: &ChangeCall| {
+            let address = std::net::IpAddr::from([192, 0, 2, 1]);
+            matches!(call, ChangeCall::CreateNetwork(it) if it.subnets.iter().any(|it| it.subnet.contains(&address)))
         };
-        self.respond("allocations", allocations)
+        let error = ApiError::new(
+            Code::Conflict,
+            "the subnet contains node n1",
+            "choose another",
+        );
+        let mut outcome = DryRunOutcome::default();
+        outcome.rejected = request
+            .calls
+            .iter()
+            .position(hides_node)
+            .map(|at| (at, error));
+        self.respond("dry_run", outcome)
+    }
+
+    fn allocations(&self) -> ApiFuture<'_, Allocations> {
+        self.respond("allocations", Allocations::default())
     }
 
     fn services(&self) -> ApiFuture<'_, Vec<Service>> {

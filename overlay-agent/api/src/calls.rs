@@ -114,6 +114,8 @@ macro_rules! each_call {
             Manager POST "/v1/prune/networks": async prune_networks(request: PruneRequest) -> Pruned, Conflict;
             /// Get the subnets, VNIs, addresses and ports that new networks and services must avoid
             Manager GET "/v1/allocations": async allocations() -> Allocations, Conflict;
+            /// Try a series of calls on a copy of the cluster state, and change nothing
+            Manager POST "/v1/dry-run": query dry_run(request: DryRun) -> DryRunOutcome, Conflict;
 
             /// List the endpoints on this node or, with `all`, on all nodes
             Node GET "/v1/endpoints": sync endpoints(?query: EndpointQuery) -> Vec<Endpoint>, NotFound;

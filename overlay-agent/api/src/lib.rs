@@ -44,6 +44,7 @@ pub mod diagnostics;
 #[cfg(test)]
 #[path = "../../../tests/src/docs.rs"]
 mod docs;
+pub mod dry_run;
 pub mod endpoint;
 pub mod error;
 mod error_mapping;
@@ -73,7 +74,7 @@ pub mod trace;
 pub mod types {
     pub use super::plugin::{PluginAnswer, PluginCall};
     pub use super::{
-        address::*, cluster::*, connectivity::*, diagnostics::*, endpoint::*, event::*,
+        address::*, cluster::*, connectivity::*, diagnostics::*, dry_run::*, endpoint::*, event::*,
         floating::*, flow::*, history::*, keys::*, network::*, node::*, overview::*, policy::*,
         route::*, service::*, status::*, throughput::*, trace::*,
     };

@@ -193,7 +193,7 @@ pub struct Blocks {
     pub blocks: Vec<IpNet>,
 }
 
-/// Response to `GET /v1/allocations`. `overlay apply` checks a cluster file against it.
+/// Response to `GET /v1/allocations`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Allocations {

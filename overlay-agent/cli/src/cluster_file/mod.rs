@@ -2,6 +2,8 @@
 //!
 //! `plan` compares the parsed file with the cluster, and this module runs the steps.
 
+#[cfg(test)]
+mod dry_run_tests;
 pub mod format;
 mod networks;
 mod plan;
@@ -18,13 +20,14 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use overlay_api::{Code, client::ApiClient, network::Allocations, policy::PolicyQuery};
+use overlay_api::{Code, client::ApiClient, dry_run::ChangeCall, policy::PolicyQuery};
+use overlay_cluster::identity::Role;
 use overlay_manifests::MAX_FILE_BYTES;
 use overlay_primitives::text::{encoding, visible::escape_line};
 use overlay_program::text_file::{self, FileSpec};
 use serde::Serialize;
 
-use self::plan::{Change, Cluster, Request, Step};
+use self::plan::{Change, Cluster, Step};
 use super::{CliError, Context, Format, Outcome, Terminal, listing::to_json};
 
 const CLUSTER_FILE: FileSpec = FileSpec {
@@ -58,17 +61,17 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
     let text = read(&mut context.terminal, &arguments.file).map_err(CliError::Input)?;
     let file = format::parse(&text).map_err(CliError::input)?;
     let client = &context.client;
-    let (allocations, refusal) = match client.allocations().await {
-        Ok(allocations) => (allocations, None),
-        // An agent of release 0.5 lacks the call.
-        Err(error) if error.code() == Some(Code::NotFound) => (Allocations::default(), None),
+    // An empty dry run shows whether this host can change the cluster.
+    let (has_dry_run, refusal) = match client.dry_run(&plan::dry_run(&[])).await {
+        Ok(_) => (true, None),
+        // An agent of release 0.6 lacks the call.
+        Err(error) if error.code() == Some(Code::NotFound) => (false, None),
         Err(error) if matches!(error.code(), Some(Code::NoQuorum | Code::Conflict)) => {
             return Err(error.into());
         }
-        Err(error) => (Allocations::default(), Some(error)),
+        Err(error) => (false, Some(error)),
     };
     let cluster = Cluster {
-        allocations,
         nodes: client.nodes().await?,
         networks: client.networks().await?,
         services: client.services().await?,
@@ -81,9 +84,13 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
              or run the command on a manager"
         )));
     }
-    let steps = plan::plan(&file, &cluster)?;
+    let mut steps = plan::plan(&file, &cluster)?;
     if let Some(error) = refusal.filter(|_| !steps.is_empty()) {
         return Err(error.into());
+    }
+    if has_dry_run {
+        let outcome = client.dry_run(&plan::dry_run(&steps)).await?;
+        plan::accept(&mut steps, outcome)?;
     }
     check_promotions(client, &steps).await?;
     let expected_warnings = check_policies(client, &cluster, &steps).await?;
@@ -127,36 +134,36 @@ fn read(terminal: &mut Terminal, path: &Path) -> anyhow::Result<String> {
 }
 
 /// Sends one request to the agent, and returns the agent's warnings.
-async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<String>> {
+async fn send(client: &ApiClient, request: &ChangeCall) -> anyhow::Result<Vec<String>> {
     match request {
-        Request::UpdateNode(node, update) => {
+        ChangeCall::UpdateNode(node, update) => {
+            if update.role == Some(Role::Worker) {
+                wait_for_voters(client).await?;
+            }
             client.update_node(node, update).await?;
         }
-        Request::DemoteNode(node, update) => {
-            wait_for_voters(client).await?;
-            client.update_node(node, update).await?;
-        }
-        Request::CreateNetwork(network) => {
+        ChangeCall::CreateNetwork(network) => {
             client.create_network(network).await?;
         }
-        Request::RemoveNetwork(network) => {
+        ChangeCall::RemoveNetwork(network) => {
             client.remove_network(network).await?;
         }
-        Request::CreateService(service) => {
+        ChangeCall::CreateService(service) => {
             client.create_service(service).await?;
         }
-        Request::UpdateService(network, name, update) => {
+        ChangeCall::UpdateService(network, name, update) => {
             client.update_service(network, name, update).await?;
         }
-        Request::RemoveService(network, name) => {
+        ChangeCall::RemoveService(network, name) => {
             client.remove_service(network, name).await?;
         }
-        Request::ApplyPolicies(policies) => {
+        ChangeCall::ApplyPolicies(policies) => {
             return Ok(client.apply_policies(policies).await?.warnings);
         }
-        Request::RemovePolicies(policies) => {
+        ChangeCall::RemovePolicies(policies) => {
             client.remove_policies(policies).await?;
         }
+        other => bail!("this release cannot send {other:?}"),
     }
     Ok(Vec::new())
 }
@@ -164,8 +171,8 @@ async fn send(client: &ApiClient, request: &Request) -> anyhow::Result<Vec<Strin
 /// Has the agent connect to each new manager, because NAT may hide it.
 async fn check_promotions(client: &ApiClient, steps: &[Step]) -> anyhow::Result<()> {
     for step in steps {
-        if let Request::UpdateNode(node, update) = &step.request
-            && update.role.is_some()
+        if let ChangeCall::UpdateNode(node, update) = &step.request
+            && update.role == Some(Role::Manager)
             && let Err(error) = client.check_promotion(node).await
             // An agent of release 0.5 lacks the call.
             && error.code() != Some(Code::NotFound)
@@ -185,7 +192,7 @@ async fn check_policies(
 ) -> anyhow::Result<Vec<String>> {
     let mut warnings = Vec::new();
     for step in steps {
-        if let Request::ApplyPolicies(policies) = &step.request {
+        if let ChangeCall::ApplyPolicies(policies) = &step.request {
             let mut trial = policies.clone();
             trial.dry_run = true;
             // The policies of a new network are validated as policies for all networks.

@@ -4,17 +4,13 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail, ensure};
 use overlay_api::{
-    network::{Allocations, Network, NetworkCreate},
+    dry_run::{ChangeCall, DryRun, DryRunOutcome},
+    network::Network,
     node::{ManagerStatus, Node, NodeStatus, NodeUpdate},
     policy::{PolicyAction, PolicyApply, PolicyDetail, PolicyFile, PolicyRemove, PolicySource},
-    service::{Service, ServiceCreate, ServiceUpdate},
+    service::Service,
 };
-use overlay_cluster::{
-    identity::Role,
-    network::{networks::AttachPolicyError, rules::RuleSubject},
-    replicated::{command::Command, error::LogCommandError, row_error::RowWriteError},
-    rows::log::MAX_ROWS,
-};
+use overlay_cluster::{identity::Role, replicated::command::Command};
 use overlay_policy::retained::retained_name;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -36,8 +32,6 @@ pub struct Cluster {
     pub networks: Vec<Network>,
     pub services: Vec<Service>,
     pub policies: Vec<PolicyDetail>,
-    /// Empty if the agent does not report them.
-    pub allocations: Allocations,
 }
 
 /// The change of one object. `before` or `after` is null if the object does not exist then.
@@ -67,35 +61,21 @@ impl Change {
     }
 }
 
-/// An API call. Services are identified by their network and their name.
-#[derive(Debug)]
-pub enum Request {
-    UpdateNode(String, NodeUpdate),
-    DemoteNode(String, NodeUpdate),
-    CreateNetwork(NetworkCreate),
-    RemoveNetwork(String),
-    CreateService(ServiceCreate),
-    UpdateService(String, String, ServiceUpdate),
-    RemoveService(String, String),
-    ApplyPolicies(PolicyApply),
-    RemovePolicies(PolicyRemove),
-}
-
 #[derive(Debug)]
 pub struct Step {
-    pub request: Request,
+    pub request: ChangeCall,
     /// Empty for a step that only frees published ports.
     pub changes: Vec<Change>,
 }
 
 impl Step {
-    pub fn new(request: Request, change: Change) -> Self {
+    pub fn new(request: ChangeCall, change: Change) -> Self {
         let changes = vec![change];
         Self { request, changes }
     }
 
     pub fn describe_failure(&self) -> String {
-        if let Request::UpdateService(network, name, _) = &self.request {
+        if let ChangeCall::UpdateService(network, name, _) = &self.request {
             return format!("cannot change service {network}/{name}");
         }
         let objects = self.changes.iter();
@@ -108,23 +88,25 @@ impl Step {
     fn rank(&self, own_name: Option<&str>, is_kept: impl Fn(&str) -> bool) -> u8 {
         match &self.request {
             // Removals free the ports and subnets that new objects may need.
-            Request::RemoveService(..) => 0,
-            Request::RemovePolicies(PolicyRemove {
+            ChangeCall::RemoveService(..) => 0,
+            ChangeCall::RemovePolicies(PolicyRemove {
                 network: Some(network),
                 ..
             }) if !is_kept(network.as_str()) => 1,
-            Request::RemoveNetwork(_) => 2,
-            // The constraints of a removed network no longer restrict a node's labels.
-            Request::UpdateNode(..) => 3,
-            Request::CreateNetwork(_) => 4,
-            // Policies are in place before a service exposes their endpoints.
-            Request::ApplyPolicies(_) => 5,
-            // An endpoint stays isolated while one policy replaces another.
-            Request::RemovePolicies(_) => 6,
-            Request::UpdateService(..) => 7,
-            Request::CreateService(_) => 8,
+            ChangeCall::RemoveNetwork(_) => 2,
             // A manager cannot send further requests after its own demotion.
-            Request::DemoteNode(name, _) => 9 + u8::from(Some(name.as_str()) == own_name),
+            ChangeCall::UpdateNode(name, update) if update.role == Some(Role::Worker) => {
+                9 + u8::from(Some(name.as_str()) == own_name)
+            }
+            // The constraints of a removed network no longer restrict a node's labels.
+            ChangeCall::UpdateNode(..) => 3,
+            ChangeCall::CreateNetwork(_) => 4,
+            // Policies are in place before a service exposes their endpoints.
+            ChangeCall::ApplyPolicies(_) => 5,
+            // An endpoint stays isolated while one policy replaces another.
+            ChangeCall::RemovePolicies(_) => 6,
+            ChangeCall::UpdateService(..) => 7,
+            _ => 8,
         }
     }
 }
@@ -132,13 +114,12 @@ impl Step {
 /// Returns the steps that make `cluster` match `file`. Objects that the file omits are kept.
 pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> {
     let mut steps = plan_nodes(file, &cluster.nodes)?;
-    let subnets = networks::plan(file, cluster, &mut steps)?;
-    check_constraints(file, cluster, &subnets)?;
-    steps.extend(services::plan(file, cluster, &subnets)?);
+    let remaining = networks::plan(file, cluster, &mut steps)?;
+    steps.extend(services::plan(file, cluster, &remaining)?);
     for policy in &file.policies {
         if let (Some(network), State::Present) = (&policy.network, policy.state) {
             ensure!(
-                subnets.contains_key(network),
+                remaining.contains(network.as_str()),
                 "policy {} needs network {network}, which does not exist: add it to `networks`",
                 policy.name
             );
@@ -147,28 +128,27 @@ pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> 
     steps.extend(plan_policies(&file.policies, &cluster.policies));
     let own = cluster.nodes.iter().find(|it| it.is_self);
     let is_kept = |name: &str| {
-        subnets.contains_key(name) && cluster.networks.iter().any(|it| it.name.as_str() == name)
+        remaining.contains(name) && cluster.networks.iter().any(|it| it.name.as_str() == name)
     };
     steps.sort_by_cached_key(|step| step.rank(own.map(|it| it.name.as_str()), is_kept));
-    check_row_count(&steps, &cluster.allocations)?;
     Ok(steps)
 }
 
-/// Fails if a step would exceed the cluster's limit of records. Each service and policy counts as one.
-fn check_row_count(steps: &[Step], allocations: &Allocations) -> anyhow::Result<()> {
-    let mut rows = allocations.rows;
-    for step in steps {
-        let count = |action| step.changes.iter().filter(|it| it.action == action).count();
-        let (added, removed) = match &step.request {
-            Request::CreateNetwork(_) => (0, 0),
-            Request::RemoveNetwork(name) => {
-                (0, allocations.networks.get(name).map_or(0, |it| it.rows))
-            }
-            _ => (count(PolicyAction::Created), count(PolicyAction::Removed)),
-        };
-        rows = (rows + added).saturating_sub(removed);
-        if rows > MAX_ROWS {
-            return Err(RowWriteError::Full).context(step.describe_failure());
+/// Returns the request that tries `steps` on the manager.
+pub fn dry_run(steps: &[Step]) -> DryRun {
+    let mut request = DryRun::default();
+    request.calls = steps.iter().map(|it| it.request.clone()).collect();
+    request
+}
+
+/// Fails if the dry run has rejected a step. Otherwise adds the manager's allocations to `steps`.
+pub fn accept(steps: &mut [Step], mut outcome: DryRunOutcome) -> anyhow::Result<()> {
+    for (position, step) in steps.iter_mut().enumerate() {
+        if let Some((_, error)) = outcome.rejected.take_if(|(at, _)| *at == position) {
+            return Err(error).context(step.describe_failure());
+        }
+        if let Some(completed) = outcome.completed.remove(&position) {
+            step.request = completed;
         }
     }
     Ok(())
@@ -202,10 +182,7 @@ fn plan_nodes(file: &ClusterFile, nodes: &[Node]) -> anyhow::Result<Vec<Step>> {
             Role::Manager => managers.insert(&node.name, node),
             Role::Worker => managers.remove(&node.name),
         };
-        let request = match update.role {
-            Some(Role::Worker) => Request::DemoteNode(name.to_string(), update),
-            _ => Request::UpdateNode(name.to_string(), update),
-        };
+        let request = ChangeCall::UpdateNode(name.to_string(), update);
         let before = json!({"role": node.role, "labels": node.labels});
         let after = json!({"role": role, "labels": labels});
         steps.push(Step::new(request, Change::new("node", name, before, after)));
@@ -227,40 +204,6 @@ fn plan_nodes(file: &ClusterFile, nodes: &[Node]) -> anyhow::Result<Vec<Step>> {
         }
     }
     Ok(steps)
-}
-
-/// Rejects labels that would exclude a node from a remaining network in which it holds addresses.
-fn check_constraints(
-    file: &ClusterFile,
-    cluster: &Cluster,
-    remaining: &networks::Subnets,
-) -> anyhow::Result<()> {
-    let entries = file.nodes.iter();
-    let desired: BTreeMap<_, _> = entries
-        .filter_map(|it| Some((&it.name, it.labels.as_ref()?)))
-        .collect();
-    let changed = cluster.nodes.iter().filter_map(|node| {
-        let labels = *desired.get(&node.name)?;
-        (*labels != node.labels).then_some((node, labels))
-    });
-    for (node, labels) in changed {
-        for network in &cluster.networks {
-            let name = network.name.as_str();
-            let used = cluster.allocations.networks.get(name);
-            let mut rules = network.rules.iter();
-            if let Some(rule) =
-                rules.find(|it| it.subject() == RuleSubject::Node && !it.holds(labels))
-                && remaining.contains_key(name)
-                && used.is_some_and(|it| it.holders.contains(&node.id))
-            {
-                let (network, rule) = (network.name.clone(), rule.clone());
-                let broken = AttachPolicyError::Rule { network, rule };
-                let name = node.name.clone();
-                return Err(LogCommandError::LabelsExclude { name, broken }.into());
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Returns one step for each network and state, because the agent commits such a group atomically.
@@ -314,12 +257,12 @@ fn plan_policies(entries: &[PolicyEntry], policies: &[PolicyDetail]) -> Vec<Step
         };
         let name = |it: &PolicyEntry| format!("{}/{}", it.namespace, it.name);
         let request = match is_present {
-            true => Request::ApplyPolicies(PolicyApply {
+            true => ChangeCall::ApplyPolicies(PolicyApply {
                 files: entries.into_iter().map(file).collect(),
                 network,
                 dry_run: false,
             }),
-            false => Request::RemovePolicies(PolicyRemove {
+            false => ChangeCall::RemovePolicies(PolicyRemove {
                 policies: entries.into_iter().map(name).collect(),
                 network,
             }),

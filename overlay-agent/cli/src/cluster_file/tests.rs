@@ -1,17 +1,14 @@
 //! Tests of the cluster file's format and of the plan.
 
-use overlay_api::{
-    network::{Allocations, NetworkAllocations},
-    node::NodeStatus,
-};
+use overlay_api::{dry_run::ChangeCall, node::NodeStatus};
 use overlay_api_server::testing::{node, service};
-use overlay_cluster::{identity::Role, log::settings::SubnetPool};
+use overlay_cluster::identity::Role;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::{
     format::parse,
-    plan::{Cluster, Request, plan},
+    plan::{Cluster, plan},
 };
 
 const POLICY: &str = "apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db}";
@@ -43,7 +40,6 @@ fn cluster() -> Cluster {
         networks: vec![serde_json::from_value(network).unwrap()],
         services: vec![service()],
         policies: vec![serde_json::from_value(policy).unwrap()],
-        allocations: Allocations::default(),
     }
 }
 
@@ -97,7 +93,7 @@ fn cluster_file_removes_before_it_creates_and_demotes_last() {
 fn cluster_file_replaces_labels_and_resets_omitted_service_fields() {
     let text = "nodes: [{name: n2, labels: {rack: 7}}]\nservices: [{name: web, network: my-net}]";
     let steps = plan(&parse(text).unwrap(), &cluster()).unwrap();
-    let (Request::UpdateNode(_, node), Request::UpdateService(_, _, service)) =
+    let (ChangeCall::UpdateNode(_, node), ChangeCall::UpdateService(_, _, service)) =
         (&steps[0].request, &steps[1].request)
     else {
         panic!("{steps:?}");
@@ -117,8 +113,8 @@ fn cluster_file_sets_the_site_preference_of_new_and_existing_services() {
         {name: web, network: my-net, ports: ['80:8080'], published: ['8000:80'], prefer: site}]";
     let steps = plan(&parse(text).unwrap(), &cluster()).unwrap();
     let preferences = steps.iter().map(|step| match &step.request {
-        Request::CreateService(service) => Some(service.prefer),
-        Request::UpdateService(_, _, service) => service.prefer,
+        ChangeCall::CreateService(service) => Some(service.prefer),
+        ChangeCall::UpdateService(_, _, service) => service.prefer,
         _ => None,
     });
     assert_eq!(Vec::from_iter(preferences), [Some(Preference::Site); 2]);
@@ -142,26 +138,6 @@ fn cluster_file_recreates_a_service_with_another_address() {
     assert_eq!(
         changes(text, &cluster()).unwrap(),
         ["service my-net/web removed", "service my-net/web created"]
-    );
-}
-
-#[test]
-fn cluster_file_keeps_a_node_within_the_constraints_of_its_networks() {
-    let mut cluster = cluster();
-    cluster.networks[0].rules.push("node.zone".parse().unwrap());
-    let used = NetworkAllocations {
-        holders: [cluster.nodes[1].id].into(),
-        ..NetworkAllocations::default()
-    };
-    cluster.allocations.networks.insert("my-net".into(), used);
-    let text = "nodes: [{name: n2, labels: {}}]";
-    let error = changes(text, &cluster).unwrap_err();
-    assert!(error.contains("node.zone"), "{error}");
-    assert!(changes("nodes: [{name: n3, labels: {}}]", &cluster).is_ok());
-    let text = format!("{text}\nnetworks: [{{name: my-net, state: absent}}]");
-    assert_eq!(
-        changes(&text, &cluster).unwrap(),
-        ["network my-net removed", "node n2 configured"]
     );
 }
 
@@ -211,14 +187,6 @@ fn invalid_cluster_file_is_rejected_with_a_reason() {
             "item 1 of `networks`",
         ),
         (
-            "networks: [{name: a, subnets: [10.0.0.0/16]}]",
-            "overlaps 10.0.9.0/24 of network my-net",
-        ),
-        (
-            "networks: [{name: a, subnets: [10.1.0.0/16]}, {name: b, subnets: [10.1.2.0/24]}]",
-            "overlaps 10.1.0.0/16 of network a",
-        ),
-        (
             "networks: [{name: my-net, encrypted: false}]",
             "(encrypted)",
         ),
@@ -235,74 +203,6 @@ fn invalid_cluster_file_is_rejected_with_a_reason() {
         let error = changes(text, &cluster()).expect_err(text);
         assert!(error.contains(reason), "{text}: {error}");
     }
-}
-
-#[test]
-fn cluster_file_is_rejected_before_a_step_that_the_managers_would_reject() {
-    let mut cluster = cluster();
-    let used = NetworkAllocations {
-        blocks: vec!["10.0.9.0/28".parse().unwrap()],
-        vni_closes: true,
-        floating_addresses: vec![[10, 0, 9, 100].into()],
-        ..NetworkAllocations::default()
-    };
-    let net = "10.8.0.0/24".parse().unwrap();
-    cluster.allocations = Allocations {
-        routes: vec![("172.17.0.0/16".parse().unwrap(), "docker0".into())],
-        subnet_pools: vec![SubnetPool { net, prefix: 24 }],
-        node_addresses: [([10, 7, 0, 1].into(), "n1".parse().unwrap())].into(),
-        tunnel_ports: vec![4789],
-        control_ports: [7790].into(),
-        networks: [("my-net".to_owned(), used)].into(),
-        ..Allocations::default()
-    };
-    for (networks, reason) in [
-        ("{name: MY-NET}", "letter case"),
-        ("{name: a, subnets: [172.17.1.0/24]}", "docker0"),
-        ("{name: a, subnets: [10.7.0.0/24]}", "node n1"),
-        ("{name: a}, {name: b}", "no free subnet"),
-        ("{name: a, options: [mtu=60]}", "MTU"),
-        ("{name: a, options: [vni=4097]}", "network my-net"),
-        (
-            "{name: a, options: [vni=4097]}, {name: my-net, state: absent}",
-            "keys rotate",
-        ),
-    ] {
-        let error = changes(&format!("networks: [{networks}]"), &cluster).expect_err(networks);
-        assert!(error.contains(reason), "{networks}: {error}");
-    }
-    for (fields, reason) in [
-        ("published: ['8000:80']", "of service web"),
-        ("published: ['7790:80']", "between its nodes"),
-        ("published: ['4789:80/udp']", "between its nodes"),
-        ("published: ['[::]:81:80']", "IP family"),
-        ("addresses: [10.0.9.224]", "of service web"),
-        ("addresses: [10.0.8.5]", "not a valid service address"),
-        ("addresses: [10.0.9.5]", "leased"),
-        ("addresses: [10.0.9.100]", "floating"),
-    ] {
-        let text = format!("services: [{{name: a, network: my-net, {fields}}}]");
-        let error = changes(&text, &cluster).expect_err(fields);
-        assert!(error.contains(reason), "{fields}: {error}");
-    }
-    let rename = "networks: [{name: My-Net}, {name: my-net, state: absent}]";
-    assert_eq!(changes(rename, &cluster).unwrap().len(), 2);
-    let used = cluster.allocations.networks.get_mut("my-net").unwrap();
-    used.endpoints = 1;
-    let error = changes(rename, &cluster).unwrap_err();
-    assert!(error.contains("attached endpoints"), "{error}");
-}
-
-#[test]
-fn cluster_file_must_fit_into_the_cluster_state() {
-    let mut cluster = cluster();
-    cluster.allocations.rows = overlay_cluster::rows::log::MAX_ROWS - 1;
-    let two = "services: [{name: a, network: my-net}, {name: b, network: my-net}]";
-    let error = plan(&parse(two).unwrap(), &cluster).unwrap_err();
-    let error = format!("{error:#}");
-    assert!(error.contains("my-net/b: the cluster state has"), "{error}");
-    let with_removal = two.replace(']', ", {name: web, network: my-net, state: absent}]");
-    assert_eq!(changes(&with_removal, &cluster).unwrap().len(), 3);
 }
 
 #[test]

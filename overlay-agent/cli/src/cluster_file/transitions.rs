@@ -10,18 +10,20 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_api::{
-    network::{Allocations, Network, NetworkCreate, SubnetSpec},
+    dry_run::ChangeCall,
+    network::{Network, NetworkCreate, SubnetSpec},
     service::{Service, ServiceCreate},
 };
 use overlay_cluster::{
     network::{blocks::AddressBlocks, networks::ClusterNetwork},
     replicated::{
         command::Command,
-        fixtures::{apply, initial_state},
+        fixtures::{apply, initial_state, now},
         state::{ClusterState, LogState},
     },
 };
 use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
+use overlay_daemon::agent::dry_run::StateCopy;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::subnet::{Subnet, SubnetRequest, find_free_subnet};
 use overlay_service::{
@@ -33,8 +35,8 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde_json::{Value, json};
 
 use super::{
-    format::parse,
-    plan::{Cluster, Request, plan},
+    format::{ClusterFile, parse},
+    plan::{Cluster, Step, accept, dry_run, plan},
 };
 
 /// Returns the address that service number `number` of an empty network gets in `net`.
@@ -59,14 +61,13 @@ fn allocated_address(net: IpNet, number: usize) -> IpAddr {
 }
 
 /// Returns the objects that the agent of a manager reports.
-fn observe(state: &LogState) -> Cluster {
+pub(super) fn observe(state: &LogState) -> Cluster {
     let log = state.cluster().unwrap();
     let services = all_services(log.rows());
     let services = services.map(|it| Service::of(&it, log.networks().get(it.network).unwrap()));
     Cluster {
         networks: log.networks().iter().map(Network::from).collect(),
         services: services.collect(),
-        allocations: Allocations::from_state(log, &BTreeMap::new()),
         ..Cluster::default()
     }
 }
@@ -113,16 +114,16 @@ fn create_service(log: &ClusterState, request: ServiceCreate) -> Command {
 }
 
 /// Returns the command that the agent proposes for `request`.
-fn to_command(log: &ClusterState, request: Request) -> Command {
+fn to_command(log: &ClusterState, request: ChangeCall) -> Command {
     match request {
-        Request::CreateNetwork(request) => create_network(log, request),
-        Request::RemoveNetwork(name) => Command::RemoveNetwork {
+        ChangeCall::CreateNetwork(request) => create_network(log, request),
+        ChangeCall::RemoveNetwork(name) => Command::RemoveNetwork {
             vni: find_network(log, &name).vni,
             endpoints: 0,
             discard: 0,
         },
-        Request::CreateService(request) => create_service(log, request),
-        Request::UpdateService(network, name, update) => {
+        ChangeCall::CreateService(request) => create_service(log, request),
+        ChangeCall::UpdateService(network, name, update) => {
             let mut service = find_service(log, &network, &name);
             service.attributes.published = update.published.unwrap().into_iter().collect();
             if let Some(labels) = update.selector {
@@ -133,11 +134,33 @@ fn to_command(log: &ClusterState, request: Request) -> Command {
             }
             Command::WriteRows(service.to_row_write(log.rows()))
         }
-        Request::RemoveService(network, name) => {
+        ChangeCall::RemoveService(network, name) => {
             Command::WriteRows(find_service(log, &network, &name).to_row_removal(log.rows()))
         }
         other => panic!("{other:?}"),
     }
+}
+
+pub(super) fn copy_of(state: &LogState) -> StateCopy {
+    StateCopy {
+        state: state.clone(),
+        now: now(0),
+        routes: Vec::new(),
+        avoided_subnets: Vec::new(),
+        endpoints: BTreeMap::new(),
+    }
+}
+
+/// Returns the steps after the manager's dry run.
+pub(super) fn checked_steps(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    copy: StateCopy,
+) -> anyhow::Result<Vec<Step>> {
+    let mut steps = plan(file, cluster)?;
+    let outcome = copy.run(dry_run(&steps).calls, &|_, call| panic!("{call:?}"));
+    accept(&mut steps, outcome)?;
+    Ok(steps)
 }
 
 /// Applies a file, and fails if the dry run rejects it. Panics if the managers reject a step that the
@@ -145,7 +168,7 @@ fn to_command(log: &ClusterState, request: Request) -> Command {
 fn apply_file(state: &mut LogState, file: &Value) -> anyhow::Result<()> {
     println!("{file}");
     let file = parse(&file.to_string())?;
-    for step in plan(&file, &observe(state))? {
+    for step in checked_steps(&file, &observe(state), copy_of(state))? {
         let log = state.cluster().unwrap();
         let command = to_command(log, step.request);
         let prepared = prepare(log, command, &GossipObservations::default());

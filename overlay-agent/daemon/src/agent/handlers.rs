@@ -52,8 +52,8 @@ handlers! { |agent|
     diagnostics => &BundleCollector = &agent.bundle;
     node_diagnostics => BundleApi = BundleApi { cluster: agent.overview.clone() };
     init, join, leave, restore, preview_restore => &NodeLifecycle = &agent.lifecycle;
-    networks, create_network, network, update_network, remove_network, prune_networks, allocations
-        => &NetworkApi = &agent.networks;
+    networks, create_network, network, update_network, remove_network, prune_networks, allocations,
+        dry_run => &NetworkApi = &agent.networks;
     services, create_service, service, update_service, remove_service
         => &ServiceApi = &agent.services;
     endpoints, attach, endpoint, detach => &EndpointApi = &agent.endpoints;

@@ -23,7 +23,6 @@
 
 mod address_mismatch;
 pub mod addresses;
-mod allocations;
 mod backend;
 mod backup;
 mod clone_check;
@@ -36,6 +35,7 @@ mod default_route;
 mod diagnostics;
 mod disconnected_endpoints;
 mod drop_history;
+pub mod dry_run;
 mod empty_services;
 mod endpoint_listing;
 pub mod endpoints;

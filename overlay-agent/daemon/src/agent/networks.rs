@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use ipnet::IpNet;
 use overlay_api::{
     ApiError, Code, Time,
+    dry_run::{DryRun, DryRunOutcome},
     network::{
         Allocations, Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest,
         Pruned, SubnetSpec,
@@ -12,6 +13,7 @@ use overlay_api::{
 };
 use overlay_cluster::{
     id::NodeId,
+    log::settings::SubnetPool,
     names::NetworkName,
     network::{
         networks::{ClusterNetwork, NetworkError, NetworkRequest},
@@ -28,17 +30,18 @@ use overlay_cluster::{
 use overlay_control::prepare::placeholder;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::subnet;
-use overlay_runtime::{NodeRuntime, UpstreamError};
-use tokio::sync::watch;
+use overlay_runtime::{NodeRuntime, UpstreamError, api_errors as errors};
+use tokio::{sync::watch, task::spawn_blocking};
 
 use super::{
-    allocations,
     current_node::CurrentNode,
     diagnostics::is_test,
+    dry_run::StateCopy,
     endpoint_listing::list_endpoints,
     lookup::{self, find_network, visible_networks, visible_rows, wait_until_visible},
-    manager_access::require_manager,
+    manager_access::{no_cluster_state, require_manager},
     network_use::{NetworkUse, count_endpoints},
+    policies::PolicyApi,
     route_conflicts::{check_routes, host_routes},
     services::{self, ServiceApi},
 };
@@ -181,9 +184,42 @@ impl NetworkApi {
     }
 
     pub(super) async fn allocations(&self) -> Result<Allocations, ApiError> {
+        let copy = self.copy_state().await?;
+        let log = copy.state.cluster().ok_or_else(ApiError::not_member)?;
+        Ok(Allocations {
+            routes: copy.routes,
+            swarm_subnets: copy.avoided_subnets,
+            ..Allocations::from_state(log, &copy.endpoints)
+        })
+    }
+
+    pub(super) async fn dry_run(&self, request: DryRun) -> Result<DryRunOutcome, ApiError> {
+        let copy = self.copy_state().await?;
+        let policies = PolicyApi {
+            runtime: self.current.runtime()?,
+        };
+        // Use the blocking pool, because a cluster file can have thousands of objects.
+        let run = move || copy.run(request.calls, &|log, call| policies.plan_call(log, call));
+        spawn_blocking(run)
+            .await
+            .map_err(|it| errors::internal(&it))
+    }
+
+    async fn copy_state(&self) -> Result<StateCopy, ApiError> {
         let runtime = self.current.runtime()?;
-        let orchestrator_subnets = self.orchestrator_subnets.borrow().clone();
-        allocations::collect(&runtime, orchestrator_subnets).await
+        let state = require_manager(&runtime)?.state();
+        if state.cluster().is_none() {
+            return Err(ApiError::unavailable(
+                "this manager has not received the cluster state yet",
+            ));
+        }
+        Ok(StateCopy {
+            state,
+            now: overlay_program::clock::now().0,
+            routes: host_routes().await?,
+            avoided_subnets: self.orchestrator_subnets.borrow().clone(),
+            endpoints: runtime.endpoint_counts(),
+        })
     }
 
     /// Finds a subnet for a new network that overlaps no other network and no route of this host.
@@ -386,10 +422,13 @@ fn find_free_subnet(runtime: &NodeRuntime, taken: &[IpNet]) -> Result<SubnetSpec
         .map(|subnet| subnet.net())
         .chain(taken.iter().copied())
         .collect();
-    let pools = runtime.view().settings.subnet_pools.clone();
+    free_subnet(&runtime.view().settings.subnet_pools, &taken)
+}
+
+pub(super) fn free_subnet(pools: &[SubnetPool], taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
     let free = pools
         .iter()
-        .find_map(|pool| subnet::find_free_subnet(&pool.net, pool.prefix, &taken));
+        .find_map(|pool| subnet::find_free_subnet(&pool.net, pool.prefix, taken));
     let subnet = free.ok_or_else(|| {
         let pools: Vec<_> = pools.iter().map(|pool| pool.net.to_string()).collect();
         ApiError::new(

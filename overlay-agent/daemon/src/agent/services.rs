@@ -19,6 +19,7 @@ use overlay_cluster::{
         command::Command,
         error::LogCommandError,
         row_error::{RowWriteError, ServiceError},
+        state::ClusterState,
     },
     rows::log::{RowWrite, Rows},
 };
@@ -28,6 +29,7 @@ use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_service::{
     admission,
     declared::DeclaredPorts,
+    index::ServiceIndex,
     publication,
     row::{self, ClusterService, ServiceAttributes},
 };
@@ -48,11 +50,42 @@ const MAX_ALLOCATION_ATTEMPTS: u32 = 8;
 
 /// The constraints on the addresses of a service.
 #[derive(Default)]
-struct AddressChoice {
-    requested: Vec<IpAddr>,
-    avoided: BTreeSet<IpAddr>,
+pub(super) struct AddressChoice {
+    pub requested: Vec<IpAddr>,
+    pub avoided: BTreeSet<IpAddr>,
     /// The stored service of the same name, or `None` if the service is new.
-    replaced: Option<ClusterService>,
+    pub replaced: Option<ClusterService>,
+}
+
+impl AddressChoice {
+    /// Gives `service` its addresses, and returns the write that stores it.
+    pub fn allocate(
+        &self,
+        log: &ClusterState,
+        services: &ServiceIndex,
+        network: &ClusterNetwork,
+        service: &mut ClusterService,
+    ) -> Result<RowWrite, ApiError> {
+        if ClusterService::by_name(log.rows(), network.vni, &service.name) != self.replaced {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!(
+                    "network {} already has a service named {}",
+                    network.name, service.name
+                ),
+                "use `overlay service update` to change it",
+            ));
+        }
+        let addresses = admission::allocate_addresses(
+            log,
+            services,
+            network,
+            &self.requested,
+            self.avoided.clone(),
+        );
+        service.attributes.addresses = addresses.map_err(service_error)?;
+        Ok(service.to_row_write(log.rows()))
+    }
 }
 
 /// Handles the API calls for services.
@@ -105,27 +138,11 @@ impl ServiceApi {
         let runtime = self.current.runtime()?;
         require_manager(&runtime)?;
         let network = find_network(&runtime, &request.network)?;
-        for address in &request.addresses {
-            check_outside_engine_range(&network, *address)?;
-        }
-        let mut service = ClusterService {
-            network: network.vni,
-            name: admission::normalize_name(&request.name).map_err(service_error)?,
-            attributes: ServiceAttributes {
-                addresses: Vec::new(),
-                ports: request.ports.into_iter().collect(),
-                selector: request.selector,
-                affinity: request.affinity,
-                prefer: request.prefer,
-                published: request.published.into_iter().collect(),
-                publish_on: request.publish_on,
-                health: request.health,
-                aliases: BTreeSet::new(),
-            },
-        };
+        let requested = request.addresses.clone();
+        let mut service = new_service(&network, request)?;
         check_published(&runtime, slice::from_ref(&service))?;
         let choice = AddressChoice {
-            requested: request.addresses,
+            requested,
             ..AddressChoice::default()
         };
         self.write_with_addresses(&runtime, &network, &mut service, choice)
@@ -168,31 +185,15 @@ impl ServiceApi {
         runtime: &NodeRuntime,
         network: &ClusterNetwork,
         service: &mut ClusterService,
-        choice: AddressChoice,
+        mut choice: AddressChoice,
     ) -> Result<(), ApiError> {
         let manager = require_manager(runtime)?;
         let _guard = self.service_address_lock.lock().await;
-        let (mut used, mut has_endpoint_addresses) = (choice.avoided, false);
+        let mut has_endpoint_addresses = false;
         for attempt in 1.. {
             let write = manager.with_log(|log| {
                 let log = log.ok_or_else(ApiError::not_member)?;
-                if ClusterService::by_name(log.rows(), network.vni, &service.name)
-                    != choice.replaced
-                {
-                    return Err(ApiError::new(
-                        Code::Conflict,
-                        format!(
-                            "network {} already has a service named {}",
-                            network.name, service.name
-                        ),
-                        "use `overlay service update` to change it",
-                    ));
-                }
-                let (services, requested) = (manager.service_index(log), &choice.requested);
-                let addresses =
-                    admission::allocate_addresses(log, &services, network, requested, used.clone());
-                service.attributes.addresses = addresses.map_err(service_error)?;
-                Ok(service.to_row_write(log.rows()))
+                choice.allocate(log, &manager.service_index(log), network, service)
             })?;
             // An endpoint has an address outside the leased blocks only after a backup was restored.
             // Collecting the addresses of all endpoints is too slow to do for every service.
@@ -200,7 +201,9 @@ impl ServiceApi {
             if !has_endpoint_addresses
                 && runtime.read(|it| it.lookup().uses_any(network.vni, chosen))
             {
-                used.extend(runtime.read(|machine| machine.lookup().used_addresses(network.vni)));
+                choice
+                    .avoided
+                    .extend(runtime.read(|machine| machine.lookup().used_addresses(network.vni)));
                 has_endpoint_addresses = true;
                 continue;
             }
@@ -213,7 +216,7 @@ impl ServiceApi {
                     | ServiceError::Floating { address, .. }
                     | ServiceError::Leased { address, .. },
                 ))) if attempt < MAX_ALLOCATION_ATTEMPTS && !choice.requested.contains(address) => {
-                    used.insert(*address)
+                    choice.avoided.insert(*address)
                 }
                 _ => return Err(error.into()),
             };
@@ -280,34 +283,7 @@ impl ServiceApi {
         let (network, mut service) = find_service(&runtime, &rows, &network, &name)?;
         let mut write = drain_changes(&runtime, &rows, &service, &update)?;
         let before = service.clone();
-        let attributes = &mut service.attributes;
-        if let Some(ports) = update.ports {
-            attributes.ports = ports.into_iter().collect();
-        }
-        if let Some(selector) = update.selector {
-            attributes.selector = selector;
-        }
-        attributes.affinity = update.affinity.unwrap_or(attributes.affinity);
-        attributes.prefer = update.prefer.unwrap_or(attributes.prefer);
-        if let Some(published) = update.published {
-            attributes.published = published.into_iter().collect();
-        }
-        for port in &update.publish_remove {
-            if !attributes.published.remove(port) {
-                return Err(ApiError::new(
-                    Code::NotFound,
-                    format!("service {name} does not publish {port}"),
-                    "run `overlay service ls` to list the published ports",
-                ));
-            }
-        }
-        attributes.published.extend(update.publish_add);
-        if let Some(labels) = update.publish_on {
-            attributes.publish_on = labels;
-        }
-        if let Some(health) = update.health {
-            attributes.health = health;
-        }
+        update_attributes(&mut service, update)?;
         // A drain alone leaves the service's row unchanged, so that concurrent drains do not conflict.
         if service != before || write.rows.is_empty() {
             check_published(&runtime, slice::from_ref(&service))?;
@@ -362,6 +338,69 @@ impl ServiceApi {
         wait_until_applied(&runtime, &service, false).await;
         Ok(())
     }
+}
+
+/// Returns the service that `request` describes, without its addresses.
+pub(super) fn new_service(
+    network: &ClusterNetwork,
+    request: ServiceCreate,
+) -> Result<ClusterService, ApiError> {
+    for address in &request.addresses {
+        check_outside_engine_range(network, *address)?;
+    }
+    Ok(ClusterService {
+        network: network.vni,
+        name: admission::normalize_name(&request.name).map_err(service_error)?,
+        attributes: ServiceAttributes {
+            addresses: Vec::new(),
+            ports: request.ports.into_iter().collect(),
+            selector: request.selector,
+            affinity: request.affinity,
+            prefer: request.prefer,
+            published: request.published.into_iter().collect(),
+            publish_on: request.publish_on,
+            health: request.health,
+            aliases: BTreeSet::new(),
+        },
+    })
+}
+
+/// Applies all of `update` except its drains.
+pub(super) fn update_attributes(
+    service: &mut ClusterService,
+    update: ServiceUpdate,
+) -> Result<(), ApiError> {
+    let ClusterService {
+        name, attributes, ..
+    } = service;
+    if let Some(ports) = update.ports {
+        attributes.ports = ports.into_iter().collect();
+    }
+    if let Some(selector) = update.selector {
+        attributes.selector = selector;
+    }
+    attributes.affinity = update.affinity.unwrap_or(attributes.affinity);
+    attributes.prefer = update.prefer.unwrap_or(attributes.prefer);
+    if let Some(published) = update.published {
+        attributes.published = published.into_iter().collect();
+    }
+    for port in &update.publish_remove {
+        if !attributes.published.remove(port) {
+            return Err(ApiError::new(
+                Code::NotFound,
+                format!("service {name} does not publish {port}"),
+                "run `overlay service ls` to list the published ports",
+            ));
+        }
+    }
+    attributes.published.extend(update.publish_add);
+    if let Some(labels) = update.publish_on {
+        attributes.publish_on = labels;
+    }
+    if let Some(health) = update.health {
+        attributes.health = health;
+    }
+    Ok(())
 }
 
 /// Validates the published ports of `services` on this manager. The leader validates them too, but
@@ -439,14 +478,22 @@ fn find_service(
         return Err(kubernetes.read_only_error());
     }
     let network = find_network(runtime, network)?;
-    match ClusterService::by_name(rows, network.vni, &name.to_ascii_lowercase()) {
-        Some(service) => Ok((network, service)),
-        None => Err(ApiError::new(
+    let service = stored_service(rows, &network, name)?;
+    Ok((network, service))
+}
+
+pub(super) fn stored_service(
+    rows: &Rows,
+    network: &ClusterNetwork,
+    name: &str,
+) -> Result<ClusterService, ApiError> {
+    ClusterService::by_name(rows, network.vni, &name.to_ascii_lowercase()).ok_or_else(|| {
+        ApiError::new(
             Code::NotFound,
             format!("network {} has no service {name}", network.name),
             "run `overlay service ls` to list the services",
-        )),
-    }
+        )
+    })
 }
 
 fn service_error(error: ServiceError) -> ApiError {

@@ -10,6 +10,7 @@ use overlay_api::{
         RotateToken, StoreMoveRequest, UnlockRequest,
     },
     connectivity::ConnectivityRequest,
+    dry_run::DryRun,
     endpoint::EndpointAttach,
     floating::FloatingCreate,
     flow::FlowFilters,
@@ -30,7 +31,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 31] = [
+pub const TARGETS: [Target; 32] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -62,6 +63,7 @@ pub const TARGETS: [Target; 31] = [
     ("set_ownable_subnets", body::<OwnableSubnets>),
     ("add_manager_addresses", add_manager_addresses),
     ("preview_restore", body::<RestoreRequest>),
+    ("dry_run", body::<DryRun>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

@@ -1,7 +1,7 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 31] = [
+pub const SEEDS: [(&str, &str); 32] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -104,5 +104,9 @@ pub const SEEDS: [(&str, &str); 31] = [
     (
         "preview_restore",
         r#"{"backup":"AAEC/w==","key":"OVLKEY-1-EXAMPLE"}"#,
+    ),
+    (
+        "dry_run",
+        r#"{"calls":[{"remove_service":["my-net","web"]},{"remove_network":"my-net"}]}"#,
     ),
 ];

@@ -11,6 +11,7 @@
 
 mod catalog;
 mod changes;
+mod dry_run;
 pub(super) mod parties;
 pub(super) mod problems;
 mod retained;

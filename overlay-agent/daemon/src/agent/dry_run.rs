@@ -1,0 +1,222 @@
+//! Tries API calls on a copy of the cluster state, without I/O.
+//!
+//! Each call becomes the command that its handler would propose. The leader's checks and the state
+//! machine then decide, so a dry run has no rules of its own.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use ipnet::IpNet;
+use overlay_api::{
+    ApiError, Code,
+    dry_run::{ChangeCall, DryRunOutcome},
+    network::NetworkCreate,
+    service::ServiceCreate,
+};
+use overlay_cluster::{
+    network::networks::ClusterNetwork,
+    replicated::{
+        command::Command,
+        error::LogCommandError,
+        state::{ClusterState, LogState},
+    },
+    rows::log::RowWrite,
+};
+use overlay_control::{
+    member::CommandProposalError,
+    prepare::{GossipObservations, PreparedCommand, prepare},
+};
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::time::Timestamp;
+use overlay_runtime::api_errors as errors;
+
+use super::{
+    networks, nodes::apply_label_changes, route_conflicts::check_routes,
+    service_drains::remove_drains, services,
+};
+
+/// Returns the write for a call that applies or removes policies.
+pub type PolicyPlanner<'a> = &'a dyn Fn(&ClusterState, &ChangeCall) -> Result<RowWrite, ApiError>;
+
+/// A copy of the cluster state, with the other facts that a manager's handlers use.
+#[derive(Debug, Clone)]
+pub struct StateCopy {
+    pub state: LogState,
+    pub now: Timestamp,
+    /// The destination and a description of each route of this host.
+    pub routes: Vec<(IpNet, String)>,
+    /// The subnets that only automatic allocation avoids.
+    pub avoided_subnets: Vec<IpNet>,
+    /// The number of endpoints in each network.
+    pub endpoints: BTreeMap<Vni, u32>,
+}
+
+/// The subnets and service addresses that the remaining calls specify.
+#[derive(Default)]
+struct Reserved {
+    subnets: Vec<IpNet>,
+    addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+}
+
+impl StateCopy {
+    /// Applies `calls` in order, up to the first one that fails.
+    pub fn run(mut self, calls: Vec<ChangeCall>, policies: PolicyPlanner<'_>) -> DryRunOutcome {
+        let mut reserved = Reserved::default();
+        for call in &calls {
+            match call {
+                ChangeCall::CreateNetwork(it) => reserved
+                    .subnets
+                    .extend(it.subnets.iter().map(|it| it.subnet)),
+                ChangeCall::CreateService(it) => reserved
+                    .addresses
+                    .entry(it.network.clone())
+                    .or_default()
+                    .extend(&it.addresses),
+                _ => {}
+            }
+        }
+        let (mut outcome, mut observed) = (DryRunOutcome::default(), GossipObservations::default());
+        for (position, mut call) in calls.into_iter().enumerate() {
+            let requested = call.clone();
+            if let Err(error) = self.apply(&mut call, &mut reserved, &mut observed, policies) {
+                outcome.rejected = Some((position, error));
+                break;
+            }
+            if call != requested {
+                outcome.completed.insert(position, call);
+            }
+        }
+        outcome
+    }
+
+    fn apply(
+        &mut self,
+        call: &mut ChangeCall,
+        reserved: &mut Reserved,
+        observed: &mut GossipObservations,
+        policies: PolicyPlanner<'_>,
+    ) -> Result<(), ApiError> {
+        let log = self.state.cluster().ok_or_else(ApiError::not_member)?;
+        observed.services = observed.services.for_rows(log.rows());
+        let command = match call {
+            ChangeCall::UpdateNode(name, update) => {
+                let mut members = log.member_list().iter();
+                let found = members.find(|(_, it)| it.is_present() && it.name.as_str() == name);
+                let (&node, member) = found.ok_or_else(|| not_found("node", name))?;
+                let labels =
+                    apply_label_changes(&member.labels, &update.labels_add, &update.labels_remove)?;
+                Command::SetLabels { node, labels }
+            }
+            ChangeCall::CreateNetwork(request) => {
+                self.create_network(log, request, &mut reserved.subnets)?
+            }
+            ChangeCall::RemoveNetwork(name) => {
+                let network = find_network(log, name)?;
+                // The route through the host's gateway is removed with the network.
+                let is_own = |route: &IpNet| network.subnets.values().any(|it| it.net() == *route);
+                self.routes.retain(|(route, _)| !is_own(route));
+                Command::RemoveNetwork {
+                    vni: network.vni,
+                    endpoints: self.endpoints.get(&network.vni).copied().unwrap_or(0),
+                    discard: u32::try_from(log.blocks().count(network.vni)).unwrap_or(u32::MAX),
+                }
+            }
+            ChangeCall::CreateService(request) => {
+                let reserved = reserved.addresses.entry(request.network.clone());
+                create_service(log, observed, request, reserved.or_default())?
+            }
+            ChangeCall::UpdateService(network, name, update) => {
+                let mut service =
+                    services::stored_service(log.rows(), find_network(log, network)?, name)?;
+                services::update_attributes(&mut service, update.clone())?;
+                Command::WriteRows(service.to_row_write(log.rows()))
+            }
+            ChangeCall::RemoveService(network, name) => {
+                let service =
+                    services::stored_service(log.rows(), find_network(log, network)?, name)?;
+                let mut write = service.to_row_removal(log.rows());
+                remove_drains(log.rows(), &service, &mut write);
+                Command::WriteRows(write)
+            }
+            call => Command::WriteRows(policies(log, call)?),
+        };
+        if matches!(&command, Command::WriteRows(write) if write.rows.is_empty()) {
+            return Ok(());
+        }
+        let prepared = prepare(log, command, observed).map_err(|it| rejection(it.error))?;
+        if let PreparedCommand::Write(commands) = prepared {
+            for command in commands {
+                self.state.apply(self.now, command).map_err(rejection)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn create_network(
+        &self,
+        log: &ClusterState,
+        request: &mut NetworkCreate,
+        reserved: &mut Vec<IpNet>,
+    ) -> Result<Command, ApiError> {
+        for spec in &request.subnets {
+            check_routes(spec.subnet, &self.routes)?;
+            reserved.retain(|it| *it != spec.subnet);
+        }
+        let mut complete = request.clone();
+        if complete.subnets.is_empty() {
+            let used = log.networks().subnets().map(|(_, it)| it.net());
+            let mut taken = Vec::from_iter(used.chain(self.routes.iter().map(|(net, _)| *net)));
+            taken.extend(self.avoided_subnets.iter().chain(&*reserved));
+            complete.subnets = vec![networks::free_subnet(&log.settings().subnet_pools, &taken)?];
+            if !reserved.is_empty() {
+                request.clone_from(&complete);
+            }
+        }
+        Ok(Command::CreateNetwork(complete.into()))
+    }
+}
+
+fn create_service(
+    log: &ClusterState,
+    observed: &GossipObservations,
+    request: &mut ServiceCreate,
+    reserved: &mut BTreeSet<IpAddr>,
+) -> Result<Command, ApiError> {
+    let network = find_network(log, &request.network)?;
+    let mut service = services::new_service(network, request.clone())?;
+    for address in &request.addresses {
+        reserved.remove(address);
+    }
+    let choice = services::AddressChoice {
+        requested: request.addresses.clone(),
+        avoided: reserved.clone(),
+        replaced: None,
+    };
+    let write = choice.allocate(log, &observed.services, network, &mut service)?;
+    if !reserved.is_empty() && request.addresses.len() < service.attributes.addresses.len() {
+        request.addresses = service.attributes.addresses;
+    }
+    Ok(Command::WriteRows(write))
+}
+
+pub(super) fn find_network<'a>(
+    log: &'a ClusterState,
+    name: &str,
+) -> Result<&'a ClusterNetwork, ApiError> {
+    let found = log.networks().iter().find(|it| it.name.as_str() == name);
+    found.ok_or_else(|| not_found("network", name))
+}
+
+fn not_found(kind: &str, name: &str) -> ApiError {
+    ApiError::new(
+        Code::NotFound,
+        format!("{kind} {name} does not exist"),
+        format!("run `overlay {kind} ls` to list the {kind}s"),
+    )
+}
+
+fn rejection(error: LogCommandError) -> ApiError {
+    errors::from_proposal(&CommandProposalError::Log(error))
+}
