@@ -10,6 +10,8 @@ use crate::workspace::{self, source_files};
 
 /// The largest permitted number of lines in a crate, without its tests.
 const MAX_PRODUCT_LINES: usize = 25_000;
+/// The largest permitted number of inherent methods of a type.
+const MAX_METHODS: usize = 100;
 
 impl Package {
     fn is_in(&self, directory: &str) -> bool {
@@ -136,4 +138,135 @@ fn log_and_rows_name_no_feature() {
             }
         }
     }
+}
+
+/// Returns the names of all packages that `name` links, including external ones.
+fn dependency_tree(name: &str) -> BTreeSet<String> {
+    let mut cargo = command::cargo();
+    cargo.current_dir(workspace::root_in_tests());
+    cargo.args([
+        "tree",
+        "--offline",
+        "--edges=normal",
+        "--prefix=none",
+        "-p",
+        name,
+    ]);
+    let tree = command::capture(&mut cargo).unwrap();
+    let names = tree.lines().filter_map(|it| it.split(' ').next());
+    names.map(str::to_owned).collect()
+}
+
+#[test]
+fn kernel_and_storage_link_neither_raft_nor_dns_nor_the_node() {
+    for name in ["overlay-kernel", "overlay-storage"] {
+        let tree = dependency_tree(name);
+        assert!(tree.contains("serde"), "{tree:?}");
+        for other in ["openraft", "hickory-proto", "overlay-node"] {
+            assert!(!tree.contains(other), "{name} links {other}");
+        }
+    }
+}
+
+#[test]
+fn no_type_has_too_many_methods() {
+    let mut counts = BTreeMap::<(String, String), usize>::new();
+    for package in packages().values() {
+        for (_, text) in product_sources(&package.manifest_path.with_file_name("src")) {
+            let mut owner = None;
+            for line in text.lines() {
+                if line.starts_with("impl") && !line.contains(" for ") {
+                    let header = line.trim_end_matches(" {");
+                    let name = header.split_once("> ").map_or(&header[4..], |it| it.1);
+                    owner = name.trim().split('<').next();
+                } else if line == "}" {
+                    owner = None;
+                } else if let Some(owner) = owner
+                    && let Some(item) = line.strip_prefix("    ")
+                    && !item.starts_with([' ', '/'])
+                    && item.contains("fn ")
+                {
+                    *counts
+                        .entry((package.name.clone(), owner.into()))
+                        .or_default() += 1;
+                }
+            }
+        }
+    }
+    assert!(counts[&("overlay-node".into(), "NodeMachine".into())] > 10);
+    counts.retain(|_, count| *count > MAX_METHODS);
+    assert_eq!(counts, BTreeMap::new());
+}
+
+#[test]
+fn general_crates_define_nothing_for_one_orchestrator() {
+    // These constants and functions name stored labels, or objects that Docker creates on the host.
+    const ALLOWED: [&str; 6] = [
+        "DOCKER_MARK",
+        "DOCKER_USER",
+        "SWARM_GOSSIP_PORT",
+        "SWARM_LABEL",
+        "SWARM_SERVICE_LABEL",
+        "without_swarm_sockets",
+    ];
+    let is_general = |it: &&Package| {
+        let directories = ["core", "runtime", "daemon"];
+        directories
+            .iter()
+            .any(|name| it.is_in(&format!("overlay-agent/{name}")))
+    };
+    let mut found = Vec::new();
+    for package in packages().values().filter(is_general) {
+        for (path, text) in product_sources(&package.manifest_path.with_file_name("src")) {
+            // Problem codes are released names.
+            if path.ends_with("problem_code.rs") {
+                continue;
+            }
+            let code = text.lines().filter(|it| !it.trim_start().starts_with("//"));
+            let words = Vec::from_iter(code.flat_map(|it| it.split([' ', '(', '<', ':', ';'])));
+            for pair in words.windows(2) {
+                let keywords = ["const", "enum", "fn", "mod", "struct", "trait", "type"];
+                let name = pair[1].to_lowercase();
+                if keywords.contains(&pair[0])
+                    && ["docker", "kube", "swarm"]
+                        .iter()
+                        .any(|it| name.contains(it))
+                    && !ALLOWED.contains(&pair[1])
+                {
+                    found.push(format!("{} in {}", pair[1], path.display()));
+                }
+            }
+        }
+    }
+    assert_eq!(found, [""; 0]);
+}
+
+#[test]
+fn architecture_page_describes_each_crate() {
+    let page = workspace::root_in_tests().join("docs/development/architecture.md");
+    let page = fs::read_to_string(page).unwrap();
+    for package in packages().values() {
+        let directory = package.manifest_path.parent().unwrap().file_name().unwrap();
+        let prefix = if package.is_in("overlay-agent/core") {
+            "core/"
+        } else {
+            ""
+        };
+        let row = format!("\n| `{prefix}{}` |", directory.display());
+        assert!(page.contains(&row), "no row for {}", package.name);
+    }
+}
+
+/// Outside programs can build and match the other types exhaustively, so those can never grow.
+#[test]
+fn new_api_types_are_non_exhaustive() {
+    const RELEASED_EXHAUSTIVE_TYPES: usize = 183;
+    let mut count = 0;
+    for (_, text) in product_sources(&workspace::root_in_tests().join("overlay-agent/api/src")) {
+        for item in text.split("\n\n") {
+            let is_type = item.contains("pub struct ") || item.contains("pub enum ");
+            count += usize::from(is_type && !item.contains("#[non_exhaustive]"));
+        }
+    }
+    assert_eq!(count, RELEASED_EXHAUSTIVE_TYPES);
 }
