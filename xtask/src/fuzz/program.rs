@@ -32,7 +32,7 @@ const MEMORY_LIMIT_KIB: u32 = 2 << 20;
 /// Builds the fuzzer with the installed compiler. `RUSTC_BOOTSTRAP` lets a stable compiler accept
 /// the flags.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
-    let _timed = ui::timed("building the fuzz targets (the first build takes a few minutes)");
+    let _timed = ui::timed("building the fuzz targets (the first build compiles the whole agent)");
     let version = command::capture(Command::new("rustc").arg("-vV"))?;
     let host = version
         .lines()
