@@ -408,7 +408,6 @@ mod tests {
             listen: None,
             port: DEFAULT_PORT,
             integrations: Arc::new([]),
-            connect_etcd: |_| unreachable!("the test uses no etcd"),
         };
         // Like a drained node, a host outside a cluster accepts no endpoint.
         let agent = Agent::start(options, None).await;

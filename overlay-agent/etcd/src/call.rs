@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, StatusCode};
-use overlay_managers::etcd::api::EtcdError;
 use percent_encoding::percent_decode;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
@@ -14,7 +13,10 @@ use super::{
     connection::Connection,
     error::{Failure, quote},
 };
-use crate::grpc::{self, GrpcDecoder, GrpcFrameError};
+use crate::{
+    EtcdError,
+    grpc::{self, GrpcDecoder, GrpcFrameError},
+};
 
 /// Time limit for a call with a small request and a small response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use h2::client::SendRequest;
 use overlay_cluster::replicated::store::EtcdLocation;
-use overlay_managers::etcd::api::EtcdError;
 use overlay_transport::control::socket::tcp_socket;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
@@ -22,6 +21,7 @@ use super::{
     error::{Failure, quote},
     tls,
 };
+use crate::EtcdError;
 
 /// Time limit for name resolution and the TCP, TLS and HTTP/2 handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

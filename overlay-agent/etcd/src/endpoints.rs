@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use overlay_cluster::replicated::store::EtcdLocation;
-use overlay_managers::etcd::api::EtcdError;
 use parking_lot::Mutex;
 
 use super::{connection::Connection, error::Failure};
+use crate::EtcdError;
 
 /// When a failed request may be sent to another endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! The errors of the etcd client, and the meaning of etcd's gRPC statuses.
 
-use overlay_managers::etcd::api::EtcdError;
 use overlay_primitives::text::visible;
+
+use crate::EtcdError;
 
 /// Maximum number of characters of a server's text that an error includes.
 const MAX_QUOTED_CHARS: usize = 300;

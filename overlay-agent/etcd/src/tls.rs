@@ -142,7 +142,6 @@ fn file_error(path: &Path, problem: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use overlay_managers::etcd::api::EtcdApi as _;
     use rustls::{ServerConfig, server::WebPkiClientVerifier};
     use tempfile::TempDir;
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use overlay_managers::etcd::api::{EtcdError, EtcdFuture, EtcdWatch};
 use tokio::sync::watch;
 
 use super::{
@@ -11,10 +10,14 @@ use super::{
     error::Failure,
     messages::WatchResponse,
 };
+use crate::EtcdError;
 
 /// The gRPC status code for an error that has only a text.
 const UNKNOWN: u32 = 2;
 
+/// A watch on a range of keys. Dropping it cancels the watch.
+///
+/// A watch does not detect a frozen member by itself. It ends when another call times out.
 #[derive(Debug)]
 pub struct Watch {
     /// Marked as changed by each event. Holds the reason once the watch has ended.
@@ -35,19 +38,20 @@ impl Watch {
         tokio::spawn(forward(connection, call, sender));
         Ok(Self { end })
     }
-}
 
-impl EtcdWatch for Watch {
-    fn changed(&mut self) -> EtcdFuture<'_, ()> {
-        Box::pin(async move {
-            let is_closed = self.end.changed().await.is_err();
-            let end = self.end.borrow().clone();
-            match end {
-                Some(error) => Err(error),
-                None if is_closed => Err(EtcdError::Unavailable("the watch ended".to_owned())),
-                None => Ok(()),
-            }
-        })
+    /// Waits until a key has changed since the previous call. Several changes may cause only one
+    /// wake-up. This method is cancel-safe.
+    ///
+    /// It fails when the watch has ended for any reason, including a failover to another endpoint.
+    /// Changes may then have been missed.
+    pub async fn changed(&mut self) -> Result<(), EtcdError> {
+        let is_closed = self.end.changed().await.is_err();
+        let end = self.end.borrow().clone();
+        match end {
+            Some(error) => Err(error),
+            None if is_closed => Err(EtcdError::Unavailable("the watch ended".to_owned())),
+            None => Ok(()),
+        }
     }
 }
 

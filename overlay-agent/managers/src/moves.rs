@@ -144,9 +144,7 @@ impl Inner {
             )));
         }
         match target {
-            Some(target) => {
-                etcd::check_target(self.context.setup.connect_etcd, target, cluster).await
-            }
+            Some(target) => etcd::check_target(target, cluster).await,
             None => Ok(()),
         }
     }

@@ -12,7 +12,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 
 use super::address::ManagerAddress;
-use crate::{etcd::api::EtcdConnector, store::seal::Seal};
+use crate::store::seal::Seal;
 
 /// Source of the timestamps that are recorded in the Raft log.
 pub trait Clock: Send + Sync + 'static {
@@ -128,7 +128,6 @@ pub struct ManagerSetup {
     pub clock: Arc<dyn Clock>,
     pub liveness: Arc<dyn Liveness>,
     pub random: Arc<dyn RngSource>,
-    pub connect_etcd: EtcdConnector,
     pub timing: Timing,
 }
 

@@ -43,8 +43,7 @@ use overlay_endpoint::owned_limits::HostNetworks;
 use overlay_gossip::anti_entropy::SyncError;
 use overlay_managers::{
     self as managers, Clock as _, ClusterManager, ClusterManagerError, HostClock, HostRandom,
-    Liveness, ManagerSetup, RngSource as _, Timing, etcd::api::EtcdConnector,
-    store::seal::ManagerSeal,
+    Liveness, ManagerSetup, RngSource as _, Timing, store::seal::ManagerSeal,
 };
 use overlay_node::AddressUse;
 use overlay_primitives::diagnostic::Message;
@@ -112,7 +111,6 @@ pub(super) trait RunningNode: Send + Sync {
 pub struct ManagerRole {
     pub files: ManagerFiles,
     client: ControlClient,
-    connect_etcd: EtcdConnector,
     state: RwLock<State>,
     signer: Mutex<ViewSigner>,
     /// A weak reference to the running node, and the time at which the node started.
@@ -140,13 +138,11 @@ impl ManagerRole {
     pub(super) fn new(
         files: ManagerFiles,
         client: ControlClient,
-        connect_etcd: EtcdConnector,
         node_key: SigningKey,
     ) -> Arc<Self> {
         Arc::new(Self {
             files,
             client,
-            connect_etcd,
             state: RwLock::new(State::Worker),
             signer: Mutex::new(ViewSigner::new(node_key)),
             runtime: OnceLock::new(),
@@ -373,7 +369,6 @@ impl ManagerRole {
             clock: Arc::new(HostClock),
             liveness: self.clone(),
             random: Arc::new(HostRandom),
-            connect_etcd: self.connect_etcd,
             timing: Timing::default(),
         };
         Ok((setup, seal))

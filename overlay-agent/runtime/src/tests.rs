@@ -518,14 +518,7 @@ impl NodeTestCluster {
         let handler = RequestHandler::new(own, backend.clone(), client.clone(), None);
         let upstream = Upstream::new(own, client.clone(), handler.clone());
         let manager = ManagerFiles::new(&path("state"), stored.view.cluster);
-        let connect_etcd: overlay_managers::etcd::api::EtcdConnector =
-            |_| unreachable!("the test uses no etcd");
-        let manager = ManagerRole::new(
-            manager,
-            client,
-            connect_etcd,
-            stored.key.signing_key().clone(),
-        );
+        let manager = ManagerRole::new(manager, client, stored.key.signing_key().clone());
         let server = ControlServer::new(tls, handler, ServerLimits::default()).unwrap();
         let NodeSockets {
             control: listener,
@@ -535,7 +528,6 @@ impl NodeTestCluster {
         let serving = tokio::spawn(server.serve(listener, stopped));
         let setup = NodeSetup {
             upgrade_endpoints: Box::new(|_, _| ()),
-            connect_etcd,
             stored,
             directories: Directories {
                 pins: path("pins"),

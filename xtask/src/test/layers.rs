@@ -94,7 +94,7 @@ fn each_integration_has_one_user() {
     let packages = packages();
     for (integration, user) in [
         ("overlay-docker", "overlay-agent"),
-        ("overlay-etcd", "overlay-agent"),
+        ("overlay-etcd", "overlay-managers"),
         ("overlay-kubernetes", "overlay-agent"),
     ] {
         let uses = |it: &&Package| it.normal_dependencies().any(|it| it.name == integration);

@@ -56,13 +56,8 @@ impl NodeLifecycle {
         let etcd = store::checked_location(request.store.clone())?;
         let (mut state, recipient) = match &etcd {
             Some(location) => {
-                let (state, recipient) = etcd_restore::read_state(
-                    self.options.connect_etcd,
-                    location,
-                    &request,
-                    own_view,
-                )
-                .await?;
+                let (state, recipient) =
+                    etcd_restore::read_state(location, &request, own_view).await?;
                 (state, Some(recipient))
             }
             None => (decrypt_backup(&request, before.as_ref())?, None),

@@ -13,13 +13,12 @@ use overlay_cluster::{
         view::ClusterView,
     },
 };
-use overlay_managers::etcd::{self, api::EtcdConnector};
+use overlay_managers::etcd;
 
 use super::{store::store_error, system::rng};
 
 /// Reads the state to restore from etcd. `own` is this host's view, if it is in a cluster.
 pub(super) async fn read_state(
-    connect: EtcdConnector,
     location: &EtcdLocation,
     request: &RestoreRequest,
     own: Option<&ClusterView>,
@@ -33,7 +32,7 @@ pub(super) async fn read_state(
     }
     let key = request.key.expose().trim().parse::<ClusterKey>();
     let key = key.map_err(|error| ApiError::bad_request(&error))?;
-    let state = etcd::read_state(connect, location, &key)
+    let state = etcd::read_state(location, &key)
         .await
         .map_err(store_error)?;
     let cluster = state.cluster().map(|log| log.id());
@@ -44,7 +43,7 @@ pub(super) async fn read_state(
             "check `--store-prefix`, or leave this cluster first with `overlay leave --force`",
         ));
     }
-    etcd::check_target(connect, location, cluster)
+    etcd::check_target(location, cluster)
         .await
         .map_err(store_error)?;
     Ok((state, key.recipient()))

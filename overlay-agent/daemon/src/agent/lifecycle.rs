@@ -199,7 +199,6 @@ impl NodeLifecycle {
                     integration.upgrade_endpoints(endpoints, state);
                 }
             }),
-            connect_etcd: self.options.connect_etcd,
         };
         let started = NodeRuntime::start(setup, listeners, start, self.options.join_policy()).await;
         if let Err(error @ StartError::DataPath(_)) = &started {

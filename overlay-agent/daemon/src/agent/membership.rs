@@ -145,8 +145,7 @@ impl NodeLifecycle {
 
         let etcd = store::checked_location(request.store)?;
         if let Some(location) = &etcd {
-            let checked =
-                managers::etcd::check_target(self.options.connect_etcd, location, None).await;
+            let checked = managers::etcd::check_target(location, None).await;
             checked.map_err(store::store_error)?;
         }
 

@@ -3,7 +3,6 @@
 use std::{net::IpAddr, sync::Arc};
 
 use overlay_cluster::{key::rotation, names::NodeName};
-use overlay_managers::etcd::api::EtcdConnector;
 use overlay_node::plan::HostSettings;
 use overlay_storage::Directories;
 use overlay_transport::control::request_handler::JoinPolicy;
@@ -24,7 +23,6 @@ pub struct Options {
     /// The TCP and UDP port to use if the request to create or join a cluster specifies none.
     pub port: u16,
     pub integrations: Integrations,
-    pub connect_etcd: EtcdConnector,
 }
 
 impl Options {

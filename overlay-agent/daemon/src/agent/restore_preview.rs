@@ -23,8 +23,8 @@ impl NodeLifecycle {
         let own = own.map_err(|error| errors::internal(&error))?;
         let state = match store::checked_location(request.store.clone())? {
             Some(location) => {
-                let (connect, view) = (self.options.connect_etcd, own.as_ref().map(|it| &it.view));
-                (etcd_restore::read_state(connect, &location, &request, view).await?).0
+                let view = own.as_ref().map(|it| &it.view);
+                (etcd_restore::read_state(&location, &request, view).await?).0
             }
             None => decrypt_backup(&request, own.as_ref())?,
         };

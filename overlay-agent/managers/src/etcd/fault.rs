@@ -2,9 +2,8 @@
 
 use overlay_cluster::replicated::store::format::Tampered;
 use overlay_control::member::CommandProposalError;
+use overlay_etcd::EtcdError;
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
-
-use super::api::EtcdError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {

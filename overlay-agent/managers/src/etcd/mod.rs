@@ -3,7 +3,6 @@
 //! Each manager holds the state in memory and stores only a key on disk. Managers do not vote, so
 //! any one of them can run the cluster. See [`overlay_cluster::replicated::store`] for the format.
 
-pub mod api;
 mod fault;
 pub(super) mod key_file;
 mod peers;
@@ -47,8 +46,9 @@ pub use self::{
     transfer::{check_target, read_state},
 };
 use overlay_diagnostics::finding::Finding;
+use overlay_etcd::EtcdError;
 
-use self::{api::EtcdError, run::Lease, storage::Storage, witnesses::Witnesses, write::Queued};
+use self::{run::Lease, storage::Storage, witnesses::Witnesses, write::Queued};
 use super::{
     Context,
     address::{ManagerAddress, raft_id},
@@ -132,7 +132,7 @@ impl EtcdLog {
         let log = Arc::new(Self {
             row: StoreRow::read(&view.rows),
             first_view: Arc::new(view.clone()),
-            storage: Storage::new(context.setup.connect_etcd, location),
+            storage: Storage::new(location),
             state,
             replica: AsyncMutex::new(Replica {
                 keys: key_file::read(&context.setup),

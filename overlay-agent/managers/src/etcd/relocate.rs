@@ -34,7 +34,7 @@ impl EtcdLog {
         while !self.witnesses.lock().record_read(false, Instant::now()) {
             sleep(QUICK_POLL).await;
         }
-        let storage = Storage::new(self.context.setup.connect_etcd, target);
+        let storage = Storage::new(target);
         let replica = &mut *self.replica.lock().await;
         let (mut current, mut state) = match self.read_target(replica, &storage, target).await {
             Ok(read) => read,

@@ -5,18 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use overlay_etcd::{EtcdClient, EtcdError, LeaseId, Watch};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
     time::{sleep, sleep_until, timeout},
 };
 
-use super::{
-    EtcdLog, Fault, Replica,
-    api::{EtcdApi, EtcdError, EtcdWatch, LeaseId},
-    storage::Root,
-    write::Queued,
-};
+use super::{EtcdLog, Fault, Replica, storage::Root, write::Queued};
 
 /// The time after which the managers replace a leader that has stopped.
 const LEASE_TTL: Duration = Duration::from_secs(3);
@@ -34,7 +30,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    async fn grant(client: &Arc<dyn EtcdApi>) -> Result<Self, EtcdError> {
+    async fn grant(client: &EtcdClient) -> Result<Self, EtcdError> {
         let (id, client) = (client.grant_lease(LEASE_TTL).await?, client.clone());
         let mut renewal = JoinSet::new();
         renewal.spawn(async move {
@@ -203,7 +199,7 @@ impl EtcdLog {
 }
 
 /// Completes when the root may have changed. Removes a watch that has ended.
-async fn wait_for_change(watch: &mut Option<Box<dyn EtcdWatch>>) {
+async fn wait_for_change(watch: &mut Option<Watch>) {
     let Some(active) = watch else {
         return std::future::pending().await;
     };

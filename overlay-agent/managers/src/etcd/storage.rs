@@ -20,12 +20,10 @@ use overlay_cluster::replicated::{
         key::StoreKey,
     },
 };
+use overlay_etcd::{Condition, EtcdClient, EtcdError, KeyValue, LeaseId, Operation, Watch};
 use tokio::time::{Instant, sleep};
 
-use super::{
-    Fault,
-    api::{Condition, EtcdApi, EtcdConnector, EtcdError, EtcdWatch, KeyValue, LeaseId, Operation},
-};
+use super::Fault;
 
 /// Maximum number of values in one response. It keeps a response below 16 MiB.
 const PAGE: u32 = 16;
@@ -45,7 +43,7 @@ pub(super) struct Root {
 
 #[derive(Clone)]
 pub(super) struct Storage {
-    pub client: Arc<dyn EtcdApi>,
+    pub client: EtcdClient,
     prefix: String,
 }
 
@@ -62,9 +60,9 @@ fn value_is(key: Vec<u8>, value: Option<&[u8]>) -> Condition {
 }
 
 impl Storage {
-    pub fn new(connect: EtcdConnector, location: &EtcdLocation) -> Self {
+    pub fn new(location: &EtcdLocation) -> Self {
         Self {
-            client: connect(location),
+            client: EtcdClient::new(location),
             prefix: location.prefix.clone(),
         }
     }
@@ -97,7 +95,7 @@ impl Storage {
         })
     }
 
-    pub async fn watch_root(&self) -> Result<Box<dyn EtcdWatch>, EtcdError> {
+    pub async fn watch_root(&self) -> Result<Watch, EtcdError> {
         self.client
             .watch(&self.key(HEAD), &self.key("leader0"))
             .await

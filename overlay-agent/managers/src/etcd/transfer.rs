@@ -13,7 +13,7 @@ use overlay_cluster::{
 };
 use overlay_primitives::diagnostic::{Message, REMEDY};
 
-use super::{EtcdLog, Fault, api::EtcdConnector, key_file, storage::Storage, write};
+use super::{EtcdLog, Fault, key_file, storage::Storage, write};
 use crate::{ManagerSetup, voters};
 
 /// How often [`read_state`] starts again because running managers replaced the snapshot.
@@ -43,23 +43,18 @@ async fn own_head(
 
 /// Checks that this host can write to `location`, and that no cluster except `cluster` uses it.
 pub async fn check_target(
-    connect: EtcdConnector,
     location: &EtcdLocation,
     cluster: Option<ClusterId>,
 ) -> Result<(), Message> {
-    let storage = Storage::new(connect, location);
+    let storage = Storage::new(location);
     own_head(&storage, location, cluster).await?;
     storage.probe(None).await.map_err(Fault::from)?;
     Ok(())
 }
 
 /// Reads the cluster state at `location` with the operator's key, for a restore.
-pub async fn read_state(
-    connect: EtcdConnector,
-    location: &EtcdLocation,
-    key: &ClusterKey,
-) -> Result<LogState, Message> {
-    let storage = Storage::new(connect, location);
+pub async fn read_state(location: &EtcdLocation, key: &ClusterKey) -> Result<LogState, Message> {
+    let storage = Storage::new(location);
     let mut damage = String::new();
     for _ in 0..READ_ATTEMPTS {
         let Some(raw) = storage.root().await.map_err(Fault::from)?.head else {
@@ -100,7 +95,7 @@ pub(crate) async fn copy_state(
     recipient: Recipient,
 ) -> Result<(), Message> {
     let cluster = state.cluster().ok_or(Fault::Unconfirmed)?;
-    let storage = Storage::new(setup.connect_etcd, location);
+    let storage = Storage::new(location);
     let old = own_head(&storage, location, Some(cluster.id())).await?;
     let key = match source.and_then(EtcdLog::current) {
         Some(current) => current.key.clone(),
@@ -126,8 +121,6 @@ pub(crate) async fn copy_state(
 impl EtcdLog {
     /// Returns whether `location` is this log's etcd and prefix under other settings.
     pub(crate) async fn is_at(&self, location: &EtcdLocation) -> Result<bool, Fault> {
-        Ok(Storage::new(self.context.setup.connect_etcd, location)
-            .probe(Some(&self.storage))
-            .await?)
+        Ok(Storage::new(location).probe(Some(&self.storage)).await?)
     }
 }

@@ -494,7 +494,6 @@ impl RaftTestCluster {
             ahead: AtomicU64::new(0),
         });
         let setup = ManagerSetup {
-            connect_etcd: |_| unreachable!("the test uses no etcd"),
             node: node(n),
             index: PeerIndex::new(n.into()).expect("an index"),
             control: control(n),

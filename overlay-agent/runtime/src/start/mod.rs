@@ -17,7 +17,6 @@ use overlay_cluster::{
 };
 use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
 use overlay_kernel::probe_netns::ProbeNetns;
-use overlay_managers::etcd::api::EtcdConnector;
 use overlay_node::{
     NodeMachineError,
     plan::{self, HostSettings},
@@ -79,7 +78,6 @@ pub struct NodeSetup {
     /// specified, if any.
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
     pub upgrade_endpoints: EndpointUpgrade,
-    pub connect_etcd: EtcdConnector,
 }
 
 impl NodeRuntime {
@@ -100,7 +98,7 @@ impl NodeRuntime {
         } = NodeTls::new(&setup.stored, membership.routes())?;
         let tls = client.tls().clone();
         let node_key = setup.stored.key.signing_key().clone();
-        let manager = ManagerRole::new(files, client.clone(), setup.connect_etcd, node_key);
+        let manager = ManagerRole::new(files, client.clone(), node_key);
         let handler = RequestHandler::new(view.node, manager.clone(), client.clone(), join_policy);
         let upstream = Upstream::new(view.node, client.clone(), handler.clone());
         let server = ControlServer::new(tls, handler, ServerLimits::default())?;
