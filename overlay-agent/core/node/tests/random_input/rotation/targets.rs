@@ -10,7 +10,7 @@ use overlay_cluster::{
             LogView, MessageId, RejectedStaging, Rotation, RotationAction, RotationDigest,
             RotationIdentity, RotationMember, RotationSettings, SlotKey, StagedSas,
         },
-        schedule::{EphemeralRecord, EpochSecrets, PublicKey},
+        schedule::{EpochSecrets, PublicKey},
     },
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
@@ -305,7 +305,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         wants_reply: true,
         epochs: vec![EpochState {
             epoch,
-            public: record.public,
+            public: PublicKey::from_bytes([7; 32]),
             lanes: 4,
             staged: Some(StagedSas {
                 sender_generation: Generation(1_700_000_000),
