@@ -16,8 +16,4 @@ mod tests;
 
 pub use backend::{ApiFuture, Backend, EventStream};
 pub use limits::ApiLimits;
-pub use overlay_listener::{
-    caller::{AccessPolicy, PeerCredentials},
-    socket::{Socket, SocketError},
-};
 pub use server::ApiServer;

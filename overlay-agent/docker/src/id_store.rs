@@ -107,7 +107,7 @@ where
 
 impl DockerIdStore {
     pub fn load(agent: &Arc<DockerHandle>) -> Self {
-        let state = &agent.directories.state;
+        let state = &agent.directories().state;
         Self {
             networks: PersistentMap::load(state.join(id_files::NETWORKS_FILE)),
             endpoints: PersistentMap::load(state.join(id_files::ENDPOINTS_FILE)),

@@ -126,8 +126,8 @@ pub struct Driver {
 
 impl Driver {
     /// Creates a driver for each scope. The drivers share the state that concerns the whole host.
-    fn for_scopes(agent: &Agent, engine: &Path, scopes: [Scope; 2]) -> [Arc<Self>; 2] {
-        let agent = &Arc::new(DockerHandle::new(agent));
+    fn for_scopes(agent: &Arc<Agent>, engine: &Path, scopes: [Scope; 2]) -> [Arc<Self>; 2] {
+        let agent = &Arc::new(DockerHandle(agent.clone()));
         let ids = Arc::new(DockerIdStore::load(agent));
         let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
         let health_outdated = Arc::<Notify>::default();
@@ -254,7 +254,7 @@ pub struct DockerPlugin {
 impl DockerPlugin {
     /// Spawns the plugin's tasks, which serve the driver as soon as Docker is present on this host.
     /// If the driver is disabled, Docker's calls get an error that says so.
-    pub fn start(agent: &Agent, config: &overlay_config::Docker) -> Self {
+    pub fn start(agent: &Arc<Agent>, config: &overlay_config::Docker) -> Self {
         let (stop, stopped) = watch::channel(false);
         let scope = match config.enabled {
             true => Scope::Local,

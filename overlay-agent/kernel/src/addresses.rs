@@ -17,8 +17,9 @@ use rtnetlink::packet_route::{
 };
 
 use super::{
-    links, routes,
-    rtnl::{self, Handle, Tolerate as _},
+    links::{self, LinkError},
+    routes,
+    rtnl::{Handle, Tolerate as _},
 };
 
 /// The `IFA_PROTO` value (Linux 5.18) that marks the addresses added by the agent. The kernel
@@ -26,19 +27,11 @@ use super::{
 /// added.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(0x6f);
 
-#[derive(Debug, thiserror::Error)]
-pub enum InterfaceAddressError {
-    #[error(transparent)]
-    Netlink(#[from] rtnl::RtnlError),
-    #[error(transparent)]
-    Link(#[from] links::LinkError),
-}
-
 /// Returns the addresses that the agent added to its own devices ([`links::OWN_DEVICES`]).
 pub async fn observe(
     handle: &Handle,
     devices: &BTreeMap<String, links::LinkDevice>,
-) -> Result<BTreeSet<DeviceAddress>, InterfaceAddressError> {
+) -> Result<BTreeSet<DeviceAddress>, LinkError> {
     let own_devices: BTreeMap<u32, &str> = links::OWN_DEVICES
         .iter()
         .filter_map(|name| Some((devices.get(*name)?.index, *name)))
@@ -58,7 +51,7 @@ pub async fn observe(
 }
 
 /// Adds an address with host scope. Succeeds if the address already exists.
-pub async fn add(handle: &Handle, desired: &DeviceAddress) -> Result<(), InterfaceAddressError> {
+pub async fn add(handle: &Handle, desired: &DeviceAddress) -> Result<(), LinkError> {
     let index = links::index(handle, &desired.device).await?;
     add_by_index(
         handle,
@@ -71,7 +64,7 @@ pub async fn add(handle: &Handle, desired: &DeviceAddress) -> Result<(), Interfa
 }
 
 /// Removes an address. Succeeds if the address or its device does not exist.
-pub async fn remove(handle: &Handle, address: &DeviceAddress) -> Result<(), InterfaceAddressError> {
+pub async fn remove(handle: &Handle, address: &DeviceAddress) -> Result<(), LinkError> {
     let Some(device) = links::find(handle, &address.device).await? else {
         return Ok(());
     };
@@ -87,7 +80,7 @@ pub async fn remove(handle: &Handle, address: &DeviceAddress) -> Result<(), Inte
 /// Returns the host's addresses, excluding those that the agent added.
 pub async fn host_addresses(
     handle: &Handle,
-) -> Result<BTreeMap<IpAddr, AddressAssignment>, InterfaceAddressError> {
+) -> Result<BTreeMap<IpAddr, AddressAssignment>, LinkError> {
     let found = list_all(handle).await?.into_iter();
     let foreign = found.filter(|found| !found.is_owned);
     let location = |found: &AddressEntry| AddressAssignment {
@@ -103,7 +96,7 @@ pub async fn host_addresses(
 pub(super) async fn on_devices(
     handle: &Handle,
     is_selected: impl Fn(u32) -> bool,
-) -> Result<BTreeSet<IpAddr>, InterfaceAddressError> {
+) -> Result<BTreeSet<IpAddr>, LinkError> {
     let found = list_all(handle).await?.into_iter();
     let selected = found.filter(|it| is_selected(it.index));
     Ok(selected.map(|it| it.address).collect())
@@ -115,7 +108,7 @@ pub async fn vtep_devices(
     handle: &Handle,
     devices: &BTreeMap<String, links::LinkDevice>,
     addresses: &[IpAddr],
-) -> Result<BTreeMap<IpAddr, VtepDevice>, InterfaceAddressError> {
+) -> Result<BTreeMap<IpAddr, VtepDevice>, LinkError> {
     let found = list_all(handle).await?;
     let holder = |address: &IpAddr| {
         let found = found.iter().find(|found| found.address == *address)?;
@@ -137,7 +130,7 @@ pub async fn vtep_devices(
 pub(super) async fn list_owned(
     handle: &Handle,
     index: u32,
-) -> Result<BTreeSet<(IpAddr, u8)>, InterfaceAddressError> {
+) -> Result<BTreeSet<(IpAddr, u8)>, LinkError> {
     Ok(list_all(handle)
         .await?
         .into_iter()
@@ -154,7 +147,7 @@ pub(super) async fn add_by_index(
     device: &str,
     (address, prefix_length): (IpAddr, u8),
     scope: AddressScope,
-) -> Result<(), InterfaceAddressError> {
+) -> Result<(), LinkError> {
     let mut request = handle
         .inner()
         .address()
@@ -186,7 +179,7 @@ pub(super) async fn remove_by_index(
     index: u32,
     device: &str,
     (address, prefix_length): (IpAddr, u8),
-) -> Result<(), InterfaceAddressError> {
+) -> Result<(), LinkError> {
     let mut message = AddressMessage::default();
     message.header.family = routes::family(address);
     message.header.index = index;
@@ -237,7 +230,7 @@ impl AddressEntry {
     }
 }
 
-async fn list_all(handle: &Handle) -> Result<Vec<AddressEntry>, InterfaceAddressError> {
+async fn list_all(handle: &Handle) -> Result<Vec<AddressEntry>, LinkError> {
     let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let found = |object| match object {
         RouteNetlinkMessage::NewAddress(message) => AddressEntry::from_message(&message),

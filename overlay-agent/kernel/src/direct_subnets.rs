@@ -9,15 +9,12 @@ use rtnetlink::packet_route::{
     route::{RouteAttribute, RouteMessage, RouteType},
 };
 
-use super::{
-    addresses::{self, InterfaceAddressError},
-    links, routes,
-    rtnl::Handle,
-};
+use super::{addresses, links, routes, rtnl::Handle};
+use crate::links::LinkError;
 
 /// Returns the subnets of the host's addresses and of the on-link routes in its main table, except
 /// those on the overlay's own devices.
-pub async fn list() -> Result<Vec<IpNet>, InterfaceAddressError> {
+pub async fn list() -> Result<Vec<IpNet>, LinkError> {
     let handle = Handle::open()?;
     let mut devices = links::list(&handle).await?;
     devices.retain(|name, _| {

@@ -18,7 +18,6 @@ use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
 
 use self::{alias::Alias, container_side::ContainerSide};
 use super::{
-    addresses,
     links::{self, LinkDevice},
     netns::{self, Netns},
     rtnl::{self, Handle},
@@ -45,8 +44,6 @@ pub enum EndpointLinkError {
     Netlink(#[from] rtnl::RtnlError),
     #[error(transparent)]
     Link(#[from] links::LinkError),
-    #[error(transparent)]
-    Address(#[from] addresses::InterfaceAddressError),
     #[error(transparent)]
     Netns(#[from] netns::NetnsError),
     #[error(transparent)]

@@ -13,7 +13,6 @@ use overlay_storage::{
 };
 
 use super::{
-    addresses,
     bpf::{self, Bpf, BpfError, Maps, PinnedBpf, PolicyMaps},
     endpoint_link, firewall,
     flow_state::FlowLeaseState,
@@ -34,8 +33,6 @@ pub enum HostError {
     Rtnl(#[from] rtnl::RtnlError),
     #[error(transparent)]
     Links(#[from] links::LinkError),
-    #[error(transparent)]
-    Addresses(#[from] addresses::InterfaceAddressError),
     #[error(transparent)]
     Routes(#[from] routes::RouteError),
     #[error(transparent)]

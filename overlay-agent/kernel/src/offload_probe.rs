@@ -70,8 +70,6 @@ enum OffloadProbeError {
     #[error(transparent)]
     Links(#[from] links::LinkError),
     #[error(transparent)]
-    Addresses(#[from] addresses::InterfaceAddressError),
-    #[error(transparent)]
     Xfrm(#[from] xfrm::XfrmError),
     #[error("cannot generate random bytes: {0}")]
     Random(getrandom::Error),

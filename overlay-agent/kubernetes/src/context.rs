@@ -50,7 +50,7 @@ impl Context {
             local_node: Informer::start(nodes, &selector, |node| {
                 Some(LocalKubernetesNode::from_node(&node))
             }),
-            agent: KubernetesHandle::new(&agent),
+            agent: KubernetesHandle(agent.clone()),
             api: AgentBackend(agent),
             admission,
             settings: config.kubernetes.clone(),

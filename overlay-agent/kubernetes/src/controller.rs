@@ -43,8 +43,8 @@ impl Controller {
         let secret = || JoinSecretStore {
             context: context.clone(),
         };
-        let run_directory = config.directories.run.to_path_buf();
-        let policies = Arc::new(PolicyWatch::start(context.clone(), run_directory));
+
+        let policies = Arc::new(PolicyWatch::start(context.clone(), &config.directories.run));
         let health = Arc::new(HealthMonitor {
             context: context.clone(),
             setup: Mutex::default(),

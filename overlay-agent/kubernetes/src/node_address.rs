@@ -30,7 +30,7 @@ impl Membership {
     /// address toward the manager, and proves its Node with an identity token.
     pub(super) fn joining_addresses(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
         let is_provisional = own.addresses.is_empty();
-        provisional_address::set(&self.context.agent.state_directory, is_provisional)?;
+        provisional_address::set(&self.context.agent.directories().state, is_provisional)?;
         Ok(own.addresses.clone())
     }
 
@@ -63,7 +63,7 @@ impl Membership {
     /// Replaces a provisional address with the Node's addresses. This happens only once, so that a
     /// later `overlay node update --advertise` stays in effect.
     pub(super) async fn adopt_node_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
-        let state = &self.context.agent.state_directory;
+        let state = &self.context.agent.directories().state;
         if own.addresses.is_empty() || !provisional_address::is_set(state) {
             return Ok(());
         }

@@ -1,6 +1,9 @@
 //! Watches the NetworkPolicies and the namespaces, and passes them to the node.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::Result;
 use k8s_openapi::api::{core::v1::Namespace, networking::v1::NetworkPolicy};
@@ -8,7 +11,7 @@ use kube::Api;
 use overlay_api::status::Severity;
 use overlay_policy::LabelSet;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_storage::no_network_policies;
+use overlay_storage::atomic_file;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -26,11 +29,13 @@ pub(super) struct PolicyWatch {
     pub(super) policies: Informer<PolicyInfo>,
     pub(super) namespaces: Informer<Arc<LabelSet>>,
     tracker: Mutex<PolicyTracker>,
-    run_directory: PathBuf,
+    /// An empty file that exists if Kubernetes had no NetworkPolicies when the agent last read them. A
+    /// restarted agent that restores no policy uses it to tell "none" from "unknown".
+    none_marker: PathBuf,
 }
 
 impl PolicyWatch {
-    pub(super) fn start(context: Arc<Context>, run_directory: PathBuf) -> Self {
+    pub(super) fn start(context: Arc<Context>, run_directory: &Path) -> Self {
         let client = &context.client;
         let policies = Api::<RawObject<NetworkPolicy>>::all(client.clone());
         let namespaces = Api::<RawObject<Namespace>>::all(client.clone());
@@ -40,7 +45,7 @@ impl PolicyWatch {
                 Some(raw_object::parse_namespace(&it))
             }),
             tracker: Mutex::default(),
-            run_directory,
+            none_marker: run_directory.join("no-network-policies"),
             context,
         }
     }
@@ -87,8 +92,7 @@ impl PolicyWatch {
             return false;
         };
         if let Some(state) = tracker.update(network.vni, &policies, &namespaces) {
-            let run = &self.run_directory;
-            if let Err(error) = no_network_policies::set(run, policies.is_empty()) {
+            if let Err(error) = atomic_file::set_marker(&self.none_marker, policies.is_empty()) {
                 tracing::warn!(%error, "cannot record whether the cluster has NetworkPolicies");
             }
             self.context.agent.current.set_orchestrator_policies(state);
@@ -101,7 +105,7 @@ impl PolicyWatch {
     pub(super) fn has_policies(&self) -> bool {
         self.publish_policies()
             || self.context.agent.has_kubernetes_policies()
-            || no_network_policies::is_set(&self.run_directory)
+            || self.none_marker.exists()
     }
 
     fn check_policy_warnings(&self) -> Result<()> {

@@ -45,7 +45,7 @@ use super::{
     desired_saver::{self, DesiredSaver},
     installed_sas::{self, InstalledSas},
     map_usage::map_usage,
-    pass_times::{PassKind, PassTimes},
+    pass_times::PassTimes,
 };
 
 /// The [`DataPath`] that applies the desired state to this host's kernel.
@@ -475,7 +475,7 @@ impl HostDataPath {
             .apply_incremental(|| changes.is_closed(), &mut drift)
             .await;
         if matches!(applied, Ok(Some(_))) {
-            self.times.observe(PassKind::Incremental, started.elapsed());
+            self.times.incremental.observe(started.elapsed());
         }
         match applied {
             Ok(Some(report)) if report.failed.is_empty() => {
@@ -537,7 +537,7 @@ impl HostDataPath {
             )
             .await;
         if !matches!(result, Err(ReconcileError::Kernel(CheckError::Superseded))) {
-            self.times.observe(PassKind::Check, started.elapsed());
+            self.times.check.observe(started.elapsed());
         }
         match result {
             Ok(report) => {

@@ -4,15 +4,6 @@ use std::time::Duration;
 
 use super::checks::DriftEvent;
 
-/// The kind of a reconciler pass.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PassKind {
-    /// A change was applied against the cached kernel state.
-    Incremental,
-    /// The whole kernel state was observed and repaired.
-    Check,
-}
-
 /// The durations of all passes of one kind since the agent started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DurationHistogram {
@@ -61,13 +52,6 @@ pub struct PassTimes {
 }
 
 impl PassTimes {
-    pub fn observe(&mut self, pass: PassKind, duration: Duration) {
-        match pass {
-            PassKind::Incremental => self.incremental.observe(duration),
-            PassKind::Check => self.check.observe(duration),
-        }
-    }
-
     /// Increments `repairs` if the event is a repair.
     pub fn count_repair(&mut self, event: &DriftEvent) {
         self.repairs += u64::from(matches!(event, DriftEvent::Repaired(_)));
@@ -82,7 +66,7 @@ mod tests {
     fn reconcile_duration_histogram_buckets_include_their_upper_bound() {
         let mut times = PassTimes::default();
         for millis in [0, 1, 2, 10_000, 10_001] {
-            times.observe(PassKind::Check, Duration::from_millis(millis));
+            times.check.observe(Duration::from_millis(millis));
         }
         assert_eq!(times.check.buckets, [2, 1, 0, 0, 0, 0, 0, 0, 1, 1]);
         assert_eq!(times.check.count(), 5);

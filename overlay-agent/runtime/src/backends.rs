@@ -57,10 +57,10 @@ fn backend_stats_keys(
 }
 
 /// Counts the connections of service backends, and reports their changes.
-pub(super) struct BackendMonitor {
-    pub machine: Arc<SharedMachine>,
-    pub reporter: Arc<Reporter>,
-    pub pins: PathBuf,
+pub struct BackendMonitor {
+    pub(super) machine: Arc<SharedMachine>,
+    pub(super) reporter: Arc<Reporter>,
+    pub(super) pins: PathBuf,
 }
 
 impl BackendMonitor {

@@ -81,7 +81,7 @@ fn describe_delayed_claim(command: &Command, error: &UpstreamError) -> Option<Me
 }
 
 /// Acquires and releases this node's address blocks.
-pub(super) struct AddressLeaser {
+pub struct AddressLeaser {
     machine: Arc<SharedMachine>,
     upstream: Arc<Upstream>,
     views: Arc<ViewSync>,
@@ -93,7 +93,7 @@ pub(super) struct AddressLeaser {
 }
 
 impl AddressLeaser {
-    pub fn new(
+    pub(super) fn new(
         machine: Arc<SharedMachine>,
         upstream: Arc<Upstream>,
         views: Arc<ViewSync>,

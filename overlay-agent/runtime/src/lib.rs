@@ -151,9 +151,9 @@ pub struct NodeRuntime {
     peers: Arc<PeerSync>,
     views: Arc<ViewSync>,
     role: Arc<RoleController>,
-    leaser: Arc<AddressLeaser>,
+    pub leaser: Arc<AddressLeaser>,
     writer: Arc<StateWriter>,
-    backends: Arc<BackendMonitor>,
+    pub backends: Arc<BackendMonitor>,
     /// The queue that passes desired data planes to the reconciler's thread.
     changes: Arc<PendingChanges>,
     /// The reconciler's thread. `None` once the node has stopped.

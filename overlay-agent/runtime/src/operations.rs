@@ -4,28 +4,24 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     sync::Arc,
 };
 
-use overlay_api::service::Service;
 use overlay_cluster::{id::NodeId, identity::unlock::UnlockKey, replicated::view::ClusterView};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{attach::reservation::Reservation, gateway::is_gateway_of};
 use overlay_gossip::record::{EndpointRecord, RecordBody};
-use overlay_kernel::bpf::BpfError;
 use overlay_node::NodeMachine;
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::Instant,
 };
 use overlay_reconciler::ApplyOutcome;
-use overlay_service::row::ClusterService;
 use overlay_transport::random::KernelRng;
 use tokio::sync::watch;
 
-use super::{NodeRuntime, backends::ConnectionCounts, error::StartError, upstream::UpstreamError};
+use super::{NodeRuntime, error::StartError, upstream::UpstreamError};
 
 /// Access to the state machine, the cluster view and the manager role.
 impl NodeRuntime {
@@ -136,39 +132,5 @@ impl NodeRuntime {
 
     pub fn has_lost_managers(&self) -> bool {
         self.role.has_lost_managers() || (!self.is_evicted() && self.upstream.lockout().is_some())
-    }
-}
-
-/// Operations on address leases.
-impl NodeRuntime {
-    pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
-        self.leaser.lease_ahead().await
-    }
-
-    pub async fn reclaim_address(&self, network: Vni, address: IpAddr) {
-        self.leaser.reclaim(network, address).await;
-    }
-}
-
-/// Operations on services.
-impl NodeRuntime {
-    pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
-        self.backends.count_connections()
-    }
-
-    pub fn services<T: From<Service>>(
-        &self,
-        counts: &ConnectionCounts,
-        filter: impl Fn(&ClusterService) -> bool,
-    ) -> Vec<T> {
-        self.backends.services(counts, filter)
-    }
-
-    pub fn cluster_ip_services(
-        &self,
-        counts: &ConnectionCounts,
-        filter: impl Fn(&str) -> bool,
-    ) -> Result<Vec<Service>, BpfError> {
-        self.backends.cluster_ip_services(counts, filter)
     }
 }

@@ -16,7 +16,6 @@ pub mod last_desired;
 pub mod log_watermark;
 pub mod manager;
 pub mod membership;
-pub mod no_network_policies;
 pub mod original_sysctls;
 mod path_mtus;
 pub mod private_file;

@@ -14,16 +14,15 @@ mod tests;
 mod transitions;
 
 use std::{
-    io::Read as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, bail};
 use overlay_api::{Code, client::ApiClient, dry_run::ChangeCall, policy::PolicyQuery};
 use overlay_cluster::identity::Role;
 use overlay_manifests::MAX_FILE_BYTES;
-use overlay_primitives::text::{encoding, visible::escape_line};
+use overlay_primitives::text::visible::escape_line;
 use overlay_program::text_file::{self, FileSpec};
 use serde::Serialize;
 
@@ -120,17 +119,7 @@ fn read(terminal: &mut Terminal, path: &Path) -> anyhow::Result<String> {
     if path != Path::new("-") {
         return Ok(text_file::read(path, CLUSTER_FILE)?.as_str().to_owned());
     }
-    let mut bytes = Vec::new();
-    let mut input = (&mut terminal.input).take(CLUSTER_FILE.max_bytes + 1);
-    input
-        .read_to_end(&mut bytes)
-        .context("cannot read standard input")?;
-    ensure!(
-        bytes.len() <= MAX_FILE_BYTES,
-        "standard input has more than {MAX_FILE_BYTES} bytes: apply the file in parts"
-    );
-    let text = encoding::decode(&bytes).map_err(|error| anyhow!("standard input {error}"))?;
-    Ok(text.as_str().to_owned())
+    crate::policy::files::read_standard_input(terminal, "the file")
 }
 
 /// Sends one request to the agent, and returns the agent's warnings.

@@ -28,7 +28,10 @@ pub fn read(terminal: &mut Terminal, paths: &[PathBuf]) -> anyhow::Result<Vec<Po
     for path in paths {
         for path in expand(path)? {
             let (name, text) = match is_standard_input(&path) {
-                true => ("standard input".to_owned(), read_standard_input(terminal)?),
+                true => (
+                    "standard input".to_owned(),
+                    read_standard_input(terminal, "the policies")?,
+                ),
                 false => {
                     let text = text_file::read(&path, POLICY_FILE)?;
                     (path.display().to_string(), text.as_str().to_owned())
@@ -81,7 +84,8 @@ fn expand(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn read_standard_input(terminal: &mut Terminal) -> anyhow::Result<String> {
+/// `what` names the content for an error.
+pub fn read_standard_input(terminal: &mut Terminal, what: &str) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     let mut input = (&mut terminal.input).take(POLICY_FILE.max_bytes + 1);
     input
@@ -89,7 +93,7 @@ fn read_standard_input(terminal: &mut Terminal) -> anyhow::Result<String> {
         .context("cannot read standard input")?;
     ensure!(
         bytes.len() <= MAX_FILE_BYTES,
-        "standard input has more than {MAX_FILE_BYTES} bytes: apply the policies in parts"
+        "standard input has more than {MAX_FILE_BYTES} bytes: apply {what} in parts"
     );
     let text = encoding::decode(&bytes).map_err(|error| anyhow!("standard input {error}"))?;
     Ok(text.as_str().to_owned())

@@ -1,7 +1,7 @@
 //! `overlay policy`: manages network policies, which restrict the connections of endpoints.
 
 mod explain;
-mod files;
+pub(crate) mod files;
 pub mod identities;
 mod list;
 mod mode;

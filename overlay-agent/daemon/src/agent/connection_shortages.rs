@@ -66,9 +66,11 @@ fn name_owner(runtime: &NodeRuntime, owner: ExternalOwner) -> Option<(String, Su
             Some((text, Subject::endpoint(network, name)))
         }
         ExternalOwner::Service { vni, address } => {
-            let mut services: Vec<Service> = runtime.services(&ConnectionCounts::default(), |it| {
-                it.network.get() == vni && it.attributes.addresses.contains(&address)
-            });
+            let mut services: Vec<Service> = runtime
+                .backends
+                .services(&ConnectionCounts::default(), |it| {
+                    it.network.get() == vni && it.attributes.addresses.contains(&address)
+                });
             let Service { name, network, .. } = services.pop()?;
             let text = format!("service {name} in network {network}");
             Some((text, Subject::service(network, name)))

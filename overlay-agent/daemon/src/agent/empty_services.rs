@@ -38,7 +38,7 @@ pub(super) async fn problems(
         return Ok(Vec::new());
     }
     let counts = ConnectionCounts::default();
-    let mut services: Vec<Service> = runtime.services(&counts, |service| {
+    let mut services: Vec<Service> = runtime.backends.services(&counts, |service| {
         let mut addresses = service.attributes.addresses.iter();
         addresses.any(|it| refused.contains(&(service.network, *it)))
     });
@@ -48,7 +48,11 @@ pub(super) async fn problems(
             names.extend(state.services.at(address).map(|it| it.name.clone()));
         }
     }
-    services.extend(runtime.cluster_ip_services(&counts, |name| names.contains(name))?);
+    services.extend(
+        runtime
+            .backends
+            .cluster_ip_services(&counts, |name| names.contains(name))?,
+    );
     let findings = services.iter().filter_map(describe).take(MAX_PROBLEMS);
     Ok(findings.map(Problem::from).collect())
 }

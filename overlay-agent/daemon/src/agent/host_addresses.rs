@@ -15,8 +15,8 @@ use overlay_cluster::{
 };
 use overlay_dataplane::underlay::VtepDevice;
 use overlay_kernel::{
-    addresses::{self, InterfaceAddressError},
-    links,
+    addresses,
+    links::{self, LinkError},
     rtnl::Handle,
 };
 use overlay_node::relocation::HostAddresses;
@@ -47,7 +47,7 @@ const DEFAULT_ROUTE_TARGETS: (Ipv4Addr, Ipv6Addr) = (
 pub async fn read(
     view: &ClusterView,
     routes: &SharedMap<NodeId, PeerRoute>,
-) -> Result<HostAddresses, InterfaceAddressError> {
+) -> Result<HostAddresses, LinkError> {
     read_families(&Handle::open()?, view, routes, |_| true).await
 }
 
@@ -58,7 +58,7 @@ pub async fn read_for_contact(
     view: &ClusterView,
     routes: &SharedMap<NodeId, PeerRoute>,
     own: &Contact,
-) -> Result<HostAddresses, InterfaceAddressError> {
+) -> Result<HostAddresses, LinkError> {
     let is_used = |v4: bool| {
         let mut addresses = own.vteps.iter().chain([own.control.ip()]);
         own.is_placeholder(&view.node) || addresses.any(|it| it.is_ipv4() == v4)
@@ -72,7 +72,7 @@ async fn read_families(
     view: &ClusterView,
     routes: &SharedMap<NodeId, PeerRoute>,
     is_needed: impl Fn(bool) -> bool,
-) -> Result<HostAddresses, InterfaceAddressError> {
+) -> Result<HostAddresses, LinkError> {
     let all = addresses::host_addresses(handle).await?;
     let others = || {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
@@ -105,7 +105,7 @@ async fn read_families(
 }
 
 /// Returns the [`default_address`] of each IP family.
-pub async fn default_addresses() -> Result<Vteps, InterfaceAddressError> {
+pub async fn default_addresses() -> Result<Vteps, LinkError> {
     let all = addresses::host_addresses(&Handle::open()?).await?;
     let found = [true, false].map(|v4| default_address(v4, all.keys().copied()));
     let found = found.into_iter().flatten();

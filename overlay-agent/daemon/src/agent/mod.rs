@@ -206,11 +206,11 @@ impl Agent {
         ));
         let diagnostics =
             DiagnosticResponder::new(status.clone(), endpoints.clone(), bundle.clone());
-        let responder = Arc::new(OverviewResponder::new(
-            current.clone(),
+        let responder = Arc::new(OverviewResponder {
+            current: current.clone(),
             sampler,
             diagnostics,
-        ));
+        });
         let overview = OverviewClient {
             current: current.clone(),
             responder: responder.clone(),

@@ -209,9 +209,7 @@ impl NetworkApi {
         let runtime = self.current.runtime()?;
         let state = require_manager(&runtime)?.state();
         if state.cluster().is_none() {
-            return Err(ApiError::unavailable(
-                "this manager has not received the cluster state yet",
-            ));
+            return Err(no_cluster_state());
         }
         Ok(StateCopy {
             state,

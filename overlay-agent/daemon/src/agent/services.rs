@@ -107,8 +107,8 @@ impl ServiceApi {
     pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
         let runtime = self.current.runtime()?;
         let counts = count_connections(&runtime)?;
-        let mut all: Vec<Service> = runtime.services(&counts, |_| true);
-        let cluster_ips = runtime.cluster_ip_services(&counts, |_| true);
+        let mut all: Vec<Service> = runtime.backends.services(&counts, |_| true);
+        let cluster_ips = runtime.backends.cluster_ip_services(&counts, |_| true);
         all.extend(cluster_ips.map_err(|error| errors::internal(&error))?);
         // A manager also lists the services of networks that it may not host.
         let (view, networks) = (runtime.view(), visible_networks(&runtime));
@@ -458,7 +458,9 @@ fn find_cluster_ip(
     name: &str,
 ) -> Result<Option<Service>, ApiError> {
     let vni = find_network(runtime, network)?.vni;
-    let found = runtime.cluster_ip_services(counts, |it| it.eq_ignore_ascii_case(name));
+    let found = runtime
+        .backends
+        .cluster_ip_services(counts, |it| it.eq_ignore_ascii_case(name));
     let mut found = found.map_err(|error| errors::internal(&error))?;
     Ok(found.pop().filter(|it| it.vni == vni))
 }
@@ -548,7 +550,7 @@ fn describe_service(
 }
 
 fn count_connections(runtime: &NodeRuntime) -> Result<ConnectionCounts, ApiError> {
-    let counts = runtime.count_connections();
+    let counts = runtime.backends.count_connections();
     counts.map_err(|error| errors::internal(&error))
 }
 
@@ -559,7 +561,7 @@ fn with_backends(
     counts: &ConnectionCounts,
 ) -> Service {
     let is_same = |it: &ClusterService| (it.network, &it.name) == (service.network, &service.name);
-    let seen: Option<Service> = runtime.services(counts, is_same).pop();
+    let seen: Option<Service> = runtime.backends.services(counts, is_same).pop();
     Service {
         backends: seen.map(|seen| seen.backends).unwrap_or_default(),
         ..Service::of(service, network)

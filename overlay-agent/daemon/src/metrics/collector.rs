@@ -125,12 +125,14 @@ impl MetricsSource for MetricsCollector {
 /// Returns the services of the networks in which this node has endpoints, with connection counts.
 async fn service_readings(runtime: Arc<NodeRuntime>) -> (Vec<ServiceReading>, ConnectionCounts) {
     let read = tokio::task::spawn_blocking(move || {
-        let counters = runtime.count_connections().unwrap_or_else(|error| {
+        let counters = runtime.backends.count_connections().unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to count service connections; the metrics are incomplete");
             Default::default()
         });
         let hosted = runtime.read(|machine| machine.hosted_networks());
-        let services = runtime.services(&counters, |service| hosted.contains(&service.network));
+        let services = runtime
+            .backends
+            .services(&counters, |service| hosted.contains(&service.network));
         (services, counters)
     });
     read.await.unwrap_or_default()

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay_node::denial::{self, totals::DenialSeries};
-use overlay_reconciler::pass_times::{PassKind, PassTimes};
+use overlay_reconciler::pass_times::PassTimes;
 use proptest::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -20,7 +20,7 @@ fn full_readings(peers: usize) -> Readings {
         received_bytes: 4,
     };
     let mut times = PassTimes::default();
-    times.observe(PassKind::Check, Duration::from_millis(70));
+    times.check.observe(Duration::from_millis(70));
     let path = |network| PathReading {
         network,
         up: Some(true),

@@ -10,6 +10,7 @@ mod swarm;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    ops::Deref,
     path::Path,
     sync::{Arc, Weak},
     time::Duration,
@@ -24,17 +25,7 @@ use overlay_cluster::{
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork, pool::PoolError},
     replicated::{error::LogCommandError, row_error::RowWriteError, view::ClusterView},
 };
-use overlay_daemon::agent::{
-    Agent, ReportedProblems,
-    addresses::AddressApi,
-    current_node::{CurrentNode, HostState},
-    endpoints::EndpointApi,
-    gateways::{self, Gateways},
-    lookup,
-    networks::NetworkApi,
-    resolvers::Resolvers,
-    services::ServiceApi,
-};
+use overlay_daemon::agent::{Agent, current_node::HostState, gateways, lookup};
 use overlay_dataplane::{
     desired::{Exposure, LocalEndpoint, NetnsRef},
     endpoint_name::{host_device_name, pending_device_name},
@@ -45,7 +36,6 @@ use overlay_kernel::endpoint_link;
 use overlay_node::NodeAttachError;
 use overlay_policy::EndpointIdentity;
 use overlay_runtime::{AttachError, NodeRuntime, api_errors as errors};
-use overlay_storage::Directories;
 use tokio::{sync::watch, time::timeout};
 
 /// Maximum time that a Docker request waits for the reconciler to release an interface.
@@ -79,33 +69,17 @@ pub struct DockerAttachRequest {
 }
 
 /// The Docker driver's access to the agent.
-pub struct DockerHandle {
-    pub(super) directories: Directories,
-    pub(super) gateways: Arc<Gateways>,
-    pub(super) resolvers: Arc<Resolvers>,
-    pub current: Arc<CurrentNode>,
-    pub endpoints: Arc<EndpointApi>,
-    pub networks: Arc<NetworkApi>,
-    pub services: Arc<ServiceApi>,
-    pub addresses: Arc<AddressApi>,
-    pub problems: Arc<ReportedProblems>,
+pub struct DockerHandle(pub Arc<Agent>);
+
+impl Deref for DockerHandle {
+    type Target = Agent;
+
+    fn deref(&self) -> &Agent {
+        &self.0
+    }
 }
 
 impl DockerHandle {
-    pub fn new(agent: &Agent) -> Self {
-        Self {
-            directories: agent.directories().clone(),
-            gateways: agent.gateways.clone(),
-            resolvers: agent.resolvers.clone(),
-            current: agent.current.clone(),
-            endpoints: agent.endpoints.clone(),
-            networks: agent.networks.clone(),
-            services: agent.services.clone(),
-            addresses: agent.addresses.clone(),
-            problems: agent.problems.clone(),
-        }
-    }
-
     /// Returns all networks on a manager. On a worker, returns the networks that this node may
     /// host.
     pub fn cluster_networks(&self) -> Result<Networks, ApiError> {

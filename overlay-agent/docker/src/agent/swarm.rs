@@ -93,7 +93,7 @@ impl DockerHandle {
     /// Lets Docker's VXLAN devices use UDP port `port` if the cluster uses it too. Returns whether
     /// this node has held the port exclusively until now.
     pub async fn share_vxlan_port(&self, port: u16) -> Result<bool, ApiError> {
-        let shared = SharedPorts::new(&self.directories.state);
+        let shared = SharedPorts::new(&self.directories().state);
         let internal = |error| errors::internal(&error);
         let own = self.current.runtime()?.view().settings.port;
         if own != port || shared.contains(port).map_err(internal)? {

@@ -164,7 +164,7 @@ impl Controller {
                 address,
             } => {
                 // The swarm reuses the addresses of stopped tasks, which their nodes still lease.
-                agent.current.runtime()?.reclaim_address(vni, address).await;
+                agent.current.runtime()?.leaser.reclaim(vni, address).await;
                 let selector =
                     Labels::new([(SWARM_SERVICE_LABEL.into(), orchestrator_service)].into());
                 let request = ServiceCreate {

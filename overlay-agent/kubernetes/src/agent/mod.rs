@@ -4,7 +4,7 @@ mod endpoints;
 mod health;
 mod overflows;
 
-use std::{net::IpAddr, path::PathBuf, sync::Arc};
+use std::{net::IpAddr, ops::Deref, sync::Arc};
 
 use overlay_api::{ApiError, network::Network};
 use overlay_cluster::{
@@ -12,10 +12,7 @@ use overlay_cluster::{
     rows::log::{RowWrite, Rows},
 };
 use overlay_daemon::agent::{
-    Agent, ReportedProblems,
-    current_node::CurrentNode,
-    gateways::Gateways,
-    host_addresses,
+    Agent, host_addresses,
     lookup::{by_name, network_name, visible_rows},
     policies::PolicyApi,
 };
@@ -31,23 +28,17 @@ use overlay_runtime::api_errors as errors;
 use overlay_storage::service_subnets;
 
 /// The Kubernetes controller's access to the agent, in addition to the API.
-pub struct KubernetesHandle {
-    pub current: Arc<CurrentNode>,
-    pub(super) gateways: Arc<Gateways>,
-    pub(super) state_directory: PathBuf,
-    pub problems: Arc<ReportedProblems>,
+pub struct KubernetesHandle(pub Arc<Agent>);
+
+impl Deref for KubernetesHandle {
+    type Target = Agent;
+
+    fn deref(&self) -> &Agent {
+        &self.0
+    }
 }
 
 impl KubernetesHandle {
-    pub fn new(agent: &Agent) -> Self {
-        Self {
-            current: agent.current.clone(),
-            gateways: agent.gateways.clone(),
-            state_directory: agent.directories().state.clone(),
-            problems: agent.problems.clone(),
-        }
-    }
-
     /// Returns the addresses that this node advertises, or its private address if the member list has
     /// a placeholder. The list is empty if no node is running.
     pub fn advertised_addresses(&self) -> Vec<IpAddr> {
@@ -129,7 +120,7 @@ impl KubernetesHandle {
             runtime.update(|machine, now, rng| {
                 machine.set_orchestrator_services(desired.clone(), now, rng)
             });
-            let state = &self.state_directory;
+            let state = &self.directories().state;
             if let Err(error) = service_subnets::write(state, &desired.cluster_ip_rules) {
                 tracing::warn!(%error, "cannot store the Service CIDRs for the next boot");
             }
@@ -156,7 +147,7 @@ impl KubernetesHandle {
             self.gateways
                 .attach_host(network_name(&runtime, vni))
                 .await?;
-            let _ignored = runtime.lease_ahead().await;
+            let _ignored = runtime.leaser.lease_ahead().await;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@
 //! Every write of the state is conditional on the head's value. Consistency therefore depends
 //! neither on the lease nor on etcd's revisions, which a restore of etcd resets.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use overlay_cluster::replicated::{
     state::LogState,

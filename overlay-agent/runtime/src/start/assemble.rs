@@ -62,21 +62,8 @@ impl NodeParts {
         directories: &Directories,
         sockets: &Arc<GossipSockets>,
     ) -> Result<(Arc<NodeRuntime>, Arc<ActionQueues>), StartError> {
-        let Self {
-            key,
-            contact,
-            listen_addresses,
-            view,
-            machine,
-            clock,
-            members,
-            upstream,
-            manager,
-            probes,
-            reconciler,
-        } = self;
-        upstream.update_managers(&view);
-        let upstream = Arc::new(upstream);
+        self.upstream.update_managers(&self.view);
+        let upstream = Arc::new(self.upstream);
         let client = upstream.client().clone();
         let stop = StopSignal::new();
         let events = Arc::new(NodeEvents::default());
@@ -87,20 +74,20 @@ impl NodeParts {
         let endpoint = endpoint.map_err(|error| rustls::Error::General(error.to_string()))?;
         client.dialer.set_quic_endpoint(endpoint);
         let calls = Arc::new(PeerCallQueue::default());
-        let changes = reconciler.changes.clone();
+        let changes = self.reconciler.changes.clone();
         let queues = Arc::new(ActionQueues::new(
             outbox.clone(),
             calls.clone(),
             changes.clone(),
         ));
         let machine = Arc::new(SharedMachine::new(
-            machine,
-            view,
-            clock,
+            self.machine,
+            self.view,
+            self.clock,
             queues.clone(),
             reporter.clone(),
             upstream.clone(),
-            members.clone(),
+            self.members.clone(),
         ));
 
         let pins = directories.pins.clone();
@@ -122,8 +109,8 @@ impl NodeParts {
         ));
         let role = Arc::new(RoleController {
             machine: machine.clone(),
-            manager: manager.clone(),
-            members,
+            manager: self.manager.clone(),
+            members: self.members,
             reporter: reporter.clone(),
         });
         let leaser = Arc::new(AddressLeaser::new(
@@ -138,14 +125,14 @@ impl NodeParts {
             machine.clone(),
             reporter.clone(),
             client.clone(),
-            probes,
+            self.probes,
             pins.clone(),
         ));
         let denials = DenialMonitor::new(machine.clone(), reporter.clone(), pins.clone());
         let node = NodeRuntime {
-            key,
-            contact,
-            listen_addresses,
+            key: self.key,
+            contact: self.contact,
+            listen_addresses: self.listen_addresses,
             address_problem: Mutex::default(),
             gossip: Arc::new(GossipLoop {
                 machine: machine.clone(),
@@ -165,7 +152,7 @@ impl NodeParts {
                 reporter.clone(),
             )),
             denials: Arc::new(denials),
-            manager,
+            manager: self.manager,
             upstream,
             events,
             machine,
@@ -176,7 +163,7 @@ impl NodeParts {
             writer,
             probing,
             changes,
-            reconciler: Mutex::new(Some(reconciler)),
+            reconciler: Mutex::new(Some(self.reconciler)),
             tasks: Mutex::new(JoinSet::new()),
             stop,
         };

@@ -1,7 +1,7 @@
 //! Publishes the labels, aliases and published ports of this node's endpoints through gossip, and
 //! reads those of other nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use overlay_cluster::{
     id::NodeId,
@@ -14,10 +14,7 @@ use overlay_endpoint::{
     aliases::{Alias, is_valid_alias},
     row::EndpointAttributes,
 };
-use overlay_gossip::{
-    engine::PublishError,
-    record::{EndpointRecord, RecordBody},
-};
+use overlay_gossip::{engine::PublishError, record::EndpointRecord};
 use overlay_primitives::{
     address::{coalesce::coalesce, list::Addresses},
     time::Instant,
@@ -103,26 +100,6 @@ fn row_key(endpoint: &LocalEndpoint, group: &str, part: usize) -> RowKey {
 }
 
 impl SharedState {
-    /// Returns the gossiped labels and aliases of the endpoints of all nodes. If `network` is
-    /// given, the result is limited to that network.
-    pub fn endpoint_attributes(
-        &self,
-        network: Option<Vni>,
-    ) -> BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes> {
-        let mut all: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
-        for (owner, body) in self.gossip.store().live_records() {
-            if let RecordBody::Row(row) = body
-                && let RowSubject::Endpoint { vni, .. } = row.key.of
-                && network.is_none_or(|network| network == vni)
-                && let Some((vni, mac, attributes)) = attributes_from_row(&row)
-            {
-                let known = all.entry((owner, vni, mac)).or_default();
-                *known = std::mem::take(known).merge(attributes);
-            }
-        }
-        all
-    }
-
     /// Returns the labels and aliases that `owner` has gossiped for one of its endpoints.
     pub(crate) fn gossiped_attributes(
         &self,
@@ -172,9 +149,9 @@ pub(crate) fn aliases_from_attributes(
 #[cfg(test)]
 mod tests {
     use overlay_cluster::testing;
+    use overlay_gossip::record::RecordBody;
     use rand::{SeedableRng as _, rngs::StdRng};
 
-    use super::*;
     use crate::testing::{NOW, endpoint, machine};
 
     #[test]

@@ -6,13 +6,13 @@ use std::{
     sync::Arc,
 };
 
-use overlay_cluster::id::NodeId;
+use overlay_cluster::{id::NodeId, rows::RowSubject};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
     gateway::is_gateway_of, identity_row::Assembly, owner_table::LookupKey, row::EndpointAttributes,
 };
-use overlay_gossip::record::EndpointRecord;
+use overlay_gossip::record::{EndpointRecord, RecordBody};
 use overlay_policy::{Identity, link_scope::link_local_owner};
 use overlay_primitives::address::port::PublishedPort;
 
@@ -22,7 +22,11 @@ use super::{
 };
 use crate::{
     floating::FloatingAddresses,
-    local_endpoints::{OwnEndpoints, attributes::PORTS_GROUP, identity::local_identity},
+    local_endpoints::{
+        OwnEndpoints,
+        attributes::{PORTS_GROUP, attributes_from_row},
+        identity::local_identity,
+    },
     remote_endpoints::RemoteEndpoints,
     shared::SharedState,
 };
@@ -176,6 +180,17 @@ impl<'a> EndpointLookup<'a> {
         self,
         network: Option<Vni>,
     ) -> BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes> {
-        self.shared.endpoint_attributes(network)
+        let mut all: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
+        for (owner, body) in self.shared.gossip.store().live_records() {
+            if let RecordBody::Row(row) = body
+                && let RowSubject::Endpoint { vni, .. } = row.key.of
+                && network.is_none_or(|network| network == vni)
+                && let Some((vni, mac, attributes)) = attributes_from_row(&row)
+            {
+                let known = all.entry((owner, vni, mac)).or_default();
+                *known = std::mem::take(known).merge(attributes);
+            }
+        }
+        all
     }
 }

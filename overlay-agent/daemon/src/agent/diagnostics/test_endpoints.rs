@@ -232,8 +232,9 @@ async fn await_endpoints(
     };
     // Listing the backends is expensive, so this condition is polled after the endpoints.
     let has_backends = || {
-        let services: Vec<Service> =
-            runtime.services(&ConnectionCounts::default(), |it| it.network == vni);
+        let services: Vec<Service> = runtime
+            .backends
+            .services(&ConnectionCounts::default(), |it| it.network == vni);
         services
             .iter()
             .any(|it| it.backends.len() >= addresses.len())

@@ -29,24 +29,12 @@ const MAX_REPORT_ITEMS: usize = 20;
 
 /// Responds to overview requests from all nodes, including this one.
 pub struct OverviewResponder {
-    current: Arc<CurrentNode>,
-    sampler: Arc<OverviewSampler>,
-    diagnostics: DiagnosticResponder,
+    pub current: Arc<CurrentNode>,
+    pub sampler: Arc<OverviewSampler>,
+    pub diagnostics: DiagnosticResponder,
 }
 
 impl OverviewResponder {
-    pub fn new(
-        current: Arc<CurrentNode>,
-        sampler: Arc<OverviewSampler>,
-        diagnostics: DiagnosticResponder,
-    ) -> Self {
-        Self {
-            current,
-            sampler,
-            diagnostics,
-        }
-    }
-
     /// Spawns the sampler on `runtime` and registers the handler for other nodes' overview
     /// requests.
     pub fn start_overview_responder(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {

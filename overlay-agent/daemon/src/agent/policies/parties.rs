@@ -117,7 +117,10 @@ impl<'a> PartyResolver<'a> {
 
     fn cluster_ip_service(&self, name: &str) -> Result<Option<Service>, ApiError> {
         let counts = ConnectionCounts::default();
-        let found = self.runtime.cluster_ip_services(&counts, |it| it == name);
+        let found = self
+            .runtime
+            .backends
+            .cluster_ip_services(&counts, |it| it == name);
         Ok(found.map_err(|error| errors::internal(&error))?.pop())
     }
 
@@ -156,17 +159,19 @@ impl<'a> PartyResolver<'a> {
             }
         }
         let counts = ConnectionCounts::default();
-        let mut services: Vec<Service> = self.runtime.services(&counts, |it| match address {
-            Some(address) => it.attributes.addresses.contains(&address),
-            None => it.name.eq_ignore_ascii_case(text),
-        });
-        let cluster_ips = self
-            .runtime
-            .cluster_ip_services(&counts, |name| match address {
-                // A ClusterIP is outside the subnets of all networks.
-                Some(_) => endpoints.is_empty(),
-                None => split_name(name) == split_name(text),
+        let mut services: Vec<Service> =
+            self.runtime.backends.services(&counts, |it| match address {
+                Some(address) => it.attributes.addresses.contains(&address),
+                None => it.name.eq_ignore_ascii_case(text),
             });
+        let cluster_ips =
+            self.runtime
+                .backends
+                .cluster_ip_services(&counts, |name| match address {
+                    // A ClusterIP is outside the subnets of all networks.
+                    Some(_) => endpoints.is_empty(),
+                    None => split_name(name) == split_name(text),
+                });
         let mut cluster_ips = cluster_ips.map_err(|error| errors::internal(&error))?;
         let has_address =
             |service: &Service| address.is_none_or(|it| service.addresses.contains(&it));

@@ -133,7 +133,7 @@ impl PartyResolver<'_> {
         notes: &mut Vec<String>,
     ) -> Option<Forwarded> {
         let counts = ConnectionCounts::default();
-        let services: Vec<Service> = self.runtime.services(&counts, |it| {
+        let services: Vec<Service> = self.runtime.backends.services(&counts, |it| {
             let mut published = it.attributes.published.iter();
             published.any(|port| port.host_ports().contains(query.port))
                 && (!is_local || it.attributes.is_published_on(&self.view.labels))
