@@ -11,11 +11,7 @@ use overlay_cluster::{
         floating::{ClusterFloating, FloatingAttributes, all_floating},
         networks::ClusterNetwork,
     },
-    replicated::{
-        command::Command,
-        error::LogCommandError,
-        row_error::{RowWriteError, ServiceError},
-    },
+    replicated::{command::Command, row_error::RowWriteError},
 };
 use overlay_control::member::CommandProposalError;
 use overlay_dataplane::routing::{FloatingClaim, floating_holders};
@@ -27,11 +23,8 @@ use super::{
     engine_range::check_outside_engine_range,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
+    services::address_to_avoid,
 };
-
-/// Maximum number of attempts to allocate an address. An attempt fails if another request takes the
-/// address concurrently.
-const MAX_ALLOCATION_ATTEMPTS: u32 = 8;
 
 /// Handles the API calls for floating addresses.
 pub struct FloatingApi {
@@ -94,18 +87,7 @@ impl FloatingApi {
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;
             };
-            match error.command_error() {
-                Some(LogCommandError::Row(RowWriteError::Service(
-                    ServiceError::Taken { address, .. }
-                    | ServiceError::Floating { address, .. }
-                    | ServiceError::Leased { address, .. },
-                ))) if attempt < MAX_ALLOCATION_ATTEMPTS
-                    && !request.addresses.contains(address) =>
-                {
-                    used.insert(*address)
-                }
-                _ => return Err(error.into()),
-            };
+            used.insert(address_to_avoid(error, attempt, &request.addresses)?);
         }
         self.wait_until_applied(&floating, true).await;
         Ok(self.describe(floating, &network, &[]))

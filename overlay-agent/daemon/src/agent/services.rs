@@ -25,7 +25,7 @@ use overlay_cluster::{
 };
 use overlay_control::{member::CommandProposalError, prepare::placeholder::is_unnamed};
 use overlay_ebpf::abi::Vni;
-use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
+use overlay_runtime::{ConnectionCounts, NodeRuntime, UpstreamError, api_errors as errors};
 use overlay_service::{
     admission,
     declared::DeclaredPorts,
@@ -44,8 +44,7 @@ use super::{
     service_drains::{drain_changes, remove_drains},
 };
 
-/// Maximum number of attempts to allocate a service address. An attempt fails if a node leases the
-/// address, or another manager allocates it, concurrently.
+/// Maximum number of attempts to allocate a service address or a floating address.
 const MAX_ALLOCATION_ATTEMPTS: u32 = 8;
 
 /// The constraints on the addresses of a service.
@@ -210,16 +209,8 @@ impl ServiceApi {
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;
             };
-            match error.command_error() {
-                Some(LogCommandError::Row(RowWriteError::Service(
-                    ServiceError::Taken { address, .. }
-                    | ServiceError::Floating { address, .. }
-                    | ServiceError::Leased { address, .. },
-                ))) if attempt < MAX_ALLOCATION_ATTEMPTS && !choice.requested.contains(address) => {
-                    choice.avoided.insert(*address)
-                }
-                _ => return Err(error.into()),
-            };
+            let taken = address_to_avoid(error, attempt, &choice.requested)?;
+            choice.avoided.insert(taken);
         }
         Ok(())
     }
@@ -496,6 +487,23 @@ pub(super) fn stored_service(
             "run `overlay service ls` to list the services",
         )
     })
+}
+
+/// Returns the allocated address that a node has leased, or another request has taken, concurrently.
+/// Returns `error` if another attempt cannot help.
+pub(super) fn address_to_avoid(
+    error: UpstreamError,
+    attempt: u32,
+    requested: &[IpAddr],
+) -> Result<IpAddr, ApiError> {
+    match error.command_error() {
+        Some(LogCommandError::Row(RowWriteError::Service(
+            ServiceError::Taken { address, .. }
+            | ServiceError::Floating { address, .. }
+            | ServiceError::Leased { address, .. },
+        ))) if attempt < MAX_ALLOCATION_ATTEMPTS && !requested.contains(address) => Ok(*address),
+        _ => Err(error.into()),
+    }
 }
 
 fn service_error(error: ServiceError) -> ApiError {
