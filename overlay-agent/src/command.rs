@@ -105,10 +105,7 @@ pub fn main() -> ExitCode {
                 runtime.block_on(offload::prepare_present_families());
                 ExitCode::SUCCESS
             }
-            Err(error) => {
-                eprintln!("overlay-agent: failed to start the async runtime: {error}");
-                ExitCode::from(EXIT_HOST_FAILURE)
-            }
+            Err(error) => fail(format_args!("failed to start the async runtime: {error}")),
         },
         Command::RestoreRoutes(file) => {
             let errors = restore_routes::run(file.config.as_deref());
@@ -138,16 +135,13 @@ pub fn main() -> ExitCode {
 
 #[cfg(feature = "kubernetes")]
 fn run_kubernetes_command(command: &KubernetesCommand) -> ExitCode {
-    use overlay_kubernetes::{
-        helper_pod::{self, HelperPod},
-        readiness_probe,
-    };
+    use overlay_kubernetes::{helper_pod, readiness_probe};
 
     let run_directory = overlay_storage::DEFAULT_RUN_DIR.as_ref();
-    let run_pod = |pod| helper_pod::run(pod).map_err(|error| format!("overlay-agent: {error:#}"));
+    let describe = |error| format!("overlay-agent: {error:#}");
     let result = match command {
-        KubernetesCommand::ManagerToken => run_pod(HelperPod::ManagerToken),
-        KubernetesCommand::Bootstrap => run_pod(HelperPod::Bootstrap),
+        KubernetesCommand::ManagerToken => helper_pod::run_manager_token().map_err(describe),
+        KubernetesCommand::Bootstrap => helper_pod::run_bootstrap().map_err(describe),
         KubernetesCommand::Ready => readiness_probe::probe(run_directory),
         KubernetesCommand::PreStop => {
             readiness_probe::wait_until_safe_to_stop(run_directory);
@@ -162,10 +156,14 @@ fn run_kubernetes_command(command: &KubernetesCommand) -> ExitCode {
 }
 
 fn report_missing_kubernetes_client() -> ExitCode {
-    eprintln!(
-        "overlay-agent: cannot use Kubernetes, because this binary was built without the \
-         Kubernetes client: build it with the cargo feature `kubernetes`"
-    );
+    fail(
+        "cannot use Kubernetes, because this binary was built without the Kubernetes client: build \
+         it with the cargo feature `kubernetes`",
+    )
+}
+
+fn fail(error: impl std::fmt::Display) -> ExitCode {
+    eprintln!("overlay-agent: {error}");
     ExitCode::from(EXIT_HOST_FAILURE)
 }
 
@@ -195,10 +193,7 @@ fn check_config(config: &Config) -> ExitCode {
             print!("{text}");
             ExitCode::SUCCESS
         }
-        Err(error) => {
-            eprintln!("overlay-agent: cannot print the configuration: {error}");
-            ExitCode::from(EXIT_HOST_FAILURE)
-        }
+        Err(error) => fail(format_args!("cannot print the configuration: {error}")),
     }
 }
 
@@ -211,14 +206,10 @@ fn effective_config(config: &Config) -> Result<String, toml::ser::Error> {
 }
 
 fn run(path: Option<PathBuf>, config: Config) -> ExitCode {
-    let fail = |error: &dyn std::fmt::Display| {
-        eprintln!("overlay-agent: {error}");
-        ExitCode::from(EXIT_HOST_FAILURE)
-    };
     memory::configure_allocator();
     let logging = match Logging::start(&config.log) {
         Ok(logging) => logging,
-        Err(error) => return fail(&error),
+        Err(error) => return fail(error),
     };
     if let Err(error) = overlay_program::file_limit::raise() {
         tracing::warn!(%error, "failed to raise the limit of open files; a manager needs one for each node");
@@ -228,7 +219,7 @@ fn run(path: Option<PathBuf>, config: Config) -> ExitCode {
         .build()
     {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&format_args!("failed to start the async runtime: {error}")),
+        Err(error) => return fail(format_args!("failed to start the async runtime: {error}")),
     };
     let context = DaemonContext {
         path,
@@ -239,7 +230,7 @@ fn run(path: Option<PathBuf>, config: Config) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
-            fail(&format_args!("{error:#}"))
+            fail(format_args!("{error:#}"))
         }
     }
 }

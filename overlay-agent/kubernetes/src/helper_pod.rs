@@ -34,14 +34,23 @@ const POD_TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/toke
 /// Interval between checks for a Node that may be a manager.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(30);
 
-#[derive(Debug, Clone, Copy)]
-pub enum HelperPod {
-    ManagerToken,
-    Bootstrap,
+/// Runs the pod that gives its token to the agent, until SIGTERM or SIGINT.
+pub fn run_manager_token() -> Result<()> {
+    run(async |node, config| {
+        let path = config.directories.run.join(TOKEN_FILE);
+        let work = try_join3(copy_token(&path), report_crashes(node), adopt_test_pods());
+        let result = until_signal(work.map_ok(drop)).await;
+        atomic_file::remove(&path)?;
+        result
+    })
 }
 
-/// Runs until SIGTERM or SIGINT.
-pub fn run(pod: HelperPod) -> Result<()> {
+/// Runs the pod that labels the first manager, until SIGTERM or SIGINT.
+pub fn run_bootstrap() -> Result<()> {
+    run(async |node, _| until_signal(bootstrap(node)).await)
+}
+
+fn run(pod: impl AsyncFnOnce(&str, &Config) -> Result<()>) -> Result<()> {
     let node = std::env::var(NODE_NAME_ENV).with_context(|| {
         format!(
             "this command runs only in the pods of the Helm chart or of overlay.yaml, which set \
@@ -51,18 +60,7 @@ pub fn run(pod: HelperPod) -> Result<()> {
     let config = Config::default();
     let _logging = Logging::start(&config.log)?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_all().build()?.block_on(async {
-        match pod {
-            HelperPod::ManagerToken => {
-                let path = config.directories.run.join(TOKEN_FILE);
-                let work = try_join3(copy_token(&path), report_crashes(&node), adopt_test_pods());
-                let result = until_signal(work.map_ok(drop)).await;
-                atomic_file::remove(&path)?;
-                result
-            }
-            HelperPod::Bootstrap => until_signal(bootstrap(&node)).await,
-        }
-    })
+    runtime.enable_all().build()?.block_on(pod(&node, &config))
 }
 
 async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<()> {
