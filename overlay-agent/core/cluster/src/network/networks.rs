@@ -66,7 +66,10 @@ pub enum NetworkError {
     #[error("no network has VNI {0}{REMEDY}list the networks with `overlay network ls`")]
     Unknown(Vni),
     /// Another network already has this name.
-    #[error("network {name} already exists (VNI {holder}){REMEDY}choose another name")]
+    #[error(
+        "network {name} already exists (VNI {holder}){REMEDY}choose another name that differs in \
+         more than letter case"
+    )]
     NameTaken { name: NetworkName, holder: Vni },
     /// The VNI is not available.
     #[error(transparent)]
