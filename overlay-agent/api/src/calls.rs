@@ -414,6 +414,7 @@ mod tests {
             [
                 ("POST", "/v1/flows"),
                 ("POST", "/v1/cluster/restore/preview"),
+                ("POST", "/v1/dry-run"),
                 ("POST", "/v1/policies/identities")
             ]
         );
