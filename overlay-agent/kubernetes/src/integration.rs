@@ -175,4 +175,14 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn command_for_a_manager_runs_in_the_pod_of_the_lease_holder() {
+        let integration = KubernetesIntegration::new(&Config::default());
+        let wrapped = integration
+            .wrap_command(CommandHost::Manager, "overlay status")
+            .unwrap();
+        let end = " get lease overlay -o jsonpath='{.spec.holderIdentity}')) -- overlay status";
+        assert!(wrapped.ends_with(end), "{wrapped}");
+    }
 }

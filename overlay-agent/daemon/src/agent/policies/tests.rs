@@ -12,6 +12,7 @@ use overlay_policy::{NetworkPolicy, PolicyId, PolicySet, PolicySource};
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{changes::*, problems::*, *};
+use crate::integration::{CommandHost, Integration};
 
 fn manifest(name: &str, app: &str) -> String {
     format!(
@@ -211,15 +212,23 @@ fn policy_listing_has_both_sources_and_omits_hidden_networks() {
     assert_eq!(worker.modes().len(), 1);
 }
 
+#[derive(Debug)]
+struct RemoteShell;
+
+impl Integration for RemoteShell {
+    fn wrap_command(&self, host: CommandHost, command: &str) -> Option<String> {
+        Some(format!("on {host:?} -- {command}"))
+    }
+}
+
 #[test]
 fn default_audit_mode_is_reported_differently_from_a_configured_one() {
     let (mut view, mut set) = (view(), kubernetes_set());
-    let [default] = &audit_findings(&set, &view, &[])[..] else {
+    let [default] = &audit_findings(&set, &view, &[Arc::new(RemoteShell)])[..] else {
         panic!("one finding");
     };
     assert_eq!(default.code, ProblemCode::POLICY_AUDIT_DEFAULT);
-    let command = " get lease overlay -o jsonpath='{.spec.holderIdentity}')) -- \
-                   overlay policy mode enforce --network net-4097`";
+    let command = "`on Manager -- overlay policy mode enforce --network net-4097`";
     assert!(default.to_string().contains(command), "{default}");
     assert!(catalog_of(&view.rows).modes()[1].default);
     set.policies.clear();
