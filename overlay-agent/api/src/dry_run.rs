@@ -20,7 +20,7 @@ pub struct DryRun {
     pub calls: Vec<ChangeCall>,
 }
 
-/// An API call with its arguments. Services are identified by their network and their name.
+/// An API call and its arguments. A network name and a service name identify a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -33,6 +33,7 @@ pub enum ChangeCall {
     /// A dry run does not check drains.
     UpdateService(String, String, ServiceUpdate),
     RemoveService(String, String),
+    /// A dry run skips both policy calls. [`PolicyApply::dry_run`] checks a policy.
     ApplyPolicies(PolicyApply),
     RemovePolicies(PolicyRemove),
 }

@@ -97,6 +97,11 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
     if arguments.dry_run {
         report.warnings = expected_warnings;
     }
+    if !has_dry_run && !steps.is_empty() {
+        let warning = "the agent is older than this command, so it could not check the changes in \
+                       advance: restart or upgrade the agent";
+        report.warnings.push(warning.to_owned());
+    }
     let mut result = Ok(Outcome::Success);
     for step in steps {
         if !arguments.dry_run {

@@ -158,7 +158,7 @@ pub(super) fn checked_steps(
     copy: StateCopy,
 ) -> anyhow::Result<Vec<Step>> {
     let mut steps = plan(file, cluster)?;
-    let outcome = copy.run(dry_run(&steps).calls, &|_, call| panic!("{call:?}"));
+    let outcome = copy.run(dry_run(&steps).calls);
     accept(&mut steps, outcome)?;
     Ok(steps)
 }

@@ -22,7 +22,6 @@ use overlay_cluster::{
         error::LogCommandError,
         state::{ClusterState, LogState},
     },
-    rows::log::RowWrite,
 };
 use overlay_control::{
     member::CommandProposalError,
@@ -36,9 +35,6 @@ use super::{
     networks, nodes::apply_label_changes, route_conflicts::check_routes,
     service_drains::remove_drains, services,
 };
-
-/// Returns the write for a call that applies or removes policies.
-pub type PolicyPlanner<'a> = &'a dyn Fn(&ClusterState, &ChangeCall) -> Result<RowWrite, ApiError>;
 
 /// A copy of the cluster state, with the other facts that a manager's handlers use.
 #[derive(Debug, Clone)]
@@ -62,7 +58,7 @@ struct Reserved {
 
 impl StateCopy {
     /// Applies `calls` in order, up to the first one that fails.
-    pub fn run(mut self, calls: Vec<ChangeCall>, policies: PolicyPlanner<'_>) -> DryRunOutcome {
+    pub fn run(mut self, calls: Vec<ChangeCall>) -> DryRunOutcome {
         let mut reserved = Reserved::default();
         for call in &calls {
             match call {
@@ -80,7 +76,7 @@ impl StateCopy {
         let (mut outcome, mut observed) = (DryRunOutcome::default(), GossipObservations::default());
         for (position, mut call) in calls.into_iter().enumerate() {
             let requested = call.clone();
-            if let Err(error) = self.apply(&mut call, &mut reserved, &mut observed, policies) {
+            if let Err(error) = self.apply(&mut call, &mut reserved, &mut observed) {
                 outcome.rejected = Some((position, error));
                 break;
             }
@@ -96,7 +92,6 @@ impl StateCopy {
         call: &mut ChangeCall,
         reserved: &mut Reserved,
         observed: &mut GossipObservations,
-        policies: PolicyPlanner<'_>,
     ) -> Result<(), ApiError> {
         let log = self.state.cluster().ok_or_else(ApiError::not_member)?;
         observed.services = observed.services.for_rows(log.rows());
@@ -140,7 +135,8 @@ impl StateCopy {
                 remove_drains(log.rows(), &service, &mut write);
                 Command::WriteRows(write)
             }
-            call => Command::WriteRows(policies(log, call)?),
+            // No other call depends on a policy.
+            _ => return Ok(()),
         };
         if matches!(&command, Command::WriteRows(write) if write.rows.is_empty()) {
             return Ok(());
@@ -189,22 +185,24 @@ fn create_service(
     for address in &request.addresses {
         reserved.remove(address);
     }
+    let needs_address = request.addresses.len() < network.subnets.len();
     let choice = services::AddressChoice {
         requested: request.addresses.clone(),
-        avoided: reserved.clone(),
+        avoided: if needs_address {
+            reserved.clone()
+        } else {
+            BTreeSet::new()
+        },
         replaced: None,
     };
     let write = choice.allocate(log, &observed.services, network, &mut service)?;
-    if !reserved.is_empty() && request.addresses.len() < service.attributes.addresses.len() {
+    if needs_address && !reserved.is_empty() {
         request.addresses = service.attributes.addresses;
     }
     Ok(Command::WriteRows(write))
 }
 
-pub(super) fn find_network<'a>(
-    log: &'a ClusterState,
-    name: &str,
-) -> Result<&'a ClusterNetwork, ApiError> {
+fn find_network<'a>(log: &'a ClusterState, name: &str) -> Result<&'a ClusterNetwork, ApiError> {
     let found = log.networks().iter().find(|it| it.name.as_str() == name);
     found.ok_or_else(|| not_found("network", name))
 }

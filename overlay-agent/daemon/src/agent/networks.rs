@@ -41,7 +41,6 @@ use super::{
     lookup::{self, find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::{no_cluster_state, require_manager},
     network_use::{NetworkUse, count_endpoints},
-    policies::PolicyApi,
     route_conflicts::{check_routes, host_routes},
     services::{self, ServiceApi},
 };
@@ -195,14 +194,9 @@ impl NetworkApi {
 
     pub(super) async fn dry_run(&self, request: DryRun) -> Result<DryRunOutcome, ApiError> {
         let copy = self.copy_state().await?;
-        let policies = PolicyApi {
-            runtime: self.current.runtime()?,
-        };
         // Use the blocking pool, because a cluster file can have thousands of objects.
-        let run = move || copy.run(request.calls, &|log, call| policies.plan_call(log, call));
-        spawn_blocking(run)
-            .await
-            .map_err(|it| errors::internal(&it))
+        let outcome = spawn_blocking(move || copy.run(request.calls)).await;
+        outcome.map_err(|it| errors::internal(&it))
     }
 
     async fn copy_state(&self) -> Result<StateCopy, ApiError> {

@@ -11,7 +11,6 @@
 
 mod catalog;
 mod changes;
-mod dry_run;
 pub(super) mod parties;
 pub(super) mod problems;
 mod retained;
