@@ -54,6 +54,8 @@ pub mod flow;
 mod flow_filters;
 pub mod history;
 pub mod keys;
+#[doc(hidden)]
+pub mod load;
 pub mod network;
 pub mod network_options;
 pub mod node;

@@ -107,6 +107,13 @@ impl fmt::Display for Instant {
     }
 }
 
+/// Converts `count` events within `time` to a per-second rate. It rounds up, so a non-zero count
+/// never yields 0.
+pub fn per_second(count: u64, time: Duration) -> u64 {
+    let rate = (u128::from(count) * 1_000_000).div_ceil(time.as_micros().max(1));
+    u64::try_from(rate).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,9 +4,8 @@
 use std::{net::IpAddr, ops::RangeInclusive, time::Duration};
 
 use overlay_api::throughput::{CpuUsage, Measurement, ThroughputLoad};
+use overlay_primitives::time::per_second;
 use serde::{Deserialize, Serialize};
-
-use crate::overview::per_second;
 
 /// The loads in the order in which they run. Small packets come last, because they overfill queues.
 pub const LOADS: [ThroughputLoad; 4] = [

@@ -71,7 +71,7 @@ impl Counts {
     }
 
     fn to_point(self, length: Duration) -> HistoryPoint {
-        let rate = |bytes| crate::overview::per_second(bytes, length);
+        let rate = |bytes| overlay_primitives::time::per_second(bytes, length);
         HistoryPoint {
             sent_bytes_per_second: rate(self.sent),
             received_bytes_per_second: rate(self.received),

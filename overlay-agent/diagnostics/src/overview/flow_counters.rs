@@ -15,8 +15,9 @@ use overlay_ebpf::{
     abi::{CountedFlow, CountedFlowKey, DropReason, FlowEnd, Ip, Vni},
     packet::ip_protocol::{ICMP, TCP, UDP},
 };
+use overlay_primitives::time::per_second;
 
-use super::{flows::flow_verdict, per_second};
+use super::flows::flow_verdict;
 
 /// How long a flow is still listed after its last packet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

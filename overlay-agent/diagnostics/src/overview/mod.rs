@@ -7,7 +7,6 @@
 pub mod flow_counters;
 pub mod flow_denials;
 pub mod flows;
-pub mod load;
 #[cfg(test)]
 mod testing;
 pub mod traffic;
@@ -114,11 +113,4 @@ pub fn hidden_networks_warning(names: &NetworkNames) -> Option<Problem> {
         ),
         remedy: "query a manager instead".into(),
     })
-}
-
-/// Converts `count` events within `time` to a per-second rate. It rounds up, so a non-zero count
-/// never yields 0.
-pub fn per_second(count: u64, time: std::time::Duration) -> u64 {
-    let rate = (u128::from(count) * 1_000_000).div_ceil(time.as_micros().max(1));
-    u64::try_from(rate).unwrap_or(u64::MAX)
 }

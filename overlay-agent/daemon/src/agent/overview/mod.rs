@@ -21,12 +21,13 @@ pub(super) use self::{report::OverviewResponder, sampler::OverviewSampler};
 use overlay_api::{
     ApiError, Code,
     flow::{FlowFilters, Flows},
+    load,
     node::{Node as ListedNode, NodeStatus},
     overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
     status::{Problem, Severity},
 };
 use overlay_diagnostics::overview::{
-    self as rules, DiagnosticRequest, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows, load,
+    self as rules, DiagnosticRequest, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows,
     visibility::Visibility,
 };
 use overlay_runtime::{NodeRuntime, OverviewError, overview_fanout::QUERY_TIMEOUT};

@@ -18,7 +18,7 @@ use overlay_api::{
 };
 use overlay_diagnostics::overview::{
     flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
-    flow_denials, flows, per_second, traffic,
+    flow_denials, flows, traffic,
 };
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{
@@ -26,6 +26,7 @@ use overlay_kernel::{
     load,
 };
 use overlay_paths::probe::{PathId, PathKind};
+use overlay_primitives::time::per_second;
 use overlay_runtime::{NodeRuntime, api_errors as errors, overview_fanout};
 use parking_lot::Mutex;
 use tokio::{
@@ -223,7 +224,7 @@ impl OverviewSampler {
             let now = load::read(pins).await?;
             let mut sample = HostSample {
                 status,
-                load: overlay_diagnostics::overview::load::between(&before, &now),
+                load: Load::between(&before, &now),
                 traffic: None,
             };
             if traffic {

@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use overlay_api::{
+use overlay_dataplane::load::{DeviceCounters, LoadCounters};
+use overlay_primitives::{diagnostic::ProblemCode, time::per_second};
+
+use crate::{
     overview::{DeviceLoad, Host, Load},
     status::{Problem, Severity},
 };
-use overlay_dataplane::load::{DeviceCounters, LoadCounters};
-use overlay_primitives::diagnostic::ProblemCode;
-
-use super::per_second;
 
 /// Utilization at or above which a link or a CPU counts as saturated.
 const SATURATION_PERCENT: u8 = 80;
@@ -20,29 +19,30 @@ const SATURATION_PERCENT: u8 = 80;
 const MIN_DROPS_PER_SECOND: u64 = 10;
 const MAX_PACKETS_PER_DROP: u64 = 1000;
 
-pub fn between(before: &LoadCounters, now: &LoadCounters) -> Load {
-    let time = now.time.saturating_sub(before.time);
-    let cpus = now.soft_interrupts.iter().zip(&before.soft_interrupts);
-    let busiest = cpus.map(|(now, before)| now.saturating_sub(*before));
-    let busiest = busiest.max().unwrap_or_default();
-    let devices = now
-        .devices
-        .iter()
-        .filter_map(|(name, now)| Some(device_load(name, before.devices.get(name)?, now, time)));
-    let mut load = Load {
-        device: devices
-            .max_by_key(|it| (has_queue_drops(it), it.used_percent, it.packets_per_second)),
-        soft_interrupts_percent: percent(busiest.as_micros(), time.as_micros()),
-        limit: None,
-    };
-    load.limit = find_limit(&load).map(|(code, message, remedy)| Problem {
-        severity: Severity::Warning,
-        code,
-        subjects: Vec::new(),
-        message,
-        remedy: remedy.into(),
-    });
-    load
+impl Load {
+    pub fn between(before: &LoadCounters, now: &LoadCounters) -> Self {
+        let time = now.time.saturating_sub(before.time);
+        let cpus = now.soft_interrupts.iter().zip(&before.soft_interrupts);
+        let busiest = cpus.map(|(now, before)| now.saturating_sub(*before));
+        let busiest = busiest.max().unwrap_or_default();
+        let devices = now.devices.iter().filter_map(|(name, now)| {
+            Some(device_load(name, before.devices.get(name)?, now, time))
+        });
+        let mut load = Self {
+            device: devices
+                .max_by_key(|it| (has_queue_drops(it), it.used_percent, it.packets_per_second)),
+            soft_interrupts_percent: percent(busiest.as_micros(), time.as_micros()),
+            limit: None,
+        };
+        load.limit = find_limit(&load).map(|(code, message, remedy)| Problem {
+            severity: Severity::Warning,
+            code,
+            subjects: Vec::new(),
+            message,
+            remedy: remedy.into(),
+        });
+        load
+    }
 }
 
 fn find_limit(load: &Load) -> Option<(ProblemCode, String, &'static str)> {
@@ -148,7 +148,7 @@ mod tests {
             dropped,
         };
         let before = counters(1000, 100, DeviceCounters::default());
-        between(&before, &counters(1500, 100 + soft_millis, device))
+        Load::between(&before, &counters(1500, 100 + soft_millis, device))
     }
 
     #[test]
