@@ -12,10 +12,13 @@ pub mod pod_list;
 mod specification;
 mod unknown_keys;
 
-use std::{collections::BTreeSet, fmt::Display, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
-use overlay_api::{ApiError, Code, types::PluginCall};
 use overlay_cluster::names::Labels;
 use overlay_dataplane::{
     chained::ChainedPlugins,
@@ -30,6 +33,7 @@ use overlay_gossip::record::MAX_NAME_LEN;
 use overlay_policy::EndpointIdentity;
 use overlay_primitives::{
     address::{coalesce::coalesce, port::PublishedPort},
+    diagnostic::Message,
     text::visible::is_control,
 };
 use serde::de::DeserializeOwned;
@@ -125,8 +129,16 @@ pub struct AddResult {
     pub resolver: Option<IpAddr>,
 }
 
+/// The arguments, the `CNI_` variables and the standard input with which a runtime ran the plugin.
+#[derive(Debug)]
+pub struct Invocation<'a> {
+    pub arguments: &'a [String],
+    pub environment: &'a BTreeMap<String, String>,
+    pub input: &'a str,
+}
+
 impl CniOperation {
-    pub fn parse(call: &PluginCall) -> Result<Self, ApiError> {
+    pub fn parse(call: &Invocation<'_>) -> Result<Self, Message> {
         match call.arguments.is_empty() {
             true => specification::parse_operation(call),
             false => netavark::parse_operation(call),
@@ -134,8 +146,8 @@ impl CniOperation {
     }
 }
 
-fn parse_input<T: DeserializeOwned>(call: &PluginCall) -> Result<T, ApiError> {
-    let mut input = serde_json::Deserializer::from_str(&call.input);
+fn parse_input<T: DeserializeOwned>(call: &Invocation<'_>) -> Result<T, Message> {
+    let mut input = serde_json::Deserializer::from_str(call.input);
     serde_path_to_error::deserialize(&mut input).map_err(invalid_request)
 }
 
@@ -155,16 +167,12 @@ fn strings(array: &Value) -> impl Iterator<Item = &str> {
         .filter_map(Value::as_str)
 }
 
-fn invalid_request(reason: impl ToString) -> ApiError {
+fn invalid_request(reason: impl ToString) -> Message {
     let message = format!(
         "invalid request from the container runtime ({})",
         reason.to_string().escape_debug()
     );
-    ApiError::new(
-        Code::BadRequest,
-        message,
-        "run `overlay cni install` to write a working configuration",
-    )
+    Message::from(message).with_remedy("run `overlay cni install` to write a working configuration")
 }
 
 /// Merges a runtime's port mappings into ranges. A short list consists of single ports instead,
@@ -184,11 +192,11 @@ fn parse_published_port(
     host: impl Display,
     endpoint: impl Display,
     protocol: &str,
-) -> Result<PublishedPort, ApiError> {
+) -> Result<PublishedPort, Message> {
     let colon = if address.is_empty() { "" } else { ":" };
     let protocol = if protocol.is_empty() { "tcp" } else { protocol };
     let port = format!("{address}{colon}{host}:{endpoint}/{protocol}").parse();
-    port.map_err(|error| ApiError::bad_request(&error))
+    port.map_err(|error| Message::from_display(&error))
 }
 
 impl Attachment {
@@ -221,7 +229,7 @@ impl AddRequest {
     pub fn to_attach_request(
         &self,
         is_taken: impl Fn(&str) -> bool,
-    ) -> Result<attach::EndpointRequest, ApiError> {
+    ) -> Result<attach::EndpointRequest, Message> {
         const SHORT_ID_LEN: usize = 12;
         const FULL_ID_LEN: usize = 64;
         if !self.netns.starts_with('/') || self.netns.contains(is_control) {

@@ -3,15 +3,15 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_api::{ApiError, types::PluginCall};
 use overlay_dataplane::desired::Route;
 use overlay_ebpf::abi::MacAddr;
-use overlay_primitives::address::port::PublishedPort;
+use overlay_primitives::{address::port::PublishedPort, diagnostic::Message};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    AddRequest, AddResult, Attachment, CniOperation, PluginProtocol, UnknownKeys, WARNINGS_KEY,
+    AddRequest, AddResult, Attachment, CniOperation, Invocation, PluginProtocol, UnknownKeys,
+    WARNINGS_KEY,
     dns::{DnsSettings, parse_servers},
     invalid_request, parse_input, parse_published_port, strings,
 };
@@ -50,7 +50,7 @@ struct NetavarkPortMapping {
     range: u16,
 }
 
-pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiError> {
+pub(super) fn parse_operation(call: &Invocation<'_>) -> Result<CniOperation, Message> {
     let NetworkPluginExec {
         container_id,
         container_name,
@@ -81,7 +81,7 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
             "the option {key:?} of `--network` is not supported, and is ignored"
         ));
     }
-    match &call.arguments[..] {
+    match call.arguments {
         [verb, netns] if verb == "setup" => Ok(CniOperation::Add(Box::new(AddRequest {
             attachment,
             unknown_keys: UnknownKeys::in_podman_options(&network.name, network_options),
@@ -124,7 +124,7 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
     }
 }
 
-fn parse_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Vec<PublishedPort>, ApiError> {
+fn parse_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Vec<PublishedPort>, Message> {
     let ports = mappings.iter().flat_map(|it| {
         let range = move |first: u16| {
             let last = u32::from(first) + u32::from(it.range.saturating_sub(1));

@@ -1,7 +1,7 @@
 //! Reads which Kubernetes pod a CNI call is for.
 
-use overlay_api::ApiError;
 use overlay_policy::{EndpointIdentity, Identity, LabelSet};
+use overlay_primitives::diagnostic::Message;
 
 use super::{AddRequest, invalid_request};
 
@@ -30,7 +30,7 @@ impl AddRequest {
 
 /// Rejects arguments that identify two different pods. Multus repeats the runtime's arguments, and
 /// appends text from the pod's annotations, with which a pod's author could pose as another pod.
-pub(super) fn check_arguments(arguments: &[(&str, &str)]) -> Result<(), ApiError> {
+pub(super) fn check_arguments(arguments: &[(&str, &str)]) -> Result<(), Message> {
     for name in POD_ARGUMENTS {
         let mut values = arguments.iter().filter(|it| it.0 == name).map(|it| it.1);
         let first = values.next();
@@ -54,16 +54,15 @@ pub(super) fn unlabelled_identity(namespace: &str) -> EndpointIdentity {
 
 #[cfg(test)]
 mod tests {
-    use overlay_api::types::PluginCall;
     use serde_json::json;
 
     use super::*;
-    use crate::CniOperation;
+    use crate::{CniOperation, Invocation};
 
     const POD: &str = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=7";
 
     /// Parses a call that requests the label `overlay.namespace=bank`.
-    fn parse(arguments: &str) -> Result<Box<AddRequest>, ApiError> {
+    fn parse(arguments: &str) -> Result<Box<AddRequest>, Message> {
         let environment = [
             ("CNI_COMMAND", "ADD"),
             ("CNI_ARGS", arguments),
@@ -74,12 +73,12 @@ mod tests {
         let labels = json!([{"key": "overlay.namespace", "value": "bank"}]);
         let input =
             json!({"cniVersion": "1.0.0", "name": "a", "args": {"cni": {"labels": labels}}});
-        let call = PluginCall {
-            arguments: Vec::new(),
-            environment: environment
+        let call = Invocation {
+            arguments: &[],
+            environment: &environment
                 .map(|(name, value)| (name.into(), value.into()))
                 .into(),
-            input: input.to_string(),
+            input: &input.to_string(),
         };
         match CniOperation::parse(&call)? {
             CniOperation::Add(add) => Ok(add),
@@ -101,7 +100,7 @@ mod tests {
         assert_eq!((pod.namespace.as_str(), pod.name.as_str()), ("shop", "web"));
         for name in POD_ARGUMENTS {
             let error = parse(&format!("{POD};{name}=other")).unwrap_err();
-            assert!(error.message.contains(name), "{error}");
+            assert!(error.description().contains(name), "{error}");
         }
     }
 }

@@ -2,16 +2,17 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay_api::{ApiError, types::PluginCall};
 use overlay_dataplane::chained::ChainedPlugins;
 use overlay_ebpf::abi::MacAddr;
 use overlay_gossip::record::MAX_ADDRESSES;
+use overlay_primitives::diagnostic::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    AddRequest, AddResult, Attachment, CniOperation, PluginProtocol, UnknownKeys, WARNINGS_KEY,
-    dns::DnsSettings, invalid_request, parse_input, parse_published_port, pod, strings,
+    AddRequest, AddResult, Attachment, CniOperation, Invocation, PluginProtocol, UnknownKeys,
+    WARNINGS_KEY, dns::DnsSettings, invalid_request, parse_input, parse_published_port, pod,
+    strings,
 };
 
 /// The only configuration field that every call needs. It is parsed separately, so that `DEL` works
@@ -91,7 +92,7 @@ pub(super) struct CniResult {
     dns: BTreeMap<String, Value>,
 }
 
-pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiError> {
+pub(super) fn parse_operation(call: &Invocation<'_>) -> Result<CniOperation, Message> {
     let NetConfName { name } = parse_input(call)?;
     let named = |container: &str, interface: &str| Attachment {
         configuration: name.clone(),
@@ -133,14 +134,14 @@ pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiErro
     })
 }
 
-fn required_env<'a>(call: &'a PluginCall, name: &str) -> Result<&'a str, ApiError> {
+fn required_env<'a>(call: &Invocation<'a>, name: &str) -> Result<&'a str, Message> {
     let value = call.environment.get(name).filter(|value| !value.is_empty());
     value
         .map(String::as_str)
         .ok_or_else(|| invalid_request(format!("{name} is missing")))
 }
 
-fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, ApiError> {
+fn parse_add(call: &Invocation<'_>, attachment: Attachment) -> Result<AddRequest, Message> {
     let configuration: NetConf = parse_input(call)?;
     let runtime = configuration.runtime_config.unwrap_or_default();
     let arguments = required_env(call, "CNI_ARGS")
@@ -243,7 +244,7 @@ fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, Ap
 }
 
 /// Parses an IP address and ignores an optional `/prefix` suffix.
-fn parse_address(text: &str) -> Result<IpAddr, ApiError> {
+fn parse_address(text: &str) -> Result<IpAddr, Message> {
     text.split_once('/')
         .map_or(text, |(address, _)| address)
         .parse()

@@ -3,8 +3,10 @@
 //! Runtimes and Multus add their own keys, so an unknown key is usually only a warning. It is an error if
 //! it was meant to be `network`, because the container would then join the wrong network.
 
-use overlay_api::{ApiError, Code};
-use overlay_primitives::text::mistake::{closest_word, normalize_word};
+use overlay_primitives::{
+    diagnostic::Message,
+    text::mistake::{closest_word, normalize_word},
+};
 use serde_json::{Map, Value};
 
 /// Maximum number of unknown keys that are reported as warnings.
@@ -103,7 +105,7 @@ impl UnknownKeys {
         &self,
         selected: &str,
         is_network: impl Fn(&str) -> bool,
-    ) -> Result<Vec<String>, ApiError> {
+    ) -> Result<Vec<String>, Message> {
         for (key, value) in self.keys.iter().filter(|_| !self.has_network) {
             if let Some(meant) = value
                 .as_deref()
@@ -118,7 +120,7 @@ impl UnknownKeys {
                     quote(meant)
                 );
                 let remedy = format!("did you mean \"{NETWORK_KEY}\"?");
-                return Err(ApiError::new(Code::BadRequest, message, remedy));
+                return Err(Message::from(message).with_remedy(remedy));
             }
         }
         let keys = self.keys.iter().take(MAX_WARNINGS);
@@ -165,7 +167,7 @@ mod tests {
 
     use super::*;
 
-    fn review(configuration: &Value) -> Result<Vec<String>, ApiError> {
+    fn review(configuration: &Value) -> Result<Vec<String>, Message> {
         let keys = UnknownKeys::in_cni_configuration("blue", configuration.as_object().unwrap());
         keys.review("blue", |name| ["blue", "red"].contains(&name))
     }

@@ -60,7 +60,7 @@ impl CniHandler {
     }
 
     pub(super) async fn cni(&self, call: PluginCall) -> Result<PluginAnswer, ApiError> {
-        let operation = CniOperation::parse(&call)?;
+        let operation = call.operation()?;
         if matches!(
             (&operation, self.current.state()),
             (
@@ -110,7 +110,9 @@ impl CniHandler {
                 network,
                 unknown_keys,
             } => {
-                unknown_keys.review(&network, |name| is_network(&runtime, name))?;
+                unknown_keys
+                    .review(&network, |name| is_network(&runtime, name))
+                    .map_err(|it| ApiError::bad_request(&it))?;
                 lookup::vni_by_name(&runtime, &network)?;
                 if !self.current.accepts_endpoints() {
                     return Err(ApiError::new(
@@ -140,7 +142,9 @@ impl CniHandler {
                     .any(|it| it.vni == vni && it.name == name)
             })
         };
-        let request = add.to_attach_request(is_taken)?;
+        let request = add
+            .to_attach_request(is_taken)
+            .map_err(|it| ApiError::bad_request(&it))?;
         host_ports::check(runtime, &request.exposed.ports, add.holds_ports).await?;
         let name = request.name.clone();
         let endpoint = match self.endpoints.attach_container(runtime, request).await {
@@ -148,7 +152,11 @@ impl CniHandler {
             // name.
             Err(_) if is_taken(&name) => {
                 self.endpoints
-                    .attach_container(runtime, add.to_attach_request(is_taken)?)
+                    .attach_container(
+                        runtime,
+                        add.to_attach_request(is_taken)
+                            .map_err(|it| ApiError::bad_request(&it))?,
+                    )
                     .await?
             }
             attached => attached?,
@@ -248,8 +256,7 @@ impl CniHandler {
             let call = fs::read(&path)
                 .ok()
                 .and_then(|text| serde_json::from_slice::<PluginCall>(&text).ok());
-            if let Some(Ok(CniOperation::Delete(attachment))) =
-                call.map(|call| CniOperation::parse(&call))
+            if let Some(Ok(CniOperation::Delete(attachment))) = call.map(|call| call.operation())
                 && let Err(error) = self.cni_remove(runtime, |it| *it == attachment).await
             {
                 tracing::warn!(%error, "failed to detach a container that has exited");
@@ -276,8 +283,9 @@ fn is_network(runtime: &NodeRuntime, name: &str) -> bool {
 /// Rejects a request whose configuration selects the wrong network. Adds a warning to the request
 /// for each part that has no effect, and logs the warnings.
 fn review_request(runtime: &NodeRuntime, add: &mut AddRequest) -> Result<(), ApiError> {
-    let warnings = (add.unknown_keys).review(&add.network, |name| is_network(runtime, name))?;
-    add.warnings.extend(warnings);
+    let warnings = (add.unknown_keys).review(&add.network, |name| is_network(runtime, name));
+    add.warnings
+        .extend(warnings.map_err(|it| ApiError::bad_request(&it))?);
     let vni = lookup::vni_by_name(runtime, &add.network)?;
     if let Some(network) = runtime.view().networks.get(&vni) {
         let subnets: Vec<_> = network.subnets.values().map(|it| it.net()).collect();

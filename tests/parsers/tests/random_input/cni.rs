@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_api::types::PluginCall;
+use overlay_api::{ApiError, types::PluginCall};
 use overlay_cni_host::{CniOperation, pod_list::PodList};
 use overlay_primitives::address::{port::PublishedPort, service_port::ServicePort};
 
@@ -27,10 +27,11 @@ pub fn call(bytes: &[u8]) -> bool {
             .into(),
         input: input.into(),
     };
-    let accepted = CniOperation::parse(&call).and_then(|operation| match operation {
+    let accepted = call.operation().and_then(|operation| match operation {
         CniOperation::Add(add) => (add.unknown_keys.review(&add.network, |_| true))
             .and_then(|_| add.to_attach_request(|_| true))
-            .map(|request| assert!(request.name.len() < 64)),
+            .map(|request| assert!(request.name.len() < 64))
+            .map_err(|error| ApiError::bad_request(&error)),
         _ => Ok(()),
     });
     // Container runtimes print the error on a terminal.
