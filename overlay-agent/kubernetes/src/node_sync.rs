@@ -186,11 +186,8 @@ impl NodeController {
             cached: &nodes,
             admission: &self.context.admission,
         };
-        result = result.and(
-            sync.roster
-                .apply(&members, &plan.changes, &api_server)
-                .await,
-        );
+        let applied = sync.roster.apply(&members, &plan.changes, &api_server);
+        result = result.and(applied.await?);
         if let Some(id) = token_holder {
             result = result.and(self.announce(id, &members, &nodes).await);
             if voters.is_some() {

@@ -160,13 +160,14 @@ impl Roster {
         *failed
     }
 
-    /// Changes the planned role, and evicts the batch that is due.
+    /// Changes the planned role, and evicts the batch that is due. The outer error means that
+    /// `owner` could not confirm the list, so the caller must not act on the list either.
     pub async fn apply(
         &mut self,
         members: &[MemberInfo],
         changes: &RosterChanges<'_>,
         owner: &impl ListOwner,
-    ) -> Result<()> {
+    ) -> Result<Result<()>> {
         let mut result = Ok(());
         if let Some((member, role)) = changes.role_change
             && owner.is_current(&member.node).await?
@@ -184,7 +185,7 @@ impl Roster {
             };
             result = changed.map(drop).with_context(context);
         }
-        result.and(self.evict(members, &changes.evictions, owner).await)
+        Ok(result.and(self.evict(members, &changes.evictions, owner).await))
     }
 
     /// Evicts the next due batch of the `unlisted` members, and of those whose host is trying to
