@@ -18,7 +18,7 @@ pub trait DockerCommands {
     fn run<'a>(&self, terminal: &'a mut Terminal, command: DockerCommand) -> Pending<'a, ()>;
 
     /// Removes the overlay from the Docker daemon that listens on `engine`, for `overlay uninstall`.
-    /// Returns `false` if there is no such daemon. `plugins` is Docker's plugin directory.
+    /// Returns `false` if no daemon listens there. `plugins` is Docker's plugin directory.
     fn uninstall<'a>(
         &self,
         terminal: &'a mut Terminal,

@@ -30,7 +30,7 @@ pub(super) struct PolicyWatch {
     pub(super) namespaces: Informer<Arc<LabelSet>>,
     tracker: Mutex<PolicyTracker>,
     /// An empty file that exists if Kubernetes had no NetworkPolicies when the agent last read them. A
-    /// restarted agent that restores no policy uses it to tell "none" from "unknown".
+    /// restarted agent that restores no policy uses it to distinguish "none" from "unknown".
     none_marker: PathBuf,
 }
 

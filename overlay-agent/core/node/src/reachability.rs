@@ -56,7 +56,7 @@ impl<'a> Reachability<'a> {
         }
     }
 
-    /// Whether the cluster spans sites. See [`StoredRoutes::spans_sites`].
+    /// Whether the cluster spans sites. See [`overlay_paths::traversal::StoredRoutes::spans_sites`].
     pub fn spans_sites(self) -> bool {
         self.routes.traversal.spans_sites()
     }

@@ -101,7 +101,7 @@ impl NodeMachine {
     }
 
     /// Takes over the SAs that the previous agent process left in the kernel. Must be called before
-    /// any other method.
+    /// [`Self::announce`].
     pub fn adopt_sas(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
         self.keys.rotation.adopt(peer, sas, transmit);
     }

@@ -49,7 +49,7 @@ impl NodeMachine {
         self.recompute(now, rng);
     }
 
-    /// Processes the result of [`NodeAction::LookUp`]. It is empty if the lookup has failed.
+    /// Processes the result of [`crate::NodeAction::LookUp`]. It is empty if the lookup has failed.
     pub fn handle_lookup(
         &mut self,
         name: &str,

@@ -123,8 +123,8 @@ impl RemoteEndpoints {
         }
     }
 
-    /// Runs the timers of the restored state that have expired at `now`. If that drops restored
-    /// endpoints, returns the remaining ones, which belong to the members that are down.
+    /// Runs the timers of the restored state that have expired at `now`. If one expires after
+    /// the start-up period, returns the remaining endpoints, which belong to the members that are down.
     pub fn expire_restored(
         &mut self,
         shared: &SharedState,

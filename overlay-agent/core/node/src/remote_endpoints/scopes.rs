@@ -22,7 +22,7 @@ use crate::{
 
 impl RemoteEndpoints {
     /// Returns the endpoints that `changes` affect, and those that compete with them for a MAC
-    /// address.
+    /// address. Also updates the sets of superseded endpoints.
     pub(crate) fn scopes_of(
         &mut self,
         shared: &SharedState,
