@@ -178,7 +178,7 @@ impl RemoteEndpoints {
 
     /// Finds the superseded records of the nodes in `changes`. If they differ from the known ones,
     /// adds all endpoints of their node to `changes`.
-    fn update_superseded(&mut self, shared: &SharedState, changes: &mut Changes) {
+    pub(crate) fn update_superseded(&mut self, shared: &SharedState, changes: &mut Changes) {
         let owners = changes.owners.iter().chain(changes.records.keys());
         for owner in BTreeSet::from_iter(owners.copied()) {
             let stored = shared.gossip.store().records_of(owner);

@@ -132,6 +132,7 @@ impl NodeMachine {
             floating,
             ..
         } = self;
+        remote.update_superseded(shared, &mut changes);
         // Gossip reports no change for the tombstone that withdraws a restored claim.
         changes.owners.extend(floating.restored_claimants());
         let scopes = remote.scopes_of(shared, attaching, changes);

@@ -22,16 +22,13 @@ use crate::{
 
 impl RemoteEndpoints {
     /// Returns the endpoints that `changes` affect, and those that compete with them for a MAC
-    /// address. Also updates the sets of superseded endpoints.
+    /// address.
     pub(crate) fn scopes_of(
-        &mut self,
+        &self,
         shared: &SharedState,
         attaching: &AttachingEndpoints,
-        mut changes: Changes,
+        Changes { owners, records }: Changes,
     ) -> Scopes {
-        self.update_superseded(shared, &mut changes);
-        let Changes { owners, records } = changes;
-
         let mut scopes: Scopes = owners.into_iter().map(|it| (it, Scope::All)).collect();
         for (owner, keys) in records {
             let scope = || scope_of_records(shared, attaching, owner, keys);
