@@ -129,7 +129,6 @@ impl<'a> Loader<'a> {
 
         let pins = PinRoot::new(&self.root);
         let lock = PinLock::acquire(&self.root, self.lock_timeout)?;
-        let _loading = pinned::LOADING.read();
         lock.set_loading(true)?;
         pins.ensure_mounted()?;
         pins.check_owner()?;

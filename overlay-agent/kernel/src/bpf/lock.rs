@@ -14,7 +14,7 @@ use super::error::BpfError;
 /// Directory of the lock files. The BPF file system does not support file locks.
 const DIRECTORY: &str = "/run/overlay";
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The line that follows the holder's PID in the lock file during a load.
 const LOADING_LINE: &str = "loading\n";

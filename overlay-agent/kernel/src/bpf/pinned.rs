@@ -13,7 +13,6 @@ use overlay_dataplane::objects::{Attachment, Program};
 use overlay_ebpf::abi::{
     BackendStatsKey, Direction, DropReason, PacketCount, PeerKey, PeerStats, map, program,
 };
-use parking_lot::RwLock;
 
 use super::{
     clsact,
@@ -27,9 +26,6 @@ use super::{
     pin_root::{self, PinRoot},
     sys::{self, LinkInfo},
 };
-
-/// Each loader in this process holds a read lock, for which [`PinnedBpf::open_when_loaded`] waits.
-pub(super) static LOADING: RwLock<()> = RwLock::new(());
 
 /// Read access to a loaded data plane. Use [`super::Bpf`] to change the data plane.
 #[derive(Debug)]
@@ -122,9 +118,11 @@ impl PinnedBpf {
         }
     }
 
-    /// Like [`Self::open`], but waits while this process is loading the data plane.
+    /// Like [`Self::open`], but waits while a process is loading the data plane.
     pub fn open_when_loaded(root: &Path) -> Result<Option<Self>, BpfError> {
-        drop(LOADING.write());
+        while lock::is_loading(root) {
+            std::thread::sleep(lock::POLL_INTERVAL);
+        }
         Self::open(root)
     }
 
