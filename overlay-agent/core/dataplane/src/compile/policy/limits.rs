@@ -7,7 +7,7 @@ use overlay_ebpf::abi::{MAX_POLICY_BLOCKS, PolicyClassKey, PolicyRuleKey, Vni};
 use overlay_policy::{PolicyId, PolicyMode};
 use overlay_primitives::{diagnostic::ProblemCode, text::name_list::with_omitted};
 
-use super::{catalog::Catalog, selection::Selection, targets::Rejected};
+use super::targets::Rejected;
 use crate::{
     desired::DataPlane,
     problem::{Problem, ProblemSubject},
@@ -39,8 +39,6 @@ impl Limits {
         self,
         desired: &DataPlane,
         rejected: &[Rejected],
-        selection: &Selection,
-        catalog: &Catalog,
         problems: &mut Vec<Problem>,
     ) {
         for &Rejected {
@@ -48,9 +46,9 @@ impl Limits {
             direction,
             mode,
             size,
+            ref largest,
         } in rejected
         {
-            let largest = catalog.largest_policy(&selection.endpoints[&endpoint], direction);
             let mut local = desired.local_endpoints.iter();
             let Some(endpoint) = local.find(|it| (it.vni, it.mac) == endpoint) else {
                 continue;
@@ -76,7 +74,7 @@ impl Limits {
             );
             problems.push(Problem {
                 closes: mode == PolicyMode::Enforce,
-                policies: Vec::from_iter(largest),
+                policies: Vec::from_iter(largest.clone()),
                 ..problem
             });
         }

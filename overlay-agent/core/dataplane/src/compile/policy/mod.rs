@@ -143,8 +143,9 @@ impl State {
             stale.extend(self.selection.endpoints.keys().copied());
         }
         if !stale.is_empty() || self.previous.modes != set.modes {
-            (self.targets).rebuild(stale, &self.selection, &self.catalog, &self.delegated);
-            (self.targets).install(&self.selection, &set.modes, limits.rules, &mut self.entries);
+            let (selection, catalog, entries) = (&self.selection, &self.catalog, &mut self.entries);
+            (self.targets).rebuild(stale, selection, catalog, &self.delegated);
+            (self.targets).install(selection, catalog, &set.modes, limits.rules, entries);
         }
         self.previous = set.clone();
     }
@@ -204,7 +205,7 @@ impl State {
 
     fn report(&self, desired: &DataPlane, limits: Limits, problems: &mut Vec<Problem>) {
         let (rejected, entries) = (&self.targets.rejected, &self.entries);
-        limits.report_rules(desired, rejected, &self.selection, &self.catalog, problems);
+        limits.report_rules(desired, rejected, problems);
         limits.report_blocks(desired, &self.blocks.omitted, problems);
         let addresses = (self.peers.truncated.iter()).map(|&(vni, ip)| (vni, IpNet::from(ip)));
         let prefixes = self.blocks.truncated.iter().copied();

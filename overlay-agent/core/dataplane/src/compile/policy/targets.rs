@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, mem, sync::Arc};
 
 use overlay_ebpf::abi::PolicyTarget;
-use overlay_policy::{PolicyDirection, PolicyMode, PolicyModes};
+use overlay_policy::{PolicyDirection, PolicyId, PolicyMode, PolicyModes};
 
 use super::{
     catalog::Catalog,
@@ -29,6 +29,8 @@ pub struct Rejected {
     pub direction: PolicyDirection,
     pub mode: PolicyMode,
     pub size: usize,
+    /// The policy that needs the most entries.
+    pub largest: Option<PolicyId>,
 }
 
 impl Targets {
@@ -68,6 +70,7 @@ impl Targets {
     pub fn install(
         &mut self,
         selection: &Selection,
+        catalog: &Catalog,
         modes: &PolicyModes,
         max_rules: usize,
         entries: &mut PolicyEntries,
@@ -76,7 +79,8 @@ impl Targets {
         self.rejected.clear();
         entries.targets.clear();
         for (&endpoint, sets) in &self.rule_sets {
-            let identity = selection.endpoints[&endpoint].identity.as_deref();
+            let selected = &selection.endpoints[&endpoint];
+            let identity = selected.identity.as_deref();
             let mode = modes.of(endpoint.0, identity.map(|it| it.namespace.as_str()));
             let mut id_of = |set: &Option<Arc<RuleSet>>, direction: PolicyDirection| match set {
                 None => PolicyTarget::NOT_ISOLATED,
@@ -87,6 +91,7 @@ impl Targets {
                         direction,
                         mode,
                         size: set.size,
+                        largest: catalog.largest_policy(selected, direction),
                     });
                     PolicyTarget::DENY_ALL
                 }
