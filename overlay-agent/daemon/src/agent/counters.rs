@@ -14,7 +14,7 @@ use overlay_kernel::{
     drops,
 };
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_runtime as node;
+use overlay_runtime::status::GossipStatus;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -44,7 +44,7 @@ pub struct DropCounts {
     pub problems: Vec<Problem>,
     /// Whether the XFRM and firewall counters have just been read. Only then may the drop history
     /// store them.
-    is_current: bool,
+    pub(super) is_current: bool,
 }
 
 impl DropCounts {
@@ -55,11 +55,12 @@ impl DropCounts {
             ..self
         }
     }
+}
 
-    fn extend(&mut self, drops: impl Iterator<Item = Drop>) {
-        self.drops.extend(drops);
-        (self.drops).sort_by_key(|drop| std::cmp::Reverse(drop.packets));
-    }
+/// Adds `more` to `drops`, and sorts the result by descending packet count.
+fn merge(drops: &mut Vec<Drop>, more: impl Iterator<Item = Drop>) {
+    drops.extend(more);
+    drops.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
 }
 
 pub struct CounterReader {
@@ -107,7 +108,7 @@ impl CounterReader {
             ProgramCounters::default()
         });
         let seen = programs.drops.iter().filter(|(_, count)| count.packets > 0);
-        kernel.extend(seen.map(|((reason, direction), count)| Drop {
+        let seen = seen.map(|((reason, direction), count)| Drop {
             layer: Layer::Program,
             reason: reason.name().into(),
             direction: direction.name().into(),
@@ -115,17 +116,18 @@ impl CounterReader {
             lately: None,
             bytes: Some(count.bytes),
             text: reason.text().into(),
-        }));
+        });
+        merge(&mut kernel.drops, seen);
         (kernel, programs)
     }
 
     /// Adds the drops of a running node's gossip, and sets each entry's count for the last hour.
-    pub(super) fn complete(&self, counts: &mut DropCounts, gossip: &node::status::GossipStatus) {
-        counts.extend(gossip_drops(gossip));
+    pub(super) fn complete(&self, drops: &mut Vec<Drop>, is_current: bool, gossip: &GossipStatus) {
+        merge(drops, gossip_drops(gossip));
         let mut history = self.history.lock();
-        match counts.is_current {
-            true => history.record(&mut counts.drops, Instant::now()),
-            false => history.fill_recent_counts(&mut counts.drops),
+        match is_current {
+            true => history.record(drops, Instant::now()),
+            false => history.fill_recent_counts(drops),
         }
     }
 }
@@ -145,7 +147,7 @@ pub async fn read_kernel_drops() -> DropCounts {
             let seen = counters
                 .into_iter()
                 .filter_map(|counter| Some((counter.packets.filter(|it| *it > 0)?, counter)));
-            counts.extend(seen.map(|(packets, counter)| Drop {
+            let seen = seen.map(|(packets, counter)| Drop {
                 layer: Layer::Kernel,
                 reason: counter.counter,
                 direction: String::new(),
@@ -153,7 +155,8 @@ pub async fn read_kernel_drops() -> DropCounts {
                 lately: None,
                 bytes: counter.bytes,
                 text: counter.text.into(),
-            }));
+            });
+            counts.drops = seen.collect();
         }
         Err(error) => counts.problems.push(unreadable_counters(&error)),
     }
@@ -162,9 +165,7 @@ pub async fn read_kernel_drops() -> DropCounts {
 
 /// Returns the counters of gossip messages rejected since the node started, as
 /// `(count, reason, description)`.
-pub fn gossip_rejections(
-    gossip: &node::status::GossipStatus,
-) -> [(u64, &'static str, &'static str); 8] {
+pub fn gossip_rejections(gossip: &GossipStatus) -> [(u64, &'static str, &'static str); 8] {
     // `unsent` is ignored, because it counts outgoing datagrams and not rejected ones.
     let GossipCounters {
         sent: _,
@@ -218,7 +219,7 @@ pub fn gossip_rejections(
     ]
 }
 
-fn gossip_drops(gossip: &node::status::GossipStatus) -> impl Iterator<Item = Drop> {
+fn gossip_drops(gossip: &GossipStatus) -> impl Iterator<Item = Drop> {
     let rejections = gossip_rejections(gossip).into_iter();
     let seen = rejections.filter(|(count, ..)| *count > 0);
     seen.map(|(count, reason, text)| Drop {

@@ -58,7 +58,7 @@ pub struct StatusReporter {
     current: Arc<CurrentNode>,
     problems: Arc<ReportedProblems>,
     integrations: Integrations,
-    pub counters: CounterReader,
+    pub counters: Arc<CounterReader>,
 }
 
 impl StatusReporter {
@@ -72,7 +72,7 @@ impl StatusReporter {
             integrations,
             current,
             problems,
-            counters: CounterReader::new(pins),
+            counters: Arc::new(CounterReader::new(pins)),
         }
     }
 
@@ -95,8 +95,8 @@ impl StatusReporter {
     }
 
     /// Builds the status, but does not list the other software that uses the VXLAN port.
-    pub async fn assemble(&self, mut counts: DropCounts) -> DetailedStatus {
-        let mut problems = std::mem::take(&mut counts.problems);
+    pub async fn assemble(&self, counts: DropCounts) -> DetailedStatus {
+        let mut problems = counts.problems;
         problems.extend(self.problems.external_problems());
         let mut status = DetailedStatus {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -111,7 +111,7 @@ impl StatusReporter {
             published: Vec::new(),
             published_services: Vec::new(),
             vxlan: None,
-            drops: counts.drops.clone(),
+            drops: counts.drops,
             problems: Vec::new(),
         };
         let runtime = match self.current.state() {
@@ -157,8 +157,7 @@ impl StatusReporter {
             role: own.role,
             availability: own.availability.into(),
         });
-        self.counters.complete(&mut counts, &node.gossip);
-        status.drops = counts.drops;
+        (self.counters).complete(&mut status.drops, counts.is_current, &node.gossip);
         let pins = self.counters.pins().to_owned();
         match connection_shortages::problems(&runtime, pins, &status.drops).await {
             Ok(shortages) => problems.extend(shortages),

@@ -22,13 +22,12 @@ use tokio::{
 };
 
 use crate::agent::{
-    counters::Detail,
+    counters::{CounterReader, Detail},
     lookup::{network_name, vni_by_name},
-    status::StatusReporter,
 };
 
 pub struct HistoryRecorder {
-    status: Arc<StatusReporter>,
+    counters: Arc<CounterReader>,
     started: Instant,
     state: Mutex<RecorderState>,
 }
@@ -42,9 +41,9 @@ struct RecorderState {
 }
 
 impl HistoryRecorder {
-    pub fn new(status: Arc<StatusReporter>) -> Self {
+    pub fn new(counters: Arc<CounterReader>) -> Self {
         Self {
-            status,
+            counters,
             started: Instant::now(),
             state: Mutex::default(),
         }
@@ -92,7 +91,7 @@ impl HistoryRecorder {
                 return tracing::debug!(%error, "failed to read the endpoints' counters for the history");
             }
         };
-        let programs = self.status.counters.read_programs(Detail::Drops).await;
+        let programs = self.counters.read_programs(Detail::Drops).await;
         let drops = programs.ok().map(|programs| {
             let mut by_reason = BTreeMap::new();
             for ((reason, _), count) in programs.drops {

@@ -64,7 +64,7 @@ impl DiagnosticResponder {
         bundle: Arc<BundleCollector>,
     ) -> Self {
         Self {
-            history: Arc::new(HistoryRecorder::new(status.clone())),
+            history: Arc::new(HistoryRecorder::new(status.counters.clone())),
             trace: TraceSteps::new(status.clone(), endpoints.resolvers.clone()),
             test: Arc::new(TestEndpoints::new(status, endpoints)),
             bundle,
