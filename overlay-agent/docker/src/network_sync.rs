@@ -197,8 +197,7 @@ impl Driver {
         let _naming = self.naming.lock().await;
         // The placeholder may have been deleted since it was listed, and a new cluster network may
         // have received its VNI.
-        let current = self.agent.cluster_networks().unwrap_or_default();
-        if current.get(&unnamed.vni).map(|it| &it.name) != Some(&unnamed.name) {
+        if self.agent.network_vni(unnamed.name.as_str()) != Some(unnamed.vni) {
             return Ok(false);
         }
         let mut stored = self.ids.networks();

@@ -86,6 +86,10 @@ impl DockerHandle {
         Ok(lookup::visible_networks(&*self.current.runtime()?))
     }
 
+    pub fn network_vni(&self, name: &str) -> Option<Vni> {
+        lookup::by_name(&*self.current.runtime().ok()?, name).map(|it| it.vni)
+    }
+
     /// Returns the ID of this host's cluster, or `None` if no node is running.
     pub fn cluster_id(&self) -> Option<String> {
         let runtime = self.current.runtime().ok()?;
