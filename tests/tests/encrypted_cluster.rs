@@ -143,7 +143,6 @@ fn segments_lost_during(cluster: &Cluster, action: impl FnOnce() -> Result<()>) 
 }
 
 #[test]
-#[ignore = "takes minutes in a guest: run with --long"]
 fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
     let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c", "d"]))?;
     let encrypted = ["--opt", "encrypted", "--subnet", "10.0.9.0/24"];
