@@ -26,6 +26,13 @@ pub fn is_optimized() -> bool {
     std::env::var_os("OVERLAY_OPTIMIZED").is_some()
 }
 
+/// Returns the full path of a file, given its path relative to `overlay-agent/packaging`.
+pub fn packaging_path(name: &str) -> std::path::PathBuf {
+    crate_directory()
+        .join("../overlay-agent/packaging")
+        .join(name)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;

@@ -21,7 +21,7 @@ use crate::plain_gateways::{
 };
 use crate::plain_replies::connect;
 
-const PACKAGED_UNIT: &str = "../overlay-agent/packaging/systemd/overlay-routes.service";
+const PACKAGED_UNIT: &str = "systemd/overlay-routes.service";
 const KUBERNETES_UNIT: &str = "examples/overlay-routes.service";
 
 const NETWORK_SUBNETS: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];
@@ -46,10 +46,10 @@ impl RoutesUnit {
     /// Runs the unit's `ExecStart` command on `node`, substituting the node's paths in the lab.
     pub fn run(self, cluster: &Cluster, node: u32) -> Result<()> {
         let agent = cluster.agent(node)?;
-        let text = overlay_tests::docs::read(match self {
-            Self::Packaged => PACKAGED_UNIT,
-            Self::Kubernetes => KUBERNETES_UNIT,
-        });
+        let text = fs::read_to_string(match self {
+            Self::Packaged => overlay_tests::packaging_path(PACKAGED_UNIT),
+            Self::Kubernetes => overlay_tests::docs::path(KUBERNETES_UNIT),
+        })?;
         let line = text.lines().find_map(|it| it.strip_prefix("ExecStart="));
         let mut line = line.context("the unit starts nothing")?.to_owned();
         for (installed, here) in [

@@ -83,7 +83,7 @@ ssh_args = -o ControlMaster=auto -o ControlPersist=900s -c aes128-gcm@openssh.co
 
 /// Returns the directory with the role and the example playbook.
 pub fn source_dir() -> PathBuf {
-    crate::crate_directory().join("../overlay-agent/packaging/ansible")
+    crate::packaging_path("ansible")
 }
 
 fn path_from_env(variable: &str) -> Result<PathBuf> {

@@ -239,14 +239,20 @@ impl DockerHosts {
 
     /// Returns the names of the networks that a node's Docker daemon has for the driver `ovl`.
     pub fn networks(&self, node: u32) -> Result<Vec<String>> {
+        self.list_networks(node, "Name", |it| it["Driver"] == "ovl")
+    }
+
+    /// Returns `field` of each network of a node's Docker daemon that matches `filter`.
+    fn list_networks(
+        &self,
+        node: u32,
+        field: &str,
+        filter: impl Fn(&Value) -> bool,
+    ) -> Result<Vec<String>> {
         let all = self.api(node, "GET", "/networks", None)?;
-        let own = all
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|it| it["Driver"] == "ovl");
-        Ok(own
-            .filter_map(|it| Some(it["Name"].as_str()?.to_owned()))
+        let matching = all.as_array().into_iter().flatten().filter(|it| filter(it));
+        Ok(matching
+            .filter_map(|it| Some(it[field].as_str()?.to_owned()))
             .collect())
     }
 

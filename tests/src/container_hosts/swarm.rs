@@ -99,12 +99,9 @@ impl DockerHosts {
 
     /// Returns the IDs of the networks that have `driver`, except for Docker's ingress network.
     pub fn swarm_networks(&self, node: u32, driver: &str) -> Result<Vec<String>> {
-        let all = self.api(node, "GET", "/networks", None)?;
-        let all = all.as_array().into_iter().flatten();
-        let own = all.filter(|it| it["Driver"] == driver && it["Ingress"] != true);
-        Ok(own
-            .filter_map(|it| Some(it["Id"].as_str()?.to_owned()))
-            .collect())
+        self.list_networks(node, "Id", |it| {
+            it["Driver"] == driver && it["Ingress"] != true
+        })
     }
 
     /// Removes all services, and the networks that have `driver`.
