@@ -124,6 +124,75 @@ fn product_build_contains_no_test_fixtures() {
     }
 }
 
+/// Returns the first segment of the path at the start of `text`, or of each path in a `{…}` group.
+fn first_segments(text: &str) -> Vec<&str> {
+    let mut starts = vec![text];
+    let mut depth = 0;
+    for (at, byte) in text.bytes().enumerate() {
+        depth += i32::from(byte == b'{') - i32::from(byte == b'}');
+        match (depth, byte) {
+            (..=0, _) => break,
+            (1, b'{' | b',') => starts.push(text[at + 1..].trim_start()),
+            _ => {}
+        }
+    }
+    let is_separator = |it: char| !it.is_alphanumeric() && it != '_';
+    let names = starts
+        .into_iter()
+        .filter_map(|it| it.split(is_separator).next());
+    names.filter(|it| !it.is_empty()).collect()
+}
+
+/// Returns the imports between the top-level modules in `directory`, as pairs of the importing and
+/// the imported module.
+fn module_imports(directory: &Path) -> BTreeSet<(String, String)> {
+    // This file needs the signed statements of `replicated`, which imports the rest of `key`.
+    let is_exempt = |path: &Path| path.ends_with("cluster/src/key/shared.rs");
+    let mut imports = BTreeSet::new();
+    for (path, text) in product_sources(directory).filter(|(path, _)| !is_exempt(path)) {
+        let file = path.strip_prefix(directory).unwrap().to_str().unwrap();
+        let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
+        let (top, roots) = match module.split_once('/') {
+            Some((top, _)) => (top, &["crate::"][..]),
+            None => (module, &["crate::", "super::"][..]),
+        };
+        let code = text.lines().filter(|it| !it.trim_start().starts_with("//"));
+        let code = String::from_iter(code);
+        let paths = roots.iter().flat_map(|root| code.split(*root).skip(1));
+        let others = paths.flat_map(first_segments).filter(|it| *it != top);
+        imports.extend(others.map(|it| (top.to_owned(), it.to_owned())));
+    }
+    imports
+}
+
+#[test]
+fn first_segments_skip_nested_groups() {
+    assert_eq!(first_segments("a_b::{c, d}; e, f"), ["a_b"]);
+    assert_eq!(first_segments("{a::{b, c}, d,}; {e}"), ["a", "d"]);
+}
+
+#[test]
+fn top_level_modules_have_no_import_cycle() {
+    for name in [
+        "overlay-agent/core/cluster",
+        "overlay-agent/daemon",
+        "xtask",
+    ] {
+        let mut imports = module_imports(&workspace::root_in_tests().join(name).join("src"));
+        assert!(!imports.is_empty(), "found no imports in {name}");
+        // A module that imports nothing is in no cycle. Remove such modules until none is left.
+        while !imports.is_empty() {
+            let importers = BTreeSet::from_iter(imports.iter().map(|it| it.0.clone()));
+            let count = imports.len();
+            imports.retain(|(_, imported)| importers.contains(imported));
+            assert!(
+                imports.len() < count,
+                "{name} has a cycle among {imports:?}"
+            );
+        }
+    }
+}
+
 #[test]
 fn log_and_rows_name_no_feature() {
     let cluster = workspace::root_in_tests().join("overlay-agent/core/cluster/src");
