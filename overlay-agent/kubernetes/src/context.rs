@@ -22,7 +22,6 @@ use crate::{
 
 pub(super) struct Context {
     pub agent: KubernetesHandle,
-    pub api: AgentBackend,
     /// A Kubernetes client that uses the agents' read-only token.
     pub client: Client,
     pub admission: Arc<Admission>,
@@ -50,8 +49,9 @@ impl Context {
             local_node: Informer::start(nodes, &selector, |node| {
                 Some(LocalKubernetesNode::from_node(&node))
             }),
-            agent: KubernetesHandle(agent.clone()),
-            api: AgentBackend(agent),
+            agent: KubernetesHandle {
+                api: AgentBackend(agent),
+            },
             admission,
             settings: config.kubernetes.clone(),
             control_port: config.control.port,

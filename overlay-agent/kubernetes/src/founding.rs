@@ -66,7 +66,7 @@ impl Membership {
         {
             return Ok(());
         }
-        let created = self.context.api.init(InitRequest {
+        let created = self.context.agent.api.init(InitRequest {
             advertise,
             listen: None,
             name: Some(name),

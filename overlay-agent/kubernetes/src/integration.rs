@@ -125,7 +125,7 @@ impl Integration for KubernetesIntegration {
 }
 
 /// Marks the identities of the pods from an earlier release as pending, until the Kubernetes
-/// integration reports them. Their own labels would put them into the wrong namespace.
+/// integration reports those pods. The stored labels would select the wrong namespace.
 fn await_pod_identities(endpoints: &mut [LocalEndpoint]) {
     for endpoint in endpoints {
         if endpoint.exposed.identity.is_from_labels() && pod_of(&endpoint.labels).is_some() {

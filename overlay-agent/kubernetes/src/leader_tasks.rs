@@ -64,7 +64,7 @@ impl LeaderTasks {
     }
 
     async fn sync_join_secret(&self, cluster: ClusterId, published: &mut Published) -> Result<()> {
-        let token = self.context.api.token(Role::Worker).await?;
+        let token = self.context.agent.api.token(Role::Worker).await?;
         let desired = JoinSecret {
             cluster: cluster.to_string(),
             token: token.token,
@@ -81,8 +81,8 @@ impl LeaderTasks {
             // This node created a cluster but went down before writing the join Secret, and another
             // Node has created a second cluster since. Leave this node's cluster if it is still
             // empty.
-            if self.context.api.networks().await?.is_empty()
-                && self.context.api.nodes().await?.len() == 1
+            if self.context.agent.api.networks().await?.is_empty()
+                && self.context.agent.api.nodes().await?.len() == 1
             {
                 self.context.leave().await?;
             }
@@ -127,7 +127,7 @@ impl LeaderTasks {
                 .agent
                 .check_mtu(request.mtu, request.encrypted)
                 .await?;
-            self.context.api.create_network(request).await
+            self.context.agent.api.create_network(request).await
         };
         let created = create.await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);

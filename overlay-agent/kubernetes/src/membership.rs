@@ -90,7 +90,7 @@ impl Membership {
         };
         let advertise = self.joining_addresses(own)?;
         let request = self.join_request(&secret, advertise).await?;
-        let Err(error) = self.context.api.join(request).await else {
+        let Err(error) = self.context.agent.api.join(request).await else {
             self.store_manager_names(&secret).await;
             *lease = LeaseObserver::default();
             return Ok(());
@@ -131,7 +131,7 @@ impl Membership {
             };
         }
         let request = self.join_request(&secret, own.addresses.clone()).await?;
-        match self.context.api.join(request).await {
+        match self.context.agent.api.join(request).await {
             // A new peer index means that this node had been removed from the cluster, so its
             // overlay IP addresses are invalid.
             Ok(joined) if joined.index != index => self.context.leave().await,
@@ -157,7 +157,7 @@ impl Membership {
             return;
         }
         let request = ManagerAddresses::new(names);
-        if let Err(error) = self.context.api.add_manager_addresses(request).await {
+        if let Err(error) = self.context.agent.api.add_manager_addresses(request).await {
             tracing::warn!(%error, "failed to store the managers' DNS names");
         }
     }
@@ -200,7 +200,7 @@ impl Context {
             "this host is not a member of the overlay cluster recorded in Kubernetes; it will \
              rejoin, and its pods must be restarted"
         );
-        self.api.leave(LeaveRequest { force: true }).await?;
+        self.agent.api.leave(LeaveRequest { force: true }).await?;
         Ok(())
     }
 }

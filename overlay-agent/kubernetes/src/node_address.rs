@@ -76,7 +76,12 @@ impl Membership {
                 advertise: own.addresses.clone(),
                 ..NodeUpdate::default()
             };
-            let updated = self.context.api.update_node("self".into(), update).await;
+            let updated = self
+                .context
+                .agent
+                .api
+                .update_node("self".into(), update)
+                .await;
             updated.map_err(|error| {
                 problem_error(
                     Severity::Warning,

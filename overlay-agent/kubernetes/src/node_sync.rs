@@ -149,7 +149,7 @@ impl NodeController {
             nodes,
             helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
             conditions: None,
-            roster: Roster::new(self.context.api.0.clone()),
+            roster: Roster::new(self.context.agent.api.0.clone()),
         }
     }
 

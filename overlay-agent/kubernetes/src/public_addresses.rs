@@ -35,7 +35,7 @@ impl Membership {
                 ),
             )
         })?;
-        self.context.api.0.override_public_addresses(addresses);
+        self.context.agent.override_public_addresses(addresses);
         Ok(())
     }
 }
@@ -45,7 +45,7 @@ impl LeaderTasks {
     pub(super) fn join_addresses(&self, managers: &[SocketAddr]) -> Vec<HostPort> {
         let nodes = self.context.admission.nodes().and_then(|it| it.snapshot());
         let nodes = nodes.iter().flat_map(|all| all.values());
-        let own = self.context.api.0.public_addresses().into_iter();
+        let own = self.context.agent.public_addresses().into_iter();
         let own = own.map(|it| it.or_port(self.context.control_port.get()));
         with_public_addresses(managers, nodes, own)
     }

@@ -58,6 +58,7 @@ impl LeaderTasks {
         // The removal fails if the network has gained an endpoint meanwhile.
         let removed = self
             .context
+            .agent
             .api
             .remove_network(network.vni.to_string())
             .await;

@@ -61,6 +61,7 @@ const MODULES: &[(&str, &str)] = &[
     ("kernel::underlay", "kernel::facts"),
     ("kernel::underlay::new_peers", "kernel::facts"),
     ("kubernetes::agent", "daemon::agent::orchestrator"),
+    ("kubernetes::integration", "daemon::kubernetes"),
     ("reconciler", "daemon::node::applier"),
     ("reconciler::auditor", "daemon::node::applier::path"),
     ("reconciler::checks", "kernel::keeper"),

@@ -4,7 +4,7 @@ mod endpoints;
 mod health;
 mod overflows;
 
-use std::{net::IpAddr, ops::Deref, sync::Arc};
+use std::{net::IpAddr, ops::Deref};
 
 use overlay_api::{ApiError, network::Network};
 use overlay_cluster::{
@@ -12,7 +12,7 @@ use overlay_cluster::{
     rows::log::{RowWrite, Rows},
 };
 use overlay_daemon::agent::{
-    Agent, host_addresses,
+    Agent, AgentBackend, host_addresses,
     lookup::{by_name, network_name, visible_rows},
     policies::PolicyApi,
 };
@@ -27,14 +27,16 @@ use overlay_ebpf::{
 use overlay_runtime::api_errors as errors;
 use overlay_storage::service_subnets;
 
-/// The Kubernetes controller's access to the agent, in addition to the API.
-pub struct KubernetesHandle(pub Arc<Agent>);
+/// The Kubernetes controller's access to the agent.
+pub struct KubernetesHandle {
+    pub api: AgentBackend,
+}
 
 impl Deref for KubernetesHandle {
     type Target = Agent;
 
     fn deref(&self) -> &Agent {
-        &self.0
+        &self.api.0
     }
 }
 
