@@ -86,6 +86,8 @@ pub struct FakeBackend {
     worker: bool,
     degraded: bool,
     stale: bool,
+    /// Whether the backend lacks the calls that are newer than release 0.6.
+    pub is_previous_release: bool,
 }
 
 impl FakeBackend {
@@ -637,6 +639,10 @@ impl Backend for FakeBackend {
     }
 
     fn dry_run(&self, request: DryRun) -> ApiFuture<'_, DryRunOutcome> {
+        if self.is_previous_release {
+            let error = ApiError::new(Code::NotFound, "no such call", "");
+            return Box::pin(std::future::ready(Err(error)));
+        }
         let hides_node = |call: &ChangeCall| {
             let address = std::net::IpAddr::from([192, 0, 2, 1]);
             matches!(call, ChangeCall::CreateNetwork(it) if it.subnets.iter().any(|it| it.subnet.contains(&address)))

@@ -138,6 +138,12 @@ pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> 
 pub fn dry_run(steps: &[Step]) -> DryRun {
     let mut request = DryRun::default();
     request.calls = steps.iter().map(|it| it.request.clone()).collect();
+    for call in &mut request.calls {
+        // The manager skips policies, and their texts could exceed the size limit of a request.
+        if let ChangeCall::ApplyPolicies(policies) = call {
+            policies.files.clear();
+        }
+    }
     request
 }
 

@@ -44,6 +44,17 @@ async fn apply_dry_run_uses_the_checks_of_the_agent() {
 }
 
 #[tokio::test]
+async fn apply_warns_that_an_older_agent_cannot_check_the_changes() {
+    const FILE: &str = "networks: [{name: new, subnets: [10.1.0.0/24]}]";
+    let mut backend = FakeBackend::default();
+    backend.is_previous_release = true;
+    let running = TestApiServer::start(backend).await;
+    let result = run_with(&running, "apply -f -", TestInput::Piped(FILE)).await;
+    assert_eq!((result.status, &*result.out), (0, "network new created\n"));
+    assert!(result.err.contains("older than this command"), "{result:?}");
+}
+
+#[tokio::test]
 async fn ping_all_names_the_nodes_that_do_not_respond() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     let out = run_ok(&running, "ping --all").await;

@@ -32,8 +32,8 @@ use overlay_primitives::time::Timestamp;
 use overlay_runtime::api_errors as errors;
 
 use super::{
-    networks, nodes::apply_label_changes, route_conflicts::check_routes,
-    service_drains::remove_drains, services,
+    lookup::not_found, networks, nodes::apply_label_changes, route_conflicts::check_routes,
+    service_drains::removal_with_drains, services,
 };
 
 /// A copy of the cluster state, with the other facts that a manager's handlers use.
@@ -131,12 +131,17 @@ impl StateCopy {
             ChangeCall::RemoveService(network, name) => {
                 let service =
                     services::stored_service(log.rows(), find_network(log, network)?, name)?;
-                let mut write = service.to_row_removal(log.rows());
-                remove_drains(log.rows(), &service, &mut write);
-                Command::WriteRows(write)
+                Command::WriteRows(removal_with_drains(log.rows(), &service))
             }
             // No other call depends on a policy.
-            _ => return Ok(()),
+            ChangeCall::ApplyPolicies(_) | ChangeCall::RemovePolicies(_) => return Ok(()),
+            _ => {
+                return Err(ApiError::new(
+                    Code::Unsupported,
+                    "this agent cannot try the change",
+                    "upgrade the agent",
+                ));
+            }
         };
         if matches!(&command, Command::WriteRows(write) if write.rows.is_empty()) {
             return Ok(());
@@ -205,14 +210,6 @@ fn create_service(
 fn find_network<'a>(log: &'a ClusterState, name: &str) -> Result<&'a ClusterNetwork, ApiError> {
     let found = log.networks().iter().find(|it| it.name.as_str() == name);
     found.ok_or_else(|| not_found("network", name))
-}
-
-fn not_found(kind: &str, name: &str) -> ApiError {
-    ApiError::new(
-        Code::NotFound,
-        format!("{kind} {name} does not exist"),
-        format!("run `overlay {kind} ls` to list the {kind}s"),
-    )
 }
 
 fn rejection(error: LogCommandError) -> ApiError {

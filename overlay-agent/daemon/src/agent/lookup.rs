@@ -79,13 +79,16 @@ pub(super) fn find_network(
     };
     by_name(runtime, name_or_vni)
         .or_else(by_vni)
-        .ok_or_else(|| {
-            ApiError::new(
-                Code::NotFound,
-                format!("network {name_or_vni} does not exist"),
-                "run `overlay network ls` to list the networks",
-            )
-        })
+        .ok_or_else(|| not_found("network", name_or_vni))
+}
+
+pub(super) fn not_found(kind: &str, name: &str) -> ApiError {
+    let remedy = format!("run `overlay {kind} ls` to list the {kind}s");
+    ApiError::new(
+        Code::NotFound,
+        format!("{kind} {name} does not exist"),
+        remedy,
+    )
 }
 
 pub fn network_name(runtime: &NodeRuntime, vni: Vni) -> String {

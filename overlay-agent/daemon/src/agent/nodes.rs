@@ -324,11 +324,7 @@ pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result
             format!("more than one node ID starts with {name_or_id}"),
             "specify a longer prefix or the node name",
         )),
-        (None, _) => Err(ApiError::new(
-            Code::NotFound,
-            format!("node {name_or_id} does not exist"),
-            "run `overlay node ls` to list the nodes",
-        )),
+        (None, _) => Err(super::lookup::not_found("node", &name_or_id)),
     }
 }
 

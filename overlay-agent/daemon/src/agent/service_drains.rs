@@ -36,13 +36,15 @@ pub(super) fn drain_changes(
     Ok(write)
 }
 
-/// Adds the deletion of all drains of `service` to `write`.
-pub(super) fn remove_drains(rows: &Rows, service: &ClusterService, write: &mut RowWrite) {
+/// Returns the write that removes `service` and its drains.
+pub(super) fn removal_with_drains(rows: &Rows, service: &ClusterService) -> RowWrite {
+    let mut write = service.to_row_removal(rows);
     for key in all_drains(rows).keys() {
         if (key.network, &key.service) == (service.network, &service.name) {
-            key.add_to_write(None, rows, write);
+            key.add_to_write(None, rows, &mut write);
         }
     }
+    write
 }
 
 /// Finds the backend whose endpoint name, container name or address is `name`.

@@ -41,7 +41,7 @@ use super::{
     ingress,
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
-    service_drains::{drain_changes, remove_drains},
+    service_drains::{drain_changes, removal_with_drains},
 };
 
 /// Maximum number of attempts to allocate a service address or a floating address.
@@ -323,9 +323,7 @@ impl ServiceApi {
         require_manager(&runtime)?;
         let rows = visible_rows(&runtime);
         let (_, service) = find_service(&runtime, &rows, &network, &name)?;
-        let mut write = service.to_row_removal(&rows);
-        remove_drains(&rows, &service, &mut write);
-        write_rows(&runtime, write).await?;
+        write_rows(&runtime, removal_with_drains(&rows, &service)).await?;
         wait_until_applied(&runtime, &service, false).await;
         Ok(())
     }
