@@ -142,9 +142,11 @@ impl CniHandler {
                     .any(|it| it.vni == vni && it.name == name)
             })
         };
-        let request = add
-            .to_attach_request(is_taken)
-            .map_err(|it| ApiError::bad_request(&it))?;
+        let to_request = || {
+            let request = add.to_attach_request(is_taken);
+            request.map_err(|it| ApiError::bad_request(&it))
+        };
+        let request = to_request()?;
         host_ports::check(runtime, &request.exposed.ports, add.holds_ports).await?;
         let name = request.name.clone();
         let endpoint = match self.endpoints.attach_container(runtime, request).await {
@@ -152,11 +154,7 @@ impl CniHandler {
             // name.
             Err(_) if is_taken(&name) => {
                 self.endpoints
-                    .attach_container(
-                        runtime,
-                        add.to_attach_request(is_taken)
-                            .map_err(|it| ApiError::bad_request(&it))?,
-                    )
+                    .attach_container(runtime, to_request()?)
                     .await?
             }
             attached => attached?,

@@ -30,7 +30,7 @@ impl DockerHandle {
     }
 }
 
-/// Combines a container's labels with those of one of its endpoints, which take precedence.
+/// Combines a container's labels with the labels of an endpoint, which take precedence.
 fn container_identity(endpoint: &LocalEndpoint, labels: &BTreeMap<String, String>) -> Identity {
     let labels = labels.iter();
     let mut all: BTreeMap<_, _> = labels.map(|(k, v)| (k.as_str(), v.as_str())).collect();
