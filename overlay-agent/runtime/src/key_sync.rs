@@ -10,8 +10,7 @@ use std::{
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use overlay_cluster::{
     id::{EpochName, NodeId},
-    key::shared::SharedSecrets,
-    replicated::history::EpochStatementError,
+    replicated::{history::EpochStatementError, shared_secrets::SharedSecrets},
 };
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
 use parking_lot::Mutex;

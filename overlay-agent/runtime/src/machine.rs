@@ -10,11 +10,8 @@ use std::{
 
 use overlay_cluster::{
     id::NodeId,
-    key::{
-        rotation::{SaUsage, SlotKey},
-        shared::SharedSecrets,
-    },
-    replicated::{history::EpochStatementError, view::ClusterView},
+    key::rotation::{SaUsage, SlotKey},
+    replicated::{history::EpochStatementError, shared_secrets::SharedSecrets, view::ClusterView},
 };
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_diagnostics::finding::Finding;

@@ -1,6 +1,6 @@
 //! Simulates the requests for epoch secrets that a host sends to members if it reaches no manager.
 
-use overlay_cluster::key::shared::SharedSecrets;
+use overlay_cluster::replicated::shared_secrets::SharedSecrets;
 
 use crate::Simulation;
 

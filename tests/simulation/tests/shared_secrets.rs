@@ -2,10 +2,12 @@
 //!
 //! Host 0 is the only manager.
 
-use overlay_cluster::key::{
-    epochs::{NewEpoch, RotationPhase},
-    schedule::EpochSecrets,
-    shared::SharedSecrets,
+use overlay_cluster::{
+    key::{
+        epochs::{NewEpoch, RotationPhase},
+        schedule::EpochSecrets,
+    },
+    replicated::shared_secrets::SharedSecrets,
 };
 use overlay_node::NodeMachine;
 use overlay_simulation::{

@@ -146,10 +146,8 @@ fn first_segments(text: &str) -> Vec<&str> {
 /// Returns the imports between the top-level modules in `directory`, as pairs of the importing and
 /// the imported module.
 fn module_imports(directory: &Path) -> BTreeSet<(String, String)> {
-    // This file needs the signed statements of `replicated`, which imports the rest of `key`.
-    let is_exempt = |path: &Path| path.ends_with("cluster/src/key/shared.rs");
     let mut imports = BTreeSet::new();
-    for (path, text) in product_sources(directory).filter(|(path, _)| !is_exempt(path)) {
+    for (path, text) in product_sources(directory) {
         let file = path.strip_prefix(directory).unwrap().to_str().unwrap();
         let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
         let (top, roots) = match module.split_once('/') {

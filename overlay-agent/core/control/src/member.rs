@@ -10,7 +10,6 @@ use overlay_cluster::{
     key::{
         epochs::EpochError,
         rotation::{Acknowledgement, RotationDigest},
-        shared::SharedSecrets,
     },
     log::wire,
     member_list::{MemberList, MemberListError},
@@ -19,6 +18,7 @@ use overlay_cluster::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
         history::Evidence,
+        shared_secrets::SharedSecrets,
         view::{ViewUpdate, ViewVersion},
     },
 };

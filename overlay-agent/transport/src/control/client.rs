@@ -16,10 +16,11 @@ use overlay_cluster::{
         csr::{CertificateRequest, CsrError},
         trust::{RootDigest, TrustBundle},
     },
-    key::{rotation::Acknowledgement, schedule::EpochSecrets, shared::SharedSecrets},
+    key::{rotation::Acknowledgement, schedule::EpochSecrets},
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
+        shared_secrets::SharedSecrets,
         view::{ViewUpdate, ViewVersion},
     },
 };

@@ -13,16 +13,14 @@ use futures_util::future::BoxFuture;
 use overlay_cluster::{
     id::NodeId,
     identity::Role,
-    key::{
-        rotation::{Acknowledgement, RotationDigest},
-        shared::SharedSecrets,
-    },
+    key::rotation::{Acknowledgement, RotationDigest},
     member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
         history::Evidence,
+        shared_secrets::SharedSecrets,
         state::ClusterState,
         view::{ViewUpdate, ViewVersion},
     },

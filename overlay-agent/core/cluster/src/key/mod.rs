@@ -5,7 +5,6 @@ pub mod epochs;
 pub mod rotation;
 pub mod sas;
 pub mod schedule;
-pub mod shared;
 
 use std::time::Duration;
 

@@ -38,6 +38,7 @@ pub mod issue;
 pub mod recovery;
 pub mod rejoin;
 pub mod row_error;
+pub mod shared_secrets;
 pub mod snapshot;
 pub mod state;
 pub mod store;

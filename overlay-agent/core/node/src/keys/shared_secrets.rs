@@ -17,9 +17,10 @@ use std::{
 
 use overlay_cluster::{
     id::{EpochName, NodeId},
-    key::{schedule::EpochSecrets, shared::SharedSecrets},
+    key::schedule::EpochSecrets,
     replicated::{
         history::{EpochStatement, EpochStatementError, Signed},
+        shared_secrets::SharedSecrets,
         view::{ClusterView, EpochsView},
     },
 };

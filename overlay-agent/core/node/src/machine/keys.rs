@@ -10,9 +10,8 @@ use overlay_cluster::{
         },
         sas::InstalledSa,
         schedule::EpochSecrets,
-        shared::SharedSecrets,
     },
-    replicated::history::EpochStatementError,
+    replicated::{history::EpochStatementError, shared_secrets::SharedSecrets},
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::envelope::BootNonce;

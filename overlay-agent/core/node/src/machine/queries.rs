@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use overlay_cluster::{
     id::{EpochName, NodeId},
-    key::{rotation::Rotation, shared::SharedSecrets},
+    key::rotation::Rotation,
     replicated::{
         row_error::OwnedSubnetError,
+        shared_secrets::SharedSecrets,
         view::{ClusterView, EpochsView},
     },
     rows::NodeRowValue,

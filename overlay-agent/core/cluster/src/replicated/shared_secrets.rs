@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::schedule::EpochSecrets;
 use crate::{
     id::{EpochName, NodeId},
+    key::schedule::EpochSecrets,
     replicated::history::{EpochStatement, Signed},
 };
 
