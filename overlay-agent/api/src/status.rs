@@ -235,10 +235,12 @@ impl Drop {
         /// A lasting fault reaches this number within minutes.
         const MIN_TRANSIENT_PACKETS: u64 = 100;
         // A few packets are in flight whenever an endpoint is detached or an agent starts. A peer's
-        // first probe can arrive before this node has created its probe endpoint.
+        // first probe can arrive before this node has created its probe endpoint, or after the
+        // two nodes have stopped sharing a network.
         let transient = [
             DropReason::UnknownPort.name(),
             DropReason::UnknownNetwork.name(),
+            DropReason::UnknownVtep.name(),
             Self::UNOPENED_GOSSIP,
         ];
         let recent = self.lately.unwrap_or(self.packets);
