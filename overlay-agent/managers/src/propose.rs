@@ -98,6 +98,16 @@ impl Inner {
                     .unwrap_or_default(),
                 ..GossipObservations::default()
             },
+            Command::ClaimBlock {
+                network,
+                node,
+                block,
+            } => GossipObservations {
+                absent_nodes: (liveness.address_use())
+                    .map(|used| used.absent_nodes_for(*node, *network, block.addr()))
+                    .unwrap_or_default(),
+                ..GossipObservations::default()
+            },
             Command::SetContact { .. } => GossipObservations {
                 live_nodes: liveness.alive(),
                 ..GossipObservations::default()

@@ -11,9 +11,12 @@ use overlay_dataplane::{
     endpoint_name::host_device_name,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_endpoint::attach::{
-    self,
-    reservation::{Reservation, ReservationRequest},
+use overlay_endpoint::{
+    assigned::network_of_assigned,
+    attach::{
+        self, Allocation,
+        reservation::{Reservation, ReservationRequest},
+    },
 };
 use overlay_kernel::{links, rtnl::Handle};
 use overlay_policy::Identity;
@@ -74,10 +77,11 @@ impl NodeRuntime {
             return Err(AttachError::Stopped);
         }
         let network = request.network.clone();
+        let is_assigned = network_of_assigned(&self.machine.view(), &request).is_some();
         let (endpoint, attempt) = self
             .leaser
-            .allocate_with_lease(|machine, skip_cooldown, now, rng| {
-                let endpoint = machine.attach(request.clone(), skip_cooldown, now, rng)?;
+            .allocate_with_lease(is_assigned, |machine, allocation, now, rng| {
+                let endpoint = machine.attach_with(request.clone(), allocation, now, rng)?;
                 machine.start_attaching((endpoint.vni, endpoint.mac), now);
                 Ok(endpoint)
             })
@@ -130,7 +134,8 @@ impl NodeRuntime {
         let before = self.machine.reservations();
         let (reservation, _) = self
             .leaser
-            .allocate_with_lease(|machine, skip_cooldown, now, _| {
+            .allocate_with_lease(false, |machine, allocation, now, _| {
+                let skip_cooldown = allocation == Allocation::Quarantined;
                 Ok(machine.reserve(request.clone(), skip_cooldown, now)?)
             })
             .await?;

@@ -4,6 +4,8 @@
 //! but does not use. It releases unneeded blocks, and yields addresses to other nodes on request.
 //! [`overlay_endpoint::attach`] decides which changes to make.
 
+mod assigned;
+
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -16,13 +18,16 @@ use overlay_cluster::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
-        view::ViewVersion,
+        view::{ClusterView, ViewVersion},
     },
 };
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::attach::{
-    EndpointError,
-    leases::{PROPAGATION_DELAY, view_reflects_outcome},
+use overlay_endpoint::{
+    assigned::{lease_holder, may_skip_lease},
+    attach::{
+        Allocation, EndpointError,
+        leases::{PROPAGATION_DELAY, view_reflects_outcome},
+    },
 };
 use overlay_node::{
     NodeAttachError, NodeMachine,
@@ -38,6 +43,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use self::assigned::HANDOVER_TIMEOUT;
 use super::{
     clock::Backoff,
     error::AttachError,
@@ -80,6 +86,11 @@ fn describe_delayed_claim(command: &Command, error: &UpstreamError) -> Option<Me
     Some(message.with_remedy("run `overlay keys rotate --wait` on a manager"))
 }
 
+/// Whether `command` claims an address that other nodes accept without a lease.
+fn is_optional_claim(view: &ClusterView, command: &Command) -> bool {
+    matches!(command, Command::ClaimBlock { network, node, .. } if may_skip_lease(view, node, *network))
+}
+
 /// Acquires and releases this node's address blocks.
 pub struct AddressLeaser {
     machine: Arc<SharedMachine>,
@@ -114,27 +125,28 @@ impl AddressLeaser {
 
     /// Calls `attempt` until it can allocate its addresses, leasing address blocks as needed.
     ///
-    /// The second argument of `attempt` allows it to reuse recently released addresses. Returns the
+    /// If `is_assigned` is set, `attempt` may do without a lease when none is available. Returns the
     /// result of `attempt`, and the number of the reconciler pass that applies the change to the
     /// kernel.
     pub(super) async fn allocate_with_lease<T>(
         &self,
+        is_assigned: bool,
         attempt: impl Fn(
             &mut NodeMachine,
-            bool,
+            Allocation,
             overlay_primitives::time::Instant,
             &mut KernelRng,
         ) -> Result<T, NodeAttachError>,
     ) -> Result<(T, u64), AttachError> {
-        let try_allocate = |skip_cooldown| {
+        let try_allocate = |allocation| {
             // Another task may change the desired state before `desired_attempt` is read. That is
             // harmless, because a later attempt includes this change too.
             let result = self
                 .machine
-                .update(|machine, now, rng| attempt(machine, skip_cooldown, now, rng));
+                .update(|machine, now, rng| attempt(machine, allocation, now, rng));
             (result, self.machine.desired_attempt())
         };
-        match try_allocate(false) {
+        match try_allocate(Allocation::Free) {
             (Ok(found), apply_attempt) => return Ok((found, apply_attempt)),
             (Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { .. })), _) => {}
             (Err(error), _) => return Err(error.into()),
@@ -142,18 +154,23 @@ impl AddressLeaser {
         // If the managers are known to be unreachable, reuse a recently released address instead of
         // waiting for them.
         if self.role.has_lost_managers()
-            && let (Ok(found), apply_attempt) = try_allocate(true)
+            && let (Ok(found), apply_attempt) = try_allocate(Allocation::Quarantined)
         {
             return Ok((found, apply_attempt));
         }
         // Request one lease at a time, because the new block may also satisfy the waiting tasks.
-        let _guard = self.lease_lock.lock().await;
+        // An assigned address needs its own lease, and must not wait for a request that hangs.
+        let _guard = match is_assigned {
+            true => None,
+            false => Some(self.lease_lock.lock().await),
+        };
         let started = Instant::now();
         let mut search = AddressSearch::default();
         let mut last_error = None;
         loop {
             let version = self.machine.view().version;
-            let (reason, command) = match try_allocate(search.reuse_quarantined) {
+            let allocation = Allocation::leased(search.reuse_quarantined);
+            let (reason, command) = match try_allocate(allocation) {
                 (Ok(found), apply_attempt) => return Ok((found, apply_attempt)),
                 (
                     Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { reason, command })),
@@ -167,11 +184,27 @@ impl AddressLeaser {
                     None => AttachError::LeaseNotReceived(reason),
                 });
             }
-            let error = match self.upstream.propose((*command).clone()).await {
+            let proposed = match is_assigned {
+                true => self.propose_briefly((*command).clone()).await,
+                false => self.upstream.propose((*command).clone()).await,
+            };
+            let error = match proposed {
                 Ok(_) if self.wait_for_newer_view(version).await => continue,
                 Ok(_) => return Err(AttachError::LeaseNotReceived(reason)),
                 Err(error) => error,
             };
+            if is_assigned && self.is_lease_unavailable(&error) {
+                let deadline = Instant::now() + HANDOVER_TIMEOUT;
+                while Instant::now() < deadline {
+                    match try_allocate(Allocation::Unleased) {
+                        (Ok(found), apply_attempt) => return Ok((found, apply_attempt)),
+                        (Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { .. })), _) => {}
+                        (Err(error), _) => return Err(error.into()),
+                    }
+                    sleep(YIELD_POLL_INTERVAL).await;
+                }
+                return Err(AttachError::Lease { reason, error });
+            }
             let step = match error.command_error() {
                 Some(LogCommandError::Block(rejection)) => self
                     .machine
@@ -190,7 +223,7 @@ impl AddressLeaser {
                 SearchStep::WaitForView | SearchStep::Exhausted => {
                     // As a last resort, reuse one of this node's recently released addresses
                     // without waiting for its cooldown.
-                    if let (Ok(found), apply_attempt) = try_allocate(true) {
+                    if let (Ok(found), apply_attempt) = try_allocate(Allocation::Quarantined) {
                         return Ok((found, apply_attempt));
                     }
                     return Err(AttachError::Lease { reason, error });
@@ -201,15 +234,11 @@ impl AddressLeaser {
     }
 
     /// Asks the node that has leased `address` to release it. That node declines if it uses the
-    /// address.
-    pub async fn reclaim(&self, network: Vni, address: IpAddr) {
+    /// address. Returns whether the address is free afterwards.
+    pub async fn reclaim(&self, network: Vni, address: IpAddr) -> bool {
         let view = self.machine.view();
-        let holder = view.leases.iter().find(|(_, leases)| {
-            let mut blocks = leases.get(&network).into_iter().flatten();
-            blocks.any(|block| block.contains(&address))
-        });
-        let Some(holder) = holder.map(|(node, _)| *node) else {
-            return;
+        let Some(holder) = lease_holder(&view, network, address) else {
+            return true;
         };
         let request = AddressReleaseRequest {
             network,
@@ -217,9 +246,11 @@ impl AddressLeaser {
             address: Some(address),
         };
         if holder == view.node {
-            self.yield_address(request).await;
+            self.yield_address(request).await
         } else if let Some(at) = view.peers.get(&holder).map(|it| it.contact.control) {
-            self.request_address_from(holder, at, request).await;
+            self.request_address_from(holder, at, request).await
+        } else {
+            false
         }
     }
 
@@ -269,8 +300,23 @@ impl AddressLeaser {
         Ok(outcome)
     }
 
-    /// Periodically leases and releases address blocks as the state machine requires.
+    /// Runs the periodic work on leases until the task is cancelled.
     pub(super) async fn maintain_leases(self: Arc<Self>) {
+        tokio::join!(
+            self.maintain_blocks(),
+            self.take_over_leases(),
+            self.detect_absences()
+        );
+    }
+
+    /// Whether the managers have responded recently.
+    fn has_managers(&self) -> bool {
+        !self.role.has_lost_managers()
+            && self.views.time_without_response() < MANAGER_RESPONSE_TIMEOUT
+    }
+
+    /// Periodically leases and releases address blocks as the state machine requires.
+    async fn maintain_blocks(&self) {
         let mut backoff = RETRY_BACKOFF;
         loop {
             sleep(LEASE_POLL_INTERVAL).await;
@@ -304,10 +350,7 @@ impl AddressLeaser {
     /// so a node that is cut off would be left without addresses.
     async fn apply_lease_changes(&self) -> bool {
         let _guard = self.lease_lock.lock().await;
-        while self.is_kernel_in_sync()
-            && !self.role.has_lost_managers()
-            && self.views.time_without_response() < MANAGER_RESPONSE_TIMEOUT
-        {
+        while self.is_kernel_in_sync() && self.has_managers() {
             let report = |it| {
                 self.reporter
                     .set_problem(ProblemCode::ENDPOINT_ADDRESS_UNLEASED, it)
@@ -320,7 +363,7 @@ impl AddressLeaser {
                 tracing::debug!(%error, ?command, "failed to update the address block leases");
                 let problem = describe_delayed_claim(&command, &error);
                 let is_delayed = problem.is_some();
-                report(problem);
+                report(problem.filter(|_| !is_optional_claim(&self.machine.view(), &command)));
                 return is_delayed;
             }
         }

@@ -17,6 +17,7 @@ use overlay_cluster::{
         blocks::{AddressBlocks, BlockError, has_usable_address},
         floating::floating_addresses,
         networks::{NetworkError, NetworkRequest},
+        origin::is_orchestrated,
     },
     replicated::{
         command::{Command, CommandOutcome},
@@ -69,6 +70,9 @@ pub struct GossipObservations {
     /// The nodes that gossip considers up. `None` while the leader has no reliable liveness
     /// information.
     pub live_nodes: Option<BTreeSet<NodeId>>,
+    /// The nodes that no longer answer the leader's connections. It is empty unless the command
+    /// claims an address that an endpoint of the claimant uses.
+    pub absent_nodes: BTreeSet<NodeId>,
     /// The index of a recent version of the rows. It only saves the work of decoding every service.
     pub services: ServiceIndex,
     /// The hosts' networks, which an owned subnet must not overlap.
@@ -97,7 +101,8 @@ pub fn prepare(
             let services = observed.services.for_rows(log.rows());
             service::admission::check_block(log, &services, network, block)
                 .map_err(RowWriteError::from)?;
-            prepare_claim(log, network, node, block)
+            prepare_takeover(log, network, node, block, &observed.absent_nodes)
+                .unwrap_or_else(|| prepare_claim(log, network, node, block))
         }
         Command::Leave { node } => prepare_leave(log, node),
         Command::SetContact { node, contact } => {
@@ -232,6 +237,38 @@ fn prepare_claim(log: &ClusterState, network: Vni, node: NodeId, block: IpNet) -
     };
     let pieces = pieces.into_iter().chain([block]).map(claim);
     std::iter::once(parent).chain(pieces).collect()
+}
+
+/// Moves the lease of one address from an absent node to `node`, in a network whose addresses an
+/// orchestrator assigns. The absent node keeps the rest of its block.
+fn prepare_takeover(
+    log: &ClusterState,
+    network: Vni,
+    node: NodeId,
+    block: IpNet,
+    absent: &BTreeSet<NodeId>,
+) -> Option<Vec<Command>> {
+    let (leased, holder) = log.blocks().block_containing(network, block.addr())?;
+    let is_allowed = absent.contains(&holder)
+        && holder != node
+        && block.prefix_len() == block.max_prefix_len()
+        && log.networks().get(network).is_ok_and(is_orchestrated)
+        && is_active(log, &node);
+    if !is_allowed {
+        return None;
+    }
+    let split = match leased == block {
+        true => Vec::new(),
+        // A single command means that the block cannot be split.
+        false => Some(prepare_claim(log, network, holder, block)).filter(|it| it.len() > 1)?,
+    };
+    let returned = Command::ReturnBlock {
+        network,
+        node: holder,
+        block,
+    };
+    let claimed = Command::claim_address(network, node, block.addr());
+    Some(split.into_iter().chain([returned, claimed]).collect())
 }
 
 /// Returns the fewest CIDR blocks that cover `parent` except for `part`. Blocks without a usable

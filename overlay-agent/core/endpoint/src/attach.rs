@@ -40,6 +40,8 @@ use overlay_service::index::ServiceIndex;
 
 use reservation::Reservation;
 
+use crate::assigned::network_of_assigned;
+
 /// How long a released address is withheld from allocation, so that the old endpoint's clients
 /// notice its removal. The address is reused earlier if no other address is free.
 pub const ADDRESS_QUARANTINE: Duration = Duration::from_secs(60);
@@ -69,6 +71,25 @@ pub struct EndpointRequest {
     /// Whether the request comes from an orchestrator, which may also attach to networks that are
     /// not attachable.
     pub managed: bool,
+}
+
+/// The addresses that an attach may use in addition to the free addresses of this node's blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Allocation {
+    Free,
+    /// A recently released address, if no other address is free.
+    Quarantined,
+    /// The requested addresses even without a lease, if they are [assigned](crate::assigned).
+    Unleased,
+}
+
+impl Allocation {
+    pub const fn leased(reuse_quarantined: bool) -> Self {
+        match reuse_quarantined {
+            true => Self::Quarantined,
+            false => Self::Free,
+        }
+    }
 }
 
 /// Why an endpoint cannot be attached.
@@ -206,7 +227,7 @@ impl LocalEndpoints {
     }
 
     /// Returns the index of the services in `view`.
-    pub(super) fn service_index(&self, view: &ClusterView) -> ServiceIndex {
+    pub fn service_index(&self, view: &ClusterView) -> ServiceIndex {
         self.services.for_rows(&view.rows)
     }
 
@@ -288,14 +309,25 @@ impl LocalEndpoints {
     /// Attaches an endpoint and allocates its addresses. A rejected request allocates nothing. If
     /// `reuse_quarantined` is set, a recently released address is reused when no other address is
     /// free.
-    ///
-    /// A gateway replaces the network's ingress-only gateway in one step, so that the interface and
-    /// its connections remain.
     pub fn attach(
         &mut self,
         view: &ClusterView,
         request: EndpointRequest,
         reuse_quarantined: bool,
+        now: Instant,
+    ) -> Result<&LocalEndpoint, EndpointError> {
+        self.attach_with(view, request, Allocation::leased(reuse_quarantined), now)
+    }
+
+    /// Like [`Self::attach`], for any kind of allocation.
+    ///
+    /// A gateway replaces the network's ingress-only gateway in one step, so that the interface and
+    /// its connections remain.
+    pub fn attach_with(
+        &mut self,
+        view: &ClusterView,
+        request: EndpointRequest,
+        allocation: Allocation,
         now: Instant,
     ) -> Result<&LocalEndpoint, EndpointError> {
         let is_replaced = |it: &&LocalEndpoint| {
@@ -308,7 +340,7 @@ impl LocalEndpoints {
             .map(|it| (it.vni, it.name.clone()));
         let replaced = replaced.and_then(|key| self.endpoints.remove_entry(&key));
         let endpoint = self
-            .new_endpoint(view, request, reuse_quarantined, now)
+            .new_endpoint(view, request, allocation, now)
             .inspect_err(|_| self.endpoints.extend(replaced))?;
         let key = (endpoint.vni, endpoint.name.clone());
         Ok(self.endpoints.entry(key).or_insert(endpoint))
@@ -319,7 +351,7 @@ impl LocalEndpoints {
         &mut self,
         view: &ClusterView,
         mut request: EndpointRequest,
-        reuse_quarantined: bool,
+        allocation: Allocation,
         now: Instant,
     ) -> Result<LocalEndpoint, EndpointError> {
         let own = view.peers.get(&view.node);
@@ -352,7 +384,7 @@ impl LocalEndpoints {
         exposed::check_service_ports(view, &self.services, &request.exposed.ports)?;
         self.check_owned(network, &request)?;
         let mut allocated = Vec::new();
-        let options = (&request, reuse_quarantined);
+        let options = (&request, allocation);
         let mac = self
             .allocate_addresses(view, network, options, now, &mut allocated)
             .and_then(|()| {
@@ -531,10 +563,12 @@ impl LocalEndpoints {
         &mut self,
         view: &ClusterView,
         network: &ClusterNetwork,
-        (request, reuse_quarantined): (&EndpointRequest, bool),
+        (request, allocation): (&EndpointRequest, Allocation),
         now: Instant,
         allocated: &mut Vec<(IpAddr, u8)>,
     ) -> Result<(), EndpointError> {
+        let skips_lease =
+            allocation == Allocation::Unleased && network_of_assigned(view, request).is_some();
         for (family, subnet) in &network.subnets {
             let mut candidates = request.addresses.iter();
             let requested = candidates.find(|ip| Family::from_address(**ip) == *family);
@@ -547,12 +581,22 @@ impl LocalEndpoints {
                 .or_insert_with(|| AddressPool::new(subnet.clone(), ADDRESS_QUARANTINE));
             let address = match requested {
                 Some(address) => pool.allocate_specific(*address).map(|()| *address),
-                None if reuse_quarantined => pool.allocate_or_reuse(now),
+                None if allocation == Allocation::Quarantined => pool.allocate_or_reuse(now),
                 None => pool.allocate(now),
             };
             let address = address.map_err(|reason| {
                 to_endpoint_error(view, &self.services, network, *family, subnet, reason)
-            })?;
+            });
+            let address = match (address, requested) {
+                (Err(EndpointError::LeaseNeeded { .. }), Some(&address)) if skips_lease => {
+                    if pool.unleased().any(|it| it == address) {
+                        return Err(EndpointError::Address(PoolError::InUse { address }));
+                    }
+                    pool.adopt(address);
+                    address
+                }
+                (address, _) => address?,
+            };
             allocated.push((address, subnet.net().prefix_len()));
         }
         Ok(())

@@ -4,7 +4,8 @@
 //! against the cluster state: the owner must be a member, this node must be allowed to host the
 //! network, and each address must be in a block that is leased to the owner. A node therefore
 //! cannot take over another node's addresses. If the lease of an accepted address ends, the
-//! endpoint keeps the address until another node leases it.
+//! endpoint keeps the address until another node leases it. Only an [assigned](super::assigned)
+//! address needs no lease.
 //!
 //! MAC addresses are not leased. A default MAC ends in an IPv4 address, and belongs to the endpoint
 //! with that address. Any other MAC belongs to the endpoint that already has it or, failing that,
@@ -27,6 +28,7 @@ use overlay_gossip::record::EndpointRecord;
 use overlay_policy::link_scope::link_local_address;
 
 use super::{
+    assigned::{AssignedContext, contest::Contest, has_assigned_addresses, may_skip_lease},
     attach::leases::is_leased,
     gateway::is_gateway_of,
     owner_table::{Indexed, LookupKey, OwnerTable},
@@ -131,10 +133,25 @@ impl AcceptedEndpoints {
         })
     }
 
+    /// Iterates over the endpoints that have `address` in network `vni`, except those of `owner`.
+    pub fn rivals(
+        &self,
+        owner: NodeId,
+        vni: Vni,
+        address: IpAddr,
+    ) -> impl Iterator<Item = (NodeId, &EndpointRecord)> {
+        let candidates = self.candidates(LookupKey::Address(vni, address));
+        let others = candidates.filter(move |(node, _)| **node != owner);
+        others.filter_map(move |(node, endpoints)| {
+            let has_address = |it: &&EndpointRecord| it.vni == vni && it.ips.contains(&address);
+            Some((*node, endpoints.iter().find(has_address)?))
+        })
+    }
+
     /// Replaces the endpoints in `scopes` with the valid ones that `announced` returns for each
     /// scope, and returns the rejected ones.
     ///
-    /// A MAC address that is in one scope must be in the scope of every node that competes for it.
+    /// If an endpoint is in a scope, so must be all that compete for its MAC or assigned addresses.
     /// The result is then the same as that of validating all endpoints.
     ///
     /// This node's own records are skipped. Records of non-members and of unknown networks are
@@ -144,11 +161,17 @@ impl AcceptedEndpoints {
         &mut self,
         view: &ClusterView,
         local: &LocalClaims,
+        context: AssignedContext<'_>,
         scopes: &Scopes,
         mut announced: impl FnMut(NodeId, &Scope) -> Vec<EndpointRecord>,
     ) -> Vec<RejectedEndpoint> {
-        let lists = self.lists().clone();
-        let previous = |owner: &NodeId, key: (Vni, MacAddr)| find(lists.get(owner)?, key);
+        let before = self.clone();
+        let previous = |owner: &NodeId, key: (Vni, MacAddr)| before.get(owner, key);
+        let contest = Contest {
+            view,
+            absences: context.absences,
+            previous: &before,
+        };
         let mut rejected = Vec::new();
         for (&owner, scope) in scopes {
             let mut endpoints = sorted(announced(owner, scope));
@@ -162,10 +185,13 @@ impl AcceptedEndpoints {
                     endpoint.ips = Default::default();
                 }
                 let is_local = |it: &&IpAddr| local.addresses.contains(&(vni, **it));
+                let check = |previous| check_endpoint(view, context, &owner, endpoint, previous);
                 let checked = match endpoint.ips.iter().find(is_local) {
-                    Some(&address) => check_endpoint(view, &owner, endpoint, None)
-                        .and(Err(RejectionReason::AddressTaken(address))),
-                    None => check_endpoint(view, &owner, endpoint, previous(&owner, (vni, mac))),
+                    Some(&address) if has_assigned_addresses(view, vni) => {
+                        check(None).and(Err(contest.reason(owner, address, view.node)))
+                    }
+                    Some(&address) => check(None).and(Err(RejectionReason::AddressTaken(address))),
+                    None => check(previous(&owner, (vni, mac))),
                 };
                 let Err(reason) = checked else {
                     return true;
@@ -184,29 +210,46 @@ impl AcceptedEndpoints {
             self.set(owner, endpoints);
         }
 
+        // The addresses are decided first, so that the loser of an address cannot win its MAC.
+        let lost_address = |all: &Self, owner, it: &EndpointRecord| contest.defeat(all, owner, it);
+        rejected.extend(self.reject(scopes, lost_address));
+        rejected.extend(self.reject(scopes, |all, owner, endpoint| {
+            let key = endpoint_key(endpoint);
+            let rank = |claimant: &NodeId| {
+                let record = all.get(claimant, key);
+                let default = record.is_some_and(|it| has_default_mac(view, claimant, it));
+                let held = previous(claimant, key).is_some();
+                (!default, !held, view.peers.get(claimant).map(|it| it.index))
+            };
+            let winner = all.holders(key).filter(|_| !local.macs.contains(&key));
+            let winner = winner.reduce(|a, b| std::cmp::min_by_key(a, b, rank));
+            let holder = winner.unwrap_or(view.node);
+            (holder != owner).then(|| {
+                // A rejected endpoint loses its right to an unleased address.
+                let fault = check_endpoint(view, context, &owner, endpoint, None).err();
+                fault.unwrap_or(RejectionReason::MacTaken(holder))
+            })
+        }));
+        rejected
+    }
+
+    /// Removes and returns the endpoints in `scopes` for which `fault` returns a reason. Every call
+    /// of `fault` sees the table as it was before the first removal.
+    fn reject(
+        &mut self,
+        scopes: &Scopes,
+        fault: impl Fn(&Self, NodeId, &EndpointRecord) -> Option<RejectionReason>,
+    ) -> Vec<RejectedEndpoint> {
         let mut losers = Vec::new();
         for (&owner, scope) in scopes {
             let endpoints = self.items_of(&owner).iter();
             for endpoint in endpoints.filter(|it| scope.contains(endpoint_key(it))) {
-                let key = endpoint_key(endpoint);
-                let rank = |claimant: &NodeId| {
-                    let default = self.get(claimant, key).is_some_and(has_default_mac);
-                    let held = previous(claimant, key).is_some();
-                    (!default, !held, view.peers.get(claimant).map(|it| it.index))
-                };
-                let winner = self.holders(key).filter(|_| !local.macs.contains(&key));
-                let winner = winner.reduce(|a, b| std::cmp::min_by_key(a, b, rank));
-                let holder = winner.unwrap_or(view.node);
-                if holder != owner {
-                    // A rejected endpoint loses its right to an unleased address.
-                    let fault = check_endpoint(view, &owner, endpoint, None).err();
-                    losers.push(RejectedEndpoint {
-                        owner,
-                        vni: key.0,
-                        mac: key.1,
-                        reason: fault.unwrap_or(RejectionReason::MacTaken(holder)),
-                    });
-                }
+                losers.extend(fault(self, owner, endpoint).map(|reason| RejectedEndpoint {
+                    owner,
+                    vni: endpoint.vni,
+                    mac: endpoint.mac,
+                    reason,
+                }));
             }
         }
         for lost in losers.chunk_by(|a, b| a.owner == b.owner) {
@@ -217,8 +260,7 @@ impl AcceptedEndpoints {
             });
             self.set(lost[0].owner, endpoints);
         }
-        rejected.extend(losers);
-        rejected
+        losers
     }
 }
 
@@ -252,6 +294,20 @@ pub enum RejectionReason {
     /// An endpoint on this node has the address although the owner holds its lease. A restore from
     /// a backup can cause this.
     AddressTaken(IpAddr),
+    /// An endpoint on the given node, which may be this node, has won the assigned address.
+    AddressUsed(IpAddr, NodeId),
+    /// The owner is absent, and another endpoint has the assigned address. This is not a problem.
+    Replaced(IpAddr),
+}
+
+impl RejectionReason {
+    /// Returns the address that the rejected endpoint has lost to another endpoint.
+    pub const fn lost_address(self) -> Option<IpAddr> {
+        match self {
+            Self::AddressTaken(it) | Self::AddressUsed(it, _) | Self::Replaced(it) => Some(it),
+            Self::NotLeased(_) | Self::NotUsable(_) | Self::BadMac | Self::MacTaken(_) => None,
+        }
+    }
 }
 
 impl fmt::Display for RejectedEndpoint {
@@ -280,6 +336,15 @@ impl fmt::Display for RejectedEndpoint {
             RejectionReason::AddressTaken(address) => {
                 write!(f, "an endpoint on this node also has the address {address}")
             }
+            RejectionReason::AddressUsed(address, user) => {
+                write!(
+                    f,
+                    "an endpoint on node {user} also has the address {address}"
+                )
+            }
+            RejectionReason::Replaced(address) => {
+                write!(f, "that node is down, and another endpoint has {address}")
+            }
         }
     }
 }
@@ -298,7 +363,11 @@ pub fn validate_claims(
     let scopes: Scopes = owners.map(|it| (*it, Scope::All)).collect();
     let mut accepted = previous.clone();
     let announced = |owner: NodeId, _: &Scope| announced.remove(&owner).unwrap_or_default();
-    let rejected = accepted.revalidate(view, local, &scopes, announced);
+    let context = AssignedContext {
+        services: &overlay_service::index::ServiceIndex::default().for_rows(&view.rows),
+        absences: &super::assigned::absence::Absences::default(),
+    };
+    let rejected = accepted.revalidate(view, local, context, &scopes, announced);
     (accepted, rejected)
 }
 
@@ -306,6 +375,7 @@ pub fn validate_claims(
 /// accepted. It does not affect the reason for a rejection, so the next check gives the same reason.
 fn check_endpoint(
     view: &ClusterView,
+    context: AssignedContext<'_>,
     owner: &NodeId,
     endpoint: &EndpointRecord,
     previous: Option<&EndpointRecord>,
@@ -315,7 +385,11 @@ fn check_endpoint(
         match subnets.values().any(|subnet| subnet.is_usable(address)) {
             false => Some(RejectionReason::NotUsable(address)),
             true if view.is_leased_to(owner, endpoint.vni, address) => None,
-            true => Some(RejectionReason::NotLeased(address)),
+            true if !may_skip_lease(view, owner, endpoint.vni) => {
+                Some(RejectionReason::NotLeased(address))
+            }
+            true => (context.is_virtual(view, endpoint.vni, address))
+                .then_some(RejectionReason::NotUsable(address)),
         }
     });
     let mac_fault = (!endpoint.mac.is_for_endpoints()).then_some(RejectionReason::BadMac);
@@ -335,10 +409,13 @@ fn check_endpoint(
     }
 }
 
-/// Whether the endpoint's MAC address is derived from one of its IPv4 addresses.
-fn has_default_mac(endpoint: &EndpointRecord) -> bool {
+/// Whether the endpoint's MAC address is derived from one of its IPv4 addresses. An assigned address
+/// counts only with its lease, because `owner` could otherwise choose one that matches any MAC.
+fn has_default_mac(view: &ClusterView, owner: &NodeId, endpoint: &EndpointRecord) -> bool {
+    let vni = endpoint.vni;
+    let counts = |ip| !has_assigned_addresses(view, vni) || view.is_leased_to(owner, vni, ip);
     endpoint.ips.iter().any(|ip| match ip {
-        IpAddr::V4(v4) => endpoint.mac.0[2..] == v4.octets(),
+        IpAddr::V4(v4) => endpoint.mac.0[2..] == v4.octets() && counts(*ip),
         IpAddr::V6(_) => false,
     })
 }

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod aliases;
+pub mod assigned;
 pub mod attach;
 pub mod claims;
 pub mod floating;

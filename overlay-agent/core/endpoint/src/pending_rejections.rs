@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     time::Duration,
 };
 
@@ -20,6 +21,9 @@ use super::{
 /// How long an endpoint must stay rejected for an unleased address before the rejection is
 /// reported.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How long two endpoints must compete for an assigned address before that is reported. It covers
+/// the time to find that one of their nodes is absent.
+const CONTEST_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Default)]
 pub struct PendingRejections {
@@ -32,7 +36,9 @@ pub struct PendingRejections {
 
 impl Indexed for RejectedEndpoint {
     fn lookup_keys(&self) -> impl Iterator<Item = LookupKey<'_>> {
-        [LookupKey::Mac(self.vni, self.mac)].into_iter()
+        let lost = self.reason.lost_address();
+        let lost = lost.map(|it| LookupKey::Address(self.vni, it));
+        [LookupKey::Mac(self.vni, self.mac)].into_iter().chain(lost)
     }
 }
 
@@ -50,6 +56,8 @@ impl PendingRejections {
         for new in missing_from(known, &rejected) {
             let at = match new.reason {
                 RejectionReason::NotLeased(_) => now + GRACE_PERIOD,
+                RejectionReason::AddressUsed(..) => now + CONTEST_GRACE_PERIOD,
+                RejectionReason::Replaced(_) => continue,
                 _ => now,
             };
             self.unreported.insert(new.clone(), at);
@@ -86,7 +94,23 @@ impl PendingRejections {
     }
 
     pub fn reported(&self) -> impl Iterator<Item = &RejectedEndpoint> {
-        self.all().filter(|it| !self.unreported.contains_key(*it))
+        self.all().filter(|it| {
+            !matches!(it.reason, RejectionReason::Replaced(_)) && !self.unreported.contains_key(*it)
+        })
+    }
+
+    /// Iterates over the endpoints that have lost `address` to another endpoint, except those of
+    /// `owner`.
+    pub fn rivals(
+        &self,
+        owner: NodeId,
+        vni: Vni,
+        address: IpAddr,
+    ) -> impl Iterator<Item = &RejectedEndpoint> {
+        let candidates = self.all.candidates(LookupKey::Address(vni, address));
+        let others = candidates.filter(move |(node, _)| **node != owner);
+        let rejected = others.flat_map(|(_, rejected)| rejected);
+        rejected.filter(move |it| it.vni == vni && it.reason.lost_address() == Some(address))
     }
 
     /// Iterates over the nodes that have a rejected endpoint with the given VNI and MAC address.

@@ -17,6 +17,8 @@ use crate::policies::lookup::EndpointLookup;
 #[derive(Debug, Clone)]
 pub struct AddressUse {
     version: ViewVersion,
+    node: NodeId,
+    absent: BTreeSet<NodeId>,
     local: Vec<(Vni, IpAddr)>,
     remote: OwnerLists<EndpointRecord>,
     /// The nodes whose endpoints may have an address that is not leased at `version`.
@@ -27,8 +29,14 @@ impl EndpointLookup<'_> {
     pub fn address_use(self) -> AddressUse {
         let local = self.local.endpoints.iter();
         let local = local.flat_map(|it| it.addresses.iter().map(|(ip, _)| (it.vni, *ip)));
+        let absences = &self.remote.absences;
         AddressUse {
             version: self.shared.view.version,
+            node: self.shared.view.node,
+            absent: absences
+                .suspects()
+                .filter(|it| absences.is_absent(it))
+                .collect(),
             local: local.collect(),
             remote: self.remote.accepted.lists().clone(),
             uncertain: &self.remote.unleased_owners | self.remote.validation.owners(),
@@ -54,6 +62,26 @@ impl AddressUse {
     /// Returns the used addresses in `network` that may have no lease in `log`.
     pub fn possibly_unleased(&self, log: &ClusterState, network: Vni) -> BTreeSet<IpAddr> {
         self.addresses(network, log.lease_changes_since(self.version))
+    }
+
+    /// Returns the nodes from which `claimant` may take the lease of `address`: the absent nodes, if
+    /// an accepted endpoint of `claimant` has the address.
+    pub fn absent_nodes_for(
+        &self,
+        claimant: NodeId,
+        vni: Vni,
+        address: IpAddr,
+    ) -> BTreeSet<NodeId> {
+        let mut remote = self
+            .remote
+            .get(&claimant)
+            .into_iter()
+            .flat_map(|it| it.iter());
+        let is_used = match claimant == self.node {
+            true => self.local.contains(&(vni, address)),
+            false => remote.any(|it| it.vni == vni && it.ips.contains(&address)),
+        };
+        self.absent.iter().copied().filter(|_| is_used).collect()
     }
 
     /// `changed` holds the nodes whose leases have changed since the snapshot, or is `None` if they

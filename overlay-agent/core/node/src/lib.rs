@@ -19,6 +19,7 @@
 mod action;
 pub mod address_search;
 mod address_use;
+mod assigned;
 mod attaching;
 pub mod denial;
 pub mod dns_names;

@@ -68,14 +68,14 @@ impl OwnEndpoints {
         &mut self,
         shared: &mut SharedState,
         request: attach::EndpointRequest,
-        reuse_quarantined: bool,
+        allocation: attach::Allocation,
         choose_mac: impl FnOnce(&SharedState, Vni, MacAddr) -> MacAddr,
         now: Instant,
     ) -> Result<LocalEndpoint, NodeAttachError> {
         let (network, has_mac) = (request.network.clone(), request.mac.is_some());
         let attached = self
             .endpoints
-            .attach(&shared.view, request, reuse_quarantined, now);
+            .attach_with(&shared.view, request, allocation, now);
         let mut endpoint = attached?.clone();
         if !has_mac {
             endpoint.mac = choose_mac(shared, endpoint.vni, endpoint.mac);

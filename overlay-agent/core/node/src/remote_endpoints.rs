@@ -2,7 +2,8 @@
 //!
 //! A changed record validates its endpoint again, and a change of a node's leases or membership
 //! validates all its endpoints. Two rules involve other nodes. The endpoints that claim the same MAC
-//! address are validated together, and a new lease affects the nodes that still use its addresses.
+//! or assigned address are validated together, and a new lease affects the nodes that still use its
+//! addresses.
 
 pub(crate) mod pending_validation;
 pub(crate) mod restore;
@@ -23,8 +24,9 @@ use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
     aliases::RemoteAliases,
+    assigned::{AssignedContext, absence::Absences, may_skip_lease},
     attach::LocalEndpoints,
-    claims::{AcceptedEndpoints, RejectionReason, endpoint_key},
+    claims::{AcceptedEndpoints, endpoint_key},
     pending_rejections::PendingRejections,
     scope::{Scope, Scopes},
     superseded::superseded,
@@ -50,8 +52,9 @@ pub(crate) struct RemoteEndpoints {
     pub rejections: PendingRejections,
     pub spare_addresses: SpareAddresses,
     pub validation: PendingValidation,
-    /// The nodes that have an accepted endpoint with an address whose lease has ended.
+    /// The nodes that have an accepted endpoint with an address that is not leased to them.
     pub unleased_owners: BTreeSet<NodeId>,
+    pub absences: Absences,
     /// The records of each node that a newer record has replaced at the same address.
     superseded: BTreeMap<NodeId, BTreeSet<(Vni, MacAddr)>>,
     pub restored: RestoredEndpoints,
@@ -104,12 +107,17 @@ impl RemoteEndpoints {
         now: Instant,
         mut on_owner: impl FnMut(&Self, NodeId, &Scope, &[NodeRow]),
     ) {
+        let services = local.service_index(&shared.view);
         let local = local.iter().collect();
         let previous = self.accepted.lists().clone();
         let mut accepted = std::mem::take(&mut self.accepted);
         let announced =
             |owner: NodeId, scope: &Scope| self.announced_endpoints(shared, owner, scope);
-        let mut rejected = accepted.revalidate(&shared.view, &local, scopes, announced);
+        let context = AssignedContext {
+            services: &services,
+            absences: &self.absences,
+        };
+        let mut rejected = accepted.revalidate(&shared.view, &local, context, scopes, announced);
         self.accepted = accepted;
         let mut count = 0;
         rejected.sort_unstable();
@@ -153,6 +161,14 @@ impl RemoteEndpoints {
         }
     }
 
+    /// Requests the validation of the nodes whose addresses a new service may have taken.
+    pub(crate) fn on_services_changed(&mut self) {
+        if !self.unleased_owners.is_empty() {
+            self.validation
+                .request(self.unleased_owners.iter().copied());
+        }
+    }
+
     /// Iterates over the nodes that have announced an accepted or rejected endpoint with the given
     /// VNI and MAC address.
     fn mac_claimants(&self, key: (Vni, MacAddr)) -> impl Iterator<Item = NodeId> {
@@ -161,14 +177,13 @@ impl RemoteEndpoints {
     }
 
     /// Requests the validation of the nodes whose endpoints compete with a local endpoint for a MAC or
-    /// IP address.
-    pub(crate) fn validate_rivals_of(&mut self, local: &LocalEndpoint) {
+    /// IP address. `own` is this node.
+    pub(crate) fn validate_rivals_of(&mut self, own: NodeId, local: &LocalEndpoint) {
         let mut rivals = BTreeSet::from_iter(self.mac_claimants((local.vni, local.mac)));
         for &(address, _) in &local.addresses {
             let holder = self.accepted.by_address(local.vni, address);
             rivals.extend(holder.map(|(owner, _)| *owner));
-            let taken = RejectionReason::AddressTaken(address);
-            let rejected = self.rejections.all().filter(|it| it.reason == taken);
+            let rejected = self.rejections.rivals(own, local.vni, address);
             rivals.extend(rejected.map(|it| it.owner));
         }
         if !rivals.is_empty() {
@@ -228,7 +243,7 @@ impl RemoteEndpoints {
         endpoints
     }
 
-    /// Records whether `owner` uses a restored endpoint or an address whose lease has ended.
+    /// Records whether `owner` uses a restored endpoint or an address that is not leased to it.
     fn update_exceptions(&mut self, shared: &SharedState, owner: NodeId) {
         self.restored_owners.remove(&owner);
         if shared.view.peers.contains_key(&owner)
@@ -271,10 +286,11 @@ impl RemoteEndpoints {
                 ));
             }
         }
-        // A node may publish aliases only for addresses that are leased to it.
+        // A node may publish aliases only for addresses that are leased or assigned to it.
         aliases.retain(|alias| {
             let mut addresses = alias.addresses.iter();
-            addresses.all(|address| shared.view.is_leased_to(&owner, alias.vni, *address))
+            may_skip_lease(&shared.view, &owner, alias.vni)
+                || addresses.all(|address| shared.view.is_leased_to(&owner, alias.vni, *address))
         });
         if *scope != Scope::All {
             let known = self.aliases.items_of(&owner).iter();

@@ -388,3 +388,38 @@ fn only_a_placeholder_is_replaced_and_only_on_request() {
     apply(&mut with_namesake, 0, Command::CreateNetwork(namesake));
     assert!(is_only_created(&with_namesake, named));
 }
+
+#[test]
+fn assigned_address_is_taken_only_from_an_absent_holder() {
+    use overlay_cluster::{names::Labels, network::origin::SWARM_LABEL};
+
+    for (label, absent, is_moved) in [
+        (SWARM_LABEL, 1, true),
+        (SWARM_LABEL, 3, false),
+        ("tier", 1, false),
+    ] {
+        let mut state = initial_state();
+        overlay_cluster::replicated::fixtures::join(&mut state, 2);
+        let mut request = network("blue", "10.0.9.0/24");
+        request.labels = Labels::new([(label.into(), "true".into())].into()).expect("labels");
+        apply(&mut state, 0, Command::CreateNetwork(request));
+        propose(&mut state, claim(1, "10.0.9.8/31"), &[]).expect("a block");
+        let observed = GossipObservations {
+            absent_nodes: [node(absent)].into(),
+            ..GossipObservations::default()
+        };
+        // The first address needs a split, and the second is a block by then.
+        for address in ["10.0.9.8/32", "10.0.9.9/32"] {
+            let log = state.cluster().expect("a cluster");
+            let Ok(PreparedCommand::Write(commands)) = prepare(log, claim(2, address), &observed)
+            else {
+                panic!("the claim was not passed on");
+            };
+            assert_eq!(commands.len() > 1, is_moved, "{commands:?}");
+            for command in commands.into_iter().filter(|_| is_moved) {
+                apply(&mut state, 0, command);
+            }
+            assert_eq!(leased_blocks(&state, 2).contains(&net(address)), is_moved);
+        }
+    }
+}

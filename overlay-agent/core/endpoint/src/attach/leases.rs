@@ -20,6 +20,7 @@ use overlay_primitives::{
 };
 
 use super::LocalEndpoints;
+use crate::assigned::may_skip_lease;
 
 /// The time within which every running node learns that an endpoint was removed. After this delay,
 /// the endpoint's address may be yielded to another node.
@@ -157,10 +158,12 @@ pub fn address_of_another_node(view: &ClusterView, endpoint: &LocalEndpoint) -> 
     foreign_addresses(view, endpoint).find(|it| is_leased(view, endpoint.vni, *it))
 }
 
-/// Returns the addresses of a local endpoint that are not leased to this node.
+/// Returns the addresses of a local endpoint that need a lease and are not leased to this node. A
+/// gateway always needs its lease, because the agent replaces a gateway that has lost it.
 fn foreign_addresses(view: &ClusterView, endpoint: &LocalEndpoint) -> impl Iterator<Item = IpAddr> {
     let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
-    addresses.filter(|it| !view.is_leased_to(&view.node, endpoint.vni, *it))
+    let needs_lease = endpoint.is_gateway() || !may_skip_lease(view, &view.node, endpoint.vni);
+    addresses.filter(move |it| needs_lease && !view.is_leased_to(&view.node, endpoint.vni, *it))
 }
 
 /// Whether the network has at least [`MIN_FREE_PER_MEMBER`] unleased addresses for each member.

@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_cluster::{
-    names::Labels, network::blocks::AddressReleaseRequest, replicated::command::Command,
+    id::NodeId, names::Labels, network::blocks::AddressReleaseRequest, replicated::command::Command,
 };
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach::{
-    self,
+    self, Allocation,
     reservation::{Reservation, ReservationNotFound, ReservationRequest},
 };
 use overlay_gossip::engine::PublishError;
@@ -38,16 +38,28 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<LocalEndpoint, NodeAttachError> {
+        self.attach_with(request, Allocation::leased(reuse_quarantined), now, rng)
+    }
+
+    /// Like [`Self::attach`], for any kind of allocation. An address that a gateway or a running node
+    /// uses always needs its lease.
+    pub fn attach_with(
+        &mut self,
+        request: attach::EndpointRequest,
+        allocation: Allocation,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<LocalEndpoint, NodeAttachError> {
+        let allocation = match allocation {
+            Allocation::Unleased if self.lookup().is_address_defended(&request) => Allocation::Free,
+            allocation => allocation,
+        };
         let policies = &self.policies.set;
         let choose_mac =
             |shared: &SharedState, vni, derived| fresh_mac(shared, policies, vni, derived, rng);
-        let endpoint = self.local.attach(
-            &mut self.shared,
-            request,
-            reuse_quarantined,
-            choose_mac,
-            now,
-        )?;
+        let endpoint = self
+            .local
+            .attach(&mut self.shared, request, allocation, choose_mac, now)?;
         self.on_local_endpoint_changed(&endpoint);
         self.recompute(now, rng);
         Ok(endpoint)
@@ -151,6 +163,21 @@ impl NodeMachine {
             .yield_address(&self.shared.view, request, split, now)
     }
 
+    /// Records the result of an authenticated connection to one of the
+    /// [suspects](crate::EndpointLookup::absence_suspects).
+    pub fn record_connection(
+        &mut self,
+        node: NodeId,
+        has_answered: bool,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        if (self.remote.absences).record(&self.shared.view, node, has_answered, now) {
+            self.remote.validation.request([node]);
+            self.recompute(now, rng);
+        }
+    }
+
     /// Updates the derived state after a local endpoint was attached or detached. The nodes that
     /// claim the same MAC or IP address are validated again.
     fn on_local_endpoint_changed(&mut self, endpoint: &LocalEndpoint) {
@@ -159,7 +186,8 @@ impl NodeMachine {
                 .backends
                 .remove_restored(endpoint.vni, *address);
         }
-        self.remote.validate_rivals_of(endpoint);
+        self.remote
+            .validate_rivals_of(self.shared.view.node, endpoint);
         self.on_local_identity_changed(endpoint);
         self.outdated.topology = true;
     }

@@ -43,6 +43,7 @@ impl NodeMachine {
             self.local
                 .endpoints
                 .set_service_index(self.services.backends.index());
+            self.remote.on_services_changed();
             self.local.readiness.on_services_changed();
             self.services.is_outdated = true;
         }

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
-use overlay_endpoint::claims::AcceptedEndpoints;
+use overlay_endpoint::{
+    assigned::{has_assigned_addresses, lease_holder},
+    claims::AcceptedEndpoints,
+};
 use overlay_gossip::record::{EndpointRecord, RecordKey};
 use overlay_primitives::time::Instant;
 
@@ -51,6 +54,18 @@ impl RemoteEndpoints {
         endpoints: Vec<(NodeId, EndpointRecord)>,
         now: Instant,
     ) {
+        for (owner, endpoint) in &endpoints {
+            let vni = endpoint.vni;
+            for &address in endpoint.ips.iter() {
+                if has_assigned_addresses(view, vni)
+                    && !view.is_leased_to(owner, vni, address)
+                    && let Some(holder) = lease_holder(view, vni, address)
+                    && holder != view.node
+                {
+                    self.absences.set_unverified(holder);
+                }
+            }
+        }
         self.accepted = AcceptedEndpoints::from_restored(endpoints);
         self.restored.endpoints = self.accepted.clone();
         self.restored.starting_until = Some(now + STARTUP_TIMEOUT);

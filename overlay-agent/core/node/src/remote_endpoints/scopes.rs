@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use overlay_cluster::{id::NodeId, rows::RowSubject};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
+    assigned::has_assigned_addresses,
     claims::endpoint_key,
     identity_row,
     row::EndpointAttributes,
@@ -22,7 +23,7 @@ use crate::{
 
 impl RemoteEndpoints {
     /// Returns the endpoints that `changes` affect, and those that compete with them for a MAC
-    /// address.
+    /// or assigned address.
     pub(crate) fn scopes_of(
         &self,
         shared: &SharedState,
@@ -38,19 +39,49 @@ impl RemoteEndpoints {
 
         let mut rivals = Vec::new();
         for (&owner, scope) in &scopes {
-            let announced = self.announced_endpoints(shared, owner, scope);
-            let endpoints = announced.iter().chain(self.accepted.endpoints_of(&owner));
-            let keys = endpoints.map(endpoint_key).filter(|it| scope.contains(*it));
-            for key in keys.collect::<BTreeSet<_>>() {
-                let others = self.mac_claimants(key).filter(|it| *it != owner);
-                rivals.extend(others.map(|rival| (rival, key)));
+            self.find_rivals(shared, owner, scope, &mut rivals);
+        }
+        // A rival can have further addresses, for which other endpoints compete.
+        while let Some((rival, key)) = rivals.pop() {
+            let scope = scopes.entry(rival).or_insert(Scope::Only(BTreeSet::new()));
+            if !scope.contains(key) {
+                scope.insert(key);
+                if has_assigned_addresses(&shared.view, key.0) {
+                    self.find_rivals(shared, rival, &Scope::Only([key].into()), &mut rivals);
+                }
             }
         }
-        for (rival, key) in rivals {
-            let scope = scopes.entry(rival).or_insert(Scope::Only(BTreeSet::new()));
-            scope.insert(key);
-        }
         scopes
+    }
+
+    /// Appends the endpoints of other nodes that compete with those of `owner` in `scope`.
+    fn find_rivals(
+        &self,
+        shared: &SharedState,
+        owner: NodeId,
+        scope: &Scope,
+        rivals: &mut Vec<(NodeId, (Vni, MacAddr))>,
+    ) {
+        let announced = self.announced_endpoints(shared, owner, scope);
+        let endpoints = announced.iter().chain(self.accepted.endpoints_of(&owner));
+        let endpoints = endpoints.filter(|it| scope.contains(endpoint_key(it)));
+        let (mut keys, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        for endpoint in endpoints {
+            keys.insert(endpoint_key(endpoint));
+            if has_assigned_addresses(&shared.view, endpoint.vni) {
+                addresses.extend(endpoint.ips.iter().map(|it| (endpoint.vni, *it)));
+            }
+        }
+        for key in keys {
+            let others = self.mac_claimants(key).filter(|it| *it != owner);
+            rivals.extend(others.map(|rival| (rival, key)));
+        }
+        for (vni, address) in addresses {
+            let accepted = self.accepted.rivals(owner, vni, address);
+            rivals.extend(accepted.map(|(rival, it)| (rival, endpoint_key(it))));
+            let rejected = self.rejections.rivals(owner, vni, address);
+            rivals.extend(rejected.map(|it| (it.owner, it.key())));
+        }
     }
 }
 

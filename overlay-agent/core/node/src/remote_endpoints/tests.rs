@@ -1,6 +1,8 @@
 //! Checks that incremental updates give the same result as a full computation, and that they visit
 //! only the nodes that have changed.
 
+mod assigned;
+
 use std::{sync::LazyLock, time::Duration};
 
 use ed25519_dalek::SigningKey;
@@ -25,7 +27,7 @@ use overlay_dataplane::{
 use overlay_endpoint::{
     aliases::RemoteAliases,
     attach::{EndpointRequest, leases::is_leased},
-    claims::{RejectedEndpoint, validate_claims},
+    claims::{RejectedEndpoint, RejectionReason, validate_claims},
     floating, identity_row, owned,
     row::EndpointAttributes,
 };
