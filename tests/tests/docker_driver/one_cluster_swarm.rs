@@ -3,6 +3,7 @@
 //! Both hosts manage the swarm. Its first leader is node 2, which is a worker of the cluster.
 
 mod settings;
+mod without_managers;
 
 use std::{
     collections::BTreeSet,
