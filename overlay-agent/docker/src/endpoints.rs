@@ -16,21 +16,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_api::{ApiError, Code};
+use overlay_api::{
+    ApiError, Code,
+    status::{Problem, Severity},
+};
 use overlay_cluster::{
     names::Labels,
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    network::{connectivity::ConnectivityOptions, egress_default::EgressSetting},
 };
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach::to_dns_label;
-use overlay_primitives::address::{family::Family, port::PublishedPort};
+use overlay_primitives::{
+    address::{family::Family, port::PublishedPort},
+    diagnostic::{ProblemCode, Subject},
+};
 use overlay_runtime::provisional_name;
 use overlay_service::readiness::RuntimeHealth;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{Driver, Scope, translate::uses_overlay_driver};
+use super::{Driver, Scope, egress, translate::uses_overlay_driver};
 use crate::{
     agent::{DockerAttachRequest, DockerHandle},
     client::{ContainerDetails, DockerClientError, DockerNetwork},
@@ -44,6 +50,9 @@ const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// [`MAX_POLL_INTERVAL`].
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a container's network namespace may be unusable before the status reports it. It is also
+/// the longest interval between further attempts.
+const NETNS_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Delays between attempts to inspect a container that has just started, to get its names.
 pub const INSPECT_DELAYS: [Duration; 4] = [
     Duration::from_millis(100),
@@ -165,7 +174,8 @@ impl Driver {
         let is_publishing_task = self.scope == Scope::Swarm
             && !join.published_ports().is_empty()
             && !ConnectivityOptions::from_labels(&network.labels).internal;
-        let egress = has_egress(&network) || is_publishing_task;
+        let setting = self.egress_setting();
+        let egress = setting.allows(&network) || is_publishing_task;
         if let [port, ..] = join.published_ports()[..]
             && !egress
             && !self.has_other_egress_network(&join.ids).await
@@ -176,8 +186,13 @@ impl Driver {
                     "cannot publish port {port}: network {} does not allow egress",
                     network.name
                 ),
-                "create the network with `--opt egress`, or also connect the container to a \
-                 network that allows egress",
+                match EgressSetting::applies_to(&network) {
+                    true => egress::ENABLE_REMEDY,
+                    false => {
+                        "create the network with `--opt egress`, or also connect the container \
+                         to a network that allows egress"
+                    }
+                },
             ));
         }
         let interface = pending_device_name(endpoint.vni, endpoint.mac);
@@ -223,7 +238,7 @@ impl Driver {
             true => {
                 let mut clusters = clusters.values();
                 let cluster = clusters.find(|cluster| cluster.name.as_str() == network.name);
-                cluster.is_some_and(has_egress)
+                cluster.is_some_and(|it| self.egress_setting().allows(it))
             }
             false => !network.internal,
         })
@@ -237,44 +252,100 @@ impl Driver {
             let (driver, at) = (self.clone(), at.clone());
             async move { driver.name_from_container(&at).await }
         });
+        let is_adopted = self.wait_and_adopt(&at, &sandbox).await;
+        if (self.ids.unreachable_endpoints.lock().remove(&at.endpoint)).is_some() {
+            self.wake.notify_one();
+        }
+        if is_adopted {
+            tracing::debug!(endpoint = %at.endpoint, took = ?started.elapsed(), "container started");
+            let _named = named.await;
+            self.sync_aliases_with_retry(&at).await;
+        }
+    }
+
+    /// Returns `false` if the container does not start or has exited. While the interface is in a
+    /// namespace that the agent cannot use, the attempts continue and the status reports them.
+    async fn wait_and_adopt(&self, at: &EndpointRef, sandbox: &Path) -> bool {
+        let (started, mut failing_since) = (Instant::now(), None);
         let mut pause = MIN_POLL_INTERVAL;
         loop {
             let Ok(Some(endpoint)) = self.endpoint(&at.endpoint).await else {
                 // The container failed to start, and its endpoint has been removed.
-                return;
+                return false;
             };
             if self.ids.left_endpoints.lock().contains(&at.endpoint) {
                 // The container exited before the agent found its interface.
-                return;
+                return false;
             }
             let mut needs_resolver = self.agent.has_policies(endpoint.vni);
             while !DockerHandle::has_left_host_netns(&endpoint)
                 && started.elapsed() < CONTAINER_START_TIMEOUT
             {
                 if needs_resolver {
-                    needs_resolver = !self.start_resolver_early(&at.endpoint, &sandbox).await;
+                    needs_resolver = !self.start_resolver_early(&at.endpoint, sandbox).await;
                 }
                 sleep(pause).await;
                 // Back off: when many containers start together, frequent polling slows them down
                 // further.
                 pause = (pause * 5 / 4).min(MAX_POLL_INTERVAL);
             }
-            match self.adopt_interface(&at.endpoint, &sandbox).await {
-                Ok(true) => break,
+            match self.adopt_interface(&at.endpoint, sandbox).await {
+                Ok(true) => return true,
                 Ok(false) => {}
+                Err(error) if DockerHandle::has_left_host_netns(&endpoint) => {
+                    let failing = failing_since.get_or_insert_with(Instant::now).elapsed();
+                    if failing > NETNS_REPORT_DELAY {
+                        self.report_unreachable(at, &error).await;
+                    }
+                    sleep((failing / 4).clamp(MIN_POLL_INTERVAL, NETNS_REPORT_DELAY)).await;
+                    continue;
+                }
                 Err(error) => {
                     tracing::debug!(endpoint = %endpoint.name, %error, "cannot inspect the container's network namespace yet");
                 }
             }
             if started.elapsed() > CONTAINER_START_TIMEOUT {
                 tracing::warn!(endpoint = %endpoint.name, "timed out waiting for Docker to start the container");
-                return;
+                return false;
             }
             sleep(MIN_POLL_INTERVAL).await;
         }
-        tracing::debug!(endpoint = %at.endpoint, took = ?started.elapsed(), "container started");
-        let _named = named.await;
-        self.sync_aliases_with_retry(&at).await;
+    }
+
+    async fn report_unreachable(&self, at: &EndpointRef, error: &ApiError) {
+        let (id, reason) = (at.endpoint.clone(), error.message.clone());
+        let before = self.ids.unreachable_endpoints.lock().insert(id, reason);
+        if before.is_none() {
+            tracing::warn!(endpoint = %at.endpoint, %error, "failed to set up a container's network namespace");
+            // The aliases and the health of the container do not depend on its namespace.
+            self.sync_aliases(at).await;
+            self.wake.notify_one();
+        }
+    }
+
+    /// Returns one problem for each endpoint whose network namespace the agent cannot use.
+    pub(super) fn unreachable_netns_problems(&self) -> Vec<Problem> {
+        let unreachable = self.ids.unreachable_endpoints.lock().clone();
+        let problems = unreachable.into_iter().filter_map(|(id, reason)| {
+            let StoredDockerEndpoint { vni, name, .. } = self.ids.endpoint(&id)?;
+            let network = self.agent.cluster_networks().ok()?.remove(&vni)?.name;
+            Some(Problem {
+                severity: Severity::Error,
+                code: ProblemCode::DOCKER_NETNS_UNREACHABLE,
+                subjects: vec![
+                    Subject::network(network.as_str()),
+                    Subject::endpoint(network.as_str(), &name),
+                ],
+                message: format!(
+                    "container {name} cannot resolve the names of other hosts' containers, and \
+                     its traffic for network {network} can take its default route: {reason}"
+                ),
+                remedy: "run the agent as root in the host's PID namespace, with CAP_SYS_ADMIN \
+                         and CAP_SYS_PTRACE, or start the Docker daemon without `--exec-root`"
+                    .into(),
+            })
+        });
+        problems.collect()
     }
 
     /// Starts an endpoint's resolver if the namespace `sandbox` exists, so that policies apply to the
@@ -284,7 +355,7 @@ impl Driver {
     /// no further call to the driver before the container's process starts.
     async fn start_resolver_early(&self, id: &DockerId, sandbox: &Path) -> bool {
         let _guard = self.ids.endpoint_lock(id).lock().await;
-        if !sandbox.exists() || self.ids.left_endpoints.lock().contains(id) {
+        if !DockerHandle::can_open(sandbox) || self.ids.left_endpoints.lock().contains(id) {
             return false;
         }
         let Ok(Some(endpoint)) = self.endpoint_locked(id) else {
@@ -528,10 +599,6 @@ fn unknown_endpoint(id: &DockerId) -> ApiError {
         format!("the overlay agent has no record of endpoint {id}"),
         "restart the container",
     )
-}
-
-pub fn has_egress(network: &ClusterNetwork) -> bool {
-    ConnectivityOptions::from_labels(&network.labels).allows_engine_egress(network.encrypted)
 }
 
 /// Converts the network namespace path that Docker reports to its real location. Docker uses

@@ -45,6 +45,7 @@ mod netlink_filter;
 mod netlink_query;
 mod netlink_response;
 pub mod netns;
+pub mod netns_sandbox;
 pub mod netns_worker;
 pub mod nftables;
 pub mod observe;

@@ -19,6 +19,8 @@ use overlay_ebpf::abi::MacAddr;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::oneshot;
 
+use super::netns_sandbox;
+
 /// An open network namespace. Holding this value keeps the namespace alive.
 #[derive(Debug)]
 pub struct Netns {
@@ -95,17 +97,22 @@ impl fmt::Display for NetnsDisplay {
 /// Returns whether `netns` currently resolves to the namespace with this ID.
 pub fn refers_to(netns: &NetnsRef, id: NetnsId) -> bool {
     path(netns).is_ok_and(|path| {
-        rustix::fs::stat(&path)
-            .is_ok_and(|stat| (stat.st_dev, stat.st_ino) == (id.device, id.inode))
+        let is_same = |stat: rustix::fs::Stat| (stat.st_dev, stat.st_ino) == (id.device, id.inode);
+        rustix::fs::stat(&path).is_ok_and(is_same)
+            || (netns_sandbox::is_sandbox(&path) && Netns::open(netns).is_ok_and(|it| it.id == id))
     })
+}
+
+/// Iterates over the IDs of all visible processes.
+pub(super) fn process_ids() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// Maps each network namespace that contains a process to the PID of one such process.
 pub fn process_namespaces() -> BTreeMap<NetnsId, u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let processes = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    processes
-        .filter_map(|pid: u32| {
+    process_ids()
+        .filter_map(|pid| {
             // Skip processes that have exited since the directory was listed.
             let stat = rustix::fs::stat(format!("/proc/{pid}/ns/net")).ok()?;
             let id = NetnsId {
@@ -151,6 +158,10 @@ impl Netns {
             .read(true)
             .custom_flags(libc::O_NONBLOCK)
             .open(&path);
+        let opened = match opened {
+            Ok(file) if namespace_type(file.as_fd()).is_some() => Ok(file),
+            visible => netns_sandbox::open_hidden(&path).map_or(visible, Ok),
+        };
         let opened = opened.and_then(|file| {
             let stat = rustix::fs::fstat(&file)?;
             Ok((file, stat))

@@ -70,7 +70,10 @@ impl Container {
     /// Calls `Join` and moves the interface into the container's namespace, leaving the interface
     /// down.
     fn join(&mut self) -> Result<()> {
-        let sandbox = json!({"SandboxKey": self.container_netns()?.path()});
+        self.join_with(json!({"SandboxKey": self.container_netns()?.path()}))
+    }
+
+    fn join_with(&mut self, sandbox: Value) -> Result<()> {
         let joined = self.call("NetworkDriver.Join", sandbox)?;
         let interface = joined["InterfaceName"]["SrcName"].as_str();
         self.interface = interface
@@ -123,6 +126,23 @@ fn agent_releases_interface_before_responding_to_docker_leave_call() -> Result<(
         container.set_link(container.container_netns()?, &format!("netns {node}"))?;
     }
     Ok(())
+}
+
+#[test]
+fn unreachable_namespace_is_reported_until_the_container_leaves() -> Result<()> {
+    let mut container = Container::create()?;
+    container.join_with(json!({"SandboxKey": "/nowhere/netns/0123456789ab"}))?;
+    let wait_for = |is_reported: bool| {
+        eventually(SETTLE_TIMEOUT, || {
+            let problems = container.host.cluster.status(1)?["problems"].to_string();
+            let is_listed = problems.contains("docker_netns_unreachable");
+            ensure!(is_listed == is_reported, "{problems}");
+            Ok(())
+        })
+    };
+    wait_for(true)?;
+    container.leave()?;
+    wait_for(false)
 }
 
 #[test]

@@ -32,7 +32,7 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::attach::{self, EndpointError};
-use overlay_kernel::endpoint_link;
+use overlay_kernel::{endpoint_link, netns::Netns};
 use overlay_node::NodeAttachError;
 use overlay_policy::EndpointIdentity;
 use overlay_runtime::{AttachError, NodeRuntime, api_errors as errors};
@@ -242,6 +242,11 @@ impl DockerHandle {
     /// namespace.
     pub fn has_left_host_netns(endpoint: &LocalEndpoint) -> bool {
         !endpoint_link::interface_exists(&pending_device_name(endpoint.vni, endpoint.mac))
+    }
+
+    /// Returns whether Docker has created the network namespace `sandbox`, and the agent can open it.
+    pub fn can_open(sandbox: &Path) -> bool {
+        Netns::open(&NetnsRef::Path(sandbox.to_owned())).is_ok()
     }
 
     /// Starts the DNS resolver in the network namespace `sandbox` before the interface arrives there.
