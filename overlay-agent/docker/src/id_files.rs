@@ -15,6 +15,8 @@ pub const NETWORKS_FILE: &str = "engine-networks.json";
 /// The file for Docker's endpoints. It must also survive a reboot, because Docker deletes old
 /// endpoints only after the reboot.
 pub const ENDPOINTS_FILE: &str = "engine-endpoints.json";
+/// The file for the policy namespaces that images have defined, each with the ID of one such image.
+pub const IMAGES_FILE: &str = "engine-images.json";
 
 const REMEDY: &str = "remove the file and restart the containers on overlay networks";
 #[derive(Debug, Serialize, Deserialize)]

@@ -27,6 +27,9 @@ pub struct DockerIdStore {
     endpoint_locks: [tokio::sync::Mutex<()>; 64],
     /// Endpoints for which Docker has called `Leave`, until their next `Join` or their deletion.
     pub left_endpoints: Mutex<BTreeSet<DockerId>>,
+    /// Endpoints whose container's network namespace the agent cannot use, with the error.
+    pub unreachable_endpoints: Mutex<BTreeMap<DockerId, String>>,
+    image_namespaces: PersistentMap<String>,
 }
 
 /// A map that is saved to a file. Each change is on disk when the call returns.
@@ -113,7 +116,30 @@ impl DockerIdStore {
             endpoints: PersistentMap::load(state.join(id_files::ENDPOINTS_FILE)),
             endpoint_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             left_endpoints: Mutex::default(),
+            unreachable_endpoints: Mutex::default(),
+            image_namespaces: PersistentMap::load(state.join(id_files::IMAGES_FILE)),
             agent: agent.clone(),
+        }
+    }
+
+    /// Returns whether the agent has seen an image that defines this policy namespace.
+    pub fn is_image_namespace(&self, namespace: &str) -> bool {
+        let entries = self.image_namespaces.entries.lock();
+        entries.by_id.values().any(|it| it == namespace)
+    }
+
+    /// Records that `image` defines a policy namespace. Each namespace is stored only once.
+    pub async fn add_image_namespace(
+        &self,
+        image: &str,
+        namespace: &str,
+    ) -> Result<(), StateError> {
+        match DockerId::try_from(image.trim_start_matches("sha256:").to_owned()) {
+            Ok(id) if !self.is_image_namespace(namespace) => {
+                let namespace = Some(namespace.to_owned());
+                self.image_namespaces.set(&id, namespace).await
+            }
+            _ => Ok(()),
         }
     }
 

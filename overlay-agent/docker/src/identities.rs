@@ -41,6 +41,20 @@ impl Driver {
         }
     }
 
+    /// Like [`Self::identify_pending_endpoints`], for a network that Docker fails to inspect.
+    pub(super) async fn identify_from_container_list(&self, network: &DockerId) {
+        for container in self.docker.running_containers().await.unwrap_or_default() {
+            for joined in container.network_settings.networks.values() {
+                if joined.network == network.as_str()
+                    && let Ok(id) = DockerId::try_from(joined.endpoint.clone())
+                {
+                    self.set_container_labels(&id, &container.labels, &container.image)
+                        .await;
+                }
+            }
+        }
+    }
+
     /// Reads the labels of the named container, unless its endpoint already has an identity.
     pub(super) async fn identify_if_pending(&self, id: &DockerId, container: &str) {
         let Ok(Some(endpoint)) = self.endpoint(id).await else {
@@ -56,7 +70,8 @@ impl Driver {
         }
     }
 
-    /// Leaves the identity unchanged if the labels of the image are needed, but cannot be read.
+    /// Leaves the identity unchanged if the labels of the image are needed but cannot be read,
+    /// unless the identity is pending and a retry would not help.
     pub(super) async fn set_container_labels(
         &self,
         id: &DockerId,
@@ -69,10 +84,31 @@ impl Driver {
         let mut labels = labels.clone();
         // A driver option replaces the container's label, so the image does not matter.
         if endpoint.labels.get(NAMESPACE_LABEL).is_none()
-            && let Err(error) = remove_image_namespace(&self.docker, &mut labels, image).await
+            && let Some(namespace) = labels.get(NAMESPACE_LABEL).cloned()
         {
-            tracing::warn!(endpoint = %endpoint.name, %error, "failed to read the labels of a container's image");
-            return;
+            let is_pending = endpoint.exposed.identity == EndpointIdentity::Pending;
+            let was_seen = self.ids.is_image_namespace(&namespace);
+            match namespace_source(&self.docker, &namespace, image, was_seen).await {
+                Ok(NamespaceSource::Image) => {
+                    labels.remove(NAMESPACE_LABEL);
+                    if let Err(error) = self.ids.add_image_namespace(image, &namespace).await {
+                        tracing::warn!(%error, "failed to store the namespace that an image defines");
+                    }
+                }
+                Ok(NamespaceSource::Container) => {}
+                // An earlier decision may have had the image.
+                Ok(_) if !is_pending => return,
+                Ok(NamespaceSource::ProbablyImage) => {
+                    tracing::warn!(endpoint = %endpoint.name, %namespace, "ignoring a container's namespace label, because its image is gone and \
+                         an image has defined the same value; use `--driver-opt overlay.namespace`");
+                    labels.remove(NAMESPACE_LABEL);
+                }
+                Ok(NamespaceSource::ProbablyContainer) => {}
+                Err(error) => {
+                    tracing::warn!(endpoint = %endpoint.name, %error, "failed to read the labels of a container's image");
+                    return;
+                }
+            }
         }
         let _guard = self.ids.endpoint_lock(id).lock().await;
         let Ok(Some(endpoint)) = self.endpoint_locked(id) else {
@@ -84,20 +120,50 @@ impl Driver {
     }
 }
 
-/// Removes the namespace label if the image defines the same value. Docker copies an image's labels
-/// to its containers, so an image could otherwise leave the namespace whose policies isolate it.
-async fn remove_image_namespace(
+/// The origin of a container's namespace label. Docker copies an image's labels to its containers,
+/// so a label from the image is ignored. The image could otherwise leave the namespace whose policies
+/// isolate it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NamespaceSource {
+    Container,
+    Image,
+    /// The image is unreadable, and no known image defines the value.
+    ProbablyContainer,
+    /// The image is unreadable, and an earlier or a current image defines the value.
+    ProbablyImage,
+}
+
+/// Finds the origin of the label value `namespace`. `was_seen` says whether an earlier image has
+/// defined it. Fails only if a retry may succeed.
+///
+/// With the containerd image store, a build deletes the image that it replaces, even if a container
+/// uses that image (moby/moby#49702).
+async fn namespace_source(
     docker: &DockerClient,
-    labels: &mut BTreeMap<String, String>,
+    namespace: &str,
     image: &str,
-) -> Result<(), DockerClientError> {
-    if labels.contains_key(NAMESPACE_LABEL) {
-        let inherited = docker.image_labels(image).await?;
-        if inherited.get(NAMESPACE_LABEL) == labels.get(NAMESPACE_LABEL) {
-            labels.remove(NAMESPACE_LABEL);
+    was_seen: bool,
+) -> Result<NamespaceSource, DockerClientError> {
+    match docker.image_labels(image).await {
+        Ok(labels)
+            if labels
+                .get(NAMESPACE_LABEL)
+                .is_some_and(|it| it == namespace) =>
+        {
+            Ok(NamespaceSource::Image)
         }
+        Ok(_) => Ok(NamespaceSource::Container),
+        Err(error) if !error.is_permanent() => Err(error),
+        Err(_) if was_seen => Ok(NamespaceSource::ProbablyImage),
+        Err(_) => match docker
+            .has_image_with_label(NAMESPACE_LABEL, namespace)
+            .await
+        {
+            Ok(true) => Ok(NamespaceSource::ProbablyImage),
+            Err(error) if !error.is_permanent() => Err(error),
+            Ok(false) | Err(_) => Ok(NamespaceSource::ProbablyContainer),
+        },
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -122,6 +188,12 @@ mod tests {
                     r#"{"Config":{"Labels":{"overlay.namespace":"image","app":"db"}}}"#,
                 ),
                 Some("/images/sha256:02/json") => (200, r#"{"Config":{"Labels":null}}"#),
+                Some("/images/busy/json") => (503, "{}"),
+                Some("/images/broken/json") => (500, "{}"),
+                Some(path) if path.starts_with("/images/json?") => (
+                    200,
+                    r#"[7,{"Labels":null},{"Labels":{"overlay.namespace":"image"}}]"#,
+                ),
                 _ => (404, "{}"),
             };
             let length = body.len();
@@ -131,27 +203,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn namespace_label_is_ignored_if_the_image_defines_the_same_value() {
+    async fn namespace_label_has_a_source_unless_docker_fails_temporarily() {
+        use NamespaceSource::{Container, Image, ProbablyContainer, ProbablyImage};
         let directory = tempfile::tempdir().unwrap();
         let docker = DockerClient::new(directory.path().join("docker.sock"));
         tokio::spawn(serve_images(UnixListener::bind(docker.socket()).unwrap()));
-        // The last column is the number of remaining labels, or `None` for an error.
-        for (namespace, image, expected) in [
-            (Some("image"), "sha256:01", Some(1)),
-            (Some("shop"), "sha256:01", Some(2)),
-            (Some("shop"), "sha256:02", Some(2)),
-            (Some("shop"), "missing", None),
-            (None, "missing", Some(1)),
+        for (namespace, image, was_seen, expected) in [
+            ("image", "sha256:01", false, Some(Image)),
+            ("shop", "sha256:01", false, Some(Container)),
+            ("shop", "sha256:02", true, Some(Container)),
+            ("shop", "deleted", false, Some(ProbablyContainer)),
+            ("shop", "broken", false, Some(ProbablyContainer)),
+            ("shop", "deleted", true, Some(ProbablyImage)),
+            ("image", "deleted", false, Some(ProbablyImage)),
+            ("shop", "busy", false, None),
         ] {
-            let mut labels = BTreeMap::from([("app".to_owned(), "db".to_owned())]);
-            labels.extend(namespace.map(|it| (NAMESPACE_LABEL.to_owned(), it.to_owned())));
-            let result = remove_image_namespace(&docker, &mut labels, image).await;
-            assert_eq!(
-                result.is_ok().then_some(labels.len()),
-                expected,
-                "{namespace:?} {image}"
-            );
-            assert!(labels.contains_key("app"));
+            let source = namespace_source(&docker, namespace, image, was_seen).await;
+            assert_eq!(source.ok(), expected, "{namespace} {image}");
         }
     }
 }

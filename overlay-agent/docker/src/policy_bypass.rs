@@ -79,7 +79,10 @@ impl Driver {
         for network in networks.iter().filter(|it| !is_filtered(it)) {
             unfiltered.push(match network.name == ENGINE_BRIDGE {
                 // Containers do not list this network, and only its inspection lists them.
-                true => self.docker.network(&network.id).await?,
+                true => match self.docker.network(&network.id).await {
+                    Err(error) if error.is_permanent() => network.clone(),
+                    inspected => inspected?,
+                },
                 false => network.clone(),
             });
         }

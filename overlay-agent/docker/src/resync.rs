@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    iter,
     net::IpAddr,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
@@ -140,13 +141,20 @@ impl Driver {
     }
 
     async fn resume_container_start(self: Arc<Self>, at: EndpointRef) {
-        for pause in INSPECT_DELAYS {
+        for pause in INSPECT_DELAYS
+            .into_iter()
+            .chain(iter::repeat(RESYNC_INTERVAL))
+        {
             if let Some((container, _)) = self.inspect_container(&at).await {
                 let namespace = sandbox_path(&container.network_settings.sandbox);
                 return self.track_container_start(at, namespace).await;
             }
             // Docker responds slowly while it is starting many containers.
             sleep(pause).await;
+            let stored = self.ids.endpoint(&at.endpoint);
+            if !stored.is_some_and(|it| self.is_awaiting_container(&it)) {
+                return;
+            }
         }
     }
 
@@ -179,7 +187,7 @@ impl Driver {
             return Orphans::default();
         }
         let mut orphans = Orphans::default();
-        let mut listed = BTreeMap::new();
+        let (mut listed, mut is_complete) = (BTreeMap::new(), true);
         for (network, _) in self.ids.networks() {
             match self.docker.network(&network).await {
                 Ok(found) => {
@@ -193,9 +201,17 @@ impl Driver {
                 Err(error) if error.is_not_found() => {
                     listed.insert(network.as_str().to_owned(), BTreeSet::new())
                 }
+                Err(error) if error.is_permanent() => {
+                    self.identify_from_container_list(&network).await;
+                    is_complete = false;
+                    continue;
+                }
                 // If Docker does not respond, all containers may still exist, so remove nothing.
                 Err(_) => return Orphans::default(),
             };
+        }
+        if !is_complete {
+            return Orphans::default();
         }
         *self.interface_problems.lock() = orphans
             .interfaces

@@ -22,6 +22,7 @@ const MEMBERSHIP_MARKERS: [&str; 6] = [
 const STATE_ENTRIES: &[&str] = &[
     DELETED_MEMBERSHIP,
     "engine-endpoints.json",
+    "engine-images.json",
     "engine-networks.json",
     "filtered-subnets.json",
     "provisional-address",

@@ -1,8 +1,10 @@
 //! A minimal client for the HTTP API of this host's Docker daemon.
 
+pub mod follow_queries;
 pub mod plugin;
 pub mod policy_queries;
 pub mod swarm_queries;
+mod tolerant;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,6 +52,8 @@ pub enum DockerClientError {
     Timeout,
     #[error("the Docker daemon returned an error: {message}")]
     Api { status: u16, message: String },
+    #[error("cannot parse the response of the Docker daemon: {0}")]
+    Format(#[from] serde_json::Error),
     #[error("cannot collect the files of the Docker plugin: {0}")]
     PluginArchive(std::io::Error),
 }
@@ -63,6 +67,15 @@ impl DockerClientError {
     /// Returns whether Docker responded with HTTP 404, which means that the object does not exist.
     pub const fn is_not_found(&self) -> bool {
         matches!(self, Self::Api { status: 404, .. })
+    }
+
+    /// Returns whether Docker has responded, and would probably respond in the same way again.
+    pub const fn is_permanent(&self) -> bool {
+        match self {
+            Self::Api { status, .. } => !matches!(*status, 408 | 429 | 502..=504),
+            Self::Format(_) => true,
+            _ => false,
+        }
     }
 }
 
@@ -106,7 +119,7 @@ pub struct Ipam {
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct IpamConfig {
-    #[serde(rename = "Subnet", default)]
+    #[serde(rename = "Subnet", default, deserialize_with = "parse_or_none")]
     pub subnet: Option<IpNet>,
     #[serde(rename = "IPRange", default, deserialize_with = "parse_or_none")]
     pub range: Option<IpNet>,
@@ -363,14 +376,14 @@ impl DockerClient {
     }
 
     pub async fn networks(&self) -> Result<Vec<DockerNetwork>> {
-        self.request(Method::GET, "/networks", None).await
+        self.list("/networks").await
     }
 
     /// Inspects a network, including its containers. Unlike [`Self::container`], this does not
     /// block while Docker is starting one of those containers.
     pub async fn network(&self, id: &DockerId) -> Result<DockerNetwork> {
         let path = format!("/networks/{}", id.as_str());
-        self.request(Method::GET, &path, None).await
+        self.inspect(&path).await
     }
 
     /// Returns whether Docker supports networks without IPv4, which requires Docker 28 (API 1.48).
@@ -446,8 +459,7 @@ impl DockerClient {
 
     /// Returns the health of the running containers, once for each of their endpoints.
     pub async fn health_by_endpoint(&self) -> Result<Vec<EndpointHealth>> {
-        let running: Vec<ContainerSummary> =
-            self.request(Method::GET, "/containers/json", None).await?;
+        let running: Vec<ContainerSummary> = self.list("/containers/json").await?;
         let endpoints = running.iter().flat_map(|container| {
             let networks = container.network_settings.networks.values();
             networks.filter_map(|network| {
@@ -463,14 +475,14 @@ impl DockerClient {
 
     async fn list_containers(&self, filters: &str) -> Result<Vec<ContainerSummary>> {
         let path = format!("/containers/json?all=1&{filters}");
-        self.request(Method::GET, &path, None).await
+        self.list(&path).await
     }
 
     /// Inspects a container. Docker delays the response while it is starting or stopping the
     /// container.
     pub async fn container(&self, id: &str) -> Result<ContainerDetails> {
         let path = format!("/containers/{id}/json");
-        self.request(Method::GET, &path, None).await
+        self.inspect(&path).await
     }
 
     /// Subscribes to Docker's events and waits until any container is renamed.
@@ -510,6 +522,19 @@ impl DockerClient {
         self.request::<Option<Value>>(Method::POST, &path, None)
             .await?;
         Ok(())
+    }
+
+    /// Reads one object. Values with an unexpected format count as absent.
+    async fn inspect<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        let object: Value = self.request(Method::GET, path, None).await?;
+        Ok(tolerant::parse(&object)?)
+    }
+
+    /// Reads a listing like [`Self::inspect`], and skips the entries without a valid identity.
+    async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
+        let objects: Vec<Value> = self.request(Method::GET, path, None).await?;
+        let parsed = objects.iter().filter_map(|it| tolerant::parse(it).ok());
+        Ok(parsed.collect())
     }
 
     /// Sends a request that may take longer than [`REQUEST_TIMEOUT`], and discards a successful
@@ -637,7 +662,7 @@ fn parse_response<T: DeserializeOwned>((status, bytes): (u16, Bytes)) -> Result<
     } else {
         &bytes
     };
-    serde_json::from_slice(content).map_err(|error| DockerClientError::Transport(error.to_string()))
+    Ok(serde_json::from_slice(content)?)
 }
 
 #[cfg(test)]

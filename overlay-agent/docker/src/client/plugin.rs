@@ -61,7 +61,7 @@ impl DockerClient {
     /// Returns `None` if the plugin is not installed.
     pub async fn plugin(&self) -> Result<Option<InstalledPlugin>> {
         let path = format!("/plugins/{DRIVER}/json");
-        match self.request(Method::GET, &path, None).await {
+        match self.inspect(&path).await {
             Err(error) if error.is_not_found() => Ok(None),
             result => result.map(Some),
         }
@@ -95,6 +95,18 @@ impl DockerClient {
         let path = format!("/plugins/{DRIVER}/enable?timeout=30");
         self.request_without_timeout(Method::POST, &path, (JSON, Bytes::new()))
             .await
+    }
+
+    /// Like [`Self::install_plugin`], but removes a plugin that fails to start. A disabled plugin
+    /// would hide the driver `ovl` from Docker.
+    pub async fn install_plugin_or_remove(&self) -> Result<()> {
+        let result = self.install_plugin().await;
+        if result.is_err()
+            && let Ok(Some(InstalledPlugin { enabled: false, .. })) = self.plugin().await
+        {
+            let _removed = self.remove_plugin().await;
+        }
+        result
     }
 
     /// Stops and removes the plugin, even if it is in use.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use hyper::Method;
 use serde::Deserialize;
+use serde_json::json;
 
-use super::{ContainerConfig, DockerClient, NetworkSettings, Result, or_default};
+use super::{ContainerConfig, DockerClient, NetworkSettings, Result, filter_query, or_default};
 
 /// An entry of the Docker API's list of running containers.
 #[derive(Debug, Deserialize)]
@@ -13,12 +13,16 @@ use super::{ContainerConfig, DockerClient, NetworkSettings, Result, or_default};
 pub struct RunningContainer {
     pub id: String,
     #[serde(default, deserialize_with = "or_default")]
+    pub labels: BTreeMap<String, String>,
+    #[serde(rename = "ImageID", default)]
+    pub image: String,
+    #[serde(default, deserialize_with = "or_default")]
     pub network_settings: NetworkSettings,
 }
 
 impl DockerClient {
     pub async fn running_containers(&self) -> Result<Vec<RunningContainer>> {
-        self.request(Method::GET, "/containers/json", None).await
+        self.list("/containers/json").await
     }
 
     /// Returns the labels that the image with this ID defines.
@@ -29,7 +33,16 @@ impl DockerClient {
             config: ContainerConfig,
         }
         let path = format!("/images/{id}/json");
-        let image: Image = self.request(Method::GET, &path, None).await?;
+        let image: Image = self.inspect(&path).await?;
         Ok(image.config.labels)
+    }
+
+    /// Returns whether any image on this host defines the label `key` with this value.
+    pub async fn has_image_with_label(&self, key: &str, value: &str) -> Result<bool> {
+        let filters = filter_query(&json!({"label": [key]}));
+        // An entry of the listing has its labels in the same place as an image's configuration.
+        let images: Vec<ContainerConfig> = self.list(&format!("/images/json?{filters}")).await?;
+        let mut values = images.iter().filter_map(|image| image.labels.get(key));
+        Ok(values.any(|it| it == value))
     }
 }
