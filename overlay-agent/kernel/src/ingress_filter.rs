@@ -6,6 +6,7 @@
 
 use std::{io, net::Ipv4Addr};
 
+use overlay_ebpf::packet::ip_protocol::SCTP;
 use overlay_nftables::{
     BaseChain, Batch, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP, Verdict,
 };
@@ -17,14 +18,14 @@ const TABLE: &str = "overlay_ingress";
 const INPUT: &str = "input";
 
 /// Drops the TCP and UDP packets that arrive for `address` in the calling thread's network
-/// namespace.
-pub fn install(address: Ipv4Addr) -> io::Result<()> {
+/// namespace, and the SCTP packets if `drops_sctp` is set. Replaces the rules of an earlier call.
+pub fn install(address: Ipv4Addr, drops_sctp: bool) -> io::Result<()> {
     let table = TableId::new(Family::IPV4, TABLE);
     let mut batch = Batch::default();
     batch.destroy_table(&table);
     batch.add_table(&table, 0);
     batch.add_base_chain(&table, INPUT, BaseChain::new("filter", Hook::INPUT, 0));
-    for protocol in [TCP, UDP] {
+    for protocol in [TCP, UDP].into_iter().chain(drops_sctp.then_some(SCTP)) {
         let rule = RuleBuilder::for_family(IpFamily::V4)
             .address_is(Side::Destination, address.into())
             .protocol(protocol)

@@ -7,6 +7,7 @@ use std::{
 };
 
 use overlay_dataplane::{desired::NetnsRef, routing::service_table::ServiceId};
+use overlay_ebpf::abi::Vni;
 use overlay_kernel::{ingress_filter, netns::Netns};
 use overlay_service::readiness::RuntimeHealth;
 
@@ -27,8 +28,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// depends.
 #[derive(Debug, Default)]
 pub struct TaskSync {
-    inputs: Option<(BTreeSet<ServiceId>, bool)>,
-    /// The endpoints whose last sync has failed, and the time of their next attempt.
+    inputs: Option<(BTreeSet<ServiceId>, bool, BTreeSet<Vni>)>,
+    publishing: BTreeSet<String>,
+    /// The endpoints that need another sync, usually after a failure, and the time of that sync.
     failed: BTreeSet<DockerId>,
     retry_at: Option<Instant>,
 }
@@ -36,8 +38,20 @@ pub struct TaskSync {
 impl TaskSync {
     pub async fn run(&mut self, driver: &Driver) {
         let agent = &driver.agent;
-        let inputs = Some((agent.named_swarm_services(), agent.serves_swarm_services()));
+        let inputs = Some((
+            agent.named_swarm_services(),
+            agent.serves_swarm_services(),
+            driver.networks_closed_to_sctp(),
+        ));
         let is_changed = self.inputs != inputs;
+        let publishing = agent.publishing_swarm_services();
+        if !publishing.is_subset(&self.publishing) {
+            // A migrating task keeps its ingress interface until all nodes have opened its ports.
+            let endpoints = driver.ids.endpoints().into_iter();
+            self.failed.extend(endpoints.map(|(id, _)| id));
+            self.retry_at.get_or_insert(Instant::now() + RETRY_DELAY);
+        }
+        self.publishing = publishing;
         if !is_changed && self.retry_at.is_none_or(|at| at > Instant::now()) {
             return;
         }
@@ -85,9 +99,10 @@ impl Driver {
         // A service that selects by name needs the alias, and shadows it in DNS.
         let named_services = self.agent.named_swarm_services();
         for name in service_names(container) {
-            if !named_services.contains(&(stored.vni, name.to_ascii_lowercase().into())) {
-                names.remove(name);
-            }
+            match named_services.contains(&(stored.vni, name.to_ascii_lowercase().into())) {
+                true => names.insert(name.to_owned()),
+                false => names.remove(name),
+            };
         }
         let closed = self.close_ingress_interface(container).await;
         closed.inspect_err(|error| {
@@ -123,7 +138,22 @@ impl Driver {
         };
         let netns = Netns::open(&NetnsRef::Path(sandbox_path(&settings.sandbox)));
         let netns = netns.map_err(io::Error::other)?;
-        let installed = netns.run(async move || ingress_filter::install(address));
+        let closed = self.networks_closed_to_sctp();
+        let drops_sctp = settings.networks.values().any(|joined| {
+            let id = DockerId::try_from(joined.endpoint.clone()).ok();
+            let stored = id.and_then(|id| self.ids.endpoint(&id));
+            stored.is_some_and(|it| closed.contains(&it.vni))
+        });
+        // During a migration from Docker's driver, Docker serves the ports until the mesh has them.
+        let is_migrating = networks.iter().any(|it| {
+            it.driver == "overlay" && !it.ingress && settings.networks.contains_key(&it.name)
+        });
+        let service = container.config.labels.get(SERVICE_ID_LABEL);
+        let is_in_mesh = |id: &String| self.agent.publishing_swarm_services().contains(id);
+        if is_migrating && !drops_sctp && !service.is_some_and(is_in_mesh) {
+            return Ok(());
+        }
+        let installed = netns.run(async move || ingress_filter::install(address, drops_sctp));
         installed.await.map_err(io::Error::other)?
     }
 }
