@@ -280,6 +280,9 @@ fn decide_query(
         );
     }
     if let Some(address) = reverse_lookup_address(name) {
+        if forwards_to_docker && names.is_orchestrated_container(scope, address) {
+            return QueryVerdict::Forward(query);
+        }
         return match names.reverse_lookup(scope, address) {
             NameLookup::Found((label, network)) => {
                 let is_ptr_query = matches!(query_type, RecordType::PTR | RecordType::ANY);
@@ -431,10 +434,8 @@ fn reverse_lookup_address(name: &Name) -> Option<IpAddr> {
 /// network's name is not a valid DNS name.
 fn ptr_target(label: &str, network: &str) -> Option<Name> {
     let label = label.to_ascii_lowercase();
-    let label = [label.as_bytes()];
-    let parts = label
-        .into_iter()
-        .chain(network.split('.').map(str::as_bytes));
+    let label = label.split('.').map(str::as_bytes);
+    let parts = label.clone().chain(network.split('.').map(str::as_bytes));
     let name = Name::from_labels(parts).or_else(|_| Name::from_labels(label));
     let mut name = name.ok()?;
     name.set_fqdn(true);

@@ -34,7 +34,8 @@ pub struct DnsClient<'a> {
     pub vni: Vni,
     pub subnets: &'a [IpNet],
     pub connectivity: ConnectivityOptions,
-    pub is_encrypted: bool,
+    /// Whether the network denies egress to Docker containers unless it has the option `egress`.
+    pub is_closed_by_default: bool,
     /// Whether the queries are forwarded to Docker's embedded DNS server.
     pub has_embedded_dns: bool,
     /// `None` while the identity is pending.
@@ -56,7 +57,7 @@ impl PolicySet {
             };
         }
         let has_engine_egress =
-            client.has_embedded_dns && options.allows_engine_egress(client.is_encrypted);
+            client.has_embedded_dns && options.allows_engine_egress(client.is_closed_by_default);
         match options.has_gateway_egress() || has_engine_egress {
             true => DnsForwarding::Allowed,
             false => DnsForwarding::Unrestricted,
@@ -158,7 +159,7 @@ mod tests {
             vni: Vni::new(4096).unwrap(),
             subnets: &subnets,
             connectivity,
-            is_encrypted: false,
+            is_closed_by_default: false,
             has_embedded_dns,
             identity: identity.as_ref(),
         })

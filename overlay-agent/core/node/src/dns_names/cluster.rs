@@ -12,7 +12,7 @@ use overlay_paths::probe::{PathId, PathKind};
 use overlay_primitives::shared_map::{SharedMap, SharedSet};
 use overlay_service::backends::SelectedBackends;
 
-use super::{NameAddresses, is_valid_name};
+use super::{NameAddresses, is_original_name, is_valid_name};
 use crate::attaching::AttachingEndpoints;
 
 #[derive(Debug, Clone, Default)]
@@ -40,8 +40,17 @@ impl ClusterNames {
     }
 
     /// Returns the virtual addresses of the service `name`. An unknown service has none.
+    ///
+    /// An orchestrator's service has none while it has no backend. The container engine can then
+    /// resolve the name in another network, in which the service's tasks still run.
     pub fn service_addresses(&self, vni: Vni, name: &str) -> &[IpAddr] {
+        let has_backend = || {
+            let found = self.services.get(&(vni, name.into()));
+            found.is_some_and(|(_, backends)| !backends.is_empty())
+        };
         let service = self.services.service(vni, name);
+        let service =
+            service.filter(|it| it.attributes.orchestrator_service().is_none() || has_backend());
         service.map_or(&[], |it| it.attributes.addresses.as_slice())
     }
 
@@ -84,17 +93,26 @@ impl ClusterNames {
         }
     }
 
+    /// Iterates over the aliases of the remote endpoint that has `address`.
+    pub fn aliases_of(&self, vni: Vni, address: IpAddr) -> impl Iterator<Item = &str> {
+        let owners = self.aliases.candidates(LookupKey::Address(vni, address));
+        let aliases = owners.flat_map(|(_, aliases)| aliases.iter().rev());
+        let aliases = aliases.filter(move |it| it.vni == vni && it.addresses.contains(&address));
+        aliases.map(|it| it.name.as_str())
+    }
+
     /// Returns the name of the remote endpoint that has `address`, or else one of its aliases, or
     /// else the name of the service that has the address.
     pub fn name_of(&self, vni: Vni, address: IpAddr) -> Option<&str> {
         let endpoint = self.endpoints.by_address(vni, address);
-        let endpoint = endpoint.map(|(_, it)| it.name.as_str());
-        let owners = self.aliases.candidates(LookupKey::Address(vni, address));
-        let aliases = owners.flat_map(|(_, aliases)| aliases.iter().rev());
-        let aliases = aliases.filter(|it| it.vni == vni && it.addresses.contains(&address));
+        let endpoint = endpoint.map(|(_, it)| {
+            let mut aliases = self.aliases_of(vni, address);
+            let original = aliases.find(|alias| is_original_name(alias, &it.name));
+            original.unwrap_or(it.name.as_str())
+        });
         let services = self.services.index().at((vni, address));
         (endpoint.into_iter())
-            .chain(aliases.map(|it| it.name.as_str()))
+            .chain(self.aliases_of(vni, address))
             .chain(services.map(|it| it.name.as_str()))
             .find(|name| is_valid_name(name))
     }

@@ -25,10 +25,15 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_cluster::{network::connectivity::ConnectivityOptions, replicated::view::ClusterView};
+use overlay_cluster::{
+    network::{
+        connectivity::ConnectivityOptions, egress_default::EgressSetting, origin::is_orchestrated,
+    },
+    replicated::view::ClusterView,
+};
 use overlay_dataplane::{desired::LocalEndpoint, path::PathKind};
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_endpoint::aliases::Alias;
+use overlay_endpoint::{aliases::Alias, attach::to_dns_label};
 use overlay_paths::probe::PathId;
 pub use overlay_policy::forwarding::DnsForwarding;
 use overlay_policy::{PolicySet, forwarding::DnsClient};
@@ -51,6 +56,7 @@ pub struct DnsNames {
     cluster: ClusterNames,
     /// The policies that decide whose queries are forwarded.
     policies: PolicySet,
+    egress: EgressSetting,
     /// Whether names from other nodes may still be missing. While this is set, the DNS server must
     /// not respond that a name does not exist.
     pub incomplete: bool,
@@ -62,6 +68,7 @@ struct NetworkZone {
     name: String,
     subnets: Vec<IpNet>,
     is_encrypted: bool,
+    is_orchestrated: bool,
     connectivity: ConnectivityOptions,
     by_name: BTreeMap<String, NameAddresses>,
     /// If an address has several names, this is the name that was added last.
@@ -158,6 +165,7 @@ impl DnsNames {
                 failing_paths,
             },
             policies: machine.policy_set().clone(),
+            egress: EgressSetting::from_rows(&view.rows),
             incomplete: !machine.is_synced(),
         }
     }
@@ -177,7 +185,7 @@ impl DnsNames {
                 vni,
                 subnets: &zone.subnets,
                 connectivity: zone.connectivity,
-                is_encrypted: zone.is_encrypted,
+                is_closed_by_default: self.egress.is_closed_by_default(zone.is_encrypted),
                 has_embedded_dns,
                 identity: identity.map(|it| &**it),
             })
@@ -226,14 +234,9 @@ impl DnsNames {
         scope: &[Vni],
         labels: impl IntoIterator<Item = &'a [u8]>,
     ) -> NameLookup<NameAddresses> {
-        let mut labels = labels.into_iter();
-        let Some(first) = labels.next() else {
-            return NameLookup::NotAuthoritative;
-        };
-        let rest: Vec<_> = labels.collect();
-        let label = join_labels(&[first]);
+        let labels = Vec::from_iter(labels);
         // An alias may contain dots, so try the full name before interpreting it as `NAME.NETWORK`.
-        let full_name = join_labels(&[&[first], rest.as_slice()].concat());
+        let full_name = join_labels(&labels);
         let networks = scope
             .iter()
             .filter_map(|vni| self.networks.get_key_value(vni));
@@ -247,21 +250,39 @@ impl DnsNames {
             all.next().filter(|_| all.next().is_none())
         };
         let qualified_lookup = || {
-            let label = label.as_deref()?;
-            let mut named =
-                (networks.clone()).filter(|(_, zone)| name_equals_labels(&zone.name, &rest));
-            named.find_map(|(vni, zone)| {
-                let found = self.find(*vni, zone, label);
-                found.or_else(|| self.cluster.alias_addresses(*vni, label))
+            networks.clone().find_map(|(vni, zone)| {
+                let len = labels.len().checked_sub(zone.name.split('.').count())?;
+                let (name, suffix) = labels.split_at(len);
+                let name = name_equals_labels(&zone.name, suffix).then(|| join_labels(name))??;
+                let found = self.find(*vni, zone, &name);
+                found.or_else(|| self.cluster.alias_addresses(*vni, &name))
             })
         };
         match found.or_else(alias_lookup).or_else(qualified_lookup) {
             Some(addresses) => NameLookup::Found(addresses),
             // Never forward single-label names. While an endpoint is down, an upstream response
             // could otherwise redirect its traffic out of the overlay.
-            None if rest.is_empty() => NameLookup::NotFound,
+            None if labels.len() == 1 => NameLookup::NotFound,
             None => NameLookup::NotAuthoritative,
         }
+    }
+
+    /// Whether `address` belongs to a container in an orchestrator's network. The container engine
+    /// knows the exact names of such containers on all hosts, and an alias may be too short for them.
+    pub fn is_orchestrated_container(&self, scope: &[Vni], address: IpAddr) -> bool {
+        let networks = scope
+            .iter()
+            .filter_map(|it| self.networks.get_key_value(it));
+        networks
+            .filter(|(_, zone)| zone.is_orchestrated)
+            .any(|(vni, zone)| {
+                // Every container of an engine has an alias, which is its host name.
+                let mut local = zone
+                    .by_name
+                    .values()
+                    .filter(|it| it.reachable.contains(&address));
+                local.nth(1).is_some() || self.cluster.aliases_of(*vni, address).next().is_some()
+            })
     }
 
     /// Returns the name and the network name for an IP address, for a client that is attached to
@@ -302,11 +323,13 @@ fn local_zones<'a>(
         names.add_network(network.vni, network.name.as_str(), subnets);
         let zone = names.0.networks.entry(network.vni).or_default();
         zone.is_encrypted = network.encrypted;
+        zone.is_orchestrated = is_orchestrated(network);
         zone.connectivity = ConnectivityOptions::from_labels(&network.labels);
     }
     // The name added last wins in reverse lookups, so an address resolves to its endpoint's own
     // name.
-    for alias in aliases {
+    let aliases = Vec::from_iter(aliases);
+    for alias in &aliases {
         let addresses = alias.addresses.iter().copied();
         names.add_addresses(alias.vni, &alias.name, false, addresses);
     }
@@ -314,7 +337,25 @@ fn local_zones<'a>(
         let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
         names.add_addresses(endpoint.vni, &endpoint.name, false, addresses);
     }
+    for alias in aliases {
+        let Some(zone) = names.0.networks.get_mut(&alias.vni) else {
+            continue;
+        };
+        for address in alias.addresses.iter() {
+            if let Some(name) = zone.by_address.get_mut(address)
+                && is_original_name(&alias.name, name)
+            {
+                *name = alias.name.to_ascii_lowercase().into();
+            }
+        }
+    }
     names.0.networks
+}
+
+/// Whether `alias` is the container name, such as `shop_web_1`, from which the name of an
+/// `endpoint`, such as `shop-web-1`, was derived.
+fn is_original_name(alias: &str, endpoint: &str) -> bool {
+    is_valid_name(alias) && to_dns_label(alias).eq_ignore_ascii_case(endpoint)
 }
 
 /// Returns whether `label` has 1 to 63 letters, digits, hyphens or underscores, the characters
@@ -669,6 +710,27 @@ mod tests {
     }
 
     #[test]
+    fn reverse_lookup_returns_the_original_name_of_a_container() {
+        let endpoints = [local(BLUE, "shop-web-1", 1), local(BLUE, "plain", 2)];
+        let aliases = ["a", "shop_web.1", "z"].map(|name| Alias {
+            vni: vni(BLUE),
+            name: name.into(),
+            addresses: [ip(BLUE, 1, 1)].into(),
+        });
+        let mut names = DnsNames {
+            networks: local_zones(&view(), &endpoints, &aliases),
+            ..DnsNames::default()
+        };
+        let scope = [vni(BLUE)];
+        let found = names.reverse_lookup(&scope, ip(BLUE, 1, 1));
+        assert!(matches!(found, NameLookup::Found(("shop_web.1", _))));
+        assert!(!names.is_orchestrated_container(&scope, ip(BLUE, 1, 1)));
+        names.networks.get_mut(&vni(BLUE)).unwrap().is_orchestrated = true;
+        assert!(names.is_orchestrated_container(&scope, ip(BLUE, 1, 1)));
+        assert!(!names.is_orchestrated_container(&scope, ip(BLUE, 1, 2)));
+    }
+
+    #[test]
     fn networks_without_local_endpoints_have_no_dns_names() {
         let names = names(&[local(BLUE, "web", 1)], &[(2, remote(GREEN, "db", 2, 1))]);
         assert_eq!(find(&names, &[GREEN], "db"), NameLookup::NotFound);
@@ -720,10 +782,7 @@ mod tests {
         let names = names.build();
         let found = NameLookup::Found(vec![ip(BLUE, 1, 1)]);
         assert_eq!(find(&names, &[BLUE], "api.example.COM"), found);
-        assert_eq!(
-            find(&names, &[BLUE], "api.example.com.blue"),
-            NameLookup::NotAuthoritative
-        );
+        assert_eq!(find(&names, &[BLUE], "api.example.com.blue"), found);
         assert_eq!(
             find(&names, &[BLUE], "example.com"),
             NameLookup::NotAuthoritative
