@@ -4,10 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::{
     names::{Labels, NameError},
-    network::connectivity::ConnectivityOptions,
+    network::connectivity::{ConnectivityOptions, LINK_MTU_LABEL},
 };
 use overlay_ebpf::abi::Vni;
 use overlay_service::{admission, declared::DeclaredPorts, row::INITIAL_SERVICES_LABEL};
+
+/// Docker's name for the option `mtu`.
+pub const DOCKER_MTU_OPTION: &str = "com.docker.network.driver.mtu";
+/// Docker's name for the option `vni`.
+pub const DOCKER_VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// The parsed `--opt` options of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,8 +49,8 @@ impl NetworkOptions {
                 None => given.to_owned(),
             };
             let name = match given {
-                "com.docker.network.driver.mtu" => "mtu",
-                "com.docker.network.driver.overlay.vxlanid_list" => "vni",
+                DOCKER_MTU_OPTION => "mtu",
+                DOCKER_VNI_OPTION => "vni",
                 name => name,
             };
             if let Some(other) = seen.insert(name, text.clone()) {
@@ -143,6 +148,18 @@ impl NetworkOptions {
             without_dns: self.without_dns,
         }
     }
+}
+
+/// Adds the label of a network that has [`DOCKER_MTU_OPTION`], if that option is among `names`.
+pub fn label_link_mtu<'a>(
+    names: impl IntoIterator<Item = &'a str>,
+    labels: Labels,
+) -> Result<Labels, NameError> {
+    let mut labels = BTreeMap::from(labels);
+    if names.into_iter().any(|name| name == DOCKER_MTU_OPTION) {
+        labels.insert(LINK_MTU_LABEL.to_owned(), "true".to_owned());
+    }
+    Labels::new(labels)
 }
 
 fn parse_bool_option(name: &str, value: Option<&str>) -> Result<bool, String> {

@@ -23,7 +23,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use serde_saphyr::Error as YamlError;
 
-use crate::network::request::{build_subnet_specs, parse_options, validate_request};
+use crate::network::request::{build_subnet_specs, label_mtu, parse_options, validate_request};
 
 /// Why a cluster file is invalid. The text is one line without control characters.
 #[derive(Debug, thiserror::Error)]
@@ -296,7 +296,9 @@ fn convert_network(fields: NetworkFields) -> Result<NetworkEntry, ItemError> {
         mtu: options.mtu,
         subnets: build_subnet_specs(&fields.subnets, &fields.gateways, &fields.ip_ranges)?,
         rules: fields.constraints,
-        labels: options.connectivity(false).add_to_labels(fields.labels)?,
+        labels: options
+            .connectivity(false)
+            .add_to_labels(label_mtu(&fields.options, fields.labels)?)?,
     };
     validate_request(&request)?;
     let state = fields.state;

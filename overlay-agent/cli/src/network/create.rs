@@ -9,7 +9,7 @@ use overlay_cluster::{names::NetworkName, network::rules::Rule};
 
 use super::{
     CliError, Context, Outcome,
-    request::{build_subnet_specs, parse_options, validate_request},
+    request::{build_subnet_specs, label_mtu, parse_options, validate_request},
     values,
 };
 
@@ -179,6 +179,7 @@ fn build_request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
             .connectivity(false)
             .add_to_labels(values::collect_labels(&arguments.labels)?)
             .and_then(|labels| options.label_services(labels))
+            .and_then(|labels| label_mtu(&arguments.options, labels))
             .map_err(CliError::input)?,
     };
     validate_request(&request).map_err(invalid)?;

@@ -5,9 +5,13 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use overlay_api::{
     network::{NetworkCreate, SubnetSpec},
-    network_options::NetworkOptions,
+    network_options::{NetworkOptions, label_link_mtu},
 };
-use overlay_cluster::{log::settings::check_mtu, network::networks::ClusterNetwork};
+use overlay_cluster::{
+    log::settings::check_mtu,
+    names::{Labels, NameError},
+    network::networks::ClusterNetwork,
+};
 use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
 
 /// Parses the `NAME[=VALUE]` arguments of `--opt`.
@@ -16,6 +20,11 @@ pub fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
         Some((name, value)) => (name, Some(value)),
         None => (text.as_str(), None),
     }))
+}
+
+/// Adds the label for Docker's MTU option, if the `--opt` arguments `given` have that option.
+pub fn label_mtu(given: &[String], labels: Labels) -> Result<Labels, NameError> {
+    label_link_mtu(given.iter().filter_map(|it| it.split('=').next()), labels)
 }
 
 /// Assigns each gateway address and IP range to the subnet that contains it.

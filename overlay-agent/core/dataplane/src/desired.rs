@@ -171,7 +171,8 @@ pub struct DesiredNetwork {
     /// routes.
     pub mtu: Option<u32>,
     /// An upper limit for the derived MTU, so that nodes with a larger underlay MTU use the same
-    /// value as the other nodes.
+    /// value as the other nodes. With this limit, the derived MTU also replaces an `mtu` that is
+    /// too large for a path.
     pub mtu_at_most: Option<u32>,
     /// The network's subnets. Only policies use them, to match addresses with
     /// [link scope](overlay_policy::link_scope).

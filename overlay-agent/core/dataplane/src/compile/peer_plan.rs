@@ -156,8 +156,10 @@ impl<'a> Inputs<'a> {
                     "the route to the peer uses {device}, which does not carry Ethernet frames, \
                      so the peer's endpoints in unencrypted networks are unreachable"
                 ),
-                "encrypt the networks shared with the peer, or route to the peer through an \
-                 Ethernet device",
+                "create each unencrypted network again with `overlay network create --encrypted \
+                 NAME` or `docker network create -d ovl --opt encrypted NAME`, or with \
+                 `driver_opts: {encrypted: \"true\"}` in a stack file; or route to the peer \
+                 through an Ethernet device",
             ));
         }
         let mut may_transmit =

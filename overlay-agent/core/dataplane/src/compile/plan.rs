@@ -127,12 +127,14 @@ impl<'a> Plan<'a> {
         let mut close = |code, reason: String, remedy: &str| {
             problems.push(Problem::closing(code, subject(), reason, remedy));
         };
-        let mtu = self
-            .network_mtu(network, network.mtu)
-            .map(|mtu| match network.mtu {
-                Some(_) => mtu,
-                None => mtu.map(|mtu| mtu.min(network.mtu_at_most.unwrap_or(mtu))),
-            });
+        let limit = |mtu: Option<u32>| mtu.map(|it| it.min(network.mtu_at_most.unwrap_or(it)));
+        let mtu = match self.network_mtu(network, network.mtu) {
+            Ok(derived) if network.mtu.is_none() => Ok(limit(derived)),
+            Err(MtuError::ManualTooLarge { .. }) if network.mtu_at_most.is_some() => {
+                self.network_mtu(network, None).map(limit)
+            }
+            result => result,
+        };
         let usable = match mtu {
             Ok(usable) => usable,
             Err(_) => self.network_mtu(network, None).ok().flatten(),

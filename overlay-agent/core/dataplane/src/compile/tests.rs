@@ -452,6 +452,9 @@ fn mtu_limit_caps_derived_but_not_manual_mtu() {
     assert_eq!(mtu(None, Some(1400)), 1400);
     assert_eq!(mtu(None, Some(1500)), 1416);
     assert_eq!(mtu(Some(1410), Some(1400)), 1410);
+    // The derived MTU replaces a manual one that the path cannot carry.
+    assert_eq!(mtu(Some(1450), Some(1366)), 1366);
+    assert_eq!(mtu(Some(9000), Some(8916)), 1416);
 }
 
 #[test]

@@ -24,13 +24,16 @@ use overlay_cluster::{
     id::NodeId,
     key::{DEFAULT_MAX_AGE, rotation::PeerSas},
     log::settings::{ClusterSettings, MtuPolicy},
-    network::networks::ClusterNetwork,
+    network::{connectivity::LINK_MTU_LABEL, networks::ClusterNetwork},
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::desired::{
     self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSettings, XdpMode,
 };
-use overlay_ebpf::abi::PeerIndex;
+use overlay_ebpf::{
+    abi::PeerIndex,
+    packet::mtu::{Encapsulation, Family, inner_mtu},
+};
 use overlay_endpoint::gateway::has_network;
 use overlay_paths::traversal::{HostPort, TransportPolicy};
 use overlay_primitives::shared_map::SharedMap;
@@ -172,12 +175,26 @@ fn desired_network(
         encrypted: network.encrypted,
         replicate: network.replicate,
         mtu: network.mtu,
-        mtu_at_most: match settings.mtu {
-            MtuPolicy::Derived => None,
-            MtuPolicy::AtMost(mtu) => Some(mtu),
-        },
+        mtu_at_most: derived_mtu_limit(network, settings),
         subnets: network.subnets.values().map(|it| it.net()).collect(),
     }
+}
+
+/// Returns the limit for the derived MTU. A network with a manual MTU has a limit only if that MTU
+/// may describe the underlay.
+fn derived_mtu_limit(network: &ClusterNetwork, settings: &ClusterSettings) -> Option<u32> {
+    let of_cluster = match settings.mtu {
+        MtuPolicy::Derived => None,
+        MtuPolicy::AtMost(mtu) => Some(mtu),
+    };
+    let Some(manual) = network.mtu else {
+        return of_cluster;
+    };
+    network.labels.get(LINK_MTU_LABEL)?;
+    let carrier = Encapsulation::new(network.encrypted, settings.esp_in_udp_port.unwrap_or(0));
+    // The derived MTU itself accounts for the longer header of an IPv6 path.
+    let limit = inner_mtu(manual, Family::V4, carrier)?;
+    Some(of_cluster.map_or(limit, |it| it.min(limit)))
 }
 
 /// Combines the settings of the cluster with those of the host.

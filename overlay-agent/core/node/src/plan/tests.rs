@@ -509,3 +509,21 @@ fn member_that_advertises_a_stand_in_address_gets_no_tunnel() {
     };
     assert_eq!(routed_vtep(None, only_ipv6), None);
 }
+
+#[test]
+fn manual_mtu_has_a_fallback_only_if_it_may_describe_the_underlay() {
+    let view = view();
+    let labels = [(LINK_MTU_LABEL.to_owned(), "true".to_owned())];
+    let labels = overlay_cluster::names::Labels::new(labels.into()).unwrap();
+    for (encrypted, expected) in [(false, 1350), (true, 1316)] {
+        let mut network = view.networks[&vni(BLUE)].clone();
+        (network.encrypted, network.mtu) = (encrypted, Some(1400));
+        let settings = ClusterSettings {
+            esp_in_udp_port: None,
+            ..view.settings.clone()
+        };
+        assert_eq!(derived_mtu_limit(&network, &settings), None);
+        network.labels = labels.clone();
+        assert_eq!(derived_mtu_limit(&network, &settings), Some(expected));
+    }
+}
