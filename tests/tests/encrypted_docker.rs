@@ -5,10 +5,13 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    cluster::{SETTLE_TIMEOUT, spec_with_containers},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    container_hosts::DockerHosts,
     lab::eventually,
     quick_start::QuickStart,
 };
+
+use crate::docker_driver::one_cluster_swarm::{docker, wait_for_problem};
 
 const PAYLOAD: &str = "the launch code is 0451";
 
@@ -46,10 +49,10 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     cluster.agent_mut(2)?.start()?;
     eventually(SETTLE_TIMEOUT, || fetch("web"))?;
 
-    // The network has no egress by default. After a disconnect, packets for the network must not
-    // follow the bridge's default route either.
+    // The quick start enables egress. After a disconnect, packets for the network must not follow
+    // the default route.
     let routes = hosts.exec(2, "db", &["ip", "route"])?;
-    ensure!(!routes.contains("default"), "{routes}");
+    ensure!(routes.contains("default"), "{routes}");
     hosts.docker(2, &["network", "connect", "bridge", "db"])?;
     hosts.docker(2, &["network", "disconnect", "blue", "db"])?;
     let ping = hosts.exec_output(2, "db", &["ping", "-c1", "-W1", "10.0.9.2"])?;
@@ -69,6 +72,8 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
         wire.count_containing(PAYLOAD.as_bytes()) == 0,
         "the payload is on the wire unencrypted"
     );
+
+    check_egress_default(&cluster, &hosts)?;
 
     // With `--opt egress`, containers get a default route, and the status reports the egress.
     let open = [
@@ -95,4 +100,40 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     let status = cluster.status(1)?;
     ensure!(status["encryption"]["egress"][0] == "open", "{status}");
     Ok(())
+}
+
+/// Follows the advice of the status in a cluster without egress by default. Leaves the setting off.
+fn check_egress_default(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
+    let set = |value| cluster.overlay(1, &["network", "egress-default", value]);
+    let has_egress =
+        || Ok::<_, anyhow::Error>(hosts.exec(1, "job", &["ip", "route"])?.contains("default"));
+    let publish = "run --rm --network=blue -p 8000:80 box true";
+    set("off")?;
+    docker(
+        hosts,
+        1,
+        "run -d --name=job --network=blue --stop-signal=KILL box sleep 3600",
+        &[],
+    )?;
+    ensure!(!has_egress()?);
+    let (_, text) = hosts.docker_expect_failure(1, &Vec::from_iter(publish.split(' ')))?;
+    ensure!(text.contains("overlay network egress-default on"), "{text}");
+    wait_for_problem(cluster, 1, "overlay network egress-default on")?;
+    // The reminder does not make the command fail.
+    eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &["status"]))?;
+
+    set("on")?;
+    docker(hosts, 1, publish, &[])?;
+    docker(hosts, 1, "restart job", &[])?;
+    ensure!(has_egress()?);
+    eventually(SETTLE_TIMEOUT, || {
+        let status = cluster.status(1)?;
+        ensure!(
+            !status.to_string().contains("docker_egress_off"),
+            "{status}"
+        );
+        ensure!(status["encryption"]["egress"][0] == "blue", "{status}");
+        Ok(())
+    })?;
+    set("off").map(drop)
 }

@@ -278,6 +278,22 @@ pub struct NetworkAllocations {
     pub docker_allocates: bool,
 }
 
+/// Request body of `PUT /v1/egress-default`, and the response to that call and to `GET`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct EgressDefault {
+    /// Whether Docker containers have egress in the encrypted networks that are not internal and
+    /// lack the option `egress`.
+    pub enabled: bool,
+}
+
+impl EgressDefault {
+    pub const fn new(enabled: bool) -> Self {
+        Self { enabled }
+    }
+}
+
 /// Request body of `POST /v1/prune/networks`, which removes networks that have no endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -11,7 +11,7 @@ use overlay_kernel::endpoint_link::interface_exists;
 use serde_json::json;
 use tokio::{sync::Mutex, time::timeout};
 
-use super::{Driver, Scope, endpoints::has_egress};
+use super::{Driver, Scope};
 
 /// The option of a Docker bridge network that names its device.
 pub const DEVICE_OPTION: &str = "com.docker.network.bridge.name";
@@ -27,7 +27,8 @@ impl Driver {
     pub(super) async fn ensure_bridge(&self, network: &ClusterNetwork, publishes_ports: bool) {
         let uses_gateway = self.scope != Scope::Swarm
             && ConnectivityOptions::from_labels(&network.labels).has_gateway_egress();
-        let may_use_bridge = publishes_ports || (has_egress(network) && !uses_gateway);
+        let may_use_bridge =
+            publishes_ports || (self.egress_setting().allows(network) && !uses_gateway);
         if !may_use_bridge || !self.agent.has_policies(network.vni) {
             return;
         }

@@ -55,7 +55,8 @@ impl Driver {
             Ok(docker_networks) => docker_networks,
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
-                self.agent.problems.engine_problems.lock().clear();
+                let problems = self.unreachable_netns_problems();
+                *self.agent.problems.engine_problems.lock() = problems;
                 return RESYNC_INTERVAL;
             }
         };
@@ -114,6 +115,8 @@ impl Driver {
         }
         self.remove_deleted_networks().await;
         problems.extend(self.policy_bypass_problems(&docker_networks).await);
+        problems.extend(self.unreachable_netns_problems());
+        problems.extend(self.egress_problems(&networks, &docker_networks).await);
         problems.extend_from_slice(&self.restart_problems.lock());
         problems.extend_from_slice(&self.interface_problems.lock());
         problems.extend(self.plugin_problem.lock().clone());

@@ -16,6 +16,7 @@ use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::{
     Driver,
@@ -30,6 +31,8 @@ use crate::{
 pub const NAMING_TIMEOUT: Duration = Duration::from_secs(6);
 /// Interval for polling whether a network has received its real name.
 pub const NAMING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time for which an error waits for the name of this host in Docker.
+const HOST_NAME_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Driver {
     pub(super) async fn create_network(&self, create: CreateNetwork) -> Result<Value, ApiError> {
@@ -40,20 +43,13 @@ impl Driver {
         let existing = match stored.filter(|vni| networks.contains_key(vni)) {
             // Docker may repeat the call.
             Some(vni) => Some(vni),
-            None => spec.find_existing(&networks, &self.agent.node_id()?)?,
+            None => spec.find_existing(&networks, &self.agent.node_id()?, self.egress_setting())?,
         };
         let vni = match existing {
             Some(vni) => vni,
             None => {
                 if let Some(managers) = self.agent.describe_managers_if_worker()? {
-                    return Err(ApiError::new(
-                        Code::NotManager,
-                        "this node is a worker, and only managers can create networks",
-                        format!(
-                            "run the command on manager {managers}; the network then appears in \
-                             `docker network ls` on this host automatically"
-                        ),
-                    ));
+                    return Err(self.worker_error(&managers).await?);
                 }
                 self.agent
                     .networks
@@ -66,6 +62,31 @@ impl Driver {
         saved.map_err(|error| ApiError::from_error(Code::Internal, &error))?;
         self.wake.notify_one();
         Ok(json!({}))
+    }
+
+    /// Builds the error for a new network on a worker, with the command that promotes this node.
+    async fn worker_error(&self, managers: &str) -> Result<ApiError, ApiError> {
+        let view = self.agent.current.runtime()?.view();
+        let own = view.peers.get(&view.node);
+        let name = own.map_or_else(|| view.node.to_string(), |it| it.name.to_string());
+        let promotion = match self.agent.follows_swarm() {
+            true => {
+                // The swarm knows this host by its host name, which may differ from the node's name.
+                let host = timeout(HOST_NAME_TIMEOUT, self.docker.host_name()).await;
+                let host = host.ok().and_then(Result::ok).unwrap_or(name);
+                format!("docker node promote {host}")
+            }
+            false => format!("overlay node promote {name}"),
+        };
+        Ok(ApiError::new(
+            Code::NotManager,
+            "this node is a worker, and only managers can create networks",
+            format!(
+                "run the command on manager {managers}; the network then appears in \
+                 `docker network ls` on this host automatically. To create networks on this host, \
+                 run `{promotion}` on that manager"
+            ),
+        ))
     }
 
     /// Handles `DeleteNetwork`. The cluster network normally remains, because

@@ -5,13 +5,15 @@
 
 use ipnet::IpNet;
 use overlay_api::status::{Problem, Severity};
-use overlay_cluster::network::{networks::ClusterNetwork, origin::is_orchestrated};
+use overlay_cluster::network::{
+    egress_default::EgressSetting, networks::ClusterNetwork, origin::is_orchestrated,
+};
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_dataplane::engine_bridge::ENGINE_BRIDGE;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use serde_json::{Value, json};
 
-use super::{Driver, endpoints::has_egress, translate::subnets_of};
+use super::{Driver, translate::subnets_of};
 use crate::{
     agent::Networks,
     client::DockerNetwork,
@@ -101,7 +103,7 @@ impl Driver {
                 (local.clone()).find(|it| it.ipam.driver != DRIVER && it.overlaps(&subnet));
             match holder {
                 Some(holder) if holder.name == ENGINE_BRIDGE => {
-                    problems.extend(bridge_problem(network))
+                    problems.extend(bridge_problem(network, self.egress_setting()))
                 }
                 Some(_) => {}
                 // The user may be about to create the network again.
@@ -120,9 +122,9 @@ impl Driver {
 
 /// Returns the problem of a network whose subnet Docker's gateway bridge has too, unless the
 /// network's containers do without that bridge.
-fn bridge_problem(network: &ClusterNetwork) -> Option<Problem> {
+fn bridge_problem(network: &ClusterNetwork, egress: EgressSetting) -> Option<Problem> {
     let name = &network.name;
-    has_egress(network).then(|| Problem {
+    egress.allows(network).then(|| Problem {
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
         subjects: vec![Subject::network(name)],

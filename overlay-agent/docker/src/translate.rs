@@ -6,13 +6,14 @@ use ipnet::IpNet;
 use overlay_api::{
     ApiError, Code,
     network::{NetworkCreate, SubnetSpec},
-    network_options::NetworkOptions,
+    network_options::{NetworkOptions, label_link_mtu},
 };
 use overlay_cluster::{
     id::NodeId,
     names::{Labels, NetworkName, is_bidi_override},
     network::{
-        connectivity::ConnectivityOptions,
+        connectivity::{ConnectivityOptions, LINK_MTU_LABEL},
+        egress_default::EgressSetting,
         networks::ClusterNetwork,
         origin::{ENGINE_ADDRESSES_LABEL, is_orchestrated},
     },
@@ -24,6 +25,7 @@ use serde_json::{Value, json};
 
 use crate::{
     client::DockerNetwork,
+    options,
     protocol::{ADDRESS_SPACE, CreateNetwork, DRIVER, DockerId, PoolData, is_own_driver},
 };
 
@@ -38,6 +40,7 @@ const VNI_OPTION: &str = "overlay.vni";
 pub struct DockerNetworkSpec {
     pub id: DockerId,
     options: NetworkOptions,
+    option_names: Vec<String>,
     connectivity: ConnectivityOptions,
     pools: Vec<PoolData>,
     cluster_vni: Option<Vni>,
@@ -47,15 +50,12 @@ impl DockerNetworkSpec {
     pub fn from_request(create: &CreateNetwork) -> Result<Self, ApiError> {
         let mut given = create.options();
         let cluster_vni = given.remove(VNI_OPTION).and_then(|vni| vni.parse().ok());
-        let given = given
-            .iter()
-            .map(|(name, value)| (name.as_str(), Some(value.as_str())));
-        let options = NetworkOptions::parse(given)
-            .map_err(|error| ApiError::from_error(Code::BadRequest, &error))?;
+        let options = options::parse(&given)?;
         Ok(Self {
             id: create.network.clone(),
             connectivity: options.connectivity(create.is_internal()),
             options,
+            option_names: given.into_keys().collect(),
             pools: create.pools().cloned().collect(),
             cluster_vni: cluster_vni.and_then(|vni| Vni::new(vni).ok()),
         })
@@ -67,6 +67,7 @@ impl DockerNetworkSpec {
         &self,
         networks: &BTreeMap<Vni, ClusterNetwork>,
         own: &NodeId,
+        egress: EgressSetting,
     ) -> Result<Option<Vni>, ApiError> {
         if let Some(vni) = self.cluster_vni {
             return match networks.contains_key(&vni) {
@@ -82,7 +83,7 @@ impl DockerNetworkSpec {
             .find(|network| !is_orchestrated(network) && subnets_of(network) == subnets);
         match found {
             Some(network) => self
-                .check_compatible(network, own)
+                .check_compatible(network, own, egress)
                 .map(|()| Some(network.vni)),
             None => Ok(None),
         }
@@ -90,7 +91,12 @@ impl DockerNetworkSpec {
 
     /// Checks that an existing cluster network with the same subnets also matches the requested
     /// options.
-    fn check_compatible(&self, network: &ClusterNetwork, own: &NodeId) -> Result<(), ApiError> {
+    fn check_compatible(
+        &self,
+        network: &ClusterNetwork,
+        own: &NodeId,
+        egress: EgressSetting,
+    ) -> Result<(), ApiError> {
         let name = &network.name;
         let differs = |difference: &str| {
             ApiError::new(
@@ -101,7 +107,7 @@ impl DockerNetworkSpec {
             )
         };
         let is_open = |connectivity: ConnectivityOptions| {
-            connectivity.allows_engine_egress(network.encrypted)
+            connectivity.allows_engine_egress(egress.is_closed_by_default(network.encrypted))
         };
         if self.options.encrypted && !network.encrypted {
             return Err(differs("it is not encrypted"));
@@ -156,6 +162,8 @@ impl DockerNetworkSpec {
     pub fn into_unnamed_request(self) -> Result<NetworkCreate, ApiError> {
         let labels = BTreeMap::from([(UNNAMED_LABEL.to_owned(), self.id.as_str().to_owned())]);
         let labels = Labels::new(labels).and_then(|labels| self.connectivity.add_to_labels(labels));
+        let names = self.option_names.iter().map(String::as_str);
+        let labels = labels.and_then(|labels| label_link_mtu(names, labels));
         let labels = labels.and_then(|labels| self.options.label_services(labels)?.check_new());
         let name = NetworkName::new(format!("engine-{}", self.id.short()));
         let subnets = self.pools.into_iter().map(|pool| SubnetSpec {
@@ -258,6 +266,7 @@ fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
                 UNNAMED_LABEL,
                 ENGINE_ADDRESSES_LABEL,
                 INITIAL_SERVICES_LABEL,
+                LINK_MTU_LABEL,
             ]
             .contains(key)
     })
@@ -273,7 +282,7 @@ pub fn named_request(
     let mut labels = docker_network.labels.clone();
     // Docker has already accepted these labels, so omit the values that could mislead a reader.
     labels.retain(|_, value| !value.contains(|it: char| it.is_control() || is_bidi_override(it)));
-    for key in [INITIAL_SERVICES_LABEL]
+    for key in [INITIAL_SERVICES_LABEL, LINK_MTU_LABEL]
         .into_iter()
         .chain(DeclaredPorts::LABELS)
     {

@@ -171,6 +171,7 @@ fn invalid_requests_are_rejected_before_a_container_starts() -> Result<()> {
         };
         let (_, text) = network(2, &["--subnet", "10.0.8.0/24"])?;
         ensure!(text.contains("manager node-1"), "{text}");
+        ensure!(text.contains("`overlay node promote node-2`"), "{text}");
         let (_, text) = network(1, &["--opt", "encryptd", "--subnet", "10.0.8.0/24"])?;
         ensure!(text.contains("use encrypted"), "{text}");
 

@@ -1,6 +1,7 @@
 //! `overlay network`: manages networks, with the same subcommands and flags as `docker network`.
 
 mod create;
+mod egress_default;
 pub(crate) mod request;
 
 use std::time::Duration;
@@ -42,6 +43,8 @@ pub enum NetworkCommand {
     Disconnect(DisconnectArguments),
     /// Remove all networks that have had no endpoints for about a minute, except Swarm's networks
     Prune(PruneArguments),
+    /// Show or set whether Docker containers in encrypted networks have egress by default
+    EgressDefault(egress_default::Arguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -162,6 +165,7 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
         }
         NetworkCommand::Disconnect(arguments) => disconnect(context, &arguments).await,
         NetworkCommand::Prune(arguments) => prune(context, &arguments).await,
+        NetworkCommand::EgressDefault(arguments) => egress_default::run(context, &arguments).await,
     }
 }
 

@@ -7,8 +7,8 @@ use overlay_api::{
     ApiError, Code, Time,
     dry_run::{DryRun, DryRunOutcome},
     network::{
-        Allocations, Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest,
-        Pruned, SubnetSpec,
+        Allocations, Blocks, EgressDefault, Network, NetworkCreate, NetworkDetail, NetworkUpdate,
+        PruneRequest, Pruned, SubnetSpec,
     },
 };
 use overlay_cluster::{
@@ -16,6 +16,7 @@ use overlay_cluster::{
     log::settings::SubnetPool,
     names::NetworkName,
     network::{
+        egress_default::EgressSetting,
         networks::{ClusterNetwork, NetworkError, NetworkRequest},
         origin::is_orchestrated,
         row::NetworkAttributes,
@@ -23,11 +24,11 @@ use overlay_cluster::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
-        row_error::RowWriteError,
+        row_error::{RowWriteError, check_min_release},
         state::ClusterState,
     },
 };
-use overlay_control::prepare::placeholder;
+use overlay_control::{member::CommandProposalError, prepare::placeholder};
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::subnet;
 use overlay_runtime::{NodeRuntime, UpstreamError, api_errors as errors};
@@ -289,6 +290,38 @@ impl NetworkApi {
         self.network(name_or_vni)
     }
 
+    pub(super) fn egress_default(&self) -> Result<EgressDefault, ApiError> {
+        let rows = visible_rows(&*self.current.runtime()?);
+        Ok(EgressDefault::new(EgressSetting::from_rows(&rows).enabled))
+    }
+
+    pub(super) async fn update_egress_default(
+        &self,
+        update: EgressDefault,
+    ) -> Result<EgressDefault, ApiError> {
+        self.set_egress_default(update.enabled).await?;
+        Ok(update)
+    }
+
+    /// Sets the cluster's [`EgressSetting`]. Refuses to enable it while a node would ignore it.
+    pub async fn set_egress_default(&self, enabled: bool) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        require_manager(&runtime)?;
+        if enabled {
+            let view = runtime.view();
+            let peers = view.peers.values();
+            let releases = peers.map(|it| (&it.name, &it.contact.software));
+            check_min_release(releases, EgressSetting::MIN_RELEASE)
+                .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
+        }
+        let setting = EgressSetting { enabled };
+        let write = Command::WriteRows(setting.to_row_write(&visible_rows(&runtime)));
+        runtime.upstream.propose(write).await?;
+        let written = || (EgressSetting::from_rows(&runtime.view().rows) == setting).then_some(());
+        let _seen = wait_until_visible(&runtime, written).await;
+        Ok(())
+    }
+
     pub async fn remove_network(&self, name_or_vni: String) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         require_manager(&runtime)?;
@@ -442,7 +475,7 @@ pub(super) fn free_subnet(pools: &[SubnetPool], taken: &[IpNet]) -> Result<Subne
 
 #[cfg(test)]
 mod tests {
-    use overlay_control::member::{CommandProposalError, MemberRequestError};
+    use overlay_control::member::MemberRequestError;
 
     use super::*;
 

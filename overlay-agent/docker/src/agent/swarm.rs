@@ -73,6 +73,16 @@ impl DockerHandle {
         all.filter(is_named).cloned().collect()
     }
 
+    /// Returns the IDs of the Swarm services whose ports the routing mesh publishes.
+    pub fn publishing_swarm_services(&self) -> BTreeSet<String> {
+        let services = self.services_in_swarm_networks().unwrap_or_default();
+        let publishing = services.iter().map(|it| &it.attributes);
+        publishing
+            .filter(|it| !it.published.is_empty())
+            .filter_map(|it| it.orchestrator_service().map(str::to_owned))
+            .collect()
+    }
+
     /// Makes the endpoint of a task a backend of the Swarm service with the ID `service`.
     pub async fn add_to_swarm_service(
         &self,

@@ -14,12 +14,16 @@ use overlay_api::{
     status::{Problem, Severity},
 };
 use overlay_cluster::names::Labels;
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_primitives::{
+    diagnostic::{ProblemCode, Subject},
+    text::name_list::abbreviate,
+};
 use overlay_service::row::SWARM_SERVICE_LABEL;
 
 use super::{
     drains::TaskDrainer,
-    plan::{Action, Snapshot, Step, plan, vni_conflicts},
+    plan::{Action, Snapshot, Step, builtin_networks, plan, vni_conflicts},
+    sctp::closed_port_problems,
     snapshots::SnapshotReader,
 };
 use crate::{
@@ -35,6 +39,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long a step may fail before the status reports it. The tasks of a removed stack normally
 /// stop within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(20);
+/// Maximum number of network names listed in a problem. Further names are only counted.
+const MAX_LISTED: usize = 20;
 
 #[derive(Debug, Default)]
 pub struct Controller {
@@ -78,6 +84,10 @@ impl Controller {
         }
         let mut earlier = std::mem::take(&mut self.failures);
         self.problems = vni_problems(driver, &snapshot);
+        self.problems.extend(builtin_driver_problems(&snapshot));
+        let closed = driver.networks_closed_to_sctp();
+        self.problems
+            .extend(closed_port_problems(&snapshot, &closed));
         let mut steps = plan(&snapshot);
         // A worker cannot judge the reservations, because it does not see all networks.
         steps.retain(|step| {
@@ -231,6 +241,30 @@ async fn confirm_removal(driver: &Driver, id: &str) -> Result<(), ApiError> {
         true => Ok(()),
         false => Err(ApiError::unavailable("Docker Swarm still has the network")),
     }
+}
+
+/// Lists the networks of Docker's own driver. A stack keeps such a network when only the driver
+/// changes in its file, and Docker does not report that.
+fn builtin_driver_problems(snapshot: &Snapshot) -> Option<Problem> {
+    let names = builtin_networks(snapshot).map(|it| match it.options.contains_key("encrypted") {
+        true => it.name.clone(),
+        false => format!("{} (unencrypted)", it.name),
+    });
+    let names = BTreeSet::from_iter(names);
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    (!names.is_empty()).then(|| Problem {
+        severity: Severity::Warning,
+        code: ProblemCode::DOCKER_BUILTIN_DRIVER,
+        subjects: Vec::new(),
+        message: format!(
+            "these Swarm networks use Docker's own overlay driver: {}",
+            abbreviate(&names, MAX_LISTED)
+        ),
+        remedy: "`docker stack deploy` does not change an existing network, so add a network with \
+                 another name and the driver `ovl:latest` to the services, and then remove the \
+                 old network"
+            .into(),
+    })
 }
 
 fn vni_problems(driver: &Driver, snapshot: &Snapshot) -> Vec<Problem> {

@@ -13,11 +13,7 @@ use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::nets_overlap;
 
-use crate::{
-    agent::Networks,
-    protocol::{DockerId, is_driver_option},
-    translate::subnets_of,
-};
+use crate::{agent::Networks, options, protocol::DockerId, translate::subnets_of};
 
 /// The labels with the IDs of the Swarm network and of its swarm.
 pub const NETWORK_ID_LABEL: &str = "overlay.swarm-network";
@@ -83,17 +79,7 @@ impl KnownNetworks {
 pub fn parse_options<'a>(
     given: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> Result<NetworkOptions, ApiError> {
-    let given = given.into_iter().filter(|(name, _)| is_driver_option(name));
-    let given = given.map(|(name, value)| {
-        // Docker's own driver encrypts whatever the value is, so stack files have other spellings.
-        let is_yes = ["yes", "on", "true"]
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(value));
-        let is_flag = name == "encrypted" && is_yes;
-        (name.as_str(), (!is_flag).then_some(value.as_str()))
-    });
-    let mut options = NetworkOptions::parse(given)
-        .map_err(|error| ApiError::from_error(Code::BadRequest, &error))?;
+    let mut options = options::parse(given)?;
     if options.gateway.replace(false) == Some(true) {
         return Err(ApiError::new(
             Code::BadRequest,

@@ -20,7 +20,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::port::PublishedPort;
 use overlay_service::row::ClusterService;
 
-pub use self::networks::vni_conflicts;
+pub use self::networks::{builtin_networks, vni_conflicts};
 use overlay_api::{ApiError, network::NetworkCreate};
 
 use super::identity::KnownNetworks;
@@ -45,6 +45,8 @@ pub struct Snapshot {
     /// Whether the cluster may create services for the swarm.
     pub serves_services: bool,
     pub swarm: SwarmSettings,
+    /// The IDs of the dissolved swarms that the cluster has followed. Their networks are removed.
+    pub former_swarms: BTreeSet<String>,
     pub swarm_networks: Vec<DockerNetwork>,
     pub swarm_services: Vec<SwarmService>,
     /// The networks that an update has added to a running service, and in which none of its tasks

@@ -61,6 +61,7 @@ impl SnapshotReader {
             known,
             serves_services: driver.agent.serves_swarm_services(),
             services,
+            former_swarms: driver.agent.former_swarms(),
             swarm_networks,
             awaited_networks: awaited_networks(driver, &swarm_services).await?,
             swarm_services,

@@ -6,12 +6,15 @@ use anyhow::{Context as _, Result, ensure};
 use ipnet::IpNet;
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
-    lab::eventually,
+    lab::{command, eventually},
 };
 use serde_json::{Value, json};
 
-use super::{SERVER, docker, get, with_swarm};
-use crate::plain_managers::network_names;
+use super::{SERVER, docker, get, wait_for_problem, with_swarm};
+use crate::{
+    plain_managers::network_names,
+    plain_policies::fixture::{apply, manifest},
+};
 
 const CREATE: &str = "service create -d --no-resolve-image --stop-signal=KILL --network=blue";
 
@@ -106,6 +109,38 @@ fn prune_and_swarm_updates_keep_the_operators_settings() -> Result<()> {
         let left = network_names(cluster, 1)?;
         ensure!(left.iter().eq(["blue", "idle", "payroll"]), "{left:?}");
         Ok(())
+    })
+}
+
+#[test]
+fn ingress_policy_closes_published_sctp_ports() -> Result<()> {
+    with_swarm(|cluster, hosts| {
+        docker(hosts, 2, "network create -d ovl:latest blue", &[])?;
+        // The TCP port attaches the task to the ingress network, even on a kernel without SCTP.
+        let node = docker(hosts, 1, "info --format={{.Swarm.NodeID}}", &[])?;
+        let options = format!("--name=web --constraint=node.id=={node} -p 8000:80 box sleep 900");
+        docker(hosts, 2, &format!("{CREATE} {options}"), &[])?;
+        let task = hosts.wait_for_task(1, "web")?;
+        let pid = hosts.inspect(1, &task)?["State"]["Pid"].to_string();
+        let wait_for_rules = |expected: usize| {
+            eventually(SETTLE_TIMEOUT, || {
+                let mut nsenter = hosts.command(1, "nsenter")?;
+                let list = "list table ip overlay_ingress";
+                nsenter.args(["--net", "--target", &pid, "nft", list]);
+                let rules = command::capture(&mut nsenter, SETTLE_TIMEOUT)?;
+                ensure!(rules.matches("drop").count() == expected, "{rules}");
+                Ok(())
+            })
+        };
+        wait_for_rules(2)?;
+        let deny = manifest("deny", " {podSelector: {}, policyTypes: [Ingress]}");
+        apply(cluster, 1, &deny, &[])?;
+        wait_for_rules(3)?;
+        let idle = "--name=signal --replicas=0 -p 8001:80/sctp box";
+        docker(hosts, 2, &format!("{CREATE} {idle}"), &[])?;
+        wait_for_problem(cluster, 1, "closed 8001/sctp of Swarm service signal")?;
+        cluster.overlay(1, &["policy", "rm", "deny"])?;
+        wait_for_rules(2)
     })
 }
 
@@ -226,5 +261,50 @@ fn tasks_of_a_drained_node_are_drained() -> Result<()> {
             let _stopped = docker(hosts, node, "kill", &[task]);
         }
         docker(hosts, 2, "node update --availability=active node-1", &[]).map(drop)
+    })
+}
+
+#[test]
+fn stack_file_uses_dockers_mtu_option_short_names_and_reverse_names() -> Result<()> {
+    with_swarm(|cluster, hosts| {
+        let server = json!(["sh", "-c", SERVER.replace('$', "$$")]);
+        let file = format!(
+            r#"
+            services:
+              web: {{ image: box, stop_signal: KILL, command: {server},
+                     deploy: {{ mode: global, endpoint_mode: dnsrr }} }}
+            networks:
+              default:
+                driver: "ovl:latest"
+                ipam: {{ config: [{{ subnet: 10.0.9.0/24 }}] }}
+                driver_opts: {{ com.docker.network.driver.mtu: 1500, publish: "web:8000:80" }}"#
+        );
+        hosts.deploy(2, "shop", &file)?;
+        let remote = hosts.wait_for_task(1, "shop_web")?;
+        let task = hosts.wait_for_task(2, "shop_web")?;
+        eventually(SETTLE_TIMEOUT, || get(cluster, (1, 2), "/"))?;
+        let links = hosts.exec(2, &task, &["ip", "link"])?;
+        ensure!(links.contains("mtu 1450"), "{links}");
+
+        let address = super::super::container_ip(hosts, 1, &remote, "shop_default")?;
+        let name = hosts.inspect(1, &remote)?["Name"].to_string();
+        let name = format!("{}.shop_default", name.trim_matches(['"', '/']));
+        eventually(SETTLE_TIMEOUT, || {
+            let found = hosts.exec(2, &task, &["nslookup", &address])?;
+            ensure!(found.contains(&name), "{found}");
+            Ok(())
+        })
+    })
+}
+
+#[test]
+fn status_lists_the_networks_of_dockers_driver_and_succeeds() -> Result<()> {
+    with_swarm(|cluster, hosts| {
+        let create = "network create -d overlay old \
+                      -o com.docker.network.driver.overlay.vxlanid_list=9999";
+        docker(hosts, 2, create, &[])?;
+        wait_for_problem(cluster, 1, "own overlay driver: old (unencrypted)\"")?;
+        eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &["status"]))?;
+        docker(hosts, 2, "network rm old", &[]).map(drop)
     })
 }

@@ -10,6 +10,10 @@ const INTERNAL_LABEL: &str = "overlay.internal";
 const GATEWAY_LABEL: &str = "overlay.gateway";
 const DNS_LABEL: &str = "overlay.dns";
 
+/// Marks a network whose MTU was given under Docker's name for the option. A node whose paths cannot
+/// carry that MTU takes it as the MTU of the underlay.
+pub const LINK_MTU_LABEL: &str = "overlay.link-mtu";
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ConnectivityOptions {
     /// Whether endpoints may reach destinations outside the overlay. `None` if the option was not
@@ -34,10 +38,10 @@ impl ConnectivityOptions {
         }
     }
 
-    /// Whether Docker containers in the network get egress. By default, they do in an unencrypted
-    /// network and do not in an encrypted one.
-    pub fn allows_engine_egress(self, encrypted: bool) -> bool {
-        !self.internal && self.egress.unwrap_or(!encrypted)
+    /// Whether Docker containers in the network get egress. The cluster's
+    /// [setting](super::egress_default::EgressSetting) gives the default.
+    pub fn allows_engine_egress(self, is_closed_by_default: bool) -> bool {
+        !self.internal && self.egress.unwrap_or(!is_closed_by_default)
     }
 
     /// Whether the network's gateways provide egress for all endpoints.

@@ -3,6 +3,7 @@
 
 pub mod blocks;
 pub mod connectivity;
+pub mod egress_default;
 pub mod floating;
 pub mod networks;
 pub mod origin;

@@ -8,7 +8,7 @@ mod sampler;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_cluster::{id::NodeId, network::connectivity::ConnectivityOptions};
+use overlay_cluster::{id::NodeId, network::egress_default::EgressSetting};
 use overlay_control::handler::Caller;
 use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
@@ -254,10 +254,11 @@ pub(super) fn network_names(runtime: &NodeRuntime) -> NetworkNames {
         hidden: Visibility::new(own, &view).hidden().cloned().collect(),
         ..NetworkNames::default()
     };
+    let egress = EgressSetting::from_rows(&view.rows);
     for network in lookup::visible_networks(runtime).values() {
         if !network.encrypted {
             names.plain.push(network.name.to_string());
-        } else if ConnectivityOptions::from_labels(&network.labels).allows_engine_egress(true) {
+        } else if egress.allows(network) {
             names.egress.push(network.name.to_string());
         }
     }

@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use overlay_api::{
     ApiError, Code,
     network::{NetworkCreate, SubnetSpec},
+    network_options::{DOCKER_VNI_OPTION, label_link_mtu},
 };
 use overlay_cluster::{
     names::{Labels, NetworkName},
@@ -23,18 +24,18 @@ use crate::{
     translate::uses_overlay_driver,
 };
 
-/// The option in which Docker lists the VNIs of one of its own overlay networks.
-const DOCKER_VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
-
 impl Snapshot {
     /// Returns the ID of the Swarm network of `network`, unless it belongs to no or another swarm.
+    /// A former swarm of the cluster counts as this swarm.
     pub(super) fn own_id<'a>(&'a self, network: &'a ClusterNetwork) -> Option<&'a str> {
         let swarm = network.labels.get(SWARM_ID_LABEL);
         let owner = self
             .known
             .owners(network)
             .max_by_key(|id| self.is_listed(id));
-        owner.filter(|_| swarm.is_none_or(|id| id == self.swarm.id))
+        owner.filter(|_| {
+            swarm.is_none_or(|id| id == self.swarm.id || self.former_swarms.contains(id))
+        })
     }
 
     fn is_listed(&self, id: &str) -> bool {
@@ -140,6 +141,7 @@ fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Networ
         labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
         let connectivity = options.connectivity(network.internal);
         let labels = connectivity.add_to_labels(Labels::new(labels)?)?;
+        let labels = label_link_mtu(network.options.keys().map(String::as_str), labels)?;
         options.label_services(labels)?.check_new()
     };
     // Docker accepts more and longer labels than the cluster does.
@@ -184,6 +186,12 @@ fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Networ
 fn other_half(subnet: IpNet, range: IpNet) -> Option<IpNet> {
     let mut halves = subnet.subnets(subnet.prefix_len() + 1).ok()?;
     halves.find(|half| !nets_overlap(half, &range))
+}
+
+/// Returns the networks that users have created with Docker's own overlay driver.
+pub fn builtin_networks(snapshot: &Snapshot) -> impl Iterator<Item = &DockerNetwork> {
+    let all = snapshot.swarm_networks.iter();
+    all.filter(|it| it.driver == "overlay" && !it.ingress && any_reserved_subnet(it).is_none())
 }
 
 /// Returns Docker's own overlay networks that carry traffic and have the VNI of a cluster network.

@@ -243,6 +243,46 @@ fn networks_and_services_of_another_swarm_are_left_alone() {
 }
 
 #[test]
+fn networks_of_a_former_swarm_make_room_for_those_of_the_new_one() {
+    let mut world = World::new();
+    world.swarm_network("a", "shop", "10.0.1.0/24", json!({}));
+    world.swarm_network("b", "blog", "10.0.2.0/24", json!({}));
+    world.orchestrator_service("web", &[("a", "10.0.1.2/24")], &[8000]);
+    world.converge();
+    world.snapshot.swarm.id = "other".into();
+    world.snapshot.former_swarms.insert("swarm".into());
+    world.snapshot.swarm_networks.clear();
+    world.snapshot.swarm_services.clear();
+    world.swarm_network("c", "shop", "10.0.1.0/24", json!({}));
+    // The cluster removes a network's services with the network, which this model does not.
+    let steps = plan(&world.snapshot);
+    assert!(
+        steps
+            .iter()
+            .any(|it| it.action == Action::RemoveService("web".into()))
+    );
+    world.snapshot.services.clear();
+    assert!(world.converge().is_empty());
+    assert_eq!(world.networks(), [("shop", Some(id("c").as_str()))]);
+    assert_eq!(world.snapshot.swarm_networks.len(), 1);
+}
+
+#[test]
+fn only_the_users_networks_of_dockers_driver_are_listed() {
+    let mut world = World::new();
+    world.cluster_network("reserved", "10.0.1.0/24", json!({}));
+    world.swarm_network("a", "ours", "10.0.2.0/24", json!({}));
+    world.converge();
+    for (name, is_ingress) in [("ingress", true), ("old", false)] {
+        let network =
+            json!({"Id": id(name), "Name": name, "Driver": "overlay", "Ingress": is_ingress});
+        (world.snapshot.swarm_networks).push(from_value(network).unwrap());
+    }
+    let listed = builtin_networks(&world.snapshot).map(|it| it.name.as_str());
+    assert_eq!(Vec::from_iter(listed), ["old"]);
+}
+
+#[test]
 fn only_subnets_that_the_swarm_could_allocate_are_reserved() {
     let mut world = World::new();
     world.cluster_network("inside", "10.0.1.0/24", json!({}));
