@@ -10,17 +10,42 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{cluster::SETTLE_TIMEOUT, lab::eventually};
 
 use super::swarm::{DOCKER, FAILS, OURS, Run, Task, with_drivers};
-use crate::docker_driver::one_cluster_swarm::get;
+use crate::docker_driver::one_cluster_swarm::{get, wait_for_problem};
 
 const BOTH: [&str; 2] = [DOCKER, OURS];
 const API: &str = include_str!("stacks/api.yml");
 const BLOG: &str = include_str!("stacks/blog.yml");
 const WEB_PAGES: &str = "blog_web-node-1, blog_web-node-2";
 
-#[test]
-#[ignore = "needs the kernel `ipvs`: run with --long"]
-fn names_virtual_ips_and_published_ports_match() -> Result<()> {
-    with_drivers(&BOTH, |run| {
+/// Defines the tests `plain` and `encrypted` for each comparison.
+macro_rules! comparisons {
+    ($($name:ident),+ $(,)?) => {$(
+        mod $name {
+            #[test]
+            #[ignore = "needs the kernel `ipvs`: run with --long"]
+            fn plain() -> anyhow::Result<()> {
+                super::$name(false)
+            }
+
+            #[test]
+            #[ignore = "needs the kernel `ipvs`: run with --long"]
+            fn encrypted() -> anyhow::Result<()> {
+                super::$name(true)
+            }
+        }
+    )+};
+}
+
+comparisons!(
+    names_virtual_ips_and_published_ports_match,
+    isolation_of_tiers_matches,
+    stacks_that_share_a_proxy_network_match,
+    dns_round_robin_and_host_ports_match,
+    updates_and_rollbacks_match,
+);
+
+fn names_virtual_ips_and_published_ports_match(encrypted: bool) -> Result<()> {
+    with_drivers(&BOTH, encrypted, |run| {
         run.deploy("blog", BLOG)?;
         let (web, db) = (run.task(2, "blog_web")?, run.task(1, "blog_db")?);
         for name in ["db", "mysql", "blog_db", "tasks.db", "db.blog_default"] {
@@ -34,6 +59,18 @@ fn names_virtual_ips_and_published_ports_match() -> Result<()> {
             run.expect_address_count(&db, name, count);
         }
         run.expect_address_count(&db, "unknown", 0);
+        run.expect_address_count(&db, "tasks.blog_web.blog_default", 2);
+        // The reverse name of a task is the name of its container, on every host.
+        let name = run.hosts.inspect(1, &db.1)?["Name"].to_string();
+        let name = format!("{}.blog_default", name.trim_matches(['"', '/']));
+        for from in [&web, &db] {
+            run.expect("the reverse name of the task", &name, |run| {
+                let address = run.resolve(from, "tasks.db")?.pop_first();
+                let found = run.exec(from, &["nslookup", &address.context("no task")?])?;
+                let (_, rest) = found.split_once("name = ").context("no name")?;
+                Ok(rest.trim().trim_end_matches('.').to_owned())
+            });
+        }
         run.expect("a ping of the virtual IP address", "works", |run| {
             run.exec(&web, &["ping", "-c1", "-W2", "db"])?;
             Ok("works".into())
@@ -49,10 +86,8 @@ fn names_virtual_ips_and_published_ports_match() -> Result<()> {
     })
 }
 
-#[test]
-#[ignore = "needs the kernel `ipvs`: run with --long"]
-fn isolation_of_tiers_matches() -> Result<()> {
-    with_drivers(&BOTH, |run| {
+fn isolation_of_tiers_matches(encrypted: bool) -> Result<()> {
+    with_drivers(&BOTH, encrypted, |run| {
         run.deploy("app", include_str!("stacks/tiers.yml"))?;
         let (front, queue) = (run.task(1, "app_front")?, run.task(1, "app_queue")?);
         let worker = run.task(2, "app_worker")?;
@@ -73,14 +108,11 @@ fn isolation_of_tiers_matches() -> Result<()> {
     })
 }
 
-#[test]
-#[ignore = "needs the kernel `ipvs`: run with --long"]
-fn stacks_that_share_a_proxy_network_match() -> Result<()> {
-    with_drivers(&BOTH, |run| {
-        run.docker(
-            1,
-            &format!("network create --attachable -d {} proxy", run.driver),
-        )?;
+fn stacks_that_share_a_proxy_network_match(encrypted: bool) -> Result<()> {
+    with_drivers(&BOTH, encrypted, |run| {
+        let option = if run.encrypted { "-o encrypted" } else { "" };
+        let create = format!("network create --attachable {option} -d {}", run.driver);
+        run.docker(1, &format!("{create} proxy"))?;
         for site in ["one", "two"] {
             run.deploy(site, include_str!("stacks/site.yml"))?;
         }
@@ -107,10 +139,8 @@ fn stacks_that_share_a_proxy_network_match() -> Result<()> {
     })
 }
 
-#[test]
-#[ignore = "needs the kernel `ipvs`: run with --long"]
-fn dns_round_robin_and_host_ports_match() -> Result<()> {
-    with_drivers(&BOTH, |run| {
+fn dns_round_robin_and_host_ports_match(encrypted: bool) -> Result<()> {
+    with_drivers(&BOTH, encrypted, |run| {
         run.deploy("kv", include_str!("stacks/store.yml"))?;
         let exporter = run.task(2, "kv_exporter")?;
         for name in ["member-1", "member-2"] {
@@ -130,10 +160,8 @@ fn dns_round_robin_and_host_ports_match() -> Result<()> {
     })
 }
 
-#[test]
-#[ignore = "needs the kernel `ipvs`: run with --long"]
-fn updates_and_rollbacks_match() -> Result<()> {
-    with_drivers(&BOTH, |run| {
+fn updates_and_rollbacks_match(encrypted: bool) -> Result<()> {
+    with_drivers(&BOTH, encrypted, |run| {
         let file = |version| API.replace("VERSION", version);
         run.deploy("shop", &file("one"))?;
         let client = run.task(2, "shop_client")?;
@@ -188,7 +216,7 @@ fn pages_during(
 #[test]
 #[ignore = "needs the kernel `ipvs`: run with --long"]
 fn docker_ingress_serves_its_own_services_and_none_of_ours() -> Result<()> {
-    with_drivers(&[OURS], |run| {
+    with_drivers(&[OURS], false, |run| {
         run.deploy("blog", BLOG)?;
         (1..=2).try_for_each(|node| run.task(node, "blog_web").map(drop))?;
         run.expect_published([WEB_PAGES; 2]);
@@ -211,7 +239,7 @@ fn docker_ingress_serves_its_own_services_and_none_of_ours() -> Result<()> {
 #[test]
 #[ignore = "needs the kernel `ipvs`: run with --long"]
 fn failed_migration_to_our_driver_keeps_the_published_port() -> Result<()> {
-    with_drivers(&[DOCKER], |run| {
+    with_drivers(&[DOCKER], false, |run| {
         run.deploy("shop", &API.replace("VERSION", "one"))?;
         let client = run.task(2, "shop_client")?;
         run.expect_address_count(&client, "tasks.api", 2);
@@ -234,6 +262,69 @@ fn failed_migration_to_our_driver_keeps_the_published_port() -> Result<()> {
         let listed = run.cluster.overlay(1, &["service", "ls"])?;
         ensure!(listed.contains("8000"), "{listed}");
         eventually(SETTLE_TIMEOUT, || run.hosts.remove_swarm_objects(1, OURS))
+    })
+}
+
+/// Follows the section "Migrate a running stack" of `docs/swarm.md`.
+#[test]
+#[ignore = "needs the kernel `ipvs`: run with --long"]
+fn documented_migration_loses_no_request() -> Result<()> {
+    with_drivers(&[DOCKER], false, |run| {
+        let file = |networks| include_str!("stacks/migration.yml").replace("NETWORKS", networks);
+        let request = |route| get(run.cluster, route, "/cgi-bin/api");
+        let routes = [(1, 2), (2, 1)];
+        run.deploy("shop", &file("default"))?;
+        eventually(SETTLE_TIMEOUT * 2, || {
+            let mut all = routes.into_iter().cycle().take(16);
+            all.try_for_each(|route| {
+                ensure!(request(route)? == "api api");
+                Ok(())
+            })
+        })?;
+        wait_for_problem(run.cluster, 1, "shop_default (unencrypted)")?;
+        let migrate = || {
+            for (networks, count) in [("default, secure", 2), ("secure", 1)] {
+                run.deploy("shop", &file(networks))?;
+                wait_for_networks(run, count)?;
+            }
+            eventually(SETTLE_TIMEOUT, || run.docker(1, "network rm shop_default"))
+        };
+        let is_done = AtomicBool::new(false);
+        let pages = thread::scope(|scope| {
+            let load = scope.spawn(|| {
+                let all = routes.into_iter().cycle().take(10_000);
+                let all = all.take_while(|_| !is_done.load(Ordering::Relaxed));
+                Vec::from_iter(all.map(|route| {
+                    thread::sleep(Duration::from_millis(200));
+                    request(route).unwrap_or_else(|error| format!("{error:#}"))
+                }))
+            });
+            let migrated = migrate();
+            is_done.store(true, Ordering::Relaxed);
+            let pages = load.join().ok().context("a thread panicked");
+            migrated.and(pages)
+        })?;
+        let (lost, count) = (pages.iter().filter(|it| *it != "api api"), pages.len());
+        let lost = Vec::from_iter(lost);
+        ensure!(
+            count >= 10 && lost.is_empty(),
+            "{lost:?} among {count} requests"
+        );
+        eventually(SETTLE_TIMEOUT, || run.cluster.check_healthy(1))?;
+        eventually(SETTLE_TIMEOUT, || run.hosts.remove_swarm_objects(1, OURS))
+    })
+}
+
+/// Waits until all running tasks of the migrating stack have `count` networks besides `ingress`.
+fn wait_for_networks(run: &Run<'_>, count: usize) -> Result<()> {
+    eventually(SETTLE_TIMEOUT * 3, || {
+        let tasks = run.hosts.api(1, "GET", "/tasks", None)?;
+        let tasks = tasks.as_array().context("no list")?.iter();
+        let running = tasks.filter(|it| it["Status"]["State"] == "running");
+        let counts =
+            Vec::from_iter(running.map(|it| it["Spec"]["Networks"].as_array().map(Vec::len)));
+        ensure!(counts == [Some(count); 2], "{counts:?}");
+        Ok(())
     })
 }
 

@@ -15,6 +15,8 @@ pub const DOCKER: &str = "overlay";
 pub const OURS: &str = "ovl:latest";
 /// The result of a probe that fails.
 pub const FAILS: &str = "fails";
+/// The line of a stack file that encrypts a network.
+const ENCRYPTED: &str = "\n    driver_opts: { encrypted: \"true\" }";
 /// Maximum time until a probe has its expected result.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -35,6 +37,7 @@ fn start_swarm() -> Result<(Cluster, DockerHosts)> {
     }
     cluster.form(1, &[])?;
     wait_for_data_planes(&cluster)?;
+    cluster.overlay(1, &["network", "egress-default", "on"])?;
     (1..=2).try_for_each(|node| hosts.enable_swarm(&cluster, node))?;
     Ok((cluster, hosts))
 }
@@ -47,12 +50,15 @@ pub struct Run<'a> {
     pub cluster: &'a Cluster,
     pub hosts: &'a DockerHosts,
     pub driver: &'static str,
+    /// Whether all networks of the scenario are encrypted.
+    pub encrypted: bool,
     differences: Vec<String>,
 }
 
 /// Runs `scenario` once with each of `drivers`, and reports all unexpected results together.
 pub fn with_drivers(
     drivers: &[&'static str],
+    encrypted: bool,
     scenario: impl Fn(&mut Run<'_>) -> Result<()>,
 ) -> Result<()> {
     let (cluster, hosts) = start_swarm()?;
@@ -62,6 +68,7 @@ pub fn with_drivers(
             cluster: &cluster,
             hosts: &hosts,
             driver,
+            encrypted,
             differences,
         };
         let finished = scenario(&mut run).and_then(|()| run.clean_up());
@@ -81,7 +88,11 @@ impl Run<'_> {
             "image": "box", "stop_signal": "KILL", "hostname": "{{.Service.Name}}-{{.Node.Hostname}}",
             "command": ["sh", "-c", SERVER.replace('$', "$$")],
         });
-        let file = file.replace("driver: overlay", &format!("driver: {}", self.driver));
+        let driver = format!("driver: {}", self.driver);
+        let file = match self.encrypted {
+            true => (file.replace(ENCRYPTED, "")).replace("driver: overlay", &(driver + ENCRYPTED)),
+            false => file.replace("driver: overlay", &driver),
+        };
         let file = format!("x-server: &server {server}\n{file}");
         self.hosts.deploy(1, stack, &file)
     }
