@@ -27,6 +27,8 @@ use crate::decisions::members::{self, KubernetesNode, MembershipPlan};
 
 /// Selects the helper pods, which hold the managers' token.
 const HELPER_POD_SELECTOR: &str = "spec.serviceAccountName=ovl-manager";
+/// A kubelet registers its deleted Node again, and the pods then keep their network.
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of Nodes patched in one pass, so that labelling a large cluster does not delay evictions.
 const MAX_PATCHES: usize = 50;
 /// Number of failed TCP checks of a chosen worker after which the leader reports a problem.
@@ -149,7 +151,7 @@ impl NodeController {
             nodes,
             helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
             conditions: None,
-            roster: Roster::new(self.context.agent.api.0.clone()),
+            roster: Roster::new(self.context.agent.api.0.clone(), EVICTION_GRACE_PERIOD),
         }
     }
 
@@ -173,7 +175,7 @@ impl NodeController {
         let external = &self.context.settings.external_members;
         let members = sync.roster.members(voters.unwrap_or_default(), |it| {
             (!external.contains(&it.name))
-                .then(|| members::kubernetes_node_name(&it.name, &it.labels))
+                .then(|| members::kubernetes_node_name(&it.name, &it.labels).to_owned())
         });
         let members = members.await?;
         let plan = match voters {

@@ -48,6 +48,12 @@ pub enum MembershipState {
     Stopped,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Quorum {
+    pub leader: Option<NodeId>,
+    pub voters: Vec<NodeId>,
+}
+
 impl CurrentNode {
     pub fn membership_state(&self) -> MembershipState {
         let runtime = match self.state() {
@@ -56,19 +62,27 @@ impl CurrentNode {
             HostState::Running(runtime) => runtime,
             _ => return MembershipState::Stopped,
         };
-        let status = runtime.manager.cluster_manager().map(|it| it.status());
-        let voters = status.filter(|it| it.is_leader && it.quorum).map(|status| {
-            let all = status.managers.into_iter();
-            let voters = all.filter(|it| it.voting_role == VotingRole::Voter);
-            voters.filter_map(|it| it.node).collect()
-        });
         let view = runtime.view();
+        let led = self.quorum().filter(|it| it.leader == Some(view.node));
         MembershipState::Member {
             cluster: view.cluster,
             id: view.node,
             is_manager: runtime.manager.cluster_manager().is_some(),
-            voters,
+            voters: led.map(|it| it.voters),
         }
+    }
+
+    /// Returns `None` unless this node is a manager that sees a quorum.
+    pub fn quorum(&self) -> Option<Quorum> {
+        let status = self.runtime().ok()?.manager.cluster_manager()?.status();
+        let voters = status
+            .managers
+            .iter()
+            .filter(|it| it.voting_role == VotingRole::Voter);
+        status.quorum.then(|| Quorum {
+            leader: status.leader,
+            voters: voters.filter_map(|it| it.node).collect(),
+        })
     }
 
     /// Returns a future that completes when the member list differs from the one at the time of
@@ -106,11 +120,12 @@ pub struct Roster {
 }
 
 impl Roster {
-    pub fn new(agent: Arc<Agent>) -> Self {
+    /// See [`EvictionQueue::new`] for `grace_period`.
+    pub fn new(agent: Arc<Agent>, grace_period: Duration) -> Self {
         Self {
             api: AgentBackend(agent),
             started: Instant::now(),
-            evictions: EvictionQueue::default(),
+            evictions: EvictionQueue::new(grace_period),
             failed_checks: BTreeMap::new(),
         }
     }
@@ -120,14 +135,14 @@ impl Roster {
     pub async fn members(
         &self,
         voters: &[NodeId],
-        listed_name: impl Fn(&Node) -> Option<&str>,
+        listed_name: impl Fn(&Node) -> Option<String>,
     ) -> Result<Vec<MemberInfo>, ApiError> {
         let all = self.api.nodes().await?;
         let behind_nat = self.behind_nat(all.iter().map(|it| it.id));
         let members = all.iter().filter_map(|it| {
             Some(MemberInfo {
                 id: it.id,
-                node: listed_name(it)?.to_owned(),
+                node: listed_name(it)?,
                 status: match it.status {
                     NodeStatus::Ready => MemberStatus::Ready,
                     NodeStatus::Suspect | NodeStatus::Unknown => MemberStatus::Uncertain,
@@ -210,7 +225,7 @@ impl Roster {
                 || member.status == MemberStatus::Left
                 || owner.is_deleted(&member.node).await?
             {
-                tracing::info!(node = %member.node, "evicting a member whose Node was deleted or replaced");
+                tracing::info!(node = %member.node, "evicting a member whose node was deleted or replaced");
                 batch.push(member.id);
             }
         }
@@ -218,7 +233,7 @@ impl Roster {
             return Ok(());
         }
         let evicted = self.evict_all(&batch).await;
-        evicted.context("failed to evict the members whose Nodes were deleted")
+        evicted.context("failed to evict the members whose nodes were deleted")
     }
 
     /// Evicts all `nodes` and rotates the keys once afterwards. Returns the first error; the other nodes are still

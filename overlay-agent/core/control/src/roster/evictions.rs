@@ -7,9 +7,6 @@ use overlay_cluster::id::NodeId;
 
 use super::{MemberInfo, MemberStatus};
 
-/// The delay before evicting a member that may still be running. If its node is listed again
-/// within this time, its containers keep their network.
-pub const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The delay before evicting a member that is down, so that nodes that are deleted together share a
 /// batch.
 const BATCH_DELAY: Duration = Duration::from_secs(3);
@@ -20,14 +17,25 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(300);
 
 /// The members that are waiting to be evicted. All times are offsets on one monotonic clock.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct EvictionQueue {
+    grace_period: Duration,
     waiting_since: BTreeMap<NodeId, Duration>,
     /// The time of the last batch, and the minimum interval until the next batch.
     last_batch: Option<(Duration, Duration)>,
 }
 
 impl EvictionQueue {
+    /// `grace_period` is the delay before evicting a member that may still be running. If its node is
+    /// listed again within that time, its containers keep their network.
+    pub const fn new(grace_period: Duration) -> Self {
+        Self {
+            grace_period,
+            waiting_since: BTreeMap::new(),
+            last_batch: None,
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.waiting_since.is_empty()
     }
@@ -45,7 +53,7 @@ impl EvictionQueue {
         let mut batch = candidates.to_vec();
         batch.retain(|it| {
             matches!(it.status, MemberStatus::Down | MemberStatus::Left)
-                || waited(it) >= GRACE_PERIOD
+                || waited(it) >= self.grace_period
         });
         let is_early = self
             .last_batch
@@ -66,6 +74,8 @@ impl EvictionQueue {
 mod tests {
     use super::*;
 
+    const GRACE_PERIOD: Duration = Duration::from_secs(60);
+
     fn member(number: u8, status: MemberStatus) -> MemberInfo {
         MemberInfo {
             id: NodeId::from_bytes([number; 16]),
@@ -82,7 +92,7 @@ mod tests {
     /// longest wait in seconds.
     fn scale_down(gap: u64, status: MemberStatus) -> (usize, u64) {
         let mut left = Vec::from_iter((0..100).map(|n| (u64::from(n) * gap, member(n, status))));
-        let (mut queue, mut batches, mut longest) = (EvictionQueue::default(), 0, 0);
+        let (mut queue, mut batches, mut longest) = (EvictionQueue::new(GRACE_PERIOD), 0, 0);
         for now in (0..100 * gap + 200_000).step_by(500) {
             let deleted = left.iter().filter(|(at, _)| *at <= now);
             let deleted = Vec::from_iter(deleted.map(|(_, member)| member));
@@ -113,7 +123,10 @@ mod tests {
 
     #[test]
     fn kubernetes_node_that_registers_again_restarts_its_eviction_grace_period() {
-        let (running, mut queue) = (member(1, MemberStatus::Ready), EvictionQueue::default());
+        let (running, mut queue) = (
+            member(1, MemberStatus::Ready),
+            EvictionQueue::new(GRACE_PERIOD),
+        );
         let mut batch = |seconds, candidates: &[&MemberInfo]| {
             let batch = queue.next_batch(Duration::from_secs(seconds), candidates);
             batch.len()
