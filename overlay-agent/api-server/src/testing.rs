@@ -29,13 +29,14 @@ use overlay_api::{
         RotationBegun, Sends,
     },
     network::{
-        Allocations, Blocks, Network, NetworkCreate, NetworkDetail, NetworkUpdate, PruneRequest,
-        Pruned, Subnet,
+        Allocations, Blocks, EgressDefault, Network, NetworkCreate, NetworkDetail, NetworkUpdate,
+        PruneRequest, Pruned, Subnet,
     },
     node::{
         Availability, ManagerStatus, Node, NodeStatus, NodeUpdate, Ping, PingedPath, RemoveQuery,
         Removed,
     },
+    orchestrator::Following,
     path::fill,
     policy::{
         AddressIdentity, ExplainQuery, Explanation, HostPathsMode, IdentityQuery, PolicyApply,
@@ -493,6 +494,25 @@ impl Backend for FakeBackend {
         self.respond(format!("init {request:?}"), created)
     }
 
+    fn follow_orchestrator(&self, request: InitRequest) -> ApiFuture<'_, Following> {
+        let mut following = Following::new(membership().cluster);
+        following.is_new = true;
+        following.unlock_key = request.autolock.then(key);
+        following.pending = vec!["n1".into()];
+        self.respond(format!("follow_orchestrator {request:?}"), following)
+    }
+
+    fn orchestrator(&self) -> ApiFuture<'_, Following> {
+        let mut following = Following::new(membership().cluster);
+        following.members = vec![membership().name];
+        following.outside = vec!["db".parse().unwrap()];
+        self.respond("orchestrator", following)
+    }
+
+    fn unfollow_orchestrator(&self) -> ApiFuture<'_, Empty> {
+        self.respond("unfollow_orchestrator", Empty {})
+    }
+
     fn join(&self, request: JoinRequest) -> ApiFuture<'_, Membership> {
         let mut joined = membership();
         joined.role = Role::Worker;
@@ -761,6 +781,14 @@ impl Backend for FakeBackend {
             scope.network, scope.namespace
         );
         self.respond(call, policies::modes())
+    }
+
+    fn egress_default(&self) -> ApiFuture<'_, EgressDefault> {
+        self.respond("egress_default", EgressDefault::new(false))
+    }
+
+    fn update_egress_default(&self, update: EgressDefault) -> ApiFuture<'_, EgressDefault> {
+        self.respond(format!("update_egress_default {}", update.enabled), update)
     }
 
     fn host_paths_mode(&self) -> ApiFuture<'_, HostPathsMode> {

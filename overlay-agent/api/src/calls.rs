@@ -60,6 +60,12 @@ macro_rules! each_call {
 
             /// Create a cluster with this host as its first manager
             Host POST "/v1/cluster/init": async init(request: InitRequest) -> Initialised, Conflict;
+            /// Make a cluster follow this host's Docker Swarm; creates the cluster if there is none
+            Host POST "/v1/orchestrator": async follow_orchestrator(request: InitRequest) -> Following, NotMember Unavailable NotManager Locked NoQuorum Conflict;
+            /// List the members in and outside the swarm, and the swarm's nodes that are not ready
+            Node GET "/v1/orchestrator": async orchestrator() -> Following, Conflict;
+            /// Stop following the swarm; all members stay in the cluster
+            Manager DELETE "/v1/orchestrator": async unfollow_orchestrator() -> Empty, Conflict;
             /// Join this host to a cluster
             Host POST "/v1/cluster/join": async join(request: JoinRequest) -> Membership, Conflict Forbidden NoQuorum;
             /// Add DNS names or addresses at which this node looks for its managers when their paths fail
@@ -112,6 +118,10 @@ macro_rules! each_call {
             Manager DELETE "/v1/networks/{network}": async remove_network([network: String]) -> Empty, NotFound Conflict;
             /// Remove the networks that have had no endpoints for about a minute, except those of Swarm
             Manager POST "/v1/prune/networks": async prune_networks(request: PruneRequest) -> Pruned, Conflict;
+            /// Report whether Docker containers in encrypted networks have egress by default
+            Node GET "/v1/egress-default": sync egress_default() -> EgressDefault;
+            /// Set whether Docker containers in encrypted networks have egress by default
+            Manager PUT "/v1/egress-default": async update_egress_default(update: EgressDefault) -> EgressDefault, Conflict;
             /// Get the subnets, VNIs, addresses and ports that new networks and services must avoid
             Manager GET "/v1/allocations": async allocations() -> Allocations, Conflict;
             /// Try a series of calls on a copy of the cluster state, and change nothing

@@ -60,6 +60,7 @@ pub mod network;
 pub mod network_options;
 pub mod node;
 mod node_state;
+pub mod orchestrator;
 pub mod overview;
 pub mod path;
 mod plugin;
@@ -77,8 +78,8 @@ pub mod types {
     pub use super::plugin::{PluginAnswer, PluginCall};
     pub use super::{
         address::*, cluster::*, connectivity::*, diagnostics::*, dry_run::*, endpoint::*, event::*,
-        floating::*, flow::*, history::*, keys::*, network::*, node::*, overview::*, policy::*,
-        route::*, service::*, status::*, throughput::*, trace::*,
+        floating::*, flow::*, history::*, keys::*, network::*, node::*, orchestrator::*,
+        overview::*, policy::*, route::*, service::*, status::*, throughput::*, trace::*,
     };
 }
 

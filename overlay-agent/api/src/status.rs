@@ -332,6 +332,8 @@ impl Problem {
             || self.code == ProblemCode::POLICY_HOST_PATHS_AUDITED
             || self.code == ProblemCode::REPORT_TABLE_HIGH
             || self.code == ProblemCode::SA_OVERDUE
+            || self.code == ProblemCode::DOCKER_EGRESS_OFF
+            || self.code == ProblemCode::DOCKER_BUILTIN_DRIVER
     }
 
     /// Returns whether both problems report the same condition, even if numbers in their messages

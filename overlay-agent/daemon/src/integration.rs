@@ -5,7 +5,7 @@
 use std::{fmt, future::ready, path::Path, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use overlay_api::ApiError;
+use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
 use overlay_cluster::names::NodeName;
 use overlay_cni_host::AddRequest;
 use overlay_dataplane::desired::LocalEndpoint;
@@ -20,10 +20,24 @@ pub enum CommandHost {
     Manager,
 }
 
+/// An orchestrator whose nodes the cluster follows at an administrator's request.
+pub trait Orchestrator: Sync {
+    /// Starts to follow. Creates a cluster with `request` if there is none.
+    fn follow(&self, request: InitRequest) -> BoxFuture<'_, Result<Following, ApiError>>;
+
+    fn progress(&self) -> BoxFuture<'_, Result<Following, ApiError>>;
+
+    fn unfollow(&self) -> BoxFuture<'_, Result<(), ApiError>>;
+}
+
 /// Each hook does nothing by default.
 pub trait Integration: fmt::Debug + Send + Sync {
     /// Returns an additional check on join requests. Only the first integration with one is asked.
     fn join_policy(&self) -> Option<Arc<dyn JoinPolicy>> {
+        None
+    }
+
+    fn orchestrator(&self) -> Option<&dyn Orchestrator> {
         None
     }
 

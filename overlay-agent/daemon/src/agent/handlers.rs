@@ -21,6 +21,7 @@ use super::{
     manager_state::ManagerStateApi,
     networks::NetworkApi,
     nodes::NodeApi,
+    orchestrator::OrchestratorApi,
     overview::OverviewClient,
     owned_limits::OwnableApi,
     paths::PathApi,
@@ -53,7 +54,7 @@ handlers! { |agent|
     node_diagnostics => BundleApi = BundleApi { cluster: agent.overview.clone() };
     init, join, leave, restore, preview_restore => &NodeLifecycle = &agent.lifecycle;
     networks, create_network, network, update_network, remove_network, prune_networks, allocations,
-        dry_run => &NetworkApi = &agent.networks;
+        dry_run, egress_default, update_egress_default => &NetworkApi = &agent.networks;
     services, create_service, service, update_service, remove_service
         => &ServiceApi = &agent.services;
     endpoints, attach, endpoint, detach => &EndpointApi = &agent.endpoints;
@@ -62,6 +63,8 @@ handlers! { |agent|
     reservations, reserve, end_reservation => &AddressApi = &agent.addresses;
 
     // These handlers have no state, and are created from the running node for each call.
+    follow_orchestrator, orchestrator, unfollow_orchestrator
+        => OrchestratorApi = OrchestratorApi(agent.lifecycle.options.integrations.clone());
     unlock, unlock_key, prepare_unlock_key, rotate_unlock_key, set_autolock, backup
         => ManagerStateApi = ManagerStateApi { runtime: agent.current.runtime()? };
     token, rotate_token, rotate_ca, confirm_time, add_manager_addresses

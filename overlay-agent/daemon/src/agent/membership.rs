@@ -320,7 +320,8 @@ impl NodeLifecycle {
             let origin = self.options.join_policy().map(|policy| {
                 let mut own = advertise.iter().copied();
                 JoinOrigin {
-                    source: own.find(|it| it.is_ipv4() == manager.is_ipv4()),
+                    source: own
+                        .find(|it| policy.checks_source() && it.is_ipv4() == manager.is_ipv4()),
                     identity: policy.identity_token(),
                 }
             });

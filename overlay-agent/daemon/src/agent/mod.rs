@@ -63,6 +63,7 @@ pub mod network_use;
 pub mod networks;
 mod nodes;
 mod options;
+mod orchestrator;
 mod overview;
 mod owned_limits;
 mod paths;
@@ -109,6 +110,7 @@ pub use self::{
     options::Options, problems::ReportedProblems, route_conflicts::host_routes,
     status::StatusReporter,
 };
+use overlay_cluster::names::NodeName;
 use overlay_config::Config;
 use overlay_dns::Dns;
 use overlay_storage::Directories;
@@ -278,6 +280,11 @@ impl Agent {
 
     pub fn directories(&self) -> &Directories {
         &self.lifecycle.options.directories
+    }
+
+    /// Returns the name with which this host joins a cluster, unless the request has one.
+    pub fn default_name(&self) -> &NodeName {
+        &self.lifecycle.options.name
     }
 
     /// Stores the configuration that is in effect, for support bundles.

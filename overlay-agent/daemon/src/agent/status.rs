@@ -21,7 +21,7 @@ use overlay_cluster::{
     id::NodeId,
     key::{epochs::RotationPhase as LogPhase, rotation::status::PeerRotationStatus},
     member::Availability,
-    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    network::{egress_default::EgressSetting, networks::ClusterNetwork},
     replicated::view::ClusterView,
 };
 use overlay_dataplane::step::from_mapped_bytes;
@@ -428,9 +428,8 @@ fn encryption_status(
         [BLOCK_POLICY, CLEARTEXT].contains(&drop.reason.as_str())
             || drop.reason == DropReason::CleartextEncryptedVni.name()
     };
-    let has_egress = |network: &&&ClusterNetwork| {
-        ConnectivityOptions::from_labels(&network.labels).allows_engine_egress(true)
-    };
+    let egress = EgressSetting::from_rows(&view.rows);
+    let has_egress = |network: &&&ClusterNetwork| egress.allows(network);
     let summary = Encryption {
         encrypted_networks: encrypted.len(),
         egress: encrypted

@@ -80,6 +80,11 @@ pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
     /// Returns the token with which this host proves its name if its address cannot.
     fn identity_token(&self) -> Option<IdentityToken>;
 
+    /// Returns whether a host must connect from the address that it advertises.
+    fn checks_source(&self) -> bool {
+        true
+    }
+
     /// Returns an error if the host connecting from `from` may not join. `name_holder`
     /// is the member that currently has the requested node name, if any.
     fn check<'a>(

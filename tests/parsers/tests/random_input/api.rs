@@ -15,7 +15,7 @@ use overlay_api::{
     floating::FloatingCreate,
     flow::FlowFilters,
     keys::PolicyRequest,
-    network::{NetworkCreate, NetworkUpdate, PruneRequest},
+    network::{EgressDefault, NetworkCreate, NetworkUpdate, PruneRequest},
     node::{NodeUpdate, OwnableSubnets},
     parse,
     policy::{HostPathsMode, IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
@@ -31,8 +31,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 32] = [
+pub const TARGETS: [Target; 34] = [
     ("init", body::<InitRequest>),
+    ("follow_orchestrator", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
     ("unlock", body::<UnlockRequest>),
@@ -64,6 +65,7 @@ pub const TARGETS: [Target; 32] = [
     ("add_manager_addresses", add_manager_addresses),
     ("preview_restore", body::<RestoreRequest>),
     ("dry_run", body::<DryRun>),
+    ("update_egress_default", body::<EgressDefault>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

@@ -1,11 +1,12 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 32] = [
+pub const SEEDS: [(&str, &str); 34] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
     ),
+    ("follow_orchestrator", r#"{"advertise":[],"autolock":true}"#),
     (
         "join",
         r#"{"token":"OVL1-W-EXAMPLE","managers":["192.0.2.1:7790"],"advertise":["192.0.2.2"],"listen":null,"name":null,"labels":{}}"#,
@@ -109,4 +110,5 @@ pub const SEEDS: [(&str, &str); 32] = [
         "dry_run",
         r#"{"calls":[{"remove_service":["my-net","web"]},{"remove_network":"my-net"}]}"#,
     ),
+    ("update_egress_default", r#"{"enabled":true}"#),
 ];

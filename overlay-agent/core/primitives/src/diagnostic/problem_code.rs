@@ -132,11 +132,18 @@ super::code::codes! {
         DOCKER_NETWORK_NAME_TAKEN = "docker_network_name_taken", Subjects, "One of the cluster's networks cannot be added to Docker on this host, because an unrelated Docker network already has the same name.";
         DOCKER_NETWORK_SUBNET_TAKEN = "docker_network_subnet_taken", Subjects, "A Docker network on this host cannot be used, because a cluster network with a different name already has the same subnet.";
         DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, "A running Docker container has lost its interface in an overlay network, so it cannot send or receive traffic on that network.";
+        DOCKER_NETNS_UNREACHABLE = "docker_netns_unreachable", Subjects, "The agent cannot enter the network namespace of a running Docker container. The container cannot resolve names across hosts, and overlay traffic can take the container's default route.";
         DOCKER_PLUGIN_OUTDATED = "docker_plugin_outdated", Any, "The agent cannot replace the Docker plugin of release 0.6 or earlier. With that plugin, the Docker daemon cannot start after the overlay has been removed.";
+        DOCKER_EGRESS_OFF = "docker_egress_off", Subjects, "A Docker container in an encrypted network has no egress, because the cluster's default is off or was off when the container started. This is a reminder, and does not change the exit status of `overlay status`.";
+        DOCKER_BUILTIN_DRIVER = "docker_builtin_driver", Any, "Networks of the Docker Swarm use Docker's own overlay driver, so the overlay neither carries nor encrypts their traffic. This is a reminder, and does not change the exit status of `overlay status`.";
         DOCKER_RESTART_FAILED = "docker_restart_failed", Any, "A Docker container that uses an overlay network should be running according to its restart policy, but it fails to start.";
         DOCKER_REQUEST_REFUSED = "docker_request_refused", Any, "The agent refused a request of the Docker daemon, or cannot apply a network or service of Docker Swarm. Docker does not show such errors to the user.";
         DOCKER_SWARM_UNMANAGED = "docker_swarm_unmanaged", Any, "No manager of the Docker Swarm on this host is also a manager of the cluster, so Swarm services cannot use overlay networks.";
+        DOCKER_SWARM_PORT_CLOSED = "docker_swarm_port_closed", Subjects, "A Swarm service publishes an SCTP port in a network with ingress policies. Policies cannot filter that port, so the agent has closed it.";
         DOCKER_SWARM_INGRESS_DOWN = "docker_swarm_ingress_down", Any, "Docker could not create its own ingress network on this host, because the host joined a swarm before the agent shared the VXLAN port.";
+        DOCKER_SWARM_NODE_MISSING = "docker_swarm_node_missing", Any, "A node of the Docker Swarm is not a member of the cluster or lacks the plugin, so it runs no task of an overlay network.";
+        DOCKER_SWARM_SYNC_FAILED = "docker_swarm_sync_failed", Any, "The agent cannot make this host or the cluster follow the Docker Swarm.";
+        DOCKER_SWARM_KEYS_UNLOCKED = "docker_swarm_keys_unlocked", Any, "The Docker Swarm has autolock, but this manager stores the key of the cluster's CA without an unlock key.";
 
         // Problems with the configuration of network policies
         POLICY_AUDIT_DEFAULT = "policy_audit_default", Subjects, "A Kubernetes pod network from an earlier release has network policies, but starts in audit mode. Denied connections pass until you run `overlay policy mode enforce`.";
