@@ -36,14 +36,16 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     let dns = config.dns.enabled.then(|| Dns::start(&config.dns));
     #[cfg(feature = "kubernetes")]
     let kubernetes = overlay_kubernetes::KubernetesIntegration::new(config);
+    let docker = Arc::new(DockerIntegration::default());
+    // Kubernetes comes first, because its join policy takes precedence.
     let integrations: Integrations = Arc::new([
-        Arc::new(DockerIntegration) as Arc<dyn Integration>,
         #[cfg(feature = "kubernetes")]
-        kubernetes.clone(),
+        (kubernetes.clone() as Arc<dyn Integration>),
+        docker.clone() as Arc<dyn Integration>,
     ]);
     let agent = Agent::start(agent_options(config, integrations)?, dns).await;
     agent.record_config(config);
-    let docker = DockerPlugin::start(&agent, &config.docker);
+    let docker = DockerPlugin::start(&agent, &config.docker, &docker);
     #[cfg(feature = "kubernetes")]
     let kubernetes = kubernetes.start(&agent, config);
     let server = overlay_api_server::ApiServer::new(

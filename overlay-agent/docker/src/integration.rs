@@ -1,17 +1,59 @@
 //! Connects the driver to the agent's hooks.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
-use overlay_daemon::integration::Integration;
+use futures_util::{TryFutureExt as _, future::BoxFuture};
+use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
+use overlay_daemon::integration::{Integration, Orchestrator};
 use overlay_dataplane::desired::LocalEndpoint;
+use overlay_kernel::netns_sandbox::is_sandbox;
 use overlay_policy::EndpointIdentity;
+use overlay_transport::control::request_handler::JoinPolicy;
 
-use crate::id_files::{self, StoredDockerEndpoint};
+use crate::{
+    Driver,
+    follow::{SwarmAdmission, commands},
+    id_files::{self, StoredDockerEndpoint},
+};
 
-#[derive(Debug)]
-pub struct DockerIntegration;
+#[derive(Debug, Default)]
+pub struct DockerIntegration {
+    pub(crate) admission: Arc<SwarmAdmission>,
+}
+
+impl DockerIntegration {
+    fn driver(&self) -> anyhow::Result<Arc<Driver>> {
+        let driver = self.admission.driver();
+        Ok(driver.ok_or_else(|| ApiError::unavailable("the agent is shutting down"))?)
+    }
+}
+
+impl Orchestrator for DockerIntegration {
+    fn follow(&self, request: InitRequest) -> BoxFuture<'_, Result<Following, ApiError>> {
+        let work = async { commands::follow(&*self.driver()?, request).await };
+        Box::pin(work.map_err(commands::to_api_error))
+    }
+
+    fn progress(&self) -> BoxFuture<'_, Result<Following, ApiError>> {
+        let work = async { commands::progress(&*self.driver()?).await };
+        Box::pin(work.map_err(commands::to_api_error))
+    }
+
+    fn unfollow(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+        let work = async { commands::unfollow(&*self.driver()?).await };
+        Box::pin(work.map_err(commands::to_api_error))
+    }
+}
 
 impl Integration for DockerIntegration {
+    fn join_policy(&self) -> Option<Arc<dyn JoinPolicy>> {
+        Some(self.admission.clone())
+    }
+
+    fn orchestrator(&self) -> Option<&dyn Orchestrator> {
+        Some(self)
+    }
+
     fn upgrade_endpoints(&self, endpoints: &mut [LocalEndpoint], state_directory: &Path) {
         await_container_labels(endpoints, state_directory);
     }
@@ -20,6 +62,7 @@ impl Integration for DockerIntegration {
         ["/run/docker/netns", "/var/run/docker/netns"]
             .iter()
             .any(|directory| netns.starts_with(directory))
+            || is_sandbox(netns)
     }
 }
 

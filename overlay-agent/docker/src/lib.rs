@@ -8,8 +8,11 @@
 //! | [`networks`] | Handles Docker's calls to create and delete networks |
 //! | [`network_sync`] | Keeps Docker's networks in sync with the cluster's |
 //! | [`translate`] | Converts between Docker networks and cluster networks, without I/O |
+//! | [`options`] | Reads a network's driver options as Docker's overlay driver does, without I/O |
+//! | [`egress`] | Reports the containers that lack egress because of the cluster's default |
 //! | [`reservations`] | Keeps Docker from allocating the cluster's subnets |
 //! | [`swarm`] | Applies the networks and services of Docker Swarm |
+//! | [`follow`] | Makes the members and managers follow the nodes of a swarm |
 //! | [`plugin_repair`] | Replaces the managed plugin of earlier releases |
 //! | [`addresses`] | Assigns container addresses (IPAM) |
 //! | [`endpoints`] | Creates endpoints and tracks their interfaces into containers |
@@ -28,7 +31,9 @@ mod agent;
 mod bridge;
 mod client;
 pub mod commands;
+mod egress;
 mod endpoints;
+mod follow;
 mod health;
 mod id_files;
 mod id_store;
@@ -36,6 +41,7 @@ mod identities;
 pub mod integration;
 mod network_sync;
 mod networks;
+mod options;
 mod plugin_repair;
 mod policy_bypass;
 pub mod protocol;
@@ -76,6 +82,7 @@ use self::{
 use crate::{
     agent::{DockerHandle, Networks, ViewReceiver},
     client::DockerClient,
+    integration::DockerIntegration,
     protocol::{DRIVER, DriverRequest, RELAY_SOCKET, ReleaseAddress, SWARM_SOCKET, response},
 };
 
@@ -254,13 +261,18 @@ pub struct DockerPlugin {
 impl DockerPlugin {
     /// Spawns the plugin's tasks, which serve the driver as soon as Docker is present on this host.
     /// If the driver is disabled, Docker's calls get an error that says so.
-    pub fn start(agent: &Arc<Agent>, config: &overlay_config::Docker) -> Self {
+    pub fn start(
+        agent: &Arc<Agent>,
+        config: &overlay_config::Docker,
+        integration: &DockerIntegration,
+    ) -> Self {
         let (stop, stopped) = watch::channel(false);
         let scope = match config.enabled {
             true => Scope::Local,
             false => Scope::Off,
         };
         let [local, swarm] = Driver::for_scopes(agent, &config.engine, [scope, Scope::Swarm]);
+        integration.admission.set_driver(&local);
         let directory = &config.plugins;
         let plugin = directory.join(format!("{DRIVER}.sock"));
         let serve = |driver, path| {
@@ -282,6 +294,11 @@ impl DockerPlugin {
                 tokio::spawn(health::run(local.clone(), stopped.clone())),
                 tokio::spawn(renames::run(local.clone(), stopped.clone())),
                 tokio::spawn(swarm::run(local.clone(), stopped.clone())),
+                tokio::spawn(follow::run(
+                    local.clone(),
+                    integration.admission.clone(),
+                    stopped.clone(),
+                )),
             ]);
         }
         Self {

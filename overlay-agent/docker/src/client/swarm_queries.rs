@@ -22,8 +22,13 @@ pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 #[serde(rename_all = "PascalCase", default)]
 pub struct SwarmInfo {
     #[serde(rename = "NodeID")]
-    node_id: String,
+    pub node_id: String,
+    /// The address that this node advertises.
+    #[serde(rename = "NodeAddr", deserialize_with = "parse_or_none")]
+    pub node_address: Option<IpAddr>,
     local_node_state: String,
+    /// Whether this host has the manager role, even if the swarm has no leader.
+    pub control_available: bool,
     #[serde(deserialize_with = "or_default")]
     remote_managers: Vec<RemoteManager>,
     /// `None` unless this host is a manager of the swarm.
@@ -40,6 +45,15 @@ struct RemoteManager {
 impl SwarmInfo {
     pub fn is_active(&self) -> bool {
         self.local_node_state == "active"
+    }
+
+    /// Whether this host is joining a swarm, or reconnecting to it.
+    pub fn is_pending(&self) -> bool {
+        self.local_node_state == "pending"
+    }
+
+    pub fn is_locked(&self) -> bool {
+        self.local_node_state == "locked"
     }
 
     /// Returns the settings of the swarm if this host is one of its managers.
@@ -192,6 +206,14 @@ impl SwarmService {
         })
     }
 
+    /// Iterates over the SCTP ports that the service publishes on every node.
+    pub fn sctp_ingress_ports(&self) -> impl Iterator<Item = u32> {
+        let ports = self.endpoint.ports.iter();
+        ports
+            .filter(|port| port.publish_mode == "ingress" && port.protocol == "sctp")
+            .map(|port| port.published_port)
+    }
+
     /// Returns the TCP and UDP ports that the service publishes on every node.
     pub fn ingress_ports(&self) -> Vec<PublishedPort> {
         let ports = self.endpoint.ports.iter();
@@ -255,13 +277,24 @@ impl DockerClient {
         Ok(info.swarm)
     }
 
+    /// Returns the name under which a swarm lists this host.
+    pub async fn host_name(&self) -> Result<String> {
+        #[derive(Deserialize)]
+        struct Info {
+            #[serde(rename = "Name")]
+            name: String,
+        }
+        let info: Info = self.request(Method::GET, "/info", None).await?;
+        Ok(info.name)
+    }
+
     /// Fails unless this host manages a swarm that has a leader.
     pub async fn swarm_settings(&self) -> Result<SwarmSettings> {
         self.request(Method::GET, "/swarm", None).await
     }
 
     pub async fn swarm_services(&self) -> Result<Vec<SwarmService>> {
-        self.request(Method::GET, "/services", None).await
+        self.list("/services").await
     }
 
     /// Returns the running tasks of these services that have one of the `desired` states. An empty
@@ -276,21 +309,16 @@ impl DockerClient {
             filters["service"] = services.into();
         }
         let path = format!("/tasks?{}", filter_query(&filters));
-        let mut tasks: Vec<SwarmTask> = self.request(Method::GET, &path, None).await?;
+        let mut tasks: Vec<SwarmTask> = self.list(&path).await?;
         tasks.retain(|task| task.status.state == "running");
         Ok(tasks)
     }
 
     /// Returns whether the managed plugin `name` is installed, even if it is disabled.
     pub async fn has_plugin(&self, name: &str) -> Result<bool> {
-        #[derive(Deserialize)]
-        struct Plugin {
-            #[serde(rename = "Name")]
-            name: String,
-        }
-        let all: Option<Vec<Plugin>> = self.request(Method::GET, "/plugins", None).await?;
-        let mut all = all.into_iter().flatten();
-        Ok(all.any(|plugin| plugin.name.strip_suffix(":latest") == Some(name)))
+        let all: Option<Vec<Value>> = self.request(Method::GET, "/plugins", None).await?;
+        let mut names = all.iter().flatten().filter_map(|it| it["Name"].as_str());
+        Ok(names.any(|it| it.strip_suffix(":latest") == Some(name)))
     }
 
     /// Returns whether this host manages a swarm in which no other node has the managed plugin. A
@@ -316,16 +344,19 @@ impl DockerClient {
         listed.await.map(drop)
     }
 
-    /// Calls `on_event` once the event stream is open, and whenever a network, a plugin, a Swarm
-    /// service or a Swarm node changes. Its argument is true if a node has changed. Returns when
-    /// the Docker daemon stops.
-    pub async fn follow_swarm_events(&self, on_event: impl Fn(bool) + Sync) -> Result<()> {
+    /// Calls `on_event` once the event stream is open, and whenever an object of one of these `kinds`
+    /// changes. Its argument is true if a node has changed. Returns when the Docker daemon stops.
+    pub async fn follow_events(
+        &self,
+        kinds: &[&str],
+        on_event: impl Fn(bool) + Sync,
+    ) -> Result<()> {
         const NODE_EVENT: &[u8] = br#""Type":"node""#;
         let on_chunk =
             |chunk: &[u8]| on_event(chunk.windows(NODE_EVENT.len()).any(|it| it == NODE_EVENT));
         let filters = json!({
             "event": ["create", "update", "remove", "destroy", "enable"],
-            "type": ["network", "service", "node", "plugin"],
+            "type": kinds,
         });
         let path = format!("/events?{}", filter_query(&filters));
         let (content, mode) = ((JSON, Bytes::new()), BodyMode::Follow(&on_chunk));

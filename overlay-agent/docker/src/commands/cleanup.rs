@@ -41,6 +41,11 @@ pub async fn run(
         .plugin()
         .await
         .context("cannot inspect Docker's plugins")?;
+    // A later installation would otherwise restore the cluster from the swarm.
+    if swarm == SwarmNetworks::RemoveIfLast && docker.is_last_plugin_host().await.unwrap_or(false) {
+        let removed = crate::follow::records::remove_all(&docker).await;
+        removed.context("cannot remove the overlay's configs from the swarm")?;
+    }
     if !networks.is_empty() {
         let socket = bind_driver(plugins).await;
         tokio::select! {

@@ -18,10 +18,7 @@ use overlay_doctor::Check;
 
 use self::cleanup::SwarmNetworks;
 use crate::{
-    client::{
-        DockerClient,
-        plugin::{InstalledPlugin, PLUGIN_DIR},
-    },
+    client::{DockerClient, plugin::PLUGIN_DIR},
     protocol::{DRIVER, RELAY_SOCKET},
 };
 
@@ -68,14 +65,7 @@ async fn run(terminal: &mut Terminal, command: DockerCommand) -> Result<()> {
                     socket.display()
                 );
             }
-            let docker = DockerClient::new(docker);
-            if let Err(error) = docker.install_plugin().await {
-                // A disabled plugin would hide the driver `ovl` from Docker.
-                if let Ok(Some(InstalledPlugin { enabled: false, .. })) = docker.plugin().await {
-                    let _removed = docker.remove_plugin().await;
-                }
-                return Err(error.into());
-            }
+            DockerClient::new(docker).install_plugin_or_remove().await?;
             terminal.print_line(format!("{DRIVER}:latest"))?;
         }
         DockerCommand::DisableSwarm(DockerSocketArguments { engine: docker }) => {

@@ -20,6 +20,7 @@ mod driver_calls;
 mod host;
 mod identity;
 mod plan;
+mod sctp;
 mod snapshots;
 mod tasks;
 
@@ -33,6 +34,7 @@ use std::{
 };
 
 use overlay_api::status::Problem;
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
@@ -60,6 +62,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct SwarmSignals {
     /// Makes the background task sync immediately.
     pub wake: Notify,
+    /// Makes the task in [`crate::follow`] sync immediately.
+    pub follow: Notify,
+    /// This host's role in a swarm, and when it was read.
+    info: Mutex<Option<(SwarmInfo, Instant)>>,
     pub problems: watch::Sender<Vec<Problem>>,
     /// Whether Docker may lack its ingress network, because this node has held the VXLAN port
     /// exclusively.
@@ -85,10 +91,12 @@ impl SwarmSignals {
 pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     let follow = async {
         loop {
+            let kinds = ["network", "service", "node", "plugin"];
             tokio::select! {
-                _stopped = driver.docker.follow_swarm_events(|it| driver.swarm.on_event(it)) => {}
+                _stopped = driver.docker.follow_events(&kinds, |it| driver.swarm.on_event(it)) => {}
                 never = Session::default().run(&driver) => match never {},
             }
+            *driver.swarm.info.lock() = None;
             driver.set_swarm_problems(Vec::new());
             sleep(RETRY_DELAY).await;
         }
@@ -102,7 +110,6 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
 /// The state for one run of the Docker daemon.
 #[derive(Default)]
 struct Session {
-    info: Option<(SwarmInfo, Instant)>,
     membership: MembershipHandle,
     host: HostSetup,
     tasks: TaskSync,
@@ -116,7 +123,10 @@ impl Session {
             // The first notification means that the event stream is open.
             if timeout(pause, driver.swarm.wake.notified()).await.is_ok() {
                 // The event may mean that this host has become a Swarm manager.
-                self.info
+                driver
+                    .swarm
+                    .info
+                    .lock()
                     .take_if(|(info, _)| info.managed_swarm().is_none());
             }
             sleep(EVENT_DELAY).await;
@@ -124,7 +134,7 @@ impl Session {
                 Ok(pause) => pause,
                 Err(error) => {
                     tracing::debug!(%error, "failed to read the state of Docker Swarm");
-                    self.info = None;
+                    *driver.swarm.info.lock() = None;
                     RETRY_DELAY
                 }
             };
@@ -146,12 +156,7 @@ impl Session {
             return Ok(RETRY_DELAY);
         };
         self.membership = membership;
-        let (info, _) = match self.info.take() {
-            Some(cached) if cached.1.elapsed() < INFO_TTL => &*self.info.insert(cached),
-            _ => self
-                .info
-                .insert((driver.docker.swarm_info().await?, Instant::now())),
-        };
+        let info = &driver.swarm_info(INFO_TTL).await?;
         let mut problems = Vec::from_iter(host::share_vxlan_port(driver, info).await?);
         let mut pause = IDLE_INTERVAL;
         if has_plugin {
@@ -179,6 +184,20 @@ impl Session {
 }
 
 impl Driver {
+    /// Returns this host's role in a swarm. The request is expensive, so its result is cached.
+    pub(crate) async fn swarm_info(
+        &self,
+        max_age: Duration,
+    ) -> Result<SwarmInfo, DockerClientError> {
+        let cached = self.swarm.info.lock().clone();
+        if let Some((info, _)) = cached.filter(|(_, at)| at.elapsed() < max_age) {
+            return Ok(info);
+        }
+        let (at, info) = (Instant::now(), self.docker.swarm_info().await?);
+        *self.swarm.info.lock() = Some((info.clone(), at));
+        Ok(info)
+    }
+
     fn set_swarm_problems(&self, problems: Vec<Problem>) {
         let before = self.swarm.problems.send_replace(problems.clone());
         for problem in problems.iter().filter(|it| !before.contains(it)) {

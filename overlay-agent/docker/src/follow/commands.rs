@@ -1,0 +1,301 @@
+//! Handles `overlay init --swarm` and `overlay leave --swarm`.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use overlay_api::{
+    ApiError, Code, REMEDY,
+    calls::Taker,
+    cluster::{InitRequest, Initialised, LeaveRequest, RotateToken},
+    orchestrator::Following,
+};
+use overlay_api_server::Backend as _;
+use overlay_cluster::{identity::Role, replicated::row_error::check_min_release};
+use overlay_daemon::agent::roster::MembershipState;
+use tokio::time::sleep;
+
+use super::{
+    plan::{self, Cluster, Swarm},
+    records::{self, Directory, SavedState},
+    recovery,
+    rows::{Binding, Followed},
+    state::read_swarm,
+};
+use crate::{Driver, Scope, client::swarm_queries::SwarmInfo};
+
+/// The first release whose managers admit only the nodes of the swarm.
+const MIN_RELEASE: (u32, u32) = (0, 7);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of polls while this host joins or restores the swarm's existing cluster.
+const MAX_POLLS: u32 = 180;
+
+/// Converts an error for the API, and keeps the code of an [`ApiError`].
+pub fn to_api_error(error: anyhow::Error) -> ApiError {
+    let code = error.downcast_ref().map(|it: &ApiError| it.code);
+    ApiError::from_error(code.unwrap_or(Code::Conflict), &format_args!("{error:#}"))
+}
+
+async fn managed_swarm(driver: &Driver) -> Result<(SwarmInfo, Swarm)> {
+    let info = match driver.swarm_info(Duration::ZERO).await {
+        Ok(info) => info,
+        Err(error) => refuse!("{error}{REMEDY}start Docker on this host"),
+    };
+    require!(
+        !info.is_locked(),
+        "this host's swarm is locked{REMEDY}run `docker swarm unlock`"
+    );
+    require!(
+        info.is_active(),
+        "this host is not in a Docker Swarm{REMEDY}run `docker swarm init` first"
+    );
+    match read_swarm(&driver.docker, &info.node_id).await {
+        Ok(swarm) => Ok((info, swarm)),
+        Err(_) if !info.control_available => refuse!(
+            "this host is a worker of its swarm{REMEDY}run the command on a manager of the swarm"
+        ),
+        Err(error) => refuse!("cannot read the swarm: {error}{REMEDY}check `docker node ls`"),
+    }
+}
+
+fn read_cluster(driver: &Driver) -> Result<Cluster> {
+    driver.agent.current.runtime()?;
+    Ok(driver
+        .agent
+        .read_cluster()
+        .ok_or_else(ApiError::not_member)?)
+}
+
+/// Makes a cluster follow this host's swarm. Creates the cluster with `request`, unless this host
+/// or the swarm has one.
+pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Following> {
+    require!(
+        driver.scope != Scope::Off,
+        "the Docker network driver is disabled{REMEDY}set `docker.enabled = true` in the \
+         configuration file, and restart the agent"
+    );
+    let (info, swarm) = managed_swarm(driver).await?;
+    let (agent, mut warnings) = (&driver.agent, Vec::new());
+    let stored = records::read::<Directory>(&driver.docker, &swarm.key).await?;
+    let has_backup = records::read::<SavedState>(&driver.docker, &swarm.key)
+        .await?
+        .is_some();
+    let stored = stored.filter(|it| has_backup || !is_beyond_recovery(driver, it, &swarm));
+    if let Some(directory) = &stored {
+        wait_for_membership(driver, directory).await?;
+    } else if let Some(cluster) = agent.read_cluster()
+        && cluster.has_lost_managers
+        && !cluster.followed.swarm.is_empty()
+        && (!cluster.follows(&swarm)
+            || plan::are_managers_gone(&cluster.manager_nodes(), &swarm, None))
+    {
+        if cluster.is_manager() {
+            recovery::restore(driver, &info, &swarm, Some(&cluster)).await?;
+        } else {
+            agent.api().leave(LeaveRequest { force: true }).await?;
+            warnings.push(format!(
+                "cluster {} has lost its managers, so a new cluster replaces it: apply its policies again",
+                cluster.id
+            ));
+        }
+    }
+    if agent.current.membership_state() == MembershipState::Evicted {
+        agent.api().leave(LeaveRequest { force: true }).await?;
+    }
+    let mut created = None;
+    if agent.current.membership_state() == MembershipState::NotMember {
+        if request.advertise.is_empty() {
+            request.advertise.extend(info.node_address);
+        }
+        created = Some(create(driver, &swarm, request).await?);
+    } else {
+        if has_settings(&request) {
+            warnings.push("the cluster already exists, so the other options have no effect".into());
+        }
+        if !read_cluster(driver)?.follows(&swarm) {
+            adopt(driver, &swarm).await?;
+        }
+    }
+    let mut following = describe(&read_cluster(driver)?, &swarm);
+    following.warnings = warnings;
+    if let Some(created) = created {
+        following.is_new = true;
+        (following.unlock_key, following.cluster_key) = (created.unlock_key, created.cluster_key);
+    }
+    if swarm.has_autolock && agent.api().unlock_key().await.is_ok_and(|it| !it.autolock) {
+        let warning = "the swarm has autolock, but the overlay's keys on this host do not: run \
+                       `overlay autolock on` on each manager";
+        following.warnings.push(warning.into());
+    }
+    Ok(following)
+}
+
+fn has_settings(request: &InitRequest) -> bool {
+    request.autolock
+        || request.key_rotation_interval_seconds.is_some()
+        || !request.subnet_pools.is_empty()
+        || request.vxlan_port.is_some()
+        || request.store.is_some()
+        || !request.labels.is_empty()
+}
+
+/// Returns whether the cluster in `directory` would need a backup to get a manager again.
+fn is_beyond_recovery(driver: &Driver, directory: &Directory, swarm: &Swarm) -> bool {
+    let is_member = driver
+        .agent
+        .read_cluster()
+        .is_some_and(|it| it.id == directory.cluster);
+    let wiped = (!is_member).then_some(swarm.own.as_str());
+    plan::are_managers_gone(&directory.manager_nodes, swarm, wiped)
+}
+
+/// Waits until the background task has joined or restored the cluster that the swarm already has.
+async fn wait_for_membership(driver: &Driver, directory: &Directory) -> Result<()> {
+    for _ in 0..MAX_POLLS {
+        match driver.agent.read_cluster() {
+            Some(cluster) if cluster.id == directory.cluster => return Ok(()),
+            Some(cluster) if !cluster.has_lost_managers => refuse!(
+                "the swarm uses cluster {}, but this host belongs to cluster {}{REMEDY}run \
+                 `overlay leave --force` if this host should change clusters",
+                directory.cluster,
+                cluster.id
+            ),
+            _ => sleep(POLL_INTERVAL).await,
+        }
+    }
+    refuse!(
+        "the swarm already uses cluster {}, but this host could not join it{REMEDY}run `overlay \
+         status` to see why",
+        directory.cluster
+    )
+}
+
+async fn create(driver: &Driver, swarm: &Swarm, request: InitRequest) -> Result<Initialised> {
+    let created = driver.agent.api().init(request).await?;
+    let prepare = async {
+        driver.agent.networks.set_egress_default(true).await?;
+        link(driver, swarm).await
+    };
+    if let Err(error) = prepare.await {
+        // Another manager of the swarm may have created a cluster at the same time.
+        driver
+            .agent
+            .api()
+            .leave(LeaveRequest { force: true })
+            .await?;
+        return Err(error);
+    }
+    Ok(created)
+}
+
+async fn adopt(driver: &Driver, swarm: &Swarm) -> Result<()> {
+    let cluster = read_cluster(driver)?;
+    check_no_other_swarm(driver, &cluster)?;
+    let view = driver.agent.current.runtime()?.view();
+    let managers = view.peers.values().filter(|it| it.role == Role::Manager);
+    check_min_release(
+        managers.map(|it| (&it.name, &it.contact.software)),
+        MIN_RELEASE,
+    )?;
+    if !cluster.is_manager() {
+        recovery::request_promotion(driver, &cluster, swarm).await?;
+    }
+    driver.agent.api().admits(Taker::Manager).await?;
+    link(driver, swarm).await
+}
+
+/// Records the swarm in the cluster, and the cluster in the swarm.
+async fn link(driver: &Driver, swarm: &Swarm) -> Result<()> {
+    let (agent, own) = (&driver.agent, read_cluster(driver)?.own);
+    // A call for managers fails with the right error if this one is locked or has no quorum.
+    agent.api().token(Role::Worker).await?;
+    agent
+        .bind(own, Some(&Binding::new(&swarm.id, &swarm.own)))
+        .await?;
+    let mut cluster = read_cluster(driver)?;
+    cluster.followed.swarm.clone_from(&swarm.id);
+    // The background task writes this record too, once the cluster follows the swarm.
+    records::write(
+        &driver.docker,
+        &swarm.key,
+        &agent.directory(&cluster).await?,
+    )
+    .await?;
+    agent
+        .write_rows(|rows| Followed::change(rows, Some(&swarm.id)))
+        .await?;
+    driver.swarm.follow.notify_one();
+    Ok(())
+}
+
+/// Fails if another member still manages the swarm that the cluster follows.
+fn check_no_other_swarm(driver: &Driver, cluster: &Cluster) -> Result<()> {
+    let followed = &cluster.followed.swarm;
+    let mut others = cluster
+        .members
+        .iter()
+        .filter(|(id, it)| it.is_up && **id != cluster.own);
+    match others.find(|(id, _)| driver.agent.announcement_of(**id).manages == *followed) {
+        Some((_, member)) if !followed.is_empty() => refuse!(
+            "the cluster follows another swarm, which node {0} manages{REMEDY}run `overlay leave \
+             --swarm` on {0}, or dissolve that swarm",
+            member.name
+        ),
+        _ => Ok(()),
+    }
+}
+
+pub async fn progress(driver: &Driver) -> Result<Following> {
+    let cluster = read_cluster(driver)?;
+    let info = driver.swarm_info(super::INFO_TTL).await?;
+    let swarm = read_swarm(&driver.docker, &info.node_id).await?;
+    require!(
+        cluster.follows(&swarm),
+        "the cluster does not follow this host's swarm{REMEDY}run `overlay init --swarm`"
+    );
+    Ok(describe(&cluster, &swarm))
+}
+
+fn describe(cluster: &Cluster, swarm: &Swarm) -> Following {
+    let mut following = Following::new(cluster.id);
+    for (id, member) in &cluster.members {
+        match cluster.node_of(*id) {
+            Some(_) => following.members.push(member.name.clone()),
+            None => following.outside.push(member.name.clone()),
+        }
+    }
+    let bound = cluster.bound_nodes();
+    let expected = plan::expected_nodes(swarm);
+    let pending = expected.filter(|it| !it.has_plugin || !bound.contains_key(it.id.as_str()));
+    following.pending = pending.map(|it| it.hostname.clone()).collect();
+    following.members.sort();
+    following.outside.sort();
+    following.pending.sort();
+    following
+}
+
+/// Ends the link between the cluster and its swarm. All members stay.
+pub async fn unfollow(driver: &Driver) -> Result<()> {
+    let cluster = read_cluster(driver)?;
+    if cluster.followed.swarm.is_empty() {
+        return Ok(());
+    }
+    let swarm = managed_swarm(driver)
+        .await
+        .ok()
+        .filter(|(_, it)| cluster.follows(it));
+    if swarm.is_none() {
+        check_no_other_swarm(driver, &cluster)?;
+    }
+    // Every worker has seen the token, which is sufficient to join from now on.
+    let api = driver.agent.api();
+    api.rotate_token(Role::Worker, RotateToken::default())
+        .await?;
+    driver
+        .agent
+        .write_rows(|rows| Followed::change(rows, None))
+        .await?;
+    if swarm.is_some() {
+        records::remove_all(&driver.docker).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,279 @@
+//! Applies the swarm's list of nodes to the cluster. One manager of both does this at a time.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_api::cluster::Store;
+use overlay_api_server::Backend as _;
+use overlay_cluster::{id::NodeId, identity::seal::KeyId, replicated::view::ViewVersion};
+use overlay_daemon::agent::roster::{ListOwner, Roster};
+use tokio::task::JoinSet;
+
+use super::{
+    messages::{self, Content, Message},
+    plan::{self, Cluster, Swarm},
+    records::{self, Directory, SavedState},
+    rows::Binding,
+};
+use crate::{Driver, client::DockerClient};
+
+/// How long a member may be unreachable before its node gets an invitation. Its host may have lost
+/// its state or its managers.
+const INVITATION_DELAY: Duration = Duration::from_secs(8);
+/// Interval between equal invitations. `docker volume prune --all` can remove one.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_INVITATIONS: usize = 32;
+/// How long a binding waits for its member. A manager completes or abandons a join well within it.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The minimum interval between two backups, which grows with their size.
+const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(4);
+const SAVED_BYTES_PER_SECOND: u64 = 10_000;
+/// The interval after which an unchanged state is saved again, in case a user has removed it.
+const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(600);
+
+pub struct Coordinator {
+    roster: Roster,
+    /// For each node that needs an invitation: the name of the last one, and when the next is due.
+    invited: BTreeMap<String, (Option<String>, Instant)>,
+    deliveries: JoinSet<(String, Result<()>)>,
+    /// The bindings without a member, and since when.
+    orphans: BTreeMap<NodeId, Instant>,
+    saved: Option<Saved>,
+}
+
+struct Saved {
+    /// `None` if the swarm must hold no backup.
+    content: Option<(ViewVersion, KeyId)>,
+    at: Instant,
+    pause: Duration,
+}
+
+impl Coordinator {
+    pub async fn start(driver: &Driver) -> Result<Self> {
+        messages::remove_services(&driver.docker).await?;
+        Ok(Self {
+            // A swarm never lists a removed node again, so an eviction needs no grace period.
+            roster: Roster::new(driver.agent.0.clone(), Duration::ZERO),
+            invited: BTreeMap::new(),
+            deliveries: JoinSet::new(),
+            orphans: BTreeMap::new(),
+            saved: None,
+        })
+    }
+
+    /// Runs one pass. `stored` is the swarm's current record. Returns whether work remains.
+    pub async fn sync(
+        &mut self,
+        driver: &Driver,
+        (cluster, swarm): (&Cluster, &Swarm),
+        stored: Option<&Directory>,
+        voters: &[NodeId],
+    ) -> Result<bool> {
+        let is_restoring = is_restoring(driver);
+        let members = self
+            .roster
+            .members(voters, |it| cluster.node_of(it.id).map(str::to_owned))
+            .await?;
+        let changes = plan::roster_changes(&members, swarm);
+        let mut owner = SwarmNodes {
+            docker: &driver.docker,
+            swarm,
+            replaced: plan::replaced_members(cluster),
+        };
+        // After a restore, an eviction would end the wait for the members that must rejoin. Only a
+        // host that is waiting to join justifies that.
+        owner
+            .replaced
+            .retain(|it| !is_restoring || cluster.bindings[it].is_replaced);
+        let mut result = self.roster.apply(&members, &changes, &owner).await?;
+        let directory = driver.agent.directory(cluster).await?;
+        if stored != Some(&directory) {
+            let written = records::write(&driver.docker, &swarm.key, &directory).await;
+            result = result.and(
+                written
+                    .map(drop)
+                    .context("cannot store the join token in the swarm"),
+            );
+        }
+        result = result.and(
+            self.update_bindings(driver, cluster, swarm, &directory)
+                .await,
+        );
+        let is_inviting = self.invite(driver, (cluster, swarm), &directory, is_restoring);
+        let saved = self.save_state(driver, cluster, swarm).await;
+        result.and(saved.context("cannot store a backup of the cluster in the swarm"))?;
+        Ok(is_inviting || changes.role_change.is_some() || self.roster.has_pending_evictions())
+    }
+
+    /// Binds the members that have proven their nodes, and removes the bindings of former members.
+    async fn update_bindings(
+        &mut self,
+        driver: &Driver,
+        cluster: &Cluster,
+        swarm: &Swarm,
+        directory: &Directory,
+    ) -> Result<()> {
+        for (id, _) in cluster.members.iter().filter(|(_, it)| it.is_up) {
+            let announced = driver.agent.announcement_of(*id);
+            let is_proven = !announced.proof.is_empty()
+                && swarm.nodes.contains_key(&announced.node)
+                && directory
+                    .invitation(&swarm.key, &announced.node)
+                    .secret
+                    .verifies(*id, &announced.proof);
+            // Writing the binding of a running member again withdraws its replacement.
+            let node = is_proven
+                .then_some(announced.node.as_str())
+                .or(cluster.node_of(*id));
+            let binding = node.map(|it| Binding::new(&swarm.id, it));
+            if binding.is_some() && binding.as_ref() != cluster.bindings.get(id) {
+                driver.agent.bind(*id, binding.as_ref()).await?;
+            }
+        }
+        let listed = driver.agent.api().nodes().await?;
+        let listed = BTreeSet::from_iter(listed.iter().map(|it| it.id));
+        let orphans = cluster.bindings.keys().filter(|it| !listed.contains(it));
+        let since = |id| self.orphans.get(id).copied().unwrap_or_else(Instant::now);
+        self.orphans = orphans.map(|id| (*id, since(id))).collect();
+        for (id, since) in &self.orphans {
+            if since.elapsed() > JOIN_TIMEOUT || is_evicted(driver, id) {
+                driver.agent.bind(*id, None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the deliveries that are due. Returns whether a node is expected to respond soon.
+    fn invite(
+        &mut self,
+        driver: &Driver,
+        (cluster, swarm): (&Cluster, &Swarm),
+        directory: &Directory,
+        is_restoring: bool,
+    ) -> bool {
+        let (now, bound) = (Instant::now(), cluster.bound_nodes());
+        while let Some(Ok((node, result))) = self.deliveries.try_join_next() {
+            if let (Err(error), Some(entry)) = (result, self.invited.get_mut(&node)) {
+                tracing::warn!(node, "failed to invite a node of the swarm: {error:#}");
+                *entry = (None, now + RETRY_DELAY);
+            }
+        }
+        let mut before = std::mem::take(&mut self.invited);
+        for node in plan::expected_nodes(swarm).filter(|it| !it.is_manager) {
+            let delay = match bound.get(node.id.as_str()) {
+                Some(true) if !is_restoring => continue,
+                Some(false) if !is_restoring => INVITATION_DELAY,
+                _ => Duration::ZERO,
+            };
+            let (mut sent, mut due) = before.remove(&node.id).unwrap_or((None, now + delay));
+            let invitation = directory.invitation(&swarm.key, &node.id);
+            let message = Message::new(&node.id, Content::Invitation(invitation));
+            let is_due = due <= now || sent.as_ref().is_some_and(|it| *it != message.name());
+            if is_due && self.deliveries.len() < MAX_CONCURRENT_INVITATIONS {
+                (sent, due) = (Some(message.name()), now + REPEAT_INTERVAL);
+                let docker = driver.docker.clone();
+                self.deliveries.spawn(async move {
+                    let result = message.send(&docker).await;
+                    (message.node, result)
+                });
+            }
+            self.invited.insert(node.id.clone(), (sent, due));
+        }
+        !self.deliveries.is_empty() || self.invited.values().any(|(sent, _)| sent.is_none())
+    }
+
+    async fn save_state(
+        &mut self,
+        driver: &Driver,
+        cluster: &Cluster,
+        swarm: &Swarm,
+    ) -> Result<()> {
+        if self
+            .saved
+            .as_ref()
+            .is_some_and(|it| it.at.elapsed() < it.pause)
+        {
+            return Ok(());
+        }
+        let api = driver.agent.api();
+        // A swarm without autolock would protect the state less than a locked manager does.
+        let is_wanted = api.store().await?.kind == Store::RAFT
+            && (swarm.has_autolock || !api.unlock_key().await?.autolock);
+        let version = driver.agent.current.runtime()?.view().version;
+        let content = is_wanted.then(|| (version, swarm.key.id()));
+        let is_current = |it: &Saved| it.content == content && it.at.elapsed() < MAX_SAVE_INTERVAL;
+        if self.saved.as_ref().is_some_and(is_current) {
+            return Ok(());
+        }
+        let mut len = 0;
+        if is_wanted {
+            let state = SavedState {
+                cluster: cluster.id,
+                version,
+                backup: api.backup().await?,
+            };
+            len = records::write(&driver.docker, &swarm.key, &state).await?;
+        } else {
+            records::remove::<SavedState>(&driver.docker).await?;
+        }
+        self.saved = Some(Saved {
+            content,
+            at: Instant::now(),
+            pause: MIN_SAVE_INTERVAL.max(Duration::from_secs(len as u64 / SAVED_BYTES_PER_SECOND)),
+        });
+        Ok(())
+    }
+}
+
+fn is_restoring(driver: &Driver) -> bool {
+    let manager = driver
+        .agent
+        .current
+        .runtime()
+        .ok()
+        .and_then(|it| it.manager.cluster_manager());
+    manager.is_some_and(|it| {
+        it.with_log(|log| log.is_some_and(|it| it.epochs().restoring().is_some()))
+    })
+}
+
+fn is_evicted(driver: &Driver, member: &NodeId) -> bool {
+    let manager = driver
+        .agent
+        .current
+        .runtime()
+        .ok()
+        .and_then(|it| it.manager.cluster_manager());
+    manager.is_some_and(|it| {
+        it.with_log(|log| log.is_some_and(|it| it.member_list().evicted().contains_key(member)))
+    })
+}
+
+/// Confirms the planned changes with the swarm's leader.
+struct SwarmNodes<'a> {
+    docker: &'a DockerClient,
+    swarm: &'a Swarm,
+    replaced: Vec<NodeId>,
+}
+
+impl ListOwner for SwarmNodes<'_> {
+    async fn is_current(&self, node: &str) -> Result<bool> {
+        let current = self.docker.swarm_node(node).await?;
+        Ok(current.map(|it| it.is_manager) == self.swarm.nodes.get(node).map(|it| it.is_manager))
+    }
+
+    async fn is_deleted(&self, node: &str) -> Result<bool> {
+        let is_missing = self.docker.swarm_node(node).await?.is_none();
+        let swarm = self.docker.swarm_security().await?;
+        ensure!(swarm.id == self.swarm.id, "this host has changed swarms");
+        Ok(is_missing)
+    }
+
+    fn is_replaced(&self, member: NodeId) -> bool {
+        self.replaced.contains(&member)
+    }
+}

@@ -1,0 +1,252 @@
+//! Keeps this host in the cluster to which its swarm has invited it.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use overlay_api::{
+    ApiError, Code, REMEDY,
+    cluster::{JoinRequest, LeaveRequest, Membership},
+    node::NodeUpdate,
+};
+use overlay_api_server::Backend as _;
+use overlay_cluster::{
+    identity::Role,
+    names::{Labels, NodeName},
+};
+use overlay_daemon::agent::roster::MembershipState;
+
+use super::{
+    SwarmAdmission,
+    keys::NodeSecret,
+    messages::{self, Content, Invitation, Message},
+    plan::{self, Response, Swarm},
+    records::{self, Directory},
+    rows::Announcement,
+};
+use crate::{Driver, client::swarm_queries::SwarmInfo};
+
+/// The delay before a host joins again after `overlay leave`. The agent stops within this time if
+/// the administrator is removing the package.
+const REJOIN_DELAY: Duration = Duration::from_secs(20);
+/// Maximum age of a request for a promotion. Its sender may have been demoted later.
+const MAX_REQUEST_AGE: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Default)]
+pub struct MemberSync {
+    /// The messages that this host has not finished with, and the names of their volumes.
+    messages: Vec<(String, Message)>,
+    /// The secret of an invitation, until the managers have bound this member to its node.
+    secret: Option<NodeSecret>,
+    /// Whether the host was the only manager in the previous pass. `None` if it was not a member.
+    was_only_manager: Option<bool>,
+    left_at: Option<Instant>,
+    has_plugin: bool,
+}
+
+impl MemberSync {
+    pub async fn receive(&mut self, driver: &Driver, node: &str) -> Result<()> {
+        self.messages = messages::receive(&driver.docker, node).await?;
+        Ok(())
+    }
+
+    /// Returns whether the host must stay outside the cluster, because an administrator has just run
+    /// `overlay leave`. The cluster ends with its last manager, so the swarm must then forget it.
+    pub async fn has_just_left(&mut self, driver: &Driver, manages_swarm: bool) -> Result<bool> {
+        if let Some(cluster) = driver.agent.read_cluster() {
+            self.was_only_manager = Some(cluster.is_manager() && cluster.managers().count() == 1);
+            self.left_at = None;
+        } else if driver.agent.current.membership_state() == MembershipState::NotMember {
+            if self.was_only_manager == Some(true) && manages_swarm {
+                records::remove_all(&driver.docker).await?;
+            }
+            if self.was_only_manager.take().is_some() {
+                self.left_at = Some(Instant::now());
+            }
+        }
+        Ok(self.left_at.is_some_and(|at| at.elapsed() < REJOIN_DELAY))
+    }
+
+    /// Returns whether work remains.
+    pub async fn sync(
+        &mut self,
+        driver: &Driver,
+        admission: &SwarmAdmission,
+        info: &SwarmInfo,
+        swarm: Option<(&Swarm, &Directory)>,
+    ) -> Result<bool> {
+        let (node, mut is_busy) = (info.node_id.as_str(), false);
+        let mut invitation = swarm.map(|(swarm, it)| (None, it.invitation(&swarm.key, node)));
+        for (volume, message) in self.messages.clone() {
+            match message.content {
+                Content::Invitation(it) if invitation.is_none() => {
+                    invitation = Some((Some(volume), it))
+                }
+                _ => {
+                    self.discard(driver, &volume).await?;
+                    promote_sender(driver, &message).await?;
+                }
+            }
+        }
+        let mut result = Ok(());
+        if let Some((volume, invitation)) = invitation {
+            admission.set_identity(Some((node, &invitation.secret)));
+            let accepted = self.accept(driver, node, &invitation).await;
+            admission.set_identity(None);
+            match (accepted, volume) {
+                (Ok(true), Some(volume)) => self.discard(driver, &volume).await?,
+                (Ok(is_done), _) => is_busy = !is_done,
+                (Err(error), _) => result = Err(error),
+            }
+        }
+        let cluster = driver.agent.read_cluster();
+        if let Some(cluster) = cluster.filter(|it| !it.followed.swarm.is_empty()) {
+            let is_bound = cluster.node_of(cluster.own) == Some(node);
+            self.secret.take_if(|_| is_bound);
+            driver.agent.announce(&Announcement {
+                node: node.to_owned(),
+                proof: self
+                    .secret
+                    .as_ref()
+                    .map(|it| it.proof(cluster.own))
+                    .unwrap_or_default(),
+                manages: info
+                    .managed_swarm()
+                    .map(|it| it.id.clone())
+                    .unwrap_or_default(),
+            });
+            if is_bound && !self.has_plugin {
+                ensure_plugin(driver).await?;
+                self.has_plugin = true;
+            }
+        }
+        result.map(|()| is_busy)
+    }
+
+    async fn discard(&mut self, driver: &Driver, volume: &str) -> Result<()> {
+        messages::discard(&driver.docker, volume).await?;
+        self.messages.retain(|(name, _)| name != volume);
+        Ok(())
+    }
+
+    /// Takes the next step. Returns whether the host has no further use for `invitation`.
+    async fn accept(
+        &mut self,
+        driver: &Driver,
+        node: &str,
+        invitation: &Invitation,
+    ) -> Result<bool> {
+        let Some(cluster) = driver.agent.read_cluster() else {
+            match driver.agent.current.membership_state() {
+                MembershipState::NotMember => join(driver, node, invitation).await?,
+                MembershipState::Evicted => self.leave(driver).await?,
+                _ => {}
+            }
+            return Ok(false);
+        };
+        match plan::respond(&cluster, node, invitation) {
+            Response::Discard => return Ok(true),
+            Response::Prove => self.secret = Some(invitation.secret.clone()),
+            Response::Leave => self.leave(driver).await?,
+            Response::Rejoin => {
+                let view = driver.agent.current.runtime()?.view();
+                let index = view.peers.get(&view.node).map(|it| it.index);
+                match request_join(driver, invitation, None).await {
+                    // The cluster had forgotten this member, so its addresses are invalid.
+                    Ok(joined) if Some(joined.index) != index => self.leave(driver).await?,
+                    Ok(_) => {}
+                    // The status already reports that the managers are unreachable.
+                    Err(error) => tracing::debug!(%error, "failed to join the cluster again"),
+                }
+            }
+            Response::Refuse => refuse!(
+                "the swarm uses cluster {}, but this host belongs to cluster {}{REMEDY}run \
+                 `overlay leave --force` if this host should change clusters",
+                invitation.cluster,
+                cluster.id
+            ),
+        }
+        Ok(false)
+    }
+
+    async fn leave(&mut self, driver: &Driver) -> Result<()> {
+        tracing::warn!("this host leaves a cluster that it can no longer use, and joins again");
+        self.was_only_manager = None;
+        Ok(driver
+            .agent
+            .api()
+            .leave(LeaveRequest { force: true })
+            .await
+            .map(drop)?)
+    }
+}
+
+async fn join(driver: &Driver, node: &str, invitation: &Invitation) -> Result<()> {
+    let mut joined = request_join(driver, invitation, None).await;
+    // The nodes of a swarm can share a host name.
+    if joined.as_ref().is_err_and(|it| it.code == Code::Forbidden) {
+        let default = driver.agent.default_name().as_str();
+        let name = format!("{default:.56}-{node:.6}");
+        joined = request_join(driver, invitation, NodeName::new(name).ok()).await;
+    }
+    let joined = joined.context("cannot join the cluster of this host's swarm")?;
+    tracing::info!(cluster = %joined.cluster, "joined the cluster of this host's swarm");
+    Ok(())
+}
+
+async fn request_join(
+    driver: &Driver,
+    invitation: &Invitation,
+    name: Option<NodeName>,
+) -> Result<Membership, ApiError> {
+    let request = JoinRequest {
+        token: invitation.token.clone(),
+        managers: invitation.managers.clone(),
+        advertise: Vec::new(),
+        listen: None,
+        name,
+        labels: Labels::default(),
+    };
+    driver.agent.api().join(request).await
+}
+
+/// Handles a [`Content::Promotion`], and ignores other messages.
+async fn promote_sender(driver: &Driver, message: &Message) -> Result<()> {
+    let age = overlay_program::clock::now().0.abs_diff(message.sent);
+    if let Content::Promotion { cluster, member } = message.content
+        && age < MAX_REQUEST_AGE
+        && driver
+            .agent
+            .read_cluster()
+            .is_some_and(|it| it.id == cluster && it.is_manager())
+    {
+        tracing::info!(%member, "promoting a manager of this host's swarm");
+        let update = NodeUpdate {
+            role: Some(Role::Manager),
+            ..NodeUpdate::default()
+        };
+        let promoted = driver
+            .agent
+            .api()
+            .update_node(member.to_string(), update)
+            .await;
+        promoted.context("cannot promote a manager of the swarm")?;
+    }
+    Ok(())
+}
+
+/// Installs the managed plugin. A plugin that the administrator has disabled stays disabled.
+async fn ensure_plugin(driver: &Driver) -> Result<()> {
+    match driver.docker.plugin().await? {
+        Some(plugin) if plugin.enabled => Ok(()),
+        Some(_) => refuse!(
+            "the Docker plugin is disabled, so this host runs no task of an overlay \
+             network{REMEDY}run `overlay docker enable-swarm`"
+        ),
+        None => {
+            // A task, because an interruption could leave the plugin disabled.
+            let docker = driver.docker.clone();
+            let installed = tokio::spawn(async move { docker.install_plugin_or_remove().await });
+            installed.await?.context("cannot install the Docker plugin")
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Delivers a message from a swarm manager to the agent on one swarm node.
+//!
+//! The sender creates a service whose only task is constrained to that node. The task has a volume
+//! with the message in a label, and an image that cannot exist. Docker creates the volume, and then
+//! rejects the task (`Prepare` in moby's `daemon/cluster/executor/container/controller.go`).
+//! Nothing is pulled and nothing runs. The volume waits for an agent that is installed later.
+
+use std::{net::SocketAddr, time::Duration};
+
+use anyhow::{Context as _, Result};
+use overlay_api::SecretText;
+use overlay_cluster::id::{ClusterId, NodeId};
+use overlay_primitives::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+use zeroize::Zeroizing;
+
+use super::keys::{NodeSecret, fingerprint};
+use crate::client::DockerClient;
+
+/// The label of the services and volumes that carry messages.
+const LABEL: &str = "overlay.swarm-message";
+/// The volume's label with the message. Docker's debug log masks the values of this name.
+const CONTENT_LABEL: &str = "secret";
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Message {
+    /// The ID of the receiving swarm node.
+    pub node: String,
+    pub sent: Timestamp,
+    pub content: Content,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Content {
+    Invitation(Invitation),
+    /// Asks a manager of `cluster` to promote `member`, which manages the swarm. The receiver can
+    /// trust the sender, because a swarm manager can run any command on every swarm node.
+    Promotion {
+        cluster: ClusterId,
+        member: NodeId,
+    },
+}
+
+/// Everything that a swarm node needs to join the cluster, or to prove its ID as a member.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Invitation {
+    pub cluster: ClusterId,
+    pub incarnation: u32,
+    pub token: SecretText,
+    pub managers: Vec<SocketAddr>,
+    pub secret: NodeSecret,
+}
+
+impl Message {
+    pub fn new(node: &str, content: Content) -> Self {
+        Self {
+            node: node.to_owned(),
+            sent: overlay_program::clock::now().0,
+            content,
+        }
+    }
+
+    /// Returns the name of the service and of the volume. A repeated invitation has the same name,
+    /// so a host without an agent collects no further volumes.
+    pub fn name(&self) -> String {
+        let text = match &self.content {
+            Content::Invitation(invitation) => to_json(invitation),
+            Content::Promotion { .. } => to_json(self),
+        };
+        format!("ovl-message-{}", fingerprint(&text))
+    }
+
+    fn service_spec(&self) -> Value {
+        let (name, image) = (self.name(), format!("sha256:{:064}", 0));
+        let volume = json!({
+            "Labels": {LABEL: "true", CONTENT_LABEL: *to_json(self)},
+            "DriverConfig": {"Name": "local"},
+        });
+        let mount = json!({"Type": "volume", "Source": name, "Target": "/message", "VolumeOptions": volume});
+        json!({
+            "Name": name,
+            "Labels": {LABEL: "true"},
+            "Mode": {"Replicated": {"Replicas": 1}},
+            "TaskTemplate": {
+                "ContainerSpec": {"Image": image, "Mounts": [mount]},
+                "Placement": {"Constraints": [format!("node.id=={}", self.node)]},
+                "RestartPolicy": {"Condition": "none"},
+            },
+        })
+    }
+
+    /// Returns when the receiving node has stored the message.
+    pub async fn send(&self, docker: &DockerClient) -> Result<()> {
+        let (name, spec) = (self.name(), self.service_spec());
+        let deliver = async {
+            docker.create_object("services", &spec).await?;
+            while !docker.has_rejected_task(&name).await? {
+                sleep(POLL_INTERVAL).await;
+            }
+            anyhow::Ok(())
+        };
+        let delivered = timeout(DELIVERY_TIMEOUT, deliver).await;
+        docker.remove_object("services", &name).await?;
+        delivered.context("the swarm did not assign a task to the node")?
+    }
+}
+
+fn to_json(value: &impl Serialize) -> Zeroizing<String> {
+    Zeroizing::new(serde_json::to_string(value).expect("a message has only text keys"))
+}
+
+/// Returns the newest message of each kind for the swarm node `node`, with the name of its volume.
+/// Removes all other messages.
+pub async fn receive(docker: &DockerClient, node: &str) -> Result<Vec<(String, Message)>> {
+    let volumes = docker.volumes_with(LABEL).await?.into_iter();
+    let mut found = Vec::from_iter(volumes.map(|volume| {
+        let text = volume.labels.get(CONTENT_LABEL);
+        let message = text.and_then(|it| serde_json::from_str::<Message>(it.expose()).ok());
+        (volume.name, message.filter(|it| it.node == node))
+    }));
+    found.sort_by_key(|(_, message)| message.as_ref().map(|it| it.sent));
+    let mut newest: Vec<(String, Message)> = Vec::new();
+    let kind = |it: &Message| std::mem::discriminant(&it.content);
+    for (volume, message) in found.into_iter().rev() {
+        match message.filter(|new| newest.iter().all(|(_, it)| kind(it) != kind(new))) {
+            Some(message) => newest.push((volume, message)),
+            None => discard(docker, &volume).await?,
+        }
+    }
+    Ok(newest)
+}
+
+pub async fn discard(docker: &DockerClient, volume: &str) -> Result<()> {
+    Ok(docker.remove_object("volumes", volume).await?)
+}
+
+/// Removes the services that an interrupted sender has left.
+pub async fn remove_services(docker: &DockerClient) -> Result<()> {
+    for name in docker.services_with(LABEL).await? {
+        docker.remove_object("services", &name).await?;
+    }
+    Ok(())
+}

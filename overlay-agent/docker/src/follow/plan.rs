@@ -1,0 +1,246 @@
+//! Decides how the cluster follows a swarm, without I/O.
+
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    names::NodeName,
+};
+use overlay_control::roster::{self, ListedNode, MemberInfo, NodeList, RosterChanges};
+
+use super::{
+    keys::SwarmKey,
+    messages::Invitation,
+    rows::{Binding, Bindings, Followed},
+};
+use crate::client::follow_queries::SwarmNode;
+
+/// A swarm as one of its managers sees it.
+#[derive(Debug)]
+pub struct Swarm {
+    pub id: String,
+    /// The ID of this host's node.
+    pub own: String,
+    pub key: SwarmKey,
+    pub has_autolock: bool,
+    pub nodes: BTreeMap<String, SwarmNode>,
+}
+
+/// The cluster as this member sees it.
+#[derive(Debug, Clone)]
+pub struct Cluster {
+    pub id: ClusterId,
+    pub incarnation: u32,
+    pub own: NodeId,
+    pub has_lost_managers: bool,
+    pub followed: Followed,
+    pub bindings: Bindings,
+    pub members: BTreeMap<NodeId, Member>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Member {
+    pub name: NodeName,
+    pub addresses: Vec<IpAddr>,
+    pub is_manager: bool,
+    pub is_up: bool,
+}
+
+impl Cluster {
+    pub fn follows(&self, swarm: &Swarm) -> bool {
+        self.followed.swarm == swarm.id
+    }
+
+    pub fn is_manager(&self) -> bool {
+        self.members.get(&self.own).is_some_and(|it| it.is_manager)
+    }
+
+    pub fn managers(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+        let all = self.members.iter().map(|(id, it)| (*id, it));
+        all.filter(|(_, it)| it.is_manager)
+    }
+
+    /// Returns the node of `member` in the swarm that the cluster follows.
+    pub fn node_of(&self, member: NodeId) -> Option<&str> {
+        let binding = self.bindings.get(&member)?;
+        (binding.swarm == self.followed.swarm).then_some(&binding.node)
+    }
+
+    /// Returns each swarm node that has a member, and whether such a member is up.
+    pub fn bound_nodes(&self) -> BTreeMap<&str, bool> {
+        let mut nodes = BTreeMap::new();
+        for (id, member) in &self.members {
+            if let Some(node) = self.node_of(*id) {
+                *nodes.entry(node).or_default() |= member.is_up;
+            }
+        }
+        nodes
+    }
+
+    /// Returns the swarm node of each manager.
+    pub fn manager_nodes(&self) -> Vec<Option<String>> {
+        let nodes = self.managers().map(|(id, _)| self.node_of(id));
+        nodes.map(|it| it.map(str::to_owned)).collect()
+    }
+}
+
+/// Returns the manager that applies the swarm's changes. It must manage the swarm too, because
+/// only such a host can list the swarm's nodes.
+pub fn coordinator(cluster: &Cluster, swarm: &Swarm, leader: Option<NodeId>) -> Option<NodeId> {
+    let is_able = |id| {
+        let node = cluster.node_of(id).and_then(|it| swarm.nodes.get(it));
+        node.is_some_and(|it| it.is_reachable)
+    };
+    let able = cluster
+        .managers()
+        .filter(|(id, it)| it.is_up && is_able(*id));
+    able.map(|(id, _)| id).min_by_key(|id| Some(*id) != leader)
+}
+
+/// Plans the next role change and the evictions. `members` are named by their swarm nodes.
+pub fn roster_changes<'a>(members: &'a [MemberInfo], swarm: &Swarm) -> RosterChanges<'a> {
+    let agents: BTreeMap<_, _> = members.iter().map(|it| (it.node.as_str(), it.id)).collect();
+    let mut nodes = NodeList::new();
+    for node in swarm.nodes.values() {
+        let listed = ListedNode {
+            is_control_plane: node.is_manager,
+            is_manager_eligible: node.is_manager,
+            agent: agents.get(node.id.as_str()).copied(),
+            is_ready: node.is_ready,
+            is_leaving: false,
+        };
+        nodes.insert(&node.id, listed);
+    }
+    // A worker of the swarm never gets the CA key, even if the swarm has only two managers.
+    let mut managers = nodes.clone();
+    managers.retain(|_, it| it.is_control_plane);
+    roster::changes(
+        members,
+        &nodes,
+        &roster::desired_managers(members, &managers),
+    )
+}
+
+/// Returns the members that are down, and whose place another host has taken or tries to take.
+pub fn replaced_members(cluster: &Cluster) -> Vec<NodeId> {
+    let nodes = cluster.bound_nodes();
+    let is_replaced = |id: &NodeId| {
+        let node = cluster.node_of(*id);
+        node.is_some_and(|it| nodes[it] || cluster.bindings[id].is_replaced)
+    };
+    let down = cluster.members.iter().filter(|(_, it)| !it.is_up);
+    down.map(|(id, _)| *id).filter(is_replaced).collect()
+}
+
+/// Returns the nodes that should run a member and can receive an invitation. The swarm assigns no
+/// task to a drained worker, but a manager reads its invitation from the swarm.
+pub fn expected_nodes(swarm: &Swarm) -> impl Iterator<Item = &SwarmNode> {
+    let nodes = swarm.nodes.values();
+    nodes.filter(|it| it.is_ready && !it.is_ignored && (it.is_active || it.is_manager))
+}
+
+/// Returns whether the swarm has lost so many of the cluster's managers that they cannot form a
+/// quorum again. `managers` are their swarm nodes, and `wiped` is a node whose member has no state.
+pub fn are_managers_gone(managers: &[Option<String>], swarm: &Swarm, wiped: Option<&str>) -> bool {
+    let survives = |id: &String| {
+        let node = swarm.nodes.get(id).filter(|_| Some(id.as_str()) != wiped);
+        node.is_some_and(|it| it.is_ready || it.is_reachable)
+    };
+    let survivors = managers
+        .iter()
+        .filter(|it| it.as_ref().is_none_or(survives));
+    survivors.count() * 2 <= managers.len()
+}
+
+/// Returns the workers of the swarm that probably run a manager of the cluster.
+pub fn likely_manager_nodes<'a>(cluster: &Cluster, swarm: &'a Swarm) -> Vec<&'a SwarmNode> {
+    let runs_manager = |node: &&SwarmNode| {
+        cluster.managers().any(|(id, member)| {
+            cluster.node_of(id) == Some(&node.id)
+                || node
+                    .address
+                    .is_some_and(|it| member.addresses.contains(&it))
+                || node.hostname.eq_ignore_ascii_case(member.name.as_str())
+        })
+    };
+    let nodes = swarm
+        .nodes
+        .values()
+        .filter(|it| it.is_ready && it.is_active);
+    nodes.filter(runs_manager).collect()
+}
+
+/// The decision on a host that has proven its swarm node.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Admission {
+    Admit,
+    /// The host can join after the eviction of this member.
+    Replace(NodeId, Binding),
+    /// The node has a running member, or another join is in progress.
+    NodeTaken,
+}
+
+/// Decides on the host that runs on the swarm node `node`, and asks to join as `member`.
+pub fn admit(
+    cluster: &Cluster,
+    swarm: &Swarm,
+    (member, node): (NodeId, &str),
+    addresses: &[IpAddr],
+) -> Admission {
+    let others = cluster.bindings.iter();
+    for (id, binding) in others.filter(|(id, it)| **id != member && it.swarm == swarm.id) {
+        let known = cluster.members.get(id);
+        // A host that was reinstalled has its former address, but a new swarm node.
+        let has_address =
+            known.is_some_and(|it| it.addresses.iter().any(|a| addresses.contains(a)));
+        let is_node_down = swarm.nodes.get(&binding.node).is_none_or(|it| !it.is_ready);
+        let is_down = known.is_some_and(|it| !it.is_up);
+        if is_down && (binding.node == node || (has_address && is_node_down)) {
+            let marked = Binding {
+                is_replaced: true,
+                ..binding.clone()
+            };
+            return Admission::Replace(*id, marked);
+        }
+        if binding.node == node {
+            return Admission::NodeTaken;
+        }
+    }
+    Admission::Admit
+}
+
+/// What a member does with an invitation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Response {
+    /// The member has its binding and reaches the managers.
+    Discard,
+    Prove,
+    Rejoin,
+    /// The member's cluster has followed a swarm and has no managers left.
+    Leave,
+    /// The member belongs to another cluster.
+    Refuse,
+}
+
+/// Decides for a member on the swarm node `node`.
+pub fn respond(cluster: &Cluster, node: &str, invitation: &Invitation) -> Response {
+    let bound = cluster.node_of(cluster.own);
+    if invitation.cluster != cluster.id {
+        return match bound.is_some() && cluster.has_lost_managers {
+            true => Response::Leave,
+            false => Response::Refuse,
+        };
+    }
+    // A manager without a quorum waits for the other managers, or for a restore.
+    let is_stranded = cluster.has_lost_managers && !cluster.is_manager();
+    if invitation.incarnation > cluster.incarnation || is_stranded {
+        Response::Rejoin
+    } else if bound == Some(node) {
+        Response::Discard
+    } else {
+        Response::Prove
+    }
+}

@@ -1,0 +1,93 @@
+//! Builds the problems that `overlay status` reports about a swarm, without I/O.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use overlay_api::status::{Problem, Severity};
+use overlay_cluster::names::sanitize_for_error;
+use overlay_primitives::{diagnostic::ProblemCode, text::name_list::abbreviate};
+
+use super::plan::{self, Cluster, Swarm};
+use crate::client::follow_queries::IGNORE_LABEL;
+
+/// How long a node may take to join, or to report its plugin.
+const JOIN_DELAY: Duration = Duration::from_secs(15);
+const MAX_LISTED: usize = 50;
+
+/// The swarm nodes that cannot run tasks of overlay networks, and since when.
+#[derive(Debug, Default)]
+pub struct MissingNodes(BTreeMap<String, Instant>);
+
+impl MissingNodes {
+    pub fn update(&mut self, cluster: &Cluster, swarm: &Swarm, now: Instant) -> Option<Problem> {
+        let (follows, bound) = (cluster.follows(swarm), cluster.bound_nodes());
+        // A cluster that was set up by hand serves the swarm only if a node has the plugin.
+        let is_used = follows || swarm.nodes.values().any(|it| it.has_plugin);
+        let missing = plan::expected_nodes(swarm).filter(|it| match follows {
+            true => !bound.contains_key(it.id.as_str()),
+            false => is_used && !it.has_plugin,
+        });
+        let since = |id| self.0.get(id).copied().unwrap_or(now);
+        self.0 = missing.map(|it| (it.id.clone(), since(&it.id))).collect();
+        let late = self
+            .0
+            .iter()
+            .filter(|(_, since)| now - **since >= JOIN_DELAY);
+        let mut names =
+            Vec::from_iter(late.map(|(id, _)| sanitize_for_error(&swarm.nodes[id].hostname)));
+        names.sort();
+        if names.is_empty() {
+            return None;
+        }
+        let (lack, remedy) = match follows {
+            true => (
+                "have not joined the cluster",
+                "install the overlay package on them, or run `overlay status` there to see why",
+            ),
+            false => (
+                "lack the overlay's plugin",
+                "install the overlay package on them, and run `overlay init --swarm` here; or join \
+                 them by hand, and run `overlay docker enable-swarm` there",
+            ),
+        };
+        Some(Problem {
+            severity: Severity::Warning,
+            code: ProblemCode::DOCKER_SWARM_NODE_MISSING,
+            subjects: Vec::new(),
+            message: format!(
+                "these swarm nodes {lack}, so they run no task of an overlay network: {}",
+                abbreviate(
+                    &Vec::from_iter(names.iter().map(String::as_str)),
+                    MAX_LISTED
+                )
+            ),
+            remedy: format!(
+                "{remedy}; to leave a node out, run `docker node update --label-add \
+                 {IGNORE_LABEL}=true NODE`"
+            ),
+        })
+    }
+}
+
+pub fn keys_unlocked() -> Problem {
+    Problem {
+        severity: Severity::Warning,
+        code: ProblemCode::DOCKER_SWARM_KEYS_UNLOCKED,
+        subjects: Vec::new(),
+        message: "the swarm has autolock, but this manager's disk holds the overlay's CA key \
+                  without an unlock key"
+            .into(),
+        remedy: "run `overlay autolock on` on each manager".into(),
+    }
+}
+
+pub fn sync_failed(error: &anyhow::Error) -> Problem {
+    let code = ProblemCode::DOCKER_SWARM_SYNC_FAILED;
+    let mut problem = Problem::from_error(Severity::Warning, code, &format_args!("{error:#}"));
+    if problem.remedy.is_empty() {
+        problem.remedy = "check `docker node ls`; the agent retries by itself".into();
+    }
+    problem
+}

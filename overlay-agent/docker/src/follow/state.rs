@@ -1,0 +1,142 @@
+//! Reads the swarm and the cluster for [`plan`](super::plan), and writes the cluster's rows.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use overlay_api::ApiError;
+use overlay_api_server::Backend as _;
+use overlay_cluster::{
+    id::NodeId,
+    identity::Role,
+    replicated::command::Command,
+    rows::log::{RowWrite, Rows},
+};
+use overlay_daemon::agent::{AgentBackend, lookup::visible_rows};
+
+use super::{
+    keys::SwarmKey,
+    plan::{Cluster, Member, Swarm},
+    records::Directory,
+    rows::{Announcement, Binding, Followed},
+};
+use crate::{agent::DockerHandle, client::DockerClient};
+
+/// Reads the swarm in which this host is the node `own`. Fails unless the host manages that swarm
+/// and the swarm has a leader.
+pub async fn read_swarm(docker: &DockerClient, own: &str) -> Result<Swarm> {
+    let settings = docker.swarm_security().await?;
+    let token = &settings.join_tokens.manager;
+    ensure!(!token.expose().is_empty(), "Docker shows no join token");
+    let nodes = docker.swarm_nodes().await?.into_iter();
+    let swarm = Swarm {
+        own: own.to_owned(),
+        key: SwarmKey::new(token),
+        has_autolock: settings.has_autolock(),
+        nodes: nodes.map(|it| (it.id.clone(), it)).collect(),
+        id: settings.id,
+    };
+    ensure!(
+        swarm.nodes.contains_key(own),
+        "this host has changed swarms"
+    );
+    Ok(swarm)
+}
+
+impl DockerHandle {
+    pub fn follows_swarm(&self) -> bool {
+        !self.followed().swarm.is_empty()
+    }
+
+    /// Returns the IDs of the dissolved swarms that the cluster used to follow.
+    pub fn former_swarms(&self) -> BTreeSet<String> {
+        self.followed().former.into_iter().collect()
+    }
+
+    fn followed(&self) -> Followed {
+        let read = self
+            .current
+            .runtime()
+            .map(|it| Followed::read(&visible_rows(&it)));
+        read.unwrap_or_default()
+    }
+
+    pub(super) fn api(&self) -> AgentBackend {
+        AgentBackend(self.0.clone())
+    }
+
+    /// Returns `None` unless a node runs and is still a member.
+    pub(super) fn read_cluster(&self) -> Option<Cluster> {
+        let runtime = self.current.runtime().ok().filter(|it| !it.is_evicted())?;
+        let (view, rows, up) = (runtime.view(), visible_rows(&runtime), runtime.live_nodes());
+        let members = view.peers.iter().map(|(id, peer)| {
+            let member = Member {
+                name: peer.name.clone(),
+                addresses: peer.contact.addresses().collect(),
+                is_manager: peer.role == Role::Manager,
+                is_up: *id == view.node || up.contains(id),
+            };
+            (*id, member)
+        });
+        Some(Cluster {
+            id: view.cluster,
+            incarnation: view.version.incarnation,
+            own: view.node,
+            has_lost_managers: runtime.has_lost_managers(),
+            followed: Followed::read(&rows),
+            bindings: Binding::all(&rows),
+            members: members.collect(),
+        })
+    }
+
+    /// Builds the directory record. Fails unless this node is a manager with a quorum.
+    pub(super) async fn directory(&self, cluster: &Cluster) -> Result<Directory, ApiError> {
+        let token = self.api().token(Role::Worker).await?;
+        Ok(Directory {
+            cluster: cluster.id,
+            incarnation: cluster.incarnation,
+            token: token.token,
+            managers: token.managers,
+            manager_nodes: cluster.manager_nodes(),
+        })
+    }
+
+    /// Commits the write that `plan` returns for the current rows.
+    pub(super) async fn write_rows(
+        &self,
+        plan: impl FnOnce(&Rows) -> RowWrite,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let write = plan(&visible_rows(&runtime));
+        let written = write.rows.clone();
+        runtime.upstream.propose(Command::WriteRows(write)).await?;
+        // A follower applies the write later than the leader.
+        let is_visible = |rows: &Rows| {
+            written.iter().all(|(key, row)| {
+                rows.get(key).map(|it| &it.fields) == row.as_ref().map(|(_, fields)| fields)
+            })
+        };
+        runtime.wait_for_view(|view| is_visible(&view.rows)).await;
+        Ok(())
+    }
+
+    pub(super) async fn bind(&self, member: NodeId, to: Option<&Binding>) -> Result<(), ApiError> {
+        self.write_rows(|rows| Binding::change(rows, member, to))
+            .await
+    }
+
+    pub(super) fn announcement_of(&self, member: NodeId) -> Announcement {
+        let runtime = self.current.runtime().ok();
+        let found = runtime.and_then(|it| it.read(|machine| machine.node_row(member)));
+        found.unwrap_or_default()
+    }
+
+    pub(super) fn announce(&self, announcement: &Announcement) {
+        if let Ok(runtime) = self.current.runtime()
+            && self.announcement_of(runtime.view().node) != *announcement
+            && let Err(error) =
+                runtime.update(|it, now, rng| it.publish_node_row(announcement, now, rng))
+        {
+            tracing::debug!(%error, "failed to announce this host's swarm node");
+        }
+    }
+}
