@@ -3,8 +3,9 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 93] = [
+const EXAMPLES: [&str; 95] = [
     "init --advertise 192.0.2.1",
+    "init --swarm",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
     "network create --encrypted --subnet 10.0.9.0/24 my-net",
@@ -16,6 +17,7 @@ const EXAMPLES: [&str; 93] = [
     "network connect my-net pid:4711",
     "network disconnect my-net pid:4711",
     "network prune --yes",
+    "network egress-default on",
     "endpoint attach my-net --netns web --name web",
     "endpoint detach my-net web",
     "endpoint ls --filter network=my-net",

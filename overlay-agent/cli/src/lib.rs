@@ -63,6 +63,7 @@ mod stop;
 mod store;
 mod store_options;
 mod support_bundle;
+mod swarm;
 mod table;
 mod terminal;
 #[cfg(test)]

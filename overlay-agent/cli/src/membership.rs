@@ -40,12 +40,16 @@ struct NodeOptions {
 
 #[derive(Debug, clap::Args)]
 pub struct InitArguments {
+    /// Follow this host's Docker Swarm: its nodes become members, and its managers become managers.
+    /// Adopts the cluster to which this host already belongs
+    #[arg(long)]
+    swarm: bool,
     /// Addresses at which other nodes can reach this node: one address, or one IPv4 and one IPv6
-    /// address
+    /// address [default with --swarm: the swarm node's address]
     #[arg(
         long,
         visible_alias = "advertise-addr",
-        required = true,
+        required_unless_present = "swarm",
         value_name = "ADDR[,ADDR]",
         value_delimiter = ',',
         value_parser = values::parse_address
@@ -107,6 +111,9 @@ pub struct JoinArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct LeaveArguments {
+    /// Only stop following the Docker Swarm. All nodes stay in the cluster, including this one
+    #[arg(long, conflicts_with = "force")]
+    swarm: bool,
     /// Leave even if this node is a manager, has attached endpoints, or cannot reach a manager
     #[arg(short, long)]
     force: bool,
@@ -129,7 +136,10 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
         settings.check().map_err(CliError::input)?;
     }
     let port = vxlan_port.unwrap_or(ClusterSettings::default().port);
-    if let Some(others) = other_port_users(port).await {
+    // A swarm always uses the port for its own networks.
+    if !arguments.swarm
+        && let Some(others) = other_port_users(port).await
+    {
         context.terminal.eprint_line(format!(
             "UDP port {port} is also used by {others}. Sharing the port works unless two \
              networks have the same VNI. Use `--vxlan-port` to choose a different port for the \
@@ -147,6 +157,9 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
         vxlan_port,
         store,
     };
+    if arguments.swarm {
+        return super::swarm::init(context, &request, arguments.format).await;
+    }
     let response = context.client.init(&request).await?;
     context.print(arguments.format, &response, || {
         render_init_result(&response)
@@ -256,6 +269,13 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
 }
 
 pub async fn leave(context: &mut Context, arguments: &LeaveArguments) -> Result<Outcome, CliError> {
+    if arguments.swarm {
+        context.client.unfollow_orchestrator().await?;
+        context
+            .terminal
+            .print_line("The cluster follows no swarm.")?;
+        return Ok(Outcome::Success);
+    }
     context.terminal.confirm(
         arguments.yes,
         "This node will leave the cluster, and its endpoints will be disconnected from their \

@@ -313,6 +313,26 @@ n2 does not hear this node on UDP 4789
 }
 
 #[tokio::test]
+async fn init_with_a_swarm_shows_its_key_and_waits_for_the_nodes() {
+    let running = TestApiServer::start(FakeBackend::default()).await;
+    let result = run_with(&running, "init --swarm --autolock", TestInput::Piped("")).await;
+    for part in [
+        "follows the swarm",
+        "overlay unlock",
+        "Members: n1\n",
+        "Outside the swarm: db\n",
+    ] {
+        assert!(result.out.contains(part), "{part}: {result:?}");
+    }
+    assert!(!result.out.contains("Not ready") && !result.out.contains("OVL1-"));
+    run_ok(&running, "leave --swarm").await;
+    assert_eq!(
+        running.fake.calls().last().unwrap(),
+        "unfollow_orchestrator"
+    );
+}
+
+#[tokio::test]
 async fn init_prints_join_instructions() {
     let running = TestApiServer::start(FakeBackend::default()).await;
     let out = run_ok(
