@@ -125,10 +125,6 @@ fn execute(
             let mut init = cluster.command(node, arguments)?;
             command::capture(init.arg("--name").arg(node_name(node)), COMMAND_TIMEOUT)
         }
-        ("overlay", ["docker", "enable-swarm"]) => {
-            docker_hosts()?.enable_swarm(cluster, node)?;
-            Ok(String::new())
-        }
         ("overlay", _) => cluster.overlay(node, arguments),
         ("docker", _) => docker_hosts()?.docker(node, arguments),
         _ => {

@@ -1,6 +1,8 @@
 //! Tests attaching containers to overlay networks with Docker's own commands, using the oldest and
 //! the newest supported Docker release.
 
+mod exec_root;
+pub mod followed_swarm;
 mod names_without_egress;
 mod one_cluster;
 pub mod one_cluster_swarm;

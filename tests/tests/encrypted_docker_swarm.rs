@@ -1,86 +1,44 @@
-//! Tests the commands of the Docker Swarm quick start on three hosts, with encryption.
-
-use std::{collections::BTreeSet, time::Duration};
+//! Tests an encrypted stack on three hosts, from the commands of the Docker Swarm quick start to the
+//! loss of a manager.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
-    container_hosts::DockerHosts,
+    cluster::{Cluster, SETTLE_TIMEOUT, previous_release},
+    container_hosts::{DockerRelease, wait_for_data_planes},
     ensure_invariant,
     lab::eventually,
     quick_start::QuickStart,
 };
 
-use crate::docker_driver::one_cluster_swarm::{SERVER, docker, get};
+use crate::docker_driver::{
+    followed_swarm::world::{
+        Load,
+        Operation::{Destroy, Join, Remove, SetRole},
+        PAYLOAD,
+        Role::{Manager, Worker},
+        World,
+    },
+    one_cluster_swarm::get,
+};
 
-const PAYLOAD: &str = "launch-code-0451";
-/// Three Docker daemons share the guest's only CPU, and need minutes to start a task on a busy host.
-const SWARM_TIMEOUT: Duration = SETTLE_TIMEOUT.saturating_mul(3);
+const WEB: (&str, &str) = ("shop_web", "shop_default");
 
-/// Waits until each host's published port reaches all three tasks. Every host is its own client,
-/// so the underlay carries only the hops between the hosts.
-fn wait_for_all_tasks(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
-    (1..=3).try_for_each(|node| {
-        eventually(SWARM_TIMEOUT, || {
-            let pages = (0..20).map(|_| get(cluster, (node, node), "/"));
-            let pages = pages.collect::<Result<BTreeSet<_>>>()?;
-            let is_complete = pages.len() == 3 && pages.iter().all(|it| it.starts_with(PAYLOAD));
-            ensure!(is_complete, "node {node}: {pages:?}");
-            Ok(())
-        })
-        .with_context(|| {
-            let inspect = ["service", "inspect", "--format=table", "web"];
-            let backends = cluster.overlay_allowing_problems(node, &inspect);
-            let tasks = docker(hosts, node, "service ps --no-trunc web", &[]);
-            let [backends, tasks] =
-                [backends, tasks].map(|it| it.unwrap_or_else(|it| it.to_string()));
-            format!("{backends}\n{tasks}\n{}", cluster.diagnostics())
-        })
-    })
+/// Deploys the stack with the networks of the quick start's file.
+fn deploy(world: &World, guide: &QuickStart) -> Result<()> {
+    let (_, networks) = guide
+        .yaml()?
+        .split_once("\nnetworks:")
+        .context("the file has no networks")?;
+    ensure!(guide.arguments("docker stack deploy ")?.ends_with(" shop"));
+    world.deploy(networks)?;
+    world.check()
 }
 
-#[test]
-fn swarm_service_stays_encrypted_through_a_rotation_and_a_change_of_leader() -> Result<()> {
-    let spec = spec_with_containers(&["a", "b", "c"]);
-    let mut guide = QuickStart::read("swarm");
-    guide.replace("curl ", "curl -fsSm5 --noproxy * ")?;
-    guide.replace("the only peer is", "all 2 peers are")?;
-    let (cluster, mut hosts) = guide.create_docker_cluster(spec)?;
-    guide.follow("Enable the driver", &cluster, Some(&hosts))?;
-    hosts.enable_swarm(&cluster, 3)?;
-    // Only node 1 manages the cluster, and node 2 leads the swarm.
-    hosts.form_swarm(&cluster, &[2, 1, 3])?;
-    let capture = cluster.lab.capture()?;
-    let network = guide.arguments("docker network create ")?;
-    docker(&hosts, 2, &format!("network create {network}"), &[])?;
-    let service = guide.arguments("docker service create ")?;
-    let options = service.strip_suffix(" nginx").context("another image")?;
-    let create = format!("service create -d --no-resolve-image --stop-signal=KILL {options}");
-    // The swarm's own traffic has TLS, so the payload must not appear there either.
-    let payload = format!("--env=V={PAYLOAD}");
-    docker(&hosts, 2, &create, &[&payload, "box", "sh", "-c", SERVER])?;
-    wait_for_all_tasks(&cluster, &hosts)?;
-    guide.follow("Verify", &cluster, Some(&hosts))?;
-    let (_, text) = hosts.docker_expect_failure(2, &["run", "--network=my-net", "box", "true"])?;
-    ensure!(text.contains("not manually attachable"), "{text}");
-
-    cluster.overlay(1, &["keys", "rotate"])?;
-    for _ in 0..20 {
-        get(&cluster, (3, 3), "/")?;
-    }
-    hosts.stop(2)?;
-    eventually(SWARM_TIMEOUT, || {
-        let nodes = docker(&hosts, 1, "node ls", &[])?;
-        let leader = nodes.lines().find(|line| line.contains("Leader"));
-        ensure!(leader.is_some_and(|it| !it.contains("node-2")), "{nodes}");
-        Ok(())
-    })?;
-    hosts.start(2, &[])?;
-    wait_for_all_tasks(&cluster, &hosts)?;
-    let task = hosts.wait_for_task(2, "web")?;
-    let page = hosts.exec(2, &task, &["wget", "-qO-", "web"])?;
-    ensure!(page.starts_with(PAYLOAD), "{page}");
-
+/// Runs `work`, and checks that the underlay carries the stack's pages only as ESP. The swarm's own
+/// traffic has TLS, so the payload must not appear there either.
+fn with_capture(world: &mut World, work: impl FnOnce(&mut World) -> Result<()>) -> Result<()> {
+    let capture = world.cluster.lab.capture()?;
+    work(world)?;
     let wire = capture.stop()?;
     wire.check_complete()?;
     ensure!(wire.esp_count() > 500, "{}", wire.summary());
@@ -89,4 +47,82 @@ fn swarm_service_stays_encrypted_through_a_rotation_and_a_change_of_leader() -> 
         "the payload is on the wire unencrypted"
     );
     Ok(())
+}
+
+#[test]
+fn stack_stays_encrypted_while_nodes_leave_join_and_fail() -> Result<()> {
+    let mut guide = QuickStart::read("swarm");
+    guide.replace("curl ", "curl -fsSm5 --noproxy * ")?;
+    let mut world = World::new(3, &[DockerRelease::Newest])?;
+    world.create_swarm(1)?;
+    world.apply(Join(2, Worker))?;
+    world.apply(Join(3, Worker))?;
+    with_capture(&mut world, |world| {
+        guide.follow("Create the cluster", &world.cluster, None)?;
+        deploy(world, &guide)?;
+        guide.follow("Verify", &world.cluster, Some(&world.hosts))?;
+        let outside = ["run", "--network=shop_default", "box", "true"];
+        let (_, text) = world.hosts.docker_expect_failure(1, &outside)?;
+        ensure!(text.contains("not manually attachable"), "{text}");
+
+        // The eviction rotates the keys.
+        let (load, epoch) = (
+            Load::start(&world.hosts, WEB, 2, 1)?,
+            world.cluster.epoch(1)?,
+        );
+        world.step(&[Remove(3)])?;
+        check_port_is_closed(&world.cluster, 3)?;
+        world.step(&[Join(3, Manager), SetRole(2, Manager)])?;
+        ensure!(world.cluster.epoch(1)? > epoch);
+        load.finish(&world.hosts)?;
+
+        let load = Load::start(&world.hosts, WEB, 2, 3)?;
+        world.cluster.wait_for_voters(2, 3)?;
+        world.step(&[Destroy(1)])?;
+        let task = world.hosts.wait_for_task(2, WEB.0)?;
+        let page = world.hosts.exec(2, &task, &["wget", "-qO-", "web"])?;
+        ensure!(page.starts_with(PAYLOAD), "{page}");
+        load.finish(&world.hosts)
+    })
+}
+
+fn check_port_is_closed(cluster: &Cluster, node: u32) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        let page = get(cluster, (node, node), "/");
+        ensure!(page.is_err(), "a removed node still reaches the tasks");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "repeats `docker_driver::swarm_setup` with encryption: run with --long"]
+fn stack_stays_encrypted_through_an_upgrade_and_the_adoption() -> Result<()> {
+    let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
+    let mut world = World::new(3, &[DockerRelease::Newest])?;
+    let new = world.cluster.agent(1)?.release().to_owned();
+    for node in 1..=3 {
+        let agent = world.cluster.agent_mut(node)?;
+        agent.stop()?;
+        agent.set_release(old.clone());
+    }
+    world.cluster.form(1, &["--vxlan-port=4790"])?;
+    wait_for_data_planes(&world.cluster)?;
+    (1..=3).try_for_each(|node| world.hosts.enable_swarm(&world.cluster, node))?;
+    world.create_swarm(1)?;
+    world.apply(Join(2, Worker))?;
+    world.apply(Join(3, Worker))?;
+    with_capture(&mut world, |world| {
+        deploy(world, &QuickStart::read("swarm"))?;
+        let load = Load::start(&world.hosts, WEB, 2, 3)?;
+        for node in 1..=3 {
+            world
+                .cluster
+                .agent_mut(node)?
+                .restart_with_release(new.clone())?;
+            world.check()?;
+        }
+        world.cluster.overlay(1, &["init", "--swarm"])?;
+        world.step(&[SetRole(2, Manager), SetRole(3, Manager)])?;
+        load.finish(&world.hosts)
+    })
 }

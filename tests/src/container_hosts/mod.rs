@@ -32,8 +32,8 @@ use std::{fs, iter, path::PathBuf, process::Command};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-pub use self::runtimes::CriRuntime;
 use self::{dockerd::Dockerd, host::Host};
+pub use self::{runtimes::CriRuntime, swarm::use_stripped_binaries};
 use crate::{
     cluster::{self, COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
     lab::{

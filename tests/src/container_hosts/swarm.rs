@@ -68,19 +68,25 @@ impl DockerHosts {
         )?;
         let token = self.docker(leader, &["swarm", "join-token", "-q", "manager"])?;
         for &node in others {
-            match self.docker(node, &["swarm", "join", "--token", &token, &address]) {
-                // The command gives up after 20 seconds, which a busy machine can exceed.
-                Err(error) if format!("{error:#}").contains("will continue in the background") => {
-                    self.wait_until_swarm_manager(node).context(error)?;
-                }
-                result => drop(result?),
-            }
+            self.join_swarm(node, &token, &address)?;
         }
         Ok(())
     }
 
-    fn wait_until_swarm_manager(&self, node: u32) -> Result<()> {
-        eventually(SETTLE_TIMEOUT, || self.docker(node, &["node", "ls"])).map(drop)
+    /// Joins a node to the swarm of the manager at `address`.
+    pub fn join_swarm(&self, node: u32, token: &str, address: &str) -> Result<()> {
+        match self.docker(node, &["swarm", "join", "--token", token, address]) {
+            // The command gives up after 20 seconds, which a busy machine can exceed.
+            Err(error) if format!("{error:#}").contains("will continue in the background") => {
+                let joined = eventually(SETTLE_TIMEOUT, || {
+                    let swarm = &self.api(node, "GET", "/info", None)?["Swarm"];
+                    ensure!(swarm["LocalNodeState"] == "active", "{swarm}");
+                    Ok(())
+                });
+                joined.context(error)
+            }
+            result => result.map(drop),
+        }
     }
 
     /// Runs `docker stack deploy` on a node, with `file` as the stack file.
@@ -134,4 +140,21 @@ impl DockerHosts {
             )
         })
     }
+}
+
+/// Makes all agents start without debug information. An agent builds the plugin from its own
+/// binary, which Docker compresses and hashes.
+pub fn use_stripped_binaries(cluster: &mut Cluster) -> Result<()> {
+    let directory = cluster.lab.directory().join("stripped");
+    fs::create_dir(&directory)?;
+    for name in ["overlay", "overlay-agent"] {
+        let mut strip = Command::new("strip");
+        strip.arg("-o").arg(directory.join(name));
+        strip.arg(cluster.agent(1)?.release().with_file_name(name));
+        command::capture(&mut strip, SETTLE_TIMEOUT)?;
+    }
+    for agent in &mut cluster.agents {
+        agent.set_release(directory.join("overlay"));
+    }
+    Ok(())
 }

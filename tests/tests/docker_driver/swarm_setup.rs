@@ -6,8 +6,10 @@ use overlay_tests::{
     container_hosts::{DockerHosts, DockerRelease, wait_for_data_planes},
     lab::{eventually, overlay_binary},
 };
+use serde_json::{Value, json};
 
 use super::{
+    followed_swarm::world::Load,
     one_cluster_swarm::{SERVER, docker, wait_for_problem},
     run_container, two_hosts, wait_for_ping, wait_for_published_port,
 };
@@ -80,7 +82,7 @@ fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
 #[test]
 fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
     let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
-    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
     let mut hosts = DockerHosts::new(&mut cluster, &[DockerRelease::Newest])?;
     for node in [1, 2] {
         cluster.agent_mut(node)?.set_release(old.clone());
@@ -113,10 +115,13 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
         hosts.wait_for_task(1, "blue")?,
         hosts.wait_for_task(2, "blue")?,
     ];
+    let load = Load::start(&hosts, ("blue", "blue"), 1, 2)?;
     upgrade(&mut cluster, &hosts, 1)?;
     deploy("green", &[])?;
     ["blue", "green"].into_iter().try_for_each(check_names)?;
     upgrade(&mut cluster, &hosts, 2)?;
+    adopt(&cluster)?;
+    load.finish(&hosts)?;
     wait_for_published_port(&cluster)?;
     for (node, task) in (1..).zip(&tasks) {
         eventually(SETTLE_TIMEOUT, || {
@@ -161,4 +166,24 @@ fn upgrade(cluster: &mut Cluster, hosts: &DockerHosts, node: u32) -> Result<()> 
         );
         Ok(())
     })
+}
+
+/// Makes the cluster follow the swarm, from a worker of the cluster. Node 3 runs no Docker daemon.
+fn adopt(cluster: &Cluster) -> Result<()> {
+    let result = cluster.cli_json(2, &["init", "--swarm"])?;
+    ensure!(result["is_new"] == false, "{result}");
+    eventually(SETTLE_TIMEOUT, || {
+        let result: Value = serde_json::from_str(&cluster.agent(2)?.get_ok("/v1/orchestrator")?)?;
+        let is_linked = result["members"] == json!(["node-1", "node-2"]);
+        ensure!(
+            is_linked && result["outside"] == json!(["node-3"]),
+            "{result}"
+        );
+        Ok(())
+    })?;
+    cluster.wait_for_voters(1, 2)?;
+    cluster.check_healthy(3)?;
+    // The rest of the test stops node 2, and needs a quorum without it.
+    cluster.overlay(1, &["leave", "--swarm"])?;
+    cluster.overlay(1, &["node", "demote", "node-2"]).map(drop)
 }

@@ -1,0 +1,137 @@
+//! Tests a cluster that follows a swarm, with only Docker's commands after `overlay init --swarm`.
+
+mod random;
+pub mod world;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    cluster::SETTLE_TIMEOUT,
+    container_hosts::DockerRelease::{Debian12, Newest},
+    lab::eventually,
+};
+
+use self::world::{
+    Operation::{
+        Destroy, ForceNewCluster, Join, Recreate, Reinstall, Remove, RotateSwarmToken, SetRole,
+    },
+    Role::{Manager, Worker},
+    SWARM_TIMEOUT, World,
+};
+use super::one_cluster_swarm::{docker, wait_for_problem};
+
+const INIT: [&str; 2] = ["init", "--swarm"];
+
+fn expect_refusal(world: &World, node: u32, remedy: &str) -> Result<()> {
+    let (status, text) = world.cluster.expect_failure(node, &INIT)?;
+    ensure!(status == 1 && text.contains(remedy), "{status}: {text}");
+    Ok(())
+}
+
+#[test]
+fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
+    let mut world = World::new(2, &[Newest, Debian12])?;
+    expect_refusal(&world, 1, "docker swarm init")?;
+    world.create_swarm(1)?;
+    let created = world.cluster.cli_json(1, &INIT)?;
+    let again = world.cluster.cli_json(1, &INIT)?;
+    ensure!(created["is_new"] == true && again["is_new"] == false);
+    ensure!(created["cluster"] == again["cluster"] && again["members"][0] == "node-1");
+
+    for role in ["worker", "manager"] {
+        let refusal = world
+            .cluster
+            .join(2, 1, role)
+            .err()
+            .context("a token was sufficient")?;
+        ensure!(
+            format!("{refusal:#}").contains("docker swarm join"),
+            "{refusal:#}"
+        );
+    }
+
+    // The host belongs to another cluster, which it does not leave by itself.
+    world.cluster.init(2, &[])?;
+    world.apply(Join(2, Worker))?;
+    expect_refusal(&world, 2, "on a manager of the swarm")?;
+    wait_for_problem(&world.cluster, 2, "if this host should change clusters")?;
+    wait_for_problem(
+        &world.cluster,
+        1,
+        "run no task of an overlay network: node-2",
+    )?;
+
+    // The invitation waits for an agent that is installed later.
+    world.cluster.overlay(2, &["leave", "--force", "--yes"])?;
+    world.cluster.agent_mut(2)?.stop()?;
+    world.cluster.agent_mut(2)?.start()?;
+    eventually(SETTLE_TIMEOUT, || world.check_members())?;
+
+    // The only manager hands over to a host that is still a worker of the cluster.
+    world.cluster.agent_mut(1)?.stop()?;
+    world.apply(SetRole(2, Manager))?;
+    world.apply(SetRole(1, Worker))?;
+    eventually(SWARM_TIMEOUT, || {
+        world.hosts.docker_expect_failure(1, &["node", "ls"])
+    })?;
+    world.cluster.agent_mut(1)?.start()?;
+    eventually(SWARM_TIMEOUT, || world.check_members())
+        .with_context(|| world.cluster.diagnostics())?;
+    eventually(SETTLE_TIMEOUT, || {
+        let mut left = world.manage("service ls -q")?;
+        for node in [1, 2] {
+            left += &docker(&world.hosts, node, "volume ls -q", &[])?;
+            docker(&world.hosts, node, "plugin inspect ovl", &[])?;
+        }
+        ensure!(left.is_empty(), "{left}");
+        Ok(())
+    })?;
+
+    // The swarm keeps the state of a locked manager only while it is locked itself.
+    world.manage("swarm update --autolock")?;
+    wait_for_problem(&world.cluster, 2, "docker_swarm_keys_unlocked")?;
+    world.cluster.overlay(2, &["autolock", "on"])?;
+    world.cluster.wait_until_healthy()?;
+    ensure!(world.manage("config ls")?.contains("ovl-state-"));
+    world.manage("swarm update --autolock=false")?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(!world.manage("config ls")?.contains("ovl-state-"));
+        Ok(())
+    })?;
+
+    world.cluster.overlay(2, &["leave", "--swarm"])?;
+    world.cluster.overlay(1, &["leave", "--yes"])?;
+    world.cluster.join(1, 2, "worker")?;
+    ensure!(world.manage("config ls -q")?.is_empty());
+    Ok(())
+}
+
+#[test]
+fn cluster_recovers_with_the_swarm() -> Result<()> {
+    let mut world = World::new(3, &[Newest])?;
+    world.set_up(&[1, 2, 3])?;
+    world
+        .cluster
+        .create_network("payroll", &["--subnet=192.168.77.0/24"])?;
+    world.step(&[SetRole(2, Manager), RotateSwarmToken])?;
+    world.step(&[Destroy(1), ForceNewCluster(2)])?;
+    world.step(&[Remove(1)])?;
+
+    // The swarm's backup is all that remains of the only manager.
+    let saved = world.manage("config ls -q")?;
+    world
+        .cluster
+        .create_network("late", &["--subnet=192.168.78.0/24"])?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(world.manage("config ls -q")? != saved);
+        Ok(())
+    })?;
+    let task = world.hosts.wait_for_task(3, "shop_web")?;
+    world.step(&[Reinstall(2), ForceNewCluster(2)])?;
+    ensure!(world.hosts.wait_for_task(3, "shop_web")? == task);
+
+    world.step(&[Recreate(3)])?;
+    world
+        .cluster
+        .overlay(3, &["network", "inspect", "payroll"])
+        .map(drop)
+}
