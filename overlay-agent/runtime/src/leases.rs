@@ -5,6 +5,7 @@
 //! [`overlay_endpoint::attach`] decides which changes to make.
 
 mod assigned;
+mod liveness;
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -23,7 +24,7 @@ use overlay_cluster::{
 };
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{
-    assigned::{lease_holder, may_skip_lease},
+    assigned::{all_members_accept_unleased, lease_holder, may_skip_lease},
     attach::{
         Allocation, EndpointError,
         leases::{PROPAGATION_DELAY, view_reflects_outcome},
@@ -86,9 +87,10 @@ fn describe_delayed_claim(command: &Command, error: &UpstreamError) -> Option<Me
     Some(message.with_remedy("run `overlay keys rotate --wait` on a manager"))
 }
 
-/// Whether `command` claims an address that other nodes accept without a lease.
+/// Whether `command` claims an address that all other nodes accept without a lease.
 fn is_optional_claim(view: &ClusterView, command: &Command) -> bool {
     matches!(command, Command::ClaimBlock { network, node, .. } if may_skip_lease(view, node, *network))
+        && all_members_accept_unleased(view)
 }
 
 /// Acquires and releases this node's address blocks.

@@ -9,6 +9,7 @@ use std::{
 use overlay_dataplane::{desired::NetnsRef, routing::service_table::ServiceId};
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{ingress_filter, netns::Netns};
+use overlay_node::dns_names::MIGRATION_ALIAS;
 use overlay_service::readiness::RuntimeHealth;
 
 use crate::{
@@ -74,9 +75,36 @@ impl TaskSync {
 
 impl Driver {
     /// Sets up the endpoint of a running task, and removes the aliases that it must not have from
-    /// `names`. Does nothing for a container that is not a task. Returns `false` if the setup
-    /// must be retried.
+    /// `names`. Any container that is also in a network of Docker's own driver gets the
+    /// [`MIGRATION_ALIAS`]. Returns `false` if the setup must be retried.
     pub(crate) async fn sync_task(
+        &self,
+        id: &DockerId,
+        container: &ContainerDetails,
+        names: &mut BTreeSet<String>,
+    ) -> bool {
+        let is_migrating = self.is_migrating(container).await;
+        // Until Docker responds, the container may need the names of its other network.
+        if is_migrating != Some(false) {
+            names.insert(MIGRATION_ALIAS.to_owned());
+        }
+        self.set_up_task(id, container, names).await && is_migrating.is_some()
+    }
+
+    /// Whether the container is in a network of Docker's own overlay driver other than `ingress`.
+    /// Returns `None` if Docker does not list its networks.
+    async fn is_migrating(&self, container: &ContainerDetails) -> Option<bool> {
+        let joined = &container.network_settings.networks;
+        if joined.len() < 2 {
+            return Some(false);
+        }
+        let networks = self.docker.networks().await.ok()?;
+        let mut own = networks.iter().filter(|it| it.driver == "overlay");
+        Some(own.any(|it| !it.ingress && joined.contains_key(&it.name)))
+    }
+
+    /// Does nothing for a container that is not a task.
+    async fn set_up_task(
         &self,
         id: &DockerId,
         container: &ContainerDetails,

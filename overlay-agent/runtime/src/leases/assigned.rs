@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use overlay_cluster::{
     network::blocks::BlockError,
     replicated::{
@@ -11,9 +11,10 @@ use overlay_cluster::{
         error::LogCommandError,
     },
 };
+use overlay_endpoint::assigned::all_members_accept_unleased;
 use tokio::time::{sleep, timeout};
 
-use super::{AddressLeaser, LEASE_POLL_INTERVAL, RETRY_BACKOFF};
+use super::{AddressLeaser, LEASE_POLL_INTERVAL, RETRY_BACKOFF, liveness::responds};
 use crate::upstream::UpstreamError;
 
 /// Time for which an assigned address waits for the managers. The agent answers Docker within 9
@@ -23,8 +24,8 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between the connections to a node that may be absent.
 const ABSENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which such a connection has failed.
-const ABSENCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of nodes that are checked for absence at the same time.
+const MAX_CONCURRENT_CHECKS: usize = 16;
 
 impl AddressLeaser {
     /// Proposes the claim of an assigned address, and waits for at most [`CLAIM_TIMEOUT`].
@@ -43,7 +44,9 @@ impl AddressLeaser {
     pub(super) fn is_lease_unavailable(&self, error: &UpstreamError) -> bool {
         match error.command_error() {
             Some(LogCommandError::Block(BlockError::Taken { holder, .. })) => {
-                !self.machine.live_nodes().contains(holder)
+                // An older member would ignore the endpoint, and never moves a lease as the leader.
+                all_members_accept_unleased(&self.machine.view())
+                    && !self.machine.live_nodes().contains(holder)
             }
             Some(error) => matches!(error, LogCommandError::Restoring { .. }),
             None => !matches!(error, UpstreamError::Removed(_)),
@@ -86,18 +89,16 @@ impl AddressLeaser {
     pub(super) async fn detect_absences(&self) {
         loop {
             sleep(ABSENCE_POLL_INTERVAL).await;
-            let mut checks = Vec::new();
-            for (node, at) in self.machine.read(|it| it.lookup().absence_suspects()) {
-                checks.push(async move {
-                    let connecting = self.upstream.client().connect(at, node);
-                    let connected = timeout(ABSENCE_CONNECT_TIMEOUT, connecting).await;
-                    let has_answered = matches!(connected, Ok(Ok(_)));
+            let now = self.machine.clock.now();
+            let suspects = self.machine.read(|it| it.lookup().absence_suspects(now));
+            stream::iter(suspects)
+                .for_each_concurrent(MAX_CONCURRENT_CHECKS, |(node, at)| async move {
+                    let has_answered = responds(self.upstream.client(), node, at).await;
                     self.machine.update(|machine, now, rng| {
                         machine.record_connection(node, has_answered, now, rng);
                     });
-                });
-            }
-            join_all(checks).await;
+                })
+                .await;
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Determines which nodes are *absent*: their agents have stopped answering this node's connections.
 //!
 //! An absent node loses its assigned addresses to other nodes that announce them. Gossip's failure
-//! detector cannot decide that, because any member can forge its reports. A connection is
-//! authenticated with the node's own key.
+//! detector cannot decide that, because any member can forge its reports. A node responds
+//! to a connection even while a worker keeps its server too busy to authenticate anyone.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,11 +11,14 @@ use overlay_primitives::time::Instant;
 
 /// How long all connections to a node must fail. A restart of its agent takes less time.
 pub const ABSENCE_DELAY: Duration = Duration::from_secs(5);
+/// Interval between the connections to a node that is already absent.
+pub const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Suspect {
     /// The time of the first failed connection.
     failing_since: Option<Instant>,
+    last_failure: Option<Instant>,
     /// Whether the node may have been absent before this agent started.
     is_unverified: bool,
     is_absent: bool,
@@ -33,6 +36,13 @@ impl Absences {
     /// Whether `node` has neither answered nor become absent since [`Self::set_unverified`].
     pub fn is_unverified(&self, node: &NodeId) -> bool {
         self.0.get(node).is_some_and(|it| it.is_unverified)
+    }
+
+    /// Whether `node` is absent, and the next connection to it is not due yet.
+    pub fn is_backing_off(&self, node: &NodeId, now: Instant) -> bool {
+        let absent = self.0.get(node).filter(|it| it.is_absent);
+        let last_failure = absent.and_then(|it| it.last_failure);
+        last_failure.is_some_and(|at| now < at + RECHECK_INTERVAL)
     }
 
     /// Iterates over all nodes in the set. The caller must keep connecting to them.
@@ -61,6 +71,7 @@ impl Absences {
             return suspect.is_some_and(|it| it.is_absent || it.is_unverified);
         }
         let suspect = self.0.entry(node).or_default();
+        suspect.last_failure = Some(now);
         let since = *suspect.failing_since.get_or_insert(now);
         let becomes_absent = !suspect.is_absent && now.since(since) >= ABSENCE_DELAY;
         if becomes_absent {

@@ -20,6 +20,9 @@ use overlay_service::index::ServiceIndex;
 use self::absence::Absences;
 use crate::attach::EndpointRequest;
 
+/// The first release that accepts an endpoint without a lease.
+const MIN_RELEASE: (u32, u32) = (0, 7);
+
 /// The inputs of a validation that concern only assigned addresses.
 #[derive(Debug, Clone, Copy)]
 pub struct AssignedContext<'a> {
@@ -55,6 +58,13 @@ pub fn may_skip_lease(view: &ClusterView, node: &NodeId, vni: Vni) -> bool {
         is_orchestrated(network)
             && (rules.all(|it| it.subject() != RuleSubject::Node) || is_admitted())
     })
+}
+
+/// Whether every member accepts an assigned address without a lease, and can move that lease as the
+/// leader. The cost grows with the number of nodes.
+pub fn all_members_accept_unleased(view: &ClusterView) -> bool {
+    let mut members = view.peers.values();
+    members.all(|it| it.contact.software.release() >= Some(MIN_RELEASE))
 }
 
 /// Returns the VNI of the request's network if this node may attach the endpoint without a lease.

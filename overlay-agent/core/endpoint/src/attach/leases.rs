@@ -20,7 +20,7 @@ use overlay_primitives::{
 };
 
 use super::LocalEndpoints;
-use crate::assigned::may_skip_lease;
+use crate::assigned::{all_members_accept_unleased, may_skip_lease};
 
 /// The time within which every running node learns that an endpoint was removed. After this delay,
 /// the endpoint's address may be yielded to another node.
@@ -162,8 +162,12 @@ pub fn address_of_another_node(view: &ClusterView, endpoint: &LocalEndpoint) -> 
 /// gateway always needs its lease, because the agent replaces a gateway that has lost it.
 fn foreign_addresses(view: &ClusterView, endpoint: &LocalEndpoint) -> impl Iterator<Item = IpAddr> {
     let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
-    let needs_lease = endpoint.is_gateway() || !may_skip_lease(view, &view.node, endpoint.vni);
-    addresses.filter(move |it| needs_lease && !view.is_leased_to(&view.node, endpoint.vni, *it))
+    let needs_lease = move || {
+        endpoint.is_gateway()
+            || !may_skip_lease(view, &view.node, endpoint.vni)
+            || !all_members_accept_unleased(view)
+    };
+    addresses.filter(move |it| !view.is_leased_to(&view.node, endpoint.vni, *it) && needs_lease())
 }
 
 /// Whether the network has at least [`MIN_FREE_PER_MEMBER`] unleased addresses for each member.

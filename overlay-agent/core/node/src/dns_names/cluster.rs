@@ -27,6 +27,8 @@ pub(super) struct ClusterNames {
     pub up: SharedSet<NodeId>,
     /// The data paths on which probes are failing.
     pub failing_paths: Arc<BTreeSet<PathId>>,
+    /// Whether the client has the [`MIGRATION_ALIAS`](super::MIGRATION_ALIAS).
+    pub is_client_migrating: bool,
 }
 
 impl ClusterNames {
@@ -41,16 +43,19 @@ impl ClusterNames {
 
     /// Returns the virtual addresses of the service `name`. An unknown service has none.
     ///
-    /// An orchestrator's service has none while it has no backend. The container engine can then
-    /// resolve the name in another network, in which the service's tasks still run.
+    /// For a migrating client, an orchestrator's service has none while it has no backend. The
+    /// container engine then resolves the name in its own network, where the tasks still run.
     pub fn service_addresses(&self, vni: Vni, name: &str) -> &[IpAddr] {
         let has_backend = || {
             let found = self.services.get(&(vni, name.into()));
             found.is_some_and(|(_, backends)| !backends.is_empty())
         };
         let service = self.services.service(vni, name);
-        let service =
-            service.filter(|it| it.attributes.orchestrator_service().is_none() || has_backend());
+        let service = service.filter(|it| {
+            !self.is_client_migrating
+                || it.attributes.orchestrator_service().is_none()
+                || has_backend()
+        });
         service.map_or(&[], |it| it.attributes.addresses.as_slice())
     }
 

@@ -19,6 +19,7 @@
 mod cluster;
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
@@ -42,6 +43,9 @@ use overlay_service::backends::SelectedBackends;
 use self::cluster::ClusterNames;
 use crate::NodeMachine;
 
+/// The alias that marks a container which is also in a multi-host network of the container engine's
+/// own driver. The top-level domain is reserved (RFC 6761 section 6.4).
+pub const MIGRATION_ALIAS: &str = "migrating.ovl.invalid";
 /// Maximum length of a DNS label in bytes (RFC 1035 section 2.3.4).
 const MAX_LABEL_LEN: usize = 63;
 /// Maximum length of a DNS name in bytes (RFC 1035 section 2.3.4).
@@ -73,6 +77,8 @@ struct NetworkZone {
     by_name: BTreeMap<String, NameAddresses>,
     /// If an address has several names, this is the name that was added last.
     by_address: BTreeMap<IpAddr, String>,
+    /// The endpoints that have the [`MIGRATION_ALIAS`].
+    migrating: BTreeSet<MacAddr>,
 }
 
 /// Collects networks and names for a [`DnsNames`].
@@ -163,11 +169,26 @@ impl DnsNames {
                 members: view.peers.clone(),
                 up: machine.up_nodes().clone(),
                 failing_paths,
+                is_client_migrating: false,
             },
             policies: machine.policy_set().clone(),
             egress: EgressSetting::from_rows(&view.rows),
             incomplete: !machine.is_synced(),
         }
+    }
+
+    /// Returns the records for a container with these `endpoints`. The records are copied only if
+    /// that container has the [`MIGRATION_ALIAS`].
+    pub fn for_client(&self, endpoints: &[(Vni, Option<MacAddr>)]) -> Cow<'_, Self> {
+        let is_migrating = endpoints.iter().any(|(vni, mac)| {
+            let found = self.networks.get(vni).zip(*mac);
+            found.is_some_and(|(zone, mac)| zone.migrating.contains(&mac))
+        });
+        let mut names = Cow::Borrowed(self);
+        if is_migrating {
+            names.to_mut().cluster.is_client_migrating = true;
+        }
+        names
     }
 
     /// Decides whether the queries of a container with these `endpoints` are forwarded. An endpoint
@@ -336,6 +357,12 @@ fn local_zones<'a>(
     for endpoint in local {
         let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
         names.add_addresses(endpoint.vni, &endpoint.name, false, addresses);
+        if let Some(zone) = names.0.networks.get_mut(&endpoint.vni)
+            && let Some(marked) = zone.by_name.get(MIGRATION_ALIAS)
+            && (endpoint.addresses.iter()).any(|(it, _)| marked.reachable.contains(it))
+        {
+            zone.migrating.insert(endpoint.mac);
+        }
     }
     for alias in aliases {
         let Some(zone) = names.0.networks.get_mut(&alias.vni) else {
@@ -400,6 +427,7 @@ fn name_equals_labels(name: &str, labels: &[&[u8]]) -> bool {
 #[cfg(test)]
 mod tests {
     use overlay_cluster::{
+        names::Labels,
         rows::log,
         testing::{BLUE, GREEN, id, index, ip, view, vni},
     };
@@ -408,7 +436,7 @@ mod tests {
     use overlay_gossip::record::EndpointRecord;
     use overlay_service::{
         backends::{Backend, BackendCandidate, ServiceBackends},
-        row::{ClusterService, ServiceAttributes},
+        row::{ClusterService, SWARM_SERVICE_LABEL, ServiceAttributes},
     };
 
     use super::*;
@@ -587,6 +615,42 @@ mod tests {
         let backends = NameLookup::Found(vec![ip(BLUE, 2, 1)]);
         assert_eq!(find(&names, &[BLUE], "tasks.web"), backends);
         assert_eq!(names.cluster.name_of(vni(BLUE), address), Some("web"));
+    }
+
+    #[test]
+    fn service_without_a_backend_is_hidden_only_from_a_migrating_client() {
+        let (mut view, address) = (view(), ip(BLUE, 200, 1));
+        let service = ClusterService {
+            network: vni(BLUE),
+            name: "web".into(),
+            attributes: ServiceAttributes {
+                addresses: vec![address],
+                selector: Labels::new([(SWARM_SERVICE_LABEL.into(), "abc".into())].into()).unwrap(),
+                ..ServiceAttributes::default()
+            },
+        };
+        let write = service.to_row_write(&view.rows);
+        log::write(&mut view.rows, 1, write, |_| true).unwrap();
+        let mut services = ServiceBackends::default();
+        services.sync_with_view(&view);
+        let clients = [local(BLUE, "migrating", 1), local(BLUE, "plain", 2)];
+        let alias = Alias {
+            vni: vni(BLUE),
+            name: MIGRATION_ALIAS.into(),
+            addresses: [ip(BLUE, 1, 1)].into(),
+        };
+        assert!(overlay_endpoint::aliases::is_valid_alias(&alias.name));
+        let mut names = DnsNames {
+            networks: local_zones(&view, &clients, [&alias]),
+            ..DnsNames::default()
+        };
+        names.cluster.services = SelectedBackends::clone(&services);
+        let found = clients.map(|it| {
+            let names = names.for_client(&[(it.vni, Some(it.mac))]);
+            find(&names, &[BLUE], "web")
+        });
+        let expected = [NameLookup::NotFound, NameLookup::Found(vec![address])];
+        assert_eq!(found, expected);
     }
 
     #[test]

@@ -163,8 +163,9 @@ impl NodeMachine {
             .yield_address(&self.shared.view, request, split, now)
     }
 
-    /// Records the result of an authenticated connection to one of the
-    /// [suspects](crate::EndpointLookup::absence_suspects).
+    /// Records the result of a connection to one of the
+    /// [suspects](crate::EndpointLookup::absence_suspects). A suspect is forgotten once no address
+    /// depends on its absence.
     pub fn record_connection(
         &mut self,
         node: NodeId,
@@ -172,7 +173,8 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        if (self.remote.absences).record(&self.shared.view, node, has_answered, now) {
+        let is_cleared = has_answered || !self.lookup().is_absence_relevant(node);
+        if (self.remote.absences).record(&self.shared.view, node, is_cleared, now) {
             self.remote.validation.request([node]);
             self.recompute(now, rng);
         }

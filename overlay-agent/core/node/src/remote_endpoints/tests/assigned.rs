@@ -1,8 +1,8 @@
 //! Tests the endpoints of a network whose addresses an orchestrator assigns.
 
-use overlay_cluster::network::origin::SWARM_LABEL;
+use overlay_cluster::{names::SoftwareVersion, network::origin::SWARM_LABEL};
 use overlay_endpoint::{
-    assigned::absence::ABSENCE_DELAY,
+    assigned::absence::{ABSENCE_DELAY, RECHECK_INTERVAL},
     attach::{
         Allocation, EndpointError,
         leases::{address_of_another_node, lacks_lease},
@@ -40,6 +40,11 @@ impl Fixture {
             self.now = self.now + delay;
             (self.node).record_connection(id(node), has_answered, self.now, &mut self.rng);
         }
+    }
+
+    fn is_due(&self, node: u8) -> bool {
+        let suspects = self.node.lookup().absence_suspects(self.now);
+        suspects.iter().any(|(it, _)| *it == id(node))
     }
 
     fn announce(&mut self, sample: Sample) -> Option<NodeId> {
@@ -160,8 +165,9 @@ fn task_gets_no_service_floating_or_gateway_address() {
         ..task(5, 5)
     };
     fixture.announce(gateway);
+    fixture.announce(task(2, 5));
     fixture.connect(5, false);
-    assert_eq!(fixture.announce(task(2, 5)), Some(id(5)));
+    assert_eq!(fixture.user_of(task(2, 5)), Some(id(5)));
     assert!(needs_lease(&fixture.attach_task(task(1, 5), true)));
 }
 
@@ -177,8 +183,7 @@ fn leased_address_passes_to_another_node_only_while_its_holder_is_absent() {
         fixture.announce(order[0]);
         // Gossip reports both nodes as down, as it would after a forged report.
         assert_eq!(fixture.announce(order[1]), Some(id(3)));
-        let suspects = fixture.node.lookup().absence_suspects();
-        assert!(suspects.iter().any(|(node, _)| *node == id(3)));
+        assert!(fixture.is_due(3));
         fixture.connect(3, true);
         assert_eq!(fixture.user_of(old), Some(id(3)));
         fixture.connect(3, false);
@@ -201,6 +206,43 @@ fn unleased_address_stays_with_its_first_user_until_that_node_is_absent() {
 }
 
 #[test]
+fn absent_node_is_checked_rarely_and_only_while_an_address_depends_on_it() {
+    let mut fixture = Fixture::orchestrated(&[]);
+    let (old, new) = (task(3, 3), task(2, 3));
+    fixture.announce(old);
+    fixture.announce(new);
+    for _ in 0..3 {
+        assert!(fixture.is_due(3) && !fixture.is_due(4));
+        fixture.connect(3, false);
+        assert_eq!(fixture.user_of(old), Some(id(2)));
+        assert!(!fixture.is_due(3));
+        fixture.now = fixture.now + RECHECK_INTERVAL;
+    }
+    fixture.gossip(new, RecordKind::Endpoint, false);
+    assert_eq!(fixture.user_of(old), Some(id(3)));
+    fixture.connect(3, false);
+    assert_eq!(fixture.node.remote.absences.suspects().count(), 0);
+    assert!(!fixture.is_due(3));
+}
+
+#[test]
+fn missing_lease_is_a_problem_only_while_a_member_runs_an_older_release() {
+    let mut fixture = Fixture::orchestrated(&[]);
+    let local = fixture.attach_task(task(1, 3), true).unwrap();
+    let mut view = fixture.node.view().clone();
+    for (version, is_problem) in [("0.7.0", false), ("0.6.0", true)] {
+        for node in fixture.node.view().peers.keys() {
+            let mut peer = view.peers.get(node).unwrap().clone();
+            let version = if *node == id(2) { version } else { "0.7.0" };
+            peer.contact.software = SoftwareVersion::new(version).unwrap();
+            view.peers.insert(*node, peer);
+        }
+        assert_eq!(lacks_lease(&view, &local), is_problem);
+        assert_eq!(address_of_another_node(&view, &local).is_some(), is_problem);
+    }
+}
+
+#[test]
 fn restarted_agent_keeps_a_task_at_the_address_of_an_absent_node() {
     let mut fixture = Fixture::orchestrated(&[task(2, 3)]);
     assert_eq!(fixture.announce(task(3, 3)), Some(id(2)));
@@ -212,11 +254,10 @@ fn restarted_agent_keeps_a_task_at_the_address_of_an_absent_node() {
 fn local_task_replaces_the_task_of_a_dead_node_without_a_problem() {
     let mut fixture = Fixture::orchestrated(&[]);
     fixture.announce(task(3, 3));
-    let local = fixture.attach_task(task(1, 3), true).unwrap();
+    fixture.attach_task(task(1, 3), true).unwrap();
     assert!(fixture.attach_task(task(2, 3), true).is_err());
     assert_eq!(fixture.user_of(task(3, 3)), None);
-    let (view, address) = (fixture.node.view(), ip(BLUE, 3, 1));
-    assert!(!lacks_lease(view, &local) && address_of_another_node(view, &local).is_none());
+    let address = ip(BLUE, 3, 1);
     let wanted = fixture.node.lookup().addresses_to_take_over();
     assert_eq!(wanted, [(vni(BLUE), address, id(3))]);
 
