@@ -5,7 +5,7 @@
 use std::{fmt, future::ready, path::Path, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
+use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following, status::Problem};
 use overlay_cluster::names::NodeName;
 use overlay_cni_host::AddRequest;
 use overlay_dataplane::desired::LocalEndpoint;
@@ -45,6 +45,9 @@ pub trait Integration: fmt::Debug + Send + Sync {
     fn check_rename(&self, _node: &NodeName) -> Result<(), ApiError> {
         Ok(())
     }
+
+    /// Adapts a problem whose remedy would not last, because the orchestrator decides on the members.
+    fn revise_problem(&self, _problem: &mut Problem) {}
 
     /// Corrects the endpoints that an earlier release has stored, before the node adopts them.
     fn upgrade_endpoints(&self, _endpoints: &mut [LocalEndpoint], _state_directory: &Path) {}

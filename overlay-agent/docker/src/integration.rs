@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
-use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
+use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following, status::Problem};
 use overlay_daemon::integration::{Integration, Orchestrator};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_kernel::netns_sandbox::is_sandbox;
@@ -12,7 +12,7 @@ use overlay_transport::control::request_handler::JoinPolicy;
 
 use crate::{
     Driver,
-    follow::{SwarmAdmission, commands},
+    follow::{SwarmAdmission, commands, problems},
     id_files::{self, StoredDockerEndpoint},
 };
 
@@ -52,6 +52,12 @@ impl Integration for DockerIntegration {
 
     fn orchestrator(&self) -> Option<&dyn Orchestrator> {
         Some(self)
+    }
+
+    fn revise_problem(&self, problem: &mut Problem) {
+        if self.driver().is_ok_and(|it| it.agent.follows_swarm()) {
+            problems::use_docker_commands(problem);
+        }
     }
 
     fn upgrade_endpoints(&self, endpoints: &mut [LocalEndpoint], state_directory: &Path) {
@@ -107,6 +113,7 @@ mod tests {
                 name: endpoint.name.clone(),
                 addresses: endpoint.addresses.iter().map(|(ip, _)| *ip).collect(),
                 restarts: false,
+                namespace_guess: None,
             };
             (endpoint.name.clone(), stored)
         });

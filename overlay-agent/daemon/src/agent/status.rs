@@ -227,6 +227,11 @@ impl StatusReporter {
             problems.push(removal_problem(reason));
             problems.extend(node.kernel.problems.into_iter().map(Problem::from));
         }
+        for integration in self.integrations.iter() {
+            problems
+                .iter_mut()
+                .for_each(|it| integration.revise_problem(it));
+        }
         status.problems = problems;
         status
     }

@@ -110,13 +110,12 @@ impl DockerClient {
         self.request(Method::GET, "/nodes", None).await
     }
 
-    /// Returns `None` if the swarm does not list the node.
+    /// Returns `None` if the swarm does not list the node. `/nodes/ID` would also match a host name,
+    /// which each node chooses itself.
     pub async fn swarm_node(&self, id: &str) -> Result<Option<SwarmNode>> {
-        let path = format!("/nodes/{id}");
-        match self.request(Method::GET, &path, None).await {
-            Err(error) if error.is_not_found() => Ok(None),
-            result => result.map(Some),
-        }
+        let path = format!("/nodes?{}", filter_query(&json!({"id": [id]})));
+        let found: Option<Vec<SwarmNode>> = self.request(Method::GET, &path, None).await?;
+        Ok(found.into_iter().flatten().find(|it| it.id == id))
     }
 
     /// Lists the volumes of the driver `local` that have `label`.

@@ -1,6 +1,6 @@
 //! Handles `overlay init --swarm` and `overlay leave --swarm`.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Result;
 use overlay_api::{
@@ -75,19 +75,16 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
     );
     let (info, swarm) = managed_swarm(driver).await?;
     let (agent, mut warnings) = (&driver.agent, Vec::new());
+    let generation = records::generation::<Directory>(&driver.docker).await?;
     let stored = records::read::<Directory>(&driver.docker, &swarm.key).await?;
+    let is_unreadable = generation != 0 && stored.is_none();
     let has_backup = records::read::<SavedState>(&driver.docker, &swarm.key)
         .await?
         .is_some();
     let stored = stored.filter(|it| has_backup || !is_beyond_recovery(driver, it, &swarm));
     if let Some(directory) = &stored {
         wait_for_membership(driver, directory).await?;
-    } else if let Some(cluster) = agent.read_cluster()
-        && cluster.has_lost_managers
-        && !cluster.followed.swarm.is_empty()
-        && (!cluster.follows(&swarm)
-            || plan::are_managers_gone(&cluster.manager_nodes(), &swarm, None))
-    {
+    } else if let Some(cluster) = abandoned_cluster(driver, &swarm).await? {
         if cluster.is_manager() {
             recovery::restore(driver, &info, &swarm, Some(&cluster)).await?;
         } else {
@@ -106,13 +103,18 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
         if request.advertise.is_empty() {
             request.advertise.extend(info.node_address);
         }
-        created = Some(create(driver, &swarm, request).await?);
+        created = Some(create(driver, (&swarm, generation), request).await?);
+        if is_unreadable {
+            let warning = "the swarm's manager token has changed since the backup of an earlier \
+                           cluster, so a new cluster replaces that one: apply its policies again";
+            warnings.push(warning.into());
+        }
     } else {
         if has_settings(&request) {
             warnings.push("the cluster already exists, so the other options have no effect".into());
         }
         if !read_cluster(driver)?.follows(&swarm) {
-            adopt(driver, &swarm).await?;
+            adopt(driver, (&swarm, generation)).await?;
         }
     }
     let mut following = describe(&read_cluster(driver)?, &swarm);
@@ -144,8 +146,29 @@ fn is_beyond_recovery(driver: &Driver, directory: &Directory, swarm: &Swarm) -> 
         .agent
         .read_cluster()
         .is_some_and(|it| it.id == directory.cluster);
-    let wiped = (!is_member).then_some(swarm.own.as_str());
-    plan::are_managers_gone(&directory.manager_nodes, swarm, wiped)
+    let own = directory
+        .manager_nodes
+        .iter()
+        .filter(|(_, node)| !is_member && node.as_ref() == Some(&swarm.own));
+    let wiped = own.map(|(id, _)| *id).collect();
+    plan::restorer(&directory.manager_nodes, swarm, &wiped).is_some()
+}
+
+/// Returns this host's cluster if it has followed a swarm, and its managers are gone.
+async fn abandoned_cluster(driver: &Driver, swarm: &Swarm) -> Result<Option<Cluster>> {
+    let is_abandoned = |it: &Cluster| {
+        let is_gone = !it.follows(swarm)
+            || plan::restorer(&it.manager_nodes(), swarm, &BTreeSet::new()).is_some();
+        it.has_lost_managers && !it.followed.swarm.is_empty() && is_gone
+    };
+    let Some(cluster) = driver.agent.read_cluster().filter(is_abandoned) else {
+        return Ok(None);
+    };
+    if !cluster.follows(swarm) {
+        check_no_other_swarm(driver, &cluster)?;
+    }
+    sleep(recovery::DELAY).await;
+    Ok(driver.agent.read_cluster().filter(is_abandoned))
 }
 
 /// Waits until the background task has joined or restored the cluster that the swarm already has.
@@ -169,7 +192,11 @@ async fn wait_for_membership(driver: &Driver, directory: &Directory) -> Result<(
     )
 }
 
-async fn create(driver: &Driver, swarm: &Swarm, request: InitRequest) -> Result<Initialised> {
+async fn create(
+    driver: &Driver,
+    swarm: (&Swarm, u64),
+    request: InitRequest,
+) -> Result<Initialised> {
     let created = driver.agent.api().init(request).await?;
     let prepare = async {
         driver.agent.networks.set_egress_default(true).await?;
@@ -187,7 +214,7 @@ async fn create(driver: &Driver, swarm: &Swarm, request: InitRequest) -> Result<
     Ok(created)
 }
 
-async fn adopt(driver: &Driver, swarm: &Swarm) -> Result<()> {
+async fn adopt(driver: &Driver, swarm: (&Swarm, u64)) -> Result<()> {
     let cluster = read_cluster(driver)?;
     check_no_other_swarm(driver, &cluster)?;
     let view = driver.agent.current.runtime()?.view();
@@ -197,14 +224,15 @@ async fn adopt(driver: &Driver, swarm: &Swarm) -> Result<()> {
         MIN_RELEASE,
     )?;
     if !cluster.is_manager() {
-        recovery::request_promotion(driver, &cluster, swarm).await?;
+        recovery::request_promotion(driver, &cluster, swarm.0).await?;
     }
     driver.agent.api().admits(Taker::Manager).await?;
     link(driver, swarm).await
 }
 
-/// Records the swarm in the cluster, and the cluster in the swarm.
-async fn link(driver: &Driver, swarm: &Swarm) -> Result<()> {
+/// Records the swarm in the cluster, and the cluster in the swarm. Fails if the swarm's directory is
+/// newer than `generation`.
+async fn link(driver: &Driver, (swarm, generation): (&Swarm, u64)) -> Result<()> {
     let (agent, own) = (&driver.agent, read_cluster(driver)?.own);
     // A call for managers fails with the right error if this one is locked or has no quorum.
     agent.api().token(Role::Worker).await?;
@@ -218,6 +246,7 @@ async fn link(driver: &Driver, swarm: &Swarm) -> Result<()> {
         &driver.docker,
         &swarm.key,
         &agent.directory(&cluster).await?,
+        Some(generation),
     )
     .await?;
     agent

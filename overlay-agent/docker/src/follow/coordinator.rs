@@ -73,7 +73,14 @@ impl Coordinator {
         stored: Option<&Directory>,
         voters: &[NodeId],
     ) -> Result<bool> {
-        let is_restoring = is_restoring(driver);
+        ensure!(
+            stored.is_none_or(|it| it.cluster == cluster.id),
+            "another cluster has taken over the swarm"
+        );
+        let is_restoring = driver
+            .agent
+            .with_log(|it| it.epochs().restoring().is_some())
+            == Some(true);
         let members = self
             .roster
             .members(voters, |it| cluster.node_of(it.id).map(str::to_owned))
@@ -92,7 +99,7 @@ impl Coordinator {
         let mut result = self.roster.apply(&members, &changes, &owner).await?;
         let directory = driver.agent.directory(cluster).await?;
         if stored != Some(&directory) {
-            let written = records::write(&driver.docker, &swarm.key, &directory).await;
+            let written = records::write(&driver.docker, &swarm.key, &directory, None).await;
             result = result.and(
                 written
                     .map(drop)
@@ -117,9 +124,12 @@ impl Coordinator {
         swarm: &Swarm,
         directory: &Directory,
     ) -> Result<()> {
+        let bound = cluster.bound_nodes();
         for (id, _) in cluster.members.iter().filter(|(_, it)| it.is_up) {
             let announced = driver.agent.announcement_of(*id);
+            // A leaked secret is useless while its node has a running member.
             let is_proven = !announced.proof.is_empty()
+                && bound.get(announced.node.as_str()) != Some(&true)
                 && swarm.nodes.contains_key(&announced.node)
                 && directory
                     .invitation(&swarm.key, &announced.node)
@@ -139,10 +149,17 @@ impl Coordinator {
         let orphans = cluster.bindings.keys().filter(|it| !listed.contains(it));
         let since = |id| self.orphans.get(id).copied().unwrap_or_else(Instant::now);
         self.orphans = orphans.map(|id| (*id, since(id))).collect();
-        for (id, since) in &self.orphans {
-            if since.elapsed() > JOIN_TIMEOUT || is_evicted(driver, id) {
-                driver.agent.bind(*id, None).await?;
-            }
+        let is_evicted = |id: &NodeId| {
+            driver
+                .agent
+                .with_log(|it| it.member_list().evicted().contains_key(id))
+                == Some(true)
+        };
+        let expired = self.orphans.extract_if(.., |id, since| {
+            since.elapsed() > JOIN_TIMEOUT || is_evicted(id)
+        });
+        for (id, _) in Vec::from_iter(expired) {
+            driver.agent.bind(id, None).await?;
         }
         Ok(())
     }
@@ -192,10 +209,12 @@ impl Coordinator {
         cluster: &Cluster,
         swarm: &Swarm,
     ) -> Result<()> {
+        // A backup under a former manager token is useless, so its replacement never waits.
+        let has_key = |it: &Saved| it.content.is_none_or(|(_, key)| key == swarm.key.id());
         if self
             .saved
             .as_ref()
-            .is_some_and(|it| it.at.elapsed() < it.pause)
+            .is_some_and(|it| it.at.elapsed() < it.pause && has_key(it))
         {
             return Ok(());
         }
@@ -216,7 +235,7 @@ impl Coordinator {
                 version,
                 backup: api.backup().await?,
             };
-            len = records::write(&driver.docker, &swarm.key, &state).await?;
+            len = records::write(&driver.docker, &swarm.key, &state, None).await?;
         } else {
             records::remove::<SavedState>(&driver.docker).await?;
         }
@@ -227,30 +246,6 @@ impl Coordinator {
         });
         Ok(())
     }
-}
-
-fn is_restoring(driver: &Driver) -> bool {
-    let manager = driver
-        .agent
-        .current
-        .runtime()
-        .ok()
-        .and_then(|it| it.manager.cluster_manager());
-    manager.is_some_and(|it| {
-        it.with_log(|log| log.is_some_and(|it| it.epochs().restoring().is_some()))
-    })
-}
-
-fn is_evicted(driver: &Driver, member: &NodeId) -> bool {
-    let manager = driver
-        .agent
-        .current
-        .runtime()
-        .ok()
-        .and_then(|it| it.manager.cluster_manager());
-    manager.is_some_and(|it| {
-        it.with_log(|log| log.is_some_and(|it| it.member_list().evicted().contains_key(member)))
-    })
 }
 
 /// Confirms the planned changes with the swarm's leader.

@@ -10,6 +10,7 @@ use overlay_api::{
 };
 use overlay_api_server::Backend as _;
 use overlay_cluster::{
+    id::ClusterId,
     identity::Role,
     names::{Labels, NodeName},
 };
@@ -37,8 +38,8 @@ pub struct MemberSync {
     messages: Vec<(String, Message)>,
     /// The secret of an invitation, until the managers have bound this member to its node.
     secret: Option<NodeSecret>,
-    /// Whether the host was the only manager in the previous pass. `None` if it was not a member.
-    was_only_manager: Option<bool>,
+    /// The host's cluster in the previous pass, and whether the host was its only manager.
+    previous: Option<(ClusterId, bool)>,
     left_at: Option<Instant>,
     has_plugin: bool,
 }
@@ -51,15 +52,19 @@ impl MemberSync {
 
     /// Returns whether the host must stay outside the cluster, because an administrator has just run
     /// `overlay leave`. The cluster ends with its last manager, so the swarm must then forget it.
-    pub async fn has_just_left(&mut self, driver: &Driver, manages_swarm: bool) -> Result<bool> {
+    pub async fn has_just_left(
+        &mut self,
+        driver: &Driver,
+        directory: Option<&Directory>,
+    ) -> Result<bool> {
         if let Some(cluster) = driver.agent.read_cluster() {
-            self.was_only_manager = Some(cluster.is_manager() && cluster.managers().count() == 1);
-            self.left_at = None;
+            let is_last = cluster.is_manager() && cluster.managers().count() == 1;
+            (self.previous, self.left_at) = (Some((cluster.id, is_last)), None);
         } else if driver.agent.current.membership_state() == MembershipState::NotMember {
-            if self.was_only_manager == Some(true) && manages_swarm {
+            if directory.is_some_and(|it| self.previous == Some((it.cluster, true))) {
                 records::remove_all(&driver.docker).await?;
             }
-            if self.was_only_manager.take().is_some() {
+            if self.previous.take().is_some() {
                 self.left_at = Some(Instant::now());
             }
         }
@@ -150,12 +155,15 @@ impl MemberSync {
             Response::Rejoin => {
                 let view = driver.agent.current.runtime()?.view();
                 let index = view.peers.get(&view.node).map(|it| it.index);
-                match request_join(driver, invitation, None).await {
-                    // The cluster had forgotten this member, so its addresses are invalid.
-                    Ok(joined) if Some(joined.index) != index => self.leave(driver).await?,
-                    Ok(_) => {}
-                    // The status already reports that the managers are unreachable.
-                    Err(error) => tracing::debug!(%error, "failed to join the cluster again"),
+                let joined = request_join(driver, invitation, None).await;
+                // With a new index, the cluster had forgotten this member and its addresses.
+                if Some(
+                    joined
+                        .context("cannot join the swarm's cluster again")?
+                        .index,
+                ) != index
+                {
+                    self.leave(driver).await?;
                 }
             }
             Response::Refuse => refuse!(
@@ -170,7 +178,7 @@ impl MemberSync {
 
     async fn leave(&mut self, driver: &Driver) -> Result<()> {
         tracing::warn!("this host leaves a cluster that it can no longer use, and joins again");
-        self.was_only_manager = None;
+        self.previous = None;
         Ok(driver
             .agent
             .api()

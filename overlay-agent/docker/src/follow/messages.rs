@@ -53,6 +53,7 @@ pub struct Invitation {
     pub incarnation: u32,
     pub token: SecretText,
     pub managers: Vec<SocketAddr>,
+    pub evicted: Vec<NodeId>,
     pub secret: NodeSecret,
 }
 

@@ -12,7 +12,7 @@
 //! | [`records`] | Swarm managers | Keeps the join token and a backup in the swarm |
 //! | [`commands`] | Swarm managers | Starts and stops following the swarm |
 //! | [`coordinator`] | One manager of both | Invites, promotes, demotes and evicts |
-//! | [`recovery`] | The swarm's leader | Restores a cluster whose managers are lost |
+//! | [`recovery`] | One swarm manager | Restores a cluster whose managers are lost |
 
 /// Like `anyhow::bail`, but keeps the text after `{REMEDY}` apart as the remedy.
 macro_rules! refuse {
@@ -38,7 +38,7 @@ mod keys;
 mod member;
 mod messages;
 mod plan;
-mod problems;
+pub mod problems;
 pub mod records;
 mod recovery;
 mod rows;
@@ -124,8 +124,9 @@ struct Follower {
 
 impl Follower {
     async fn run(mut self, driver: &Driver, admission: &SwarmAdmission) -> Infallible {
-        let (mut pause, mut failing_since) = (IDLE_INTERVAL, None);
+        let (mut pause, mut failing_since) = (BUSY_INTERVAL, None);
         loop {
+            let waiting_since = Instant::now();
             let is_member = driver.agent.membership().is_some();
             let changed = driver.agent.current.members_changed();
             // The first notification means that the event stream is open.
@@ -134,7 +135,13 @@ impl Follower {
                 () = async { if is_member { changed.await } else { pending().await } }, if pause != IDLE_INTERVAL => {}
                 () = sleep(pause) => {}
             }
-            sleep(EVENT_DELAY).await;
+            // Every container can cause events, and each event costs an expensive request.
+            let spacing = if pause == IDLE_INTERVAL {
+                3 * BUSY_INTERVAL
+            } else {
+                BUSY_INTERVAL
+            };
+            sleep(EVENT_DELAY.max(spacing.saturating_sub(waiting_since.elapsed()))).await;
             pause = match self.sync(driver, admission).await {
                 Ok(pause) => {
                     failing_since = None;
@@ -184,26 +191,35 @@ impl Follower {
             Some(_) => state::read_swarm(&driver.docker, &info.node_id).await.ok(),
             None => None,
         };
-        if self.member.has_just_left(driver, swarm.is_some()).await? {
+        let directory = match &swarm {
+            Some(swarm) => records::read::<Directory>(&driver.docker, &swarm.key).await?,
+            None => None,
+        };
+        if self
+            .member
+            .has_just_left(driver, directory.as_ref())
+            .await?
+        {
             return Ok(BUSY_INTERVAL);
         }
-        let (mut directory, mut managed) = (None, Ok(false));
+        let mut managed = Ok(false);
         if let Some(swarm) = &swarm {
-            directory = records::read::<Directory>(&driver.docker, &swarm.key).await?;
-            if self
+            managed = match self
                 .recovery
                 .sync(driver, &info, swarm, directory.as_ref())
-                .await?
+                .await
             {
-                return Ok(BUSY_INTERVAL);
-            }
-            managed = self.manage(driver, swarm, directory.as_ref()).await;
+                Ok(true) => return Ok(BUSY_INTERVAL),
+                Ok(false) => self.manage(driver, swarm, directory.as_ref()).await,
+                failed => failed,
+            };
         } else {
             (self.coordinator, self.recovery) = (None, Recovery::default());
             clear_problems(driver, &[NODES_SOURCE, LOCK_SOURCE]);
         }
         let record = swarm.as_ref().zip(directory.as_ref());
-        let is_busy = self.member.sync(driver, admission, &info, record).await? | managed?;
+        let joined = self.member.sync(driver, admission, &info, record).await;
+        let is_busy = managed? | joined?;
         Ok(if is_busy {
             BUSY_INTERVAL
         } else {

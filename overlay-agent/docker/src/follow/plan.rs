@@ -3,7 +3,10 @@
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use overlay_cluster::{
     id::{ClusterId, NodeId},
@@ -17,6 +20,12 @@ use super::{
     rows::{Binding, Bindings, Followed},
 };
 use crate::client::follow_queries::SwarmNode;
+
+/// Maximum number of bindings without a member, for each swarm node.
+const MAX_PENDING_JOINS: usize = 16;
+
+/// The swarm node of each manager. `None` stands for a manager outside the swarm.
+pub type ManagerNodes = BTreeMap<NodeId, Option<String>>;
 
 /// A swarm as one of its managers sees it.
 #[derive(Debug)]
@@ -36,6 +45,8 @@ pub struct Cluster {
     pub incarnation: u32,
     pub own: NodeId,
     pub has_lost_managers: bool,
+    /// Whether a manager has recently confirmed this member's view.
+    pub is_current: bool,
     pub followed: Followed,
     pub bindings: Bindings,
     pub members: BTreeMap<NodeId, Member>,
@@ -80,10 +91,11 @@ impl Cluster {
         nodes
     }
 
-    /// Returns the swarm node of each manager.
-    pub fn manager_nodes(&self) -> Vec<Option<String>> {
-        let nodes = self.managers().map(|(id, _)| self.node_of(id));
-        nodes.map(|it| it.map(str::to_owned)).collect()
+    pub fn manager_nodes(&self) -> ManagerNodes {
+        let managers = self.managers().map(|(id, _)| id);
+        managers
+            .map(|id| (id, self.node_of(id).map(str::to_owned)))
+            .collect()
     }
 }
 
@@ -142,17 +154,24 @@ pub fn expected_nodes(swarm: &Swarm) -> impl Iterator<Item = &SwarmNode> {
     nodes.filter(|it| it.is_ready && !it.is_ignored && (it.is_active || it.is_manager))
 }
 
-/// Returns whether the swarm has lost so many of the cluster's managers that they cannot form a
-/// quorum again. `managers` are their swarm nodes, and `wiped` is a node whose member has no state.
-pub fn are_managers_gone(managers: &[Option<String>], swarm: &Swarm, wiped: Option<&str>) -> bool {
-    let survives = |id: &String| {
-        let node = swarm.nodes.get(id).filter(|_| Some(id.as_str()) != wiped);
-        node.is_some_and(|it| it.is_ready || it.is_reachable)
-    };
-    let survivors = managers
-        .iter()
-        .filter(|it| it.as_ref().is_none_or(survives));
-    survivors.count() * 2 <= managers.len()
+/// Returns the node that must restore the cluster, if the swarm has lost so many of the cluster's
+/// managers that they cannot form a quorum again. The hosts of the `wiped` managers have no state.
+pub fn restorer<'a>(
+    managers: &ManagerNodes,
+    swarm: &'a Swarm,
+    wiped: &BTreeSet<NodeId>,
+) -> Option<&'a str> {
+    let (mut survivors, mut candidates) = (0, Vec::new());
+    for (_, node) in managers.iter().filter(|(id, _)| !wiped.contains(id)) {
+        let listed = node.as_ref().and_then(|it| swarm.nodes.get(it));
+        survivors +=
+            usize::from(node.is_none() || listed.is_some_and(|it| it.is_ready || it.is_reachable));
+        candidates.extend(listed.filter(|it| it.is_reachable));
+    }
+    // A surviving manager has the newest state.
+    let survivor = candidates.into_iter().min_by_key(|it| !it.is_leader);
+    let chosen = survivor.or_else(|| swarm.nodes.values().find(|it| it.is_leader))?;
+    (survivors * 2 <= managers.len()).then_some(&chosen.id)
 }
 
 /// Returns the workers of the swarm that probably run a manager of the cluster.
@@ -179,7 +198,7 @@ pub enum Admission {
     Admit,
     /// The host can join after the eviction of this member.
     Replace(NodeId, Binding),
-    /// The node has a running member, or another join is in progress.
+    /// The node has a running member, or too many of its joins have failed.
     NodeTaken,
 }
 
@@ -190,15 +209,24 @@ pub fn admit(
     (member, node): (NodeId, &str),
     addresses: &[IpAddr],
 ) -> Admission {
-    let others = cluster.bindings.iter();
-    for (id, binding) in others.filter(|(id, it)| **id != member && it.swarm == swarm.id) {
-        let known = cluster.members.get(id);
+    let mut pending = 0;
+    for (id, binding) in cluster
+        .bindings
+        .iter()
+        .filter(|(_, it)| it.swarm == swarm.id)
+    {
+        let Some(known) = cluster.members.get(id) else {
+            // The coordinator may be about to remove this binding, so a join must not rely on it.
+            if *id == member {
+                return Admission::NodeTaken;
+            }
+            pending += usize::from(binding.node == node);
+            continue;
+        };
         // A host that was reinstalled has its former address, but a new swarm node.
-        let has_address =
-            known.is_some_and(|it| it.addresses.iter().any(|a| addresses.contains(a)));
+        let has_address = known.addresses.iter().any(|it| addresses.contains(it));
         let is_node_down = swarm.nodes.get(&binding.node).is_none_or(|it| !it.is_ready);
-        let is_down = known.is_some_and(|it| !it.is_up);
-        if is_down && (binding.node == node || (has_address && is_node_down)) {
+        if !known.is_up && (binding.node == node || (has_address && is_node_down)) {
             let marked = Binding {
                 is_replaced: true,
                 ..binding.clone()
@@ -209,7 +237,10 @@ pub fn admit(
             return Admission::NodeTaken;
         }
     }
-    Admission::Admit
+    match pending < MAX_PENDING_JOINS {
+        true => Admission::Admit,
+        false => Admission::NodeTaken,
+    }
 }
 
 /// What a member does with an invitation.
@@ -219,7 +250,7 @@ pub enum Response {
     Discard,
     Prove,
     Rejoin,
-    /// The member's cluster has followed a swarm and has no managers left.
+    /// The member was evicted, or its cluster has followed a swarm and has no managers left.
     Leave,
     /// The member belongs to another cluster.
     Refuse,
@@ -228,17 +259,19 @@ pub enum Response {
 /// Decides for a member on the swarm node `node`.
 pub fn respond(cluster: &Cluster, node: &str, invitation: &Invitation) -> Response {
     let bound = cluster.node_of(cluster.own);
+    // A manager without a quorum waits for the other managers, or for a restore.
+    let is_stranded = cluster.has_lost_managers && !cluster.is_manager();
     if invitation.cluster != cluster.id {
-        return match bound.is_some() && cluster.has_lost_managers {
+        return match bound.is_some() && is_stranded {
             true => Response::Leave,
             false => Response::Refuse,
         };
     }
-    // A manager without a quorum waits for the other managers, or for a restore.
-    let is_stranded = cluster.has_lost_managers && !cluster.is_manager();
-    if invitation.incarnation > cluster.incarnation || is_stranded {
+    if invitation.evicted.contains(&cluster.own) {
+        Response::Leave
+    } else if invitation.incarnation > cluster.incarnation || is_stranded {
         Response::Rejoin
-    } else if bound == Some(node) {
+    } else if bound == Some(node) && cluster.is_current {
         Response::Discard
     } else {
         Response::Prove

@@ -18,7 +18,7 @@ const MAX_LISTED: usize = 50;
 
 /// The swarm nodes that cannot run tasks of overlay networks, and since when.
 #[derive(Debug, Default)]
-pub struct MissingNodes(BTreeMap<String, Instant>);
+pub(super) struct MissingNodes(BTreeMap<String, Instant>);
 
 impl MissingNodes {
     pub fn update(&mut self, cluster: &Cluster, swarm: &Swarm, now: Instant) -> Option<Problem> {
@@ -69,6 +69,21 @@ impl MissingNodes {
             ),
         })
     }
+}
+
+/// Gives a problem the remedy for a cluster that follows a swarm.
+pub fn use_docker_commands(problem: &mut Problem) {
+    let remedy = if problem.code == ProblemCode::TWO_MANAGERS {
+        // The swarm has the same weakness, and the administrator has chosen it.
+        problem.severity = Severity::Warning;
+        "use one or three managers: run `docker node promote NODE` or `docker node demote NODE`"
+    } else if problem.code == ProblemCode::NO_QUORUM {
+        "start the managers that are down; if they are permanently lost, run `docker swarm init \
+         --force-new-cluster` on a remaining manager"
+    } else {
+        return;
+    };
+    problem.remedy = remedy.into();
 }
 
 pub fn keys_unlocked() -> Problem {

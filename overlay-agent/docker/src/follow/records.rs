@@ -3,16 +3,22 @@
 //! A config cannot change, and holds at most 500 kB. A record therefore consists of the configs
 //! `ovl-KIND-GENERATION-PART`. A write creates the next generation, and then removes the others.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use anyhow::Result;
-use overlay_api::{SecretText, cluster::Backup, secret::Blob};
-use overlay_cluster::{id::ClusterId, replicated::view::ViewVersion};
+use overlay_api::{REMEDY, SecretText, cluster::Backup, secret::Blob};
+use overlay_cluster::{
+    id::{ClusterId, NodeId},
+    replicated::view::ViewVersion,
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::{keys::SwarmKey, messages::Invitation};
+use super::{keys::SwarmKey, messages::Invitation, plan::ManagerNodes};
 use crate::client::{DockerClient, follow_queries::ConfigSpec};
 
 /// The label of a record's configs. Its value is [`Record::KIND`].
@@ -31,8 +37,9 @@ pub struct Directory {
     /// The join token for workers.
     pub token: SecretText,
     pub managers: Vec<SocketAddr>,
-    /// The swarm node of each manager. `None` stands for a manager outside the swarm.
-    pub manager_nodes: Vec<Option<String>>,
+    pub manager_nodes: ManagerNodes,
+    /// The most recently evicted members. One that was offline has no other way to learn of that.
+    pub evicted: Vec<NodeId>,
 }
 
 impl Record for Directory {
@@ -46,6 +53,7 @@ impl Directory {
             incarnation: self.incarnation,
             token: self.token.clone(),
             managers: self.managers.clone(),
+            evicted: self.evicted.clone(),
             secret: key.node_secret(node, self.token.expose()),
         }
     }
@@ -61,6 +69,14 @@ pub struct SavedState {
 
 impl Record for SavedState {
     const KIND: &'static str = "state";
+}
+
+/// The managers whose hosts have lost their state, and can therefore never vote again.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Wiped(pub BTreeSet<NodeId>);
+
+impl Record for Wiped {
+    const KIND: &'static str = "wiped";
 }
 
 async fn list<T: Record>(docker: &DockerClient) -> Result<Vec<ConfigSpec>> {
@@ -92,16 +108,39 @@ pub async fn read<T: Record>(docker: &DockerClient, key: &SwarmKey) -> Result<Op
     Ok(decode(&list::<T>(docker).await?, key))
 }
 
-/// Replaces a record, and returns its size in bytes. One of two concurrent writes fails.
-pub async fn write<T: Record>(docker: &DockerClient, key: &SwarmKey, record: &T) -> Result<usize> {
+/// Returns the newest generation of a record, or 0 if there is none.
+pub async fn generation<T: Record>(docker: &DockerClient) -> Result<u64> {
+    Ok(newest(&list::<T>(docker).await?))
+}
+
+fn newest(configs: &[ConfigSpec]) -> u64 {
+    configs
+        .iter()
+        .filter_map(position)
+        .max()
+        .unwrap_or_default()
+        .0
+}
+
+/// Replaces a record, and returns its size in bytes. Fails if another host has written the record
+/// since the generation `expected`, or is writing it.
+pub async fn write<T: Record>(
+    docker: &DockerClient,
+    key: &SwarmKey,
+    record: &T,
+    expected: Option<u64>,
+) -> Result<usize> {
     let sealed = key.seal(
         &Zeroizing::new(serde_json::to_vec(record)?),
         &mut rand::rng(),
     )?;
     let old = list::<T>(docker).await?;
-    let newest = old.iter().filter_map(position).max().unwrap_or_default();
+    require!(
+        expected.is_none_or(|it| it == newest(&old)),
+        "another manager has just set up a cluster for this swarm{REMEDY}run the command again"
+    );
     for (part, data) in sealed.chunks(MAX_PART_LEN).enumerate() {
-        let name = format!("ovl-{}-{}-{part}", T::KIND, newest.0.saturating_add(1));
+        let name = format!("ovl-{}-{}-{part}", T::KIND, newest(&old).saturating_add(1));
         let spec = json!({"Name": name, "Labels": {LABEL: T::KIND}, "Data": Blob(data.to_vec())});
         docker.create_object("configs", &spec).await?;
     }

@@ -1,7 +1,10 @@
-//! Gives the cluster a manager in the swarm again, when it has none. Only the swarm's leader does
-//! this, so two hosts never restore the cluster at the same time.
+//! Gives the cluster a manager in the swarm again, when it has none. The swarm's list of nodes
+//! selects one host for this, so two hosts never restore the cluster at the same time.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
@@ -10,18 +13,18 @@ use overlay_api::{
     cluster::{RestoreRequest, Store},
 };
 use overlay_api_server::Backend as _;
-use overlay_cluster::{identity::Role, replicated::view::ClusterView};
+use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ClusterView};
 use overlay_daemon::agent::roster::MembershipState;
 
 use super::{
     messages::{Content, Message},
-    plan::{self, Cluster, Swarm},
-    records::{self, Directory, SavedState},
+    plan::{self, Cluster, ManagerNodes, Swarm},
+    records::{self, Directory, SavedState, Wiped},
 };
 use crate::{Driver, client::swarm_queries::SwarmInfo};
 
 /// How long a fault must last. An election or a role change ends within this time.
-const DELAY: Duration = Duration::from_secs(10);
+pub const DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -44,25 +47,26 @@ impl Recovery {
         directory: Option<&Directory>,
     ) -> Result<bool> {
         let cluster = driver.agent.read_cluster();
-        let is_outside = driver.agent.current.membership_state() == MembershipState::NotMember;
-        let fault = match &cluster {
-            _ if !swarm.nodes[&swarm.own].is_leader => None,
-            Some(cluster) if !cluster.follows(swarm) => None,
-            Some(cluster) if cluster.has_lost_managers => {
-                let is_gone = plan::are_managers_gone(&cluster.manager_nodes(), swarm, None);
-                is_gone.then_some(Fault::ManagersGone)
+        let managers = match (&cluster, directory) {
+            (Some(it), _) if it.follows(swarm) && it.has_lost_managers => Some(it.manager_nodes()),
+            (None, Some(it))
+                if driver.agent.current.membership_state() == MembershipState::NotMember =>
+            {
+                Some(it.manager_nodes.clone())
             }
-            Some(cluster) => {
-                let is_needed =
-                    !cluster.is_manager() && plan::coordinator(cluster, swarm, None).is_none();
-                is_needed.then_some(Fault::ManagersOutside)
+            _ => None,
+        };
+        let fault = match (managers, &cluster) {
+            (Some(managers), _) => {
+                let wiped = update_wiped(driver, swarm, &managers, cluster.is_none()).await?;
+                let is_chosen = plan::restorer(&managers, swarm, &wiped) == Some(&swarm.own);
+                is_chosen.then_some(Fault::ManagersGone)
             }
-            None => directory
-                .filter(|it| {
-                    is_outside
-                        && plan::are_managers_gone(&it.manager_nodes, swarm, Some(&swarm.own))
-                })
-                .map(|_| Fault::ManagersGone),
+            (None, Some(cluster)) if cluster.follows(swarm) && !cluster.is_manager() => {
+                let is_needed = plan::coordinator(cluster, swarm, None).is_none();
+                (is_needed && swarm.nodes[&swarm.own].is_leader).then_some(Fault::ManagersOutside)
+            }
+            _ => None,
         };
         self.0.take_if(|(known, _)| Some(*known) != fault);
         let Some(fault) = fault else {
@@ -84,6 +88,27 @@ impl Recovery {
         self.0 = None;
         Ok(true)
     }
+}
+
+/// Returns the managers that have lost their state. A host without a member first adds its own.
+async fn update_wiped(
+    driver: &Driver,
+    swarm: &Swarm,
+    managers: &ManagerNodes,
+    has_no_member: bool,
+) -> Result<BTreeSet<NodeId>> {
+    let stored = records::read::<Wiped>(&driver.docker, &swarm.key)
+        .await?
+        .unwrap_or_default();
+    let is_wiped = |id, node: &Option<String>| {
+        stored.0.contains(id) || (has_no_member && node.as_ref() == Some(&swarm.own))
+    };
+    let wiped = managers.iter().filter(|(id, node)| is_wiped(*id, node));
+    let wiped = Wiped(wiped.map(|(id, _)| *id).collect());
+    if !wiped.0.is_subset(&stored.0) {
+        records::write(&driver.docker, &swarm.key, &wiped, None).await?;
+    }
+    Ok(wiped.0)
 }
 
 /// Makes this host the only manager, with the newer of its own state and the swarm's backup.

@@ -8,7 +8,7 @@ use overlay_api_server::Backend as _;
 use overlay_cluster::{
     id::NodeId,
     identity::Role,
-    replicated::command::Command,
+    replicated::{command::Command, state::ClusterState},
     rows::log::{RowWrite, Rows},
 };
 use overlay_daemon::agent::{AgentBackend, lookup::visible_rows};
@@ -20,6 +20,9 @@ use super::{
     rows::{Announcement, Binding, Followed},
 };
 use crate::{agent::DockerHandle, client::DockerClient};
+
+/// Maximum length of [`Directory::evicted`].
+const MAX_EVICTED: usize = 64;
 
 /// Reads the swarm in which this host is the node `own`. Fails unless the host manages that swarm
 /// and the swarm has a leader.
@@ -82,16 +85,29 @@ impl DockerHandle {
             incarnation: view.version.incarnation,
             own: view.node,
             has_lost_managers: runtime.has_lost_managers(),
+            is_current: runtime.stale_reason().is_none(),
             followed: Followed::read(&rows),
             bindings: Binding::all(&rows),
             members: members.collect(),
         })
     }
 
+    /// Returns `None` unless this node is a manager that has the cluster state.
+    pub(super) fn with_log<T>(&self, read: impl FnOnce(&ClusterState) -> T) -> Option<T> {
+        let manager = self.current.runtime().ok()?.manager.cluster_manager()?;
+        manager.with_log(|log| log.map(read))
+    }
+
     /// Builds the directory record. Fails unless this node is a manager with a quorum.
     pub(super) async fn directory(&self, cluster: &Cluster) -> Result<Directory, ApiError> {
         let token = self.api().token(Role::Worker).await?;
+        let evicted = self.with_log(|log| {
+            let all = log.member_list().evicted().iter();
+            BTreeSet::from_iter(all.map(|(id, it)| (it.at, *id)))
+        });
+        let evicted = evicted.into_iter().flatten().rev().take(MAX_EVICTED);
         Ok(Directory {
+            evicted: evicted.map(|(_, id)| id).collect(),
             cluster: cluster.id,
             incarnation: cluster.incarnation,
             token: token.token,

@@ -118,9 +118,10 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
 
     // The swarm's backup is all that remains of the only manager.
     let saved = world.manage("config ls -q")?;
-    world
-        .cluster
-        .create_network("late", &["--subnet=192.168.78.0/24"])?;
+    world.cluster.overlay(
+        2,
+        &["network", "create", "--subnet=192.168.78.0/24", "late"],
+    )?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(world.manage("config ls -q")? != saved);
         Ok(())
@@ -128,6 +129,8 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
     let task = world.hosts.wait_for_task(3, "shop_web")?;
     world.step(&[Reinstall(2), ForceNewCluster(2)])?;
     ensure!(world.hosts.wait_for_task(3, "shop_web")? == task);
+
+    world.cluster.overlay(3, &["network", "inspect", "late"])?;
 
     world.step(&[Recreate(3)])?;
     world

@@ -33,7 +33,7 @@ fn choices(world: &World, unusable: &[u32]) -> Vec<Vec<Operation>> {
             ]),
             (Role::Manager, None) => choices.push(vec![Reinstall(node), ForceNewCluster(node)]),
             (Role::Manager, Some(other)) => {
-                choices.push(vec![SetRole(node, Role::Worker)]);
+                choices.extend([vec![SetRole(node, Role::Worker)], vec![Reinstall(node)]]);
                 choices.push(match managers.len() {
                     2 => vec![Destroy(node), ForceNewCluster(other), Remove(node)],
                     _ => vec![Destroy(node), Remove(node)],

@@ -12,7 +12,7 @@ use overlay_tests::{
     container_hosts::{DockerHosts, DockerRelease, use_stripped_binaries},
     lab::eventually,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::docker_driver::{
     container_ip,
@@ -105,7 +105,11 @@ impl World {
             "deploy": {"mode": "global"},
         });
         let file = format!("version: '3.8'\nservices: {{web: {web}}}\nnetworks: {networks}");
-        self.hosts.deploy(self.manager()?, "shop", &file)
+        // On a busy machine, `overlay init --swarm` returns before Docker has built the plugin.
+        self.manage("plugin inspect ovl")?;
+        eventually(SETTLE_TIMEOUT, || {
+            self.hosts.deploy(self.manager()?, "shop", &file)
+        })
     }
 
     pub fn managers(&self) -> impl Iterator<Item = u32> {
@@ -143,7 +147,12 @@ impl World {
             Operation::Remove(node) => {
                 let name = node_name(node);
                 if self.destroyed.remove(&node) {
-                    self.manage(&format!("node demote {name}"))?;
+                    // After `--force-new-cluster`, Docker can only remove a lost manager.
+                    if self.manage(&format!("node inspect -f {{{{.ManagerStatus}}}} {name}"))?
+                        != "<nil>"
+                    {
+                        self.manage(&format!("node demote {name}"))?;
+                    }
                 } else {
                     self.roles.remove(&node);
                     docker(&self.hosts, node, "swarm leave --force", &[])?;
@@ -173,7 +182,14 @@ impl World {
                 agent.start()?;
             }
             Operation::RotateSwarmToken => {
+                let before = self.manage("config ls -q")?;
                 self.manage("swarm join-token --rotate -q manager")?;
+                eventually(SWARM_TIMEOUT, || {
+                    let after = self
+                        .manage("config ls -q --filter name=ovl-state --filter name=ovl-cluster")?;
+                    ensure!(after.lines().all(|it| !before.contains(it)), "{after}");
+                    Ok(())
+                })?;
             }
             Operation::Recreate(first) => {
                 let mut nodes = Vec::from_iter(self.roles.keys().copied());
@@ -236,7 +252,15 @@ impl World {
     /// Every host is its own client, so the underlay carries only the hops between the hosts.
     fn check_host(&self, node: u32) -> Result<()> {
         if self.destroyed.is_empty() {
-            self.cluster.check_healthy(node)?;
+            let status = self.cluster.status(node)?;
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            let is_expected =
+                |it: &Value| it["code"] == "two_managers" && it["severity"] == "warning";
+            ensure!(
+                problems.all(is_expected),
+                "node {node}: {}",
+                status["problems"]
+            );
         }
         let pages = (0..20).map(|_| get(&self.cluster, (node, node), "/"));
         let pages = pages.collect::<Result<BTreeSet<_>>>()?;

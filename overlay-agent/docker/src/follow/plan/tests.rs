@@ -19,6 +19,7 @@ fn hosts(letters: &str) -> (Cluster, Swarm) {
         incarnation: 0,
         own: id(1),
         has_lost_managers: false,
+        is_current: true,
         followed: Followed {
             swarm: "swarm".into(),
             former: Vec::new(),
@@ -38,6 +39,7 @@ fn hosts(letters: &str) -> (Cluster, Swarm) {
             id: format!("{number}"),
             is_manager: "MS".contains(letter),
             is_reachable: "MS".contains(letter),
+            is_leader: number == 1,
             is_ready: true,
             is_active: true,
             ..SwarmNode::default()
@@ -134,18 +136,26 @@ fn coordinator_manages_both_and_is_preferably_the_leader() {
 }
 
 #[test]
-fn managers_are_gone_only_if_the_swarm_has_lost_their_hosts() {
+fn cluster_is_restored_only_if_the_swarm_has_lost_its_managers() {
     let (mut cluster, mut swarm) = hosts("MMM");
-    let managers = cluster.manager_nodes();
+    let (managers, none) = (cluster.manager_nodes(), BTreeSet::new());
+    assert_eq!(restorer(&managers, &swarm, &[id(1)].into()), None);
+    assert_eq!(
+        restorer(&managers, &swarm, &[id(1), id(2)].into()),
+        Some("3")
+    );
+    assert_eq!(
+        restorer(&managers, &swarm, &[1, 2, 3].map(id).into()),
+        Some("1")
+    );
     // A new leader of the swarm has not heard from any node yet.
     swarm.nodes.values_mut().for_each(|it| it.is_ready = false);
-    assert!(!are_managers_gone(&managers, &swarm, None));
+    assert_eq!(restorer(&managers, &swarm, &none), None);
     lose(&mut cluster, &mut swarm, 2);
-    assert!(!are_managers_gone(&managers, &swarm, None));
-    assert!(are_managers_gone(&managers, &swarm, Some("1")));
+    assert_eq!(restorer(&managers, &swarm, &none), None);
     swarm.nodes.remove("3");
-    assert!(are_managers_gone(&managers, &swarm, None));
-    assert!(!are_managers_gone(&[None], &swarm, None));
+    assert_eq!(restorer(&managers, &swarm, &none), Some("1"));
+    assert_eq!(restorer(&[(id(9), None)].into(), &swarm, &none), None);
 }
 
 #[test]
@@ -173,8 +183,16 @@ fn host_replaces_only_a_member_that_is_down() {
     cluster.bindings.insert(member, marked);
     assert_eq!(replaced_members(&cluster), [id(2)]);
 
-    // A binding without a member is a join in progress.
+    // A failed join leaves a binding, which does not delay the next attempt with a new key.
     cluster.members.remove(&id(3));
+    assert_eq!(decide(&cluster, &swarm, "3", 9), Admission::Admit);
+    assert_eq!(
+        admit(&cluster, &swarm, (id(3), "3"), &[]),
+        Admission::NodeTaken
+    );
+    cluster
+        .bindings
+        .extend((100..120).map(|it| (id(it), Binding::new("swarm", "3"))));
     assert_eq!(decide(&cluster, &swarm, "3", 9), Admission::NodeTaken);
 }
 
@@ -186,6 +204,7 @@ fn member_changes_clusters_only_if_a_followed_one_has_lost_its_managers() {
         incarnation: 0,
         token: String::new().into(),
         managers: Vec::new(),
+        evicted: Vec::new(),
         secret: swarm.key.node_secret("1", ""),
     };
     assert_eq!(respond(&cluster, "1", &invitation), Response::Discard);
@@ -193,10 +212,17 @@ fn member_changes_clusters_only_if_a_followed_one_has_lost_its_managers() {
     invitation.incarnation = 1;
     assert_eq!(respond(&cluster, "1", &invitation), Response::Rejoin);
 
+    invitation.evicted.push(cluster.own);
+    assert_eq!(respond(&cluster, "1", &invitation), Response::Leave);
+
     invitation.cluster = ClusterId::from_bytes([2; 16]);
     assert_eq!(respond(&cluster, "new", &invitation), Response::Refuse);
     cluster.has_lost_managers = true;
     assert_eq!(respond(&cluster, "new", &invitation), Response::Leave);
+    // An election must not cost a manager its state.
+    cluster.own = id(2);
+    assert_eq!(respond(&cluster, "new", &invitation), Response::Refuse);
+    cluster.own = id(1);
     cluster.bindings.clear();
     assert_eq!(respond(&cluster, "new", &invitation), Response::Refuse);
 }
