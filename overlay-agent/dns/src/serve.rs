@@ -266,6 +266,7 @@ impl ResolverContext {
             Some(_) => ForwardTarget::Docker,
             None => ForwardTarget::Host { search: &search },
         };
+        let names = names.for_client(&scope.endpoints);
         match handle_query(
             bytes,
             transport,

@@ -107,6 +107,7 @@ impl Driver {
             name: name.clone(),
             addresses: addresses.clone(),
             restarts: false,
+            namespace_guess: None,
         };
         let stored = self.ids.set_endpoint(id, stored).await;
         stored.map_err(|error| ApiError::from_error(Code::Internal, &error))?;

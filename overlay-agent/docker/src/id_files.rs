@@ -15,7 +15,7 @@ pub const NETWORKS_FILE: &str = "engine-networks.json";
 /// The file for Docker's endpoints. It must also survive a reboot, because Docker deletes old
 /// endpoints only after the reboot.
 pub const ENDPOINTS_FILE: &str = "engine-endpoints.json";
-/// The file for the policy namespaces that images have defined, each with the ID of one such image.
+/// The file for the policy namespace that each image defines, or `null` if it defines none.
 pub const IMAGES_FILE: &str = "engine-images.json";
 
 const REMEDY: &str = "remove the file and restart the containers on overlay networks";
@@ -47,6 +47,17 @@ pub struct StoredDockerEndpoint {
     /// Whether the Docker daemon restarts the container automatically when the daemon starts.
     #[serde(default)]
     pub restarts: bool,
+    /// Set if the agent could not tell whether the container's namespace label is from its image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace_guess: Option<NamespaceGuess>,
+}
+
+/// What the agent has done with a namespace label of unknown origin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NamespaceGuess {
+    Used,
+    Ignored,
 }
 
 /// Reads the entries of an ID file, keyed by Docker ID. A missing file has no entries.
@@ -90,6 +101,7 @@ mod tests {
             name: "web".into(),
             addresses: vec![[10, 0, 9, 2].into()],
             restarts: true,
+            namespace_guess: Some(NamespaceGuess::Used),
         };
         let known = BTreeMap::from([("0123".to_owned(), endpoint)]);
         write(&path, &known).unwrap();

@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::Arc,
+    time::Instant,
 };
 
 use overlay_ebpf::abi::Vni;
@@ -29,7 +30,9 @@ pub struct DockerIdStore {
     pub left_endpoints: Mutex<BTreeSet<DockerId>>,
     /// Endpoints whose container's network namespace the agent cannot use, with the error.
     pub unreachable_endpoints: Mutex<BTreeMap<DockerId, String>>,
-    image_namespaces: PersistentMap<String>,
+    /// Endpoints whose container's image Docker fails to inspect, with the time of the first failure.
+    pub image_failures: Mutex<BTreeMap<DockerId, Instant>>,
+    image_namespaces: PersistentMap<Option<String>>,
 }
 
 /// A map that is saved to a file. Each change is on disk when the call returns.
@@ -117,6 +120,7 @@ impl DockerIdStore {
             endpoint_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             left_endpoints: Mutex::default(),
             unreachable_endpoints: Mutex::default(),
+            image_failures: Mutex::default(),
             image_namespaces: PersistentMap::load(state.join(id_files::IMAGES_FILE)),
             agent: agent.clone(),
         }
@@ -125,21 +129,24 @@ impl DockerIdStore {
     /// Returns whether the agent has seen an image that defines this policy namespace.
     pub fn is_image_namespace(&self, namespace: &str) -> bool {
         let entries = self.image_namespaces.entries.lock();
-        entries.by_id.values().any(|it| it == namespace)
+        entries.by_id.values().flatten().any(|it| it == namespace)
     }
 
-    /// Records that `image` defines a policy namespace. Each namespace is stored only once.
-    pub async fn add_image_namespace(
+    /// Returns whether `image` defines this policy namespace, or `None` if the image is unknown.
+    pub fn image_defines(&self, image: &str, namespace: &str) -> Option<bool> {
+        let defined = self.image_namespaces.get(&image_id(image)?)?;
+        Some(defined.as_deref() == Some(namespace))
+    }
+
+    /// Records the policy namespace that `image` defines, or that it defines none.
+    pub async fn set_image_namespace(
         &self,
         image: &str,
-        namespace: &str,
+        namespace: Option<String>,
     ) -> Result<(), StateError> {
-        match DockerId::try_from(image.trim_start_matches("sha256:").to_owned()) {
-            Ok(id) if !self.is_image_namespace(namespace) => {
-                let namespace = Some(namespace.to_owned());
-                self.image_namespaces.set(&id, namespace).await
-            }
-            _ => Ok(()),
+        match image_id(image) {
+            Some(id) => self.image_namespaces.set(&id, Some(namespace)).await,
+            None => Ok(()),
         }
     }
 
@@ -204,6 +211,7 @@ impl DockerIdStore {
 
     pub async fn remove_endpoint(&self, id: &DockerId) -> Result<(), StateError> {
         self.left_endpoints.lock().remove(id);
+        self.image_failures.lock().remove(id);
         self.endpoints.set(id, None).await
     }
 
@@ -211,6 +219,10 @@ impl DockerIdStore {
     pub fn endpoints(&self) -> Vec<(DockerId, StoredDockerEndpoint)> {
         self.endpoints.all()
     }
+}
+
+fn image_id(image: &str) -> Option<DockerId> {
+    DockerId::try_from(image.trim_start_matches("sha256:").to_owned()).ok()
 }
 
 #[cfg(test)]

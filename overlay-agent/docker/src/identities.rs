@@ -3,20 +3,29 @@
 //! Docker's plugin calls do not include these labels, so an endpoint's identity is pending until the
 //! agent has read them from the Docker API. Policies isolate the endpoint in the meantime.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
+use overlay_api::status::{Problem, Severity};
 use overlay_policy::{EndpointIdentity, identity::NAMESPACE_LABEL};
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use tokio::time::timeout;
 
 use super::Driver;
 use crate::{
-    client::{DockerClient, DockerClientError, DockerNetwork},
+    client::{DockerClientError, DockerNetwork},
+    id_files::NamespaceGuess,
     protocol::{DockerId, EndpointRef},
 };
 
 /// Maximum time for which `Join` delays a container until its rules are in the kernel. A Docker
 /// daemon that is starting does not serve its API until its containers run.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which an identity stays pending while Docker answers requests for images with HTTP 500.
+const IMAGE_RETRY_TIME: Duration = Duration::from_secs(20);
 
 impl Driver {
     /// Tries to install the rules of a joining container before its process starts.
@@ -81,30 +90,31 @@ impl Driver {
         let Ok(Some(endpoint)) = self.endpoint(id).await else {
             return;
         };
-        let mut labels = labels.clone();
+        let (mut labels, mut guess) = (labels.clone(), None);
         // A driver option replaces the container's label, so the image does not matter.
         if endpoint.labels.get(NAMESPACE_LABEL).is_none()
             && let Some(namespace) = labels.get(NAMESPACE_LABEL).cloned()
         {
             let is_pending = endpoint.exposed.identity == EndpointIdentity::Pending;
-            let was_seen = self.ids.is_image_namespace(&namespace);
-            match namespace_source(&self.docker, &namespace, image, was_seen).await {
+            let failing_since = self.ids.image_failures.lock().get(id).copied();
+            let may_retry = failing_since.is_none_or(|it| it.elapsed() < IMAGE_RETRY_TIME);
+            match self.namespace_source(&namespace, image, may_retry).await {
                 Ok(NamespaceSource::Image) => {
                     labels.remove(NAMESPACE_LABEL);
-                    if let Err(error) = self.ids.add_image_namespace(image, &namespace).await {
-                        tracing::warn!(%error, "failed to store the namespace that an image defines");
-                    }
                 }
                 Ok(NamespaceSource::Container) => {}
                 // An earlier decision may have had the image.
                 Ok(_) if !is_pending => return,
                 Ok(NamespaceSource::ProbablyImage) => {
-                    tracing::warn!(endpoint = %endpoint.name, %namespace, "ignoring a container's namespace label, because its image is gone and \
-                         an image has defined the same value; use `--driver-opt overlay.namespace`");
                     labels.remove(NAMESPACE_LABEL);
+                    guess = Some(NamespaceGuess::Ignored);
                 }
-                Ok(NamespaceSource::ProbablyContainer) => {}
+                Ok(NamespaceSource::ProbablyContainer) => guess = Some(NamespaceGuess::Used),
                 Err(error) => {
+                    if error.is_internal() {
+                        let mut failures = self.ids.image_failures.lock();
+                        failures.entry(id.clone()).or_insert_with(Instant::now);
+                    }
                     tracing::warn!(endpoint = %endpoint.name, %error, "failed to read the labels of a container's image");
                     return;
                 }
@@ -116,7 +126,95 @@ impl Driver {
         };
         if let Err(error) = self.agent.set_container_labels(&endpoint, &labels).await {
             tracing::warn!(endpoint = %endpoint.name, %error, "failed to store the labels of a container");
+            return;
         }
+        self.ids.image_failures.lock().remove(id);
+        if let Some(mut stored) = self.ids.endpoint(id)
+            && stored.namespace_guess != guess
+        {
+            stored.namespace_guess = guess;
+            if let Err(error) = self.ids.set_endpoint(id, stored).await {
+                tracing::warn!(endpoint = %endpoint.name, %error, "failed to store the origin of a container's namespace");
+            }
+            self.wake.notify_one();
+        }
+    }
+
+    /// Finds the origin of the label value `namespace`. Fails only if a retry may succeed. `may_retry`
+    /// says whether HTTP 500 counts as such a failure.
+    ///
+    /// With the containerd image store, a build deletes the image that it replaces, even if a container
+    /// uses that image (moby/moby#49702). The agent therefore stores what each image defines.
+    async fn namespace_source(
+        &self,
+        namespace: &str,
+        image: &str,
+        may_retry: bool,
+    ) -> Result<NamespaceSource, DockerClientError> {
+        let known = |is_from_image: bool| match is_from_image {
+            true => NamespaceSource::Image,
+            false => NamespaceSource::Container,
+        };
+        if let Some(is_from_image) = self.ids.image_defines(image, namespace) {
+            return Ok(known(is_from_image));
+        }
+        let is_temporary =
+            |error: &DockerClientError| !error.is_permanent() || (may_retry && error.is_internal());
+        match self.docker.image_labels(image).await {
+            Ok(mut labels) => {
+                let defined = labels.remove(NAMESPACE_LABEL);
+                let source = known(defined.as_deref() == Some(namespace));
+                if let Err(error) = self.ids.set_image_namespace(image, defined).await {
+                    tracing::warn!(%error, "failed to store the namespace that an image defines");
+                }
+                Ok(source)
+            }
+            Err(error) if is_temporary(&error) => Err(error),
+            Err(_) if self.ids.is_image_namespace(namespace) => Ok(NamespaceSource::ProbablyImage),
+            Err(_) => match self
+                .docker
+                .has_image_with_label(NAMESPACE_LABEL, namespace)
+                .await
+            {
+                Ok(true) => Ok(NamespaceSource::ProbablyImage),
+                Err(error) if is_temporary(&error) => Err(error),
+                Ok(false) | Err(_) => Ok(NamespaceSource::ProbablyContainer),
+            },
+        }
+    }
+
+    /// Returns one problem for each endpoint whose policy namespace is a guess.
+    pub(super) fn guessed_namespace_problems(&self) -> Vec<Problem> {
+        let problems = self.ids.endpoints().into_iter().filter_map(|(id, stored)| {
+            let guess = stored.namespace_guess?;
+            // This lookup omits the endpoints of a former cluster.
+            let vni = self.ids.endpoint(&id)?.vni;
+            let network = self.agent.cluster_networks().ok()?.remove(&vni)?.name;
+            Some(guess_problem(&stored.name, network.as_str(), guess))
+        });
+        problems.collect()
+    }
+}
+
+fn guess_problem(container: &str, network: &str, guess: NamespaceGuess) -> Problem {
+    let outcome = match guess {
+        NamespaceGuess::Used => "applies, although it may come from the image",
+        NamespaceGuess::Ignored => "is ignored, because an image has defined the same value",
+    };
+    Problem {
+        severity: Severity::Warning,
+        code: ProblemCode::POLICY_IDENTITY_PENDING,
+        subjects: vec![
+            Subject::network(network),
+            Subject::endpoint(network, container),
+        ],
+        message: format!(
+            "the agent has guessed the policy namespace of container {container}, whose image \
+             Docker cannot inspect: the label `{NAMESPACE_LABEL}` {outcome}"
+        ),
+        remedy: format!(
+            "recreate the container, or connect it with `--driver-opt {NAMESPACE_LABEL}=NAME`"
+        ),
     }
 }
 
@@ -131,39 +229,6 @@ enum NamespaceSource {
     ProbablyContainer,
     /// The image is unreadable, and an earlier or a current image defines the value.
     ProbablyImage,
-}
-
-/// Finds the origin of the label value `namespace`. `was_seen` says whether an earlier image has
-/// defined it. Fails only if a retry may succeed.
-///
-/// With the containerd image store, a build deletes the image that it replaces, even if a container
-/// uses that image (moby/moby#49702).
-async fn namespace_source(
-    docker: &DockerClient,
-    namespace: &str,
-    image: &str,
-    was_seen: bool,
-) -> Result<NamespaceSource, DockerClientError> {
-    match docker.image_labels(image).await {
-        Ok(labels)
-            if labels
-                .get(NAMESPACE_LABEL)
-                .is_some_and(|it| it == namespace) =>
-        {
-            Ok(NamespaceSource::Image)
-        }
-        Ok(_) => Ok(NamespaceSource::Container),
-        Err(error) if !error.is_permanent() => Err(error),
-        Err(_) if was_seen => Ok(NamespaceSource::ProbablyImage),
-        Err(_) => match docker
-            .has_image_with_label(NAMESPACE_LABEL, namespace)
-            .await
-        {
-            Ok(true) => Ok(NamespaceSource::ProbablyImage),
-            Err(error) if !error.is_permanent() => Err(error),
-            Ok(false) | Err(_) => Ok(NamespaceSource::ProbablyContainer),
-        },
-    }
 }
 
 #[cfg(test)]
@@ -202,24 +267,56 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    async fn start_driver(directory: &std::path::Path) -> Arc<Driver> {
+        let [driver, _] = crate::tests::start_drivers(directory).await;
+        let listener = UnixListener::bind(driver.docker.socket()).unwrap();
+        tokio::spawn(serve_images(listener));
+        driver
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn namespace_label_has_a_source_unless_docker_fails_temporarily() {
         use NamespaceSource::{Container, Image, ProbablyContainer, ProbablyImage};
         let directory = tempfile::tempdir().unwrap();
-        let docker = DockerClient::new(directory.path().join("docker.sock"));
-        tokio::spawn(serve_images(UnixListener::bind(docker.socket()).unwrap()));
-        for (namespace, image, was_seen, expected) in [
-            ("image", "sha256:01", false, Some(Image)),
-            ("shop", "sha256:01", false, Some(Container)),
-            ("shop", "sha256:02", true, Some(Container)),
-            ("shop", "deleted", false, Some(ProbablyContainer)),
+        let driver = start_driver(directory.path()).await;
+        for (namespace, image, may_retry, expected) in [
+            ("image", "deleted", true, Some(ProbablyImage)),
+            ("image", "sha256:01", true, Some(Image)),
+            ("shop", "sha256:01", true, Some(Container)),
+            ("image", "sha256:02", true, Some(Container)),
+            ("shop", "deleted", true, Some(ProbablyContainer)),
+            ("shop", "broken", true, None),
             ("shop", "broken", false, Some(ProbablyContainer)),
-            ("shop", "deleted", true, Some(ProbablyImage)),
-            ("image", "deleted", false, Some(ProbablyImage)),
+            ("image", "broken", false, Some(ProbablyImage)),
             ("shop", "busy", false, None),
         ] {
-            let source = namespace_source(&docker, namespace, image, was_seen).await;
+            let source = driver.namespace_source(namespace, image, may_retry).await;
             assert_eq!(source.ok(), expected, "{namespace} {image}");
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn namespace_label_keeps_its_source_after_the_image_is_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let driver = start_driver(directory.path()).await;
+        for is_deleted in [false, true] {
+            if is_deleted {
+                std::fs::remove_file(driver.docker.socket()).unwrap();
+            }
+            for (image, expected) in [
+                ("sha256:01", NamespaceSource::Image),
+                ("sha256:02", NamespaceSource::Container),
+            ] {
+                let source = driver.namespace_source("image", image, true).await;
+                assert_eq!(source.ok(), Some(expected), "{image}");
+            }
+        }
+    }
+
+    #[test]
+    fn guessed_namespace_is_reported_with_its_outcome() {
+        let message = |guess| guess_problem("web", "blue", guess).message;
+        assert!(message(NamespaceGuess::Used).contains("`overlay.namespace` applies"));
+        assert!(message(NamespaceGuess::Ignored).contains("`overlay.namespace` is ignored"));
     }
 }

@@ -409,10 +409,9 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn swarm_call_while_no_endpoint_is_accepted_makes_the_local_driver_check_containers() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = |name| directory.path().join(name);
+    /// Returns the local and the swarm driver of an agent that is in no cluster.
+    pub async fn start_drivers(directory: &Path) -> [Arc<Driver>; 2] {
+        let path = |name| directory.join(name);
         let options = Options {
             directories: Directories {
                 pins: path("pins"),
@@ -426,10 +425,16 @@ mod tests {
             port: DEFAULT_PORT,
             integrations: Arc::new([]),
         };
-        // Like a drained node, a host outside a cluster accepts no endpoint.
         let agent = Agent::start(options, None).await;
         let scopes = [Scope::Local, Scope::Swarm];
-        let [local, swarm] = Driver::for_scopes(&agent, &path("docker.sock"), scopes);
+        Driver::for_scopes(&agent, &path("docker.sock"), scopes)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn swarm_call_while_no_endpoint_is_accepted_makes_the_local_driver_check_containers() {
+        let directory = tempfile::tempdir().unwrap();
+        // Like a drained node, a host outside a cluster accepts no endpoint.
+        let [local, swarm] = start_drivers(directory.path()).await;
         let may_have_failed = &local.may_have_failed_containers;
         may_have_failed.store(false, Ordering::Relaxed);
 

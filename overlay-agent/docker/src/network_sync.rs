@@ -116,6 +116,7 @@ impl Driver {
         self.remove_deleted_networks().await;
         problems.extend(self.policy_bypass_problems(&docker_networks).await);
         problems.extend(self.unreachable_netns_problems());
+        problems.extend(self.guessed_namespace_problems());
         problems.extend(self.egress_problems(&networks, &docker_networks).await);
         problems.extend_from_slice(&self.restart_problems.lock());
         problems.extend_from_slice(&self.interface_problems.lock());

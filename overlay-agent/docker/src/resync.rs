@@ -45,6 +45,17 @@ struct Orphans {
     interfaces: BTreeSet<(String, String)>,
 }
 
+/// The IDs of Docker's endpoints by network ID. `None` means that Docker fails to inspect the network.
+type Listings = BTreeMap<String, Option<BTreeSet<String>>>;
+
+fn is_orphan(listed: &Listings, network: &str, endpoint: &str) -> bool {
+    match listed.get(network) {
+        Some(Some(endpoints)) => !endpoints.contains(endpoint),
+        Some(None) => false,
+        None => true,
+    }
+}
+
 /// Runs the periodic resync with Docker until `stop` becomes true.
 pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     let resync = async {
@@ -187,7 +198,7 @@ impl Driver {
             return Orphans::default();
         }
         let mut orphans = Orphans::default();
-        let (mut listed, mut is_complete) = (BTreeMap::new(), true);
+        let mut listed = Listings::new();
         for (network, _) in self.ids.networks() {
             match self.docker.network(&network).await {
                 Ok(found) => {
@@ -196,22 +207,18 @@ impl Driver {
                     orphans
                         .interfaces
                         .extend(self.disconnected_containers(&found));
-                    listed.insert(network.as_str().to_owned(), found.endpoints())
+                    listed.insert(network.as_str().to_owned(), Some(found.endpoints()))
                 }
                 Err(error) if error.is_not_found() => {
-                    listed.insert(network.as_str().to_owned(), BTreeSet::new())
+                    listed.insert(network.as_str().to_owned(), Some(BTreeSet::new()))
                 }
                 Err(error) if error.is_permanent() => {
                     self.identify_from_container_list(&network).await;
-                    is_complete = false;
-                    continue;
+                    listed.insert(network.as_str().to_owned(), None)
                 }
                 // If Docker does not respond, all containers may still exist, so remove nothing.
                 Err(_) => return Orphans::default(),
             };
-        }
-        if !is_complete {
-            return Orphans::default();
         }
         *self.interface_problems.lock() = orphans
             .interfaces
@@ -220,8 +227,7 @@ impl Driver {
             .collect();
         let mut known_addresses = BTreeSet::new();
         for (id, stored) in self.ids.endpoints() {
-            let is_listed = listed.get(&stored.network);
-            if is_listed.is_none_or(|endpoints| !endpoints.contains(id.as_str())) {
+            if is_orphan(&listed, &stored.network, id.as_str()) {
                 orphans.endpoints.insert(id);
             } else {
                 let addresses = stored.addresses.into_iter();
@@ -252,5 +258,22 @@ impl Driver {
             }
         }
         orphans
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_inspection_protects_only_the_endpoints_of_its_network() {
+        let listed = Listings::from([
+            ("broken".into(), None),
+            ("blue".into(), Some(BTreeSet::from(["web".into()]))),
+        ]);
+        assert!(!is_orphan(&listed, "broken", "db"));
+        assert!(!is_orphan(&listed, "blue", "web"));
+        assert!(is_orphan(&listed, "blue", "db"));
+        assert!(is_orphan(&listed, "removed", "db"));
     }
 }

@@ -69,6 +69,11 @@ impl DockerClientError {
         matches!(self, Self::Api { status: 404, .. })
     }
 
+    /// Returns whether Docker responded with HTTP 500, which it uses for both brief and lasting faults.
+    pub const fn is_internal(&self) -> bool {
+        matches!(self, Self::Api { status: 500, .. })
+    }
+
     /// Returns whether Docker has responded, and would probably respond in the same way again.
     pub const fn is_permanent(&self) -> bool {
         match self {

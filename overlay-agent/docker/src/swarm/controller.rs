@@ -86,8 +86,9 @@ impl Controller {
         self.problems = vni_problems(driver, &snapshot);
         self.problems.extend(builtin_driver_problems(&snapshot));
         let closed = driver.networks_closed_to_sctp();
+        let open_hosts = driver.hosts_open_to_sctp();
         self.problems
-            .extend(closed_port_problems(&snapshot, &closed));
+            .extend(closed_port_problems(&snapshot, &closed, &open_hosts));
         let mut steps = plan(&snapshot);
         // A worker cannot judge the reservations, because it does not see all networks.
         steps.retain(|step| {
