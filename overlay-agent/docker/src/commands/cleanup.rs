@@ -2,17 +2,26 @@
 //!
 //! At every start, the Docker daemon would otherwise wait for the missing driver of each network.
 
-use std::{future::pending, path::Path};
+use std::{
+    future::pending,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result};
 use overlay_cli::docker::Terminal;
 use overlay_listener::{caller::AccessPolicy, socket::Socket};
+use tokio::time::sleep;
 
 use super::relay::respond_without_agent;
 use crate::{
     client::{DockerClient, DockerClientError, DockerNetwork},
+    follow::{messages, records},
     protocol::{DRIVER, RESERVED_SUBNET_LABEL, is_own_driver},
 };
+
+/// A node reports its plugins to the swarm every 20 seconds.
+const PLUGIN_REPORT_DELAY: Duration = Duration::from_secs(22);
 
 /// The treatment of the networks that belong to all hosts of a swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,15 +50,21 @@ pub async fn run(
         .plugin()
         .await
         .context("cannot inspect Docker's plugins")?;
+    let mut is_last = false;
+    if swarm == SwarmNetworks::RemoveIfLast {
+        let removed = messages::discard_all(&docker).await;
+        removed.context("cannot remove the swarm's invitations")?;
+        is_last = is_last_host(&docker, &networks).await.unwrap_or(false);
+    }
     // A later installation would otherwise restore the cluster from the swarm.
-    if swarm == SwarmNetworks::RemoveIfLast && docker.is_last_plugin_host().await.unwrap_or(false) {
-        let removed = crate::follow::records::remove_all(&docker).await;
+    if is_last {
+        let removed = records::remove_all(&docker).await;
         removed.context("cannot remove the overlay's configs from the swarm")?;
     }
     if !networks.is_empty() {
         let socket = bind_driver(plugins).await;
         tokio::select! {
-            removed = remove_networks(terminal, &docker, &networks, swarm) => removed?,
+            removed = remove_networks(terminal, &docker, &networks, is_last) => removed?,
             () = serve_driver(socket.as_ref()) => {}
         }
         socket.map(Socket::remove).transpose()?;
@@ -58,6 +73,27 @@ pub async fn run(
         let removed = docker.remove_plugin().await;
         removed.with_context(|| format!("cannot remove the Docker plugin {DRIVER}"))?;
         terminal.print_line(format_args!("removed the Docker plugin {DRIVER}"))?;
+    }
+    Ok(true)
+}
+
+/// Returns whether this host manages a swarm in which no other host has the plugin. If no service
+/// uses the overlay's `networks`, waits for the other hosts to report a recent removal.
+async fn is_last_host(docker: &DockerClient, networks: &[DockerNetwork]) -> Result<bool> {
+    let started = Instant::now();
+    while !docker.is_last_plugin_host().await? {
+        let services = docker.swarm_services().await?;
+        let is_used = |it: &DockerNetwork| {
+            services
+                .iter()
+                .any(|service| service.spec.has_network(it.id.as_str()))
+        };
+        let is_pointless =
+            !networks.iter().any(DockerNetwork::is_swarm) || networks.iter().any(is_used);
+        if is_pointless || started.elapsed() > PLUGIN_REPORT_DELAY {
+            return Ok(false);
+        }
+        sleep(Duration::from_secs(1)).await;
     }
     Ok(true)
 }
@@ -86,12 +122,10 @@ async fn remove_networks(
     terminal: &mut Terminal,
     docker: &DockerClient,
     networks: &[DockerNetwork],
-    swarm: SwarmNetworks,
+    removes_swarm_networks: bool,
 ) -> Result<()> {
     // The managed plugin hides the driver's socket from a Docker daemon that has not used it yet.
     let _best_effort = docker.activate_plugin_sockets().await;
-    let removes_swarm_networks =
-        swarm == SwarmNetworks::RemoveIfLast && docker.is_last_plugin_host().await.unwrap_or(false);
     for network in networks {
         let name = &network.name;
         // The listing has no containers. A container that stays makes the removal fail below.

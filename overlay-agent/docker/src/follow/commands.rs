@@ -1,6 +1,9 @@
 //! Handles `overlay init --swarm` and `overlay leave --swarm`.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use anyhow::Result;
 use overlay_api::{
@@ -10,11 +13,12 @@ use overlay_api::{
     orchestrator::Following,
 };
 use overlay_api_server::Backend as _;
-use overlay_cluster::{identity::Role, replicated::row_error::check_min_release};
+use overlay_cluster::{id::NodeId, identity::Role, replicated::row_error::check_min_release};
 use overlay_daemon::agent::roster::MembershipState;
 use tokio::time::sleep;
 
 use super::{
+    INFO_TTL,
     plan::{self, Cluster, Swarm},
     records::{self, Directory, SavedState},
     recovery,
@@ -165,7 +169,7 @@ async fn abandoned_cluster(driver: &Driver, swarm: &Swarm) -> Result<Option<Clus
         return Ok(None);
     };
     if !cluster.follows(swarm) {
-        check_no_other_swarm(driver, &cluster)?;
+        check_no_other_swarm(driver, &cluster).await?;
     }
     sleep(recovery::DELAY).await;
     Ok(driver.agent.read_cluster().filter(is_abandoned))
@@ -216,7 +220,7 @@ async fn create(
 
 async fn adopt(driver: &Driver, swarm: (&Swarm, u64)) -> Result<()> {
     let cluster = read_cluster(driver)?;
-    check_no_other_swarm(driver, &cluster)?;
+    check_no_other_swarm(driver, &cluster).await?;
     let view = driver.agent.current.runtime()?.view();
     let managers = view.peers.values().filter(|it| it.role == Role::Manager);
     check_min_release(
@@ -256,26 +260,34 @@ async fn link(driver: &Driver, (swarm, generation): (&Swarm, u64)) -> Result<()>
     Ok(())
 }
 
-/// Fails if another member still manages the swarm that the cluster follows.
-fn check_no_other_swarm(driver: &Driver, cluster: &Cluster) -> Result<()> {
-    let followed = &cluster.followed.swarm;
-    let mut others = cluster
+/// Fails if another member still manages the swarm that the cluster follows. A host can take as long
+/// as [`INFO_TTL`] to notice that it has left its swarm.
+async fn check_no_other_swarm(driver: &Driver, cluster: &Cluster) -> Result<()> {
+    let (followed, started) = (&cluster.followed.swarm, Instant::now());
+    let manages = |id: &NodeId| {
+        !followed.is_empty() && driver.agent.announcement_of(*id).manages == *followed
+    };
+    let others = cluster
         .members
         .iter()
         .filter(|(id, it)| it.is_up && **id != cluster.own);
-    match others.find(|(id, _)| driver.agent.announcement_of(**id).manages == *followed) {
-        Some((_, member)) if !followed.is_empty() => refuse!(
-            "the cluster follows another swarm, which node {0} manages{REMEDY}run `overlay leave \
-             --swarm` on {0}, or dissolve that swarm",
-            member.name
-        ),
-        _ => Ok(()),
+    for (id, member) in others {
+        while manages(id) {
+            require!(
+                started.elapsed() < 2 * INFO_TTL,
+                "the cluster follows another swarm, which node {0} manages{REMEDY}run `overlay \
+                 leave --swarm` on {0}, or dissolve that swarm",
+                member.name
+            );
+            sleep(POLL_INTERVAL).await;
+        }
     }
+    Ok(())
 }
 
 pub async fn progress(driver: &Driver) -> Result<Following> {
     let cluster = read_cluster(driver)?;
-    let info = driver.swarm_info(super::INFO_TTL).await?;
+    let info = driver.swarm_info(INFO_TTL).await?;
     let swarm = read_swarm(&driver.docker, &info.node_id).await?;
     require!(
         cluster.follows(&swarm),
@@ -313,7 +325,7 @@ pub async fn unfollow(driver: &Driver) -> Result<()> {
         .ok()
         .filter(|(_, it)| cluster.follows(it));
     if swarm.is_none() {
-        check_no_other_swarm(driver, &cluster)?;
+        check_no_other_swarm(driver, &cluster).await?;
     }
     // Every worker has seen the token, which is sufficient to join from now on.
     let api = driver.agent.api();

@@ -140,6 +140,13 @@ pub async fn discard(docker: &DockerClient, volume: &str) -> Result<()> {
     Ok(docker.remove_object("volumes", volume).await?)
 }
 
+pub async fn discard_all(docker: &DockerClient) -> Result<()> {
+    for volume in docker.volumes_with(LABEL).await? {
+        discard(docker, &volume.name).await?;
+    }
+    Ok(())
+}
+
 /// Removes the services that an interrupted sender has left.
 pub async fn remove_services(docker: &DockerClient) -> Result<()> {
     for name in docker.services_with(LABEL).await? {

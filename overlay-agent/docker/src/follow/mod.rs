@@ -36,7 +36,7 @@ pub mod commands;
 mod coordinator;
 mod keys;
 mod member;
-mod messages;
+pub mod messages;
 mod plan;
 pub mod problems;
 pub mod records;
