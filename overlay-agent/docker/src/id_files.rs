@@ -47,12 +47,12 @@ pub struct StoredDockerEndpoint {
     /// Whether the Docker daemon restarts the container automatically when the daemon starts.
     #[serde(default)]
     pub restarts: bool,
-    /// Set if the agent could not tell whether the container's namespace label is from its image.
+    /// Set if the agent could not determine whether the container's namespace label is from its image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace_guess: Option<NamespaceGuess>,
 }
 
-/// What the agent has done with a namespace label of unknown origin.
+/// The treatment of a namespace label of unknown origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NamespaceGuess {

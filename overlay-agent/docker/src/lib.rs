@@ -294,6 +294,11 @@ impl DockerPlugin {
                 tokio::spawn(health::run(local.clone(), stopped.clone())),
                 tokio::spawn(renames::run(local.clone(), stopped.clone())),
                 tokio::spawn(swarm::run(local.clone(), stopped.clone())),
+                tokio::spawn(follow::early_driver::run(
+                    local.clone(),
+                    directory.to_path_buf(),
+                    stopped.clone(),
+                )),
                 tokio::spawn(follow::run(
                     local.clone(),
                     integration.admission.clone(),

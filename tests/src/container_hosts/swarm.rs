@@ -73,6 +73,20 @@ impl DockerHosts {
         Ok(())
     }
 
+    /// Deletes the data of a node's stopped Docker daemon, except for the directory that a backup of
+    /// the swarm contains.
+    pub fn keep_only_swarm_state(&self, cluster: &Cluster, node: u32) -> Result<()> {
+        for entry in fs::read_dir(super::data_dir(cluster, node).join("data"))? {
+            let path = entry?.path();
+            match path.is_dir() {
+                true if path.ends_with("swarm") => {}
+                true => fs::remove_dir_all(path)?,
+                false => fs::remove_file(path)?,
+            }
+        }
+        Ok(())
+    }
+
     /// Joins a node to the swarm of the manager at `address`.
     pub fn join_swarm(&self, node: u32, token: &str, address: &str) -> Result<()> {
         match self.docker(node, &["swarm", "join", "--token", token, address]) {

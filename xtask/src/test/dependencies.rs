@@ -81,7 +81,11 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_releases",
             "vm_netkit",
         ],
-        long_tests: &["encrypted_random", "plain_random"],
+        long_tests: &[
+            "encrypted_docker_swarm::stack_stays_encrypted_through_an_upgrade_and_the_adoption",
+            "encrypted_random",
+            "plain_random",
+        ],
         requires: Some(SkipReason::PreviousRelease),
         prepare: previous_binary_if_available,
     },
@@ -217,7 +221,11 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_releases",
             "plain_stored_state",
         ],
-        long_tests: &["encrypted_random", "plain_random"],
+        long_tests: &[
+            "encrypted_docker_swarm::stack_stays_encrypted_through_an_upgrade_and_the_adoption",
+            "encrypted_random",
+            "plain_random",
+        ],
         prepare: etcd::fetch,
         ..NONE
     },

@@ -6,7 +6,7 @@
 
 mod cleanup;
 mod doctor;
-mod relay;
+pub(crate) mod relay;
 
 use std::path::{Path, PathBuf};
 

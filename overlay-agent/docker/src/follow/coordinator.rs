@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use super::{
     messages::{self, Content, Message},
     plan::{self, Cluster, Swarm},
-    records::{self, Directory, SavedState},
+    records::{self, Directory, SavedState, Wiped},
     rows::Binding,
 };
 use crate::{Driver, client::DockerClient};
@@ -105,6 +105,9 @@ impl Coordinator {
                     .map(drop)
                     .context("cannot store the join token in the swarm"),
             );
+        }
+        if stored.is_some_and(|it| it.manager_nodes != directory.manager_nodes) {
+            result = result.and(records::remove::<Wiped>(&driver.docker).await);
         }
         result = result.and(
             self.update_bindings(driver, cluster, swarm, &directory)

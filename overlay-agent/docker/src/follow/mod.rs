@@ -13,6 +13,7 @@
 //! | [`commands`] | Swarm managers | Starts and stops following the swarm |
 //! | [`coordinator`] | One manager of both | Invites, promotes, demotes and evicts |
 //! | [`recovery`] | One swarm manager | Restores a cluster whose managers are lost |
+//! | [`early_driver`] | A restored swarm manager | Lets the swarm start without the plugin |
 
 /// Like `anyhow::bail`, but keeps the text after `{REMEDY}` apart as the remedy.
 macro_rules! refuse {
@@ -34,6 +35,7 @@ macro_rules! require {
 mod admission;
 pub mod commands;
 mod coordinator;
+pub mod early_driver;
 mod keys;
 mod member;
 pub mod messages;

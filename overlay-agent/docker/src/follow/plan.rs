@@ -27,7 +27,7 @@ const MAX_PENDING_JOINS: usize = 16;
 /// The swarm node of each manager. `None` stands for a manager outside the swarm.
 pub type ManagerNodes = BTreeMap<NodeId, Option<String>>;
 
-/// A swarm as one of its managers sees it.
+/// The swarm that this host manages.
 #[derive(Debug)]
 pub struct Swarm {
     pub id: String,
@@ -243,7 +243,7 @@ pub fn admit(
     }
 }
 
-/// What a member does with an invitation.
+/// A member's response to an invitation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Response {
     /// The member has its binding and reaches the managers.

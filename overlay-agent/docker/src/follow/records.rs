@@ -29,7 +29,7 @@ pub trait Record: Serialize + DeserializeOwned {
     const KIND: &'static str;
 }
 
-/// Tells the managers of the swarm which cluster follows it, and how to join that cluster.
+/// Identifies the cluster that follows the swarm, so that the swarm's managers can join that cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     pub cluster: ClusterId,

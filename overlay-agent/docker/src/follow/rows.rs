@@ -105,7 +105,7 @@ impl Binding {
     }
 }
 
-/// What a member publishes about its Docker daemon through gossip.
+/// The gossip row that describes a member's Docker daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Announcement {

@@ -198,6 +198,13 @@ impl Driver {
         Ok(info)
     }
 
+    /// Returns `false` only if Docker has reported that this host manages no swarm.
+    pub(crate) fn may_manage_swarm(&self) -> bool {
+        let info = self.swarm.info.lock();
+        info.as_ref()
+            .is_none_or(|(it, _)| it.control_available || it.is_pending())
+    }
+
     fn set_swarm_problems(&self, problems: Vec<Problem>) {
         let before = self.swarm.problems.send_replace(problems.clone());
         for problem in problems.iter().filter(|it| !before.contains(it)) {

@@ -37,12 +37,11 @@ pub enum Operation {
     SetRole(u32, Role),
     /// Removes a worker, or a destroyed host, from the swarm.
     Remove(u32),
-    /// Switches a host off for good.
+    /// Switches a host off permanently.
     Destroy(u32),
     /// Makes a host the only manager, after the others were destroyed.
     ForceNewCluster(u32),
-    /// Restarts a host with Docker's data but without the overlay's, as after a restore of the
-    /// swarm's backup.
+    /// Installs a host again, and restores only its backup of the swarm.
     Reinstall(u32),
     RestartAgent(u32),
     RotateSwarmToken,
@@ -171,6 +170,7 @@ impl World {
             }
             Operation::Reinstall(node) => {
                 self.hosts.power_cycle(&mut self.cluster, node)?;
+                self.hosts.keep_only_swarm_state(&self.cluster, node)?;
                 let agent = self.cluster.agent_mut(node)?;
                 fs::remove_dir_all(agent.state_dir())?;
                 agent.start()?;
