@@ -6,7 +6,7 @@ use std::{fmt, future::ready, path::Path, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following, status::Problem};
-use overlay_cluster::names::NodeName;
+use overlay_cluster::{id::NodeId, names::NodeName};
 use overlay_cni_host::AddRequest;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_transport::control::request_handler::JoinPolicy;
@@ -43,6 +43,11 @@ pub trait Integration: fmt::Debug + Send + Sync {
 
     /// Fails if `node` must keep its name.
     fn check_rename(&self, _node: &NodeName) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// Fails if an administrator must remove `node` through the orchestrator instead.
+    fn check_removal(&self, _node: NodeId) -> Result<(), ApiError> {
         Ok(())
     }
 

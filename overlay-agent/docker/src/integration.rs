@@ -4,6 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following, status::Problem};
+use overlay_cluster::id::NodeId;
 use overlay_daemon::integration::{Integration, Orchestrator};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_kernel::netns_sandbox::is_sandbox;
@@ -52,6 +53,11 @@ impl Integration for DockerIntegration {
 
     fn orchestrator(&self) -> Option<&dyn Orchestrator> {
         Some(self)
+    }
+
+    fn check_removal(&self, node: NodeId) -> Result<(), ApiError> {
+        self.driver()
+            .map_or(Ok(()), |it| commands::check_removal(&it, node))
     }
 
     fn revise_problem(&self, problem: &mut Problem) {

@@ -221,11 +221,7 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_releases",
             "plain_stored_state",
         ],
-        long_tests: &[
-            "encrypted_docker_swarm::stack_stays_encrypted_through_an_upgrade_and_the_adoption",
-            "encrypted_random",
-            "plain_random",
-        ],
+        long_tests: &["encrypted_random", "plain_random"],
         prepare: etcd::fetch,
         ..NONE
     },

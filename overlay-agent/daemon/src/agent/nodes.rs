@@ -122,9 +122,11 @@ impl NodeApi {
         name_or_id: String,
         RemoveQuery { force }: RemoveQuery,
     ) -> Result<Removed, ApiError> {
-        let removed = self
-            .remove(find_node(&self.runtime, &name_or_id)?, force)
-            .await?;
+        let node = find_node(&self.runtime, &name_or_id)?;
+        for integration in self.integrations.iter() {
+            integration.check_removal(node.id)?;
+        }
+        let removed = self.remove(node, force).await?;
         let _ignored = self.runtime.pull_view().await;
         Ok(removed)
     }

@@ -1,14 +1,21 @@
 //! The Docker API requests with which the cluster follows a swarm.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
+use bytes::Bytes;
 use hyper::Method;
 use overlay_api::{SecretText, secret::Blob};
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
-use super::{DockerClient, Result, filter_query};
+use super::{
+    BodyMode, DockerClient, DockerClientError, JSON, Result, filter_query, parse_response,
+};
 use crate::protocol::DRIVER;
+
+/// Docker waits 15 seconds for each volume plugin that is down, even to list local volumes.
+const VOLUMES_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The label with which an administrator keeps a swarm node out of the cluster.
 pub const IGNORE_LABEL: &str = "overlay.ignore";
@@ -127,7 +134,13 @@ impl DockerClient {
         }
         let filters = filter_query(&json!({"driver": ["local"], "label": [label]}));
         let path = format!("/volumes?{filters}");
-        let listing: Listing = self.request(Method::GET, &path, None).await?;
+        let content = (JSON, Bytes::new());
+        let response = timeout(
+            VOLUMES_TIMEOUT,
+            self.exchange(Method::GET, &path, content, BodyMode::Complete),
+        );
+        let listing: Listing =
+            parse_response(response.await.map_err(|_| DockerClientError::Timeout)??)?;
         Ok(listing.volumes.unwrap_or_default())
     }
 

@@ -50,21 +50,25 @@ pub async fn run(
         .plugin()
         .await
         .context("cannot inspect Docker's plugins")?;
-    let mut is_last = false;
-    if swarm == SwarmNetworks::RemoveIfLast {
-        let removed = messages::discard_all(&docker).await;
-        removed.context("cannot remove the swarm's invitations")?;
-        is_last = is_last_host(&docker, &networks).await.unwrap_or(false);
-    }
+    let is_final = swarm == SwarmNetworks::RemoveIfLast;
+    let is_last = is_final && is_last_host(&docker, &networks).await.unwrap_or(false);
     // A later installation would otherwise restore the cluster from the swarm.
     if is_last {
         let removed = records::remove_all(&docker).await;
         removed.context("cannot remove the overlay's configs from the swarm")?;
     }
-    if !networks.is_empty() {
+    let is_in_swarm = is_final && docker.swarm_info().await.is_ok_and(|it| it.is_active());
+    if !networks.is_empty() || is_in_swarm {
         let socket = bind_driver(plugins).await;
+        let remove = async {
+            // Listing the volumes activates the driver's socket.
+            if is_in_swarm {
+                let _best_effort = messages::discard_all(&docker).await;
+            }
+            remove_networks(terminal, &docker, &networks, is_last).await
+        };
         tokio::select! {
-            removed = remove_networks(terminal, &docker, &networks, is_last) => removed?,
+            removed = remove => removed?,
             () = serve_driver(socket.as_ref()) => {}
         }
         socket.map(Socket::remove).transpose()?;

@@ -298,9 +298,12 @@ pub async fn progress(driver: &Driver) -> Result<Following> {
 
 fn describe(cluster: &Cluster, swarm: &Swarm) -> Following {
     let mut following = Following::new(cluster.id);
+    let addresses = BTreeSet::from_iter(plan::expected_nodes(swarm).filter_map(|it| it.address));
     for (id, member) in &cluster.members {
         match cluster.node_of(*id) {
             Some(_) => following.members.push(member.name.clone()),
+            // This member is listed as pending until it has proven its node.
+            None if member.addresses.iter().any(|it| addresses.contains(it)) => {}
             None => following.outside.push(member.name.clone()),
         }
     }
@@ -339,4 +342,19 @@ pub async fn unfollow(driver: &Driver) -> Result<()> {
         records::remove_all(&driver.docker).await?;
     }
     Ok(())
+}
+
+/// Fails if `member` would join again at once after its removal, because the swarm lists its node.
+pub fn check_removal(driver: &Driver, member: NodeId) -> Result<(), ApiError> {
+    let cluster = driver.agent.read_cluster();
+    match cluster.as_ref().and_then(|it| it.node_of(member)) {
+        None => Ok(()),
+        Some(node) => Err(ApiError::new(
+            Code::Conflict,
+            "the node belongs to the swarm that the cluster follows, so it would join again",
+            format!(
+                "run `docker node rm --force {node}`; if the swarm is gone, first run `overlay leave --swarm`"
+            ),
+        )),
+    }
 }

@@ -30,7 +30,7 @@ const MAX_CONCURRENT_INVITATIONS: usize = 32;
 /// How long a binding waits for its member. A manager completes or abandons a join well within it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum interval between two backups, which grows with their size.
-const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(4);
+const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const SAVED_BYTES_PER_SECOND: u64 = 10_000;
 /// The interval after which an unchanged state is saved again, in case a user has removed it.
 const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(600);
@@ -115,8 +115,12 @@ impl Coordinator {
         );
         let is_inviting = self.invite(driver, (cluster, swarm), &directory, is_restoring);
         let saved = self.save_state(driver, cluster, swarm).await;
-        result.and(saved.context("cannot store a backup of the cluster in the swarm"))?;
-        Ok(is_inviting || changes.role_change.is_some() || self.roster.has_pending_evictions())
+        let is_saved =
+            result.and(saved.context("cannot store a backup of the cluster in the swarm"))?;
+        Ok(!is_saved
+            || is_inviting
+            || changes.role_change.is_some()
+            || self.roster.has_pending_evictions())
     }
 
     /// Binds the members that have proven their nodes, and removes the bindings of former members.
@@ -206,36 +210,34 @@ impl Coordinator {
         !self.deliveries.is_empty() || self.invited.values().any(|(sent, _)| sent.is_none())
     }
 
+    /// Updates the swarm's backup when that is due. Returns whether the backup is current.
     async fn save_state(
         &mut self,
         driver: &Driver,
         cluster: &Cluster,
         swarm: &Swarm,
-    ) -> Result<()> {
-        // A backup under a former manager token is useless, so its replacement never waits.
-        let has_key = |it: &Saved| it.content.is_none_or(|(_, key)| key == swarm.key.id());
-        if self
-            .saved
-            .as_ref()
-            .is_some_and(|it| it.at.elapsed() < it.pause && has_key(it))
-        {
-            return Ok(());
-        }
+    ) -> Result<bool> {
         let api = driver.agent.api();
         // A swarm without autolock would protect the state less than a locked manager does.
         let is_wanted = api.store().await?.kind == Store::RAFT
             && (swarm.has_autolock || !api.unlock_key().await?.autolock);
-        let version = driver.agent.current.runtime()?.view().version;
-        let content = is_wanted.then(|| (version, swarm.key.id()));
-        let is_current = |it: &Saved| it.content == content && it.at.elapsed() < MAX_SAVE_INTERVAL;
-        if self.saved.as_ref().is_some_and(is_current) {
-            return Ok(());
+        let version = || anyhow::Ok(driver.agent.current.runtime()?.view().version);
+        let (saved_version, key) = (version()?, swarm.key.id());
+        let content = is_wanted.then_some((saved_version, key));
+        if let Some(saved) = &self.saved {
+            if saved.content == content && saved.at.elapsed() < MAX_SAVE_INTERVAL {
+                return Ok(true);
+            }
+            // A backup under a former manager token is useless, so its replacement never waits.
+            if saved.at.elapsed() < saved.pause && saved.content.is_none_or(|it| it.1 == key) {
+                return Ok(false);
+            }
         }
         let mut len = 0;
         if is_wanted {
             let state = SavedState {
                 cluster: cluster.id,
-                version,
+                version: saved_version,
                 backup: api.backup().await?,
             };
             len = records::write(&driver.docker, &swarm.key, &state, None).await?;
@@ -247,7 +249,7 @@ impl Coordinator {
             at: Instant::now(),
             pause: MIN_SAVE_INTERVAL.max(Duration::from_secs(len as u64 / SAVED_BYTES_PER_SECOND)),
         });
-        Ok(())
+        Ok(version()? == saved_version)
     }
 }
 

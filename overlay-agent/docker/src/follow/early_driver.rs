@@ -33,7 +33,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Offers the socket in Docker's directory `plugins` whenever it may be needed, until `stop`
 /// becomes true.
 pub async fn run(driver: Arc<Driver>, plugins: PathBuf, mut stop: watch::Receiver<bool>) {
+    let path = plugins.join(format!("{DRIVER}:latest.sock"));
     let mut open: Option<Socket> = None;
+    // The socket of a killed agent would delay `docker volume ls`.
+    if path.exists() {
+        let _in_use = socket::bind(&path).await.map(Socket::remove);
+    }
     while !*stop.borrow() {
         let is_outside = driver.agent.current.membership_state() == MembershipState::NotMember;
         let is_needed = (is_outside || (open.is_some() && driver.agent.follows_swarm()))
@@ -43,9 +48,7 @@ pub async fn run(driver: Arc<Driver>, plugins: PathBuf, mut stop: watch::Receive
         if !is_needed {
             let _already_removed = open.take().map(Socket::remove);
         } else if open.is_none() {
-            open = socket::bind(&plugins.join(format!("{DRIVER}:latest.sock")))
-                .await
-                .ok();
+            open = socket::bind(&path).await.ok();
         }
         let serve = async {
             let Some(socket) = &open else {

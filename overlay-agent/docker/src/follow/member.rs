@@ -1,6 +1,9 @@
 //! Keeps this host in the cluster to which its swarm has invited it.
 
-use std::time::{Duration, Instant};
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result};
 use overlay_api::{
@@ -14,7 +17,7 @@ use overlay_cluster::{
     identity::Role,
     names::{Labels, NodeName},
 };
-use overlay_daemon::agent::roster::MembershipState;
+use overlay_daemon::agent::{host_addresses, roster::MembershipState};
 
 use super::{
     SwarmAdmission,
@@ -41,7 +44,6 @@ pub struct MemberSync {
     /// The host's cluster in the previous pass, and whether the host was its only manager.
     previous: Option<(ClusterId, bool)>,
     left_at: Option<Instant>,
-    has_plugin: bool,
 }
 
 impl MemberSync {
@@ -80,6 +82,7 @@ impl MemberSync {
         swarm: Option<(&Swarm, &Directory)>,
     ) -> Result<bool> {
         let (node, mut is_busy) = (info.node_id.as_str(), false);
+        let swarm = swarm.filter(|(it, _)| !it.nodes[&it.own].is_ignored);
         let mut invitation = swarm.map(|(swarm, it)| (None, it.invitation(&swarm.key, node)));
         for (volume, message) in self.messages.clone() {
             match message.content {
@@ -95,7 +98,7 @@ impl MemberSync {
         let mut result = Ok(());
         if let Some((volume, invitation)) = invitation {
             admission.set_identity(Some((node, &invitation.secret)));
-            let accepted = self.accept(driver, node, &invitation).await;
+            let accepted = self.accept(driver, info, &invitation).await;
             admission.set_identity(None);
             match (accepted, volume) {
                 (Ok(true), Some(volume)) => self.discard(driver, &volume).await?,
@@ -119,9 +122,8 @@ impl MemberSync {
                     .map(|it| it.id.clone())
                     .unwrap_or_default(),
             });
-            if is_bound && !self.has_plugin {
+            if is_bound {
                 ensure_plugin(driver).await?;
-                self.has_plugin = true;
             }
         }
         result.map(|()| is_busy)
@@ -137,25 +139,25 @@ impl MemberSync {
     async fn accept(
         &mut self,
         driver: &Driver,
-        node: &str,
+        info: &SwarmInfo,
         invitation: &Invitation,
     ) -> Result<bool> {
         let Some(cluster) = driver.agent.read_cluster() else {
             match driver.agent.current.membership_state() {
-                MembershipState::NotMember => join(driver, node, invitation).await?,
+                MembershipState::NotMember => join(driver, info, invitation).await?,
                 MembershipState::Evicted => self.leave(driver).await?,
                 _ => {}
             }
             return Ok(false);
         };
-        match plan::respond(&cluster, node, invitation) {
+        match plan::respond(&cluster, &info.node_id, invitation) {
             Response::Discard => return Ok(true),
             Response::Prove => self.secret = Some(invitation.secret.clone()),
             Response::Leave => self.leave(driver).await?,
             Response::Rejoin => {
                 let view = driver.agent.current.runtime()?.view();
                 let index = view.peers.get(&view.node).map(|it| it.index);
-                let joined = request_join(driver, invitation, None).await;
+                let joined = request_join(driver, invitation, None, None).await;
                 // With a new index, the cluster had forgotten this member and its addresses.
                 if Some(
                     joined
@@ -188,28 +190,43 @@ impl MemberSync {
     }
 }
 
-async fn join(driver: &Driver, node: &str, invitation: &Invitation) -> Result<()> {
-    let mut joined = request_join(driver, invitation, None).await;
+async fn join(driver: &Driver, info: &SwarmInfo, invitation: &Invitation) -> Result<()> {
+    let address = chosen_address(info, invitation).await;
+    let mut joined = request_join(driver, invitation, address, None).await;
     // The nodes of a swarm can share a host name.
     if joined.as_ref().is_err_and(|it| it.code == Code::Forbidden) {
-        let default = driver.agent.default_name().as_str();
-        let name = format!("{default:.56}-{node:.6}");
-        joined = request_join(driver, invitation, NodeName::new(name).ok()).await;
+        let name = format!(
+            "{:.56}-{:.6}",
+            driver.agent.default_name().as_str(),
+            info.node_id
+        );
+        joined = request_join(driver, invitation, address, NodeName::new(name).ok()).await;
     }
     let joined = joined.context("cannot join the cluster of this host's swarm")?;
     tracing::info!(cluster = %joined.cluster, "joined the cluster of this host's swarm");
     Ok(())
 }
 
+/// Returns the swarm node's address, if the host has it and a join would select another one.
+async fn chosen_address(info: &SwarmInfo, invitation: &Invitation) -> Option<IpAddr> {
+    let (address, manager) = (info.node_address?, invitation.managers.first()?.ip());
+    let default = host_addresses::settled_source_address_for(manager)
+        .await
+        .ok()?;
+    let is_assigned = host_addresses::check_assigned(&[address]).await.is_ok();
+    (address != default && is_assigned).then_some(address)
+}
+
 async fn request_join(
     driver: &Driver,
     invitation: &Invitation,
+    address: Option<IpAddr>,
     name: Option<NodeName>,
 ) -> Result<Membership, ApiError> {
     let request = JoinRequest {
         token: invitation.token.clone(),
         managers: invitation.managers.clone(),
-        advertise: Vec::new(),
+        advertise: Vec::from_iter(address),
         listen: None,
         name,
         labels: Labels::default(),

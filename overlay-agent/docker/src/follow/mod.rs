@@ -107,6 +107,18 @@ pub async fn run(
     }
 }
 
+/// Waits for a change of the members or, with `any_change`, of the cluster state.
+async fn cluster_changed(driver: &Driver, any_change: bool) {
+    let Some(mut views) = driver.agent.subscribe_views() else {
+        return pending().await;
+    };
+    let before = views.borrow().clone();
+    let _has_stopped = views
+        .wait_for(|it| it.version != before.version && (any_change || it.peers != before.peers))
+        .await
+        .is_err();
+}
+
 fn clear_problems(driver: &Driver, sources: &[&'static str]) {
     for source in sources {
         driver.agent.problems.set_problem(source, None);
@@ -129,12 +141,11 @@ impl Follower {
         let (mut pause, mut failing_since) = (BUSY_INTERVAL, None);
         loop {
             let waiting_since = Instant::now();
-            let is_member = driver.agent.membership().is_some();
-            let changed = driver.agent.current.members_changed();
+            let changed = cluster_changed(driver, self.coordinator.is_some());
             // The first notification means that the event stream is open.
             tokio::select! {
                 () = driver.swarm.follow.notified() => self.has_event = true,
-                () = async { if is_member { changed.await } else { pending().await } }, if pause != IDLE_INTERVAL => {}
+                () = changed, if pause != IDLE_INTERVAL => {}
                 () = sleep(pause) => {}
             }
             // Every container can cause events, and each event costs an expensive request.
@@ -184,9 +195,10 @@ impl Follower {
                 });
             }
         };
-        if self.has_event {
-            self.member.receive(driver, &info.node_id).await?;
-            self.has_event = false;
+        let mut received = Ok(());
+        if std::mem::take(&mut self.has_event) {
+            received = self.member.receive(driver, &info.node_id).await;
+            self.has_event = received.is_err();
         }
         // Docker reports a swarm without a leader itself, and the cluster must keep working then.
         let swarm = match info.managed_swarm() {
@@ -222,6 +234,7 @@ impl Follower {
         let record = swarm.as_ref().zip(directory.as_ref());
         let joined = self.member.sync(driver, admission, &info, record).await;
         let is_busy = managed? | joined?;
+        received?;
         Ok(if is_busy {
             BUSY_INTERVAL
         } else {

@@ -9,11 +9,13 @@ use overlay_api::status::{Problem, Severity};
 use overlay_cluster::names::sanitize_for_error;
 use overlay_primitives::{diagnostic::ProblemCode, text::name_list::abbreviate};
 
-use super::plan::{self, Cluster, Swarm};
+use super::plan::{Cluster, Swarm};
 use crate::client::follow_queries::IGNORE_LABEL;
 
-/// How long a node may take to join, or to report its plugin.
+/// How long a node may take to join.
 const JOIN_DELAY: Duration = Duration::from_secs(15);
+/// How long a new member may take to install the plugin, and Docker to report it.
+const PLUGIN_DELAY: Duration = Duration::from_secs(60);
 const MAX_LISTED: usize = 50;
 
 /// The swarm nodes that cannot run tasks of overlay networks, and since when.
@@ -25,16 +27,25 @@ impl MissingNodes {
         let (follows, bound) = (cluster.follows(swarm), cluster.bound_nodes());
         // A cluster that was set up by hand serves the swarm only if a node has the plugin.
         let is_used = follows || swarm.nodes.values().any(|it| it.has_plugin);
-        let missing = plan::expected_nodes(swarm).filter(|it| match follows {
-            true => !bound.contains_key(it.id.as_str()),
-            false => is_used && !it.has_plugin,
-        });
+        let is_outside = |id: &str| follows && !bound.contains_key(id);
+        let listed = swarm
+            .nodes
+            .values()
+            .filter(|it| it.is_ready && !it.is_ignored);
+        let missing = listed.filter(|it| is_used && (is_outside(&it.id) || !it.has_plugin));
         let since = |id| self.0.get(id).copied().unwrap_or(now);
         self.0 = missing.map(|it| (it.id.clone(), since(&it.id))).collect();
+        let delay = |id: &str| {
+            if follows && !is_outside(id) {
+                PLUGIN_DELAY
+            } else {
+                JOIN_DELAY
+            }
+        };
         let late = self
             .0
             .iter()
-            .filter(|(_, since)| now - **since >= JOIN_DELAY);
+            .filter(|(id, since)| now - **since >= delay(id));
         let mut names =
             Vec::from_iter(late.map(|(id, _)| sanitize_for_error(&swarm.nodes[id].hostname)));
         names.sort();
@@ -43,8 +54,9 @@ impl MissingNodes {
         }
         let (lack, remedy) = match follows {
             true => (
-                "have not joined the cluster",
-                "install the overlay package on them, or run `overlay status` there to see why",
+                "have not joined the cluster or lack the plugin",
+                "install the overlay package on them, or run `overlay status` there to see why; a \
+                 drained worker joins when it becomes active",
             ),
             false => (
                 "lack the overlay's plugin",
@@ -80,6 +92,8 @@ pub fn use_docker_commands(problem: &mut Problem) {
     } else if problem.code == ProblemCode::NO_QUORUM {
         "start the managers that are down; if they are permanently lost, run `docker swarm init \
          --force-new-cluster` on a remaining manager"
+    } else if problem.code == ProblemCode::NODE_REMOVED {
+        "run `docker swarm join` to use the cluster again, or `overlay leave --force` to stay outside"
     } else {
         return;
     };

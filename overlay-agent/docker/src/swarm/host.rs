@@ -99,7 +99,8 @@ async fn has_ingress(driver: &Driver) -> Result<bool, DockerClientError> {
 /// A host may use different addresses for the two. The existence of a Swarm network in the cluster
 /// therefore overrules the comparison of addresses.
 pub fn unmanaged_problem(driver: &Driver, info: &SwarmInfo) -> Option<Problem> {
-    info.managed_swarm()?;
+    info.managed_swarm()
+        .filter(|_| !driver.agent.follows_swarm())?;
     let managers = driver.agent.describe_managers_if_worker().ok()??;
     let view = driver.agent.current.runtime().ok()?.view();
     let mut peers = view.peers.values();

@@ -202,7 +202,7 @@ impl Driver {
     pub(crate) fn may_manage_swarm(&self) -> bool {
         let info = self.swarm.info.lock();
         info.as_ref()
-            .is_none_or(|(it, _)| it.control_available || it.is_pending())
+            .is_none_or(|(it, _)| it.control_available || it.is_pending() || it.is_locked())
     }
 
     fn set_swarm_problems(&self, problems: Vec<Problem>) {

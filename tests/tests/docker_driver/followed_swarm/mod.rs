@@ -66,6 +66,10 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
     world.cluster.agent_mut(2)?.start()?;
     eventually(SETTLE_TIMEOUT, || world.check_members())?;
 
+    let eviction = ["node", "rm", "--force", "--yes", "node-2"];
+    let (_, text) = world.cluster.expect_failure(1, &eviction)?;
+    ensure!(text.contains("docker node rm --force"), "{text}");
+
     // The only manager hands over to a host that is still a worker of the cluster.
     world.cluster.agent_mut(1)?.stop()?;
     world.apply(SetRole(2, Manager))?;

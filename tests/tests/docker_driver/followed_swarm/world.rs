@@ -145,6 +145,7 @@ impl World {
             }
             Operation::Remove(node) => {
                 let name = node_name(node);
+                let is_running = self.roles.remove(&node).is_some();
                 if self.destroyed.remove(&node) {
                     // After `--force-new-cluster`, Docker can only remove a lost manager.
                     if self.manage(&format!("node inspect -f {{{{.ManagerStatus}}}} {name}"))?
@@ -152,11 +153,13 @@ impl World {
                     {
                         self.manage(&format!("node demote {name}"))?;
                     }
-                } else {
-                    self.roles.remove(&node);
-                    docker(&self.hosts, node, "swarm leave --force", &[])?;
                 }
                 self.manage(&format!("node rm --force {name}"))?;
+                if is_running {
+                    // The eviction must not depend on the node's cooperation.
+                    eventually(SWARM_TIMEOUT, || self.check_members())?;
+                    docker(&self.hosts, node, "swarm leave --force", &[])?;
+                }
             }
             Operation::Destroy(node) => {
                 self.hosts.power_cycle(&mut self.cluster, node)?;
