@@ -109,6 +109,26 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
     Ok(())
 }
 
+/// Waits for a backup that has started after this call. The next backup may have started earlier.
+fn wait_for_backup(world: &World) -> Result<()> {
+    let generation = || {
+        let names = world.manage("config ls --filter name=ovl-state --format {{.Name}}")?;
+        let numbers = names
+            .lines()
+            .filter_map(|it| it.split('-').nth(2)?.parse::<u64>().ok());
+        numbers.max().context("the swarm has no backup")
+    };
+    let first = generation()?;
+    eventually(SETTLE_TIMEOUT, || {
+        // Only a change of the cluster causes a backup.
+        world
+            .cluster
+            .overlay(world.manager()?, &["token", "rotate", "manager"])?;
+        ensure!(generation()? >= first + 2);
+        Ok(())
+    })
+}
+
 #[test]
 fn cluster_recovers_with_the_swarm() -> Result<()> {
     let mut world = World::new(3, &[Newest])?;
@@ -121,15 +141,11 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
     world.step(&[Remove(1)])?;
 
     // The swarm's backup is all that remains of the only manager.
-    let saved = world.manage("config ls -q")?;
     world.cluster.overlay(
         2,
         &["network", "create", "--subnet=192.168.78.0/24", "late"],
     )?;
-    eventually(SETTLE_TIMEOUT, || {
-        ensure!(world.manage("config ls -q")? != saved);
-        Ok(())
-    })?;
+    wait_for_backup(&world)?;
     let task = world.hosts.wait_for_task(3, "shop_web")?;
     world.step(&[Reinstall(2), ForceNewCluster(2)])?;
     ensure!(world.hosts.wait_for_task(3, "shop_web")? == task);
