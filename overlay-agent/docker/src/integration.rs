@@ -61,8 +61,10 @@ impl Integration for DockerIntegration {
     }
 
     fn revise_problem(&self, problem: &mut Problem) {
-        if self.driver().is_ok_and(|it| it.agent.follows_swarm()) {
-            problems::use_docker_commands(problem);
+        if let Some(revised) = problems::with_docker_commands(problem)
+            && self.driver().is_ok_and(|it| it.agent.follows_swarm())
+        {
+            *problem = revised;
         }
     }
 

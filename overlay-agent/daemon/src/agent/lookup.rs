@@ -4,7 +4,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use overlay_api::{ApiError, Code};
-use overlay_cluster::{network::networks::ClusterNetwork, rows::log::Rows};
+use overlay_cluster::{
+    network::networks::ClusterNetwork,
+    replicated::command::Command,
+    rows::log::{RowWrite, Rows},
+};
 use overlay_ebpf::abi::Vni;
 use overlay_runtime::NodeRuntime;
 
@@ -28,6 +32,26 @@ pub(super) async fn wait_until_visible<T>(
         }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
+}
+
+/// Commits `write`, and waits until the rows that `read` returns contain it. A timeout of the wait is
+/// not reported.
+pub async fn write_rows(
+    runtime: &NodeRuntime,
+    write: RowWrite,
+    read: fn(&NodeRuntime) -> Rows,
+) -> Result<(), ApiError> {
+    let written = write.rows.clone();
+    runtime.upstream.propose(Command::WriteRows(write)).await?;
+    let is_visible = || {
+        let rows = read(runtime);
+        let is_written = written.iter().all(|(key, row)| {
+            rows.get(key).map(|it| &it.fields) == row.as_ref().map(|(_, fields)| fields)
+        });
+        is_written.then_some(())
+    };
+    let _seen = wait_until_visible(runtime, is_visible).await;
+    Ok(())
 }
 
 /// Returns all networks on a manager. On a worker, returns the networks that this node may host.

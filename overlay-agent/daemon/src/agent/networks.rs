@@ -39,7 +39,7 @@ use super::{
     diagnostics::is_test,
     dry_run::StateCopy,
     endpoint_listing::list_endpoints,
-    lookup::{self, find_network, visible_networks, visible_rows, wait_until_visible},
+    lookup::{find_network, visible_networks, visible_rows, wait_until_visible, write_rows},
     manager_access::{no_cluster_state, require_manager},
     network_use::{NetworkUse, count_endpoints},
     route_conflicts::{check_routes, host_routes},
@@ -280,13 +280,7 @@ impl NetworkApi {
         attributes
             .check()
             .map_err(|error| ApiError::bad_request(&error))?;
-        let write = Command::WriteRows(attributes.to_row_write(&rows, vni));
-        runtime.upstream.propose(write).await?;
-        let written = || {
-            (NetworkAttributes::from_rows(&lookup::visible_rows(&runtime), vni) == attributes)
-                .then_some(())
-        };
-        let _seen = wait_until_visible(&runtime, written).await;
+        write_rows(&runtime, attributes.to_row_write(&rows, vni), visible_rows).await?;
         self.network(name_or_vni)
     }
 
@@ -314,12 +308,8 @@ impl NetworkApi {
             check_min_release(releases, EgressSetting::MIN_RELEASE)
                 .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
         }
-        let setting = EgressSetting { enabled };
-        let write = Command::WriteRows(setting.to_row_write(&visible_rows(&runtime)));
-        runtime.upstream.propose(write).await?;
-        let written = || (EgressSetting::from_rows(&runtime.view().rows) == setting).then_some(());
-        let _seen = wait_until_visible(&runtime, written).await;
-        Ok(())
+        let write = EgressSetting { enabled }.to_row_write(&visible_rows(&runtime));
+        write_rows(&runtime, write, |it| it.view().rows.clone()).await
     }
 
     pub async fn remove_network(&self, name_or_vni: String) -> Result<(), ApiError> {

@@ -8,17 +8,14 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_api::{ApiError, node::OwnableSubnets};
-use overlay_cluster::replicated::{
-    command::Command,
-    row_error::{OwnedSubnetError, check_min_release},
-};
+use overlay_cluster::replicated::row_error::{OwnedSubnetError, check_min_release};
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::owned_limits::WorkerSubnets;
 use overlay_kernel::direct_subnets;
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY};
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 
-use super::lookup::{visible_rows, wait_until_visible};
+use super::lookup::{visible_rows, write_rows};
 
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a scan as a multiple of its duration, because a host may have a million routes.
@@ -56,10 +53,8 @@ impl OwnableApi {
         let row = WorkerSubnets {
             allowed: allowed.as_ref().map(IpNet::aggregate),
         };
-        let write = Command::WriteRows(row.to_row_write(&visible_rows(runtime)));
-        runtime.upstream.propose(write).await?;
-        let written = || (WorkerSubnets::from_rows(&visible_rows(runtime)) == row).then_some(());
-        let _seen = wait_until_visible(runtime, written).await;
+        let write = row.to_row_write(&visible_rows(runtime));
+        write_rows(runtime, write, visible_rows).await?;
         Ok(OwnableSubnets {
             allowed: row.allowed,
         })

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use super::{
     INFO_TTL,
+    member::refuse_other_cluster,
     plan::{self, Cluster, Swarm},
     records::{self, Directory, SavedState},
     recovery,
@@ -79,13 +80,15 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
     );
     let (info, swarm) = managed_swarm(driver).await?;
     let (agent, mut warnings) = (&driver.agent, Vec::new());
-    let generation = records::generation::<Directory>(&driver.docker).await?;
-    let stored = records::read::<Directory>(&driver.docker, &swarm.key).await?;
+    let (generation, mut stored) =
+        records::read_with_generation::<Directory>(&driver.docker, &swarm.key).await?;
     let is_unreadable = generation != 0 && stored.is_none();
-    let has_backup = records::read::<SavedState>(&driver.docker, &swarm.key)
-        .await?
-        .is_some();
-    let stored = stored.filter(|it| has_backup || !is_beyond_recovery(driver, it, &swarm));
+    if let Some(directory) = &stored
+        && is_beyond_recovery(driver, directory, &swarm)
+    {
+        let backup = records::read::<SavedState>(&driver.docker, &swarm.key).await?;
+        stored = stored.filter(|_| backup.is_some());
+    }
     if let Some(directory) = &stored {
         wait_for_membership(driver, directory).await?;
     } else if let Some(cluster) = abandoned_cluster(driver, &swarm).await? {
@@ -94,7 +97,8 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
         } else {
             agent.api().leave(LeaveRequest { force: true }).await?;
             warnings.push(format!(
-                "cluster {} has lost its managers, so a new cluster replaces it: apply its policies again",
+                "cluster {} has lost its managers, so a new cluster replaces it: apply the network \
+                 policies again",
                 cluster.id
             ));
         }
@@ -110,7 +114,8 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
         created = Some(create(driver, (&swarm, generation), request).await?);
         if is_unreadable {
             let warning = "the swarm's manager token has changed since the backup of an earlier \
-                           cluster, so a new cluster replaces that one: apply its policies again";
+                           cluster, so a new cluster replaces that one: apply the network policies \
+                           again";
             warnings.push(warning.into());
         }
     } else {
@@ -127,7 +132,7 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
         following.is_new = true;
         (following.unlock_key, following.cluster_key) = (created.unlock_key, created.cluster_key);
     }
-    if swarm.has_autolock && agent.api().unlock_key().await.is_ok_and(|it| !it.autolock) {
+    if agent.lacks_autolock_of(&swarm).await {
         let warning = "the swarm has autolock, but the overlay's keys on this host do not: run \
                        `overlay autolock on` on each manager";
         following.warnings.push(warning.into());
@@ -180,12 +185,9 @@ async fn wait_for_membership(driver: &Driver, directory: &Directory) -> Result<(
     for _ in 0..MAX_POLLS {
         match driver.agent.read_cluster() {
             Some(cluster) if cluster.id == directory.cluster => return Ok(()),
-            Some(cluster) if !cluster.has_lost_managers => refuse!(
-                "the swarm uses cluster {}, but this host belongs to cluster {}{REMEDY}run \
-                 `overlay leave --force` if this host should change clusters",
-                directory.cluster,
-                cluster.id
-            ),
+            Some(cluster) if !cluster.has_lost_managers => {
+                return refuse_other_cluster(directory.cluster, cluster.id);
+            }
             _ => sleep(POLL_INTERVAL).await,
         }
     }
@@ -237,22 +239,15 @@ async fn adopt(driver: &Driver, swarm: (&Swarm, u64)) -> Result<()> {
 /// Records the swarm in the cluster, and the cluster in the swarm. Fails if the swarm's directory is
 /// newer than `generation`.
 async fn link(driver: &Driver, (swarm, generation): (&Swarm, u64)) -> Result<()> {
-    let (agent, own) = (&driver.agent, read_cluster(driver)?.own);
-    // A call for managers fails with the right error if this one is locked or has no quorum.
-    agent.api().token(Role::Worker).await?;
-    agent
-        .bind(own, Some(&Binding::new(&swarm.id, &swarm.own)))
-        .await?;
-    let mut cluster = read_cluster(driver)?;
+    let (agent, mut cluster) = (&driver.agent, read_cluster(driver)?);
+    let binding = Binding::new(&swarm.id, &swarm.own);
     cluster.followed.swarm.clone_from(&swarm.id);
+    cluster.bindings.insert(cluster.own, binding.clone());
+    // This call comes first, because it reports a manager that is locked or has no quorum.
+    let directory = agent.directory(&cluster).await?;
+    agent.bind(cluster.own, Some(&binding)).await?;
     // The background task writes this record too, once the cluster follows the swarm.
-    records::write(
-        &driver.docker,
-        &swarm.key,
-        &agent.directory(&cluster).await?,
-        Some(generation),
-    )
-    .await?;
+    records::write(&driver.docker, &swarm.key, &directory, Some(generation)).await?;
     agent
         .write_rows(|rows| Followed::change(rows, Some(&swarm.id)))
         .await?;

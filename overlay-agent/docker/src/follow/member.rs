@@ -168,12 +168,7 @@ impl MemberSync {
                     self.leave(driver).await?;
                 }
             }
-            Response::Refuse => refuse!(
-                "the swarm uses cluster {}, but this host belongs to cluster {}{REMEDY}run \
-                 `overlay leave --force` if this host should change clusters",
-                invitation.cluster,
-                cluster.id
-            ),
+            Response::Refuse => refuse_other_cluster(invitation.cluster, cluster.id)?,
         }
         Ok(false)
     }
@@ -188,6 +183,14 @@ impl MemberSync {
             .await
             .map(drop)?)
     }
+}
+
+/// Returns the error for a member of the cluster `own` whose swarm uses the cluster `wanted`.
+pub fn refuse_other_cluster(wanted: ClusterId, own: ClusterId) -> Result<()> {
+    refuse!(
+        "the swarm uses cluster {wanted}, but this host belongs to cluster {own}{REMEDY}run \
+         `overlay leave --force` if this host should change clusters"
+    )
 }
 
 async fn join(driver: &Driver, info: &SwarmInfo, invitation: &Invitation) -> Result<()> {
@@ -207,7 +210,8 @@ async fn join(driver: &Driver, info: &SwarmInfo, invitation: &Invitation) -> Res
     Ok(())
 }
 
-/// Returns the swarm node's address, if the host has it and a join would select another one.
+/// Returns the swarm node's address if it is assigned to this host, and differs from the address
+/// that a join selects by default.
 async fn chosen_address(info: &SwarmInfo, invitation: &Invitation) -> Option<IpAddr> {
     let (address, manager) = (info.node_address?, invitation.managers.first()?.ip());
     let default = host_addresses::settled_source_address_for(manager)

@@ -54,7 +54,6 @@ use std::{
 };
 
 use anyhow::Result;
-use overlay_api_server::Backend as _;
 use tokio::{sync::watch, time::sleep};
 
 pub use self::admission::SwarmAdmission;
@@ -257,9 +256,7 @@ impl Follower {
         };
         let missing = self.missing.update(&cluster, swarm, Instant::now());
         agent.problems.set_problem(NODES_SOURCE, missing);
-        let is_unlocked = swarm.has_autolock
-            && cluster.follows(swarm)
-            && agent.api().unlock_key().await.is_ok_and(|it| !it.autolock);
+        let is_unlocked = cluster.follows(swarm) && agent.lacks_autolock_of(swarm).await;
         agent
             .problems
             .set_problem(LOCK_SOURCE, is_unlocked.then(problems::keys_unlocked));

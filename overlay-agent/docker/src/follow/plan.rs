@@ -154,8 +154,8 @@ pub fn expected_nodes(swarm: &Swarm) -> impl Iterator<Item = &SwarmNode> {
     nodes.filter(|it| it.is_ready && !it.is_ignored && (it.is_active || it.is_manager))
 }
 
-/// Returns the node that must restore the cluster, if the swarm has lost so many of the cluster's
-/// managers that they cannot form a quorum again. The hosts of the `wiped` managers have no state.
+/// Returns the node that must restore the cluster, if the managers that remain in the swarm are too
+/// few for a quorum. The hosts of the `wiped` managers have no state.
 pub fn restorer<'a>(
     managers: &ManagerNodes,
     swarm: &'a Swarm,

@@ -83,11 +83,13 @@ impl MissingNodes {
     }
 }
 
-/// Gives a problem the remedy for a cluster that follows a swarm.
-pub fn use_docker_commands(problem: &mut Problem) {
+/// Returns `problem` with the remedy for a cluster that follows a swarm, or `None` if its remedy also
+/// applies to such a cluster.
+pub fn with_docker_commands(problem: &Problem) -> Option<Problem> {
+    let mut severity = problem.severity;
     let remedy = if problem.code == ProblemCode::TWO_MANAGERS {
         // The swarm has the same weakness, and the administrator has chosen it.
-        problem.severity = Severity::Warning;
+        severity = Severity::Warning;
         "use one or three managers: run `docker node promote NODE` or `docker node demote NODE`"
     } else if problem.code == ProblemCode::NO_QUORUM {
         "start the managers that are down; if they are permanently lost, run `docker swarm init \
@@ -95,9 +97,13 @@ pub fn use_docker_commands(problem: &mut Problem) {
     } else if problem.code == ProblemCode::NODE_REMOVED {
         "run `docker swarm join` to use the cluster again, or `overlay leave --force` to stay outside"
     } else {
-        return;
+        return None;
     };
-    problem.remedy = remedy.into();
+    Some(Problem {
+        severity,
+        remedy: remedy.into(),
+        ..problem.clone()
+    })
 }
 
 pub fn keys_unlocked() -> Problem {

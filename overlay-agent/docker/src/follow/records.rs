@@ -108,9 +108,13 @@ pub async fn read<T: Record>(docker: &DockerClient, key: &SwarmKey) -> Result<Op
     Ok(decode(&list::<T>(docker).await?, key))
 }
 
-/// Returns the newest generation of a record, or 0 if there is none.
-pub async fn generation<T: Record>(docker: &DockerClient) -> Result<u64> {
-    Ok(newest(&list::<T>(docker).await?))
+/// Like [`read`], but also returns the record's newest generation, or 0 if there is none.
+pub async fn read_with_generation<T: Record>(
+    docker: &DockerClient,
+    key: &SwarmKey,
+) -> Result<(u64, Option<T>)> {
+    let configs = list::<T>(docker).await?;
+    Ok((newest(&configs), decode(&configs, key)))
 }
 
 fn newest(configs: &[ConfigSpec]) -> u64 {

@@ -8,10 +8,13 @@ use overlay_api_server::Backend as _;
 use overlay_cluster::{
     id::NodeId,
     identity::Role,
-    replicated::{command::Command, state::ClusterState},
+    replicated::state::ClusterState,
     rows::log::{RowWrite, Rows},
 };
-use overlay_daemon::agent::{AgentBackend, lookup::visible_rows};
+use overlay_daemon::agent::{
+    AgentBackend,
+    lookup::{visible_rows, write_rows},
+};
 
 use super::{
     keys::SwarmKey,
@@ -65,6 +68,11 @@ impl DockerHandle {
 
     pub(super) fn api(&self) -> AgentBackend {
         AgentBackend(self.0.clone())
+    }
+
+    /// Returns whether `swarm` has autolock, while this manager's keys do not.
+    pub(super) async fn lacks_autolock_of(&self, swarm: &Swarm) -> bool {
+        swarm.has_autolock && self.api().unlock_key().await.is_ok_and(|it| !it.autolock)
     }
 
     /// Returns `None` unless a node runs and is still a member.
@@ -123,16 +131,7 @@ impl DockerHandle {
     ) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         let write = plan(&visible_rows(&runtime));
-        let written = write.rows.clone();
-        runtime.upstream.propose(Command::WriteRows(write)).await?;
-        // A follower applies the write later than the leader.
-        let is_visible = |rows: &Rows| {
-            written.iter().all(|(key, row)| {
-                rows.get(key).map(|it| &it.fields) == row.as_ref().map(|(_, fields)| fields)
-            })
-        };
-        runtime.wait_for_view(|view| is_visible(&view.rows)).await;
-        Ok(())
+        write_rows(&runtime, write, |it| it.view().rows.clone()).await
     }
 
     pub(super) async fn bind(&self, member: NodeId, to: Option<&Binding>) -> Result<(), ApiError> {
