@@ -76,6 +76,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+pub use self::client::{
+    ContainerDetails, DockerNetwork,
+    swarm_queries::{SwarmService, SwarmTask},
+    tolerant,
+};
 use self::{
     addresses::AddressTracker, id_store::DockerIdStore, refusals::Refusals, swarm::SwarmSignals,
 };

@@ -4,7 +4,7 @@ pub mod follow_queries;
 pub mod plugin;
 pub mod policy_queries;
 pub mod swarm_queries;
-mod tolerant;
+pub mod tolerant;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -27,10 +27,17 @@ pub fn parse<T: DeserializeOwned>(object: &Value) -> serde_json::Result<T> {
         let value = fields.get(key).filter(|it| it.is_string())?;
         Some((key.to_owned(), value.clone()))
     });
-    let mut kept = Value::Object(identity.collect::<Map<_, _>>());
-    tracing::debug!(object = %kept, %error, "ignoring a value of a Docker object");
-    T::deserialize(&kept)?;
-    copy_accepted::<T>(&mut kept, "", object);
+    let identity = Map::from_iter(identity);
+    tracing::debug!(object = ?identity, %error, "ignoring a value of a Docker object");
+    let parse_part = |part: Map<String, Value>| {
+        T::deserialize(Value::from_iter(identity.clone().into_iter().chain(part)))
+    };
+    parse_part(Map::new())?;
+    let accepts = |part: Value| match part {
+        Value::Object(part) => parse_part(part).is_ok(),
+        _ => false,
+    };
+    let mut kept = prune(object, &accepts).ok_or(error)?;
     let is_changed = |key: &&str| kept[*key] != object[*key];
     if PROTECTION_KEYS.iter().any(is_changed) {
         // The agent creates no cluster network for a network without subnets.
@@ -39,51 +46,28 @@ pub fn parse<T: DeserializeOwned>(object: &Value) -> serde_json::Result<T> {
     T::deserialize(&kept)
 }
 
-/// Copies the children of `source` to the container at the JSON pointer `at`, as far as `kept` still
-/// parses.
-fn copy_accepted<T: DeserializeOwned>(kept: &mut Value, at: &str, source: &Value) {
-    let fields = source.as_object().into_iter().flatten();
-    let items = source.as_array().into_iter().flatten();
-    let fields = fields.map(|(key, child)| (key.as_str(), child));
-    for (key, child) in fields.chain(items.map(|child| ("", child))) {
-        let empty = match child {
-            _ if try_insert::<T>(kept, at, key, child.clone()).is_some() => continue,
-            Value::Object(_) => json!({}),
-            Value::Array(_) => json!([]),
-            _ => continue,
-        };
-        if let Some(token) = try_insert::<T>(kept, at, key, empty) {
-            copy_accepted::<T>(kept, &format!("{at}/{token}"), child);
-        }
+/// Returns `value` without the parts that `accepts` rejects. Each child is checked without its
+/// siblings, so the work is proportional to the size of `value`.
+fn prune(value: &Value, accepts: &dyn Fn(Value) -> bool) -> Option<Value> {
+    if accepts(value.clone()) {
+        return Some(value.clone());
     }
-}
-
-/// Adds `child` to the container at `at`, unless `T` rejects the result. Returns the child's token
-/// for a JSON pointer (RFC 6901). An array ignores `key`.
-fn try_insert<T: DeserializeOwned>(
-    kept: &mut Value,
-    at: &str,
-    key: &str,
-    child: Value,
-) -> Option<String> {
-    let token = match kept.pointer_mut(at)? {
-        Value::Array(items) => {
-            items.push(child);
-            (items.len() - 1).to_string()
+    let kept: Value = match value {
+        Value::Object(fields) if accepts(json!({})) => {
+            let kept = fields.iter().filter_map(|(key, child)| {
+                let accepts_field = |it: Value| accepts(Value::from_iter([(key.as_str(), it)]));
+                Some((key.as_str(), prune(child, &accepts_field)?))
+            });
+            kept.collect()
         }
-        container => {
-            container.as_object_mut()?.insert(key.to_owned(), child);
-            key.replace('~', "~0").replace('/', "~1")
+        Value::Array(items) if accepts(json!([])) => {
+            let accepts_item = |it: Value| accepts(Value::Array(vec![it]));
+            let kept = items.iter().filter_map(|it| prune(it, &accepts_item));
+            kept.collect()
         }
+        _ => return None,
     };
-    if T::deserialize(&*kept).is_ok() {
-        return Some(token);
-    }
-    match kept.pointer_mut(at)? {
-        Value::Array(items) => items.pop(),
-        container => container.as_object_mut()?.remove(key),
-    };
-    None
+    accepts(kept.clone()).then_some(kept)
 }
 
 #[cfg(test)]
@@ -129,6 +113,21 @@ mod tests {
         let object = json!({"ID": "s", "Version": {"Index": -1}, "Spec": {"Name": "web"}});
         let service: SwarmService = parse(&object).unwrap();
         assert_eq!([service.id, service.spec.name], ["s", "web"]);
+    }
+
+    #[test]
+    fn odd_value_does_not_make_the_work_quadratic() {
+        let mut labels = Value::from_iter((0..1000).map(|it| (it.to_string(), "text")));
+        labels["odd"] = 7.into();
+        let visited = std::cell::Cell::new(0);
+        let accepts = |part: Value| {
+            let fields = part.as_object().unwrap();
+            visited.set(visited.get() + fields.len());
+            fields.values().all(Value::is_string)
+        };
+        let kept = prune(&labels, &accepts).unwrap();
+        assert_eq!(kept.as_object().unwrap().len(), 1000);
+        assert!(visited.get() < 4000, "{visited:?}");
     }
 
     #[test]

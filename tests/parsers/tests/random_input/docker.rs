@@ -1,9 +1,13 @@
-//! The fuzz target for Docker plugin calls.
+//! The fuzz targets for Docker plugin calls, and for the objects of Docker's API.
 
 use overlay_api::network_options::NetworkOptions;
 use overlay_cluster::names::Labels;
-use overlay_docker::protocol::DriverRequest;
+use overlay_docker::{
+    ContainerDetails, DockerNetwork, SwarmService, SwarmTask, protocol::DriverRequest, tolerant,
+};
 use overlay_service::declared::DeclaredPorts;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 /// Parses a call, and runs the accessors of the result. The first line is the call's path, and the rest is its body.
 pub fn call(bytes: &[u8]) -> bool {
@@ -39,6 +43,44 @@ pub fn call(bytes: &[u8]) -> bool {
     }
 }
 
+/// Parses an object of Docker's API as a network, a container, a service and a task.
+pub fn object(bytes: &[u8]) -> bool {
+    let Ok(object @ Value::Object(_)) = serde_json::from_slice(bytes) else {
+        return false;
+    };
+    if let Some(network) = parse_object::<DockerNetwork>(&object)
+        && network.subnets().next().is_some()
+    {
+        // A network that has lost an option could become unencrypted.
+        let options = Some(&object["Options"]).filter(|it| !it.is_null());
+        assert_eq!(&json!(network.options), options.unwrap_or(&json!({})));
+        let internal = Some(&object["Internal"]).filter(|it| !it.is_null());
+        assert_eq!(&json!(network.internal), internal.unwrap_or(&json!(false)));
+    }
+    parse_object::<ContainerDetails>(&object);
+    parse_object::<SwarmService>(&object);
+    parse_object::<SwarmTask>(&object);
+    true
+}
+
+/// Asserts that an object with a valid identity parses, whatever its other values are.
+fn parse_object<T: DeserializeOwned>(object: &Value) -> Option<T> {
+    let identity = ["Id", "ID", "Name"].into_iter();
+    let identity = identity.filter_map(|key| Some((key, object[key].as_str()?)));
+    let has_identity = T::deserialize(Value::from_iter(identity)).is_ok();
+    let parsed = tolerant::parse(object).ok();
+    assert_eq!(parsed.is_some(), has_identity);
+    parsed
+}
+
+/// A network, a container, a service and a task. Each has a value with an unexpected format.
+const OBJECTS: [&str; 4] = [
+    r#"{"Name":"blue","Id":"0b","Internal":true,"Options":{"encrypted":""},"IPAM":{"Config":[{"Subnet":"10.0.9.0/24","AuxiliaryAddresses":{"a":""}}]}}"#,
+    r#"{"Id":"1","Name":"/web","Config":{"Labels":{"a":null,"b":"c"}},"NetworkSettings":{"Networks":{"blue":{"Aliases":["web",7]}}}}"#,
+    r#"{"ID":"s","Version":{"Index":-1},"Spec":{"Name":"web"},"Endpoint":{"Ports":[{"Protocol":"tcp","TargetPort":80}]}}"#,
+    r#"{"ID":"t","ServiceID":"s","NetworksAttachments":[{"Network":{"ID":"0b"},"Addresses":["10.0.9.2/24",""]}]}"#,
+];
+
 /// Valid calls: the path, a newline and the body.
 pub const SEEDS: [&str; 4] = [
     "/NetworkDriver.CreateNetwork\n{\"NetworkID\":\"0003\",\"Options\":{\"com.docker.network.generic\":{\"encrypted\":\"\",\"publish\":\"web:8000:80\",\"publish-on\":\"edge=yes\"}},\"IPv4Data\":[{\"AddressSpace\":\"ovl\",\"Pool\":\"10.0.9.0/24\",\"Gateway\":\"10.0.9.1/24\"}]}",
@@ -48,5 +90,7 @@ pub const SEEDS: [&str; 4] = [
 ];
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
-    SEEDS.map(|call| ("docker_call", call.into())).into()
+    let calls = SEEDS.map(|call| ("docker_call", call.into()));
+    let objects = OBJECTS.map(|object| ("docker_object", object.into()));
+    calls.into_iter().chain(objects).collect()
 }

@@ -34,7 +34,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 31] = [
+const TARGETS: [Target; 32] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
@@ -47,6 +47,7 @@ const TARGETS: [Target; 31] = [
     ("dns_response", dns::response),
     ("dns_query", dns::query),
     ("docker_call", docker::call),
+    ("docker_object", docker::object),
     ("grpc_stream", grpc::stream),
     ("iptables_listing", host_rules::iptables_listing),
     ("kubernetes_list", kubernetes::list),
@@ -181,6 +182,7 @@ fn parsers_reject_deeply_nested_input() {
         let bytes = open.repeat(100_000);
         assert!(!api::any_request(bytes.as_bytes()));
         assert!(!config::config(bytes.as_bytes()));
+        assert!(!docker::object(bytes.as_bytes()));
         assert!(!policy::file(bytes.as_bytes()));
         let policies = format!("policies:\n- spec: {bytes}");
         assert!(!cluster_file::file(policies.as_bytes()));
