@@ -42,7 +42,7 @@ static LAST_PROCESS: AtomicU32 = AtomicU32::new(0);
 /// When `/proc` was last scanned.
 static LAST_SCAN: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// What a process has at the path of a sandbox.
+/// The result of looking for a sandbox below the root directory of a process.
 #[derive(Debug)]
 enum Lookup {
     Namespace(File),
@@ -64,7 +64,8 @@ pub fn is_sandbox(path: &Path) -> bool {
         && !path.starts_with("/var/run/netns")
 }
 
-/// Opens the sandbox `path` through another process, after it has failed to open in this one.
+/// Opens the sandbox `path` through the mounts of another process, because the agent cannot open
+/// the path directly.
 pub fn open_hidden(path: &Path) -> Option<File> {
     // A visible directory without the file means that the engine has no such sandbox.
     if !is_sandbox(path) || (path.parent()?.exists() && !path.exists()) {
@@ -215,7 +216,7 @@ mod tests {
         ] {
             std::os::unix::fs::symlink(target, at(link)).unwrap();
         }
-        // The device of the file stands in for that of the namespaces.
+        // The test passes the device of a regular file as the device of the namespace files.
         let device = stat(at("run/netns/a")).unwrap().st_dev;
         let find = |path: &str| {
             let root = open(root.path(), PATH_ONLY, Mode::empty()).unwrap();
