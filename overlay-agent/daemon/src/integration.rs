@@ -9,6 +9,7 @@ use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following, statu
 use overlay_cluster::{id::NodeId, names::NodeName};
 use overlay_cni_host::AddRequest;
 use overlay_dataplane::desired::LocalEndpoint;
+use overlay_managers::saved::ObjectStore;
 use overlay_transport::control::request_handler::JoinPolicy;
 
 pub type Integrations = Arc<[Arc<dyn Integration>]>;
@@ -34,6 +35,11 @@ pub trait Orchestrator: Sync {
 pub trait Integration: fmt::Debug + Send + Sync {
     /// Returns an additional check on join requests. Only the first integration with one is asked.
     fn join_policy(&self) -> Option<Arc<dyn JoinPolicy>> {
+        None
+    }
+
+    /// Returns the store in which the leader saves a copy of the cluster state.
+    fn object_store(&self) -> Option<Arc<dyn ObjectStore>> {
         None
     }
 

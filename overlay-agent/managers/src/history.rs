@@ -123,7 +123,7 @@ impl Inner {
         let clock = self.now().unwrap_or(Timestamp::from_millis(0));
         for notice in notices {
             let lost = self.with_log(|log| {
-                let (log, node) = (log?, notice.lost_by(log?)?);
+                let (log, node) = (log?, notice.lost_by(log?, log?.now(clock))?);
                 Some((node, log.tokens().regenerate(log.now(clock), &mut rng)))
             });
             if let Some((node, tokens)) = lost {

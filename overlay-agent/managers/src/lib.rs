@@ -16,6 +16,7 @@
 //! | [`retained`] | Retains and restores the policies of removed networks |
 //! | [`freshness`] | Checks that this manager's state is current |
 //! | [`history`] | Detects that the state was reverted to an old copy |
+//! | [`saved`] | Saves the cluster state in an orchestrator's database |
 //! | [`reseal`] | Re-encrypts the manager's files with a new data key |
 //! | [`serve`] | Handles RPCs from other managers |
 //! | [`status`], [`error`] | Status and error types |
@@ -39,6 +40,7 @@ mod raft;
 mod raft_types;
 mod reseal;
 mod retained;
+pub mod saved;
 mod serve;
 mod setup;
 mod start;
@@ -77,7 +79,7 @@ pub use self::{
     moves::finish_move,
     reseal::ResealError,
     setup::{Clock, HostClock, HostRandom, Liveness, ManagerSetup, RngSource, Timing},
-    start::{await_promotion, bootstrap, open, open_etcd, remove_store, restore},
+    start::{await_promotion, bootstrap, open, open_etcd, open_taken_over, remove_store, restore},
 };
 use overlay_diagnostics::finding::Finding;
 
@@ -154,6 +156,7 @@ struct Inner {
     /// The nodes that get their addresses back when the given key epoch is retired. Until then,
     /// peers reject the endpoints with those addresses.
     awaiting_addresses: parking_lot::Mutex<BTreeMap<NodeId, u32>>,
+    journal: saved::Journal,
 }
 
 impl ClusterManager {

@@ -244,7 +244,7 @@ impl Inner {
         };
         let _guard = self.write_gate.read().await;
         self.ensure_own_branch(at).await?;
-        self.append(Proposal { at, command }).await
+        self.save_and_append(Proposal { at, command }).await
     }
 
     /// Appends to the log. The caller must hold [`Inner::write_gate`].

@@ -12,7 +12,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 
 use super::address::ManagerAddress;
-use crate::store::seal::Seal;
+use crate::{saved::ObjectStore, store::seal::Seal};
 
 /// Source of the timestamps that are recorded in the Raft log.
 pub trait Clock: Send + Sync + 'static {
@@ -129,6 +129,8 @@ pub struct ManagerSetup {
     pub liveness: Arc<dyn Liveness>,
     pub random: Arc<dyn RngSource>,
     pub timing: Timing,
+    /// The store in which the leader saves a copy of the cluster state.
+    pub object_store: Option<Arc<dyn ObjectStore>>,
 }
 
 impl ManagerSetup {

@@ -152,6 +152,7 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> ClusterMan
         branch: Mutex::new(None),
         evidence_lock: Mutex::new(()),
         awaiting_addresses: Default::default(),
+        journal: Default::default(),
     });
     let mut tasks = inner.tasks.lock();
     tasks.spawn(inner.clone().drive_key_rotation());
@@ -336,6 +337,23 @@ pub async fn restore(
         remove_store(&path)?;
     }
     result
+}
+
+/// Starts the only manager of a state that [`take_over`](overlay_cluster::replicated::takeover::take_over)
+/// has prepared. The Raft store must be empty.
+pub async fn open_taken_over(
+    setup: ManagerSetup,
+    state: &LogState,
+) -> Result<ClusterManager, ClusterManagerError> {
+    let (id, address) = (raft_id(setup.index), setup.address().to_raft());
+    store::restore(&setup.store, setup.seal.clone(), id, address, state).await?;
+    let (manager, log) = start(setup).await?;
+    let lead = async {
+        log.elect_if_sole_voter().await?;
+        wait_for_leadership(&manager.0, &log).await
+    };
+    let result = lead.await;
+    manager.or_shutdown(result).await
 }
 
 fn epoch_after_restore(

@@ -41,7 +41,7 @@ use overlay_endpoint::owned_limits::HostNetworks;
 use overlay_gossip::anti_entropy::SyncError;
 use overlay_managers::{
     self as managers, Clock as _, ClusterManager, ClusterManagerError, HostClock, HostRandom,
-    Liveness, ManagerSetup, RngSource as _, Timing, store::seal::ManagerSeal,
+    Liveness, ManagerSetup, RngSource as _, Timing, saved::ObjectStore, store::seal::ManagerSeal,
 };
 use overlay_node::AddressUse;
 use overlay_primitives::diagnostic::Message;
@@ -70,6 +70,8 @@ pub enum ManagerStart {
     Bootstrap(Box<Genesis>, DataKey),
     /// Restores a cluster from a backup, with this node as its only manager.
     Restore(Box<LogState>, Tokens, DataKey),
+    /// Runs a state that this node has taken over as its only manager.
+    TakeOver(Box<LogState>, DataKey),
 }
 
 /// Whether this node is a manager, and whether its state is unlocked.
@@ -109,6 +111,7 @@ pub(super) trait RunningNode: Send + Sync {
 pub struct ManagerRole {
     pub files: ManagerFiles,
     client: ControlClient,
+    object_store: Option<Arc<dyn ObjectStore>>,
     state: RwLock<State>,
     signer: Mutex<ViewSigner>,
     /// A weak reference to the running node, and the time at which the node started.
@@ -137,10 +140,12 @@ impl ManagerRole {
         files: ManagerFiles,
         client: ControlClient,
         node_key: SigningKey,
+        object_store: Option<Arc<dyn ObjectStore>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             files,
             client,
+            object_store,
             state: RwLock::new(State::Worker),
             signer: Mutex::new(ViewSigner::new(node_key)),
             runtime: OnceLock::new(),
@@ -205,6 +210,10 @@ impl ManagerRole {
             ManagerStart::Restore(state, tokens, key) => {
                 let (setup, seal) = self.setup(view, &key)?;
                 (seal, managers::restore(setup, &state, tokens).await?)
+            }
+            ManagerStart::TakeOver(state, key) => {
+                let (setup, seal) = self.setup(view, &key)?;
+                (seal, managers::open_taken_over(setup, &state).await?)
             }
         };
         self.set_state(State::Running {
@@ -368,6 +377,7 @@ impl ManagerRole {
             liveness: self.clone(),
             random: Arc::new(HostRandom),
             timing: Timing::default(),
+            object_store: self.object_store.clone(),
         };
         Ok((setup, seal))
     }

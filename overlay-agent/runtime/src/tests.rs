@@ -518,7 +518,7 @@ impl NodeTestCluster {
         let handler = RequestHandler::new(own, backend.clone(), client.clone(), None);
         let upstream = Upstream::new(own, client.clone(), handler.clone());
         let manager = ManagerFiles::new(&path("state"), stored.view.cluster);
-        let manager = ManagerRole::new(manager, client, stored.key.signing_key().clone());
+        let manager = ManagerRole::new(manager, client, stored.key.signing_key().clone(), None);
         let server = ControlServer::new(tls, handler, ServerLimits::default()).unwrap();
         let NodeSockets {
             control: listener,

@@ -50,6 +50,7 @@ macro_rules! each_target {
                 log_command = log::command, 262_144;
                 log_packed_policy = log::packed_policy, 180_000;
                 log_policy = log::policy, 4096;
+                log_saved_head = log::saved_head, 65_536;
                 log_snapshot = log::snapshot, 1_048_576;
                 log_view = log::view, 1_048_576;
             }

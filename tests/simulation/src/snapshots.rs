@@ -63,7 +63,7 @@ impl Simulation {
             .evicted_nodes()
             .filter_map(|it| view.eviction_notice(&it))
         {
-            let lost = notice.lost_by(self.cluster());
+            let lost = notice.lost_by(self.cluster(), self.cluster().time());
             if let Some(evicted) = lost.and_then(|it| self.host_by_id(&it)) {
                 self.evict(evicted);
             }

@@ -463,11 +463,13 @@ impl MemberList {
     }
 
     /// Skips the node indices that may have been assigned after the restored backup was taken.
-    pub fn skip_indices_after_restore(&mut self) {
-        self.next_index = self
-            .next_index
-            .saturating_add(Self::RESTORE_GAP)
-            .min(PeerIndex::MAX + 1);
+    pub fn skip_indices(&mut self, count: u32) {
+        self.next_index = (self.next_index.saturating_add(count)).min(PeerIndex::MAX + 1);
+    }
+
+    /// Returns the number of node indices that can still be assigned.
+    pub const fn remaining_indices(&self) -> u32 {
+        (PeerIndex::MAX + 1).saturating_sub(self.next_index)
     }
 
     fn check_not_last_manager(&self, node: &NodeId) -> Result<(), MemberListError> {
@@ -731,7 +733,7 @@ mod tests {
             members.join(now(1), applicant(3), Role::Worker),
             Err(MemberListError::IndicesExhausted)
         );
-        members.skip_indices_after_restore();
+        members.skip_indices(MemberList::RESTORE_GAP);
         assert_eq!(members.find_inconsistency(), None);
     }
 }

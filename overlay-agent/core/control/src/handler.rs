@@ -200,6 +200,54 @@ impl<'a> ControlHandler<'a> {
         }
     }
 
+    /// Accepts a request that [`Self::check_join`] has rejected only because a manager presents the
+    /// worker token. A node may not know that it was promoted while it had no contact with the managers.
+    pub fn accept_promoted(
+        &self,
+        join: &JoinParams,
+        rejection: &JoinAdmissionError,
+    ) -> Option<AcceptedJoin> {
+        let JoinAdmissionError::Log(LogCommandError::MemberList(MemberListError::OtherRole {
+            role: role @ Role::Manager,
+            ..
+        })) = rejection
+        else {
+            return None;
+        };
+        let key = *CertificateRequest::parse(&join.request).ok()?.key();
+        Some(AcceptedJoin {
+            grant: CertificateGrant { key, role: *role },
+            command: None,
+        })
+    }
+
+    /// Returns the command that frees the address of a joining host, if that host connects from the
+    /// address and another member that is down has it. That member registers its address when it returns.
+    pub fn free_address(
+        &self,
+        join: &JoinParams,
+        from: std::net::IpAddr,
+        rejection: &JoinAdmissionError,
+        is_up: impl Fn(&NodeId) -> bool,
+    ) -> Option<Command> {
+        let JoinAdmissionError::Log(LogCommandError::MemberList(MemberListError::AddressTaken {
+            holder,
+            ..
+        })) = rejection
+        else {
+            return None;
+        };
+        let (node, member) = self.log?.member_list().by_name(holder)?;
+        let is_proven = member
+            .contact
+            .addresses()
+            .any(|it| it == from.to_canonical());
+        (is_proven && *holder != join.name && !is_up(node)).then(|| Command::SetContact {
+            node: *node,
+            contact: member.contact.to_placeholder(node),
+        })
+    }
+
     /// Builds the response to a join, after the join has been committed and `certificate` has been
     /// issued.
     pub fn join_response(

@@ -17,6 +17,7 @@ use overlay_cluster::{
     },
     log::tokens::JoinTokenError,
     member::{Contact, ContactError},
+    member_list::MemberListError,
     names::{Labels, NodeName},
     replicated::{
         error::LogCommandError,
@@ -224,6 +225,14 @@ impl JoinAdmissionError {
     /// Returns whether retrying the same request later may succeed.
     pub const fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable(_) | Self::Busy)
+    }
+
+    /// Returns whether the cluster has banned the node's key.
+    pub const fn is_eviction(&self) -> bool {
+        matches!(
+            self,
+            Self::Log(LogCommandError::MemberList(MemberListError::Evicted { .. }))
+        )
     }
 
     /// Returns the message that the manager logs for this rejection. It includes the node's name,

@@ -256,7 +256,8 @@ pub enum CommandProposalError {
     /// outdated. The cluster state is unchanged.
     #[error("{0}")]
     Majority(diagnostic::Message),
-    /// This manager cannot use the cluster state in etcd. The cluster state is unchanged.
+    /// This manager cannot use the cluster state in etcd, or cannot save the command. The cluster
+    /// state is unchanged.
     #[error("{0}")]
     Store(diagnostic::Message),
 }

@@ -8,8 +8,12 @@ use overlay_api::{
     cluster::{RestoreRequest, Restored},
 };
 use overlay_cluster::{
-    id::NodeId,
-    identity::{Role, authority::Validity, unlock::LockKind},
+    id::{EpochName, NodeId},
+    identity::{
+        Role,
+        authority::Validity,
+        unlock::{DataKey, LockKind},
+    },
     key::epochs::NewEpoch,
     log::tokens::{Token, Tokens},
     member::{Contact, MemberKey},
@@ -18,7 +22,7 @@ use overlay_cluster::{
     replicated::{
         backup::{Backup as SealedBackup, BackupKey},
         command::Command,
-        recovery::{admit_manager, record_later_managers},
+        recovery::{admit_manager, record_later_managers, skip_to_incarnation},
         state::LogState,
         view::ClusterView,
     },
@@ -38,6 +42,9 @@ use super::{
     store,
     system::{now, rng},
 };
+
+/// Maximum number of earlier restores that a restore repeats. Each repetition skips node indices.
+const MAX_REPEATED_RESTORES: u32 = 16;
 
 impl NodeLifecycle {
     /// Restores the cluster from a backup, with this host as its only manager. On failure, the host
@@ -67,7 +74,7 @@ impl NodeLifecycle {
         departed.extend(own_view.into_iter().flat_map(ClusterView::evicted_nodes));
         etcd_restore::detach_from_etcd(&mut state)?;
         let newest = self.newest_incarnation(&state, own_view);
-        advance_incarnation(&mut state, newest)?;
+        advance_incarnation(&mut state, newest, own_view)?;
         if !request.force {
             check_old_managers_down(&state, own_view, &files.routes()).await?;
         }
@@ -103,47 +110,65 @@ impl NodeLifecycle {
         if let Some(view) = own_view {
             plan.stored.view.inherit_evictions(view);
         }
-        let previous_listen = files
-            .listen_address()
-            .map_err(|error| errors::internal(&error))?;
+        let is_new = plan.is_new_manager;
+        let (now, mut rng) = (now()?, rng()?);
+        let tokens = match plan.state.cluster() {
+            Some(log) => log.tokens().regenerate(log.now(now), &mut rng),
+            None => Tokens::random(now, None, &mut rng),
+        };
+        let start = |key| ManagerStart::Restore(Box::new(plan.state), tokens, key);
+        let runtime = self.restart_as_manager(plan.stored, start, before.as_ref(), request.listen);
+        let runtime = runtime.await?;
+        if is_new && let Err(error) = force_root_rotation(&runtime).await {
+            tracing::warn!(%error, "failed to rotate the cluster's root CA after the restore; run `overlay \
+                 ca rotate`");
+        }
+        if let Some(recipient) = recipient {
+            store::move_to(&runtime, etcd, recipient).await.map_err(|error| {
+                errors::with_advice(
+                    error.code,
+                    &format_args!("the cluster is restored, but its state is in the built-in Raft log: {error}"),
+                    "fix the cause, and run `overlay store move`",
+                )
+            })?;
+        }
+        Ok(Restored {
+            membership: local_membership(&runtime)?,
+            nodes_join_again: is_new,
+        })
+    }
+
+    /// Stops the node, and starts it with `stored` as the only manager of a restored state. On
+    /// failure, the host returns to the membership `before`.
+    pub(super) async fn restart_as_manager(
+        &self,
+        stored: StoredMembership,
+        start: impl FnOnce(DataKey) -> ManagerStart,
+        before: Option<&StoredMembership>,
+        listen: Option<SocketAddr>,
+    ) -> Result<Arc<NodeRuntime>, ApiError> {
+        let previous_listen = self.files().listen_address();
+        let previous_listen = previous_listen.map_err(|error| errors::internal(&error))?;
         if let HostState::Running(runtime) = self.current.state() {
             self.resolvers.stop_resolvers(&runtime).await;
             runtime.stop().await;
             self.current
                 .set_state(HostState::Restarting("a backup is being restored"));
         }
-        let is_new = plan.is_new_manager;
-        let incarnation = before.as_ref().map_or(0, |it| it.view.version.incarnation);
-        let cluster = plan.stored.view.cluster;
-        let manager = ManagerFiles::new(&self.options.directories.state, cluster);
-        let restored = self.apply_restore(plan, &manager, incarnation, request.listen);
+        let incarnation = before.map_or(0, |it| it.view.version.incarnation);
+        let manager = ManagerFiles::new(&self.options.directories.state, stored.view.cluster);
+        let restored = self.apply_restore(stored, start, &manager, incarnation, listen);
         match restored.await {
             Ok(runtime) => {
                 if let Err(error) = manager.remove_stash() {
                     tracing::warn!(%error, "failed to delete the manager state from before the restore; it remains \
                          on disk");
                 }
-                if is_new && let Err(error) = force_root_rotation(&runtime).await {
-                    tracing::warn!(%error, "failed to rotate the cluster's root CA after the restore; run `overlay \
-                         ca rotate`");
-                }
-                if let Some(recipient) = recipient {
-                    store::move_to(&runtime, etcd, recipient).await.map_err(|error| {
-                        errors::with_advice(
-                            error.code,
-                            &format_args!("the cluster is restored, but its state is in the built-in Raft log: {error}"),
-                            "fix the cause, and run `overlay store move`",
-                        )
-                    })?;
-                }
-                Ok(Restored {
-                    membership: local_membership(&runtime)?,
-                    nodes_join_again: is_new,
-                })
+                Ok(runtime)
             }
             Err(error) => {
                 tracing::error!(%error, "failed to restore the backup; this host returns to its previous state");
-                self.roll_back_restore(&manager, before.as_ref(), previous_listen)
+                self.roll_back_restore(&manager, before, previous_listen)
                     .await;
                 Err(error)
             }
@@ -152,7 +177,7 @@ impl NodeLifecycle {
 
     /// Returns the newest incarnation that this host has seen, or that a node has proven to the running
     /// manager or to the manager of `backup`.
-    fn newest_incarnation(&self, backup: &LogState, own: Option<&ClusterView>) -> u32 {
+    pub(super) fn newest_incarnation(&self, backup: &LogState, own: Option<&ClusterView>) -> u32 {
         let runtime = self.current.runtime().ok();
         let manager = runtime.and_then(|it| it.manager.cluster_manager());
         let proven = [
@@ -218,18 +243,13 @@ impl NodeLifecycle {
     /// stashed on disk, so that a failed restore can be rolled back.
     async fn apply_restore(
         &self,
-        plan: RestorePlan,
+        stored: StoredMembership,
+        start: impl FnOnce(DataKey) -> ManagerStart,
         manager: &ManagerFiles,
         incarnation: u32,
         listen: Option<SocketAddr>,
     ) -> Result<Arc<NodeRuntime>, ApiError> {
-        let RestorePlan { state, stored, .. } = plan;
-        let files = self.files();
-        let (now, mut rng) = (now()?, rng()?);
-        let tokens = match state.cluster() {
-            Some(log) => log.tokens().regenerate(log.now(now), &mut rng),
-            None => Tokens::random(now, None, &mut rng),
-        };
+        let (files, mut rng) = (self.files(), rng()?);
         // The restored state is encrypted with a new key, so the operator's unlock key does not
         // apply to it.
         if manager
@@ -250,8 +270,7 @@ impl NodeLifecycle {
             .create(LockKind::Disk, &mut rng)
             .map_err(|error| errors::internal(&error))?;
         save_credentials(&files, &stored.certificate, &stored.trust, listen)?;
-        let start = ManagerStart::Restore(Box::new(state), tokens, created.key);
-        self.start_node(stored, start).await
+        self.start_node(stored, start(created.key)).await
     }
 
     async fn roll_back_restore(
@@ -326,8 +345,22 @@ pub(super) fn decrypt_backup(
 
 /// Raises the incarnation (the count of restores) of `state` to at least `incarnation`. Otherwise,
 /// nodes that have seen an earlier restore would reject the state as outdated.
-fn advance_incarnation(state: &mut LogState, incarnation: u32) -> Result<(), ApiError> {
+fn advance_incarnation(
+    state: &mut LogState,
+    incarnation: u32,
+    own: Option<&ClusterView>,
+) -> Result<(), ApiError> {
     let mut rng = rng()?;
+    if let Some(log) = state.cluster()
+        && incarnation.saturating_sub(log.version().incarnation) > MAX_REPEATED_RESTORES
+    {
+        let newest = own.map_or(log.epochs().current(), |it| it.epochs.current);
+        let seen = EpochName {
+            incarnation,
+            ..newest
+        };
+        return skip_to_incarnation(state, seen, &mut rng).map_err(|it| ApiError::conflict(&it));
+    }
     while let Some(log) = state.cluster()
         && log.version().incarnation < incarnation
     {

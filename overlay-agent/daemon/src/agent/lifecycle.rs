@@ -1,8 +1,8 @@
 //! Starts and stops the node of this host.
 //!
 //! The operations that change the membership are in [`membership`](super::membership),
-//! [`backup`](super::backup) and [`rejoin`](super::rejoin). [`supervisor`](super::supervisor)
-//! restarts the node.
+//! [`backup`](super::backup), [`takeover`](super::takeover) and [`rejoin`](super::rejoin).
+//! [`supervisor`](super::supervisor) restarts the node.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -200,7 +200,8 @@ impl NodeLifecycle {
                 }
             }),
         };
-        let started = NodeRuntime::start(setup, listeners, start, self.options.join_policy()).await;
+        let (policy, store) = (self.options.join_policy(), self.options.object_store());
+        let started = NodeRuntime::start(setup, listeners, start, policy, store).await;
         if let Err(error @ StartError::DataPath(_)) = &started {
             *self.current.data_plane_failure.lock() = Some(Message::from_display(error));
         }

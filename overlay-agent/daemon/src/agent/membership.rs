@@ -568,6 +568,12 @@ async fn send_join(
                 tokio::time::sleep(JOIN_RETRY_DELAY).await;
                 attempt += 1;
             }
+            // A member that rejoins must be able to tell its eviction from other rejections.
+            Err(ClientError::JoinRejected(rejection))
+                if cluster.is_some() && rejection.is_eviction() =>
+            {
+                return Ok(Err(ClientError::JoinRejected(rejection)));
+            }
             Err(ClientError::JoinRejected(rejection)) if !rejection.is_transient() => {
                 return Err(ApiError::from_error(Code::Forbidden, &rejection));
             }

@@ -71,7 +71,7 @@ pub mod policies;
 mod policy_shortages;
 mod private_address;
 mod problems;
-mod rejoin;
+pub mod rejoin;
 mod report_shortages;
 pub mod resolvers;
 mod restore_preview;
@@ -83,6 +83,7 @@ mod status;
 mod store;
 mod supervisor;
 mod system;
+pub mod takeover;
 mod unpublished_ports;
 
 use std::sync::Arc;

@@ -3,6 +3,7 @@
 use std::{net::IpAddr, sync::Arc};
 
 use overlay_cluster::{key::rotation, names::NodeName};
+use overlay_managers::saved::ObjectStore;
 use overlay_node::plan::HostSettings;
 use overlay_storage::Directories;
 use overlay_transport::control::request_handler::JoinPolicy;
@@ -28,5 +29,9 @@ pub struct Options {
 impl Options {
     pub(super) fn join_policy(&self) -> Option<Arc<dyn JoinPolicy>> {
         self.integrations.iter().find_map(|it| it.join_policy())
+    }
+
+    pub(super) fn object_store(&self) -> Option<Arc<dyn ObjectStore>> {
+        self.integrations.iter().find_map(|it| it.object_store())
     }
 }

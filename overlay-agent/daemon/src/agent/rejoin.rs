@@ -9,18 +9,66 @@ use overlay_api::{
     ApiError, Code,
     cluster::{JoinRequest, Membership},
 };
-use overlay_cluster::identity::token::JoinToken;
+use overlay_cluster::identity::{Role, token::JoinToken};
 use overlay_control::join::{JoinGrant, JoiningNode};
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
-use overlay_transport::control::client::JoinOrigin;
+use overlay_transport::control::client::{ClientError, JoinOrigin};
 
 use super::{
+    Agent,
     current_node::HostState,
     lifecycle::NodeLifecycle,
     membership::{join_via_manager, local_membership, no_manager_error, save_credentials},
     private_address::save_join_addresses,
 };
+
+/// The result of [`Agent::rejoin`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RejoinOutcome {
+    /// The node is a member, and its endpoints keep their addresses.
+    Member,
+    /// The managers have removed the node, so other nodes may have its addresses.
+    Removed,
+}
+
+/// A manager's response to a node that asks to join again.
+enum Readmission {
+    Granted(Box<JoinGrant>),
+    Evicted(ApiError),
+}
+
+impl Agent {
+    /// Moves this running node to the managers in `request`, which an orchestrator has published.
+    pub async fn rejoin(&self, request: JoinRequest) -> Result<RejoinOutcome, ApiError> {
+        let lifecycle = &self.lifecycle;
+        let _guard = lifecycle.membership_lock.lock().await;
+        let runtime = self.current.runtime()?;
+        let Readmission::Granted(grant) = lifecycle.request_readmission(&runtime, &request).await?
+        else {
+            return Ok(RejoinOutcome::Removed);
+        };
+        let view = runtime.view();
+        let is_restored = grant.view.version.incarnation > view.version.incarnation;
+        let own = view
+            .peers
+            .get(&view.node)
+            .ok_or_else(ApiError::not_member)?;
+        // A restored state lacks the nodes that joined later. They get new indices, and claim their blocks.
+        let is_removed = !is_restored && grant.index != own.index;
+        // A restart would only delay the election that this manager is waiting for.
+        let is_known_manager = !is_restored
+            && [own.role, grant.role] == [Role::Manager; 2]
+            && grant.view.trust == view.trust;
+        if !is_known_manager {
+            lifecycle.rejoin(runtime, &request, *grant).await?;
+        }
+        Ok(match is_removed {
+            true => RejoinOutcome::Removed,
+            false => RejoinOutcome::Member,
+        })
+    }
+}
 
 impl NodeLifecycle {
     /// Asks the managers in `request` to admit this running node again. Returns `None` if the node
@@ -46,15 +94,26 @@ impl NodeLifecycle {
         Ok(grant.filter(|it| it.view.version.incarnation > view.version.incarnation))
     }
 
-    /// Sends a join request with the node's existing key.
-    ///
-    /// The join token proves that the manager is the one that the operator intends. A cluster
-    /// certificate alone is not enough, because an evicted manager could have issued it.
     async fn request_grant(
         &self,
         runtime: &NodeRuntime,
         request: &JoinRequest,
     ) -> Result<JoinGrant, ApiError> {
+        match self.request_readmission(runtime, request).await? {
+            Readmission::Granted(grant) => Ok(*grant),
+            Readmission::Evicted(error) => Err(error),
+        }
+    }
+
+    /// Sends a join request with the node's existing key.
+    ///
+    /// The join token proves that the manager is the one that the operator intends. A cluster
+    /// certificate alone is not enough, because an evicted manager could have issued it.
+    async fn request_readmission(
+        &self,
+        runtime: &NodeRuntime,
+        request: &JoinRequest,
+    ) -> Result<Readmission, ApiError> {
         let view = runtime.view();
         let node = view
             .peers
@@ -67,7 +126,6 @@ impl NodeLifecycle {
             labels: view.labels.clone(),
         };
         let mut last_error = None;
-        let mut joined = None;
         for manager in &request.managers {
             // If this node was evicted while it was offline, the manager checks it like a new host.
             let policy = self.options.join_policy();
@@ -76,14 +134,15 @@ impl NodeLifecycle {
                 identity: policy.and_then(|it| it.identity_token()),
             };
             match join_via_manager(origin, *manager, request, &joiner, Some(view.cluster)).await? {
-                Ok(response) => {
-                    joined = Some(response);
-                    break;
+                Ok(grant) => return Ok(Readmission::Granted(Box::new(grant))),
+                Err(ClientError::JoinRejected(rejection)) if rejection.is_eviction() => {
+                    let error = ApiError::from_error(Code::Forbidden, &rejection);
+                    return Ok(Readmission::Evicted(error));
                 }
                 Err(error) => last_error = Some(error),
             }
         }
-        joined.ok_or_else(|| no_manager_error(last_error))
+        Err(no_manager_error(last_error))
     }
 
     /// Restarts the node with the membership in `joined`. Endpoints, encryption keys and traffic are
@@ -96,6 +155,19 @@ impl NodeLifecycle {
     ) -> Result<Membership, ApiError> {
         let view = runtime.view();
         joined.view.inherit_evictions(&view);
+        joined.view.inherit_rows(&view);
+        if joined
+            .view
+            .peers
+            .values()
+            .all(|it| it.role != Role::Manager)
+        {
+            return Err(ApiError::new(
+                Code::Conflict,
+                "this node has seen the eviction of the cluster's only manager, and does not accept it",
+                "shut that host down, and restore the cluster on another one",
+            ));
+        }
         let incarnation = joined.view.version.incarnation;
         if incarnation < view.version.incarnation {
             return Err(ApiError::new(

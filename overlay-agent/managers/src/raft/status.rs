@@ -277,7 +277,8 @@ impl RaftLog {
             );
         }
         // With a third manager that does not vote yet, another promotion would not help.
-        if voters.len() == 2 && listed.len() <= 2 {
+        // With a saved state, the remaining manager takes over.
+        if voters.len() == 2 && listed.len() <= 2 && self.context.setup.object_store.is_none() {
             let text = format_args!(
                 "a cluster with two managers loses quorum when either one is down{REMEDY}use one \
                  or three managers: run `overlay node promote NODE` or `overlay node demote NODE`"

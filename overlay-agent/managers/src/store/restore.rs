@@ -18,8 +18,8 @@ use super::{
 };
 
 /// Creates a Raft store at `path` from `backup`. The only voter is the manager with Raft ID `id`
-/// and address `node`, and further managers can be promoted afterwards. The next command must be
-/// `Restore`, which increments the cluster's incarnation.
+/// and address `node`, and further managers can be promoted afterwards. Unless `backup` already has a
+/// new incarnation, the next command must be `Restore`.
 ///
 /// The backup is stored as a snapshot, and the first log entry is marked as purged. That forces
 /// openraft to send the snapshot to managers that are promoted later, which is the only way for

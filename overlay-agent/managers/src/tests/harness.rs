@@ -98,7 +98,7 @@ fn control(n: u8) -> SocketAddr {
     ([192, 0, 2, n], 7946).into()
 }
 
-fn applicant(n: u8) -> JoinCandidate {
+pub fn applicant(n: u8) -> JoinCandidate {
     JoinCandidate {
         key: MemberKey::new(key(n).public().to_bytes()).expect("a key"),
         name: name(n),
@@ -369,6 +369,8 @@ pub struct RaftTestCluster {
     fallback_members: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
     address_overrides: AddressOverrides,
     pub nodes: BTreeMap<u8, TestManagerNode>,
+    /// The store of the nodes that are added from now on.
+    pub object_store: Option<Arc<dyn saved::ObjectStore>>,
 }
 
 fn timing() -> Timing {
@@ -396,7 +398,12 @@ pub fn policy() -> RotationPolicy {
 impl RaftTestCluster {
     /// Creates a cluster whose only manager is node 1.
     pub async fn new() -> Self {
+        Self::with_store(None).await
+    }
+
+    pub async fn with_store(store: Option<Arc<dyn saved::ObjectStore>>) -> Self {
         let mut cluster = Self::empty();
+        cluster.object_store = store;
         cluster.add(1, Role::Manager).await;
         let genesis = cluster.genesis();
         let setup = cluster.nodes[&1].setup.clone();
@@ -419,6 +426,7 @@ impl RaftTestCluster {
             fallback_members: Arc::default(),
             address_overrides: AddressOverrides::default(),
             nodes: BTreeMap::new(),
+            object_store: None,
         }
     }
 
@@ -505,6 +513,7 @@ impl RaftTestCluster {
             liveness: self.liveness.clone(),
             random: Arc::new(SeededRngSource(AtomicU64::new(u64::from(n) << 32))),
             timing: timing(),
+            object_store: self.object_store.clone(),
         };
         let mut added = TestManagerNode {
             backend,

@@ -6,3 +6,4 @@ mod harness;
 mod membership;
 mod retained;
 mod rotations;
+mod saved;

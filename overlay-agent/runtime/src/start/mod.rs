@@ -17,6 +17,7 @@ use overlay_cluster::{
 };
 use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
 use overlay_kernel::probe_netns::ProbeNetns;
+use overlay_managers::saved::ObjectStore;
 use overlay_node::{
     NodeMachineError,
     plan::{self, HostSettings},
@@ -87,6 +88,7 @@ impl NodeRuntime {
         listeners: Vec<TcpListener>,
         start: ManagerStart,
         join_policy: Option<Arc<dyn JoinPolicy>>,
+        object_store: Option<Arc<dyn ObjectStore>>,
     ) -> Result<Arc<Self>, StartError> {
         let view = &setup.stored.view;
         let files = ManagerFiles::new(&setup.directories.state, view.cluster);
@@ -98,7 +100,7 @@ impl NodeRuntime {
         } = NodeTls::new(&setup.stored, membership.routes())?;
         let tls = client.tls().clone();
         let node_key = setup.stored.key.signing_key().clone();
-        let manager = ManagerRole::new(files, client.clone(), node_key);
+        let manager = ManagerRole::new(files, client.clone(), node_key, object_store);
         let handler = RequestHandler::new(view.node, manager.clone(), client.clone(), join_policy);
         let upstream = Upstream::new(view.node, client.clone(), handler.clone());
         let server = ControlServer::new(tls, handler, ServerLimits::default())?;

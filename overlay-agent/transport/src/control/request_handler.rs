@@ -85,6 +85,12 @@ pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
         true
     }
 
+    /// Returns whether hosts join, and roles change, without an administrator who could resolve a
+    /// conflict.
+    fn is_unattended(&self) -> bool {
+        false
+    }
+
     /// Returns an error if the host connecting from `from` may not join. `name_holder`
     /// is the member that currently has the requested node name, if any.
     fn check<'a>(
@@ -305,6 +311,13 @@ impl RequestHandler {
             let is_up = |node: &NodeId| up.contains(node);
             accepted = self.decide(|it| it.check_join_from(join, from, is_up, is_remote));
         }
+        let is_unattended = (self.join_policy.as_ref()).is_some_and(|it| it.is_unattended());
+        if is_unattended {
+            accepted = accepted.or_else(|error| {
+                self.decide(|it| it.accept_promoted(join, &error))
+                    .ok_or(error)
+            });
+        }
         // The join policy also checks a host whose name or address is taken, because that host may
         // be the replacement for the existing member.
         let is_new_host = match &accepted {
@@ -327,6 +340,16 @@ impl RequestHandler {
                 spans_sites,
             };
             policy.check(source, join, identity, holder).await?;
+        }
+        if is_unattended && let Err(error) = &accepted {
+            let up = self.backend.live_nodes();
+            let command =
+                self.decide(|it| it.free_address(join, from, error, |it| up.contains(it)));
+            if let Some(command) = command {
+                self.propose(command, false).await.map_err(to_join_error)?;
+                let reason = "a node that is down had this host's address until now";
+                return Err(JoinAdmissionError::Unavailable(reason.into()));
+            }
         }
         let accepted = accepted?;
         if is_new_host && join.token.role == Role::Manager {

@@ -602,9 +602,18 @@ impl Epochs {
     /// Nodes may be using epochs that the backup does not contain, so all epochs of the old
     /// incarnation retire together.
     pub fn restore(&mut self, now: Timestamp, next: NewEpoch) -> Result<(), EpochError> {
-        let is_successor = self.current.incarnation.checked_add(1) == Some(next.name.incarnation)
-            && next.name.number > self.newest();
-        if !is_successor {
+        if self.current.incarnation.checked_add(1) != Some(next.name.incarnation) {
+            return Err(EpochError::NotNext {
+                given: next.name,
+                after: self.current,
+            });
+        }
+        self.start_incarnation(now, next)
+    }
+
+    /// Like [`Self::restore`], but for any later incarnation. No Raft command has this effect.
+    pub fn start_incarnation(&mut self, now: Timestamp, next: NewEpoch) -> Result<(), EpochError> {
+        if next.name.incarnation <= self.current.incarnation || next.name.number <= self.newest() {
             return Err(EpochError::NotNext {
                 given: next.name,
                 after: self.current,

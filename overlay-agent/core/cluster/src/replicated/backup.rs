@@ -35,7 +35,7 @@ pub const MAX_LEN: usize = HEADER_LEN + seal::OVERHEAD + snapshot::MAX_LEN;
 
 /// The encryption key of a backup. It is shown to the operator once. It is zeroized on drop and
 /// redacted in `Debug` output.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BackupKey(Secret);
 
 impl BackupKey {

@@ -38,10 +38,12 @@ pub mod issue;
 pub mod recovery;
 pub mod rejoin;
 pub mod row_error;
+pub mod saved;
 pub mod shared_secrets;
 pub mod snapshot;
 pub mod state;
 pub mod store;
+pub mod takeover;
 pub mod view;
 mod view_changes;
 

@@ -1,6 +1,8 @@
 //! Disaster recovery: makes a host a manager of the state from a backup, after the cluster's
 //! managers have been lost.
 
+use rand::CryptoRng;
+
 use super::{
     command::Command,
     error::LogCommandError,
@@ -9,10 +11,11 @@ use super::{
     view::ClusterView,
 };
 use crate::{
-    id::NodeId,
+    id::{EpochName, NodeId},
+    key::epochs::NewEpoch,
     log::tokens::Token,
     member::{Contact, Role},
-    member_list::{JoinCandidate, MemberListError},
+    member_list::{JoinCandidate, MemberList, MemberListError},
     names::NodeName,
 };
 
@@ -60,6 +63,19 @@ pub fn admit_manager(
     // A full table of rows must not prevent the restore. The nodes then have one grace period.
     let _unwritten = state.apply(at, expect_rejoins);
     Ok(())
+}
+
+/// Raises the incarnation of the state from a backup to that of `seen`, the newest epoch that this
+/// host knows. A [takeover](super::takeover) skips too many incarnations to repeat them one by one.
+pub fn skip_to_incarnation(
+    state: &mut LogState,
+    seen: EpochName,
+    rng: &mut impl CryptoRng,
+) -> Result<(), LogCommandError> {
+    let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
+    let number = log.epochs().newest().max(seen.number).saturating_add(1);
+    state.skip_indices(MemberList::RESTORE_GAP);
+    state.start_incarnation(NewEpoch::random(seen.incarnation, number, rng))
 }
 
 /// Records in the state from a backup that the later managers of `view` know the CA's key, so that

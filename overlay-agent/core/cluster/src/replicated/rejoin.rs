@@ -17,7 +17,7 @@ use overlay_primitives::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{command::Command, state::ClusterState};
+use super::{command::Command, state::ClusterState, takeover};
 use crate::{
     key::rotation::{RotationDigest, schedule::is_exhausted},
     rows::{
@@ -115,7 +115,7 @@ impl RejoinWait {
         now: Timestamp,
     ) -> bool {
         if deadline(log, digests, now).is_none() {
-            return false;
+            return takeover::awaits_claims(log, now);
         }
         if !awaited_nodes(log, digests).is_empty() {
             self.last_awaited = Some(now);

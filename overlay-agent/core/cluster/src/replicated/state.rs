@@ -88,6 +88,27 @@ impl LogState {
         self.cluster.as_deref()
     }
 
+    /// Skips `count` node indices. Only a state that no manager runs yet may be changed in this way.
+    pub(super) fn skip_indices(&mut self, count: u32) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.member_list.skip_indices(count);
+        }
+    }
+
+    /// Starts the incarnation of `next`, and retires the earlier epochs as quickly as after an
+    /// eviction. Only a state that no manager runs yet may be changed in this way.
+    pub(super) fn start_incarnation(&mut self, next: NewEpoch) -> Result<(), LogCommandError> {
+        let cluster = self.cluster.as_mut();
+        let cluster = cluster.ok_or(LogCommandError::NotInitialised)?;
+        cluster.epochs.mark_compromised();
+        cluster.epochs.start_incarnation(cluster.time, next)?;
+        cluster.networks.skip_vnis_after_restore();
+        cluster.record_change(LogChange::Epochs);
+        cluster.recent_times.push(cluster.time);
+        cluster.revision += 1;
+        Ok(())
+    }
+
     pub(super) fn with_rows(mut self, rows: Rows) -> Self {
         if let Some(cluster) = &mut self.cluster {
             cluster.rows = RowStore::new(rows);
@@ -457,7 +478,7 @@ impl ClusterState {
         self.tokens.check_replace(&tokens, now)?;
         self.epochs.restore(now, next)?;
         self.tokens = tokens;
-        self.member_list.skip_indices_after_restore();
+        self.member_list.skip_indices(MemberList::RESTORE_GAP);
         self.networks.skip_vnis_after_restore();
         Ok(self.record_change(LogChange::Epochs))
     }

@@ -453,6 +453,25 @@ impl ClusterView {
         names
     }
 
+    /// Copies the replicated rows of `previous` into a view from a join response, which omits them.
+    /// The node then keeps its policies and services until it has fetched a full view.
+    pub fn inherit_rows(&mut self, previous: &Self) {
+        if self.version.revision != 0 {
+            return;
+        }
+        // Rows with the version 0 exist only in views.
+        for (key, row) in previous.rows.iter().filter(|(_, row)| row.version > 0) {
+            let has_subject = match &key.of {
+                RowSubject::Node(node) => self.peers.contains_key(node),
+                RowSubject::Network(vni) => self.networks.contains_key(vni),
+                RowSubject::Cluster | RowSubject::Endpoint { .. } => true,
+            };
+            if has_subject {
+                self.rows.insert(key.clone(), row.clone());
+            }
+        }
+    }
+
     /// The address blocks of this node.
     pub fn blocks(&self) -> Leases {
         self.leases.get(&self.node).cloned().unwrap_or_default()

@@ -164,6 +164,7 @@ super::code::codes! {
         KUBERNETES_CLUSTER_MISMATCH = "kubernetes_cluster_mismatch", Node, "The Kubernetes Secret with the join token belongs to a different overlay cluster than the one that this node has joined.";
         KUBERNETES_MANAGER_TOKEN_MISSING = "kubernetes_manager_token_missing", Node, "This node needs to write to the Kubernetes API, but no `ovl-manager` pod on the node has given it the token that permits writing.";
         KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, "The overlay's managers (not the Kubernetes control plane) have not elected a leader, so the overlay's cluster state cannot change.";
+        KUBERNETES_STATE_UNSAVED = "kubernetes_state_unsaved", Node, "The leader cannot save the overlay's cluster state in the Kubernetes API. As an error: no Node can join or get more addresses. As a warning: the cluster would not recover by itself from the loss of its managers.";
         KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, "The Kubernetes Node object of this host lists no IP address that the agent can advertise to other nodes.";
         KUBERNETES_NETWORK_FAILED = "kubernetes_network_failed", Any, "The agent cannot create the overlay network for pods.";
         KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, "A setting cannot take effect, because the pod network or the overlay cluster was created with another value.";

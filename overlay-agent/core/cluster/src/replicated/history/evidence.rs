@@ -5,13 +5,14 @@
 
 use data_encoding::BASE64_NOPAD;
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
+use overlay_primitives::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::Position;
 use crate::{
     id::{ClusterId, NodeId},
     member::Role,
-    replicated::{state::ClusterState, view::ClusterView},
+    replicated::{state::ClusterState, takeover, view::ClusterView},
     rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::Row},
 };
 
@@ -78,10 +79,14 @@ impl<T: Statement> Signed<T> {
 }
 
 impl Signed<NodeId> {
-    /// Returns the evicted node if `log` still lists it, and the signature is valid.
-    pub fn lost_by(&self, log: &ClusterState) -> Option<NodeId> {
-        log.member_list().get(&self.statement)?;
-        self.verify(log).copied()
+    /// Returns the evicted node if `log` still lists it, and the signature is valid. The signer may
+    /// be unknown after a [takeover](takeover::may_have_lost_eviction).
+    pub fn lost_by(&self, log: &ClusterState, now: Timestamp) -> Option<NodeId> {
+        let node = self.statement;
+        log.member_list().get(&node)?;
+        let is_credible =
+            takeover::may_have_lost_eviction(log, &node, now) || self.verify(log).is_some();
+        is_credible.then_some(node)
     }
 }
 

@@ -240,11 +240,14 @@ fn evicted_node_stays_out_after_a_restore_from_an_older_backup() {
             assert!(view.excluded_nodes().eq([(node(3), "node-3".to_owned())]));
         }
         let notice = view.eviction_notice(&node(3)).unwrap();
-        assert_eq!(notice.lost_by(restored.log()), Some(node(3)));
+        assert_eq!(
+            notice.lost_by(restored.log(), restored.log().time()),
+            Some(node(3))
+        );
         restored.evict(3);
         restored.serve(&mut view).unwrap();
         assert_eq!(view.excluded_nodes().count(), 0);
-        assert_eq!(notice.lost_by(restored.log()), None);
+        assert_eq!(notice.lost_by(restored.log(), restored.log().time()), None);
     }
 }
 

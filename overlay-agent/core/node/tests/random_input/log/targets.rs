@@ -21,6 +21,7 @@ use overlay_cluster::{
     replicated::{
         command::{Command, Genesis},
         history::ViewSigner,
+        saved::{self, Head, Snapshot},
         state::{ClusterState, LogState},
         view::{ClusterView, ViewUpdate},
     },
@@ -42,10 +43,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::harness::{SplitMix64, Target};
 
-pub const TARGETS: [Target; 5] = [
+pub const TARGETS: [Target; 6] = [
     ("log_command", command),
     ("log_packed_policy", packed_policy),
     ("log_policy", policy),
+    ("log_saved_head", saved_head),
     ("log_snapshot", snapshot),
     ("log_view", view),
 ];
@@ -89,6 +91,27 @@ pub fn command(bytes: &[u8]) -> bool {
     true
 }
 
+/// Checks that the head of a saved state round-trips, and names only chunks of one bank.
+pub fn saved_head(bytes: &[u8]) -> bool {
+    let Ok(head) = Head::decode(bytes) else {
+        return false;
+    };
+    assert_eq!(Head::decode(&head.encode()).as_ref(), Ok(&head));
+    let banks = head
+        .snapshot
+        .iter()
+        .flat_map(Snapshot::chunks)
+        .map(|it| it / saved::MAX_CHUNKS);
+    let expected = head
+        .snapshot
+        .as_ref()
+        .map(|it| u8::from(it.is_in_second_bank));
+    assert!(banks.into_iter().all(|it| Some(it) == expected));
+    assert!(head.is_snapshot_due() || head.snapshot.is_some());
+    assert!(head.replay(bytes).is_err());
+    true
+}
+
 /// Checks that a snapshot round-trips and stays consistent when commands are applied.
 pub fn snapshot(bytes: &[u8]) -> bool {
     let Ok(mut state) = LogState::decode(bytes) else {
@@ -125,7 +148,9 @@ pub fn view(bytes: &[u8]) -> bool {
         let _ = position.verify(state).map(|it| state.lacks(it));
     }
     for node in updated.evicted_nodes() {
-        let _ = updated.eviction_notice(&node).map(|it| it.lost_by(state));
+        let _ = updated
+            .eviction_notice(&node)
+            .map(|it| it.lost_by(state, state.time()));
     }
     true
 }
@@ -348,6 +373,18 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         tokens: tokens(5),
     };
     seeds.push(("log_command_evict".into(), evict.encode().to_vec()));
+    let head = Head {
+        cluster: CLUSTER,
+        version: cluster(&STATE).version(),
+        nonce: 7,
+        snapshot: Some(Snapshot {
+            is_in_second_bank: true,
+            len: 2_500_000,
+            key: serde_json::from_value(serde_json::json!(vec![9; 32])).expect("a key"),
+        }),
+        journal: vec![(NOW, evict)],
+    };
+    seeds.push(("log_saved_head".into(), head.encode().to_vec()));
     seeds.push(("log_packed_policy".into(), PACKED_POLICY.to_vec()));
     seeds.push(("log_policy".into(), POLICY_ROW.into()));
     seeds.push(("log_snapshot".into(), STATE.encode().to_vec()));

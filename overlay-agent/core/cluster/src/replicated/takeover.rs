@@ -1,0 +1,284 @@
+//! Makes a host the only manager of a [saved](super::saved) state, without an administrator.
+//!
+//! The saved state normally has every join and every lease. It lacks some if the orchestrator's
+//! database was restored from a backup, and nothing in the state shows that. A takeover therefore
+//! assumes that the surviving nodes know a later state:
+//!
+//! - The incarnation and the epoch number follow the clock, so they exceed those of a lost takeover.
+//! - New nodes get indices after a random gap.
+//! - The leader leases no block until the nodes have had time to rejoin and to claim theirs.
+//! - For an hour, the leader repeats the evictions that nodes report.
+
+use std::time::Duration;
+
+use overlay_primitives::time::Timestamp;
+use rand::{CryptoRng, RngExt as _};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    command::Command,
+    error::LogCommandError,
+    recovery::admit_manager,
+    state::{ClusterState, LogState},
+};
+use crate::{
+    id::NodeId,
+    identity::{
+        Role,
+        authority::{Authority, AuthorityError, Validity},
+    },
+    key::epochs::NewEpoch,
+    log::tokens::Token,
+    member_list::JoinCandidate,
+    rows::{
+        ManagerRowValue, RowSubject, RowValue,
+        log::{RowWrite, read},
+    },
+};
+
+/// The start of 2026, in seconds since the Unix epoch. Incarnations count from here.
+const CLOCK_ORIGIN: u64 = 1_767_225_600;
+/// A takeover skips at most this fraction of the remaining node indices, so the indices last for
+/// thousands of takeovers.
+const INDEX_GAP_DIVISOR: u32 = 1024;
+/// The time that the nodes of a small cluster get to claim their blocks.
+const CLAIM_TIME: Duration = Duration::from_secs(15);
+/// The additional time for each member.
+const CLAIM_TIME_PER_MEMBER: Duration = Duration::from_millis(10);
+/// How long the leader accepts eviction notices that it cannot verify.
+const NOTICE_TIME: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, thiserror::Error)]
+pub enum TakeoverError {
+    #[error(transparent)]
+    Command(#[from] LogCommandError),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+}
+
+/// The row that records the last takeover.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Takeover {
+    incarnation: u32,
+    /// The cluster time, in milliseconds since the Unix epoch.
+    at: u64,
+    /// The host that took over.
+    manager: Option<NodeId>,
+}
+
+impl RowValue for Takeover {
+    const KIND: &'static str = "takeover";
+}
+
+impl ManagerRowValue for Takeover {}
+
+/// Returns the incarnation for a takeover at `now`. `known` is the newest one that the host has seen.
+pub fn next_incarnation(known: u32, now: Timestamp) -> u32 {
+    known.saturating_add(1).max(seconds(now))
+}
+
+fn seconds(now: Timestamp) -> u32 {
+    let seconds = (now.as_millis() / 1000).saturating_sub(CLOCK_ORIGIN);
+    // A clock that is far ahead must leave numbers for later takeovers and rotations.
+    u32::try_from(seconds).map_or(u32::MAX / 2, |it| it.min(u32::MAX / 2))
+}
+
+fn cluster(state: &LogState) -> Result<&ClusterState, LogCommandError> {
+    state.cluster().ok_or(LogCommandError::NotInitialised)
+}
+
+/// Starts `incarnation` with `host` as the only manager. The other managers become workers, and
+/// the root CA is replaced, because they know its key.
+pub fn take_over(
+    state: &mut LogState,
+    host: JoinCandidate,
+    incarnation: u32,
+    clock: Timestamp,
+    rng: &mut impl CryptoRng,
+) -> Result<(), TakeoverError> {
+    // The cluster may have had no node for longer than a command may advance the time.
+    state.apply(clock, Command::ConfirmTime)?;
+    let (now, own) = (cluster(state)?.time(), host.key.id());
+    let gap = cluster(state)?.member_list().remaining_indices() / INDEX_GAP_DIVISOR;
+    state.skip_indices(rng.random_range(gap / 4..=gap));
+    admit_manager(state, host, Token::random(now, None, rng))?;
+
+    let managers = cluster(state)?.member_list().managers();
+    for node in Vec::from_iter(managers.map(|it| *it.0).filter(|it| *it != own)) {
+        let role = Role::Worker;
+        state.apply(now, Command::SetRole { node, role })?;
+    }
+    replace_roots(state, rng)?;
+
+    let number = next_incarnation(cluster(state)?.epochs().newest(), now);
+    state.start_incarnation(NewEpoch::random(incarnation, number, rng))?;
+    let row = Takeover {
+        incarnation,
+        at: now.as_millis(),
+        manager: Some(own),
+    };
+    let write = RowWrite::set(cluster(state)?.rows(), RowSubject::Cluster, "", &row);
+    // A full table of rows must not prevent the takeover.
+    let _unwritten = state.apply(now, Command::WriteRows(write));
+    Ok(())
+}
+
+/// Issues certificates and join tokens under a new root. Only the previous issuer stays trusted.
+/// Members accept each other's certificates from any root, so no member is locked out.
+fn replace_roots(state: &mut LogState, rng: &mut impl CryptoRng) -> Result<(), TakeoverError> {
+    let log = cluster(state)?;
+    let (now, expected, force) = (log.time(), log.trust().issuer().digest(), true);
+    let authority = Authority::generate(log.id(), &Validity::default(), now, rng)?;
+    let spare = log.trust().roots().iter().map(|it| it.digest());
+    let retirements = spare
+        .filter(|it| *it != expected)
+        .map(|root| Command::RetireRoot {
+            expected,
+            root,
+            force,
+        });
+    let promotion = Command::PromoteRoot {
+        expected,
+        root: authority.root().digest(),
+        tokens: log.tokens().regenerate(now, rng),
+        force,
+    };
+    let introduction = Command::IntroduceRoot {
+        expected,
+        authority: Box::new(authority),
+    };
+    for command in Vec::from_iter(retirements.chain([introduction, promotion])) {
+        state.apply(now, command)?;
+    }
+    Ok(())
+}
+
+fn current_takeover(log: &ClusterState) -> Option<Takeover> {
+    let row: Takeover = read(log.rows(), RowSubject::Cluster, "");
+    (row.manager.is_some() && row.incarnation == log.version().incarnation).then_some(row)
+}
+
+/// Returns whether the previous epoch must not retire yet, which keeps the leases suspended.
+pub(super) fn awaits_claims(log: &ClusterState, now: Timestamp) -> bool {
+    let members = u32::try_from(log.peers().len()).unwrap_or(u32::MAX);
+    let wait = CLAIM_TIME + CLAIM_TIME_PER_MEMBER * members;
+    log.epochs().restoring().is_some()
+        && current_takeover(log).is_some_and(|it| now.since(Timestamp::from_millis(it.at)) < wait)
+}
+
+/// Returns whether a notice of the eviction of `node` counts without a valid signature. The saved
+/// state may predate the manager that signed it, and a needless eviction is the smaller harm.
+pub fn may_have_lost_eviction(log: &ClusterState, node: &NodeId, now: Timestamp) -> bool {
+    let both = current_takeover(log).zip(log.member_list().get(node));
+    both.is_some_and(|(takeover, member)| {
+        let at = Timestamp::from_millis(takeover.at);
+        member.joined < at && now.since(at) < NOTICE_TIME && takeover.manager != Some(*node)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+    use crate::{
+        identity::trust::MAX_ROOTS,
+        replicated::{
+            fixtures::{applicant, apply, initial_state, join, node, now},
+            rejoin::RejoinWait,
+        },
+    };
+
+    fn take(state: &mut LogState, host: u8, at: u64) -> ClusterState {
+        let known = state.cluster().unwrap().version().incarnation;
+        let (incarnation, rng) = (
+            next_incarnation(known, now(at)),
+            &mut StdRng::seed_from_u64(at),
+        );
+        take_over(state, applicant(host), incarnation, now(at), rng).unwrap();
+        assert_eq!(state.find_inconsistency(), None);
+        LogState::decode(&state.encode())
+            .unwrap()
+            .cluster()
+            .unwrap()
+            .clone()
+    }
+
+    #[test]
+    fn any_host_becomes_the_only_manager_under_a_new_root() {
+        // The manager, a worker and a new host. The last one starts after a month without nodes.
+        for (host, at) in [(1, 100), (2, 100), (9, 30 * 86_400)] {
+            let mut state = initial_state();
+            join(&mut state, 2);
+            let before = state.cluster().unwrap().clone();
+            let after = take(&mut state, host, at);
+            let managers = after.member_list().managers().map(|it| *it.0);
+            assert_eq!(Vec::from_iter(managers), [node(host)]);
+            assert_ne!(
+                after.trust().issuer().digest(),
+                before.trust().issuer().digest()
+            );
+            assert_ne!(after.tokens().worker, before.tokens().worker);
+            assert!(after.version().incarnation > before.version().incarnation);
+            assert_eq!(
+                after.peers()[&node(2)].index,
+                before.peers()[&node(2)].index
+            );
+        }
+    }
+
+    #[test]
+    fn second_takeover_of_an_old_state_follows_the_first_and_reuses_no_index() {
+        let mut first = initial_state();
+        take(&mut first, 8, 100);
+        let lost = take(&mut first, 8, 130);
+        let second = take(&mut initial_state(), 9, 160);
+        assert!(second.version() > lost.version());
+        assert!(second.epochs().current().number > lost.epochs().newest());
+        assert_ne!(second.peers()[&node(9)].index, lost.peers()[&node(8)].index);
+    }
+
+    #[test]
+    fn frequent_takeovers_exhaust_neither_indices_nor_roots() {
+        let mut state = initial_state();
+        let mut log = state.cluster().unwrap().clone();
+        // `RESTORE_GAP` would use all indices in 256 restores.
+        for round in 0..300 {
+            log = take(&mut state, 1, 100 + round);
+        }
+        assert!(log.member_list().remaining_indices() > 800_000);
+        assert!(log.trust().roots().len() <= MAX_ROOTS);
+    }
+
+    #[test]
+    fn leases_resume_after_the_time_for_claims() {
+        let mut state = initial_state();
+        let log = take(&mut state, 9, 100);
+        let waits =
+            |at| RejoinWait::default().delays_retirement(&log, &Default::default(), now(at));
+        assert_eq!([waits(100), waits(114), waits(116)], [true, true, false]);
+        let expected = log.epochs().restoring().unwrap();
+        apply(&mut state, 116, Command::RetireEpoch { expected });
+        assert_eq!(state.cluster().unwrap().epochs().restoring(), None);
+    }
+
+    #[test]
+    fn unverified_notices_count_for_an_hour_and_only_for_earlier_members() {
+        let mut state = initial_state();
+        join(&mut state, 2);
+        assert!(!may_have_lost_eviction(
+            state.cluster().unwrap(),
+            &node(2),
+            now(50)
+        ));
+        take(&mut state, 1, 100);
+        let log = state.cluster().unwrap();
+        let token = log.tokens().worker.hash(log.id());
+        let applicant = applicant(3);
+        apply(&mut state, 101, Command::Join { token, applicant });
+        let counts = |n, at| may_have_lost_eviction(state.cluster().unwrap(), &node(n), now(at));
+        assert_eq!([1, 2, 3].map(|n| counts(n, 200)), [false, true, false]);
+        assert!(!counts(2, 3700));
+    }
+}

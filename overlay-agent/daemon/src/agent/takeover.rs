@@ -1,0 +1,212 @@
+//! Makes this host the only manager of a cluster whose managers are lost, from the state that their
+//! leader has [saved](overlay_managers::saved).
+
+use std::net::IpAddr;
+
+use overlay_api::{ApiError, Code};
+use overlay_cluster::{
+    identity::{Role, authority::Validity, node_key::NodeKey, unlock::LockKind},
+    member::MemberKey,
+    member_list::JoinCandidate,
+    names::{Labels, NodeName},
+    replicated::{state::LogState, takeover, view::ClusterView},
+};
+use overlay_managers::saved::{ObjectStore, SaveError, SavedState};
+use overlay_runtime::{ManagerStart, api_errors as errors};
+use overlay_storage::{manager::ManagerFiles, membership::StoredMembership};
+
+use super::{
+    Agent,
+    current_node::HostState,
+    etcd_restore, host_addresses,
+    lifecycle::NodeLifecycle,
+    membership::{build_view, load_or_create_key},
+    system::{now, rng},
+};
+
+/// The identity with which a host that is not a member joins.
+#[derive(Debug, Clone)]
+pub struct NewMember {
+    pub name: NodeName,
+    pub labels: Labels,
+    pub advertise: Vec<IpAddr>,
+}
+
+/// The result of [`Agent::take_over`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TakeoverOutcome {
+    Done,
+    /// The leader or another host has changed the saved state since it was read.
+    Preempted,
+    /// The saved state has evicted this node, so the host must leave first.
+    Evicted,
+}
+
+impl Agent {
+    /// Restores the cluster from `saved`, or from this manager's own state if that is newer. `new` is
+    /// needed unless this host is a member. On failure, the host keeps its membership.
+    pub async fn take_over(
+        &self,
+        store: &dyn ObjectStore,
+        saved: SavedState,
+        new: Option<NewMember>,
+    ) -> Result<TakeoverOutcome, ApiError> {
+        self.lifecycle.take_over(store, saved, new).await
+    }
+}
+
+impl NodeLifecycle {
+    async fn take_over(
+        &self,
+        store: &dyn ObjectStore,
+        saved: SavedState,
+        new: Option<NewMember>,
+    ) -> Result<TakeoverOutcome, ApiError> {
+        let _guard = self.membership_lock.lock().await;
+        // The view on disk can be older than that of the running node.
+        let before = self.files().load();
+        let before = before.map_err(|error| errors::internal(&error))?;
+        let view = match self.current.state() {
+            HostState::NotMember => None,
+            _ => Some(self.current.runtime()?.view()),
+        };
+        let view = view.as_deref();
+        self.check_may_take_over(&saved, view)?;
+        let mut state = self.newest_state(store, &saved).await?;
+        let key = match &before {
+            Some(before) => before.key.clone(),
+            None => load_or_create_key(&self.files())?,
+        };
+        let log = state.cluster().ok_or_else(ApiError::not_member)?;
+        if log.member_list().evicted().contains_key(&key.node_id()) {
+            return Ok(TakeoverOutcome::Evicted);
+        }
+
+        let host = self.candidate(&key, view, new).await?;
+        let (now, mut rng) = (now()?, rng()?);
+        let known = [log.version(), saved.head.version].map(|it| it.incarnation);
+        let known = known
+            .into_iter()
+            .fold(self.newest_incarnation(&state, view), u32::max);
+        let incarnation = takeover::next_incarnation(known, now);
+        takeover::take_over(&mut state, host, incarnation, now, &mut rng)
+            .map_err(|error| ApiError::conflict(&error))?;
+        let evicted = Vec::from_iter(view.into_iter().flat_map(ClusterView::evicted_nodes));
+        etcd_restore::evict(&mut state, &evicted)?;
+
+        let log = state.cluster().ok_or_else(ApiError::not_member)?;
+        let certificate = log.issue_certificate(
+            &key.public(),
+            Role::Manager,
+            &Validity::default(),
+            now,
+            &mut rng,
+        );
+        let mut first = build_view(&state, &key)?;
+        if let Some(view) = view {
+            first.inherit_evictions(view);
+        }
+        let stored = StoredMembership {
+            key,
+            certificate: certificate.map_err(|error| errors::internal(&error))?,
+            trust: first.trust.clone(),
+            view: first,
+        };
+        match saved.fence(store, incarnation).await {
+            Err(SaveError::Conflict) => return Ok(TakeoverOutcome::Preempted),
+            fenced => fenced.map_err(|error| ApiError::from_error(Code::Unavailable, &error))?,
+        }
+        tracing::warn!(
+            incarnation,
+            "the cluster has lost its leader; this host takes over as its only manager"
+        );
+        let start = |key| ManagerStart::TakeOver(Box::new(state), key);
+        self.restart_as_manager(stored, start, before.as_ref(), None)
+            .await?;
+        Ok(TakeoverOutcome::Done)
+    }
+
+    fn check_may_take_over(
+        &self,
+        saved: &SavedState,
+        view: Option<&ClusterView>,
+    ) -> Result<(), ApiError> {
+        let cluster = saved.head.cluster;
+        if view.is_some_and(|it| it.cluster != cluster) {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!(
+                    "the saved state belongs to cluster {cluster}, but this node belongs to another one"
+                ),
+                "run `overlay leave --force` on this node",
+            ));
+        }
+        let files = ManagerFiles::new(&self.options.directories.state, cluster);
+        if files.lock_kind().is_ok_and(|it| it == LockKind::Unlock) {
+            return Err(ApiError::new(
+                Code::Conflict,
+                "this manager has autolock, which a restore would turn off",
+                "start and unlock the other managers, or run `overlay restore` on this one",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the saved state, unless it is damaged or this manager has a newer one.
+    async fn newest_state(
+        &self,
+        store: &dyn ObjectStore,
+        saved: &SavedState,
+    ) -> Result<LogState, ApiError> {
+        let manager = self.current.runtime().ok();
+        let own = manager.and_then(|it| Some(it.manager.cluster_manager()?.state()));
+        let rank = |state: &LogState| {
+            state
+                .cluster()
+                .map(|it| (it.outdated().is_none(), it.version()))
+        };
+        match (
+            saved.load(store).await,
+            own.filter(|it| it.cluster().is_some()),
+        ) {
+            (Ok(saved), Some(own)) if rank(&own) > rank(&saved) => Ok(own),
+            (Ok(saved), _) => Ok(saved),
+            (Err(SaveError::Damaged(_)), Some(own)) => Ok(own),
+            (Err(error @ SaveError::Damaged(_)), None) => Err(errors::with_advice(
+                Code::Conflict,
+                &error,
+                "start a former manager, or restore a backup with `overlay restore`",
+            )),
+            (Err(error), _) => Err(ApiError::from_error(Code::Unavailable, &error)),
+        }
+    }
+
+    async fn candidate(
+        &self,
+        key: &NodeKey,
+        view: Option<&ClusterView>,
+        new: Option<NewMember>,
+    ) -> Result<JoinCandidate, ApiError> {
+        let key =
+            MemberKey::new(key.public().to_bytes()).map_err(|error| errors::internal(&error))?;
+        let own = view.and_then(|view| Some((view.peers.get(&view.node)?, &view.labels)));
+        let (name, contact, labels) = match (own, new) {
+            (Some((own, labels)), _) => (own.name.clone(), own.contact.clone(), labels.clone()),
+            (None, Some(new)) => {
+                host_addresses::check_assigned(&new.advertise).await?;
+                (
+                    new.name,
+                    self.build_contact(&new.advertise, None)?,
+                    new.labels,
+                )
+            }
+            (None, None) => return Err(ApiError::not_member()),
+        };
+        Ok(JoinCandidate {
+            key,
+            name,
+            contact,
+            labels,
+        })
+    }
+}

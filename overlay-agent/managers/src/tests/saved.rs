@@ -1,0 +1,109 @@
+//! Tests of a leader that saves its state.
+
+use std::{sync::Arc, time::Duration};
+
+use overlay_cluster::replicated::{command::Command, fixtures::network};
+use overlay_control::member::CommandProposalError;
+
+use super::harness::{CLUSTER, RaftTestCluster, applicant, set_lanes, tokens};
+use crate::saved::{Object, SaveError, SaveMode, SavedState, tests::MemoryStore};
+
+async fn saving_cluster() -> (RaftTestCluster, Arc<MemoryStore>) {
+    let store = Arc::new(MemoryStore::default());
+    let cluster = RaftTestCluster::with_store(Some(store.clone())).await;
+    assert_eq!(save(&cluster, 1).await, Ok(()));
+    (cluster, store)
+}
+
+async fn save(cluster: &RaftTestCluster, n: u8) -> Result<(), SaveError> {
+    cluster.nodes[&n].manager().save_state(SaveMode::Save).await
+}
+
+fn join(n: u8) -> Command {
+    let (token, applicant) = (tokens(1).worker.hash(CLUSTER), applicant(n));
+    Command::Join { token, applicant }
+}
+
+async fn assert_saved(cluster: &RaftTestCluster, leader: u8, store: &MemoryStore) {
+    assert!(store.state().await == Some(cluster.nodes[&leader].manager().state()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_command_is_saved_when_it_returns_even_under_a_new_leader() {
+    let (mut cluster, store) = saving_cluster().await;
+    let create = || Command::CreateNetwork(network("a", "10.0.1.0/24"));
+    cluster.propose(create()).await;
+    cluster.try_propose(create()).await.unwrap_err();
+    for n in 10..40 {
+        cluster.propose(join(n)).await;
+        assert_saved(&cluster, 1, &store).await;
+    }
+    assert!(
+        store.0.lock().objects.contains_key(&Object::Chunk(16)),
+        "no compaction"
+    );
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    cluster.propose(join(40)).await;
+    assert_saved(&cluster, 1, &store).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_stops_only_joins_and_leases_and_a_denial_stops_nothing() {
+    let (mut cluster, store) = saving_cluster().await;
+    store.0.lock().failure = Some(SaveError::Unavailable("it is down".into()));
+    let refused = cluster.try_propose(join(2)).await;
+    assert_eq!(
+        refused,
+        Err(CommandProposalError::Store("it is down".into()))
+    );
+    cluster.propose(set_lanes(2)).await;
+
+    store.0.lock().failure = Some(SaveError::Denied("no quota".into()));
+    save(&cluster, 1).await.unwrap_err();
+    cluster.propose(join(3)).await;
+
+    store.0.lock().failure = None;
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    cluster.propose(join(2)).await;
+    assert_saved(&cluster, 1, &store).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_repairs_a_reverted_or_deleted_copy_and_commits_nothing_after_a_takeover() {
+    let (mut cluster, store) = saving_cluster().await;
+    let old = store.0.lock().clone();
+    for (n, contents) in [(2, old.clone()), (3, Default::default())] {
+        cluster.propose(join(n)).await;
+        *store.0.lock() = contents;
+        assert_eq!(save(&cluster, 1).await, Ok(()));
+        assert_saved(&cluster, 1, &store).await;
+    }
+    *store.0.lock() = old;
+    cluster.propose(join(4)).await;
+    assert_saved(&cluster, 1, &store).await;
+
+    let before = cluster.nodes[&1].manager().state();
+    let saved = SavedState::read(&*store).await.unwrap().unwrap();
+    saved.fence(&*store, 1).await.unwrap();
+    for command in [set_lanes(2), join(5)] {
+        let error = cluster.try_propose(command).await.unwrap_err();
+        assert!(error.to_string().contains("is newer than"), "{error}");
+    }
+    assert_eq!(save(&cluster, 1).await, Err(SaveError::Superseded));
+    assert!(cluster.nodes[&1].manager().state() == before);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cleared_copy_stays_empty() {
+    let (mut cluster, store) = saving_cluster().await;
+    let manager = cluster.nodes[&1].manager();
+    assert_eq!(manager.save_state(SaveMode::Clear).await, Ok(()));
+    cluster.propose(join(2)).await;
+    let head = SavedState::read(&*store).await.unwrap().unwrap().head;
+    assert!(head.snapshot.is_none() && head.journal.is_empty());
+    cluster.stop().await;
+}
