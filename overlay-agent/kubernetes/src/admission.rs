@@ -124,6 +124,10 @@ fn authenticated_pod(review: TokenReview) -> Option<(String, String)> {
 }
 
 impl JoinPolicy for Admission {
+    fn is_unattended(&self) -> bool {
+        true
+    }
+
     fn identity_token(&self) -> Option<IdentityToken> {
         let token = fs::read_to_string(IDENTITY_TOKEN_PATH);
         token.ok().map(IdentityToken::from)

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use crate::{
     NODE_NAME_ENV, POLL_INTERVAL, ProblemError, RETRY_DELAY, admission::Admission,
     agent::KubernetesHandle, client, informer::Informer, objects::LocalKubernetesNode,
+    state_secrets::StateSecrets,
 };
 
 pub(super) struct Context {
@@ -25,6 +26,7 @@ pub(super) struct Context {
     /// A Kubernetes client that uses the agents' read-only token.
     pub client: Client,
     pub admission: Arc<Admission>,
+    pub state: Arc<StateSecrets>,
     pub settings: Kubernetes,
     pub control_port: Port,
     pub node_name: String,
@@ -52,6 +54,7 @@ impl Context {
             agent: KubernetesHandle {
                 api: AgentBackend(agent),
             },
+            state: Arc::new(StateSecrets::new(admission.clone())),
             admission,
             settings: config.kubernetes.clone(),
             control_port: config.control.port,

@@ -53,10 +53,7 @@ impl Controller {
         let pods = Api::<RawObject<Pod>>::all(context.client.clone());
         let selector = format!("spec.nodeName={}", context.node_name);
         Self {
-            membership: Membership {
-                context: context.clone(),
-                secret: secret(),
-            },
+            membership: Membership::new(secret()),
             leader: LeaderTasks {
                 context: context.clone(),
                 secret: secret(),
@@ -92,6 +89,7 @@ impl Controller {
     pub async fn run(&self) {
         tokio::join!(
             self.membership.sync_membership(),
+            self.membership.watch_leader(),
             self.leader.run_leader_tasks(),
             self.leader.sync_network_settings(),
             self.nodes.sync_nodes(),

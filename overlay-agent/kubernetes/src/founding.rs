@@ -1,8 +1,8 @@
 //! Creates the overlay cluster, unless one exists.
 //!
 //! A cluster can exist although the Secret is empty, because deployment tools replace and delete
-//! the Secret. Two more checks prevent a second cluster. The other Nodes that may be managers must
-//! not have a member ID, and the Lease selects one of the agents that start together.
+//! the Secret. Three more checks prevent a second cluster. No state must be saved, the other Nodes
+//! that may be managers must not have a member ID, and the Lease selects one of the agents that start together.
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};
@@ -38,9 +38,18 @@ impl Membership {
                 &format!("if this persists, check the pods in the namespace {namespace}"),
             ));
         }
+        let writer = self.context.manager_client()?;
+        if self.saved_state().await?.is_some() {
+            return Err(problem_error(
+                Severity::Warning,
+                ProblemCode::KUBERNETES_CLUSTER_PENDING,
+                "Kubernetes has the state of an overlay cluster, whose leader has not published a join \
+                 token yet",
+                "wait a minute; to create a new cluster instead, delete the Secret `overlay-state`",
+            ));
+        }
         if own.node.agent.is_some() {
             // This host has lost the state of that member, so other agents must not wait for it.
-            let writer = self.context.manager_client()?;
             writer.set_member_id(&self.context.node_name, None).await?;
         }
         if let Some(node) = self.find_node_with_member_id().await? {
@@ -51,8 +60,7 @@ impl Membership {
                     "Node {node} belongs to an existing overlay cluster, whose leader has not \
                      published a join token yet"
                 ),
-                "if this persists, start the manager nodes; if they are permanently lost, see \
-                 \"Failures and recovery\" in docs/kubernetes-operation.md",
+                "if this persists, start that Node, or delete it if it is permanently lost",
             ));
         }
         let (name, labels) = self.identity()?;
@@ -81,8 +89,8 @@ impl Membership {
         created.context("failed to create the overlay cluster")
     }
 
-    /// Empties the Secret if no member of its cluster remains, for example because an autoscaler
-    /// removed all Nodes. Returns whether the cluster is abandoned.
+    /// Empties the Secret if neither a member nor a saved state of its cluster remains, for example
+    /// because an autoscaler removed all Nodes of release 0.6. Returns whether the cluster is abandoned.
     pub(super) async fn clear_abandoned_cluster(
         &self,
         secret: &JoinSecret,
@@ -99,6 +107,7 @@ impl Membership {
         };
         // Without a Lease, a ready agent on another Node is the only sign of a living cluster.
         let is_abandoned = self.are_all_nodes_newer(last_alive).await?
+            && self.saved_state().await?.is_none()
             && self.find_node_with_member_id().await?.is_none()
             && (renewed.is_some() || !self.is_other_agent_ready().await?);
         if is_abandoned {

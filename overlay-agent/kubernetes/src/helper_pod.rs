@@ -1,14 +1,12 @@
 //! The two small pods that run with the managers' service account.
 //!
 //! Root on a Node can use the token of every pod on that Node. The agents run everywhere, so their service account is
-//! read-only. The helper pods have node affinities that keep them off workers.
+//! read-only. The helper pods have affinities that keep them off workers while a manager's Node exists.
 
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
 use futures_util::{TryFutureExt as _, future::try_join3};
-use k8s_openapi::api::core::v1::Node;
-use kube::Api;
 use overlay_cluster::identity::Role;
 use overlay_config::Config;
 use overlay_daemon::logging::Logging;
@@ -20,12 +18,11 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::{
-    NODE_NAME_ENV, RETRY_DELAY, api_request,
+    NODE_NAME_ENV, RETRY_DELAY,
     client::connect,
     crash_report::report_crashes,
     founding::find_manager_node,
     manager_client::{ManagerClient, TOKEN_FILE},
-    objects,
     test_pod::adopt_test_pods,
 };
 
@@ -104,11 +101,8 @@ async fn label_first_manager(writer: &ManagerClient, node: &str) -> Result<()> {
     if find_manager_node(&writer.client, |_| true).await?.is_some() {
         return Ok(());
     }
-    let nodes = Api::<Node>::all(writer.client.clone());
-    let own = api_request(nodes.get(node)).await?;
-    if own.is_some_and(|own| objects::parse_node(&own).role.is_none()) {
-        writer.set_role_label(node, Role::Manager).await?;
-        tracing::info!("labelled Node {node} as the first manager");
-    }
+    // The scheduler has chosen this Node, so its label `worker` no longer counts.
+    writer.set_role_label(node, Role::Manager).await?;
+    tracing::info!("labelled Node {node} as the first manager");
     Ok(())
 }

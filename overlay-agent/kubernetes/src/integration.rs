@@ -6,7 +6,10 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use overlay_api::{ApiError, Code, ProblemCode, status::Severity};
+use overlay_api::{
+    ApiError, Code, ProblemCode,
+    status::{Problem, Severity},
+};
 use overlay_cluster::names::NodeName;
 use overlay_cni_host::{AddRequest, labels::pod_of};
 use overlay_config::Config;
@@ -15,6 +18,7 @@ use overlay_daemon::{
     integration::{CommandHost, Integration},
 };
 use overlay_dataplane::desired::LocalEndpoint;
+use overlay_managers::saved::ObjectStore;
 use overlay_policy::EndpointIdentity;
 use overlay_transport::control::request_handler::JoinPolicy;
 use tokio::{sync::watch, task::JoinHandle};
@@ -22,6 +26,7 @@ use tokio::{sync::watch, task::JoinHandle};
 use crate::{
     admission::Admission, context::Context, controller::Controller, health, kubectl,
     new_pods::policies_unknown, pod_labels::PodIdentities, problem, readiness_probe,
+    state_secrets::StateSecrets,
 };
 
 #[derive(Debug)]
@@ -84,6 +89,20 @@ impl KubernetesIntegration {
 impl Integration for KubernetesIntegration {
     fn join_policy(&self) -> Option<Arc<dyn JoinPolicy>> {
         Some(self.admission.clone()?)
+    }
+
+    fn object_store(&self) -> Option<Arc<dyn ObjectStore>> {
+        Some(Arc::new(StateSecrets::new(self.admission.clone()?)))
+    }
+
+    fn revise_problem(&self, problem: &mut Problem) {
+        let is_recoverable = [ProblemCode::NO_QUORUM, ProblemCode::MANAGER_STATE_OUTDATED];
+        if self.is_enabled() && is_recoverable.contains(&problem.code) {
+            problem.remedy = format!(
+                "wait two minutes for the automatic recovery; otherwise, {}",
+                problem.remedy
+            );
+        }
     }
 
     fn check_rename(&self, node: &NodeName) -> Result<(), ApiError> {

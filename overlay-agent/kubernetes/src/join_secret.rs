@@ -33,16 +33,23 @@ use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::{api_request, context::Context, informer::Consistency, problem_error};
+use super::{
+    api_request,
+    context::Context,
+    informer::{Consistency, Informer},
+    problem_error,
+};
 
 /// The name of both the Secret and the Lease, in the agents' namespace.
-const OBJECT_NAME: &str = "overlay";
+pub(super) const OBJECT_NAME: &str = "overlay";
 /// The Lease expires if its holder does not renew it within this time.
 pub const LEASE_DURATION: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinSecret {
     pub cluster: String,
+    /// The incarnation of the managers' state. Release 0.6 omits it.
+    pub incarnation: u32,
     /// The join token for workers.
     pub token: SecretText,
     /// The managers' advertised addresses, followed by their public addresses and DNS names. Each has
@@ -84,6 +91,11 @@ impl LeaseObserver {
 }
 
 impl JoinSecret {
+    /// Returns whether a leader that would publish `desired` must leave this content in place.
+    pub fn overrules(&self, desired: &Self) -> bool {
+        self.cluster != desired.cluster || self.incarnation > desired.incarnation
+    }
+
     fn from_secret(secret: &Secret) -> Option<Self> {
         let field = |name| str::from_utf8(&secret.data.as_ref()?.get(name)?.0).ok();
         let managers = field("managers")?
@@ -91,6 +103,9 @@ impl JoinSecret {
             .filter_map(|it| it.parse().ok());
         Some(Self {
             cluster: field("cluster")?.into(),
+            incarnation: field("incarnation")
+                .and_then(|it| it.parse().ok())
+                .unwrap_or_default(),
             token: field("token")?.to_owned().into(),
             managers: managers.collect(),
         })
@@ -109,13 +124,27 @@ impl JoinSecretStore {
         Ok(secret.as_ref().and_then(JoinSecret::from_secret))
     }
 
+    /// Watches the cluster ID and the incarnation in the Secret.
+    pub(super) fn watch_incarnation(&self) -> Informer<(String, u32)> {
+        let secrets = Api::<Secret>::default_namespaced(self.context.client.clone());
+        Informer::start(secrets, &format!("metadata.name={OBJECT_NAME}"), |it| {
+            JoinSecret::from_secret(&it).map(|it| (it.cluster, it.incarnation))
+        })
+    }
+
+    pub(super) async fn lease_revision(&self) -> Result<Option<String>> {
+        let client = self.context.manager_client()?.client;
+        let lease = get::<Lease>(&client, Consistency::Latest).await?;
+        Ok(lease.and_then(|it| it.metadata.resource_version))
+    }
+
     pub(super) async fn join_secret_creation_time(&self) -> Result<Option<Timestamp>> {
         let secret = get::<Secret>(&self.context.client, Consistency::Latest).await?;
         Ok(secret.and_then(|it| Some(it.metadata.creation_timestamp?.0)))
     }
 
-    /// Writes `desired` to the Secret, unless the Secret belongs to another cluster. Returns the
-    /// Secret's resulting content, or `None` if a concurrent write conflicted.
+    /// Writes `desired` to the Secret, unless its content [overrules](JoinSecret::overrules) that.
+    /// Returns the Secret's resulting content, or `None` if a concurrent write conflicted.
     pub(super) async fn write_join_secret(
         &self,
         desired: &JoinSecret,
@@ -125,13 +154,14 @@ impl JoinSecretStore {
             let found = JoinSecret::from_secret(&secret);
             if found
                 .as_ref()
-                .is_some_and(|it| it == desired || it.cluster != desired.cluster)
+                .is_some_and(|it| it == desired || it.overrules(desired))
             {
                 return Ok(found);
             }
             let managers = Vec::from_iter(desired.managers.iter().map(ToString::to_string));
             let fields = [
                 ("cluster", desired.cluster.as_str()),
+                ("incarnation", &desired.incarnation.to_string()),
                 ("token", desired.token.expose()),
                 ("managers", &managers.join(",")),
             ];

@@ -1,5 +1,5 @@
-//! Tasks that run only on the Raft leader: publishing the join Secret, creating the pod network,
-//! and storing its policy mode.
+//! Tasks that run only on the Raft leader: publishing the join Secret, saving the cluster state,
+//! creating the pod network, and storing its policy mode.
 
 use std::{
     sync::Arc,
@@ -7,22 +7,23 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_api::status::Severity;
+use overlay_api::status::{Problem, Severity};
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
 use overlay_daemon::agent::roster::MembershipState;
 use overlay_ebpf::abi::Vni;
+use overlay_managers::saved::SaveError;
 use overlay_policy::pod_mode::{self, is_from_migration};
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{sync::OnceCell, time::sleep};
 
 use super::{
-    POLL_INTERVAL,
+    POLL_INTERVAL, ProblemError,
     context::Context,
-    join_secret::{JoinSecret, JoinSecretStore, LEASE_DURATION},
+    join_secret::{JoinSecret, JoinSecretStore},
     problem_error,
 };
-use crate::pod_network;
+use crate::{decisions::takeover::RENEW_INTERVAL, pod_network};
 
 /// Interval at which the leader reads the state of a migration from the ConfigMap.
 const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,6 +52,7 @@ impl LeaderTasks {
             else {
                 published = None;
                 self.context.agent.problems.set_problem("duties", None);
+                self.context.report("saved state", Ok(()));
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
@@ -67,17 +69,18 @@ impl LeaderTasks {
         let token = self.context.agent.api.token(Role::Worker).await?;
         let desired = JoinSecret {
             cluster: cluster.to_string(),
+            incarnation: self.context.agent.incarnation().unwrap_or_default(),
             token: token.token,
             managers: self.join_addresses(&token.managers),
         };
         let is_fresh =
-            |(actual, at): &(_, Instant)| *actual == desired && at.elapsed() < LEASE_DURATION / 4;
+            |(actual, at): &(_, Instant)| *actual == desired && at.elapsed() < RENEW_INTERVAL;
         if published.as_ref().is_some_and(is_fresh) {
             return Ok(());
         }
         let actual = self.secret.write_join_secret(&desired).await?;
         let actual = actual.context("another client modified the Secret `overlay` concurrently")?;
-        if actual != desired {
+        if actual.cluster != desired.cluster {
             // This node created a cluster but went down before writing the join Secret, and another
             // Node has created a second cluster since. Leave this node's cluster if it is still
             // empty.
@@ -97,8 +100,43 @@ impl LeaderTasks {
                  the pods on those nodes",
             ));
         }
+        self.save_state().await?;
+        if actual != desired {
+            return Err(problem_error(
+                Severity::Error,
+                ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
+                "another manager has taken the cluster over, and this node has not rejoined yet",
+                "if this persists and no other manager is left, delete the Secret `overlay`",
+            ));
+        }
         self.secret.renew_lease().await?;
         *published = Some((actual, Instant::now()));
+        Ok(())
+    }
+
+    /// Fails only if the saved state is newer, because the Lease must then expire.
+    async fn save_state(&self) -> Result<()> {
+        let Some(manager) = self.context.agent.manager() else {
+            return Ok(());
+        };
+        let saved = manager
+            .save_state(self.context.agent.save_mode(&manager))
+            .await;
+        let report = |severity, error: &SaveError| {
+            let problem =
+                Problem::from_error(severity, ProblemCode::KUBERNETES_STATE_UNSAVED, error);
+            anyhow::Error::from(ProblemError(problem))
+        };
+        let result = match saved {
+            Err(error @ SaveError::Superseded) => return Err(report(Severity::Error, &error)),
+            // The next pass repeats the write.
+            Ok(()) | Err(SaveError::Conflict) => Ok(()),
+            Err(error @ (SaveError::Denied(_) | SaveError::TooLarge(_))) => {
+                Err(report(Severity::Warning, &error))
+            }
+            Err(error) => Err(report(Severity::Error, &error)),
+        };
+        self.context.report("saved state", result);
         Ok(())
     }
 

@@ -15,12 +15,14 @@
 //! | [`join_secret`] | Reads and writes the join Secret and its Lease |
 //! | [`membership`] | Joins the overlay cluster |
 //! | [`founding`] | Creates the overlay cluster, unless one exists |
+//! | [`state_secrets`] | Stores the saved cluster state |
+//! | [`takeover`] | Restores the overlay cluster from that state when it has no leader |
 //! | [`node_address`] | Chooses the addresses to advertise, even if the Node has none yet |
 //! | [`helper_pod`] | Delivers the managers' token to eligible Nodes, and picks the first manager |
 //! | [`test_pod`] | In a helper pod: lets Kubernetes delete the pod of `helm test` with the release |
 //! | [`manager_client`] | Writes with the managers' token, since the agents' token is read-only |
 //! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
-//! | [`leader_tasks`] | On the leader: publishes the join Secret and creates the pod network |
+//! | [`leader_tasks`] | On the leader: publishes the join Secret, saves the cluster state and creates the pod network |
 //! | [`reconfigure`] | On the leader: removes an unused pod network whose settings have changed |
 //! | [`node_sync`] | On the leader: keeps members, managers and labels consistent with the Nodes |
 //! | [`conditions`] | On the leader: writes each Node's `NetworkUnavailable` condition and Events |
@@ -72,6 +74,8 @@ mod reconfigure;
 mod reflector;
 mod services;
 mod settings;
+mod state_secrets;
+mod takeover;
 mod test_pod;
 
 use std::{fmt::Display, time::Duration};

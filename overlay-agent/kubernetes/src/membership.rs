@@ -2,7 +2,10 @@
 
 use std::{
     net::IpAddr,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -16,15 +19,14 @@ use overlay_cluster::{
     id::ClusterId,
     names::{Labels, NodeName},
 };
-use overlay_daemon::agent::roster::MembershipState;
-use overlay_ebpf::abi::PeerIndex;
+use overlay_daemon::agent::{rejoin::RejoinOutcome, roster::MembershipState};
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::sleep;
 
 use super::{
     RETRY_DELAY,
     context::Context,
-    informer::Consistency,
+    informer::{Consistency, Informer},
     join_secret::{JoinSecret, JoinSecretStore, LeaseHolder, LeaseObserver},
     objects::LocalKubernetesNode,
     problem_error,
@@ -35,13 +37,29 @@ use crate::decisions::members;
 /// Upper limit of the random delay that is added to the retries of a long failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
+pub(super) const NO_LEADER_REMEDY: &str = "wait two minutes; if no control-plane Node or Node labelled \
+    `manager` is running, start one, or delete the Nodes that are permanently lost";
+
 /// Keeps this host in the Kubernetes cluster's overlay.
 pub(super) struct Membership {
     pub(super) context: Arc<Context>,
     pub(super) secret: JoinSecretStore,
+    /// The cluster ID and the incarnation in the Secret.
+    published: Informer<(String, u32)>,
+    /// Set shortly before this host takes over. An attempt to reach the lost managers would delay that.
+    pub(super) is_takeover_pending: AtomicBool,
 }
 
 impl Membership {
+    pub(super) fn new(secret: JoinSecretStore) -> Self {
+        Self {
+            context: secret.context.clone(),
+            published: secret.watch_incarnation(),
+            secret,
+            is_takeover_pending: AtomicBool::new(false),
+        }
+    }
+
     pub(super) async fn sync_membership(&self) {
         let mut lease = LeaseObserver::default();
         let mut last_success = Instant::now();
@@ -64,6 +82,9 @@ impl Membership {
         self.context
             .report("public addresses", self.apply_public_addresses(&own));
         match self.context.agent.current.membership_state() {
+            MembershipState::NotMember if self.is_takeover_pending.load(Ordering::Relaxed) => {
+                Err(no_leader_error())
+            }
             MembershipState::NotMember => self.join_or_create(&own, lease).await,
             MembershipState::Stopped => Ok(()),
             // The Kubernetes Node was deleted, which evicted this member, and has been recreated.
@@ -71,8 +92,11 @@ impl Membership {
             MembershipState::Evicted => self.context.leave().await,
             MembershipState::Member { cluster, .. } => {
                 sleep(RETRY_DELAY).await;
-                if let Some(index) = self.context.agent.index_if_managers_lost() {
-                    return self.rediscover_managers(&own, cluster, index, lease).await;
+                if self.is_behind(cluster) && !self.is_takeover_pending.load(Ordering::Relaxed) {
+                    return self.follow_takeover(&own, cluster).await;
+                }
+                if self.context.agent.index_if_managers_lost().is_some() {
+                    return self.rediscover_managers(&own, cluster, lease).await;
                 }
                 *lease = LeaseObserver::default();
                 self.adopt_node_addresses(&own).await
@@ -111,7 +135,6 @@ impl Membership {
         &self,
         own: &LocalKubernetesNode,
         cluster: ClusterId,
-        index: PeerIndex,
         lease: &mut LeaseObserver,
     ) -> Result<()> {
         let secret = match self.secret.lease_holder(lease, Consistency::Cached).await? {
@@ -130,18 +153,41 @@ impl Membership {
                 false => Ok(()),
             };
         }
-        let request = self.join_request(&secret, own.addresses.clone()).await?;
-        match self.context.agent.api.join(request).await {
-            // A new peer index means that this node had been removed from the cluster, so its
-            // overlay IP addresses are invalid.
-            Ok(joined) if joined.index != index => self.context.leave().await,
-            Ok(_) => {
-                self.store_manager_names(&secret).await;
-                Ok(())
-            }
-            // Ignore a failed join: the status already reports that the managers are unreachable.
-            Err(_) => Ok(()),
+        let was_restored = Some(secret.incarnation) > self.context.agent.incarnation();
+        // Without a restore, the status already reports that the managers are unreachable.
+        let rejoined = self.rejoin(own, &secret).await;
+        if was_restored { rejoined } else { Ok(()) }
+    }
+
+    /// Returns whether the watched Secret names a later incarnation of `cluster` than this node has.
+    /// The former managers may still have a quorum, so this node need not have lost them.
+    fn is_behind(&self, cluster: ClusterId) -> bool {
+        let published = self.published.read(|all| all.values().next().cloned());
+        let both = published.flatten().zip(self.context.agent.incarnation());
+        both.is_some_and(|((id, published), own)| published > own && id == cluster.to_string())
+    }
+
+    async fn follow_takeover(&self, own: &LocalKubernetesNode, cluster: ClusterId) -> Result<()> {
+        // The watch can be outdated for minutes after a restore of etcd.
+        let secret = self.secret.read_join_secret(Consistency::Cached).await?;
+        let is_later = |it: &JoinSecret| {
+            it.cluster == cluster.to_string()
+                && Some(it.incarnation) > self.context.agent.incarnation()
+        };
+        match secret.filter(is_later) {
+            Some(secret) => self.rejoin(own, &secret).await,
+            None => Ok(()),
         }
+    }
+
+    async fn rejoin(&self, own: &LocalKubernetesNode, secret: &JoinSecret) -> Result<()> {
+        let request = self.join_request(secret, own.addresses.clone()).await?;
+        let outcome = self.context.agent.rejoin(request).await;
+        match outcome.context("failed to rejoin the overlay cluster")? {
+            RejoinOutcome::Member => self.store_manager_names(secret).await,
+            RejoinOutcome::Removed => self.context.leave().await?,
+        }
+        Ok(())
     }
 
     /// Passes the DNS names in the Secret to the node, which follows them to new addresses.
@@ -210,7 +256,6 @@ fn no_leader_error() -> anyhow::Error {
         Severity::Error,
         ProblemCode::KUBERNETES_NO_LEADER,
         "the overlay cluster has no leader",
-        "start the manager nodes; if they are permanently lost, see \"Failures and recovery\" in \
-         docs/kubernetes-operation.md",
+        NO_LEADER_REMEDY,
     )
 }

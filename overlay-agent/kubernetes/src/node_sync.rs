@@ -178,10 +178,14 @@ impl NodeController {
                 .then(|| members::kubernetes_node_name(&it.name, &it.labels).to_owned())
         });
         let members = members.await?;
-        let plan = match voters {
+        let mut plan = match voters {
             Some(_) => members::plan(&members, &nodes),
             None => MembershipPlan::default(),
         };
+        // Former managers that have not rejoined yet would lose their labels to other Nodes.
+        if self.context.agent.is_restoring() {
+            (plan.labels, plan.changes.role_change) = (Vec::new(), None);
+        }
         let mut result = sync.nodes.check_health();
         let api_server = ApiServerNodes {
             api: Api::all(self.context.client.clone()),

@@ -7,6 +7,7 @@ mod overflows;
 use std::{net::IpAddr, ops::Deref};
 
 use overlay_api::{ApiError, network::Network};
+use overlay_cluster::identity::unlock::LockKind;
 use overlay_cluster::{
     names::Labels,
     rows::log::{RowWrite, Rows},
@@ -24,8 +25,12 @@ use overlay_ebpf::{
     abi::{PeerIndex, Vni},
     packet::mtu::Encapsulation,
 };
+use overlay_managers::{ClusterManager, saved::SaveMode};
 use overlay_runtime::api_errors as errors;
 use overlay_storage::service_subnets;
+
+/// The first release whose leader saves the cluster state.
+const SAVING_RELEASE: (u32, u32) = (0, 7);
 
 /// The Kubernetes controller's access to the agent.
 pub struct KubernetesHandle {
@@ -110,6 +115,43 @@ impl KubernetesHandle {
             .filter(|it| it.has_lost_managers())?
             .view();
         Some(view.peers.get(&view.node)?.index)
+    }
+
+    /// Returns whether this node is a leader whose state is older than the saved state.
+    pub fn is_superseded(&self) -> bool {
+        self.manager().is_some_and(|it| it.is_superseded())
+    }
+
+    pub fn manager(&self) -> Option<ClusterManager> {
+        self.current.runtime().ok()?.manager.cluster_manager()
+    }
+
+    /// Returns the incarnation of the running node's cluster state.
+    pub fn incarnation(&self) -> Option<u32> {
+        Some(self.current.runtime().ok()?.view().version.incarnation)
+    }
+
+    /// Returns whether the nodes are still rejoining after a restore.
+    pub fn is_restoring(&self) -> bool {
+        let is_restoring = |it: ClusterManager| it.with_log(|log| log?.epochs().restoring());
+        self.manager().and_then(is_restoring).is_some()
+    }
+
+    /// Returns whether this leader should save the cluster state in Kubernetes.
+    ///
+    /// A manager of release 0.6 would let the copy become outdated. The copy would also defeat autolock,
+    /// and a takeover would move the state out of the administrator's etcd.
+    pub fn save_mode(&self, manager: &ClusterManager) -> SaveMode {
+        let runtime = self.current.runtime().ok();
+        let lock = runtime.and_then(|it| it.manager.files.lock_kind().ok());
+        let has_old_manager = manager.with_log(|log| {
+            let mut managers = log.into_iter().flat_map(|it| it.member_list().managers());
+            managers.any(|(_, it)| it.contact.software.release() < Some(SAVING_RELEASE))
+        });
+        match has_old_manager || lock == Some(LockKind::Unlock) || manager.etcd().is_some() {
+            true => SaveMode::Clear,
+            false => SaveMode::Save,
+        }
     }
 
     pub fn set_orchestrator_services(&self, desired: &OrchestratorServices) {

@@ -20,6 +20,7 @@ pub mod policy_tracker;
 pub mod service_cidr;
 pub mod service_tracker;
 pub mod services;
+pub mod takeover;
 
 /// The namespace and the name of a Kubernetes object.
 pub type NamespacedName = (String, String);

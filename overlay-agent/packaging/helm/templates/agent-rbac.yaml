@@ -9,7 +9,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: overlay, namespace: {{ quote .Release.Namespace }} }
 rules:
-  - { apiGroups: [""], resources: [configmaps, secrets], resourceNames: [overlay], verbs: [get] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay], verbs: [get] }
+  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get, list, watch] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1

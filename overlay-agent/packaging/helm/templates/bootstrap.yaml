@@ -1,7 +1,7 @@
 {{- if .Values.bootstrap.enabled }}
 {{- $controlPlane := include "overlay.controlPlaneLabels" . | fromJsonArray }}
-# Labels the first manager while no Node is in the control plane or labelled as a manager, for example after all Nodes
-# have been replaced. At other times the pod is idle. You can remove this Deployment if you label the managers yourself.
+# Labels the first manager while no Node is in the control plane or labelled as a manager, for example after the managers'
+# Nodes have been deleted. At other times the pod is idle. You can remove this Deployment if you label the managers yourself.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: ovl-bootstrap, namespace: {{ quote .Release.Namespace }} }
@@ -36,12 +36,6 @@ spec:
               labelSelector:
                 matchExpressions: [{ key: app.kubernetes.io/name, operator: In, values: [ovl-manager, ovl-bootstrap] }]
         nodeAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms:
-              {{- range $controlPlane }}
-              - matchExpressions: [{ key: {{ . }}, operator: Exists }]
-              {{- end }}
-              - matchExpressions: [{ key: node-restriction.kubernetes.io/overlay-role, operator: NotIn, values: [worker] }]
           preferredDuringSchedulingIgnoredDuringExecution:
             {{- range $controlPlane }}
             - weight: 100
@@ -49,6 +43,8 @@ spec:
             {{- end }}
             - weight: 100
               preference: { matchExpressions: [{ key: node-restriction.kubernetes.io/overlay-role, operator: In, values: [manager] }] }
+            - weight: 50
+              preference: { matchExpressions: [{ key: node-restriction.kubernetes.io/overlay-role, operator: NotIn, values: [worker] }] }
       containers:
         - name: bootstrap
           {{- include "overlay.image" . | nindent 10 }}

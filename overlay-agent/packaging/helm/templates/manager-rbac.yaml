@@ -10,6 +10,11 @@ rules:
   # With `resourceNames`, `create` allows only a server-side apply of that name.
   - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get, create, patch, update] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get, create, patch, update] }
+  # The saved cluster state, which includes the keys of the CA. The leader creates these Secrets as it needs them.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [overlay-state{{ range until 32 }}, overlay-state-{{ . }}{{ end }}]
+    verbs: [get, create, patch]
   # Needed to find the Node of a joining agent's pod, to detect a crashing agent, and to revoke this account's token on a
   # Node that has become a worker.
   - { apiGroups: [""], resources: [pods], verbs: [get, list, delete] }

@@ -1,0 +1,73 @@
+//! Decides when a Node takes the cluster over from a leader that shows no sign of life.
+//!
+//! A mistaken takeover is safe, because the saved state fences the former leader. It only restarts the
+//! control plane of every node.
+
+use std::time::Duration;
+
+use overlay_primitives::time::Instant;
+
+/// Interval at which the leader renews the Lease.
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// After this silence, the leader has missed a renewal. Its managers are then not worth contacting.
+pub const SUSPICION_DELAY: Duration = Duration::from_secs(12);
+
+/// What a Node that may be a manager knows about the current managers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Contact {
+    /// The Node is a manager without a quorum, or its state is outdated.
+    StrandedManager,
+    /// The Node reaches no working manager.
+    Stranded,
+    /// The managers work, but their leader may be cut off from the API server.
+    Connected,
+}
+
+impl Contact {
+    /// Returns the silence after which the Node takes over. A manager goes first, because it can
+    /// have a newer state than the saved one.
+    pub const fn takeover_delay(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::StrandedManager => 18,
+            Self::Stranded => 22,
+            // The leader's request to an API server that has failed can take 30 seconds.
+            Self::Connected => 60,
+        })
+    }
+}
+
+/// Measures how long the leader's objects have been unchanged, on this host's clock.
+#[derive(Debug, Default)]
+pub struct Silence<T>(Option<(T, Instant)>);
+
+impl<T: PartialEq> Silence<T> {
+    /// Records the objects' `revisions`, and returns for how long this host has seen them.
+    pub fn observe(&mut self, revisions: T, now: Instant) -> Duration {
+        self.0.take_if(|(known, _)| *known != revisions);
+        now.since(self.0.get_or_insert((revisions, now)).1)
+    }
+
+    /// Starts again. The leader cannot write while the API server is down, so that time must not count.
+    pub fn reset(&mut self) {
+        self.0 = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_or_outage_restarts_the_silence() {
+        let mut silence = Silence::default();
+        let observe = |silence: &mut Silence<u8>, revision, at| {
+            silence
+                .observe(revision, Instant::from_start(Duration::from_secs(at)))
+                .as_secs()
+        };
+        let seen = [(1, 0), (1, 9), (2, 10), (2, 25)].map(|(it, at)| observe(&mut silence, it, at));
+        assert_eq!(seen, [0, 9, 0, 15]);
+        silence.reset();
+        assert_eq!(observe(&mut silence, 2, 100), 0);
+    }
+}

@@ -1,0 +1,143 @@
+//! Restores the cluster from its saved state when it has no leader.
+//! [`crate::decisions::takeover`] decides when.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use anyhow::{Context as _, Result};
+use overlay_daemon::agent::{
+    roster::MembershipState,
+    takeover::{NewMember, TakeoverOutcome},
+};
+use overlay_managers::saved::{Revision, SaveError, SavedState};
+use tokio::time::sleep;
+
+use crate::{
+    decisions::takeover::{Contact, SUSPICION_DELAY, Silence},
+    informer::Consistency,
+    membership::Membership,
+    objects::LocalKubernetesNode,
+};
+
+/// Interval between checks while this node has a leader that renews the Lease.
+const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The observations of one Node that may take over.
+#[derive(Default)]
+struct LeaderWatch {
+    /// The revision of the Lease at the last request, and the time of that request.
+    lease: Option<(Option<Revision>, tokio::time::Instant)>,
+    /// The revisions of the Lease and of the saved state.
+    silence: Silence<(Option<Revision>, Revision)>,
+    /// Whether the last request has found the Lease unchanged.
+    is_silent: bool,
+}
+
+impl Membership {
+    pub(super) async fn watch_leader(&self) {
+        let mut watch = LeaderWatch::default();
+        loop {
+            let result = self.take_over_if_due(&mut watch).await;
+            self.is_takeover_pending.store(
+                !matches!(result, Ok(false)) && watch.is_silent,
+                Ordering::Relaxed,
+            );
+            self.context.report("takeover", result.map(drop));
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether the leader is suspected, so that a takeover will follow.
+    async fn take_over_if_due(&self, watch: &mut LeaderWatch) -> Result<bool> {
+        let own = self
+            .context
+            .local_node()
+            .filter(|own| own.node.is_manager_eligible());
+        let own = own.filter(|_| self.context.admission.manager_token.exists());
+        let Some((own, contact)) = own.zip(self.contact()) else {
+            *watch = LeaderWatch::default();
+            return Ok(false);
+        };
+        let is_recent = (watch.lease.as_ref()).is_some_and(|(_, at)| at.elapsed() < IDLE_INTERVAL);
+        if contact == Contact::Connected && is_recent && !watch.is_silent {
+            return Ok(false);
+        }
+        // Other tasks report an unreachable API server.
+        let Ok(Some((lease, saved))) = self.read_if_silent(watch).await else {
+            watch.silence.reset();
+            return Ok(false);
+        };
+        let silence = watch
+            .silence
+            .observe((lease, saved.revision.clone()), self.context.now());
+        if silence >= contact.takeover_delay() {
+            self.take_over(&own, saved).await?;
+            *watch = LeaderWatch::default();
+        }
+        Ok(silence >= SUSPICION_DELAY)
+    }
+
+    /// Returns `None` while the node is stopped or evicted.
+    fn contact(&self) -> Option<Contact> {
+        let agent = &self.context.agent;
+        let is_stranded = agent.index_if_managers_lost().is_some() || agent.is_superseded();
+        match agent.current.membership_state() {
+            MembershipState::NotMember => Some(Contact::Stranded),
+            MembershipState::Member { .. } if !is_stranded => Some(Contact::Connected),
+            MembershipState::Member {
+                is_manager: true, ..
+            } => Some(Contact::StrandedManager),
+            MembershipState::Member { .. } => Some(Contact::Stranded),
+            MembershipState::Evicted | MembershipState::Stopped => None,
+        }
+    }
+
+    /// Returns the Lease's revision and the saved state, if the Lease is unchanged since the last call.
+    async fn read_if_silent(
+        &self,
+        watch: &mut LeaderWatch,
+    ) -> Result<Option<(Option<Revision>, SavedState)>> {
+        watch.is_silent = false;
+        let lease = self.secret.lease_revision().await?;
+        let previous = watch
+            .lease
+            .replace((lease.clone(), tokio::time::Instant::now()));
+        if previous.is_none_or(|(it, _)| it != lease) {
+            return Ok(None);
+        }
+        let saved = self.saved_state().await?;
+        watch.is_silent = saved.is_some();
+        Ok(saved.map(|it| (lease, it)))
+    }
+
+    /// Returns the saved state, unless none can be restored or the join Secret names another cluster.
+    pub(super) async fn saved_state(&self) -> Result<Option<SavedState>> {
+        let saved = match SavedState::read(&*self.context.state).await {
+            Err(SaveError::Denied(_)) => None,
+            saved => saved?.filter(|it| it.head.snapshot.is_some()),
+        };
+        let Some(saved) = saved else {
+            return Ok(None);
+        };
+        let secret = self.secret.read_join_secret(Consistency::Latest).await?;
+        let is_foreign = secret.is_some_and(|it| it.cluster != saved.head.cluster.to_string());
+        Ok((!is_foreign).then_some(saved))
+    }
+
+    async fn take_over(&self, own: &LocalKubernetesNode, saved: SavedState) -> Result<()> {
+        let (context, (name, labels)) = (&self.context, self.identity()?);
+        let new = match context.agent.current.membership_state() {
+            MembershipState::NotMember => Some(NewMember {
+                name,
+                labels,
+                advertise: self.first_manager_addresses(own).await?,
+            }),
+            _ => None,
+        };
+        let outcome = context.agent.take_over(&*context.state, saved, new).await;
+        match outcome.context("failed to restore the overlay cluster, which has no leader")? {
+            TakeoverOutcome::Done | TakeoverOutcome::Preempted => Ok(()),
+            TakeoverOutcome::Evicted => context.leave().await,
+        }
+    }
+}
