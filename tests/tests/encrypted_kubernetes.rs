@@ -17,6 +17,10 @@ use crate::{
             servers_manifest, wait_for_output, wait_for_pod,
         },
         nodes::{label_as_control_plane, wait_for_members},
+        recovery::{
+            self,
+            world::{Layout, PAYLOAD, World},
+        },
     },
 };
 
@@ -48,6 +52,20 @@ fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
             cluster.host(2)?.shell(&format!("curl -sSm60 {web}"))
         })?;
         assert_capture_encrypted(capture, b"pod of node-")
+    })
+}
+
+#[test]
+#[ignore = "takes up to ten minutes: `cargo xtask test encrypted_kubernetes --long`"]
+fn recovery_repeats_no_nonce_and_sends_no_cleartext() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, recovery::HOSTS, |cluster| {
+        let capture = cluster.lab.capture()?;
+        recovery::rebuild_and_partition(&mut World::install(
+            cluster,
+            Layout::OneControlPlaneNode,
+            &[],
+        )?)?;
+        assert_capture_encrypted(capture, PAYLOAD)
     })
 }
 

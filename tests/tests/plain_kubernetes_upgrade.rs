@@ -118,10 +118,9 @@ fn check_upgrade(
     cluster.kubectl("delete networkpolicy deny")?;
     wait_for_ping_verdict(cluster, "allowed")?;
     wait_for_output("status", "", || {
-        // Without a control-plane Node, both Nodes are managers.
-        let expected = "a cluster with two managers loses quorum when either one is down";
-        Ok((problems(cluster, 2)? + &problems(cluster, 3)?).replace(expected, ""))
+        Ok(problems(cluster, 2)? + &problems(cluster, 3)?)
     })?;
+    wait_until(|| cluster.kubectl("-n overlay-system get secret overlay-state-0"))?;
     // The new agents must remove the old release's endpoints, and create new ones.
     cluster.kubectl("delete pods -l app=web --grace-period=1")?;
     check_connectivity()

@@ -9,6 +9,7 @@
 
 pub mod api;
 mod components;
+mod faults;
 pub mod helm;
 mod kubeadm;
 mod machine;

@@ -31,26 +31,29 @@ pub struct Pod {
 
 /// Waits until the pod with the label `app` on `node` is ready, and returns it.
 pub fn wait_for_pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
-    wait_until(|| {
-        let all = cluster.api_get(&format!(
-            "/api/v1/namespaces/default/pods?labelSelector=app={app}&fieldSelector=spec.nodeName=node-{node}"
-        ))?;
-        let pod = &all["items"][0];
-        ensure!(
-            pod["status"]["containerStatuses"][0]["ready"] == true,
-            "{}",
-            pod["status"]
-        );
-        let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
-        let id = pod["status"]["containerStatuses"][0]["containerID"].as_str();
-        Ok(Pod {
-            node,
-            container_id: id.context("no container ID")?.replace("containerd://", ""),
-            name: pod["metadata"]["name"].as_str().context("a name")?.into(),
-            addresses: addresses
-                .filter_map(|it| Some(it["ip"].as_str()?.into()))
-                .collect(),
-        })
+    wait_until(|| ready_pod(cluster, app, node, &format!("node-{node}")))
+}
+
+/// Returns the pod with the label `app` on the Node `name`, which is the host `node`, if it is ready.
+pub fn ready_pod(cluster: &Kubernetes, app: &str, node: u32, name: &str) -> Result<Pod> {
+    let all = cluster.api_get(&format!(
+        "/api/v1/namespaces/default/pods?labelSelector=app={app}&fieldSelector=spec.nodeName={name}"
+    ))?;
+    let pod = &all["items"][0];
+    ensure!(
+        pod["status"]["containerStatuses"][0]["ready"] == true,
+        "{}",
+        pod["status"]
+    );
+    let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
+    let id = pod["status"]["containerStatuses"][0]["containerID"].as_str();
+    Ok(Pod {
+        node,
+        container_id: id.context("no container ID")?.replace("containerd://", ""),
+        name: pod["metadata"]["name"].as_str().context("a name")?.into(),
+        addresses: addresses
+            .filter_map(|it| Some(it["ip"].as_str()?.into()))
+            .collect(),
     })
 }
 

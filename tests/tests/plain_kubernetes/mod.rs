@@ -10,6 +10,7 @@ mod node_files;
 pub mod nodes;
 pub mod policies;
 mod policy_paths;
+pub mod recovery;
 pub mod rollout;
 pub mod security;
 mod startup;

@@ -6,7 +6,7 @@ use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, STANDBY_LABEL, wa
 use super::{
     DISABLE_ENCRYPTION, PROBE_ONCE,
     checks::{WGET, servers_manifest, wait_for_output, wait_for_pod},
-    problems, security, startup,
+    security, startup,
 };
 
 /// Waits until the agent on `node` lists exactly the members in `expected`, such as `"2m 3 4?"`.
@@ -149,7 +149,7 @@ fn deleted_running_node_is_evicted_and_rejoins_when_recreated() -> Result<()> {
 
 #[test]
 #[ignore = "it waits for the Lease"]
-fn offline_node_finds_new_managers_and_empty_cluster_is_recreated() -> Result<()> {
+fn offline_node_finds_new_managers_and_cluster_survives_scaling_to_zero() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 3, |cluster| {
         label_as_control_plane(cluster, 2)?;
         cluster.install(&[DISABLE_ENCRYPTION])?;
@@ -173,32 +173,15 @@ fn offline_node_finds_new_managers_and_empty_cluster_is_recreated() -> Result<()
         cluster.kubectl("delete nodes --all")?;
         cluster.power_on(2, None)?;
         wait_for_members(cluster, 2, "2m")?;
-        ensure!(cluster.overlay(2, "status")?["cluster"] != before["cluster"]);
-        Ok(())
-    })
-}
+        ensure!(cluster.overlay(2, "status")?["cluster"] == before["cluster"]);
 
-#[test]
-#[ignore = "it waits for the Lease"]
-fn loss_of_only_manager_is_reported_and_cluster_is_recreated_on_request() -> Result<()> {
-    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
-        label_as_control_plane(cluster, 2)?;
-        cluster.install(&[DISABLE_ENCRYPTION])?;
-        wait_for_members(cluster, 2, "2m 3")?;
+        // A cluster of release 0.6 has no saved state, and starts again.
         cluster.destroy(2)?;
-        cluster.power_on(2, None)?;
-        wait_until(|| {
-            let reports = [problems(cluster, 2)?, problems(cluster, 3)?];
-            ensure!(
-                reports
-                    .iter()
-                    .all(|it| it.contains("the overlay cluster has no leader")),
-                "{reports:?}"
-            );
-            Ok(())
-        })?;
-        cluster.kubectl("-n overlay-system delete secret overlay")?;
-        wait_for_members(cluster, 2, "2m 3")?;
-        check_pod_reachable(cluster, 3, 2).map(drop)
+        cluster.kubectl("delete nodes --all")?;
+        cluster.kubectl("-n overlay-system delete secret overlay-state")?;
+        cluster.power_on(3, None)?;
+        wait_for_members(cluster, 3, "3m")?;
+        ensure!(cluster.overlay(3, "status")?["cluster"] != before["cluster"]);
+        Ok(())
     })
 }

@@ -127,6 +127,15 @@ fn forbidden_requests(
     }
     all.extend([
         (format!("DELETE /api/v1/nodes/node-{worker}"), String::new()),
+        (format!("GET /api/{NAMESPACE}/secrets"), String::new()),
+        (
+            format!("GET /api/{NAMESPACE}/secrets/overlay-state"),
+            String::new(),
+        ),
+        (
+            format!("GET /api/{NAMESPACE}/secrets/overlay-state-0"),
+            String::new(),
+        ),
         (
             format!("PATCH /api/{NAMESPACE}/secrets/overlay"),
             r#"{"data":null}"#.into(),

@@ -1,0 +1,104 @@
+//! Tests that the pod network recovers without a command, whichever Nodes vanish and whenever etcd
+//! is restored. [`world`] has the operations, and the promises that it checks after each step.
+
+pub mod world;
+
+use anyhow::Result;
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
+
+use self::world::{Layout, Operation, World};
+use super::DISABLE_ENCRYPTION;
+
+/// The number of machines. They are the hosts 2 to 5.
+pub const HOSTS: u32 = 4;
+
+/// Rebuilds the only control-plane Node from an old backup of etcd, and then cuts the new manager off.
+pub fn rebuild_and_partition(world: &mut World<'_>) -> Result<()> {
+    use Operation::*;
+
+    world.step(&[BackUpEtcd])?;
+    // Only the workers will remember this eviction. The evicted host returns with its old key.
+    world.step(&[EvictWhileOff(5)])?;
+    world.step(&[Destroy(2), RestoreEtcd, Reimage(2), Return(5)])?;
+    // The new Node has the address of a dead one, and needs a block while the former leader runs.
+    world.step(&[Partition(2), Destroy(5), MakeEligible(3), Add(5)])?;
+    world.step(&[Heal(2)])
+}
+
+#[test]
+fn pods_outlive_a_rebuilt_control_plane_and_a_partitioned_manager() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, HOSTS, |cluster| {
+        rebuild_and_partition(&mut World::install(
+            cluster,
+            Layout::OneControlPlaneNode,
+            &[DISABLE_ENCRYPTION],
+        )?)
+    })
+}
+
+#[test]
+#[ignore = "it waits for Kubernetes to replace the bootstrap pod"]
+fn hosted_cluster_outlives_two_managers_and_then_all_managers() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, HOSTS, |cluster| {
+        let mut world = World::install(cluster, Layout::Hosted, &[DISABLE_ENCRYPTION])?;
+        let managers = world.wait_for_managers(3)?;
+        let (lost, replaced) = (managers[0], managers[1]);
+        world.step(&[
+            Operation::Destroy(lost),
+            Operation::Destroy(replaced),
+            Operation::Add(replaced),
+        ])?;
+        let managers = world.wait_for_managers(3)?;
+        world.step(&[Operation::Add(lost)])?;
+        let mut step = Vec::from_iter(managers.iter().copied().map(Operation::Destroy));
+        step.extend([Operation::DeleteDeadNodes, Operation::Add(managers[0])]);
+        world.step(&step)
+    })
+}
+
+/// `PROPTEST_RNG_SEED` selects the operations.
+pub fn run_random_steps(
+    cluster: &mut Kubernetes,
+    changes: &[(&str, &str)],
+    steps: u32,
+) -> Result<()> {
+    let seed = std::env::var("PROPTEST_RNG_SEED").map_or(Ok(1), |it| it.parse())?;
+    let mut rng = StdRng::seed_from_u64(seed);
+    let layout = [Layout::Hosted, Layout::OneControlPlaneNode][rng.random_range(0..2)];
+    println!("PROPTEST_RNG_SEED={seed}: {layout:?}");
+    let mut world = World::install(cluster, layout, changes)?;
+    world.step(&[Operation::BackUpEtcd])?;
+    for _ in 0..steps {
+        let (mut step, mut free) = (Vec::new(), Vec::new());
+        for host in 2..2 + HOSTS {
+            match world.is_running(host) {
+                true if rng.random_bool(0.45) => step.push(Operation::Destroy(host)),
+                true => continue,
+                false => {}
+            }
+            free.push(host);
+        }
+        match rng.random_range(0..4) {
+            0 => step.push(Operation::RestoreEtcd),
+            1 => step.push(Operation::DeleteDeadNodes),
+            2 => step.insert(0, Operation::BackUpEtcd),
+            _ => {}
+        }
+        let count = rng.random_range(1..=2);
+        for host in free.into_iter().sample(&mut rng, count) {
+            step.push([Operation::Reimage(host), Operation::Add(host)][rng.random_range(0..2)]);
+        }
+        step.push(Operation::EnsureEligibleNode);
+        world.step(&step)?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "each step takes a minute"]
+fn pods_outlive_random_losses_of_nodes_and_restores_of_etcd() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, HOSTS, |cluster| {
+        run_random_steps(cluster, &[DISABLE_ENCRYPTION], 8)
+    })
+}
