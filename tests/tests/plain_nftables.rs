@@ -283,6 +283,32 @@ fn tables_equal_those_of_nft_and_survive_save_and_restore() {
 }
 
 #[test]
+fn rules_for_routed_ranges_are_recognized_and_survive_save_and_restore() {
+    in_new_netns(|| async {
+        add_devices();
+        let (nft, mut tables) = (Nft::of_this_machine(), Tables::new());
+        let exceptions = &mut tables.gateway.routed_exceptions;
+        exceptions.local_endpoints.insert([10, 7, 0, 2].into());
+        exceptions.peers.insert([192, 0, 2, 2].into());
+        for ranges in [
+            "0.0.0.0/0 ::/0",
+            "192.0.0.0/8 2001:db8::/61",
+            "192.0.2.0/25 198.51.100.7/32 2001:db8::7/128",
+        ] {
+            let routed = &mut tables.gateway.cluster_ip_rules.as_mut().unwrap().routed;
+            routed.clients = ranges.split(' ').map(|it| it.parse().unwrap()).collect();
+            routed.unmasqueraded = routed.clients.clone();
+            tables.install().await;
+            tables.assert_intact(ranges).await;
+            let saved = nft.run("list table inet overlay_gateway");
+            assert!(saved.contains("ct original ip6 saddr"), "{saved}");
+            assert_harmless(&saved);
+            nft.run(&format!("delete table inet overlay_gateway\n{saved}"));
+        }
+    });
+}
+
+#[test]
 fn table_of_release_0_4_is_recognized_and_updated_in_place() {
     in_new_netns(|| async {
         let (nft, tables) = (Nft::of_this_machine(), Tables::new());

@@ -9,6 +9,7 @@ mod docs;
 mod load;
 mod public_address;
 mod reload;
+mod routed_ranges;
 mod values;
 
 use std::{
@@ -298,6 +299,12 @@ pub struct Kubernetes {
     /// Subnets of the previous pod network, during a migration from it.
     #[serde(deserialize_with = "subnet::deserialize_list")]
     pub former_subnets: Vec<IpNet>,
+    /// Ranges outside the cluster that may connect to pod addresses through a Node.
+    #[serde(deserialize_with = "routed_ranges::deserialize")]
+    pub routable_from: Vec<IpNet>,
+    /// Destinations outside the cluster that see a pod's own address.
+    #[serde(deserialize_with = "routed_ranges::deserialize")]
+    pub non_masquerade_cidrs: Vec<IpNet>,
     /// Names of overlay cluster members that are not Kubernetes Nodes. Any other member that has no
     /// Kubernetes Node object is evicted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -314,6 +321,8 @@ impl Default for Kubernetes {
             vxlan_port: None,
             service_subnets: Vec::new(),
             former_subnets: Vec::new(),
+            routable_from: Vec::new(),
+            non_masquerade_cidrs: Vec::new(),
             external_members: Vec::new(),
         }
     }
@@ -375,6 +384,9 @@ impl Config {
                  to subnets that do not overlap the former ones"
                     .into(),
             );
+        }
+        if let Some(message) = routed_ranges::find_conflict(&self.kubernetes) {
+            return Some(message);
         }
         let (age, ages) = (self.data_plane.max_key_age_seconds, DataPlane::MAX_KEY_AGES);
         if !ages.contains(&age) {

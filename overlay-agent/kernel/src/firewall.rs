@@ -36,6 +36,7 @@ mod own;
 mod owned_rules;
 pub mod probe;
 mod published_rules;
+mod routed_rules;
 pub mod subnets;
 mod table;
 mod uplink_rules;

@@ -11,7 +11,7 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Resource, api::ListParams};
 use overlay_api::{network::Network, status::Severity};
-use overlay_dataplane::routing::{ClusterIpRules, OrchestratorServices};
+use overlay_dataplane::routing::{ClusterIpRules, OrchestratorServices, RoutedRanges};
 use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
@@ -199,6 +199,10 @@ impl ServiceSync {
             service_subnets: aggregate(&service_subnets),
             estimated_service_subnets: aggregate(&estimated),
             former_subnets: aggregate(&self.context.settings.former_subnets),
+            routed: RoutedRanges {
+                clients: aggregate(&self.context.settings.routable_from),
+                unmasqueraded: aggregate(&self.context.settings.non_masquerade_cidrs),
+            },
         })
     }
 

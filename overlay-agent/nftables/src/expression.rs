@@ -48,6 +48,7 @@ impl CtKey {
     pub const ZONE: Self = Self(17);
     pub const SOURCE_IPV4: Self = Self(19);
     pub const DESTINATION_IPV4: Self = Self(20);
+    pub const SOURCE_IPV6: Self = Self(21);
     pub const DESTINATION_IPV6: Self = Self(22);
 }
 

@@ -12,6 +12,7 @@ imagePullSecrets: []
 #   k3s           k3s with --flannel-backend=none
 #   k3s-flannel   k3s that still runs its built-in flannel, during a migration
 #   rke2          RKE2 with `cni: none`
+# Each preset is tested with the distribution's directories, but not with the distribution itself.
 preset: ""
 
 # Whether pod traffic between Nodes is encrypted. After the installation, you can only turn encryption on, and only
@@ -25,6 +26,12 @@ subnets: []
 serviceSubnets: []
 # Subnets of the previous pod network, while the cluster migrates from another CNI plugin.
 formerSubnets: []
+# Ranges outside the cluster, such as a LAN or a VPN, that may connect to pod addresses through a Node. A pod on that
+# Node sees the client's address. A pod on another Node sees the first Node's address in the pod network.
+routableFrom: []
+# Destinations outside the cluster that see a pod's own address instead of its Node's. Their replies must be routed to
+# the pod's own Node.
+nonMasqueradeCIDRs: []
 # Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
 externalMembers: []
 # The MTU of pod interfaces. 0 derives it from the Nodes' interfaces. You cannot change it while pods use it.

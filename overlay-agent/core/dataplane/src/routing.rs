@@ -120,6 +120,24 @@ pub struct ClusterIpRules {
     /// The subnets of containers in another network on this host, such as the pods of a previous
     /// CNI plugin. Their traffic to endpoints is translated to the host's address (SNAT).
     pub former_subnets: BTreeSet<IpNet>,
+    #[serde(default, skip_serializing_if = "RoutedRanges::is_empty")]
+    pub routed: RoutedRanges,
+}
+
+/// The ranges outside the cluster that have a route to the network through a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RoutedRanges {
+    /// The clients that may open connections to the addresses of endpoints.
+    pub clients: BTreeSet<IpNet>,
+    /// The destinations that see an endpoint's own address.
+    pub unmasqueraded: BTreeSet<IpNet>,
+}
+
+impl RoutedRanges {
+    pub fn is_empty(&self) -> bool {
+        self.clients.is_empty() && self.unmasqueraded.is_empty()
+    }
 }
 
 /// A service of a network in which this node has endpoints.

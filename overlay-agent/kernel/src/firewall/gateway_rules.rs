@@ -21,13 +21,17 @@ use overlay_primitives::address::family::Family;
 
 use super::{
     conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},
-    owned_rules, published_rules, uplink_rules,
+    owned_rules, published_rules,
+    routed_rules::RoutedRules,
+    uplink_rules,
 };
 
 const FROM_ENDPOINTS: &str = "from_endpoints";
 const PUBLISHED: &str = "published";
 /// The bits of `ct state established,related,new`.
 const TRACKED_STATES: u32 = 0b1110;
+/// The priority of the DNAT chains of Docker, and of kube-proxy with iptables and with nftables.
+const DNAT_PRIORITY: i32 = -100;
 
 pub(super) fn contents(table: &GatewayTable) -> TableContents {
     let mut contents = TableContents::default();
@@ -42,6 +46,9 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
     let subnets = subnets.flat_map(|it| gateway_subnets(table, it)).collect();
     uplink_rules::add_chains(&mut contents, table, &subnets);
     owned_rules::add_chains(&mut contents, table);
+    if let Some(routed) = routed_rules(table) {
+        routed.add_to(&mut contents);
+    }
     if table.marks_replies {
         // Do not overwrite a mark that other software has set. The overlay's accept rules then do
         // not match the reply, so a catch-all rule in the host's firewall may drop it.
@@ -59,10 +66,15 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
                 .unless_restored()
                 .verdict(Verdict::Jump(PUBLISHED.into()))
         };
-        contents.add_chain("from_others", nat(Hook::PREROUTING, -101), [local()]);
+        // The first chain that translates a connection decides its destination.
+        let priority = match table.publishes_last {
+            true => DNAT_PRIORITY + 1,
+            false => DNAT_PRIORITY - 1,
+        };
+        contents.add_chain("from_others", nat(Hook::PREROUTING, priority), [local()]);
         let localhost = rule().address_is(Destination, Ipv6Addr::LOCALHOST.into());
         let rules = [localhost.verdict(Verdict::Return), local()];
-        contents.add_chain("from_host", nat(Hook::OUTPUT, -101), rules);
+        contents.add_chain("from_host", nat(Hook::OUTPUT, priority), rules);
         contents.add_chain(
             "postrouting",
             nat(Hook::POSTROUTING, 99),
@@ -90,10 +102,13 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     if let Some((cluster_ip, _)) = cluster_ip_rules(table) {
         rules.extend(accept_subnets(rule(), Source, &cluster_ip.former_subnets));
     }
-    for side in [Source, Destination] {
+    let drop_own = |side| {
         let own = with_subnets(rule(), side, &own).into_iter();
-        rules.extend(own.map(|own| own.not_loopback(MetaKey::IIF).unless_restored().discard()));
-    }
+        own.map(|own| own.not_loopback(MetaKey::IIF).unless_restored().discard())
+    };
+    rules.extend(drop_own(Source));
+    rules.extend(routed_rules(table).iter().flat_map(RoutedRules::prerouting));
+    rules.extend(drop_own(Destination));
     rules
 }
 
@@ -115,6 +130,15 @@ fn cluster_ip_rules(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)>
     let cluster_ip = table.cluster_ip_rules.as_ref()?;
     let gateway = table.gateways.iter().find(|it| it.vni == cluster_ip.vni)?;
     Some((cluster_ip, gateway))
+}
+
+fn routed_rules(table: &GatewayTable) -> Option<RoutedRules<'_>> {
+    let (rules, gateway) = cluster_ip_rules(table)?;
+    (!rules.routed.is_empty()).then(|| RoutedRules {
+        rules,
+        exceptions: &table.routed_exceptions,
+        subnets: gateway_subnets(table, gateway),
+    })
 }
 
 fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
@@ -172,6 +196,7 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         let estimated = with_subnets(from(gateway), Destination, estimated).into_iter();
         rules.extend(estimated.map(|it| it.without_status(DNAT).discard()));
     }
+    rules.extend(routed_rules(table).iter().flat_map(RoutedRules::forward));
     rules.push(to_gateways().discard());
     let to_cluster = with_subnets(rule(), Destination, &table.cluster_subnets).into_iter();
     rules.extend(to_cluster.map(|it| it.input(&any_gateway()).discard()));
@@ -234,6 +259,11 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         let former = with_subnets(to(gateway), Source, &cluster_ip.former_subnets);
         rules.extend(former.into_iter().map(masquerade));
     }
+    rules.extend(
+        routed_rules(table)
+            .iter()
+            .flat_map(RoutedRules::postrouting),
+    );
     let egress_gateways = table.gateways.iter().filter(|gateway| gateway.egress);
     rules.extend(egress_gateways.map(|gateway| masquerade(from(gateway))));
     rules

@@ -63,6 +63,7 @@ fn state(count: u32) -> OrchestratorServices {
         service_subnets: BTreeSet::new(),
         estimated_service_subnets: BTreeSet::new(),
         former_subnets: BTreeSet::new(),
+        routed: Default::default(),
     })
 }
 

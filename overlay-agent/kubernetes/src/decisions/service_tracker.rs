@@ -180,6 +180,14 @@ mod tests {
     }
 
     #[test]
+    fn external_address_leaves_a_port_without_backends_to_the_node() {
+        let mut service = exposed(1, 80, &[("192.0.2.1", LoadBalancer)]);
+        let unserved = ("other".into(), Protocol::Tcp, NonZeroU16::MAX);
+        service.ports.push(unserved);
+        assert_eq!(external_ports(vec![service]), ["192.0.2.1:80 [10.0.0.1]"]);
+    }
+
+    #[test]
     fn external_address_is_shared_by_port_and_displaces_no_other_address() {
         let taken = [("10.0.0.9", ExternalIp), ("10.96.0.1", LoadBalancer)];
         let all = vec![

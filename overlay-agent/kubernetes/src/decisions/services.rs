@@ -137,9 +137,12 @@ pub(super) fn convert_service(
     }
     let external = service.usable_external_addresses();
     for (address, kind) in external.filter(|it| !is_inside(&it.0)) {
-        let Some(seen) = service.at_external_address(|port| is_granted(address, port)) else {
+        let Some(mut seen) = service.at_external_address(|port| is_granted(address, port)) else {
             continue;
         };
+        // kube-proxy does not translate a port without backends, so a `hostPort` may receive it.
+        let has_backends = |name: &str| !backends_for_port(slices, name, address).is_empty();
+        seen.ports.retain(|(name, ..)| has_backends(name));
         let is_restricted =
             kind == AddressKind::LoadBalancer && !service.admits_all_pods(address, subnets);
         let groups = group_ports(

@@ -51,5 +51,9 @@ data:
     service_subnets = {{ .Values.serviceSubnets | default list | toJson }}
     # Subnets of the previous pod network, while the cluster migrates from another CNI plugin.
     former_subnets = {{ .Values.formerSubnets | default list | toJson }}
+    # Ranges outside the cluster that may connect to pod addresses through a Node.
+    {{ if not .Values.routableFrom }}# {{ end }}routable_from = {{ .Values.routableFrom | default list | toJson }}
+    # Destinations that see a pod's own address. Their replies must be routed to the pod's own Node.
+    {{ if not .Values.nonMasqueradeCIDRs }}# {{ end }}non_masquerade_cidrs = {{ .Values.nonMasqueradeCIDRs | default list | toJson }}
     # Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
     {{ if not .Values.externalMembers }}# {{ end }}external_members = {{ .Values.externalMembers | default list | toJson }}

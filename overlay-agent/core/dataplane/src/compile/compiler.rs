@@ -3,11 +3,12 @@
 //! A full compilation is an update that starts without any peers and endpoints, so each kernel
 //! object has one definition.
 //!
-//! Two kinds of work in an incremental pass still depend on the number of peers:
+//! Three kinds of work in an incremental pass still depend on the number of peers:
 //!
 //! - Before it removes a batch of XFRM policies, the guard reads each peer's cached map entry once.
 //! - If a foreign firewall chain filters ESP, a new or removed peer changes the set of peers in
 //!   `inet overlay_esp`. The agent reads that table back to verify it.
+//! - If the network has unmasqueraded ranges, each pass looks for the peers in them.
 
 use std::{collections::BTreeSet, mem};
 
@@ -23,6 +24,7 @@ use super::{
     maps,
     peers::Peers,
     policy::{self, PolicyCompiler},
+    routed,
     services::{self, ServiceState},
 };
 use crate::{
@@ -282,6 +284,7 @@ impl State {
             return Err(errors);
         }
         let mut objects = self.objects.clone();
+        routed::compile(&self.desired, &mut objects);
         if let Some(found) = &self.underlay.engine_bridge {
             bridge::compile(&self.desired, found, &mut objects, &mut problems);
         }

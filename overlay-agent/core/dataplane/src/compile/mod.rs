@@ -23,6 +23,7 @@ pub mod policy;
 mod published;
 mod replies;
 mod return_paths;
+mod routed;
 pub mod routing;
 pub mod services;
 pub mod shaping;

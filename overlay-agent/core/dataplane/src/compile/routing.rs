@@ -58,6 +58,8 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
             .as_ref()
             .map(|it| it.cluster_ip_rules.clone()),
         has_portmap: (routing.gateways.iter()).any(|gateway| has_portmap(plan, gateway)),
+        publishes_last: routing.orchestrated.is_some(),
+        routed_exceptions: Default::default(),
         marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
         uplink_marks: return_paths::compile(routing, plan.underlay, objects),

@@ -1,7 +1,7 @@
 //! The kernel objects that gateways need in addition to their devices: the nftables table
 //! `inet overlay_gateway`, and `unreachable` routes.
 
-use std::{collections::BTreeSet, fmt};
+use std::{collections::BTreeSet, fmt, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
@@ -42,6 +42,25 @@ pub struct GatewayTable {
     /// Whether the CNI plugin `portmap` may publish ports through a gateway.
     #[serde(default)]
     pub has_portmap: bool,
+    /// Whether the DNAT rules of other software, such as kube-proxy, take precedence over published
+    /// ports. A table that release 0.6 has recorded has ClusterIP rules, but not this order.
+    #[serde(default)]
+    pub publishes_last: bool,
+    #[serde(default)]
+    pub routed_exceptions: RoutedExceptions,
+}
+
+/// The addresses that the masquerading for [`RoutedRanges`](crate::routing::RoutedRanges) treats
+/// differently from the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RoutedExceptions {
+    /// The endpoints that see a routed client's own address. Other nodes reject a source outside
+    /// the network, so connections to their endpoints are masqueraded.
+    pub local_endpoints: BTreeSet<IpAddr>,
+    /// The other nodes in the unmasqueraded ranges. They drop cleartext from an endpoint's address,
+    /// so connections to them are still masqueraded.
+    pub peers: BTreeSet<IpAddr>,
 }
 
 /// An `unreachable` host route with a lower priority than the route through a gateway. If the

@@ -193,6 +193,7 @@ pub fn delegate(desired: &mut DataPlane, network: Vni, backends: Vec<SocketAddr>
             service_subnets: Default::default(),
             estimated_service_subnets: Default::default(),
             former_subnets: Default::default(),
+            routed: Default::default(),
         },
         details: [(service.name.clone(), details)].into(),
         services: vec![service].into(),

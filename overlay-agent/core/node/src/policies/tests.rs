@@ -235,6 +235,7 @@ fn service_state_alone_identifies_the_pod_network() {
             service_subnets: Default::default(),
             estimated_service_subnets: Default::default(),
             former_subnets: Default::default(),
+            routed: Default::default(),
         },
         services: Default::default(),
         details: Default::default(),

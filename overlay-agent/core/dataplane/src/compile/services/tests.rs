@@ -59,6 +59,7 @@ fn orchestrator_services(services: Vec<DesiredService>) -> OrchestratorServices 
             service_subnets: BTreeSet::new(),
             estimated_service_subnets: BTreeSet::new(),
             former_subnets: BTreeSet::new(),
+            routed: Default::default(),
         },
         services: services.into(),
         details: Default::default(),

@@ -48,7 +48,18 @@ impl PartyResolver<'_> {
             true => name.and_then(|it| self.node_named(&it)),
             false => Some(self.view.node),
         };
-        let mut found = owner.and_then(|it| self.endpoint_port(it, host, query, notes));
+        let mut found = match is_node {
+            true => self.node_port(host, query, notes)?,
+            false => None,
+        };
+        // kube-proxy does not translate a NodePort without backends.
+        if found.as_ref().is_none_or(|it| it.backends.is_empty()) {
+            let published = owner.and_then(|it| self.endpoint_port(it, host, query, notes));
+            if published.is_some() {
+                notes.extend(self.note_on_external_service(host, query));
+            }
+            found = published.or(found);
+        }
         found = found.or_else(|| self.mesh_port(host, is_local, query, notes));
         if owner.is_none() && found.is_none() && query.port != 0 {
             notes.push(format!(
@@ -56,9 +67,6 @@ impl PartyResolver<'_> {
                  destination",
                 query.port
             ));
-        }
-        if found.is_none() && is_node {
-            found = self.node_port(host, query, notes)?;
         }
         let Some(found) = found else {
             return Ok(None);
@@ -121,6 +129,20 @@ impl PartyResolver<'_> {
             vni,
             backends: vec![backend],
             target,
+        })
+    }
+
+    /// Returns a note if a Service has the query's port at an address of `host`.
+    fn note_on_external_service(&self, host: &Party, query: &ExplainQuery) -> Option<String> {
+        let (protocol, port) = (protocol_number(query.protocol), query.port);
+        self.runtime.read(|machine| {
+            let state = machine.orchestrator_services()?;
+            host.addresses.iter().find_map(|&address| {
+                let name = state.external_service(address, protocol, port)?;
+                Some(format!(
+                    "at {address}, service {name} takes precedence over the published port {port}"
+                ))
+            })
         })
     }
 
