@@ -17,7 +17,9 @@ use crate::{
     leader_tasks::LeaderTasks,
     membership::Membership,
     node_sync::NodeController,
+    pod_events::PodEventReporter,
     pod_labels::PodIdentities,
+    pod_repair::PodRepair,
     pods::PodSetup,
     policies::PolicyWatch,
     policy_events::PolicyEventReporter,
@@ -31,6 +33,8 @@ pub(super) struct Controller {
     nodes: NodeController,
     setup: PodSetup,
     pub pods: Arc<PodIdentities>,
+    pod_repair: PodRepair,
+    pod_events: PodEventReporter,
     services: ServiceSync,
     policies: Arc<PolicyWatch>,
     policy_events: PolicyEventReporter,
@@ -52,6 +56,11 @@ impl Controller {
         });
         let pods = Api::<RawObject<Pod>>::all(context.client.clone());
         let selector = format!("spec.nodeName={}", context.node_name);
+        let pods = Arc::new(PodIdentities {
+            context: context.clone(),
+            policies: policies.clone(),
+            pods: Informer::start(pods, &selector, |pod| Some(raw_object::parse_pod(&pod))),
+        });
         Self {
             membership: Membership::new(secret()),
             leader: LeaderTasks {
@@ -69,11 +78,11 @@ impl Controller {
                 socket: config.api.socket.to_path_buf(),
                 origin: OnceCell::new(),
             },
-            pods: Arc::new(PodIdentities {
+            pod_repair: PodRepair::new(pods.clone(), &config.directories.run),
+            pod_events: PodEventReporter {
                 context: context.clone(),
-                policies: policies.clone(),
-                pods: Informer::start(pods, &selector, |pod| Some(raw_object::parse_pod(&pod))),
-            }),
+            },
+            pods,
             services: ServiceSync {
                 context: context.clone(),
             },
@@ -95,6 +104,8 @@ impl Controller {
             self.nodes.sync_nodes(),
             self.setup.sync_pod_setup(),
             self.pods.sync_pod_labels(),
+            self.pod_repair.sync_pod_interfaces(),
+            self.pod_events.sync_pod_events(),
             self.services.sync_services(),
             self.policies.sync_policies(),
             self.policy_events.sync_policy_events(),

@@ -35,6 +35,7 @@
 //! | [`policy_events`] | Reports the NetworkPolicies that cannot be enforced |
 //! | [`new_pods`] | Finds a pod's identity before the pod starts |
 //! | [`pod_labels`] | Applies later changes of pods and namespaces to their endpoints |
+//! | [`pod_repair`], [`pod_events`] | Restore the lost interfaces of running pods, or report those pods |
 //! | [`services`] | Passes ClusterIP Services to the data plane |
 
 mod admission;
@@ -62,8 +63,10 @@ mod new_pods;
 mod node_address;
 mod node_sync;
 mod objects;
+mod pod_events;
 mod pod_labels;
 mod pod_network;
+mod pod_repair;
 mod pods;
 mod policies;
 mod policy_events;

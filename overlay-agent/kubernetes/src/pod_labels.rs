@@ -100,7 +100,7 @@ impl PodIdentities {
 }
 
 /// Returns `None` if the endpoint does not belong to a pod.
-fn sandbox_of(endpoint: &LocalEndpoint, pod_network: Vni) -> Option<Sandbox<'_>> {
+pub(super) fn sandbox_of(endpoint: &LocalEndpoint, pod_network: Vni) -> Option<Sandbox<'_>> {
     let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
     Some(Sandbox {
         name: labels::pod_of(&endpoint.labels)?,

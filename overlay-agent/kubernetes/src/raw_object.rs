@@ -113,6 +113,7 @@ pub fn parse_pod(pod: &RawObject<Pod>) -> PodInfo {
     ports.dedup();
     let addresses = items(&pod.status["podIPs"]).filter_map(|it| it["ip"].as_str()?.parse().ok());
     let static_uid = pod.annotations().get(MIRROR_ANNOTATION).cloned();
+    let has_finished = matches!(pod.status["phase"].as_str(), Some("Succeeded" | "Failed"));
     PodInfo {
         uid: static_uid.or_else(|| pod.uid()).unwrap_or_default(),
         addresses: addresses.collect(),
@@ -121,6 +122,8 @@ pub fn parse_pod(pod: &RawObject<Pod>) -> PodInfo {
             labels: LabelSet::new(pod.labels()),
             ports,
         },
+        needs_network: !has_finished && pod.spec["hostNetwork"] != true,
+        has_runtime_class: pod.spec["runtimeClassName"].is_string(),
     }
 }
 

@@ -9,7 +9,7 @@ use overlay_dataplane::{
     file::schema::{Destination, Mac, Netns, Prefix, Route},
 };
 use overlay_ebpf::abi::Vni;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::{StateError, atomic_file};
 
@@ -79,6 +79,17 @@ impl EndpointFileEntry {
             exposed: self.exposed,
         })
     }
+}
+
+/// Writes an endpoint into another file, with `#[serde(with)]`.
+pub fn serialize<S: Serializer>(endpoint: &LocalEndpoint, output: S) -> Result<S::Ok, S::Error> {
+    EndpointFileEntry::from(endpoint).serialize(output)
+}
+
+/// Reads an endpoint that [`serialize`] has written.
+pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<LocalEndpoint, D::Error> {
+    let entry = EndpointFileEntry::deserialize(input)?;
+    entry.into_endpoint().map_err(de::Error::custom)
 }
 
 /// Reads the endpoints that a previous agent saved. A missing file has no endpoints.

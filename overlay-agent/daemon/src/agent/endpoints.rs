@@ -54,7 +54,7 @@ impl EndpointApi {
 
     /// Attaches a container's endpoint and sets up its gateway, subnet grants, aliases and DNS
     /// resolver.
-    pub(super) async fn attach_container(
+    pub async fn attach_container(
         &self,
         runtime: &Arc<NodeRuntime>,
         request: attach::EndpointRequest,

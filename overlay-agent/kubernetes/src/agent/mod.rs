@@ -3,6 +3,7 @@
 mod endpoints;
 mod health;
 mod overflows;
+pub mod pod_repair;
 
 use std::{net::IpAddr, ops::Deref};
 

@@ -3,6 +3,7 @@
 //! of the [`service_cidr`], and each agent's [`health`] with the resulting Node [`conditions`].
 //! For network policies, [`pods`] matches endpoints to pods, and [`policy_tracker`] follows the
 //! NetworkPolicies. [`policy_overflows`] and [`policy_events`] report those that cannot be enforced.
+//! [`pod_repair`] and [`pod_events`] handle the running pods that have lost an interface.
 //!
 //! The controller converts the objects to the plain structs of these modules, which perform no I/O.
 
@@ -13,6 +14,8 @@ pub mod health;
 #[cfg(test)]
 mod listing_tests;
 pub mod members;
+pub mod pod_events;
+pub mod pod_repair;
 pub mod pods;
 pub mod policy_events;
 pub mod policy_overflows;

@@ -20,6 +20,9 @@ pub struct PodInfo {
     /// The addresses in the pod's status. Empty until the kubelet has reported the pod's sandbox.
     pub addresses: Vec<IpAddr>,
     pub identity: Identity,
+    /// `false` for a pod that has finished or uses the host's network.
+    pub needs_network: bool,
+    pub has_runtime_class: bool,
 }
 
 pub type Pods = SharedMap<NamespacedName, PodInfo>;
@@ -74,6 +77,8 @@ mod tests {
                 uid: uid.to_owned(),
                 addresses: Vec::from_iter(last.map(address)),
                 identity: Identity::from_labels([("app", "db")]),
+                needs_network: true,
+                has_runtime_class: false,
             };
             (("shop".to_owned(), name.to_owned()), info)
         };

@@ -171,6 +171,7 @@ super::code::codes! {
         KUBERNETES_CNI_INSTALL_FAILED = "kubernetes_cni_install_failed", Node, "The agent cannot install its CNI plugin or the CNI configuration on this Kubernetes Node.";
         KUBERNETES_SERVICE_CIDR_UNKNOWN = "kubernetes_service_cidr_unknown", Node, "Kubernetes does not report its Service CIDR, so the agent estimates it. If the estimate is too wide, pods cannot reach other addresses in the estimated range. If it is too narrow, traffic to unassigned ClusterIPs outside it can leave the node unencrypted.";
         KUBERNETES_POLICY_UNSUPPORTED = "kubernetes_policy_unsupported", Any, "The agent does not understand a part of a Kubernetes NetworkPolicy. That part allows no traffic, and the policy still isolates its pods.";
+        KUBERNETES_POD_DISCONNECTED = "kubernetes_pod_disconnected", Any, "A pod on this Kubernetes Node runs without a working network interface, and the agent has not restored that interface.";
         KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "The agent failed to synchronize with Kubernetes for a reason that has no code of its own. The problem's message has the details.";
 
         // Problems reported by the cluster-wide overview
