@@ -15,6 +15,8 @@ spec:
   restartPolicy: Never
   activeDeadlineSeconds: 240
   automountServiceAccountToken: false
+  # SELinux forbids an ordinary container to connect to the agent's socket.
+  securityContext: { seLinuxOptions: { type: spc_t } }
   {{- include "overlay.podSpec" . | nindent 2 }}
   tolerations: {{- toYaml (.Values.tolerations | default list) | nindent 4 }}
   # ovl-manager runs on every Node that may be a manager. The leader labels those without a running manager.

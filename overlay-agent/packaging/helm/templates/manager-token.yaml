@@ -15,6 +15,8 @@ spec:
       {{- include "overlay.podSpec" . | nindent 6 }}
       tolerations: {{- toYaml (.Values.tolerations | default list) | nindent 8 }}
       hostNetwork: true
+      # SELinux forbids an ordinary container to write to a directory of the host.
+      securityContext: { seLinuxOptions: { type: spc_t } }
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:

@@ -4,5 +4,7 @@ apiVersion: v1
 kind: Namespace
 metadata:
   name: {{ quote .Release.Namespace }}
-  labels: { pod-security.kubernetes.io/enforce: privileged }
+  labels:
+    pod-security.kubernetes.io/enforce: privileged
+    pod-security.kubernetes.io/warn: privileged
 {{- end }}
