@@ -22,6 +22,8 @@ use crate::{
 
 /// A node reports its plugins to the swarm every 20 seconds.
 const PLUGIN_REPORT_DELAY: Duration = Duration::from_secs(22);
+/// A swarm worker that has just run `overlay leave` receives a new invitation within this time.
+const INVITATION_DELAY: Duration = Duration::from_secs(5);
 
 /// The treatment of the networks that belong to all hosts of a swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,12 +59,18 @@ pub async fn run(
         let removed = records::remove_all(&docker).await;
         removed.context("cannot remove the overlay's configs from the swarm")?;
     }
-    let is_in_swarm = is_final && docker.swarm_info().await.is_ok_and(|it| it.is_active());
-    if !networks.is_empty() || is_in_swarm {
+    let info = match is_final {
+        true => docker.swarm_info().await.ok().filter(|it| it.is_active()),
+        false => None,
+    };
+    if !networks.is_empty() || info.is_some() {
         let socket = bind_driver(plugins).await;
         let remove = async {
             // Listing the volumes activates the driver's socket.
-            if is_in_swarm {
+            if let Some(info) = &info {
+                if plugin.is_some() && !info.control_available {
+                    sleep(INVITATION_DELAY).await;
+                }
                 let _best_effort = messages::discard_all(&docker).await;
             }
             remove_networks(terminal, &docker, &networks, is_last).await
