@@ -24,7 +24,7 @@ use crate::docker_driver::{
 const WEB: (&str, &str) = ("shop_web", "shop_default");
 
 /// Deploys the stack with the networks of the quick start's file.
-fn deploy(world: &World, guide: &QuickStart) -> Result<()> {
+fn deploy(world: &mut World, guide: &QuickStart) -> Result<()> {
     let (_, networks) = guide
         .yaml()?
         .split_once("\nnetworks:")

@@ -3,8 +3,8 @@
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, previous_release, spec_with_containers},
-    container_hosts::{DockerHosts, DockerRelease, wait_for_data_planes},
-    lab::{eventually, overlay_binary},
+    container_hosts::{DockerHosts, DockerRelease, use_stripped_binaries, wait_for_data_planes},
+    lab::eventually,
 };
 use serde_json::{Value, json};
 
@@ -83,6 +83,7 @@ fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
 fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
     let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c"]))?;
+    use_stripped_binaries(&mut cluster)?;
     let mut hosts = DockerHosts::new(&mut cluster, &[DockerRelease::Newest])?;
     for node in [1, 2] {
         cluster.agent_mut(node)?.set_release(old.clone());
@@ -151,11 +152,10 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
     Ok(())
 }
 
-/// Starts this release on a node, and waits until its agent has replaced the plugin.
+/// Starts node 3's release on a node, and waits until its agent has replaced the plugin.
 fn upgrade(cluster: &mut Cluster, hosts: &DockerHosts, node: u32) -> Result<()> {
-    cluster
-        .agent_mut(node)?
-        .restart_with_release(overlay_binary()?)?;
+    let new = cluster.agent(3)?.release().to_owned();
+    cluster.agent_mut(node)?.restart_with_release(new)?;
     // Docker compresses and hashes the agent's binary, which is large in a debug build.
     eventually(SETTLE_TIMEOUT * 4, || {
         let plugin = hosts.api(node, "GET", "/plugins/ovl/json", None)?;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::SETTLE_TIMEOUT,
     container_hosts::DockerRelease::{Debian12, Newest},
-    lab::eventually,
+    lab::{command, eventually},
 };
 
 use self::world::{
@@ -102,11 +102,34 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
         Ok(())
     })?;
 
-    world.cluster.overlay(2, &["leave", "--swarm"])?;
+    // The swarm invites a worker that has left, and the uninstallation removes that invitation.
     world.cluster.overlay(1, &["leave", "--yes"])?;
+    world.cluster.agent_mut(1)?.stop()?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(docker(&world.hosts, 1, "volume ls -q", &[])?.contains("ovl-message-"));
+        Ok(())
+    })?;
+    uninstall(&world, 1)?;
+    world.cluster.overlay(2, &["leave", "--swarm"])?;
+    let left = docker(&world.hosts, 1, "volume ls -q", &[])?;
+    ensure!(left.is_empty(), "{left}");
+
+    world.cluster.agent_mut(1)?.start()?;
     world.cluster.join(1, 2, "worker")?;
     ensure!(world.manage("config ls -q")?.is_empty());
     Ok(())
+}
+
+/// Runs `overlay uninstall` with a root directory that contains only the host's `/run`. The hosts
+/// share their other files with the test machine.
+fn uninstall(world: &World, node: u32) -> Result<()> {
+    let script = r#"mkdir -p "$1/proc/sys" "$1/run"; mount --rbind /run "$1/run"
+        exec "$0" uninstall --yes --root "$1""#;
+    let mut shell = world.hosts.command(node, "unshare")?;
+    shell.args(["--mount", "sh", "-ec", script]);
+    shell.arg(world.cluster.agent(node)?.release());
+    shell.arg(world.cluster.lab.directory().join("root"));
+    command::capture(&mut shell, SETTLE_TIMEOUT).map(drop)
 }
 
 /// Waits for a backup that has started after this call. The next backup may have started earlier.
@@ -132,6 +155,9 @@ fn wait_for_backup(world: &World) -> Result<()> {
 #[test]
 fn cluster_recovers_with_the_swarm() -> Result<()> {
     let mut world = World::new(3, &[Newest])?;
+    // The CLI is smaller than the agent, so Docker builds the plugin from it faster. An agent still
+    // builds the plugin on the reinstalled host.
+    (1..=3).try_for_each(|node| world.hosts.enable_swarm(&world.cluster, node))?;
     world.set_up(&[1, 2, 3])?;
     world
         .cluster

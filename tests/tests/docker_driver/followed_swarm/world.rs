@@ -57,6 +57,8 @@ pub struct World {
     pub roles: BTreeMap<u32, Role>,
     /// The destroyed hosts that the swarm still lists.
     pub destroyed: BTreeSet<u32>,
+    /// The host that last forced a new cluster, and the length of its Docker log at that time.
+    forced: Option<(u32, usize)>,
 }
 
 impl World {
@@ -74,6 +76,7 @@ impl World {
             cluster,
             roles: BTreeMap::new(),
             destroyed: BTreeSet::new(),
+            forced: None,
         })
     }
 
@@ -170,6 +173,7 @@ impl World {
                 let address = self.cluster.address(node)?.to_string();
                 let line = "swarm init --force-new-cluster --advertise-addr";
                 docker(&self.hosts, node, line, &[&address])?;
+                self.forced = Some((node, self.hosts.log_text(node)?.len()));
             }
             Operation::Reinstall(node) => {
                 self.hosts.power_cycle(&mut self.cluster, node)?;
@@ -215,8 +219,9 @@ impl World {
     }
 
     /// Waits until the cluster matches the model, and every host's port reaches every host's task.
-    pub fn check(&self) -> Result<()> {
+    pub fn check(&mut self) -> Result<()> {
         let settled = eventually(SWARM_TIMEOUT, || {
+            self.restart_stuck_docker()?;
             self.check_members()?;
             self.roles
                 .keys()
@@ -232,6 +237,24 @@ impl World {
                 self.cluster.diagnostics()
             )
         })
+    }
+
+    /// After `--force-new-cluster`, Docker can reject all new tasks on that host with the error of
+    /// moby/moby#34864. Docker does not recover by itself.
+    fn restart_stuck_docker(&mut self) -> Result<()> {
+        let Some((node, seen)) = self.forced.filter(|(it, _)| self.roles.contains_key(it)) else {
+            return Ok(());
+        };
+        let log = self.hosts.log_text(node)?;
+        if log
+            .get(seen..)
+            .is_some_and(|it| it.contains("when swarm is not active"))
+        {
+            self.forced = None;
+            self.hosts.stop(node)?;
+            self.hosts.start(node, &[])?;
+        }
+        Ok(())
     }
 
     pub fn check_members(&self) -> Result<()> {
@@ -283,7 +306,7 @@ impl Role {
     }
 }
 
-/// Ten pings per second from the task of a service on one host to its task on another host.
+/// Ten pings per second between two tasks of a service, which run on different hosts.
 pub struct Load(u32, String);
 
 impl Load {
