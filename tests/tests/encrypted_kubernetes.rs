@@ -17,6 +17,7 @@ use crate::{
             servers_manifest, wait_for_output, wait_for_pod,
         },
         nodes::{label_as_control_plane, wait_for_members},
+        routed,
         recovery::{
             self,
             world::{Layout, PAYLOAD, World},
@@ -31,7 +32,7 @@ const NO_BOOTSTRAP_POD: (&str, &str) = ("replicas: 1", "replicas: 0");
 fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
     Kubernetes::run_without_garbage_collection(2, |cluster| {
         label_as_control_plane(cluster, 2)?;
-        cluster.install(&[&PROBE_ONCE[..], &[NO_BOOTSTRAP_POD]].concat())?;
+        cluster.install(&[&PROBE_ONCE[..], &[NO_BOOTSTRAP_POD, routed::SETTINGS]].concat())?;
         cluster.apply(&servers_manifest())?;
         let [near, far] = [2, 3].map(|node| wait_for_pod(cluster, "web", node));
         let (near, far) = (near?, far?);
@@ -51,7 +52,8 @@ fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
         wait_for_output("from a host", there, || {
             cluster.host(2)?.shell(&format!("curl -sSm60 {web}"))
         })?;
-        assert_capture_encrypted(capture, b"pod of node-")
+        assert_capture_encrypted(capture, b"pod of node-")?;
+        routed::check_hop_is_encrypted(cluster, &near, &far)
     })
 }
 

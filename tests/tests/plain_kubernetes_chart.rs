@@ -83,6 +83,8 @@ fn custom_values() -> Value {
         "subnets": ["10.1.0.0/16", "fd00:1::/64"],
         "serviceSubnets": ["10.2.0.0/16"],
         "formerSubnets": ["10.3.0.0/16"],
+        "routableFrom": ["10.4.0.0/16", "fd00:4::/64"],
+        "nonMasqueradeCIDRs": ["10.5.0.0/16"],
         "externalMembers": ["123"],
         "mtu": 1300,
         "transport": "udp",
@@ -149,6 +151,24 @@ fn test_pod_uses_the_pod_network_and_avoids_standby_nodes() -> Result<()> {
 }
 
 #[test]
+fn pods_with_host_paths_are_not_confined_by_selinux() -> Result<()> {
+    let mut count = 0;
+    for object in Objects::render(&json!({}), &[])?.0 {
+        let pod = &object.pointer("/spec/template").unwrap_or(&object)["spec"];
+        if pod["volumes"].to_string().contains("hostPath") {
+            count += 1;
+            ensure!(
+                pod["securityContext"]["seLinuxOptions"]["type"] == "spc_t"
+                    || pod["containers"][0]["securityContext"]["privileged"] == true,
+                "{object}"
+            );
+        }
+    }
+    ensure!(count >= 3, "only {count} pods have host paths");
+    Ok(())
+}
+
+#[test]
 fn agents_may_watch_the_inputs_of_network_policies() -> Result<()> {
     let objects = Objects::render(&json!({}), &[])?;
     let rules = objects.find("ClusterRole", "overlay")?["rules"].as_array();
@@ -177,6 +197,8 @@ fn values_reach_the_agent_and_the_workloads_unchanged() -> Result<()> {
         r#"subnets = ["10.1.0.0/16", "fd00:1::/64"]"#,
         r#"service_subnets = ["10.2.0.0/16"]"#,
         r#"former_subnets = ["10.3.0.0/16"]"#,
+        r#"routable_from = ["10.4.0.0/16", "fd00:4::/64"]"#,
+        r#"non_masquerade_cidrs = ["10.5.0.0/16"]"#,
         r#"external_members = ["123"]"#,
         "mtu = 1300",
         r#"transport = "udp""#,
@@ -290,6 +312,10 @@ fn invalid_values_are_rejected_by_name() -> Result<()> {
         (
             json!({"extraConfig": {"data_plane": {"map_sizes": {"connections": 5_000_000, "events": 10_000}}}}),
             "/map_sizes/connections /map_sizes/events",
+        ),
+        (
+            json!({"routableFrom": ["192.0.2.7"], "nonMasqueradeCIDRs": ["lan"]}),
+            "/routableFrom/0 /nonMasqueradeCIDRs/0",
         ),
         (json!({"encrypted": null}), "'encrypted'"),
         (json!({"ports": {"vxlan": 7790}}), "ports.vxlan"),

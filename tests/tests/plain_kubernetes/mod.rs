@@ -8,10 +8,13 @@ mod host_cluster_ips;
 mod measurements;
 mod node_files;
 pub mod nodes;
+mod overlaps;
 pub mod policies;
 mod policy_paths;
+pub mod responder;
 pub mod recovery;
 pub mod rollout;
+pub mod routed;
 pub mod security;
 mod startup;
 
@@ -64,8 +67,8 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         check_trace(cluster)?;
         host_cluster_ips::check_listing(cluster)?;
         host_cluster_ips::check_node_local_dns(cluster)?;
-        // Installing again only restores `maxUnavailable`.
-        cluster.install(&[DISABLE_ENCRYPTION])?;
+        // Installing again restores `maxUnavailable`. The settings apply after the rolling restart.
+        cluster.install(&[DISABLE_ENCRYPTION, routed::SETTINGS])?;
         wait_for_output("status", "", || {
             Ok(problems(cluster, 2)? + &problems(cluster, 3)?)
         })?;
@@ -74,6 +77,8 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         cluster_ips::check_dropped_from_node(cluster)?;
         policies::check_policies(cluster, || check_rolling_restart_is_lossless(cluster))?;
         policy_paths::check_random_and_suggested_policies(cluster)?;
+        overlaps::check_overlaps(cluster)?;
+        routed::check_routed_ranges(cluster)?;
         policies::check_etcd_restore(cluster)?;
         check_api_server_outage(cluster)
     })

@@ -108,7 +108,8 @@ impl Path<'_> {
 /// Returns the address of a host's gateway, from which the host connects to `endpoint`.
 pub fn gateway_address(host: &Netns, endpoint: IpAddr) -> Result<IpAddr> {
     host.enter(|| -> Result<IpAddr> {
-        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        let any = if endpoint.is_ipv4() { "0.0.0.0" } else { "::" };
+        let socket = UdpSocket::bind((any, 0))?;
         socket.connect((endpoint, CLOSED_PORT))?;
         Ok(socket.local_addr()?.ip())
     })?
