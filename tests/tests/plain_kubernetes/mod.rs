@@ -9,6 +9,8 @@ mod measurements;
 mod node_files;
 pub mod nodes;
 mod overlaps;
+mod platforms;
+mod pod_repair;
 pub mod policies;
 mod policy_paths;
 pub mod responder;
@@ -75,6 +77,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         check_endpoint_labels(cluster)?;
         check_unassigned_cluster_ip_dropped(cluster)?;
         cluster_ips::check_dropped_from_node(cluster)?;
+        pod_repair::check_lost_interfaces(cluster, 2, 3)?;
         policies::check_policies(cluster, || check_rolling_restart_is_lossless(cluster))?;
         policy_paths::check_random_and_suggested_policies(cluster)?;
         overlaps::check_overlaps(cluster)?;
