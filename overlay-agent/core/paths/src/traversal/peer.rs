@@ -112,6 +112,8 @@ pub(super) struct PeerSearch {
     last_reply: Option<Instant>,
     /// An address that has responded, and when it replaces a selection that stays silent.
     challenger: Option<(Selection, Instant)>,
+    /// Whether the challenger has also responded in a later round than its first.
+    is_challenger_confirmed: bool,
     pending: Vec<Request>,
     next_round: Option<Instant>,
     next_recheck: Instant,
@@ -252,7 +254,14 @@ impl PeerSearch {
         max_delay: Duration,
     ) -> Round {
         if let Some((selection, _)) = self.challenger.take_if(|(_, at)| *at <= now) {
-            self.select(selection, now);
+            // One reply may be the last of an agent that has stopped. Its kernel would keep using
+            // IPv4, and this node would drop that traffic.
+            let leaves_ipv4 = self.is_dual_stack
+                && selection.is_direct_ipv6()
+                && self.selected.is_some_and(|it| it.address.is_ipv4());
+            if self.is_challenger_confirmed || !leaves_ipv4 {
+                self.select(selection, now);
+            }
         }
         if self.next_round.is_none_or(|at| at > now) {
             return Round::default();
@@ -331,6 +340,8 @@ impl PeerSearch {
         now: Instant,
     ) {
         let current = self.selected;
+        self.is_challenger_confirmed |= (self.challenger)
+            .is_some_and(|(it, at)| it.address == found.address && at <= now + RETRY_DELAY);
         if current.is_some_and(|it| it.address == found.address) {
             self.selected = Some(found);
             (self.misses, self.challenger, self.last_reply) = (0, None, Some(now));
@@ -355,6 +366,7 @@ impl PeerSearch {
             && (self.last_reply).is_none_or(|at| now.since(at) >= RETRY_DELAY)
         {
             self.challenger = Some((found, now + SWITCH_DELAY));
+            self.is_challenger_confirmed = false;
             self.misses = self.misses.min(1);
             self.probe_by(now);
         } else if let Some((best, _)) = &mut self.challenger
@@ -390,5 +402,24 @@ mod tests {
         search.recheck(at(10_100));
         search.recheck(at(10_200));
         assert_eq!(search.attempt_start, at(10_100));
+    }
+
+    #[test]
+    fn last_reply_of_a_stopping_agent_does_not_move_the_tunnels_to_ipv6() {
+        let at = |millis| Instant::from_start(Duration::from_millis(millis));
+        let [v4, v6] = ["192.0.2.2:7790", "[2001:db8::2]:7790"].map(|it| Selection {
+            address: it.parse().unwrap(),
+            is_translated: false,
+        });
+        for (replies, is_ipv6_only) in [(&[5000][..], false), (&[5000, 5501], true)] {
+            let mut search = PeerSearch::new(at(0));
+            search.is_dual_stack = true;
+            search.on_reply(v4, None, true, at(0));
+            for millis in replies {
+                search.on_reply(v6, None, true, at(*millis));
+            }
+            search.advance(at(6000), false, true, RECHECK_INTERVAL);
+            assert_eq!(search.is_ipv6_only(), is_ipv6_only);
+        }
     }
 }
