@@ -47,6 +47,8 @@ pub(super) struct PodRepair {
     path: PathBuf,
     /// The endpoints to attach again.
     lost: Mutex<Vec<PodEndpoint>>,
+    /// The endpoint that is being attached. The node already lists it, but may still roll it back.
+    attaching: Mutex<Option<PodEndpoint>>,
 }
 
 impl PodRepair {
@@ -56,6 +58,7 @@ impl PodRepair {
             identities,
             path: run_directory.join(FILE_NAME),
             lost: Mutex::default(),
+            attaching: Mutex::default(),
         }
     }
 
@@ -101,6 +104,9 @@ impl PodRepair {
                 endpoint: it.endpoint.clone(),
             })
         }));
+        if let Some(attaching) = &*self.attaching.lock() {
+            current.retain(|it| !it.is_same_interface(attaching));
+        }
         let mut lost = lost_endpoints(known, member, &current);
         lost.retain(has_netns);
         self.lost.lock().clone_from(&lost);
@@ -129,8 +135,11 @@ impl PodRepair {
         let faulty = attached.iter().filter(|it| it.is_faulty);
         let broken = (faulty.map(|it| &it.endpoint)).chain(lost.iter().map(|it| &it.endpoint));
         let sandbox = |endpoint| sandbox_of(endpoint, network.vni);
+        // An outdated list of pods includes those that have ended, which rightly have no endpoint.
+        let is_current = self.identities.pods.check_health().is_ok();
+        let subnets = network.subnets.iter().filter(|_| is_current);
         let interfaces = Interfaces {
-            subnets: network.subnets.iter().map(|it| it.subnet).collect(),
+            subnets: subnets.map(|it| it.subnet).collect(),
             attached: primary.filter_map(sandbox).collect(),
             broken: broken.filter_map(sandbox).collect(),
         };
@@ -173,7 +182,10 @@ impl PodRepair {
             // One repair runs at a time, so that new pods get their turn to lease addresses.
             for record in lost.iter().filter(|it| self.can_repair(it)) {
                 let name = &record.endpoint.name;
-                match self.context.agent.attach_pod(record.to_request()).await {
+                *self.attaching.lock() = Some(record.clone());
+                let attached = self.context.agent.attach_pod(record.to_request()).await;
+                *self.attaching.lock() = None;
+                match attached {
                     Ok(()) => {
                         self.lost.lock().retain(|it| it != record);
                         tracing::info!(endpoint = %name, "restored the interface of a running pod");

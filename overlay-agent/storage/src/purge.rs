@@ -45,6 +45,7 @@ const RUN_ENTRIES: &[&str] = &[
     "gone",
     "kubernetes/manager-token",
     "no-network-policies",
+    "pod-endpoints.json",
     "policies.json",
     "readiness.json",
     "readiness.sock",

@@ -18,8 +18,13 @@ pub fn check_lost_interfaces(cluster: &Kubernetes, worker: u32, other: u32) -> R
     let web = wait_for_pod(cluster, "web", worker)?;
     let client = wait_for_pod(cluster, "client", other)?;
     wait_for_pod(cluster, "detached", worker)?;
-    let state = || web.shell(cluster, "ip -o address show eth0 scope global; ip route");
-    // Each line of an address starts with the interface's index, which changes.
+    let state = || {
+        web.shell(
+            cluster,
+            "ip -o address show eth0 scope global; ip route | sed 's/metric.*//'",
+        )
+    };
+    // The interface's index changes. It starts the line of each address, and determines the routes' metrics.
     let without_index = |text: String| {
         let lines = text
             .lines()

@@ -96,6 +96,15 @@ impl RoutedRules<'_> {
             let remote = requests.into_iter().map(|it| outside_set(it, family, set));
             rules.extend(remote.map(|it| it.then(Expression::Masquerade)));
         }
+        if !ranges.unmasqueraded.is_empty() {
+            // The former pod network has no route for replies to the network's addresses.
+            let former = with_subnets(
+                rule().input(&self.device()),
+                Destination,
+                &self.rules.former_subnets,
+            );
+            rules.extend(former.into_iter().map(|it| it.then(Expression::Masquerade)));
+        }
         for (family, set) in PEERS.0 {
             let servers = of_family(&ranges.unmasqueraded, family);
             let egress = with_subnets(rule().input(&self.device()), Destination, &servers);

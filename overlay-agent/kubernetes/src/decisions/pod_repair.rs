@@ -40,7 +40,7 @@ pub struct PodEndpoint {
 }
 
 impl PodEndpoint {
-    fn is_same_interface(&self, other: &Self) -> bool {
+    pub fn is_same_interface(&self, other: &Self) -> bool {
         let (own, other) = (&self.endpoint, &other.endpoint);
         own.interface == other.interface
             && own.exposed.pod_uid == other.exposed.pod_uid
