@@ -17,11 +17,11 @@ use crate::{
             servers_manifest, wait_for_output, wait_for_pod,
         },
         nodes::{label_as_control_plane, wait_for_members},
-        routed,
         recovery::{
             self,
             world::{Layout, PAYLOAD, World},
         },
+        routed,
     },
 };
 

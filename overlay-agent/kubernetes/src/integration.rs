@@ -99,7 +99,7 @@ impl Integration for KubernetesIntegration {
         let is_recoverable = [ProblemCode::NO_QUORUM, ProblemCode::MANAGER_STATE_OUTDATED];
         if self.is_enabled() && is_recoverable.contains(&problem.code) {
             problem.remedy = format!(
-                "wait two minutes for the automatic recovery; otherwise, {}",
+                "if the cluster state is saved in Kubernetes, wait two minutes for a takeover; otherwise, {}",
                 problem.remedy
             );
         }

@@ -132,6 +132,22 @@ impl JoinSecretStore {
         })
     }
 
+    /// Fails unless the managers' token may update the Secret and the Lease.
+    pub(super) async fn check_writable(&self) -> Result<()> {
+        let client = self.context.manager_client()?.client;
+        let dry_run = PostParams {
+            dry_run: true,
+            ..PostParams::default()
+        };
+        let (secret, lease) = (ensure_secret(&client).await?, ensure_lease(&client).await?);
+        let secrets = Api::<Secret>::default_namespaced(client.clone());
+        api_request(secrets.replace(OBJECT_NAME, &dry_run, &secret)).await?;
+        let leases = Api::<Lease>::default_namespaced(client);
+        api_request(leases.replace(OBJECT_NAME, &dry_run, &lease))
+            .await
+            .map(drop)
+    }
+
     pub(super) async fn lease_revision(&self) -> Result<Option<String>> {
         let client = self.context.manager_client()?.client;
         let lease = get::<Lease>(&client, Consistency::Latest).await?;

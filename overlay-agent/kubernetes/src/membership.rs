@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use overlay_api::{
+    ApiError,
     cluster::{JoinRequest, LeaveRequest, ManagerAddresses},
     status::Severity,
 };
@@ -37,8 +38,8 @@ use crate::decisions::members;
 /// Upper limit of the random delay that is added to the retries of a long failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
-pub(super) const NO_LEADER_REMEDY: &str = "wait two minutes; if no control-plane Node or Node labelled \
-    `manager` is running, start one, or delete the Nodes that are permanently lost";
+const NO_LEADER_REMEDY: &str = "start a control-plane Node or a Node labelled `manager`, or delete those \
+    Nodes if they are permanently lost; if the cluster state is saved, one then takes over within two minutes";
 
 /// Keeps this host in the Kubernetes cluster's overlay.
 pub(super) struct Membership {
@@ -153,10 +154,16 @@ impl Membership {
                 false => Ok(()),
             };
         }
-        let was_restored = Some(secret.incarnation) > self.context.agent.incarnation();
-        // Without a restore, the status already reports that the managers are unreachable.
-        let rejoined = self.rejoin(own, &secret).await;
-        if was_restored { rejoined } else { Ok(()) }
+        match self.rejoin(own, &secret).await {
+            // Without a restore, the status already reports that the managers are unreachable.
+            Err(error)
+                if error.is::<ApiError>()
+                    && Some(secret.incarnation) == self.context.agent.incarnation() =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Returns whether the watched Secret names a later incarnation of `cluster` than this node has.
@@ -186,6 +193,9 @@ impl Membership {
         match outcome.context("failed to rejoin the overlay cluster")? {
             RejoinOutcome::Member => self.store_manager_names(secret).await,
             RejoinOutcome::Removed => self.context.leave().await?,
+            RejoinOutcome::Unacceptable(incarnation) => {
+                self.replace_managers(own, incarnation).await?
+            }
         }
         Ok(())
     }
@@ -244,7 +254,7 @@ impl Context {
     pub(super) async fn leave(&self) -> Result<()> {
         tracing::warn!(
             "this host is not a member of the overlay cluster recorded in Kubernetes; it will \
-             rejoin, and its pods must be restarted"
+             join again, and then restore the interfaces of its pods"
         );
         self.agent.api.leave(LeaveRequest { force: true }).await?;
         Ok(())

@@ -57,9 +57,7 @@ fn unavailable(reason: &dyn fmt::Display) -> SaveError {
 }
 
 fn denied(reason: &str) -> SaveError {
-    let message = format!(
-        "the cluster state is not saved in Kubernetes, so it would not survive the managers ({reason})"
-    );
+    let message = format!("cannot save the cluster state in Kubernetes ({reason})");
     SaveError::Denied(Message::from(message).with_remedy(
         "apply the whole chart or manifest of this release, and allow its namespace three more Secrets",
     ))

@@ -4,6 +4,9 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use anyhow::{Context as _, Result};
+use k8s_openapi::jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
+use overlay_api::{ProblemCode, status::Severity};
+use overlay_cluster::identity::certificate::CLOCK_TOLERANCE;
 use overlay_daemon::agent::{
     roster::MembershipState,
     takeover::{NewMember, TakeoverOutcome},
@@ -12,10 +15,12 @@ use overlay_managers::saved::{Revision, SaveError, SavedState};
 use tokio::time::sleep;
 
 use crate::{
+    api_request,
     decisions::takeover::{Contact, SUSPICION_DELAY, Silence},
     informer::Consistency,
     membership::Membership,
     objects::LocalKubernetesNode,
+    problem_error,
 };
 
 /// Interval between checks while this node has a leader that renews the Lease.
@@ -31,6 +36,8 @@ struct LeaderWatch {
     silence: Silence<(Option<Revision>, Revision)>,
     /// Whether the last request has found the Lease unchanged.
     is_silent: bool,
+    /// The revision of the saved state at this Node's last failed takeover.
+    failed_at: Option<Revision>,
 }
 
 impl Membership {
@@ -64,13 +71,16 @@ impl Membership {
         }
         // Other tasks report an unreachable API server.
         let Ok(Some((lease, saved))) = self.read_if_silent(watch).await else {
+            watch.failed_at = None;
             watch.silence.reset();
             return Ok(false);
         };
         let silence = watch
             .silence
             .observe((lease, saved.revision.clone()), self.context.now());
-        if silence >= contact.takeover_delay() {
+        let has_changed_head = (watch.failed_at.as_ref()).is_some_and(|it| *it != saved.revision);
+        if silence >= contact.takeover_delay(has_changed_head) {
+            watch.failed_at = Some(saved.revision.clone());
             self.take_over(&own, saved).await?;
             *watch = LeaderWatch::default();
         }
@@ -124,8 +134,67 @@ impl Membership {
         Ok((!is_foreign).then_some(saved))
     }
 
+    /// Takes over from a leader with the state of `incarnation`, which this node does not accept.
+    pub(super) async fn replace_managers(
+        &self,
+        own: &LocalKubernetesNode,
+        incarnation: u32,
+    ) -> Result<()> {
+        if !own.node.is_manager_eligible() {
+            return Err(problem_error(
+                Severity::Error,
+                ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
+                "the leader was evicted or runs on an old copy of its disk, so this node does not follow it",
+                &format!(
+                    "delete the leader's Node, or let this Node take over with `kubectl label node {} \
+                     node-role.kubernetes.io/control-plane=`, and remove that label afterwards",
+                    self.context.node_name
+                ),
+            ));
+        }
+        // Another Node may already have taken over.
+        match self
+            .saved_state()
+            .await?
+            .filter(|it| it.head.version.incarnation == incarnation)
+        {
+            Some(saved) => self.take_over(own, saved).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The cluster's time never goes back, so a clock that is ahead would stop the leases until the
+    /// other clocks have caught up.
+    async fn check_clock(&self) -> Result<()> {
+        let request = http::Request::get("/version").body(Vec::new().into())?;
+        let response = api_request(self.context.client.send(request)).await?;
+        let date = response
+            .as_ref()
+            .and_then(|it| it.headers().get("date")?.to_str().ok());
+        let server = date.and_then(|it| DateTimeParser::new().parse_timestamp(it).ok());
+        let lead = server.map(|it| Timestamp::now().duration_since(it));
+        let Some(lead) = lead
+            .and_then(|it| Duration::try_from(it).ok())
+            .filter(|it| *it > CLOCK_TOLERANCE)
+        else {
+            return Ok(());
+        };
+        Err(problem_error(
+            Severity::Error,
+            ProblemCode::KUBERNETES_NO_LEADER,
+            &format!(
+                "this Node cannot take the overlay cluster over, because its clock is {} s ahead of the API server's",
+                lead.as_secs()
+            ),
+            "synchronize both clocks, for example with NTP",
+        ))
+    }
+
     async fn take_over(&self, own: &LocalKubernetesNode, saved: SavedState) -> Result<()> {
         let (context, (name, labels)) = (&self.context, self.identity()?);
+        self.check_clock().await?;
+        // A leader that cannot announce itself would be replaced again and again.
+        self.secret.check_writable().await?;
         let new = match context.agent.current.membership_state() {
             MembershipState::NotMember => Some(NewMember {
                 name,

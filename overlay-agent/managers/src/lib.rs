@@ -52,7 +52,12 @@ pub mod wire;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Instant};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicBool},
+    time::Instant,
+};
 
 use overlay_cluster::{
     id::NodeId,
@@ -91,12 +96,15 @@ struct Context {
     reader: StateReader,
     connections: Arc<RaftConnections>,
     started: Instant,
+    /// Whether this manager knows that no [`saved`] state would outlive the quorum.
+    lacks_saved_state: AtomicBool,
 }
 
 impl Context {
     fn new(setup: ManagerSetup, reader: StateReader) -> Arc<Self> {
         Arc::new(Self {
             connections: RaftConnections::new(setup.client.clone(), setup.index, reader.clone()),
+            lacks_saved_state: AtomicBool::new(setup.object_store.is_none()),
             setup,
             reader,
             started: Instant::now(),

@@ -130,7 +130,7 @@ impl NodeId {
 /// incarnations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EpochName {
-    /// The number of times that the cluster state was restored from a backup.
+    /// A number that increases whenever the cluster state is restored.
     pub incarnation: u32,
     /// The sequence number of the epoch, incremented by each key rotation.
     pub number: u32,
@@ -143,7 +143,9 @@ impl fmt::Display for EpochName {
         match self.incarnation {
             0 => write!(f, "{}", self.number),
             1 => write!(f, "{} (restored once)", self.number),
-            restored => write!(f, "{} (restored {restored} times)", self.number),
+            restored @ ..1000 => write!(f, "{} (restored {restored} times)", self.number),
+            // A takeover derives the incarnation from the clock.
+            _ => write!(f, "{} (restored)", self.number),
         }
     }
 }

@@ -9,7 +9,10 @@ use overlay_api::{
     ApiError, Code,
     cluster::{JoinRequest, Membership},
 };
-use overlay_cluster::identity::{Role, token::JoinToken};
+use overlay_cluster::{
+    identity::{Role, token::JoinToken},
+    replicated::view::ClusterView,
+};
 use overlay_control::join::{JoinGrant, JoiningNode};
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
@@ -30,6 +33,9 @@ pub enum RejoinOutcome {
     Member,
     /// The managers have removed the node, so other nodes may have its addresses.
     Removed,
+    /// This node can never accept the managers, whose state has this incarnation. It has seen a
+    /// later incarnation, or the eviction of the only manager.
+    Unacceptable(u32),
 }
 
 /// A manager's response to a node that asks to join again.
@@ -49,6 +55,9 @@ impl Agent {
             return Ok(RejoinOutcome::Removed);
         };
         let view = runtime.view();
+        if check_acceptable(&grant.view, &view).is_err() {
+            return Ok(RejoinOutcome::Unacceptable(grant.view.version.incarnation));
+        }
         let is_restored = grant.view.version.incarnation > view.version.incarnation;
         let own = view
             .peers
@@ -154,33 +163,10 @@ impl NodeLifecycle {
         mut joined: JoinGrant,
     ) -> Result<Membership, ApiError> {
         let view = runtime.view();
+        check_acceptable(&joined.view, &view)?;
         joined.view.inherit_evictions(&view);
         joined.view.inherit_rows(&view);
-        if joined
-            .view
-            .peers
-            .values()
-            .all(|it| it.role != Role::Manager)
-        {
-            return Err(ApiError::new(
-                Code::Conflict,
-                "this node has seen the eviction of the cluster's only manager, and does not accept it",
-                "shut that host down, and restore the cluster on another one",
-            ));
-        }
         let incarnation = joined.view.version.incarnation;
-        if incarnation < view.version.incarnation {
-            return Err(ApiError::new(
-                Code::Conflict,
-                format!(
-                    "the manager's state of cluster {} is older than the state that this node \
-                     already has",
-                    view.cluster
-                ),
-                "join through another manager, or leave the cluster first with `overlay leave \
-                 --force`",
-            ));
-        }
         self.resolvers.stop_resolvers(&runtime).await;
         // After a restore, this node's stored manager state is obsolete. Without a restore, the
         // node has only missed updates, such as a new root CA, and keeps that state.
@@ -216,4 +202,32 @@ impl NodeLifecycle {
         }
         local_membership(&*self.current.runtime()?)
     }
+}
+
+/// Fails if a node with the view `own` must not follow the managers of `offered`.
+fn check_acceptable(offered: &ClusterView, own: &ClusterView) -> Result<(), ApiError> {
+    if offered.version.incarnation < own.version.incarnation {
+        return Err(ApiError::new(
+            Code::Conflict,
+            format!(
+                "the manager's state of cluster {} is older than the state that this node \
+                 already has",
+                own.cluster
+            ),
+            "join through another manager, or leave the cluster first with `overlay leave \
+             --force`",
+        ));
+    }
+    let mut managers = offered
+        .peers
+        .iter()
+        .filter(|(_, it)| it.role == Role::Manager);
+    if managers.all(|(node, _)| own.eviction_notice(node).is_some()) {
+        return Err(ApiError::new(
+            Code::Conflict,
+            "this node has seen the eviction of the cluster's only manager, and does not accept it",
+            "shut that host down, and restore the cluster on another one",
+        ));
+    }
+    Ok(())
 }

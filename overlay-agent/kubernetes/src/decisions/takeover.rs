@@ -26,8 +26,12 @@ pub enum Contact {
 impl Contact {
     /// Returns the silence after which the Node takes over. A manager goes first, because it can
     /// have a newer state than the saved one.
-    pub const fn takeover_delay(self) -> Duration {
+    ///
+    /// `has_failed` is set if this Node has changed the saved state in a takeover that then failed.
+    /// That change restarts every Node's silence, so the other Nodes must get the next turn.
+    pub const fn takeover_delay(self, has_failed: bool) -> Duration {
         Duration::from_secs(match self {
+            _ if has_failed => 70,
             Self::StrandedManager => 18,
             Self::Stranded => 22,
             // The leader's request to an API server that has failed can take 30 seconds.

@@ -1,6 +1,6 @@
 //! Derives the state of the Raft group from openraft's metrics.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 use openraft::{RaftMetrics, ServerState};
 use overlay_diagnostics::finding::Finding;
@@ -278,7 +278,10 @@ impl RaftLog {
         }
         // With a third manager that does not vote yet, another promotion would not help.
         // With a saved state, the remaining manager takes over.
-        if voters.len() == 2 && listed.len() <= 2 && self.context.setup.object_store.is_none() {
+        if voters.len() == 2
+            && listed.len() <= 2
+            && self.context.lacks_saved_state.load(Ordering::Relaxed)
+        {
             let text = format_args!(
                 "a cluster with two managers loses quorum when either one is down{REMEDY}use one \
                  or three managers: run `overlay node promote NODE` or `overlay node demote NODE`"

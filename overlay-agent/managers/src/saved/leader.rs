@@ -36,6 +36,8 @@ pub(crate) struct Journal {
     /// Held from saving a command until it is applied, so that the journal has the log's order.
     progress: Mutex<Progress>,
     is_superseded: AtomicBool,
+    /// Whether this manager has seen a copy that a takeover could use.
+    has_copy: AtomicBool,
 }
 
 #[derive(Default)]
@@ -62,7 +64,7 @@ impl ClusterManager {
         confirmed.map_err(|error| SaveError::Unavailable(Message::from_display(&error)))?;
         let progress = &mut *inner.journal.progress.lock().await;
         let result = inner.repair_saved_state(store, progress, mode).await;
-        inner.journal.record(progress, result)
+        inner.record_result(progress, result)
     }
 
     /// Returns whether this manager is a leader whose last attempt to save has found a newer state.
@@ -71,22 +73,31 @@ impl ClusterManager {
     }
 }
 
-impl Journal {
-    fn record(
+impl Inner {
+    fn record_result(
         &self,
         progress: &mut Progress,
         result: Result<(), SaveError>,
     ) -> Result<(), SaveError> {
+        let has_copy = self.journal.has_copy.load(Ordering::Relaxed);
+        let result = result.map_err(|error| match error {
+            // A takeover from the existing copy would lack the unsaved leases.
+            SaveError::Denied(reason) if has_copy => SaveError::Unavailable(reason),
+            error => error,
+        });
         progress.failure = result.clone().err().map(|error| (error, Instant::now()));
         // A failed request shows nothing about the saved version.
         if let Ok(()) | Err(SaveError::Superseded) = result {
-            self.is_superseded.store(result.is_err(), Ordering::Relaxed);
+            (self.journal.is_superseded).store(result.is_err(), Ordering::Relaxed);
+        }
+        if let Ok(()) | Err(SaveError::Denied(_) | SaveError::TooLarge(_)) = result {
+            self.context
+                .lacks_saved_state
+                .store(!has_copy, Ordering::Relaxed);
         }
         result
     }
-}
 
-impl Inner {
     /// Like [`Self::append`], but first saves the command if there is a store. If that fails, only the
     /// commands that [must be saved](must_be_saved) are refused.
     pub(crate) async fn save_and_append(
@@ -108,7 +119,7 @@ impl Inner {
                 if result == Err(SaveError::Conflict) {
                     result = self.save_command(store, progress, &proposal).await;
                 }
-                self.journal.record(progress, result)
+                self.record_result(progress, result)
             }
         };
         let refusal = match saved {
@@ -170,6 +181,7 @@ impl Inner {
             if let Some(mut writer) = Writer::open(store, cluster, current, false).await? {
                 writer.clear(store).await?;
             }
+            self.journal.has_copy.store(false, Ordering::Relaxed);
             progress.tip = Some((current, None));
             return Ok(());
         }
@@ -209,8 +221,9 @@ impl Inner {
         let current = self.with_log(|log| log.map(|it| (it.id(), it.version())));
         let (cluster, version) = current.ok_or(BackupError::Empty)?;
         let writer = Writer::open(store, cluster, version, may_create).await?;
-        let writer = writer.filter(|it| may_create || it.saved.head.snapshot.is_some());
+        let writer = writer.filter(|it| may_create || it.has_copy());
         let Some(mut writer) = writer else {
+            self.journal.has_copy.store(false, Ordering::Relaxed);
             return Ok((version, None));
         };
         Ok((self.write_snapshot(store, &mut writer).await?, Some(writer)))
@@ -230,7 +243,10 @@ impl Inner {
         }
         let mut rng =
             (self.rng()).map_err(|it| SaveError::Unavailable(Message::from_display(&it)))?;
-        writer.write_snapshot(store, &state, &mut rng).await?;
-        Ok(log.version())
+        let written = writer.write_snapshot(store, &state, &mut rng).await;
+        self.journal
+            .has_copy
+            .store(writer.has_copy(), Ordering::Relaxed);
+        written.map(|()| log.version())
     }
 }

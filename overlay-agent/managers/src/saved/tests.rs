@@ -19,6 +19,8 @@ pub struct MemoryStore(pub Mutex<Contents>);
 pub struct Contents {
     pub objects: BTreeMap<Object, (Revision, Vec<u8>)>,
     pub failure: Option<SaveError>,
+    /// The maximum number of objects.
+    pub quota: Option<usize>,
     pub requests: usize,
     pub written_bytes: usize,
     pub largest_object: usize,
@@ -64,6 +66,9 @@ impl ObjectStore for MemoryStore {
 
     fn ensure(&self, object: Object) -> StoreFuture<'_, Revision> {
         self.call(move |it| {
+            if !it.objects.contains_key(&object) && it.quota == Some(it.objects.len()) {
+                return Err(SaveError::Denied("no quota".into()));
+            }
             Ok(it
                 .objects
                 .entry(object)
@@ -255,7 +260,7 @@ async fn five_thousand_joins_stay_within_the_limits_of_the_api_server() {
                 .append(&store, version, (now(1), command.clone()))
                 .await
                 .unwrap();
-            fixture::apply(&mut state, 1, command);
+            state.apply(now(1), command).unwrap();
         }
         if [100, 4000, 5000].contains(&n) {
             let contents = store.0.lock();

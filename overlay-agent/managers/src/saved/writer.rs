@@ -58,12 +58,25 @@ impl Writer {
         Ok(Some(Self { saved, chunks }))
     }
 
-    /// Replaces the saved state with `state`.
-    ///
+    /// Replaces the saved state with `state`. If the store can never accept it, clears the saved state,
+    /// which would otherwise become arbitrarily old.
+    pub async fn write_snapshot(
+        &mut self,
+        store: &dyn ObjectStore,
+        state: &LogState,
+        rng: &mut StdRng,
+    ) -> Result<(), SaveError> {
+        let result = self.write_unused_bank(store, state, rng).await;
+        if let Err(SaveError::Denied(_) | SaveError::TooLarge(_)) = result {
+            self.clear(store).await?;
+        }
+        result
+    }
+
     /// A deposed leader may write to the same bank. Each writer therefore reads the chunks' revisions,
     /// then changes the head, and then writes the chunks. Of two overlapping writers, the earlier one
     /// can neither complete its snapshot nor overwrite a chunk of the later one.
-    pub async fn write_snapshot(
+    async fn write_unused_bank(
         &mut self,
         store: &dyn ObjectStore,
         state: &LogState,
@@ -74,7 +87,6 @@ impl Writer {
         let sealed = Backup::seal(state, log.time(), false, &key, rng)?;
         let fits = sealed.len() <= CHUNK_LEN * usize::from(MAX_CHUNKS);
         let Some(len) = u32::try_from(sealed.len()).ok().filter(|_| fits) else {
-            self.clear(store).await?;
             return Err(SaveError::TooLarge(sealed.len()));
         };
         let previous = self.saved.head.snapshot.as_ref();
@@ -114,11 +126,18 @@ impl Writer {
 
     /// Deletes the journal and the snapshot's key.
     pub async fn clear(&mut self, store: &dyn ObjectStore) -> Result<(), SaveError> {
-        self.saved.head.journal.clear();
-        match self.saved.head.snapshot.take() {
-            Some(_) => self.saved.write(store).await,
-            None => Ok(()),
+        if self.has_copy() {
+            let mut cleared = self.saved.clone();
+            (cleared.head.snapshot, cleared.head.journal) = (None, Vec::new());
+            cleared.write(store).await?;
+            self.saved = cleared;
         }
+        Ok(())
+    }
+
+    /// Returns whether a takeover could use the saved state.
+    pub const fn has_copy(&self) -> bool {
+        self.saved.head.snapshot.is_some()
     }
 
     /// Returns whether no other client has changed the head, or any object if `is_thorough` is set.

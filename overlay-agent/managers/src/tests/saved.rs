@@ -50,7 +50,7 @@ async fn every_command_is_saved_when_it_returns_even_under_a_new_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outage_stops_only_joins_and_leases_and_a_denial_stops_nothing() {
+async fn outage_or_denial_stops_only_joins_and_leases() {
     let (mut cluster, store) = saving_cluster().await;
     store.0.lock().failure = Some(SaveError::Unavailable("it is down".into()));
     let refused = cluster.try_propose(join(2)).await;
@@ -62,7 +62,7 @@ async fn outage_stops_only_joins_and_leases_and_a_denial_stops_nothing() {
 
     store.0.lock().failure = Some(SaveError::Denied("no quota".into()));
     save(&cluster, 1).await.unwrap_err();
-    cluster.propose(join(3)).await;
+    cluster.try_propose(join(3)).await.unwrap_err();
 
     store.0.lock().failure = None;
     tokio::time::sleep(Duration::from_millis(1100)).await;
@@ -94,6 +94,19 @@ async fn leader_repairs_a_reverted_or_deleted_copy_and_commits_nothing_after_a_t
     }
     assert_eq!(save(&cluster, 1).await, Err(SaveError::Superseded));
     assert!(cluster.nodes[&1].manager().state() == before);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quota_stops_no_join_and_never_leaves_an_outdated_copy() {
+    let (mut cluster, store) = saving_cluster().await;
+    store.0.lock().quota = Some(2);
+    for n in 10..40 {
+        cluster.propose(join(n)).await;
+        let saved = store.state().await;
+        assert!(saved.is_none_or(|it| it == cluster.nodes[&1].manager().state()));
+    }
+    assert!(store.state().await.is_none(), "no compaction");
     cluster.stop().await;
 }
 

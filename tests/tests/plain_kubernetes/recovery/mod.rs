@@ -57,6 +57,20 @@ fn hosted_cluster_outlives_two_managers_and_then_all_managers() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "it needs its own cluster for three minutes"]
+fn evicted_manager_does_not_return_with_a_restored_etcd() -> Result<()> {
+    use Operation::*;
+
+    Kubernetes::run(KubernetesRelease::Newest, HOSTS, |cluster| {
+        let mut world =
+            World::install(cluster, Layout::OneControlPlaneNode, &[DISABLE_ENCRYPTION])?;
+        world.step(&[BackUpEtcd])?;
+        world.step(&[EvictWhileOff(2), MakeEligible(3)])?;
+        world.step(&[Destroy(3), RestoreEtcd, Return(2), JoinControlPlane(4)])
+    })
+}
+
 /// `PROPTEST_RNG_SEED` selects the operations.
 pub fn run_random_steps(
     cluster: &mut Kubernetes,

@@ -51,6 +51,7 @@ pub enum Operation {
     Partition(u32),
     Heal(u32),
     MakeEligible(u32),
+    JoinControlPlane(u32),
     /// Does what a cloud controller does for lost machines.
     DeleteDeadNodes,
     /// If no running Node may be a manager, deletes the dead Nodes or adds a control-plane Node.
@@ -186,6 +187,7 @@ impl<'a> World<'a> {
                 self.cluster.set_partitioned(host, false)?;
             }
             Operation::MakeEligible(host) => self.label(host, ROLE_LABEL, "manager")?,
+            Operation::JoinControlPlane(host) => self.label(host, CONTROL_PLANE_LABEL, "")?,
             Operation::DeleteDeadNodes => {
                 for node in self.nodes()? {
                     let name = node["metadata"]["name"].as_str().context("no name")?;

@@ -168,12 +168,16 @@ pub(super) fn awaits_claims(log: &ClusterState, now: Timestamp) -> bool {
 }
 
 /// Returns whether a notice of the eviction of `node` counts without a valid signature. The saved
-/// state may predate the manager that signed it, and a needless eviction is the smaller harm.
+/// state may predate the manager that signed it, and a needless eviction is the smaller harm. Forged
+/// notices can evict each host only once.
 pub fn may_have_lost_eviction(log: &ClusterState, node: &NodeId, now: Timestamp) -> bool {
     let both = current_takeover(log).zip(log.member_list().get(node));
     both.is_some_and(|(takeover, member)| {
         let at = Timestamp::from_millis(takeover.at);
-        member.joined < at && now.since(at) < NOTICE_TIME && takeover.manager != Some(*node)
+        let mut evicted = log.member_list().evicted().values();
+        now.since(at) < NOTICE_TIME
+            && takeover.manager != Some(*node)
+            && !evicted.any(|it| it.name == member.name && it.at >= at)
     })
 }
 
@@ -185,7 +189,7 @@ mod tests {
     use crate::{
         identity::trust::MAX_ROOTS,
         replicated::{
-            fixtures::{applicant, apply, initial_state, join, node, now},
+            fixtures::{applicant, apply, initial_state, join, node, now, tokens},
             rejoin::RejoinWait,
         },
     };
@@ -264,21 +268,39 @@ mod tests {
     }
 
     #[test]
-    fn unverified_notices_count_for_an_hour_and_only_for_earlier_members() {
+    fn unverified_notices_count_for_an_hour_and_once_per_host() {
         let mut state = initial_state();
         join(&mut state, 2);
-        assert!(!may_have_lost_eviction(
-            state.cluster().unwrap(),
-            &node(2),
-            now(50)
-        ));
+        let counts = |state: &LogState, n, at| {
+            may_have_lost_eviction(state.cluster().unwrap(), &node(n), now(at))
+        };
+        assert!(!counts(&state, 2, 50));
         take(&mut state, 1, 100);
-        let log = state.cluster().unwrap();
-        let token = log.tokens().worker.hash(log.id());
-        let applicant = applicant(3);
-        apply(&mut state, 101, Command::Join { token, applicant });
-        let counts = |n, at| may_have_lost_eviction(state.cluster().unwrap(), &node(n), now(at));
-        assert_eq!([1, 2, 3].map(|n| counts(n, 200)), [false, true, false]);
-        assert!(!counts(2, 3700));
+        let join_as = |state: &mut LogState, n, name| {
+            let log = state.cluster().unwrap();
+            let token = log.tokens().worker.hash(log.id());
+            let applicant = JoinCandidate {
+                name: applicant(name).name,
+                ..applicant(n)
+            };
+            apply(state, 101, Command::Join { token, applicant });
+        };
+        // Node 3 may have joined and been evicted after the state was saved.
+        join_as(&mut state, 3, 3);
+        assert_eq!(
+            [1, 2, 3].map(|n| counts(&state, n, 200)),
+            [false, true, true]
+        );
+        assert!(!counts(&state, 2, 3700));
+        apply(
+            &mut state,
+            101,
+            Command::Evict {
+                node: node(2),
+                tokens: tokens(9),
+            },
+        );
+        join_as(&mut state, 4, 2);
+        assert!(!counts(&state, 4, 200));
     }
 }
