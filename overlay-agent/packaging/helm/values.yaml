@@ -12,7 +12,7 @@ imagePullSecrets: []
 #   k3s           k3s with --flannel-backend=none
 #   k3s-flannel   k3s that still runs its built-in flannel, during a migration
 #   rke2          RKE2 with `cni: none`
-# No preset has been run in a cluster.
+# Each preset is tested with the distribution's directories, but not with the distribution itself.
 preset: ""
 
 # Whether pod traffic between Nodes is encrypted. After the installation, you can only turn encryption on, and only
