@@ -29,6 +29,7 @@ mod encrypted_gateways;
 mod encrypted_host;
 mod encrypted_key_lifetime;
 mod encrypted_kubernetes;
+mod encrypted_kubernetes_suite;
 mod encrypted_lanes;
 mod encrypted_nat;
 mod encrypted_never_accepted;

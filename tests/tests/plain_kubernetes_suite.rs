@@ -21,13 +21,18 @@ type Group = (String, u32);
 
 /// Selects the `[Feature:NetworkPolicy]` specs whose text after "should" starts with `pattern`. The
 /// specs that need SCTP are in another context.
-fn policy_specs((pattern, count): (&str, u32)) -> Group {
+pub fn policy_specs((pattern, count): (&str, u32)) -> Group {
     let focus = format!("NetworkPolicy between server and client should ({pattern})");
     (focus, count)
 }
 
 /// Runs the groups in parallel, and checks that exactly the expected number of specs passes in each.
 fn run_specs(groups: &[Group]) -> Result<()> {
+    run_specs_with(&[DISABLE_ENCRYPTION], groups)
+}
+
+/// Like [`run_specs`], with the `changes` to the manifest.
+pub fn run_specs_with(changes: &[(&str, &str)], groups: &[Group]) -> Result<()> {
     Kubernetes::run(KubernetesRelease::Oldest, 1, |cluster| {
         cluster.run_pods_on_the_control_plane()?;
         for node in [1, 2] {
@@ -37,7 +42,7 @@ fn run_specs(groups: &[Group]) -> Result<()> {
                  $images tag docker.io/library/box:latest localhost/busybox:1.29 localhost/pause:3.2",
             )?;
         }
-        cluster.install(&[DISABLE_ENCRYPTION])?;
+        cluster.install(changes)?;
         cluster.apply(DNS_MANIFEST)?;
         cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
         let registries = [

@@ -199,8 +199,8 @@ pub fn start_node(
     release: KubernetesRelease,
     addresses: &str,
 ) -> Result<()> {
-    // The user-mode Linux kernels support few iptables matches.
-    let mode = if is_user_mode_linux() {
+    // The user-mode Linux kernels support few iptables matches, but the oldest release has no other mode.
+    let mode = if is_user_mode_linux() && release == KubernetesRelease::Newest {
         "nftables"
     } else {
         "iptables"

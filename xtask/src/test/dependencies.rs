@@ -129,7 +129,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["plain_kubernetes_suite"],
+        tests: &["plain_kubernetes_suite", "encrypted_kubernetes_suite"],
         prepare: |it| kubernetes::fetch(it, true),
         ..NONE
     },

@@ -146,10 +146,11 @@ const HOST_ONLY: [(&str, &[&str]); 2] = [
 
 /// The modules that need the newest kernel. Only that kernel has netkit, and system calls that are
 /// fast enough for Kubernetes, Ansible and Docker Swarm.
-pub const MODULES_FOR_NEWEST: [&str; 5] = [
+pub const MODULES_FOR_NEWEST: [&str; 6] = [
     "vm_netkit",
     "counted_bridge",
     "encrypted_kubernetes",
+    "encrypted_kubernetes_suite",
     "encrypted_ansible",
     "encrypted_docker_swarm",
 ];
