@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::{
     api_request,
-    decisions::takeover::{Contact, SUSPICION_DELAY, Silence},
+    decisions::takeover::{InactivityTimer, ManagerContact, SUSPICION_DELAY},
     informer::Consistency,
     membership::Membership,
     objects::LocalKubernetesNode,
@@ -33,9 +33,9 @@ struct LeaderWatch {
     /// The revision of the Lease at the last request, and the time of that request.
     lease: Option<(Option<Revision>, tokio::time::Instant)>,
     /// The revisions of the Lease and of the saved state.
-    silence: Silence<(Option<Revision>, Revision)>,
+    inactivity: InactivityTimer<(Option<Revision>, Revision)>,
     /// Whether the last request has found the Lease unchanged.
-    is_silent: bool,
+    is_inactive: bool,
     /// The revision of the saved state at this Node's last failed takeover.
     failed_at: Option<Revision>,
 }
@@ -46,7 +46,7 @@ impl Membership {
         loop {
             let result = self.take_over_if_due(&mut watch).await;
             self.is_takeover_pending.store(
-                !matches!(result, Ok(false)) && watch.is_silent,
+                !matches!(result, Ok(false)) && watch.is_inactive,
                 Ordering::Relaxed,
             );
             self.context.report("takeover", result.map(drop));
@@ -66,48 +66,48 @@ impl Membership {
             return Ok(false);
         };
         let is_recent = (watch.lease.as_ref()).is_some_and(|(_, at)| at.elapsed() < IDLE_INTERVAL);
-        if contact == Contact::Connected && is_recent && !watch.is_silent {
+        if contact == ManagerContact::Connected && is_recent && !watch.is_inactive {
             return Ok(false);
         }
         // Other tasks report an unreachable API server.
-        let Ok(Some((lease, saved))) = self.read_if_silent(watch).await else {
+        let Ok(Some((lease, saved))) = self.read_if_inactive(watch).await else {
             watch.failed_at = None;
-            watch.silence.reset();
+            watch.inactivity.reset();
             return Ok(false);
         };
-        let silence = watch
-            .silence
+        let inactivity = watch
+            .inactivity
             .observe((lease, saved.revision.clone()), self.context.now());
         let has_changed_head = (watch.failed_at.as_ref()).is_some_and(|it| *it != saved.revision);
-        if silence >= contact.takeover_delay(has_changed_head) {
+        if inactivity >= contact.takeover_delay(has_changed_head) {
             watch.failed_at = Some(saved.revision.clone());
             self.take_over(&own, saved).await?;
             *watch = LeaderWatch::default();
         }
-        Ok(silence >= SUSPICION_DELAY)
+        Ok(inactivity >= SUSPICION_DELAY)
     }
 
     /// Returns `None` while the node is stopped or evicted.
-    fn contact(&self) -> Option<Contact> {
+    fn contact(&self) -> Option<ManagerContact> {
         let agent = &self.context.agent;
         let is_stranded = agent.index_if_managers_lost().is_some() || agent.is_superseded();
         match agent.current.membership_state() {
-            MembershipState::NotMember => Some(Contact::Stranded),
-            MembershipState::Member { .. } if !is_stranded => Some(Contact::Connected),
+            MembershipState::NotMember => Some(ManagerContact::Stranded),
+            MembershipState::Member { .. } if !is_stranded => Some(ManagerContact::Connected),
             MembershipState::Member {
                 is_manager: true, ..
-            } => Some(Contact::StrandedManager),
-            MembershipState::Member { .. } => Some(Contact::Stranded),
+            } => Some(ManagerContact::StrandedManager),
+            MembershipState::Member { .. } => Some(ManagerContact::Stranded),
             MembershipState::Evicted | MembershipState::Stopped => None,
         }
     }
 
     /// Returns the Lease's revision and the saved state, if the Lease is unchanged since the last call.
-    async fn read_if_silent(
+    async fn read_if_inactive(
         &self,
         watch: &mut LeaderWatch,
     ) -> Result<Option<(Option<Revision>, SavedState)>> {
-        watch.is_silent = false;
+        watch.is_inactive = false;
         let lease = self.secret.lease_revision().await?;
         let previous = watch
             .lease
@@ -116,7 +116,7 @@ impl Membership {
             return Ok(None);
         }
         let saved = self.saved_state().await?;
-        watch.is_silent = saved.is_some();
+        watch.is_inactive = saved.is_some();
         Ok(saved.map(|it| (lease, it)))
     }
 

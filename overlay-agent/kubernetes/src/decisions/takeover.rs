@@ -9,12 +9,12 @@ use overlay_primitives::time::Instant;
 
 /// Interval at which the leader renews the Lease.
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(5);
-/// After this silence, the leader has missed a renewal. Its managers are then not worth contacting.
+/// After this inactivity, the leader has missed a renewal. Its managers are then not worth contacting.
 pub const SUSPICION_DELAY: Duration = Duration::from_secs(12);
 
-/// What a Node that may be a manager knows about the current managers.
+/// The contact between the current managers and a Node that may take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Contact {
+pub enum ManagerContact {
     /// The Node is a manager without a quorum, or its state is outdated.
     StrandedManager,
     /// The Node reaches no working manager.
@@ -23,12 +23,12 @@ pub enum Contact {
     Connected,
 }
 
-impl Contact {
-    /// Returns the silence after which the Node takes over. A manager goes first, because it can
+impl ManagerContact {
+    /// Returns the inactivity after which the Node takes over. A manager goes first, because it can
     /// have a newer state than the saved one.
     ///
     /// `has_failed` is set if this Node has changed the saved state in a takeover that then failed.
-    /// That change restarts every Node's silence, so the other Nodes must get the next turn.
+    /// That change restarts every Node's timer, so the other Nodes must get the next turn.
     pub const fn takeover_delay(self, has_failed: bool) -> Duration {
         Duration::from_secs(match self {
             _ if has_failed => 70,
@@ -42,9 +42,9 @@ impl Contact {
 
 /// Measures how long the leader's objects have been unchanged, on this host's clock.
 #[derive(Debug, Default)]
-pub struct Silence<T>(Option<(T, Instant)>);
+pub struct InactivityTimer<T>(Option<(T, Instant)>);
 
-impl<T: PartialEq> Silence<T> {
+impl<T: PartialEq> InactivityTimer<T> {
     /// Records the objects' `revisions`, and returns for how long this host has seen them.
     pub fn observe(&mut self, revisions: T, now: Instant) -> Duration {
         self.0.take_if(|(known, _)| *known != revisions);
@@ -62,16 +62,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn change_or_outage_restarts_the_silence() {
-        let mut silence = Silence::default();
-        let observe = |silence: &mut Silence<u8>, revision, at| {
-            silence
+    fn change_or_outage_restarts_the_inactivity() {
+        let mut inactivity = InactivityTimer::default();
+        let observe = |inactivity: &mut InactivityTimer<u8>, revision, at| {
+            inactivity
                 .observe(revision, Instant::from_start(Duration::from_secs(at)))
                 .as_secs()
         };
-        let seen = [(1, 0), (1, 9), (2, 10), (2, 25)].map(|(it, at)| observe(&mut silence, it, at));
+        let seen =
+            [(1, 0), (1, 9), (2, 10), (2, 25)].map(|(it, at)| observe(&mut inactivity, it, at));
         assert_eq!(seen, [0, 9, 0, 15]);
-        silence.reset();
-        assert_eq!(observe(&mut silence, 2, 100), 0);
+        inactivity.reset();
+        assert_eq!(observe(&mut inactivity, 2, 100), 0);
     }
 }
