@@ -217,6 +217,10 @@ pub fn start_node(
         machine.shell(UML_KUBELET_WORKAROUNDS)?;
     }
     let remote = match release {
+        // The upstream suite's probes have one second, which is too short for the guest.
+        KubernetesRelease::Oldest if is_user_mode_linux() => {
+            "--container-runtime=remote --feature-gates=ExecProbeTimeout=false"
+        }
         KubernetesRelease::Oldest => "--container-runtime=remote",
         KubernetesRelease::Newest => "",
     };
