@@ -34,6 +34,8 @@ const STATE_ENTRIES: &[&str] = &[
     "used-keys-of-epochs-before",
 ];
 
+// `pod-endpoints.json` is kept. A new installation needs it to report the pods that lost their
+// interfaces.
 const RUN_ENTRIES: &[&str] = &[
     "bpf-sys-fs-bpf-overlay.lock",
     "capture.lock",
@@ -45,7 +47,6 @@ const RUN_ENTRIES: &[&str] = &[
     "gone",
     "kubernetes/manager-token",
     "no-network-policies",
-    "pod-endpoints.json",
     "policies.json",
     "readiness.json",
     "readiness.sock",

@@ -42,7 +42,8 @@ fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
             ))?;
             let left = cluster.host(node)?.shell(
                 "(ip link; ip rule; ip route show table all; nft list ruleset; iptables-save; ip6tables-save
-                  find /etc/cni /opt/cni/bin/ /var/lib /run /sys/fs/bpf -maxdepth 2) 2>&1 |
+                  find /etc/cni /opt/cni/bin/ /var/lib /run /sys/fs/bpf -maxdepth 2 |
+                  grep -vxE '/run/overlay(/pod-endpoints.json)?') 2>&1 |
                  grep -E 'ovl|overlay($|[_/ ])|bwp|unreachable 10' || true",
             )?;
             ensure!(left.is_empty(), "node {node}: {left}\n{output}");
@@ -71,7 +72,11 @@ fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
         }
         let address = check_pods_connect(cluster, "third")?;
         ensure!(address.starts_with("10.42."), "{address}");
-        Ok(())
+        wait_until(|| {
+            let events = cluster.kubectl("get events --field-selector reason=PodDisconnected")?;
+            ensure!(events.contains("pod/first"), "{events}");
+            Ok(())
+        })
     })
 }
 
