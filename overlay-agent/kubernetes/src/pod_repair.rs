@@ -45,6 +45,8 @@ pub(super) struct PodRepair {
     context: Arc<Context>,
     identities: Arc<PodIdentities>,
     path: PathBuf,
+    /// The attached and the lost endpoints, as in the file.
+    known: Mutex<Vec<PodEndpoint>>,
     /// The endpoints to attach again.
     lost: Mutex<Vec<PodEndpoint>>,
     /// The endpoint that is being attached. The node already lists it, but may still roll it back.
@@ -57,6 +59,7 @@ impl PodRepair {
             context: identities.context.clone(),
             identities,
             path: run_directory.join(FILE_NAME),
+            known: Mutex::default(),
             lost: Mutex::default(),
             attaching: Mutex::default(),
         }
@@ -72,12 +75,12 @@ impl PodRepair {
         let stored = stored.inspect_err(|error| {
             tracing::warn!(%error, "ignoring the stored endpoints of the pods");
         });
-        let mut known: Vec<PodEndpoint> = stored.ok().flatten().unwrap_or_default();
+        *self.known.lock() = stored.ok().flatten().unwrap_or_default();
         let mut tracker = DisconnectionTracker::default();
         loop {
             let mut result = Ok(());
             if let Some((member, attached)) = self.context.agent.member_endpoints() {
-                self.update_known(&mut known, member, &attached);
+                self.update_known(member, &attached);
                 result = self.report_disconnected(&mut tracker, &attached);
             } else {
                 tracker = DisconnectionTracker::default();
@@ -87,12 +90,8 @@ impl PodRepair {
         }
     }
 
-    fn update_known(
-        &self,
-        known: &mut Vec<PodEndpoint>,
-        member: NodeId,
-        attached: &[AttachedEndpoint],
-    ) {
+    fn update_known(&self, member: NodeId, attached: &[AttachedEndpoint]) {
+        let mut known = self.known.lock();
         let of_pods = attached
             .iter()
             .filter(|it| pod_of(&it.endpoint.labels).is_some());
@@ -107,7 +106,7 @@ impl PodRepair {
         if let Some(attaching) = &*self.attaching.lock() {
             current.retain(|it| !it.is_same_interface(attaching));
         }
-        let mut lost = lost_endpoints(known, member, &current);
+        let mut lost = lost_endpoints(&known, member, &current);
         lost.retain(has_netns);
         self.lost.lock().clone_from(&lost);
         current.extend(lost);
@@ -187,7 +186,7 @@ impl PodRepair {
                 *self.attaching.lock() = None;
                 match attached {
                     Ok(()) => {
-                        self.lost.lock().retain(|it| it != record);
+                        self.record_repair(record);
                         tracing::info!(endpoint = %name, "restored the interface of a running pod");
                     }
                     Err(error) => {
@@ -201,6 +200,16 @@ impl PodRepair {
                 false => POLL_INTERVAL,
             };
             sleep(pause).await;
+        }
+    }
+
+    /// Replaces the record of the earlier membership at once. While that record exists, an endpoint
+    /// that an administrator detaches counts as lost, and would be attached again.
+    fn record_repair(&self, repaired: &PodEndpoint) {
+        self.known.lock().retain(|it| it != repaired);
+        self.lost.lock().retain(|it| it != repaired);
+        if let Some((member, attached)) = self.context.agent.member_endpoints() {
+            self.update_known(member, &attached);
         }
     }
 
