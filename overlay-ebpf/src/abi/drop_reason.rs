@@ -135,6 +135,8 @@ reasons! {
     GsoUnsafe = 48, "large (GSO) packet not split before IPsec";
     /// An IPsec key has encrypted a multiple of 2^32 packets, and Linux would have reused a nonce for one segment of this large packet (GSO). Running agents replace a key long before this point.
     SequenceWrap = 49, "large (GSO) packet at a wrap of the ESP sequence number";
+    /// Another node requested that this relay forward a packet, but the sender or the receiver is not a member that the relay reaches directly. A few such packets are normal while a node starts or changes its address.
+    NotRelayed = 50, "relay has no direct path to one of the two nodes";
 }
 
 /// The point in a packet's path at which it was dropped.

@@ -71,7 +71,7 @@ pub struct AddressKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 pub struct Address {
     pub mac: [u8; 6],
-    /// [`Self::BACKEND`], or zeroes.
+    /// [`Self::BACKEND`], [`Self::HOST_LAN`], or zeroes.
     pub reserved: [u8; 2],
 }
 
@@ -79,6 +79,8 @@ impl Address {
     /// Value of `reserved` for the address of a service's backend, whether or not it is ready.
     /// Direct connections to such an address are checked for collisions with service connections.
     pub const BACKEND: [u8; 2] = [1, 0];
+    /// In `prefixes`, marks a subnet that this host's gateway owns.
+    pub const HOST_LAN: [u8; 2] = [0, 1];
 }
 
 /// Key of the `prefixes` LPM trie. The endpoint in the entry's [`Address`] may send from any

@@ -28,6 +28,7 @@ pub mod policy_tracking;
 pub mod port_range;
 mod queued_devices;
 pub mod recent;
+mod relay_link;
 mod report_usage;
 pub mod security_association;
 pub mod service;
@@ -68,6 +69,7 @@ pub use policy_tracking::{
 pub use port_range::PortRangeKey;
 pub use queued_devices::QueuedDevices;
 pub use recent::{RecentTuples, Record};
+pub use relay_link::RelayLink;
 pub use report_usage::{ReportTable, ReportUser};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
 pub use service::{BackendKey, BackendStatsKey, GATEWAY_MAC, Ip, SERVICE_MAC, Service, ServiceKey};
@@ -98,6 +100,7 @@ pub mod map {
     pub const PEERS: &str = "peers";
     pub const VTEPS: &str = "vteps";
     pub const UDP_PATHS: &str = "udp_paths";
+    pub const RELAY_LINKS: &str = "relay_links";
     pub const MEMBERSHIPS: &str = "memberships";
     pub const FLOOD_LISTS: &str = "flood_lists";
     pub const SAS: &str = "sas";
@@ -156,7 +159,7 @@ pub mod map {
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 65] = [
+    pub const ALL: [&str; 66] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -201,6 +204,7 @@ pub mod map {
         FLOOD_LISTS,
         FLOW_LEASE,
         UDP_PATHS,
+        RELAY_LINKS,
         QUEUED_DEVICES,
         HOP_TAIL,
         HOST_FRAGMENTS,

@@ -61,6 +61,8 @@ impl PolicyPeer {
     /// The address belongs to another node's gateway. The class has the blocks that contain that
     /// node's underlay address, and applies only to ingress rules.
     pub const OTHER_NODE: u64 = 4;
+    /// The address belongs to this host, and a policy selects the host's gateway.
+    pub const FILTERED_HOST: u64 = 8;
     /// Initial capacity of `policy_peers`.
     pub const INITIAL_CAPACITY: usize = 32_768;
 }

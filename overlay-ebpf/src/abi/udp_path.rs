@@ -2,6 +2,8 @@
 
 use bytemuck::{Pod, Zeroable};
 
+use crate::packet::{relay, udp};
+
 /// Value of the `udp_paths` map. The key is the peer's VTEP, which is the destination of its SAs.
 ///
 /// The UDP header is added after encryption, so a change of this entry needs no new SA.
@@ -15,6 +17,7 @@ pub struct UdpPath {
     /// The source port of SA lane 0, in host byte order.
     pub source_port: u16,
     /// The bits of the SA lane that are added to the source port. 0 selects one port for all lanes.
+    /// The bits from [`Self::RELAY_SHIFT`] upwards hold [`Self::relay`].
     pub lane_mask: u32,
     /// If not 0, NAT can change the peer's source address. Its packets are then accepted from any
     /// address, and get this mark, which the host's firewall accepts.
@@ -25,6 +28,24 @@ impl UdpPath {
     /// Length of the inner IP packet of a probe that stays native ESP although the peer has a
     /// path in UDP. Such probes detect that ESP passes again.
     pub const NATIVE_PROBE_LEN: u32 = 40;
+
+    pub const RELAY_SHIFT: u32 = 4;
+
+    /// Returns the node index of the relay through which the peer is reached, or 0 for a direct path.
+    #[inline(always)]
+    pub const fn relay(&self) -> u32 {
+        self.lane_mask >> Self::RELAY_SHIFT
+    }
+
+    /// Returns the number of bytes that are inserted before the ESP header.
+    pub const fn overhead(&self) -> u32 {
+        let relay = if self.relay() == 0 {
+            0
+        } else {
+            relay::HEADER_LEN
+        };
+        (udp::HEADER_LEN + relay) as u32
+    }
 
     /// Returns the UDP source port for the SA with this SPI.
     #[inline(always)]

@@ -35,6 +35,7 @@ pub mod mtu;
 pub mod ndp;
 pub mod outer;
 pub mod policy_tuple;
+pub mod relay;
 pub mod segment;
 pub mod tcp;
 pub mod tuple;

@@ -23,8 +23,8 @@ use overlay_ebpf::abi::{
     PacketCount, Peer, PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey,
     PolicyOwners, PolicyPacket, PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState,
     PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices, Quota, REFUSALS_LEN, ReceivedFlow,
-    RecentTuples, ReportUser, SecurityAssociation, SecurityAssociationKey, SentFlow, Service,
-    ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
+    RecentTuples, RelayLink, ReportUser, SecurityAssociation, SecurityAssociationKey, SentFlow,
+    Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
 };
 
 use super::mac::{SERVICE_MAC_WORDS, mac_eq, mac_words};
@@ -149,6 +149,8 @@ static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, NO_PREALLOC> = HashMap::n
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
 #[btf_map(name = "udp_paths")]
 static UDP_PATHS: HashMap<VtepKey, UdpPath, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "relay_links")]
+static RELAY_LINKS: HashMap<PeerKey, RelayLink, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "queued_devices")]
 static QUEUED_DEVICES: Array<QueuedDevices, 1> = Array::new();
 #[btf_map(name = "hop_tail")]
@@ -456,6 +458,7 @@ lookup!(flood_target, FLOOD_LISTS, FloodKey => FloodTarget);
 lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation);
 lookup!(vtep_by_key, VTEPS, VtepKey => Vtep);
 lookup!(udp_path, UDP_PATHS, VtepKey => UdpPath);
+lookup!(relay_link, RELAY_LINKS, PeerKey => RelayLink);
 lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 lookup!(policy_target, POLICY_TARGETS, EndpointKey => PolicyTarget);
 lookup!(policy_peer, POLICY_PEERS, AddressKey => PolicyPeer);

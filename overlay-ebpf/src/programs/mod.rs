@@ -12,6 +12,7 @@
 //! - [`service`] load-balances connections, which it tracks in [`connection_table`], [`recent`]
 //!   and [`device_flags`].
 //! - [`udp_tx`] wraps ESP in UDP for the peers that need it, and [`udp_rx`] unwraps it.
+//! - [`relay`] carries ESP through a third node, for a pair without a direct path.
 //! - [`detour`] lets [`reentry`] check that the kernel has encrypted a packet.
 //! - [`host_datagram`] lets the host's own fragments pass [`underlay_audit`].
 //! - [`policy`] enforces network policies, and [`bridge`] extends them to Docker's bridge.
@@ -41,6 +42,7 @@ mod peer_datagram;
 mod policy;
 mod recent;
 pub mod reentry;
+mod relay;
 pub mod report;
 mod report_quota;
 pub mod rx_cache;

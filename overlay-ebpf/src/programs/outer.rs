@@ -79,7 +79,7 @@ pub enum Class {
 pub const MIN_ESP_IN_UDP_LEN: u16 = 8 + 8;
 
 /// The node index whose SPIs equal the first four bytes of a gossip datagram.
-const GOSSIP_LIKE_INDEX: u32 = 0x0100_0000 >> 12;
+pub const GOSSIP_LIKE_INDEX: u32 = 0x0100_0000 >> 12;
 
 /// Classifies a packet that starts with an Ethernet header. `length` is the length of the whole
 /// packet. For [`Class::Vxlan`], fills in `outer`, which must start with its default value.

@@ -28,7 +28,7 @@ use overlay_ebpf::{
 use super::{
     TC_CONTINUE, detour,
     frame::{self, Frame, SkBuffFields as _},
-    maps, origin, outer,
+    maps, origin, outer, relay,
     subprog::{Status, scratch_mut},
     words,
 };
@@ -62,7 +62,11 @@ pub fn leave(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     let tail = maps::hop_tail(0).ok_or(DropReason::NotConfigured)?;
     // A packet must not overtake the segments that are still waiting behind `ovl-hop`.
     if ctx.gso_size() == 0 && *tail == 0 && !detour::may_skip_encryption(ctx) {
-        return wrap(ctx).map(|()| TC_CONTINUE);
+        match wrap(ctx) {
+            // A packet for a relay may leave through another device, so it must be encrypted first.
+            Err(DropReason::NotRelayed) => {}
+            wrapped => return wrapped.map(|()| TC_CONTINUE),
+        }
     }
     let first = esp_header(ctx).ok_or(DropReason::TooShort)?;
     *tail = first.id_of_last(if ctx.gso_size() == 0 {
@@ -84,8 +88,10 @@ pub fn send(ctx: &TcContext) -> Result<i32, DropReason> {
         *tail = 0;
     }
     let mark = ctx.mark();
-    wrap(ctx)?;
-    Ok(detour::redirect_back(mark))
+    match wrap(ctx) {
+        Err(DropReason::NotRelayed) => Ok(relay::send_to_relay(ctx.skb.skb)),
+        wrapped => wrapped.map(|()| detour::redirect_back(mark)),
+    }
 }
 
 #[inline(always)]
@@ -106,7 +112,8 @@ pub fn esp_bytes<const N: usize>(
     }
 }
 
-/// Inserts the UDP header, and tags the packet as ready to leave.
+/// Inserts the UDP header, and tags the packet as ready to leave. If the peer is reached through a
+/// relay, leaves the packet unchanged and fails with [`DropReason::NotRelayed`].
 #[inline(always)]
 fn wrap(ctx: &TcContext) -> Result<(), DropReason> {
     let mut reason = DropReason::EncapFailed;
@@ -142,6 +149,15 @@ extern "C" fn add_udp_header(skb: *mut __sk_buff, reason: *mut DropReason) -> St
 }
 
 #[inline(always)]
+fn direct_path(vtep: &VtepKey) -> Result<&'static UdpPath, DropReason> {
+    match maps::udp_path(vtep) {
+        Some(path) if path.relay() == 0 => Ok(path),
+        Some(_) => Err(DropReason::NotRelayed),
+        None => Err(DropReason::NoPeer),
+    }
+}
+
+#[inline(always)]
 fn wrap_ipv4(ctx: &TcContext, lacks_trailer: bool) -> Result<(), DropReason> {
     let header = ctx.bytes(L3).ok_or(DropReason::TooShort)?;
     let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
@@ -149,7 +165,7 @@ fn wrap_ipv4(ctx: &TcContext, lacks_trailer: bool) -> Result<(), DropReason> {
         return Err(DropReason::UnderlayFragment);
     }
     let address = words::mapped(ip.destination).bytes;
-    let path = maps::udp_path(&VtepKey { address }).ok_or(DropReason::NoPeer)?;
+    let path = direct_path(&VtepKey { address })?;
     let esp_len = ip.total_len.wrapping_sub(ipv4::HEADER_LEN as u16);
     let udp = udp_header::<V4_L4>(ctx, path, esp_len, lacks_trailer)?;
     let mut new = *header;
@@ -167,7 +183,7 @@ fn wrap_ipv6(ctx: &TcContext, lacks_trailer: bool) -> Result<(), DropReason> {
         return Err(DropReason::UnderlayFragment);
     }
     let [_, destination] = outer::ipv6_addresses(header);
-    let path = maps::udp_path(bytemuck::cast_ref(destination)).ok_or(DropReason::NoPeer)?;
+    let path = direct_path(bytemuck::cast_ref(destination))?;
     let esp_len = bytes::be16::<4, _>(header);
     let udp = udp_header::<V6_L4>(ctx, path, esp_len, lacks_trailer)?;
     let mut new = *header;

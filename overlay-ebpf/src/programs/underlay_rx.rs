@@ -1,6 +1,6 @@
 //! The program at TC ingress of an underlay device, which runs after GRO. It decapsulates the
 //! packets of plain networks. It also removes the UDP header from ESP in UDP, so that the IP stack
-//! sees native ESP.
+//! sees native ESP. On a relay, it forwards the datagrams of other nodes.
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::abi::Direction;
@@ -11,6 +11,7 @@ use super::{
     maps,
     outer::{self, Class, Outer},
     peer_datagram::allow_fragmentation,
+    relay,
     report::Drop,
     rx_cache::{self, CacheLookup},
     udp_rx,
@@ -38,6 +39,7 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     match outer::classify(ctx, config, ctx.len(), &mut outer).map_err(drop)? {
         Class::Vxlan => {}
         Class::Esp => return Ok(TC_CONTINUE),
+        Class::Foreign if relay::is_relayed(ctx) => return Ok(relay::receive_relayed(ctx.skb.skb)),
         Class::Foreign => return Ok(allow_fragmentation(ctx.skb.skb)),
         Class::EspInUdp => return Ok(udp_rx::receive_esp_in_udp(ctx.skb.skb, config)),
     }

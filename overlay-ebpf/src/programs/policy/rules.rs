@@ -2,11 +2,11 @@
 
 use overlay_ebpf::{
     abi::{
-        EndpointKey, GATEWAY_MAC, Ip, LocalPortKey, Location, PolicyClassKey,
+        Address, EndpointKey, GATEWAY_MAC, Ip, LocalPortKey, Location, PolicyClassKey,
         PolicyConnection as Flags, PolicyPacket, PolicyPeer, PolicyRule, PolicyRuleKey,
         PolicyTarget, PrefixKey,
     },
-    packet::policy_tuple::PolicyTuple,
+    packet::{ndp, policy_tuple::PolicyTuple},
 };
 
 use crate::programs::{
@@ -46,6 +46,9 @@ pub extern "C" fn load_target() -> Target {
     let Some(target) = maps::policy_target(&packet.denial.endpoint) else {
         return Target::NotSelected;
     };
+    if [a, b] == GATEWAY_MAC && is_gateway_transit().is_true() {
+        return Target::NotSelected;
+    }
     words::copy(target, &mut packet.target);
     if packet.flags & Flags::BRIDGE != 0 && packet.target.flags & PolicyTarget::ENFORCE_HOST == 0 {
         packet.target.flags |= PolicyTarget::AUDIT;
@@ -60,6 +63,28 @@ pub extern "C" fn load_target() -> Target {
         true => Target::Selected,
         false => Target::Unknown,
     }
+}
+
+/// Global function that checks whether a gateway only forwards the packet for a container, as egress
+/// or for a published port. The policies of the host do not apply to such a packet.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_gateway_transit() -> Bool {
+    let Some(packet) = maps::policy_packet(0) else {
+        return Bool::False;
+    };
+    let address = packet.tuple.ends[PolicyTuple::LOCAL].address.bytes;
+    if packet.tuple.form & (PolicyTuple::NOT_IP | PolicyTuple::MULTICAST) != 0
+        || ndp::is_link_local(address)
+    {
+        return Bool::False;
+    }
+    set_key_to::<{ PolicyTuple::LOCAL }>(packet);
+    Bool::from(
+        !has_peer_flag(packet, PolicyPeer::FILTERED_HOST)
+            && maps::owner(&packet.peer_key)
+                .is_none_or(|it| it.reserved[1] != Address::HOST_LAN[1]),
+    )
 }
 
 /// Global function that checks whether a sent frame's destination MAC leads to its destination IP
@@ -134,7 +159,12 @@ const fn is_group(address: &Ip, is_ipv6: bool) -> bool {
 
 #[inline(always)]
 fn set_peer_key(packet: &mut PolicyPacket) {
-    let from: &[u32; 4] = bytemuck::cast_ref(&packet.tuple.ends[PolicyTuple::REMOTE].address);
+    set_key_to::<{ PolicyTuple::REMOTE }>(packet);
+}
+
+#[inline(always)]
+fn set_key_to<const END: usize>(packet: &mut PolicyPacket) {
+    let from: &[u32; 4] = bytemuck::cast_ref(&packet.tuple.ends[END].address);
     let to: &mut [u32; 6] = bytemuck::cast_mut(&mut packet.peer_key);
     [to[2], to[3], to[4], to[5]] = *from;
 }
