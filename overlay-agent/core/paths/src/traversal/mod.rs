@@ -7,6 +7,7 @@
 //! - [`message`] defines the authenticated probes.
 //! - `peer` selects one peer's address, and `fallback` its transport.
 //! - `punch` schedules the probes between two hidden nodes, and `names` caches DNS lookups.
+//! - `relay` selects a third node for a pair without a direct path.
 //! - `machine` runs them for all peers, and derives the [`PeerRoute`]s.
 
 mod addresses;
@@ -19,6 +20,7 @@ pub mod message;
 mod names;
 mod peer;
 mod punch;
+mod relay;
 mod route;
 mod stored;
 #[cfg(test)]
@@ -27,7 +29,8 @@ mod tests;
 pub use self::{
     addresses::NodeAddresses,
     host_port::{HostPort, HostPortError},
-    machine::{OutgoingProbe, Traversal, TraversalConfig},
+    machine::{Delivery, OutgoingProbe, Traversal, TraversalConfig},
+    relay::{RelayedRoute, Relays, relayed_address},
     route::{PeerRoute, RouteReason, Transport, TransportPolicy, is_stand_in, stand_in_vtep},
     stored::StoredRoutes,
 };

@@ -41,6 +41,8 @@ const ROUNDS_UNTIL_IPV6: u8 = 4;
 pub(super) struct Selection {
     pub address: SocketAddr,
     pub is_translated: bool,
+    /// See [`PeerRoute::avoids_uplink`].
+    pub avoids_uplink: bool,
 }
 
 impl Selection {
@@ -141,6 +143,7 @@ impl PeerSearch {
             selected: (route.address).map(|address| Selection {
                 address,
                 is_translated,
+                avoids_uplink: route.avoids_uplink,
             }),
             is_unreachable: route.address.is_none(),
             fallback: Fallback::restored(route.reason),
@@ -180,6 +183,16 @@ impl PeerSearch {
 
     const fn is_failing(&self) -> bool {
         self.selected.is_none() || self.misses >= 2
+    }
+
+    /// Whether the selected address has responded to this agent process, and has not failed since.
+    pub const fn is_confirmed(&self) -> bool {
+        self.last_reply.is_some() && !self.is_silent && !self.is_failing()
+    }
+
+    /// Whether no address has responded for 2 s.
+    pub const fn is_lost(&self) -> bool {
+        self.is_silent || (self.selected.is_none() && self.misses > 3)
     }
 
     /// Whether the tunnels must use IPv6, although both nodes have an IPv4 address.
@@ -410,6 +423,7 @@ mod tests {
         let [v4, v6] = ["192.0.2.2:7790", "[2001:db8::2]:7790"].map(|it| Selection {
             address: it.parse().unwrap(),
             is_translated: false,
+            avoids_uplink: false,
         });
         for (replies, is_ipv6_only) in [(&[5000][..], false), (&[5000, 5501], true)] {
             let mut search = PeerSearch::new(at(0));

@@ -1,8 +1,8 @@
 //! Describes how this node reaches a peer, and why it chose that way.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
-use overlay_ebpf::abi::PeerIndex;
+pub use overlay_dataplane::stand_in::{is_stand_in, stand_in_vtep};
 use serde::{Deserialize, Serialize};
 
 /// The operator's choice of the transport for the encrypted traffic that a host sends.
@@ -76,6 +76,9 @@ pub struct PeerRoute {
     /// path.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ipv6_only: bool,
+    /// Whether the host has an uplink, but reaches this translated address from its VTEP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub avoids_uplink: bool,
 }
 
 impl PeerRoute {
@@ -85,6 +88,7 @@ impl PeerRoute {
         reason: RouteReason::NoPath,
         spreads_lanes: false,
         is_ipv6_only: false,
+        avoids_uplink: false,
     };
 
     /// The route to a peer that needs no special treatment.
@@ -95,31 +99,12 @@ impl PeerRoute {
             reason: RouteReason::Direct,
             spreads_lanes: false,
             is_ipv6_only: false,
+            avoids_uplink: false,
         }
     }
 
     /// Returns the peer's address if the route crosses NAT.
     pub fn translated_address(&self) -> Option<SocketAddr> {
         self.address.filter(|_| self.reason == RouteReason::Nat)
-    }
-}
-
-/// Returns the VTEP that stands in for a peer behind NAT, in the IP family of `address`.
-///
-/// The kernel finds an SA by its destination, and several peers can share a public address or
-/// change it. The stand-in is unique and stable, and never appears on the wire. It comes from
-/// 240.0.0.0/4 (reserved, RFC 1112) or 100::/64 (discard-only, RFC 6666).
-pub fn stand_in_vtep(peer: PeerIndex, address: IpAddr) -> IpAddr {
-    match address {
-        IpAddr::V4(_) => Ipv4Addr::from_bits(0xf000_0000 | peer.get()).into(),
-        IpAddr::V6(_) => Ipv6Addr::from_bits(0x100 << 112 | u128::from(peer.get())).into(),
-    }
-}
-
-/// Whether `address` is in the range of [`stand_in_vtep`].
-pub const fn is_stand_in(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => v4.to_bits() >> 28 == 0xf,
-        IpAddr::V6(v6) => v6.to_bits() >> 64 == 0x100 << 48,
     }
 }

@@ -7,7 +7,7 @@ use overlay_cluster::id::NodeId;
 use overlay_primitives::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
-use super::{HostPort, PeerRoute, RouteReason};
+use super::{HostPort, PeerRoute, RelayedRoute, RouteReason};
 
 /// Maximum number of stored addresses and names through which a node has joined.
 const MAX_JOIN_HOSTS: usize = 16;
@@ -17,6 +17,9 @@ const MAX_JOIN_HOSTS: usize = 16;
 pub struct StoredRoutes {
     /// The routes that differ from [`PeerRoute::direct`].
     pub routes: SharedMap<NodeId, PeerRoute>,
+    /// The peers that this node reaches through a relay. `routes` describes their direct paths.
+    #[serde(skip_serializing_if = "SharedMap::is_empty")]
+    pub relayed: SharedMap<NodeId, RelayedRoute>,
     /// The IP address at which each peer has seen this node, if it is not this host's own.
     pub observed: SharedMap<NodeId, IpAddr>,
     /// The only join address that release 0.5 stored. It moves to `join_hosts`.

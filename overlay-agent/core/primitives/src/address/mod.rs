@@ -9,5 +9,6 @@ pub mod port;
 pub mod port_range;
 pub mod resolver;
 pub mod runs;
+pub mod scope;
 pub mod service_port;
 pub mod subnet;

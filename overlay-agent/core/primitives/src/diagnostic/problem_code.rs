@@ -74,6 +74,9 @@ super::code::codes! {
         XFRM_DISABLED = "xfrm_disabled", Node, "The `disable_xfrm` sysctl turns off IPsec on the network interface through which this host reaches another node, so traffic to that node cannot be encrypted.";
         PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. If it responds over TCP at the same address, a host or a device between the hosts drops VXLAN (unencrypted networks) or IPsec ESP (encrypted networks). Otherwise the address may be outdated, or the network may be down.";
         PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
+        HOST_DNS_FAILED = "host_dns_failed", Node, "The host has opted in to the names of a network, but cannot resolve all of them.";
+        HOST_ATTACH_FAILED = "host_attach_failed", Node, "The agent cannot attach this host to a network as the cluster file specifies.";
+        PEER_RELAYED = "peer_relayed", Node, "This node has no direct path to another node, so a relay forwards their encrypted traffic.";
         PEER_BEHIND_NAT = "peer_behind_nat", Node, "Another node responds to UDP at none of its addresses. This happens if both nodes are behind NAT routers in different sites, and neither router forwards the UDP port.";
         PEER_FAMILY_MISMATCH = "peer_family_mismatch", Node, "Another node has only IPv4 addresses and this node only IPv6 addresses, or the reverse. The two nodes cannot exchange traffic.";
         SOURCE_ADDRESS_MISMATCH = "source_address_mismatch", Node, "Another node does not respond, and this host's route to it has a source address other than the one from which this node sends. The advertised address may be unreachable from that node.";

@@ -3,6 +3,7 @@
 
 mod candidates;
 mod probes;
+mod relays;
 mod rounds;
 mod routes;
 
@@ -16,7 +17,7 @@ use ed25519_dalek::SigningKey;
 use rand::{SeedableRng as _, rngs::StdRng};
 use sha2::{Digest as _, Sha256};
 
-pub use self::probes::OutgoingProbe;
+pub use self::{probes::OutgoingProbe, relays::Delivery};
 use overlay_cluster::{
     id::{ClusterId, Generation, NodeId},
     identity::Role,
@@ -24,7 +25,7 @@ use overlay_cluster::{
 };
 use overlay_primitives::{secret::Secret, shared_map::SharedMap, time::Instant};
 
-use self::routes::RouteTable;
+use self::{relays::RelayState, routes::RouteTable};
 use super::{
     HostPort, NodeAddresses, PeerRoute, StoredRoutes, TransportPolicy,
     addresses::{ObservedAddresses, is_usable},
@@ -92,6 +93,7 @@ pub struct Traversal {
     timers: BTreeSet<(Instant, NodeId)>,
     pair_keys: BTreeMap<NodeId, Box<Secret>>,
     table: RouteTable,
+    relays: RelayState,
     /// The next result of [`Self::take_changed`].
     has_changed: bool,
     /// The next result of [`Self::take_routes_changed`].
@@ -136,6 +138,7 @@ impl Traversal {
             timers: BTreeSet::new(),
             pair_keys: BTreeMap::new(),
             table: RouteTable::default(),
+            relays: RelayState::default(),
             has_changed: false,
             routes_changed: false,
             outbox: Vec::new(),
@@ -160,6 +163,11 @@ impl Traversal {
         for (node, hosts) in stored.known.iter() {
             if members.contains_key(node) {
                 self.known.insert(*node, hosts.clone());
+            }
+        }
+        for (node, route) in &stored.relayed {
+            if members.contains_key(node) {
+                self.relays.start(*node, Some(route.relay), now);
             }
         }
         let mut start = now;
@@ -201,7 +209,16 @@ impl Traversal {
             let node = *change.key;
             let is_manager = change.new.is_some_and(|it| it.role == Role::Manager);
             set_membership(&mut self.managers, node, is_manager);
+            let by_index = &mut self.relays.by_index;
+            if let Some(old) = change
+                .old
+                .filter(|it| by_index.get(&it.index) == Some(&node))
+            {
+                by_index.remove(&old.index);
+            }
+            by_index.extend(change.new.map(|it| (it.index, node)));
             let Some(member) = change.new else {
+                self.set_encrypted(node, false, now);
                 self.has_changed |= self.known.remove(&node).is_some();
                 self.refresh_alternatives(node);
                 self.remove_search(node);
@@ -257,6 +274,9 @@ impl Traversal {
 
     /// Processes gossip's report that `node` has come up or gone down.
     pub fn handle_member_hint(&mut self, node: NodeId, is_up: bool, now: Instant) {
+        if is_up {
+            self.update_relay_search(node, |search| search.retry_if_failing(now));
+        }
         self.update_search(node, |search| match is_up {
             true => search.recheck_if_failing(now),
             false => search.probe_by(now),
@@ -327,6 +347,11 @@ impl Traversal {
         !self.announced.is_empty() || !self.own_row.is_empty()
     }
 
+    /// Whether every node keeps testing its direct paths, because a failed path has an alternative.
+    pub fn watches_paths(&self) -> bool {
+        self.has_address_rows() || !self.relays.allowed.is_empty()
+    }
+
     /// Returns the managers in the argument of the last call to [`Self::set_members`].
     pub const fn managers(&self) -> &BTreeSet<NodeId> {
         &self.managers
@@ -393,6 +418,7 @@ impl Traversal {
         StoredRoutes {
             routes: self.table.routes.clone(),
             observed: self.observed.ips.clone(),
+            relayed: self.relays.routes.clone(),
             join_address: None,
             join_hosts: self.join_hosts.clone(),
             known: self.known.clone(),
@@ -401,7 +427,7 @@ impl Traversal {
         }
     }
 
-    /// Returns whether [`Self::routes`] or [`Self::has_address_rows`] may have changed since the last
+    /// Returns whether [`Self::routes`], the relays or [`Self::has_address_rows`] may have changed since the last
     /// call. The data plane depends on no other result of the search.
     pub fn take_routes_changed(&mut self) -> bool {
         std::mem::take(&mut self.routes_changed)
@@ -449,7 +475,7 @@ impl Traversal {
             self.set_trusted(None);
         }
         let is_needed = self.policy == TransportPolicy::Udp
-            || has_rows
+            || self.watches_paths()
             || self.managers.iter().any(|it| self.uses_other_family(it));
         if self.searches_all || !is_needed || self.members.is_empty() {
             return;

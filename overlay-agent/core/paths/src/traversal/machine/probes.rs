@@ -66,7 +66,7 @@ impl Traversal {
         (self.outbox).extend(probe.map(|it| OutgoingProbe { hop_limit, ..it }));
     }
 
-    fn build_probe(
+    pub(super) fn build_probe(
         &mut self,
         node: NodeId,
         to: SocketAddr,
@@ -100,7 +100,7 @@ impl Traversal {
         })
     }
 
-    fn pair_key(&mut self, node: NodeId) -> Option<&Secret> {
+    pub(super) fn pair_key(&mut self, node: NodeId) -> Option<&Secret> {
         let member = self.members.get(&node).filter(|_| node != self.local)?;
         let derive = || {
             Box::new(pair_key(
@@ -114,13 +114,25 @@ impl Traversal {
 
     /// Processes a received route probe. A probe that fails authentication has no effect.
     pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8], now: Instant) {
+        self.handle_probe(from, false, bytes, now);
+    }
+
+    /// Like [`Self::handle_datagram`], for a host with an uplink. `avoids_uplink` is whether the host
+    /// reaches `from` from its VTEP instead.
+    pub fn handle_probe(
+        &mut self,
+        from: SocketAddr,
+        avoids_uplink: bool,
+        bytes: &[u8],
+        now: Instant,
+    ) {
         let probe = RouteProbe::open(bytes, |node| self.pair_key(node));
         let Some(probe) = probe.filter(|_| is_usable(from, self.vxlan_port)) else {
             return;
         };
         match probe.kind {
             ProbeKind::Reply { is_own_address } => {
-                self.handle_reply(from, &probe, is_own_address, now)
+                self.handle_reply(from, &probe, is_own_address, avoids_uplink, now)
             }
             ProbeKind::Request | ProbeKind::UnsolicitedRequest => {
                 self.handle_request(from, &probe, now)
@@ -159,6 +171,7 @@ impl Traversal {
         from: SocketAddr,
         probe: &RouteProbe,
         is_own_address: bool,
+        avoids_uplink: bool,
         now: Instant,
     ) {
         let node = probe.sender;
@@ -174,6 +187,7 @@ impl Traversal {
         self.observe(node, from, probe.sent_to, now);
         let found = Selection {
             address: from,
+            avoids_uplink,
             is_translated: !is_own_address
                 || !self.is_own_address(probe.sent_to)
                 || self.is_taken(from.ip(), node),
@@ -189,6 +203,7 @@ impl Traversal {
             search.on_reply(found, keepalive, compares, now)
         });
         self.remember(node, Some(from));
+        self.check_relay_need(node, now);
     }
 
     /// Applies the sender's view of the pair. Returns `false` for a replayed or reordered probe.

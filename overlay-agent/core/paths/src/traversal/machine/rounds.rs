@@ -22,10 +22,15 @@ const KEEPALIVE_SPACING: Duration = Duration::from_millis(4);
 /// the probes on their data path also notice a failure.
 const ESP_KEEPALIVE_SPACING: Duration = Duration::from_millis(100);
 
+fn count(peers: usize) -> u32 {
+    u32::try_from(peers).unwrap_or(u32::MAX)
+}
+
 impl Traversal {
     /// Returns the time at which [`Self::advance`] must be called.
     pub fn deadline(&self) -> Option<Instant> {
-        self.timers.first().map(|(at, _)| *at)
+        let first = [self.timers.first(), self.relays.timers.first()];
+        first.into_iter().flatten().map(|(at, _)| *at).min()
     }
 
     /// Sets the time since the Unix epoch, by which two hidden nodes synchronize their attempts.
@@ -39,7 +44,9 @@ impl Traversal {
         for node in Vec::from_iter(due.map(|(_, node)| *node)) {
             let has_manager = self.managers.iter().any(&is_up);
             self.run_round(node, now, is_up(&node), has_manager);
+            self.check_relay_need(node, now);
         }
+        self.run_relay_rounds(now);
     }
 
     fn run_round(&mut self, node: NodeId, now: Instant, is_up: bool, has_manager: bool) {
@@ -103,11 +110,11 @@ impl Traversal {
         }
     }
 
-    /// Probes the managers, whose replies reveal whether this node has a new public address.
+    /// Probes the managers and the relays, whose replies reveal whether this node has a new public address.
     fn check_own_address(&mut self, now: Instant) {
         if self.next_own_check <= now {
             self.next_own_check = now + ACTIVE_KEEPALIVE;
-            for node in self.managers.clone() {
+            for node in &self.managers | &self.relays.allowed {
                 self.update_search(node, |search| search.probe_by(now));
             }
         }
@@ -130,11 +137,9 @@ impl Traversal {
 
     /// Returns the time between two rounds while `node` responds, or `None` if it needs no more.
     pub(super) fn keepalive(&self, node: &NodeId, uses_udp: bool) -> Option<Duration> {
-        let count = |peers: usize| u32::try_from(peers).unwrap_or(u32::MAX);
         let (active, members) = (count(self.active.len()), count(self.members.len()));
-        Some(match (uses_udp, self.active.contains(node)) {
-            (true, true) => (KEEPALIVE_SPACING * active).clamp(ACTIVE_KEEPALIVE, IDLE_KEEPALIVE),
-            (true, false) => IDLE_KEEPALIVE,
+        Some(match (uses_udp, self.is_active(node)) {
+            (true, _) => self.udp_keepalive(node),
             // Between sites, a private address stops working when a VPN ends.
             (false, _) if !self.may_move(node) => return None,
             (false, true) => (ESP_KEEPALIVE_SPACING * active).max(ACTIVE_KEEPALIVE),
@@ -142,16 +147,30 @@ impl Traversal {
         })
     }
 
-    /// Whether this node may know another address at which to find `node`.
+    pub(super) fn udp_keepalive(&self, node: &NodeId) -> Duration {
+        let spaced = KEEPALIVE_SPACING * count(self.active.len());
+        match self.is_active(node) {
+            true => spaced.clamp(ACTIVE_KEEPALIVE, IDLE_KEEPALIVE),
+            false => IDLE_KEEPALIVE,
+        }
+    }
+
+    /// Whether container traffic may depend on the path to `node`.
+    fn is_active(&self, node: &NodeId) -> bool {
+        self.active.contains(node)
+            || (self.relays.allowed.contains(node) && !self.relays.searches.is_empty())
+    }
+
+    /// Whether this node may know another address or a relay through which to find `node`.
     fn may_move(&self, node: &NodeId) -> bool {
-        self.has_address_rows() || (self.managers.contains(node) && !self.join_hosts.is_empty())
+        self.watches_paths() || (self.managers.contains(node) && !self.join_hosts.is_empty())
     }
 
     /// Returns the longest time between two rounds while `node` does not respond.
     fn max_retry_delay(&self, node: &NodeId) -> Duration {
         match self.managers.contains(node) && self.may_move(node) {
             true => ACTIVE_KEEPALIVE,
-            false => self.keepalive(node, true).unwrap_or(IDLE_KEEPALIVE),
+            false => self.udp_keepalive(node),
         }
     }
 }

@@ -100,7 +100,8 @@ impl Traversal {
     pub fn unreachable_peers(&self) -> impl Iterator<Item = NodeId> {
         let has_given_up =
             |node: &NodeId| self.searches.get(node).is_none_or(|it| it.is_unreachable);
-        self.table.no_path.iter().copied().filter(has_given_up)
+        let without_path = self.table.no_path.iter().copied().filter(has_given_up);
+        without_path.filter(|node| !self.relays.routes.contains_key(node))
     }
 
     /// Iterates over the peers whose selected address has stopped responding.
@@ -139,6 +140,11 @@ impl Traversal {
     /// Recomputes the route to `node`. If it takes or releases an address that the member list has
     /// for another node, that node's route is recomputed too.
     pub(super) fn refresh_route(&mut self, node: NodeId) {
+        self.refresh_direct_route(node);
+        self.refresh_relayed_routes(node);
+    }
+
+    fn refresh_direct_route(&mut self, node: NodeId) {
         let listed = self.members.get(&node).map(|it| it.contact.control);
         let route = self.derive_route(node);
         let route = route.filter(|route| listed.map(PeerRoute::direct) != Some(*route));
@@ -209,6 +215,7 @@ impl Traversal {
             reason: udp_reason.unwrap_or(esp_reason),
             spreads_lanes: udp_reason.is_some() && search.peer_is_open && search.self_is_open,
             is_ipv6_only: search.is_ipv6_only(),
+            avoids_uplink: selected.avoids_uplink && udp_reason == Some(RouteReason::Nat),
         })
     }
 }
