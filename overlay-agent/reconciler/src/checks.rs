@@ -203,8 +203,9 @@ impl Kernel for InterruptibleKernel<'_> {
 /// the routes to the peers.
 #[derive(Debug, PartialEq, Eq)]
 struct UnderlayScope {
+    vteps: Vec<std::net::IpAddr>,
     encrypted: bool,
-    has_cluster_ips: bool,
+    has_local_addresses: bool,
     forwarded: BTreeSet<Family>,
     connected: BTreeSet<Family>,
     gateway_subnets: BTreeSet<ipnet::IpNet>,
@@ -224,24 +225,25 @@ impl UnderlayScope {
                 chained().any(|it| it.bandwidth),
                 chained().any(|it| it.egress_limit),
             ],
+            vteps: desired.node.vteps.clone(),
             encrypted: desired.networks.values().any(|network| network.encrypted),
-            has_cluster_ips: desired.routing.orchestrated.is_some(),
+            has_local_addresses: desired.needs_local_addresses(),
             forwarded: desired.routing.forwarded_families(),
             connected: desired.routing.gateway_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
             publishable_subnets: (desired.routing.cluster_subnets.iter().copied())
                 .filter(|_| publishes)
                 .collect(),
-            owned_subnets: overlay_dataplane::compile::owned_egress::candidates(desired)
-                .map(|it| it.subnet)
+            owned_subnets: overlay_dataplane::compile::owned_egress::checked_subnets(desired)
                 .collect(),
         }
     }
 
     fn covers(&self, desired: &DataPlane) -> bool {
         let now = Self::from_desired(desired);
-        (self.encrypted || !now.encrypted)
-            && (self.has_cluster_ips || !now.has_cluster_ips)
+        self.vteps == now.vteps
+            && (self.encrypted || !now.encrypted)
+            && (self.has_local_addresses || !now.has_local_addresses)
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)
             && now.forwarded.is_subset(&self.forwarded)
             && now.connected.is_subset(&self.connected)
@@ -396,6 +398,9 @@ impl Reconciler {
         self.erase_keys();
         let moved = self.peer_usage.update(&self.desired.peers, &desired.peers);
         self.unrouted.extend(moved);
+        for link in self.desired.relay_links.diff(&desired.relay_links) {
+            self.unrouted.insert(*link.key);
+        }
         self.desired = desired;
     }
 

@@ -135,6 +135,7 @@ fn desired(peers: u8) -> DataPlane {
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
         spans_sites: false,
+        relay_links: Default::default(),
         policies: Default::default(),
         routing: Default::default(),
     }

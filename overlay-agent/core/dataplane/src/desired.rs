@@ -20,7 +20,10 @@ use overlay_primitives::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{chained::ChainedPlugins, path::PathKind, path_mtu::PathMtu, routing::Routing};
+use super::{
+    chained::ChainedPlugins, path::PathKind, path_mtu::PathMtu, routing::Routing,
+    stand_in::is_stand_in, underlay::WireAddresses,
+};
 pub use overlay_cluster::{
     key::rotation::{Direction, Keying, Transmit},
     names::Labels,
@@ -34,6 +37,8 @@ pub struct DataPlane {
     pub settings: DataPlaneSettings,
     pub networks: BTreeMap<Vni, DesiredNetwork>,
     pub peers: SharedMap<PeerIndex, Peer>,
+    /// The direct paths to the relays. On a relay, the direct paths to all members.
+    pub relay_links: SharedMap<PeerIndex, RelayLink>,
     pub local_endpoints: Vec<LocalEndpoint>,
     pub remote_endpoints: SharedSet<RemoteEndpoint>,
     pub routing: Routing,
@@ -49,6 +54,35 @@ pub struct DataPlane {
 }
 
 impl DataPlane {
+    /// Whether the compiled objects depend on the host's own addresses.
+    pub fn needs_local_addresses(&self) -> bool {
+        let mut endpoints = self.local_endpoints.iter();
+        self.routing.orchestrated.is_some() || endpoints.any(|it| it.exposed.filters_host)
+    }
+
+    /// Returns the addresses of the packets to `peer` on the wire, if the route to the peer's VTEP
+    /// does not lead to the peer.
+    pub fn wire_addresses(&self, peer: &Peer) -> Option<WireAddresses> {
+        let udp = peer.udp?;
+        match udp.relay {
+            Some(relay) => self.link_addresses(self.relay_links.get(&relay)?),
+            None if is_stand_in(peer.vtep) => Some(WireAddresses {
+                source: self.node.vtep_for(peer)?,
+                destination: udp.address.ip(),
+            }),
+            None => None,
+        }
+    }
+
+    pub fn link_addresses(&self, link: &RelayLink) -> Option<WireAddresses> {
+        let destination = link.address.ip();
+        let source = self.node.source_for(destination, link.uses_uplink)?;
+        Some(WireAddresses {
+            source,
+            destination,
+        })
+    }
+
     /// Iterates over the endpoints that a peer hosts in one network.
     pub fn endpoints_on(&self, vni: Vni, peer: PeerIndex) -> impl Iterator<Item = &RemoteEndpoint> {
         (self.remote_endpoints).group((vni, peer), |it| (it.vni, it.peer))
@@ -71,9 +105,15 @@ impl LocalNode {
     /// Returns the VTEP from which this node reaches `peer`. A peer across NAT accepts any source
     /// address, whereas every other peer knows only the first VTEP of its family.
     pub fn vtep_for(&self, peer: &Peer) -> Option<IpAddr> {
+        self.source_for(peer.vtep, peer.udp.is_some_and(|udp| udp.uses_uplink()))
+    }
+
+    /// Returns this node's address in the IP family of `to`. `uses_uplink` selects the uplink's
+    /// address, if the node has one.
+    pub fn source_for(&self, to: IpAddr, uses_uplink: bool) -> Option<IpAddr> {
         let vteps = self.vteps.iter().copied();
-        let mut in_family = vteps.filter(|vtep| vtep.is_ipv4() == peer.vtep.is_ipv4());
-        match peer.udp.is_some_and(|udp| udp.is_translated) {
+        let mut in_family = vteps.filter(|vtep| vtep.is_ipv4() == to.is_ipv4());
+        match uses_uplink {
             true => in_family.next_back(),
             false => in_family.next(),
         }
@@ -206,6 +246,29 @@ pub struct UdpRoute {
     pub spreads_lanes: bool,
     /// Whether NAT translates an address of either node. Only ESP in UDP can cross such a path.
     pub is_translated: bool,
+    /// Whether the SAs of a translated path use the node's first VTEP, although the node may have
+    /// an uplink.
+    pub avoids_uplink: bool,
+    /// The relay at `address`. A path through a relay counts as translated.
+    pub relay: Option<PeerIndex>,
+}
+
+impl UdpRoute {
+    pub const fn uses_uplink(&self) -> bool {
+        self.is_translated && !self.avoids_uplink
+    }
+}
+
+/// The direct path between a relay and another member. This node is one of the two.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RelayLink {
+    pub address: SocketAddr,
+    /// Whether this node reaches `address` from its uplink.
+    pub uses_uplink: bool,
+    /// Whether the other node is a relay.
+    pub to_relay: bool,
+    /// Whether this node is a relay.
+    pub forwards: bool,
 }
 
 impl Peer {
@@ -289,6 +352,9 @@ pub struct Exposure {
     /// The UID of the endpoint's Kubernetes pod. A later pod with the same name has another UID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod_uid: Option<String>,
+    /// Whether network policies apply to the endpoint although it is a gateway.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub filters_host: bool,
 }
 
 /// The ports that a runtime requests for a container, in each of the container's networks.
@@ -308,6 +374,11 @@ impl Exposure {
 impl LocalEndpoint {
     pub fn is_gateway(&self) -> bool {
         self.netns == NetnsRef::Host
+    }
+
+    /// Whether network policies can select the endpoint. A gateway must opt in.
+    pub fn has_policies(&self) -> bool {
+        !self.is_gateway() || self.exposed.filters_host
     }
 
     /// Whether the endpoint is a gateway that carries only the routing mesh's traffic. Such a

@@ -271,6 +271,10 @@ impl Diff<'_> {
         self.set(Step::Sysctl, |it| &it.sysctls);
         self.set(Step::MarkRule, |it| &it.mark_rules);
         self.set(|it| Step::TableRoute(Box::new(it)), |it| &it.table_routes);
+        // A pair that leaves its relay must not send native ESP to the relay's next hop.
+        let mut former = (self.desired.table_routes).keys_to_remove(&self.current.table_routes);
+        former.retain(|route| route.table == crate::compile::wire_routes::TABLE);
+        self.remove_all(|it| Step::TableRoute(Box::new(it)), former);
         self.attach(|program| program == Program::EndpointTx);
     }
 
@@ -289,6 +293,10 @@ impl Diff<'_> {
     fn set_maps(&mut self) {
         self.set(Step::Config, |it| &it.maps.config);
         self.set(Step::Vtep, |it| &it.maps.vteps);
+        self.set(
+            |it| Step::RelayLink(Box::new(it)),
+            |it| &it.maps.relay_links,
+        );
         self.set(Step::UdpPath, |it| &it.maps.udp_paths);
         self.set(Step::Membership, |it| &it.maps.memberships);
         self.set_network_policies();
@@ -328,6 +336,10 @@ impl Diff<'_> {
         self.remove_network_policies();
         self.remove(Step::Membership, |it| &it.maps.memberships);
         self.remove(Step::UdpPath, |it| &it.maps.udp_paths);
+        self.remove(
+            |it| Step::RelayLink(Box::new(it)),
+            |it| &it.maps.relay_links,
+        );
         self.remove(Step::Vtep, |it| &it.maps.vteps);
         self.remove(Step::Neighbour, |it| &it.neighbours);
     }

@@ -52,6 +52,7 @@ pub mod probes;
 pub mod problem;
 pub mod reconcile;
 pub mod routing;
+pub mod stand_in;
 pub mod steering_state;
 pub mod step;
 #[cfg(any(test, feature = "testing"))]

@@ -171,6 +171,8 @@ mod tests {
             address: address.parse().unwrap(),
             spreads_lanes: false,
             is_translated,
+            avoids_uplink: false,
+            relay: None,
         });
         desired
     }

@@ -24,7 +24,8 @@ impl PeerUsage {
         usage
     }
 
-    /// Replaces the peers `old` with `new`. Returns the peers that are new or have another VTEP.
+    /// Replaces the peers `old` with `new`. Returns the peers that are new, or have another VTEP or
+    /// UDP route.
     pub fn update(
         &mut self,
         old: &SharedMap<PeerIndex, Peer>,
@@ -34,7 +35,8 @@ impl PeerUsage {
         for peer in old.diff(new) {
             peer.new.into_iter().for_each(|it| self.count(it, true));
             peer.old.into_iter().for_each(|it| self.count(it, false));
-            let [before, after] = [peer.old, peer.new].map(|it| it.map(|peer| peer.vtep));
+            let [before, after] =
+                [peer.old, peer.new].map(|it| it.map(|peer| (peer.vtep, peer.udp)));
             moved.extend((after.is_some() && after != before).then_some(*peer.key));
         }
         moved

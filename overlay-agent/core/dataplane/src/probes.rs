@@ -118,17 +118,18 @@ impl InstalledPaths {
                 let is_open = has_keys.is_some_and(|has_keys| has_keys || kind == PathKind::Plain)
                     && maps.endpoints.get(&key)
                         == Some(&EndpointEntry::Remote { peer: peer.get() });
+                let udp =
+                    entry.and_then(|it| maps.udp_paths.get(&abi::VtepKey { address: it.vtep }));
                 let is_in_udp =
                     kind == PathKind::Encrypted && entry.is_some_and(|entry| entry.tx.is_in_udp());
-                let mtu = mtu.map(|mtu| mtu - u32::from(is_in_udp) * udp::HEADER_LEN as u32);
+                let overhead = udp.map_or(udp::HEADER_LEN as u32, abi::UdpPath::overhead);
+                let mtu = mtu.map(|mtu| mtu - u32::from(is_in_udp) * overhead);
                 let mtu = mtu.filter(|_| is_open);
                 self.mtus.set(PathId { peer, kind }, mtu);
                 let route = mtu.and(entry).map(|entry| {
-                    let address = entry.vtep;
-                    let udp = maps.udp_paths.get(&abi::VtepKey { address });
                     let udp = udp.map(|it| from_mapped_bytes(&it.address));
                     let local = from_mapped_bytes(&entry.local_vtep);
-                    PathRoute::new(kind, local, from_mapped_bytes(&address), udp)
+                    PathRoute::new(kind, local, from_mapped_bytes(&entry.vtep), udp)
                 });
                 self.routes.set(PathId { peer, kind }, route);
             }

@@ -219,6 +219,18 @@ pub struct Gateway {
     pub granted: BTreeSet<IpNet>,
     #[serde(default)]
     pub ingress: Ingress,
+    #[serde(default)]
+    pub lans: Lans,
+}
+
+/// The subnets that hosts own in a gateway's network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Lans {
+    /// The subnets for which this host is the router.
+    pub own: BTreeSet<IpNet>,
+    /// The subnets that this host routes to other hosts, each with that host's address.
+    pub remote: BTreeMap<IpNet, IpAddr>,
 }
 
 /// The part of a gateway that belongs to the routing mesh.
@@ -342,9 +354,9 @@ impl Gateway {
         addresses.filter(|_| self.ingress.is_exclusive)
     }
 
-    /// Whether the gateway carries forwarded traffic (egress or published ports) in addition to the
-    /// host's own traffic.
-    pub const fn forwards(&self) -> bool {
-        self.egress || !self.ports.is_empty()
+    /// Whether the gateway carries forwarded traffic (egress, published ports or a LAN's) in
+    /// addition to the host's own traffic.
+    pub fn forwards(&self) -> bool {
+        self.egress || !self.ports.is_empty() || !self.lans.own.is_empty()
     }
 }

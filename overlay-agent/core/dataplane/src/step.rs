@@ -10,8 +10,8 @@ use super::{
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
         FlowTable, GatewayTable, Link, MapEntries, MarkRule, Neighbour, ObjectTable as _, Objects,
-        PeerEntry, Policy, PolicyKey, ReturnPaths, StaleRevision, StateKey, SubnetFilter,
-        TableNextHop, TableRoute, UnreachableRoute, UnreachableState, XfrmState,
+        PeerEntry, Policy, PolicyKey, RelayLinkEntry, ReturnPaths, StaleRevision, StateKey,
+        SubnetFilter, TableNextHop, TableRoute, UnreachableRoute, UnreachableState, XfrmState,
     },
 };
 
@@ -82,6 +82,7 @@ kinds! {
     Peer(Change<abi::PeerKey, PeerEntry>) in maps.peers,
     Vtep(Change<abi::VtepKey, abi::Vtep>) in maps.vteps,
     UdpPath(Change<abi::VtepKey, abi::UdpPath>) in maps.udp_paths,
+    RelayLink(Box<Change<abi::PeerKey, RelayLinkEntry>>) in maps.relay_links,
     Membership(Change<abi::MembershipKey, abi::Membership>) in maps.memberships,
     Flood(Change<abi::FloodKey, EndpointEntry>) in maps.flood_lists,
     Sa(Change<abi::SecurityAssociationKey, abi::SecurityAssociation>) in maps.sas,

@@ -168,6 +168,7 @@ pub fn example() -> DataPlane {
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
         spans_sites: false,
+        relay_links: Default::default(),
         policies: Default::default(),
         routing: Default::default(),
     }
@@ -176,12 +177,14 @@ pub fn example() -> DataPlane {
 /// Returns the underlay state of a host that supports encrypted networks and has a route to every
 /// peer of `desired`.
 pub fn underlay_state(desired: &DataPlane) -> UnderlayState {
-    let route = |vtep: IpAddr| UnderlayRoute {
-        next_hops: vec![Neighbour {
-            device: "eth0".into(),
-            address: vtep,
-        }],
-        mtu: 1500,
+    let route = |vtep: IpAddr| {
+        UnderlayRoute::new(
+            vec![Neighbour {
+                device: "eth0".into(),
+                address: vtep,
+            }],
+            1500,
+        )
     };
     UnderlayState {
         routes: desired

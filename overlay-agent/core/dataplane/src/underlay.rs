@@ -8,7 +8,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::{QueuedDevices, Vni};
+use overlay_ebpf::abi::{PeerIndex, QueuedDevices, Vni};
 use overlay_primitives::{
     address::{family::Family, subnet::RouteConflict},
     shared_map::SharedMap,
@@ -32,6 +32,11 @@ pub struct UnderlayState {
     /// The route to each peer's VTEP for encrypted packets, which carry the overlay's mark. `None`
     /// if no routing rule on this host matches on marks.
     pub marked_routes: Option<SharedMap<IpAddr, UnderlayRoute>>,
+    /// The route of each of the [`DataPlane::relay_links`](crate::desired::DataPlane::relay_links).
+    pub relay_routes: SharedMap<PeerIndex, UnderlayRoute>,
+    /// The lowest priority above 0 among the routing rules of other software. Empty unless a route
+    /// has [`UnderlayRoute::needs_own_route`].
+    pub first_rule_priority: BTreeMap<Family, u32>,
     /// The devices that could carry underlay traffic: all except loopback, the agent's own devices
     /// and endpoint devices.
     pub devices: BTreeSet<String>,
@@ -66,8 +71,8 @@ pub struct UnderlayState {
     /// The device that holds each local VTEP address, with its MTU. An address that is not assigned
     /// to any device has no entry.
     pub vteps: BTreeMap<IpAddr, VtepDevice>,
-    /// The host's own addresses, which take precedence over equal ClusterIPs. Empty if the data
-    /// plane has no Kubernetes state.
+    /// The host's own addresses, which take precedence over equal ClusterIPs. Empty unless
+    /// [`DataPlane::needs_local_addresses`](crate::desired::DataPlane::needs_local_addresses).
     pub local_addresses: BTreeSet<IpAddr>,
     /// Devices that accept router advertisements (`accept_ra` 1 or 2).
     pub accept_ra: BTreeSet<String>,
@@ -140,6 +145,7 @@ impl UnderlayState {
         Self {
             routes: other.routes.clone(),
             marked_routes: other.marked_routes.clone(),
+            relay_routes: other.relay_routes.clone(),
             ..self.clone()
         }
     }
@@ -230,9 +236,30 @@ pub struct UnderlayRoute {
     /// The largest IP packet that all next hops can carry: the minimum of the route's MTU and the
     /// devices' MTUs.
     pub mtu: u32,
+    /// The addresses for which the route was looked up, if they are not the two VTEPs.
+    pub wire: Option<WireAddresses>,
+    /// Whether the host's own route to the peer's VTEP may lead elsewhere.
+    pub needs_own_route: bool,
+}
+
+/// The addresses of a packet as it leaves the host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WireAddresses {
+    pub source: IpAddr,
+    pub destination: IpAddr,
 }
 
 impl UnderlayRoute {
+    /// Returns a route between two VTEPs.
+    pub const fn new(next_hops: Vec<Neighbour>, mtu: u32) -> Self {
+        Self {
+            next_hops,
+            mtu,
+            wire: None,
+            needs_own_route: false,
+        }
+    }
+
     pub fn devices(&self) -> impl Iterator<Item = &str> + Clone {
         self.next_hops.iter().map(|hop| hop.device.as_str())
     }

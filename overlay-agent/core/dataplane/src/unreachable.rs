@@ -171,6 +171,7 @@ mod tests {
         endpoint.interface = "ovlg".into();
         endpoint.addresses = vec![("10.0.9.254".parse().unwrap(), 24)];
         host.routing.gateways = vec![Gateway {
+            lans: Default::default(),
             vni: endpoint.vni,
             mac: endpoint.mac,
             addresses: Vec::new(),

@@ -24,8 +24,9 @@ use super::{
     maps,
     peers::Peers,
     policy::{self, PolicyCompiler},
-    routed,
+    relay_links, routed,
     services::{self, ServiceState},
+    wire_routes,
 };
 use crate::{
     admit::choose_map_sizes,
@@ -141,6 +142,7 @@ impl State {
         Self {
             desired: DataPlane {
                 peers: Default::default(),
+                relay_links: Default::default(),
                 remote_endpoints: Default::default(),
                 ..desired.clone()
             },
@@ -194,6 +196,7 @@ impl State {
         let (desired, underlay) = (&self.desired, &self.underlay);
         let (old, objects) = (Inputs { desired, underlay }, &mut self.objects);
         self.peers.update(old, new, affected, kernel, objects);
+        relay_links::update(old, new, &mut objects.maps.relay_links);
         let is_full = self.local.is_none();
         if is_full {
             // Free the second copy of the SAs before the entries of the endpoints are built.
@@ -242,6 +245,8 @@ impl State {
         let Inputs { desired, underlay } = new;
         if has_same_local_inputs {
             self.desired.peers = desired.peers.clone();
+            self.desired.relay_links = desired.relay_links.clone();
+            self.underlay.relay_routes = underlay.relay_routes.clone();
             self.desired.remote_endpoints = desired.remote_endpoints.clone();
             self.desired.policies = desired.policies.clone();
             self.desired.path_mtus = desired.path_mtus.clone();
@@ -285,6 +290,9 @@ impl State {
         }
         let mut objects = self.objects.clone();
         routed::compile(&self.desired, &mut objects);
+        let (desired, underlay) = (&self.desired, &self.underlay);
+        let next_hops = &self.peers.wire_next_hops;
+        wire_routes::compile(Inputs { desired, underlay }, next_hops, &mut objects);
         if let Some(found) = &self.underlay.engine_bridge {
             bridge::compile(&self.desired, found, &mut objects, &mut problems);
         }
@@ -312,6 +320,7 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         missing_endpoints: old.missing_endpoints.clone(),
         shaping: old.shaping.clone(),
         engine_bridge: old.engine_bridge.clone(),
+        first_rule_priority: old.first_rule_priority.clone(),
         steering: old.steering,
         queued_devices: old.queued_devices,
         ..new.with_routes_of(old)
@@ -342,6 +351,7 @@ fn replace_local_objects(old: &Objects, new: &Objects, objects: &mut Objects) {
             peers: maps.peers,
             vteps: maps.vteps,
             udp_paths: maps.udp_paths,
+            relay_links: maps.relay_links,
             memberships: maps.memberships,
             sas: maps.sas,
             ..new.maps.clone()

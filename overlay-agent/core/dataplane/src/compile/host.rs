@@ -231,6 +231,7 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                 addresses: usable.into_iter().filter(|_| is_agent_managed).collect(),
                 routes: (endpoint.routes.iter().copied())
                     .chain(routing::service_routes(plan, endpoint))
+                    .chain(routing::lan_routes(plan, endpoint))
                     .filter(is_set)
                     .collect(),
                 implied_routes: implied.into_iter().filter(is_set).collect(),

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay_ebpf::{
     abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole},
-    packet::{flow::FIRST_LANE_PORT, udp},
+    packet::flow::FIRST_LANE_PORT,
 };
 
 use super::{
@@ -54,13 +54,14 @@ pub fn compile_local(plan: &Plan<'_>, maps: &mut MapEntries) {
 pub fn compile_peer(desired: &DataPlane, plan: &PeerPlan<'_>, maps: &mut MapEntries) {
     let index = plan.peer.index;
     (maps.vteps).extend([vtep_entry(plan.peer.vtep, VtepRole::Remote, index)]);
-    if let Some(udp) = plan.udp {
-        let path = udp_path(udp, desired.node.udp_port.unwrap_or(0));
+    let path = (plan.udp).map(|udp| udp_path(udp, desired.node.udp_port.unwrap_or(0)));
+    if let Some(path) = path {
         maps.udp_paths.insert(vtep_key(plan.peer.vtep), path);
     }
     let route = plan.routes().next();
     let known = desired.path_mtus.get(&index);
-    let entry = peer_entry(plan, known.and_then(|it| it.outer_limit(plan.peer, route)));
+    let limit = known.and_then(|it| it.outer_limit(plan.peer, route));
+    let entry = peer_entry(plan, path.map_or(0, |it| it.overhead()), limit);
     maps.peers.set(abi::PeerKey { peer: index.get() }, entry);
 }
 
@@ -73,7 +74,7 @@ fn udp_path(udp: UdpRoute, own_port: u16) -> abi::UdpPath {
         address: to_mapped_bytes(udp.address.ip()),
         port: udp.address.port(),
         source_port,
-        lane_mask,
+        lane_mask: lane_mask | udp.relay.map_or(0, PeerIndex::get) << abi::UdpPath::RELAY_SHIFT,
         nat_mark: if udp.is_translated { ESP_MARK } else { 0 },
     }
 }
@@ -175,8 +176,9 @@ pub fn vtep_entry(address: IpAddr, role: VtepRole, node: PeerIndex) -> (abi::Vte
 }
 
 /// Builds a peer's entry in the `peers` BPF map. Returns `None` if there is no route to the peer.
-/// Traffic to a peer without an entry is dropped.
-fn peer_entry(plan: &PeerPlan<'_>, limit: Option<u32>) -> Option<PeerEntry> {
+/// Traffic to a peer without an entry is dropped. `udp_len` is the length of the headers that
+/// precede ESP in UDP.
+fn peer_entry(plan: &PeerPlan<'_>, udp_len: u32, limit: Option<u32>) -> Option<PeerEntry> {
     // Fall back to the route for unencrypted packets, so that a peer gets an entry even if it
     // shares no network with this node.
     let mut routes = plan.routes().chain(plan.plain_route);
@@ -191,7 +193,6 @@ fn peer_entry(plan: &PeerPlan<'_>, limit: Option<u32>) -> Option<PeerEntry> {
         _ => TX_CLOSED,
     };
     // The MTU applies to the ESP packet, which gets its UDP header afterwards.
-    let udp_len = plan.udp.map_or(0, |_| udp::HEADER_LEN as u32);
     let mtus = routes.chain([route]);
     let mtus = mtus.map(|route| route.mtu.saturating_sub(udp_len));
     Some(PeerEntry {
@@ -226,6 +227,10 @@ pub fn capacity_errors(
         ("peers", (maps.peers.len(), sizes.peers)),
         // The `peers` setting also sizes the `vteps` and `peer_stats` maps.
         ("peers (map vteps)", (maps.vteps.len(), sizes.peers)),
+        (
+            "peers (map relay_links)",
+            (maps.relay_links.len(), sizes.peers),
+        ),
         ("memberships", (maps.memberships.len(), sizes.memberships)),
         ("flood_lists", (maps.flood_lists.len(), sizes.flood_lists)),
         ("sas", (sa_count, sizes.sas)),

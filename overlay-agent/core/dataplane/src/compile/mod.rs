@@ -21,6 +21,7 @@ mod peers;
 mod plan;
 pub mod policy;
 mod published;
+mod relay_links;
 mod replies;
 mod return_paths;
 mod routed;
@@ -28,6 +29,7 @@ pub mod routing;
 pub mod services;
 pub mod shaping;
 mod subnet_rules;
+pub mod wire_routes;
 
 pub use compiler::Compiler;
 pub use ipsec::REPLAY_WINDOW;

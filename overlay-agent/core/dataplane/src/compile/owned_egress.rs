@@ -25,11 +25,18 @@ const TABLE: u32 = 28_500;
 /// Shortly before the rule for the main table, so that the administrator's rules come first.
 const RULE_PRIORITY: u32 = 32_750;
 
-/// Returns the subnets that local endpoints own in networks with egress.
+/// Returns the subnets for which the host must look for conflicting routes.
+pub fn checked_subnets(desired: &DataPlane) -> impl Iterator<Item = IpNet> {
+    let gateways = desired.routing.gateways.iter();
+    let lans = gateways.flat_map(|it| it.lans.remote.keys().copied());
+    candidates(desired).map(|it| it.subnet).chain(lans)
+}
+
+/// Returns the subnets that local containers own in networks with egress.
 pub fn candidates(desired: &DataPlane) -> impl Iterator<Item = &OwnedSubnet> {
     let routing = &desired.routing;
     routing.owned.iter().filter(|owned| {
-        let mut local = desired.local_endpoints.iter();
+        let mut local = desired.local_endpoints.iter().filter(|it| !it.is_gateway());
         routing.gateway(owned.vni).is_some_and(|it| it.egress)
             && local.any(|it| (it.vni, it.mac) == (owned.vni, owned.mac))
     })

@@ -133,12 +133,18 @@ impl<'a> Inputs<'a> {
             ));
         }
         if plain && is_translated(peer) {
+            let crossed = peer
+                .udp
+                .and_then(|it| it.relay)
+                .map_or("NAT", |_| "a relay");
             plain = false;
             problems.push(Problem::closing(
                 ProblemCode::PLAIN_NETWORK_ACROSS_NAT,
                 subject(),
-                "the path to the peer crosses NAT, so the peer's endpoints in unencrypted \
-                 networks are unreachable",
+                format!(
+                    "the path to the peer crosses {crossed}, so the peer's endpoints in \
+                     unencrypted networks are unreachable"
+                ),
                 "use a network with `--opt encrypted` for containers in different sites",
             ));
         }

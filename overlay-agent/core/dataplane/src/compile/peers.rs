@@ -31,6 +31,8 @@ pub struct Peers {
     pub by_path: BTreeMap<PathKind, SharedSet<PeerIndex>>,
     /// The VTEPs of the peers that share an encrypted network with this node.
     pub encrypted_vteps: SharedSet<IpAddr>,
+    /// The next hop of each VTEP that needs one of the [`wire_routes`](super::wire_routes).
+    pub wire_next_hops: SharedMap<IpAddr, Neighbour>,
     /// The peers with [`PeerPlan::is_plain_blocked`].
     pub plain_blocked: SharedSet<PeerIndex>,
     /// The peers whose SAs had keys when they were last compiled.
@@ -110,6 +112,7 @@ impl Peers {
             let ends = peer.map(|it| (new.desired.node.vtep_for(it), it.vtep));
             if ends != Some((Some(plan.local_vtep), vtep)) {
                 self.encrypted_vteps.remove(&vtep);
+                self.wire_next_hops.remove(&vtep);
                 replace_objects(old.desired, &plan, &Objects::default(), objects);
             }
         }
@@ -158,6 +161,9 @@ impl Peers {
         self.count(inputs, &plan, true);
         self.keyed.extend(plan.peer.has_keys().then_some(index));
         self.encrypted_vteps.set(plan.peer.vtep, plan.encrypted);
+        let route = (plan.encrypted_route).filter(|it| plan.encrypted && it.needs_own_route);
+        let next_hop = route.and_then(|it| it.next_hops.first().cloned());
+        self.wire_next_hops.set(plan.peer.vtep, next_hop);
         let next_hops = plan.plain_next_hops().iter().cloned();
         objects.neighbours.extend(next_hops);
 

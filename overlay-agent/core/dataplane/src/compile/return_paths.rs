@@ -163,6 +163,7 @@ mod tests {
     fn marks(metrics: &[u32], tested_marks: &[(u32, u32)]) -> Vec<(u32, u32)> {
         let routing = Routing {
             gateways: vec![Gateway {
+                lans: Default::default(),
                 vni: testing::vni(4096),
                 mac: MacAddr([2; 6]),
                 addresses: vec![[10, 0, 9, 1].into()],

@@ -35,6 +35,11 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     }
     for gateway in &routing.gateways {
         gateway_sysctls(plan, gateway, objects);
+        for &lan in &gateway.lans.own {
+            let (key, mut entry) = prefix_entry(gateway.vni, lan, gateway.mac);
+            entry.reserved = abi::Address::HOST_LAN;
+            objects.maps.prefixes.insert(key, entry);
+        }
         if gateway.forwards() {
             // Route `::/0` to a gateway that forwards traffic. The prefix also covers IPv4, because
             // the `prefixes` map stores IPv4-mapped addresses. Other nodes route this prefix to
@@ -194,8 +199,21 @@ pub(super) fn service_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<R
         .collect()
 }
 
+/// Returns a gateway's routes to the LANs of other hosts. The host's own routes take precedence.
+pub(super) fn lan_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<Route> {
+    let gateway = plan.desired.routing.gateway(endpoint.vni);
+    let gateway = gateway.filter(|_| endpoint.is_gateway());
+    let lans = gateway.into_iter().flat_map(|it| &it.lans.remote);
+    lans.filter(|(lan, _)| plan.underlay.owned_subnet_conflicts.get(lan) == Some(&None))
+        .map(|(lan, via)| Route {
+            to: (lan.addr(), lan.prefix_len()),
+            via: Some(*via),
+        })
+        .collect()
+}
+
 /// Returns the routes that an endpoint gets from its network: default routes through the gateway,
-/// and routes to owned subnets. A gateway gets none, because endpoints must not control the host's
+/// and routes to owned subnets. A gateway gets none, because containers must not control the host's
 /// routing.
 pub(super) fn implied_routes(desired: &DataPlane, endpoint: &LocalEndpoint) -> BTreeSet<Route> {
     let routing = &desired.routing;

@@ -385,6 +385,8 @@ fn only_peers_across_nat_use_the_second_vtep_of_a_family() {
             address: "192.0.2.2:7790".parse().unwrap(),
             spreads_lanes: false,
             is_translated,
+            avoids_uplink: false,
+            relay: None,
         });
         let objects = compiled(&desired).objects;
         let ends = objects.states.keys().map(|it| [it.source, it.destination]);
@@ -790,6 +792,8 @@ fn with_udp_peer(address: &str, is_translated: bool) -> DataPlane {
         address: address.parse().unwrap(),
         spreads_lanes: false,
         is_translated,
+        avoids_uplink: false,
+        relay: None,
     });
     desired
 }

@@ -170,6 +170,8 @@ impl File {
                     address,
                     spreads_lanes: peer.udp_spreads_lanes,
                     is_translated: peer.udp_nat || address.ip() != peer.vtep,
+                    avoids_uplink: false,
+                    relay: None,
                 }),
                 networks: peer
                     .networks
@@ -251,6 +253,7 @@ impl File {
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
             spans_sites: false,
+            relay_links: Default::default(),
             policies: policies::to_policy_set(self)?,
             routing: Default::default(),
         })

@@ -28,6 +28,7 @@ pub struct MapEntries {
     pub peers: SharedMap<abi::PeerKey, PeerEntry>,
     pub vteps: SharedMap<abi::VtepKey, abi::Vtep>,
     pub udp_paths: SharedMap<abi::VtepKey, abi::UdpPath>,
+    pub relay_links: SharedMap<abi::PeerKey, RelayLinkEntry>,
     pub memberships: SharedMap<abi::MembershipKey, abi::Membership>,
     pub flood_lists: SharedMap<abi::FloodKey, EndpointEntry>,
     pub sas: SharedMap<abi::SecurityAssociationKey, abi::SecurityAssociation>,
@@ -83,6 +84,13 @@ pub struct PeerEntry {
     pub underlay_mtu: u32,
 }
 
+/// [`abi::RelayLink`] with the name of the device. The ifindex in `link` is 0.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RelayLinkEntry {
+    pub link: abi::RelayLink,
+    pub device: String,
+}
+
 /// Formatting for a value of a BPF map whose keys have type `K`.
 pub trait MapValue<K> {
     /// Formats the map name and the key, for example `peers[2]`.
@@ -133,6 +141,7 @@ entries! {
     abi::PortRangeKey => u32: |it| format!("published_ports[{}]", format_port_range(it));
     abi::VtepKey => abi::Vtep: |it| format!("vteps[{}]", from_mapped_bytes(&it.address));
     abi::VtepKey => abi::UdpPath: |it| format!("udp_paths[{}]", from_mapped_bytes(&it.address));
+    abi::PeerKey => RelayLinkEntry: |it| format!("relay_links[{}]", it.peer);
     abi::MembershipKey => abi::Membership: |it| format!("memberships[{} peer {}]", it.vni, it.peer);
     abi::FloodKey => EndpointEntry: |it| format!("flood_lists[{} {}]", it.vni, it.position);
     abi::SecurityAssociationKey => abi::SecurityAssociation: |it| format!("sas[{:#010x}]", it.spi);

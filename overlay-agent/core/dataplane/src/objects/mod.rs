@@ -55,7 +55,7 @@ pub use self::{
         DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, SHARED_GRO_DEVICE,
         XFRM_DEVICE,
     },
-    map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry},
+    map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry, RelayLinkEntry},
     neighbour::Neighbour,
     policy::{Policy, PolicyAction, PolicyKey, policies_between},
     policy_entries::PolicyEntries,
@@ -111,6 +111,7 @@ impl Objects {
         share!(maps.services, maps.backends, maps.flood_lists);
         share!(maps.peers, maps.vteps, maps.memberships, maps.sas);
         share!(maps.udp_paths);
+        share!(maps.relay_links);
         share!(maps.policy.peers, maps.policy.blocks);
         share!(maps.policy.classes, maps.policy.rules);
         if let Some((own, other)) = self.firewall.as_mut().zip(other.firewall.as_ref())

@@ -167,13 +167,13 @@ impl Edit {
     fn change_underlay(self, underlay: &mut UnderlayState) {
         let Self { host, choice, .. } = self;
         let device = host_device_name(vni(self.network), mac(host));
-        let route = UnderlayRoute {
-            next_hops: vec![Neighbour {
+        let route = UnderlayRoute::new(
+            vec![Neighbour {
                 device: ["eth0", "eth1", "wg0"][usize::from(choice % 3)].into(),
                 address: vtep([self.peer, 254][usize::from(host % 2)]),
             }],
-            mtu: 1500 - 100 * u32::from(choice % 2),
-        };
+            1500 - 100 * u32::from(choice % 2),
+        );
         let route = (choice < 10).then_some(route);
         match self.kind {
             19..=21 => _ = underlay.routes.set(vtep(self.peer), route),

@@ -453,6 +453,7 @@ fn blocked_gateway_reports_why_the_kernel_rejected_its_table() {
     endpoint.netns = NetnsRef::Host;
     endpoint.interface = gateway_name(endpoint.vni);
     desired.routing.gateways = vec![Gateway {
+        lans: Default::default(),
         vni: endpoint.vni,
         mac: endpoint.mac,
         addresses: Vec::new(),

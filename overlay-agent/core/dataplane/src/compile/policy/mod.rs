@@ -39,7 +39,7 @@ use self::{
     classes::Classes,
     delegated::Delegated,
     limits::Limits,
-    peers::{Peers, own_node_addresses},
+    peers::{Peers, filtered_host_addresses, own_node_addresses},
     selection::{DIRECTIONS, Selection},
     targets::Targets,
 };
@@ -178,6 +178,8 @@ impl State {
 
         let own_node = own_node.iter().chain(&self.delegated.host_served);
         let mut flagged = BTreeSet::from_iter(own_node.map(|it| (*it, PolicyPeer::OWN_NODE)));
+        let filtered = filtered_host_addresses(desired, local_addresses);
+        flagged.extend(filtered.map(|it| (it, PolicyPeer::FILTERED_HOST)));
         for (&vni, subnets) in &self.blocks.subnets {
             flagged
                 .extend(broadcast_addresses(subnets).map(|it| ((vni, it), PolicyPeer::BROADCAST)));

@@ -76,5 +76,6 @@ impl OtherNodes {
 
 /// Returns the peer's address on the wire. The VTEP of a peer behind NAT is only a stand-in.
 fn underlay_address(peer: &Peer) -> IpAddr {
-    peer.udp.as_ref().map_or(peer.vtep, |it| it.address.ip())
+    let direct = peer.udp.filter(|it| it.relay.is_none());
+    direct.map_or(peer.vtep, |it| it.address.ip())
 }

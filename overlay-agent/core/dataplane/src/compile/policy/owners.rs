@@ -143,7 +143,10 @@ fn link_local_networks(desired: &DataPlane) -> impl Iterator<Item = Vni> {
 }
 
 fn other_claims(desired: &DataPlane) -> BTreeSet<Claim> {
-    let endpoints = desired.local_endpoints.iter().filter(|it| !it.is_gateway());
+    let endpoints = desired
+        .local_endpoints
+        .iter()
+        .filter(|it| it.has_policies());
     let local = endpoints.flat_map(|it| {
         let addresses = it.addresses.iter();
         addresses.map(move |(ip, _)| (it.vni, *ip, Source::Local, it.mac))

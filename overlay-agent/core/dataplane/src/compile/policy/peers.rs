@@ -204,6 +204,21 @@ fn queries_for<'a>(
         .collect()
 }
 
+/// Returns the host's addresses, for each network in which policies apply to its gateway. A packet
+/// reaches any of them through the gateway.
+pub fn filtered_host_addresses(
+    desired: &DataPlane,
+    local_addresses: &BTreeSet<IpAddr>,
+) -> impl Iterator<Item = NetworkAddress> {
+    let gateways = desired.local_endpoints.iter();
+    gateways
+        .filter(|it| it.exposed.filters_host)
+        .flat_map(|gateway| {
+            let own = interface_addresses(&desired.routing, gateway).map(|(ip, _)| ip);
+            (own.chain(local_addresses.iter().copied())).map(|ip| (gateway.vni, ip))
+        })
+}
+
 /// Returns the addresses at which the endpoints of `networks` reach this host.
 pub fn own_node_addresses(
     desired: &DataPlane,

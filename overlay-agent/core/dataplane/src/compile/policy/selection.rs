@@ -20,7 +20,7 @@ pub const DIRECTIONS: [PolicyDirection; 2] = [PolicyDirection::Ingress, PolicyDi
 
 #[derive(Debug, Default)]
 pub struct Selection {
-    /// All local endpoints except the gateways.
+    /// The local endpoints that policies can select.
     pub endpoints: BTreeMap<EndpointId, Selected>,
 }
 
@@ -39,7 +39,11 @@ impl Selection {
         let set = &desired.policies;
         let differences: Vec<_> = old.policies.diff(&set.policies).collect();
         let (mut previous, mut changed) = (mem::take(&mut self.endpoints), BTreeSet::new());
-        for endpoint in desired.local_endpoints.iter().filter(|it| !it.is_gateway()) {
+        for endpoint in desired
+            .local_endpoints
+            .iter()
+            .filter(|it| it.has_policies())
+        {
             let (vni, id) = (endpoint.vni, (endpoint.vni, endpoint.mac));
             let identity = set.identities.get(&id);
             let kept = previous

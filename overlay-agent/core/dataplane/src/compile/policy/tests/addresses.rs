@@ -84,6 +84,8 @@ fn block_with_the_vtep_of_another_node_admits_its_gateway_for_ingress_only() {
         address: "203.0.113.2:4500".parse().unwrap(),
         spreads_lanes: false,
         is_translated: true,
+        avoids_uplink: false,
+        relay: None,
     });
     desired.peers.insert(index(2), peer);
     assert!(!allows(
