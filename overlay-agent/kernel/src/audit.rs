@@ -66,6 +66,7 @@ pub fn drop_former_routes(desired: &DataPlane, state: &mut KernelSnapshot) {
     for routes in marked.into_iter().chain([&mut state.underlay.routes]) {
         routes.retain(|vtep, _| vteps.contains(vtep));
     }
+    (state.underlay.relay_routes).retain(|index, _| desired.relay_links.contains_key(index));
 }
 
 /// Reads the routes to the peers and the neighbour entries into `state`.

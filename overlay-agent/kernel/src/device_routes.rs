@@ -9,7 +9,7 @@ use rtnetlink::packet_route::route::{
 };
 
 use super::{
-    route_ownership::PROTOCOL,
+    route_ownership::{PERSISTENT_PROTOCOL, has_own_protocol},
     routes,
     routing_rules::{address_family, ip_family},
     rtnl::{Handle, RtnlError, Tolerate as _},
@@ -28,7 +28,7 @@ pub(super) async fn list(
 /// Returns `None` for any route that [`set`] did not add.
 pub(super) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
     let header = &message.header;
-    if header.protocol != PROTOCOL || header.destination_prefix_length != 0 {
+    if !has_own_protocol(message) || header.destination_prefix_length != 0 {
         return None;
     }
     let family = ip_family(header.address_family)?;
@@ -39,9 +39,9 @@ pub(super) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
 /// Adds the route, or replaces the route that its device's table has.
 pub(super) async fn set(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
     let mut message = message(route);
-    if route.hop.via.is_some() {
-        // The router of an uplink is not always in one of the device's subnets.
-        message.header.flags = RouteFlags::Onlink;
+    message.header.protocol = PERSISTENT_PROTOCOL;
+    if let Some(via) = route.hop.via {
+        set_router(&mut message, via);
     }
     let request = handle.inner().route().add(message).replace();
     let action = || format!("add a route to table {}", table_of(route.hop.ifindex));
@@ -60,15 +60,21 @@ pub(super) async fn remove(handle: &Handle, route: &DeviceRoute) -> Result<(), R
 fn message(&DeviceRoute { family, hop }: &DeviceRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = address_family(family);
-    message.header.protocol = PROTOCOL;
     message.header.kind = RouteType::Unicast;
     message.attributes = vec![
         RouteAttribute::Table(table_of(hop.ifindex)),
         RouteAttribute::Oif(hop.ifindex),
     ];
-    message.attributes.extend(hop.via.map(|via| match via {
-        IpAddr::V6(via) if family == Family::V4 => RouteAttribute::Via(RouteVia::Inet6(via)),
-        via => RouteAttribute::Gateway(via.into()),
-    }));
     message
+}
+
+pub(super) fn set_router(message: &mut RouteMessage, via: IpAddr) {
+    // The router of an uplink is not always in one of the device's subnets.
+    message.header.flags = RouteFlags::Onlink;
+    message.attributes.push(match via {
+        IpAddr::V6(via) if message.header.address_family == address_family(Family::V4) => {
+            RouteAttribute::Via(RouteVia::Inet6(via))
+        }
+        via => RouteAttribute::Gateway(via.into()),
+    });
 }

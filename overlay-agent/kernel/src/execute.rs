@@ -85,6 +85,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::PublishedPort(change) => {
             host.change_maps(|maps| maps.published_ports.apply_change(change))?
         }
+        Step::RelayLink(change) => map_entries::apply_relay_link(host, change).await?,
         Step::UdpPath(change) => host.change_maps(|maps| maps.apply_udp_path(change))?,
         Step::Vtep(change) => host.change_maps(|maps| maps.vteps.apply_change(change))?,
         Step::Membership(change) => {

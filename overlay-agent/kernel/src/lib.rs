@@ -68,6 +68,7 @@ mod route_ownership;
 pub mod routes;
 mod routing_rules;
 pub mod rtnl;
+mod rule_upgrade;
 mod shaping;
 pub mod shared_port;
 mod stored_routes;

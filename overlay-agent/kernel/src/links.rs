@@ -462,7 +462,7 @@ pub async fn get(handle: &Handle, name: &str) -> Result<LinkDevice, LinkError> {
         .ok_or_else(|| LinkError::Missing(name.to_owned()))
 }
 
-pub(super) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkDevice>, LinkError> {
+pub async fn find(handle: &Handle, name: &str) -> Result<Option<LinkDevice>, LinkError> {
     let mut found = handle.inner().link().get().match_name(name).execute();
     let message = found
         .try_next()

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, convert::identity, sync::Arc, time::Duration};
 
 use overlay_dataplane::objects::{
     Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
-    StaleRevision, XFRM_DEVICE,
+    RelayLinkEntry, StaleRevision, XFRM_DEVICE,
 };
 use overlay_ebpf::abi::{
     self, BackendKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, Ip,
-    LocalPort, LocalPortKey, Location, Peer, PeerKey, QueuedDevices,
+    LocalPort, LocalPortKey, Location, Peer, PeerKey, QueuedDevices, RelayLink,
 };
 
 use super::{
@@ -102,6 +102,10 @@ impl<'a> LargeMaps<'a> {
     pub(super) fn read_all(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
         self.read_peers(entries)?;
         let maps = self.maps;
+        entries.relay_links = match &maps.relay_links {
+            Some(table) => table.read_reusing(&entries.relay_links, |it| self.relay_link(it))?,
+            None => Default::default(),
+        };
         entries.endpoints =
             (maps.endpoints).read_reusing(&entries.endpoints, |it| self.endpoint(it))?;
         entries.addresses = maps.addresses.read_reusing(&entries.addresses, identity)?;
@@ -142,7 +146,14 @@ impl<'a> LargeMaps<'a> {
             Some(table) => table.differs(all.map(|it| &it.udp_paths), identity)?,
             None => false,
         };
+        let relay_links_differ = match &maps.relay_links {
+            Some(table) => {
+                table.differs(all.map(|it| &it.relay_links), |it| self.relay_link(it))?
+            }
+            None => false,
+        };
         Ok(services_differ
+            || relay_links_differ
             || udp_paths_differ
             || policies_differ
             || (maps.peers.table()).differs(all.map(|it| &it.peers), |it| self.peer(it))?
@@ -171,6 +182,16 @@ impl<'a> LargeMaps<'a> {
             local_vtep: value.local_vtep,
             underlay_device: self.name(value.underlay_ifindex),
             underlay_mtu: value.underlay_mtu,
+        }
+    }
+
+    fn relay_link(&self, value: RelayLink) -> RelayLinkEntry {
+        RelayLinkEntry {
+            link: RelayLink {
+                ifindex: 0,
+                ..value
+            },
+            device: self.name(value.ifindex),
         }
     }
 
@@ -286,6 +307,20 @@ pub(super) async fn apply_local_port(
         },
     };
     host.change_maps(|maps| maps.local_ports.apply_change(&change))
+}
+
+pub(super) async fn apply_relay_link(
+    host: &mut Host,
+    change: &Change<PeerKey, RelayLinkEntry>,
+) -> Result<(), HostError> {
+    let change = match change {
+        Change::Set(key, RelayLinkEntry { link, device }) => {
+            let ifindex = host.ifindex(device).await?;
+            Change::Set(*key, RelayLink { ifindex, ..*link })
+        }
+        Change::Remove(key) => Change::Remove(*key),
+    };
+    host.change_maps(|maps| maps.apply_relay_link(&change))
 }
 
 /// Changes an entry of `bridge_ports`. Writing the bridge's own entry starts its hold.

@@ -13,8 +13,8 @@ use super::{
     bpf::SmallMaps,
     endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
-    links, map_entries, neighbours, policy_routing, return_paths, routing_rules, sysctl,
-    unreachable, xfrm,
+    links, map_entries, neighbours, policy_routing, return_paths, routing_rules, rule_upgrade,
+    sysctl, unreachable, xfrm,
 };
 
 /// Reads the overlay's kernel objects, and takes those outside `scope` from `known`. Collections
@@ -39,7 +39,11 @@ pub async fn observe(
         neighbours.update_to(&found.into_iter().collect());
     }
     let (firewall, flow_table) = firewall::observe(&host.firewall, host.features).await?;
-    let rules = routing_rules::list_all(&host.rtnl).await?;
+    let mut rules = routing_rules::list_all(&host.rtnl).await?;
+    if host.may_change_host && rule_upgrade::is_needed(&rules) {
+        rule_upgrade::run(&host.rtnl).await?;
+        rules = routing_rules::list_all(&host.rtnl).await?;
+    }
     let mark_rules = policy_routing::observe_rules(&rules);
     let endpoints = endpoint_link::observe_with_scan(&devices, &mut host.namespace_scan).await?;
     if scope.containers {

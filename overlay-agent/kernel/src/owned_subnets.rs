@@ -18,16 +18,14 @@ use super::{
     rtnl::{Handle, RtnlError},
 };
 
-/// Maps each owned subnet that may get egress to the destination of a conflicting route in the main
+/// Maps each owned subnet that may get egress or a route to the destination of a conflicting route in the main
 /// table, if there is one.
 pub(super) async fn find_conflicts(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
 ) -> Result<BTreeMap<IpNet, Option<IpNet>>, RtnlError> {
-    let subnets: Vec<_> = owned_egress::candidates(desired)
-        .map(|it| it.subnet)
-        .collect();
+    let subnets: Vec<_> = owned_egress::checked_subnets(desired).collect();
     let gateways = devices
         .values()
         .filter(|it| it.name.starts_with(GATEWAY_PREFIX));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use overlay_dataplane::objects::{
     Change, MarkAction, MarkRule, TableNextHop, TableRoute, policy_routing::MAIN_TABLE,
+    routing_rule::RouteHop,
 };
 use overlay_primitives::address::family::address_from_u128;
 use rtnetlink::packet_route::{
@@ -16,9 +17,9 @@ use super::{
     device_routes,
     host::HostError,
     links::{self, LinkDevice},
-    route_ownership::PROTOCOL,
+    route_ownership::{PERSISTENT_PROTOCOL, has_own_protocol},
     routes,
-    routing_rules::{address_family, ip_family, is_own},
+    routing_rules::{self, address_family, ip_family, is_own},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -52,17 +53,11 @@ pub(super) async fn apply_rule(
     handle: &Handle,
     change: &Change<MarkRule>,
 ) -> Result<(), RtnlError> {
-    let (rules, message) = (handle.inner().rule(), rule_message(change.key()));
-    let (result, tolerated) = match change {
-        Change::Set(..) => {
-            let mut request = rules.add();
-            *request.message_mut() = message;
-            (request.execute().await, libc::EEXIST)
-        }
-        Change::Remove(_) => (rules.del(message).execute().await, libc::ENOENT),
-    };
-    result.tolerate(|| change.to_string(), &[tolerated])?;
-    Ok(())
+    let (message, action) = (rule_message(change.key()), || change.to_string());
+    match change {
+        Change::Set(..) => routing_rules::add_own(handle, message, action).await,
+        Change::Remove(_) => routing_rules::remove_own(handle, message, action).await,
+    }
 }
 
 pub(super) async fn apply_route(
@@ -73,7 +68,6 @@ pub(super) async fn apply_route(
     let mut message = RouteMessage::default();
     message.header.address_family = routes::family(to.addr());
     message.header.destination_prefix_length = to.prefix_len();
-    message.header.protocol = PROTOCOL;
     message.header.kind = RouteType::Unicast;
     message.attributes = vec![
         RouteAttribute::Table(table),
@@ -86,10 +80,11 @@ pub(super) async fn apply_route(
         removed.tolerate(|| change.to_string(), &[libc::ESRCH, libc::ENOENT])?;
         return Ok(());
     };
+    message.header.protocol = PERSISTENT_PROTOCOL;
     let index = links::index(handle, &hop.device).await?;
     message.attributes.push(RouteAttribute::Oif(index));
     match hop.via {
-        Some(via) => message.attributes.push(RouteAttribute::Gateway(via.into())),
+        Some(via) => device_routes::set_router(&mut message, via),
         None if to.addr().is_ipv4() => message.header.scope = RouteScope::Link,
         None => {}
     }
@@ -106,7 +101,6 @@ fn rule_message(rule: &MarkRule) -> RuleMessage {
         RuleAttribute::Priority(rule.priority),
         RuleAttribute::FwMark(rule.mark),
         RuleAttribute::FwMask(rule.mask),
-        RuleAttribute::Protocol(PROTOCOL),
     ];
     message.header.action = match rule.action {
         MarkAction::Unreachable => RuleAction::Unreachable,
@@ -171,7 +165,7 @@ fn parse_route(
 ) -> Option<(TableRoute, TableNextHop)> {
     let header = &message.header;
     // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
-    if header.protocol != PROTOCOL
+    if !has_own_protocol(message)
         || header.kind != RouteType::Unicast
         || header.flags.contains(RouteFlags::Cloned)
         || device_routes::parse(message).is_some()
@@ -180,16 +174,9 @@ fn parse_route(
     }
     let any = address_from_u128(ip_family(header.address_family)?, 0);
     let to = routes::prefix(message).unwrap_or_else(|| IpNet::new_assert(any, 0));
-    let (mut via, mut index) = (None, None);
-    for attribute in &message.attributes {
-        match attribute {
-            RouteAttribute::Gateway(gateway) => via = routes::to_ip_addr(gateway),
-            RouteAttribute::Oif(value) => index = Some(*value),
-            _ => {}
-        }
-    }
+    let RouteHop { ifindex, via } = routes::hops(message).pop()?;
     let table = routes::table(message);
-    let device = devices.values().find(|it| Some(it.index) == index)?;
+    let device = devices.values().find(|it| it.index == ifindex)?;
     let device = device.name.clone();
     (table != MAIN_TABLE).then_some((TableRoute { table, to }, TableNextHop { device, via }))
 }

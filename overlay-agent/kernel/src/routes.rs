@@ -113,7 +113,7 @@ impl<'a> RouteResolver<'a> {
         next_hops.sort_unstable();
         next_hops.dedup();
         match mtu {
-            Some(mtu) if !next_hops.is_empty() => Ok(UnderlayRoute { next_hops, mtu }),
+            Some(mtu) if !next_hops.is_empty() => Ok(UnderlayRoute::new(next_hops, mtu)),
             _ => Err(unreachable("the route has no output device".to_owned())),
         }
     }
@@ -185,7 +185,7 @@ pub(super) async fn lookup_subnet(handle: &Handle, subnet: IpNet) -> SubnetLooku
 /// Returns whether any of the host's policy routing rules matches on a firewall mark.
 pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
     let rules = routing_rules::list_all(handle).await?;
-    // The agent's own rules never match the marks of encapsulated packets.
+    // The agent's own rule for encrypted packets only repeats the result of another lookup.
     let mut foreign = rules.iter().filter(|rule| !routing_rules::is_own(rule));
     Ok(foreign.any(matches_fwmark))
 }

@@ -14,7 +14,7 @@ use rtnetlink::{
 };
 
 use super::{
-    route_ownership::PROTOCOL,
+    route_ownership::{OLD_RULE_MARKER, RULE_MARKER},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -66,7 +66,8 @@ pub(super) async fn list_all(handle: &Handle) -> Result<Vec<RuleMessage>, RtnlEr
 }
 
 pub(super) fn is_own(rule: &RuleMessage) -> bool {
-    rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
+    let has = |attribute| rule.attributes.contains(attribute);
+    RULE_MARKER.iter().all(has) || rule.attributes.contains(&OLD_RULE_MARKER)
 }
 
 /// Like [`list`], but returns only the rules that [`update`] added. A rule that selects by mark
@@ -117,20 +118,46 @@ pub(super) async fn update(
 }
 
 async fn add(handle: &Handle, rule: &RoutingRule) -> Result<(), RtnlError> {
-    let mut request = handle.inner().rule().add();
-    *request.message_mut() = message(rule);
     let action = || format!("add a routing rule with priority {}", rule.priority);
+    add_own(handle, message(rule), action).await
+}
+
+/// Adds the rule in `message`, marked as the overlay's.
+pub(super) async fn add_own(
+    handle: &Handle,
+    mut message: RuleMessage,
+    action: impl Fn() -> String,
+) -> Result<(), RtnlError> {
+    message.attributes.extend(RULE_MARKER);
+    let mut request = handle.inner().rule().add();
+    *request.message_mut() = message;
     request.execute().await.tolerate(action, &[libc::EEXIST])?;
+    Ok(())
+}
+
+/// Removes the first of the overlay's rules that matches `message`, whichever release has added it.
+pub(super) async fn remove_own(
+    handle: &Handle,
+    message: RuleMessage,
+    action: impl Fn() -> String,
+) -> Result<(), RtnlError> {
+    for marker in [RULE_MARKER.to_vec(), vec![OLD_RULE_MARKER]] {
+        let mut marked = message.clone();
+        marked.attributes.extend(marker);
+        let removed = handle.inner().rule().del(marked).execute().await;
+        if removed.is_ok() {
+            break;
+        }
+        removed.tolerate(&action, &[libc::ENOENT])?;
+    }
     Ok(())
 }
 
 /// Removes the first rule that has all of the selectors of `rule`. That rule may have further
 /// selectors, so remove rules in the order in which the kernel lists them.
 pub(super) async fn remove(handle: &Handle, rule: &RoutingRule) -> Result<(), RtnlError> {
-    let request = handle.inner().rule().del(message(rule));
     let action = || format!("remove a routing rule with priority {}", rule.priority);
-    request.execute().await.tolerate(action, &[libc::ENOENT])?;
-    Ok(())
+    remove_own(handle, message(rule), action).await
 }
 
 fn message(rule: &RoutingRule) -> RuleMessage {
@@ -145,7 +172,6 @@ fn message(rule: &RoutingRule) -> RuleMessage {
     let attributes = [
         Some(RuleAttribute::Priority(rule.priority)),
         Some(RuleAttribute::Table(rule.table)),
-        Some(RuleAttribute::Protocol(PROTOCOL)),
         rule.source.map(|it| RuleAttribute::Source(it.addr())),
         (rule.destination).map(|it| RuleAttribute::Destination(it.addr())),
         rule.input_device.clone().map(RuleAttribute::Iifname),
@@ -190,6 +216,7 @@ pub(super) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
             RuleAttribute::SuppressPrefixLen(u32::MAX) | RuleAttribute::Protocol(_) => {}
             RuleAttribute::SuppressPrefixLen(length) => rule.suppress_prefix_length = Some(*length),
             RuleAttribute::Goto(priority) => rule.goto = Some(*priority),
+            marker if RULE_MARKER.contains(marker) => {}
             RuleAttribute::Other(other) if PORT_MASK_ATTRIBUTES.contains(&other.kind()) => {}
             _ => return None,
         }

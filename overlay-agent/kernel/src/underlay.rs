@@ -2,6 +2,7 @@
 //! data plane depends on.
 
 mod new_peers;
+mod wire_routes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -110,7 +111,7 @@ pub async fn gather_within(
     if features.ipsec {
         underlay.queued_devices = queued_devices::find(&candidates, &qdiscs.noqueue);
     }
-    if desired.routing.orchestrated.is_some() {
+    if desired.needs_local_addresses() {
         underlay.local_addresses = local_addresses(host, &all).await?;
     }
     shaping::gather(&all, &qdiscs, desired, host.may_change_host, &mut underlay).await;
@@ -119,10 +120,13 @@ pub async fn gather_within(
     if let Some(known) = known {
         underlay.routes = known.routes.clone();
         underlay.marked_routes = known.marked_routes.clone();
+        underlay.relay_routes = known.relay_routes.clone();
         let mut deleted = known.devices.difference(&underlay.devices);
         refresh |= known.vteps != underlay.vteps || deleted.any(|it| known.is_underlay_device(it));
     }
     update_peer_routes(&host.rtnl, &routes, desired, &mut underlay, refresh).await?;
+    underlay.first_rule_priority =
+        wire_routes::first_rule_priorities(&host.rtnl, &underlay).await?;
     for family in desired.routing.gateway_families() {
         let (routing, fallbacks) = (&desired.routing, &underlay.fallbacks);
         let found = uplinks::gather(&host.rtnl, &all, family, routing, fallbacks).await?;
@@ -215,6 +219,7 @@ pub(super) async fn update_peer_routes(
     } else {
         underlay.marked_routes = None;
     }
+    wire_routes::update_link_routes(routes, desired, underlay, refresh).await;
     Ok(())
 }
 
@@ -230,18 +235,16 @@ async fn resolve_peer_routes(
 ) {
     let mut reachable = 0;
     for peer in desired.peers.values() {
-        if !refresh && found.contains_key(&peer.vtep) {
+        let is_current = |known: &UnderlayRoute| known.wire == desired.wire_addresses(peer);
+        if !refresh && found.get(&peer.vtep).is_some_and(is_current) {
             reachable += 1;
             continue;
         }
-        let route = match desired.node.vtep_for(peer).filter(|it| local.contains(it)) {
-            Some(local) => {
-                let route = routes.resolve(peer.vtep, local, mark).await;
-                route.inspect_err(|error| tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer"))
-                    .ok()
-            }
-            None => None,
-        };
+        let route = wire_routes::peer_route(routes, desired, |it| local.contains(it), peer, mark);
+        let route = route.await.and_then(|route| {
+            route.inspect_err(|error| tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer"))
+                .ok()
+        });
         reachable += usize::from(route.is_some());
         found.set(peer.vtep, route);
     }

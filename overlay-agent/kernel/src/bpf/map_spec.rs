@@ -55,6 +55,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::SAS => hash::<abi::SecurityAssociationKey, abi::SecurityAssociation>(),
         map::VTEPS => hash::<abi::VtepKey, abi::Vtep>(),
         map::UDP_PATHS => hash::<abi::VtepKey, abi::UdpPath>(),
+        map::RELAY_LINKS => hash::<abi::PeerKey, abi::RelayLink>(),
         map::MEMBERSHIPS => hash::<abi::MembershipKey, abi::Membership>(),
         map::DROPS => per_cpu::<abi::CounterKey, abi::PacketCount>(),
         map::PEER_STATS => per_cpu::<abi::PeerKey, abi::PeerStats>(),
@@ -128,7 +129,9 @@ pub(super) fn size_setting(name: &str, sizes: &MapSizes) -> Option<(&'static str
         map::LOCAL_PORTS | map::POLICY_TARGETS => ("local_ports", sizes.local_ports),
         map::ENDPOINTS => ("endpoints", sizes.endpoints),
         map::ADDRESSES => ("addresses", sizes.addresses),
-        map::PEERS | map::VTEPS | map::UDP_PATHS | map::PEER_STATS => ("peers", sizes.peers),
+        map::PEERS | map::VTEPS | map::UDP_PATHS | map::RELAY_LINKS | map::PEER_STATS => {
+            ("peers", sizes.peers)
+        }
         map::MEMBERSHIPS => ("memberships", sizes.memberships),
         map::FLOOD_LISTS => ("flood_lists", sizes.flood_lists),
         map::SAS => ("sas", sizes.sas),

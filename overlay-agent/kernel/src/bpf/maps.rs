@@ -10,8 +10,8 @@ use overlay_dataplane::objects::Change;
 use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey,
     FloodTarget, LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer,
-    PeerKey, PeerStats, PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices, SecurityAssociation,
-    SecurityAssociationKey, Service, UdpPath, Vtep, VtepKey, map,
+    PeerKey, PeerStats, PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices, RelayLink,
+    SecurityAssociation, SecurityAssociationKey, Service, UdpPath, Vtep, VtepKey, map,
 };
 
 use super::{
@@ -44,6 +44,8 @@ pub struct Maps {
     pub vteps: table!(VtepKey => Vtep),
     /// `None` for a data plane of release 0.4, which must open so that the agent can take it over.
     pub udp_paths: Option<table!(VtepKey => UdpPath)>,
+    /// `None` for a data plane of release 0.6 or earlier.
+    pub relay_links: Option<table!(PeerKey => RelayLink)>,
     pub memberships: table!(MembershipKey => Membership),
     flow_lease: Option<SingleEntryMap<u64>>,
     pub cpus: CpuMaps,
@@ -115,6 +117,10 @@ impl Maps {
                 .has_map(map::UDP_PATHS)
                 .then(|| open_table(pins, map::UDP_PATHS))
                 .transpose()?,
+            relay_links: pins
+                .has_map(map::RELAY_LINKS)
+                .then(|| open_table(pins, map::RELAY_LINKS))
+                .transpose()?,
             memberships: open_table(pins, map::MEMBERSHIPS)?,
             flow_lease: SingleEntryMap::open_optional(pins, map::FLOW_LEASE)?,
             cpus: CpuMaps::open(pins)?,
@@ -169,6 +175,7 @@ impl Maps {
             sas: _,
             vteps: _,
             udp_paths: _,
+            relay_links: _,
             memberships: _,
             service_maps: _,
             // These maps have no desired state of their own. The flow lease expires by itself, and
@@ -224,6 +231,18 @@ impl Maps {
     pub fn apply_udp_path(&mut self, change: &Change<VtepKey, UdpPath>) -> Result<(), BpfError> {
         let missing = BpfError::missing_map(map::UDP_PATHS);
         self.udp_paths.as_mut().ok_or(missing)?.apply_change(change)
+    }
+
+    /// Changes an entry of `relay_links`. See [`Self::service_maps_mut`].
+    pub fn apply_relay_link(
+        &mut self,
+        change: &Change<PeerKey, RelayLink>,
+    ) -> Result<(), BpfError> {
+        let missing = BpfError::missing_map(map::RELAY_LINKS);
+        self.relay_links
+            .as_mut()
+            .ok_or(missing)?
+            .apply_change(change)
     }
 
     pub fn read_bridge_ports(&self) -> Result<BTreeMap<LocalPortKey, BridgePort>, BpfError> {
@@ -387,7 +406,7 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 65,
+    abi::map::ALL.len() == 66,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

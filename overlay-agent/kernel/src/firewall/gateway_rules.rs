@@ -108,7 +108,31 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     };
     rules.extend(drop_own(Source));
     rules.extend(routed_rules(table).iter().flat_map(RoutedRules::prerouting));
+    rules.extend(
+        table
+            .gateways
+            .iter()
+            .flat_map(|it| lan_prerouting_rules(table, it)),
+    );
     rules.extend(drop_own(Destination));
+    rules
+}
+
+/// Admits the packets from the host's LANs into the network, unless they arrive on another interface
+/// than the route to their source uses.
+fn lan_prerouting_rules(table: &GatewayTable, gateway: &Gateway) -> Vec<RuleBuilder> {
+    let (own, mut rules) = (gateway_subnets(table, gateway), Vec::new());
+    let overlay = own.iter().chain(gateway.lans.remote.keys());
+    for &destination in overlay {
+        let mut lans = gateway.lans.own.clone();
+        lans.retain(|it| it.addr().is_ipv4() == destination.addr().is_ipv4());
+        for from_lan in with_subnets(rule().not_loopback(MetaKey::IIF), Source, &lans) {
+            let inbound = with_subnets(from_lan, Destination, &[destination].into());
+            let spoofed = inbound.iter().cloned().map(|it| it.without_reverse_path());
+            rules.extend(spoofed.map(|it| it.unless_restored().discard()));
+            rules.extend(inbound.into_iter().map(RuleBuilder::accept));
+        }
+    }
     rules
 }
 
@@ -197,10 +221,18 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         rules.extend(estimated.map(|it| it.without_status(DNAT).discard()));
     }
     rules.extend(routed_rules(table).iter().flat_map(RoutedRules::forward));
+    for gateway in &table.gateways {
+        rules.extend(accept_subnets(to(gateway), Source, &gateway.lans.own));
+    }
     rules.push(to_gateways().discard());
     let to_cluster = with_subnets(rule(), Destination, &table.cluster_subnets).into_iter();
     rules.extend(to_cluster.map(|it| it.input(&any_gateway()).discard()));
     for gateway in table.gateways.iter().filter(|gateway| gateway.forwards()) {
+        rules.extend(accept_subnets(
+            from(gateway),
+            Destination,
+            &gateway.lans.own,
+        ));
         rules.extend(drop_subnets(from(gateway), Destination, &gateway.granted));
         rules.push(match gateway.egress {
             // Accept only tracked packets, because untracked packets would leave without being
@@ -264,6 +296,11 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
             .iter()
             .flat_map(RoutedRules::postrouting),
     );
+    // The machines in a LAN then need no route to the network.
+    for gateway in &table.gateways {
+        let to_lans = with_subnets(from(gateway), Destination, &gateway.lans.own);
+        rules.extend(to_lans.into_iter().map(masquerade));
+    }
     let egress_gateways = table.gateways.iter().filter(|gateway| gateway.egress);
     rules.extend(egress_gateways.map(|gateway| masquerade(from(gateway))));
     rules

@@ -14,7 +14,9 @@ use crate::{
     routes::RouteResolver,
 };
 
-/// Resolves the routes to `peers`. Returns `false` if a route uses a device that `underlay` does not
+use super::wire_routes;
+
+/// Resolves the routes to `peers` and of their relay links. Returns `false` if a route uses a device that `underlay` does not
 /// describe, or if another program's XFRM policy starts to matter, in which case the caller must gather the whole state.
 pub async fn add_routes(
     host: &Host,
@@ -36,24 +38,35 @@ pub async fn add_routes(
         devices.extend(device.map(|it| (it.name.clone(), it)));
     }
     let marked = (underlay.marked_routes.is_some()).then_some(Some(desired.settings.mark.value));
+    for &index in peers {
+        let routes = RouteResolver::new(&host.rtnl, &devices);
+        let route = wire_routes::link_route(&routes, desired, index).await;
+        if route.is_none() && desired.relay_links.contains_key(&index) {
+            return Ok(false);
+        }
+        underlay.relay_routes.set(index, route);
+    }
     for peer in peers.iter().filter_map(|index| desired.peers.get(index)) {
-        let local = desired.node.vtep_for(peer);
-        let Some(local) = local.filter(|it| underlay.vteps.contains_key(it)) else {
-            continue;
-        };
         for mark in [None].into_iter().chain(marked) {
+            let has_address = |it: &_| underlay.vteps.contains_key(it);
             let routes = RouteResolver::new(&host.rtnl, &devices);
-            let mut route = routes.resolve(peer.vtep, local, mark).await;
-            if route.is_err() && !has_all_devices {
+            let mut route =
+                wire_routes::peer_route(&routes, desired, has_address, peer, mark).await;
+            if matches!(route, Some(Err(_))) && !has_all_devices {
                 (devices, has_all_devices) = (links::list(&host.rtnl).await?, true);
                 let routes = RouteResolver::new(&host.rtnl, &devices);
-                route = routes.resolve(peer.vtep, local, mark).await;
+                route = wire_routes::peer_route(&routes, desired, has_address, peer, mark).await;
             }
+            let Some(route) = route else {
+                continue;
+            };
             if let Err(error) = &route {
                 tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer");
             }
-            let is_described =
-                |route: &UnderlayRoute| route.devices().all(|it| underlay.devices.contains(it));
+            let is_described = |route: &UnderlayRoute| {
+                route.devices().all(|it| underlay.devices.contains(it))
+                    && !(route.needs_own_route && underlay.first_rule_priority.is_empty())
+            };
             if !route.iter().all(is_described) {
                 return Ok(false);
             }

@@ -1,0 +1,59 @@
+//! Converts the host's routing rules and tables of release 0.6 to the form that systemd-networkd
+//! leaves alone.
+
+use overlay_dataplane::objects::policy_routing::MAIN_TABLE;
+use overlay_primitives::address::family::Family;
+use rtnetlink::packet_route::{
+    route::{RouteAttribute, RouteFlags, RouteMessage},
+    rule::RuleMessage,
+};
+
+use super::{
+    route_ownership::{OLD_RULE_MARKER, PERSISTENT_PROTOCOL, PROTOCOL},
+    routes,
+    routing_rules::{self, address_family},
+    rtnl::{Handle, RtnlError, Tolerate as _},
+};
+
+pub(super) fn is_needed(rules: &[RuleMessage]) -> bool {
+    (rules.iter()).any(|it| it.attributes.contains(&OLD_RULE_MARKER))
+}
+
+/// No packet misses a rule meanwhile, because all new rules exist before an old one is removed.
+pub(super) async fn run(handle: &Handle) -> Result<(), RtnlError> {
+    let action = || "convert a routing rule or route of an earlier release".to_owned();
+    for family in [Family::V4, Family::V6] {
+        let mut rules = routing_rules::list(handle, family).await?;
+        rules.retain(|it| it.attributes.contains(&OLD_RULE_MARKER));
+        if rules.is_empty() {
+            continue;
+        }
+        for route in handle.dump_routes(address_family(family), convert).await? {
+            let replaced = handle.inner().route().add(route).replace().execute().await;
+            replaced.tolerate(action, &[libc::ENODEV, libc::ENETDOWN])?;
+        }
+        for mut rule in rules.clone() {
+            rule.attributes.retain(|it| *it != OLD_RULE_MARKER);
+            routing_rules::add_own(handle, rule, action).await?;
+        }
+        for rule in rules {
+            let removed = handle.inner().rule().del(rule).execute().await;
+            removed.tolerate(action, &[libc::ENOENT])?;
+        }
+    }
+    Ok(())
+}
+
+fn convert(mut route: RouteMessage) -> Option<RouteMessage> {
+    let header = &route.header;
+    if header.protocol != PROTOCOL
+        || header.flags.contains(RouteFlags::Cloned)
+        || routes::table(&route) == MAIN_TABLE
+    {
+        return None;
+    }
+    route.header.protocol = PERSISTENT_PROTOCOL;
+    route.header.flags &= RouteFlags::Onlink;
+    (route.attributes).retain(|it| !matches!(it, RouteAttribute::CacheInfo(_)));
+    Some(route)
+}
