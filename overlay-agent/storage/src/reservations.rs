@@ -5,6 +5,7 @@ use std::{net::IpAddr, path::Path};
 
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach::reservation::Reservation;
+use overlay_endpoint::host::HostOptions;
 use serde::{Deserialize, Serialize};
 
 use super::{FORMAT_VERSION, StateError, atomic_file, check_format};
@@ -22,6 +23,8 @@ struct StoredReservation {
     vni: u32,
     address: IpAddr,
     owner: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    host: Option<HostOptions>,
 }
 
 /// Reads the stored reservations. A missing file has no reservations.
@@ -35,6 +38,7 @@ pub fn read(path: &Path) -> Result<Vec<Reservation>, StateError> {
             vni: Vni::new(stored.vni).map_err(|error| StateError::content(path, error, REMEDY))?,
             address: stored.address,
             owner: stored.owner,
+            host: stored.host.unwrap_or_default(),
         })
     });
     reservations.collect()
@@ -45,6 +49,7 @@ pub fn write(path: &Path, reservations: &[Reservation]) -> Result<(), StateError
         vni: it.vni.get(),
         address: it.address,
         owner: it.owner.clone(),
+        host: Some(it.host.clone()).filter(|it| *it != HostOptions::default()),
     });
     let file = ReservationsFile {
         format: FORMAT_VERSION,
@@ -67,6 +72,10 @@ mod tests {
             vni: Vni::new(4096).unwrap(),
             address: [10, 0, 9, 7].into(),
             owner: "docker \"a\"\u{202e}".into(),
+            host: HostOptions {
+                dns: true,
+                ..HostOptions::default()
+            },
         };
         write(&path, std::slice::from_ref(&stored)).unwrap();
         assert_eq!(read(&path).unwrap(), [stored]);

@@ -321,7 +321,7 @@ impl LocalEndpoints {
 
     /// Like [`Self::attach`], for any kind of allocation.
     ///
-    /// A gateway replaces the network's ingress-only gateway in one step, so that the interface and
+    /// A gateway replaces the network's earlier gateway in one step, so that the interface and
     /// its connections remain.
     pub fn attach_with(
         &mut self,
@@ -331,17 +331,24 @@ impl LocalEndpoints {
         now: Instant,
     ) -> Result<&LocalEndpoint, EndpointError> {
         let is_replaced = |it: &&LocalEndpoint| {
-            it.is_ingress_only()
-                && (&it.netns, &it.interface) == (&request.netns, &request.interface)
+            it.is_gateway() && (&it.netns, &it.interface) == (&request.netns, &request.interface)
         };
         let replaced = self
             .iter()
             .find(is_replaced)
             .map(|it| (it.vni, it.name.clone()));
         let replaced = replaced.and_then(|key| self.endpoints.remove_entry(&key));
+        if let Some((_, old)) = &replaced {
+            self.release_addresses(old.vni, &old.addresses, now);
+        }
         let endpoint = self
             .new_endpoint(view, request, allocation, now)
-            .inspect_err(|_| self.endpoints.extend(replaced))?;
+            .inspect_err(|_| {
+                if replaced.is_some() {
+                    self.endpoints.extend(replaced);
+                    self.sync_with_view(view, now);
+                }
+            })?;
         let key = (endpoint.vni, endpoint.name.clone());
         Ok(self.endpoints.entry(key).or_insert(endpoint))
     }
@@ -361,9 +368,10 @@ impl LocalEndpoints {
             .values()
             .find(|network| network.name.as_str() == request.network)
             .ok_or_else(|| EndpointError::UnknownNetwork(request.network.clone()))?;
-        // A drained node stays part of the routing mesh.
-        let is_ingress_only = request.netns == NetnsRef::Host && request.all_addresses;
-        if own.availability == Availability::Drain && !is_ingress_only {
+        // A drained node stays part of the routing mesh, and its host stays attached after a reboot.
+        let is_kept = request.netns == NetnsRef::Host
+            && (request.all_addresses || self.host_options(network.vni).is_some());
+        if own.availability == Availability::Drain && !is_kept {
             return Err(EndpointError::Drained);
         }
         // Gateways skip the attachment policy: a network is in the node's view only if the node may

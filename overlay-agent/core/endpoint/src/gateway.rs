@@ -22,7 +22,10 @@ use overlay_primitives::address::{
     subnet::Subnet,
 };
 
-use super::attach::{EndpointRequest, LocalEndpoints, leases::is_leased};
+use super::{
+    attach::{EndpointRequest, LocalEndpoints, leases::is_leased},
+    host::HostOptions,
+};
 
 /// The owner string of the address reservations that keep a host's gateway in place even when the
 /// host has no other endpoint in the network.
@@ -82,6 +85,13 @@ impl LocalEndpoints {
         reserved.map(|it| it.address)
     }
 
+    /// Returns the host's options in network `vni`, or `None` unless the host itself is attached.
+    pub fn host_options(&self, vni: Vni) -> Option<&HostOptions> {
+        let mut reserved = self.reservations();
+        let found = reserved.find(|it| it.vni == vni && it.owner == RESERVATION_OWNER);
+        found.map(|it| &it.host)
+    }
+
     /// Returns the networks in which this host needs a gateway: those with the gateway option in
     /// which it has an endpoint or a gateway reservation.
     pub fn desired_gateways(&self, view: &ClusterView) -> BTreeSet<Vni> {
@@ -111,13 +121,26 @@ impl LocalEndpoints {
         Some(EndpointRequest {
             addresses: Vec::new(),
             all_addresses: true,
-            ..self.gateway_request(view, network)?
+            ..self.plain_gateway_request(view, network)?
         })
     }
 
     /// Builds the attach request for this host's gateway in `network`. Returns `None` if this node
     /// is not a member.
     pub fn gateway_request(
+        &self,
+        view: &ClusterView,
+        network: &ClusterNetwork,
+    ) -> Option<EndpointRequest> {
+        let request = self.plain_gateway_request(view, network)?;
+        Some(match self.host_options(network.vni) {
+            Some(options) => options.apply(request),
+            None => request,
+        })
+    }
+
+    /// Like [`Self::gateway_request`], but without the host's options.
+    pub fn plain_gateway_request(
         &self,
         view: &ClusterView,
         network: &ClusterNetwork,

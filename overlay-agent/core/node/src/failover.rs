@@ -1,4 +1,5 @@
-//! Detects that the host has failed over to a second uplink, and that it has returned.
+//! Detects that the host has failed over to a second uplink, and that it has returned. A public NIC
+//! beside a private VTEP counts as such an uplink for as long as it has the default route.
 //!
 //! The node keeps its VTEP for the peers that it still reaches from there. The address of the second
 //! uplink becomes an additional VTEP, which the peers see as the address of a NAT router.
@@ -6,7 +7,7 @@
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use overlay_cluster::identity::Role;
-use overlay_primitives::time::Instant;
+use overlay_primitives::{address::scope::is_public_uplink, time::Instant};
 
 use super::relocation::HostAddresses;
 use crate::reachability::Reachability;
@@ -38,8 +39,8 @@ pub struct FailoverDetector {
 
 impl FailoverDetector {
     /// Returns the address of the second uplink, or `None` if `vtep` is sufficient. `current` is the
-    /// address in use. `crosses_nat` is whether the route to any peer crosses NAT. A change from
-    /// `None` also needs [`FailoverEvidence`].
+    /// address in use. `crosses_nat` is whether the route to any peer crosses NAT. Some changes
+    /// also need evidence: see [`needs_evidence`].
     pub fn poll(
         &mut self,
         vtep: IpAddr,
@@ -49,8 +50,15 @@ impl FailoverDetector {
         crosses_nat: bool,
         now: Instant,
     ) -> Option<IpAddr> {
+        let is_public = |it: &IpAddr| is_public_uplink(vtep, *it) && host.all.contains_key(it);
         let target = match host.all.get(&vtep).zip(route) {
             None => current.filter(|it| host.all.contains_key(it)),
+            // The internet does not route a private VTEP, so a public address needs no failure.
+            Some((_, route)) if is_public(&route.source) => {
+                let current = current.filter(is_public);
+                let kept = current.filter(|it| host.all[it].device == route.device);
+                kept.or(Some(route.source))
+            }
             Some((own, route)) if own.device == route.device => {
                 self.routed_vtep = Some(vtep);
                 None
@@ -80,6 +88,13 @@ impl FailoverDetector {
             false => current,
         }
     }
+}
+
+/// Whether the node may change from the uplink `current` to `next` only on [`FailoverEvidence`]. A
+/// new default route may belong to a VPN that the administrator has exempted the peers from.
+pub fn needs_evidence(vtep: IpAddr, current: Option<IpAddr>, next: Option<IpAddr>) -> bool {
+    let is_public = |it: IpAddr| is_public_uplink(vtep, it);
+    current.is_none_or(is_public) && next.is_some_and(|it| !is_public(it))
 }
 
 /// A sample of the peers' addresses. The VTEP is unusable on another uplink if the host routes a

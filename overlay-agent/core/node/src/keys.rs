@@ -143,7 +143,7 @@ impl Keys {
         let mut kept = self.paired.clone();
         for change in before.diff(topology.peers()) {
             if let (Some(old), Some(new)) = (change.old, change.new)
-                && old.vtep != new.vtep
+                && old.sa_ends() != new.sa_ends()
                 && (old.has_route || new.has_route)
             {
                 kept.remove(change.key);

@@ -12,8 +12,9 @@ use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::owned_limits::HostNetworks;
 use overlay_paths::{
     probe::{PathKind, cause::WireProtocol},
-    traversal::{PeerRoute, RouteReason, Transport},
+    traversal::{Delivery, PeerRoute, RelayedRoute, RouteReason, Transport},
 };
+use overlay_primitives::shared_map::SharedMap;
 
 use crate::{plan::PeerTopology, routes::PeerRoutes, shared::SharedState};
 
@@ -31,6 +32,7 @@ impl<'a> Reachability<'a> {
         let mut route = self.routes.traversal.route(node)?;
         // Without NAT, traffic goes to the VTEP, which can be of another IP family than the probes.
         if route.reason != RouteReason::Nat
+            && !self.relayed_routes().contains_key(node)
             && let Some(address) = &mut route.address
             && let Some(peer) = self
                 .topology
@@ -43,12 +45,26 @@ impl<'a> Reachability<'a> {
         Some(route)
     }
 
+    /// Returns the peers that this node reaches through a relay. [`Self::peer_route`] describes their
+    /// direct paths, which do not work.
+    pub const fn relayed_routes(self) -> &'a SharedMap<NodeId, RelayedRoute> {
+        self.routes.traversal.relayed_routes()
+    }
+
+    /// Returns the contents of `datagram` if an allowed relay has delivered it.
+    pub fn open_delivery(self, from: SocketAddr, datagram: &[u8]) -> Option<Delivery<'_>> {
+        self.routes.traversal.open_delivery(from, datagram)
+    }
+
     /// Returns the protocol that a firewall must admit for the path of this kind to `node`.
     pub fn wire_protocol(self, node: &NodeId, kind: PathKind) -> WireProtocol {
         let route = self
             .peer_route(node)
             .filter(|it| it.transport == Transport::Udp);
-        let udp = route.and_then(|it| Some((it.reason, it.address?.port())));
+        let udp = match self.relayed_routes().get(node) {
+            Some(relayed) => Some((RouteReason::Nat, relayed.address.port())),
+            None => route.and_then(|it| Some((it.reason, it.address?.port()))),
+        };
         match udp.filter(|_| kind == PathKind::Encrypted) {
             Some((RouteReason::EspBlocked, port)) => WireProtocol::EspOrUdp(port),
             Some((_, port)) => WireProtocol::EspInUdp(port),

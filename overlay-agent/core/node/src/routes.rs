@@ -11,8 +11,8 @@ use overlay_cluster::{
 use overlay_dataplane::desired::LocalNode;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::record::RecordKey;
-use overlay_paths::traversal::{HostPort, NodeAddresses, StoredRoutes, Traversal};
-use overlay_primitives::{shared_map::SharedMap, time::Instant};
+use overlay_paths::traversal::{HostPort, NodeAddresses, Relays, StoredRoutes, Traversal};
+use overlay_primitives::{address::scope::is_public_uplink, shared_map::SharedMap, time::Instant};
 
 use super::{NodeAction, plan};
 use crate::{
@@ -70,7 +70,7 @@ impl PeerRoutes {
     /// Returns the action that sends a datagram to the member with this listed address, if it has a
     /// route.
     pub fn send(&self, listed: SocketAddr, bytes: Vec<u8>) -> Option<NodeAction> {
-        let to = self.traversal.destination(listed)?;
+        let (to, bytes) = self.traversal.address_datagram(listed, bytes)?;
         Some(NodeAction::Send { to, bytes })
     }
 
@@ -109,13 +109,42 @@ impl PeerRoutes {
         let (policy, mut public) = (host.transport, host.public_addresses.clone());
         // Without NAT, a sole manager probes no peer until it has an address to announce.
         let is_manager = shared.is_manager(&shared.view.node);
-        let uplink = self.uplink.filter(|_| is_manager);
+        // A public NIC is no sign of another site, so the node waits until a peer sees its address.
+        let uplink = self
+            .uplink
+            .filter(|_| is_manager && !self.has_public_uplink());
         public.extend(uplink.map(|ip| HostPort::Address((ip, 0).into())));
         self.traversal.set_settings(policy, &public, now);
         self.traversal.set_members(&shared.view.peers, now);
+        self.sync_relays(shared, now);
         if let Some(own) = shared.own() {
             self.local_node = plan::local_node_at(own, self.traversal.private_address());
         }
+    }
+
+    pub fn sync_relays(&mut self, shared: &SharedState, now: Instant) {
+        let listed = Relays::from_rows(&shared.view.rows).nodes.into_iter();
+        let relays = listed.filter(|it| shared.view.peers.contains_key(it));
+        (self.traversal).set_relays(&relays.take(Relays::MAX).collect(), now);
+    }
+
+    fn has_public_uplink(&self) -> bool {
+        let mut vteps = self.local_node.vteps.iter();
+        (self.uplink).is_some_and(|uplink| vteps.any(|it| is_public_uplink(*it, uplink)))
+    }
+
+    /// Returns the uplink's address if the data plane may need it. A host's public NIC stays
+    /// untouched while all members are in one site.
+    pub fn data_plane_uplink(&self) -> Option<IpAddr> {
+        let is_needed = self.traversal.spans_sites() || !self.has_public_uplink();
+        self.uplink.filter(|_| is_needed)
+    }
+
+    /// Passes the routes and the relays to `topology`.
+    pub fn update_topology(&self, topology: &mut PeerTopology) {
+        let traversal = &self.traversal;
+        topology.set_routes(traversal.private_address(), traversal.routes());
+        topology.set_relays(traversal.relays(), traversal.relayed_routes());
     }
 
     /// Passes the row `key` of `owner` to the route search if it announces addresses. Returns
@@ -153,7 +182,7 @@ impl PeerRoutes {
 
     /// Marks the peers that share a network with this node as active in the route search.
     pub fn sync_active_peers(&mut self, topology: &PeerTopology, now: Instant) {
-        if !self.traversal.has_address_rows() {
+        if !self.traversal.watches_paths() {
             return;
         }
         let peers = topology.peers();
@@ -163,13 +192,18 @@ impl PeerRoutes {
                 .filter(|old| change.new.is_none_or(|it| it.node != old.node))
             {
                 self.traversal.set_active(old.node, false, now);
+                self.traversal.set_encrypted(old.node, false, now);
             }
             if let Some(new) = change.new {
                 self.traversal.set_active(new.node, true, now);
+                self.traversal
+                    .set_encrypted(new.node, new.is_encrypted, now);
             }
         }
         self.active_peers = peers.clone();
-        self.traversal.require_replies();
+        if self.traversal.has_address_rows() {
+            self.traversal.require_replies();
+        }
     }
 }
 

@@ -13,6 +13,8 @@ use overlay_cluster::{
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::{address::family::Family, diagnostic::REMEDY, time::Instant};
 
+use crate::{gateway::RESERVATION_OWNER, host::HostOptions};
+
 use super::{ADDRESS_QUARANTINE, EndpointError, LocalEndpoints, to_endpoint_error};
 
 /// An address that is excluded from automatic allocation on this node.
@@ -22,6 +24,8 @@ pub struct Reservation {
     pub address: IpAddr,
     /// A free-form description of the reservation's owner, chosen by the requester.
     pub owner: String,
+    /// The options of the host, if the address is reserved for its gateway.
+    pub host: HostOptions,
 }
 
 /// A request to reserve an address.
@@ -127,10 +131,19 @@ impl LocalEndpoints {
             vni: network.vni,
             address,
             owner: request.owner,
+            host: HostOptions::default(),
         };
         self.reservations
             .insert((network.vni, address), reservation.clone());
         Ok(reservation)
+    }
+
+    /// Stores the host's options with the addresses that are reserved for its gateway in `vni`.
+    pub fn set_host_options(&mut self, vni: Vni, options: &HostOptions) {
+        let reserved = self.reservations.values_mut();
+        for reservation in reserved.filter(|it| it.vni == vni && it.owner == RESERVATION_OWNER) {
+            reservation.host = options.clone();
+        }
     }
 
     /// Releases a reservation. An endpoint that is using the address keeps it.

@@ -64,7 +64,7 @@ impl DenialResolver {
 
     /// Copies the policies and the names of the local endpoints.
     pub fn from_machine(machine: &NodeMachine, view: Arc<ClusterView>) -> Self {
-        let local = machine.endpoints().iter().filter(|it| !it.is_gateway());
+        let local = machine.endpoints().iter().filter(|it| it.has_policies());
         Self {
             pod_network: machine
                 .orchestrator_services()
@@ -80,7 +80,7 @@ impl DenialResolver {
     pub fn look_up(&mut self, machine: &NodeMachine, addresses: &[(Vni, IpAddr)]) {
         for &(vni, address) in addresses {
             let owner = match machine.lookup().endpoint_by_address(vni, address) {
-                Some(it) if it.is_gateway => Some(Owner::Node(it.node)),
+                Some(it) if it.is_gateway && it.identity.is_none() => Some(Owner::Node(it.node)),
                 Some(it) => Some(Owner::Endpoint {
                     name: it.name,
                     mac: it.mac,

@@ -270,15 +270,7 @@ impl DnsNames {
             // Docker's DNS server decides between networks, because it knows their order.
             all.next().filter(|_| all.next().is_none())
         };
-        let qualified_lookup = || {
-            networks.clone().find_map(|(vni, zone)| {
-                let len = labels.len().checked_sub(zone.name.split('.').count())?;
-                let (name, suffix) = labels.split_at(len);
-                let name = name_equals_labels(&zone.name, suffix).then(|| join_labels(name))??;
-                let found = self.find(*vni, zone, &name);
-                found.or_else(|| self.cluster.alias_addresses(*vni, &name))
-            })
-        };
+        let qualified_lookup = || self.lookup_qualified(scope, &labels);
         match found.or_else(alias_lookup).or_else(qualified_lookup) {
             Some(addresses) => NameLookup::Found(addresses),
             // Never forward single-label names. While an endpoint is down, an upstream response
@@ -286,6 +278,20 @@ impl DnsNames {
             None if labels.len() == 1 => NameLookup::NotFound,
             None => NameLookup::NotAuthoritative,
         }
+    }
+
+    /// Resolves a name of the form `NAME.NETWORK`.
+    pub fn lookup_qualified(&self, scope: &[Vni], labels: &[&[u8]]) -> Option<NameAddresses> {
+        let mut networks = scope
+            .iter()
+            .filter_map(|vni| self.networks.get_key_value(vni));
+        networks.find_map(|(vni, zone)| {
+            let len = labels.len().checked_sub(zone.name.split('.').count())?;
+            let (name, suffix) = labels.split_at(len);
+            let name = name_equals_labels(&zone.name, suffix).then(|| join_labels(name))??;
+            let found = self.find(*vni, zone, &name);
+            found.or_else(|| self.cluster.alias_addresses(*vni, &name))
+        })
     }
 
     /// Whether `address` belongs to a container in an orchestrator's network. The container engine

@@ -49,10 +49,10 @@ impl UnpublishedIdentities {
     }
 }
 
-/// Returns the identity of a local endpoint, or `None` if it is a gateway or its labels are pending.
+/// Returns the identity of a local endpoint, or `None` if policies ignore it or its labels are pending.
 pub(crate) fn local_identity(endpoint: &LocalEndpoint) -> Option<Identity> {
     match &endpoint.exposed.identity {
-        _ if endpoint.is_gateway() => None,
+        _ if !endpoint.has_policies() => None,
         EndpointIdentity::FromLabels => Some(Identity::from_labels(endpoint.labels.iter())),
         EndpointIdentity::Pending => None,
         EndpointIdentity::Known(identity) => Some(identity.clone()),

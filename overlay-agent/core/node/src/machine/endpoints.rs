@@ -11,6 +11,7 @@ use overlay_endpoint::attach::{
     self, Allocation,
     reservation::{Reservation, ReservationNotFound, ReservationRequest},
 };
+use overlay_endpoint::host::HostOptions;
 use overlay_gossip::engine::PublishError;
 use overlay_policy::Identity;
 use overlay_primitives::time::Instant;
@@ -130,6 +131,19 @@ impl NodeMachine {
         self.local
             .endpoints
             .reserve(&self.shared.view, request, reuse_quarantined, now)
+    }
+
+    /// Stores the host's options. Call it after every change of the gateway's reservations.
+    pub fn set_host_options(
+        &mut self,
+        vni: Vni,
+        options: &HostOptions,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        self.local.endpoints.set_host_options(vni, options);
+        self.outdated.plan = true;
+        self.recompute(now, rng);
     }
 
     pub fn unreserve(

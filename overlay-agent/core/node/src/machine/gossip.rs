@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use overlay_cluster::{checkpoint::Checkpoint, id::NodeId, rows::NodeRowValue};
+use overlay_ebpf::packet::relay::RelayHeader;
 use overlay_gossip::{
     anti_entropy::SyncError,
     engine::{GossipAction, PublishError, SyncSession},
@@ -40,10 +41,21 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
+        let traversal = &mut self.routes.traversal;
+        let delivery = traversal.open_delivery(from, bytes);
         // The higher rate limit applies only to the addresses in the member list.
-        let listed = self.routes.traversal.listed_source(from).unwrap_or(from);
+        let (listed, bytes) = match delivery {
+            Some(it) => (self.shared.control_address(&it.sender), it.payload),
+            // The sender or the relay is not known to this node yet.
+            None if bytes.first_chunk().and_then(RelayHeader::parse).is_some() => return,
+            None => (traversal.listed_source(from), bytes),
+        };
+        let listed = listed.unwrap_or(from);
         if is_route_probe(bytes) {
-            self.routes.traversal.handle_datagram(from, bytes, now);
+            match delivery {
+                Some(delivery) => traversal.handle_relayed_probe(delivery, now),
+                None => traversal.handle_datagram(from, bytes, now),
+            }
         } else if let Some(checkpoint) = Checkpoint::decode(bytes) {
             if let Some(regression) =
                 self.resume

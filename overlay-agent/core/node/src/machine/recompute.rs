@@ -76,8 +76,7 @@ impl NodeMachine {
         let rejections = remote.rejections.take_due(now).into_iter();
         actions.extend(rejections.map(NodeAction::ReportRejected));
         if routes.traversal.take_routes_changed() {
-            let traversal = &routes.traversal;
-            topology.set_routes(traversal.private_address(), traversal.routes());
+            routes.update_topology(topology);
             outdated.topology = true;
         }
         for peer in routes.apply_changes(shared, actions, now) {
@@ -164,10 +163,19 @@ impl NodeMachine {
             .planner
             .data_plane(view, node, &self.host, local, &self.topology);
         let mut data_plane = planned.ok()?;
-        data_plane.node.vteps.extend(self.routes.uplink);
+        data_plane
+            .node
+            .vteps
+            .extend(self.routes.data_plane_uplink());
         data_plane.spans_sites = data_plane.spans_sites || self.routes.traversal.spans_sites();
         data_plane.policies = policies;
         let routing = &mut data_plane.routing;
+        plan::lans::assign(
+            routing,
+            &self.planner.subnets,
+            &self.local.endpoints,
+            self.reachability(),
+        );
         routing.services = self.services.backends.desired().clone();
         self.ports().add_kept_sockets(&mut routing.gateways);
         self.ports().add_service_ports(&mut routing.gateways);
@@ -190,6 +198,7 @@ impl NodeMachine {
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
             spans_sites: false,
+            relay_links: Default::default(),
             policies: Default::default(),
             // Processes on the host may keep sending to container addresses, so the `unreachable`
             // routes stay until the node leaves the cluster.

@@ -29,8 +29,21 @@ impl NodeMachine {
     ) {
         self.routes
             .restore(&self.shared, &self.host, stored, private, now);
-        self.topology
-            .set_routes(private, self.routes.traversal.routes());
+        self.routes.update_topology(&mut self.topology);
+    }
+
+    /// Processes a route probe that has not crossed a relay. `avoids_uplink` is whether the host has
+    /// an uplink, but reaches `from` from its VTEP.
+    pub fn handle_route_probe(
+        &mut self,
+        from: SocketAddr,
+        avoids_uplink: bool,
+        bytes: &[u8],
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        (self.routes.traversal).handle_probe(from, avoids_uplink, bytes, now);
+        self.recompute(now, rng);
     }
 
     /// Tests all addresses of all peers and replaces the connections to them, because this host's

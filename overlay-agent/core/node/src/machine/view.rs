@@ -47,6 +47,9 @@ impl NodeMachine {
             self.local.readiness.on_services_changed();
             self.services.is_outdated = true;
         }
+        if rows_changed {
+            self.routes.sync_relays(&self.shared, now);
+        }
         let floating_changed =
             (rows.diff(&self.shared.view.rows)).any(|it| it.key.kind == FloatingAttributes::KIND);
         if floating_changed && self.floating.claims.sync_with_rows(&self.shared.view.rows) {

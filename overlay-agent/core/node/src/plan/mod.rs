@@ -9,6 +9,7 @@
 //! Remote endpoints have already been validated by [`claims`](overlay_endpoint::claims).
 
 pub mod epochs;
+pub(crate) mod lans;
 mod peers;
 mod routing;
 pub(super) mod subnets;
@@ -134,6 +135,7 @@ impl Planner {
                 .map(|vni| (vni, desired_network(&view.networks[&vni], &view.settings)))
                 .collect(),
             peers: self.peers.peers.clone(),
+            relay_links: topology.relay_links().clone(),
             routing: routing::desired_routing(view, &self.subnets, &local, topology.endpoints()),
             local_endpoints: local,
             remote_endpoints: topology.endpoints().clone(),

@@ -76,6 +76,8 @@ fn desired_gateway(
         // `NodeMachine` fills this in from its list of the host's sockets.
         kept_sockets: BTreeSet::new(),
         granted: grants.iter().map(|(_, grant)| grant.subnet).collect(),
+        // `NodeMachine` fills this in from the active subnets.
+        lans: Default::default(),
         // `NodeMachine` adds the published ports of services.
         ingress: Ingress {
             is_exclusive: own.is_ingress_only(),

@@ -13,7 +13,7 @@ use overlay_cluster::{
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::{
-    desired::{LocalEndpoint, RemoteEndpoint, UdpRoute},
+    desired::{LocalEndpoint, RelayLink, RemoteEndpoint, UdpRoute},
     path::{PathId, PathKind},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
@@ -23,7 +23,9 @@ use overlay_endpoint::{
     owner_table::{OwnerLists, missing_from},
 };
 use overlay_gossip::record::EndpointRecord;
-use overlay_paths::traversal::{PeerRoute, RouteReason, Transport, is_stand_in, stand_in_vtep};
+use overlay_paths::traversal::{
+    PeerRoute, RelayedRoute, RouteReason, Transport, is_stand_in, stand_in_vtep,
+};
 use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 /// A node that has an endpoint in a network in which this node has one too.
@@ -41,6 +43,13 @@ pub struct TopologyPeer {
     pub is_encrypted: bool,
 }
 
+impl TopologyPeer {
+    /// Returns the inputs that determine the addresses of the peer's SAs.
+    pub fn sa_ends(&self) -> (Option<IpAddr>, bool) {
+        (self.vtep, self.udp.is_some_and(|it| it.uses_uplink()))
+    }
+}
+
 /// The nodes that share a network with this node, and their endpoints in those networks.
 #[derive(Debug, Clone, Default)]
 pub struct PeerTopology {
@@ -48,6 +57,10 @@ pub struct PeerTopology {
     /// The arguments of [`Self::set_routes`].
     private: Option<SocketAddr>,
     routes: SharedMap<NodeId, PeerRoute>,
+    /// The arguments of [`Self::set_relays`].
+    relays: BTreeSet<NodeId>,
+    relayed: SharedMap<NodeId, RelayedRoute>,
+    relay_links: SharedMap<PeerIndex, RelayLink>,
     peers: SharedMap<PeerIndex, TopologyPeer>,
     encrypted_peers: SharedMap<PeerIndex, RotationMember>,
     endpoints: SharedSet<RemoteEndpoint>,
@@ -63,6 +76,10 @@ struct Inputs {
     members: SharedMap<NodeId, ViewPeer>,
     routes: SharedMap<NodeId, PeerRoute>,
     endpoints: OwnerLists<EndpointRecord>,
+    /// `None` if this node is not a member.
+    own: Option<NodeId>,
+    relays: BTreeSet<NodeId>,
+    relayed: SharedMap<NodeId, RelayedRoute>,
 }
 
 impl Inputs {
@@ -83,6 +100,13 @@ impl Inputs {
         // A member that advertised another's stand-in would make the whole data plane invalid.
         let is_translated = route.is_some_and(|it| it.reason == RouteReason::Nat);
         let vtep = vtep.filter(|it| is_translated || !is_stand_in(*it));
+        let mut udp = route.zip(vtep).and_then(|(it, vtep)| udp_route(it, vtep));
+        let (mut vtep, relayed) = (vtep, self.relayed.get(&node));
+        if let Some(relayed) = relayed {
+            let listed = common_vtep(&self.vteps, &member.contact.vteps);
+            let listed = listed.filter(|it| relayed.expects_listed && !is_stand_in(*it));
+            (vtep, udp) = Some(through_relay(member, relayed, vtep.or(listed), udp)).unzip();
+        }
         let reachable = endpoints.filter(|_| vtep.is_some());
         let endpoints = reachable.map(|it| RemoteEndpoint {
             vni: it.vni,
@@ -94,12 +118,33 @@ impl Inputs {
             node,
             name: member.name.clone(),
             vtep,
-            udp: route.zip(vtep).and_then(|(it, vtep)| udp_route(it, vtep)),
-            has_route: route.is_some(),
+            udp,
+            has_route: route.is_some() || relayed.is_some(),
             is_encrypted: networks.iter().any(|vni| self.hosted[vni]),
             networks,
         };
         Some((member.index, peer, endpoints.collect()))
+    }
+
+    /// Returns the direct path to `node`, if either that node or this node is a relay.
+    fn relay_link(&self, node: NodeId) -> Option<(PeerIndex, RelayLink)> {
+        let own = self.own.filter(|own| *own != node)?;
+        let (to_relay, forwards) = (self.relays.contains(&node), self.relays.contains(&own));
+        let member = self.members.get(&node).filter(|_| to_relay || forwards)?;
+        let route = match self.routes.get(&node) {
+            Some(route) => *route,
+            None if member.contact.is_placeholder(&node) => return None,
+            None => PeerRoute::direct(member.contact.control),
+        };
+        let address = route.address?;
+        self.vteps.same_family_as(address.ip())?;
+        let link = RelayLink {
+            address,
+            uses_uplink: route.reason == RouteReason::Nat && !route.avoids_uplink,
+            to_relay,
+            forwards,
+        };
+        Some((member.index, link))
     }
 
     fn routed_vtep(&self, member: &ViewPeer, route: &PeerRoute) -> Option<IpAddr> {
@@ -121,6 +166,11 @@ impl Inputs {
         let owners = self.endpoints.diff(&new.endpoints).map(|it| *it.key);
         let mut nodes: BTreeSet<_> = members.chain(owners).collect();
         nodes.extend(self.routes.diff(&new.routes).map(|it| *it.key));
+        nodes.extend(self.relayed.diff(&new.relayed).map(|it| *it.key));
+        let has_relays = !self.relays.is_empty() || !new.relays.is_empty();
+        if has_relays && (self.own, self.vteps, &self.relays) != (new.own, new.vteps, &new.relays) {
+            nodes.extend(new.members.keys());
+        }
         for vni in self.hosted.keys().chain(new.hosted.keys()) {
             if self.vteps != new.vteps || self.hosted.get(vni) != new.hosted.get(vni) {
                 let owners = new.endpoints.iter();
@@ -142,6 +192,15 @@ impl PeerTopology {
         routes: &SharedMap<NodeId, PeerRoute>,
     ) {
         (self.private, self.routes) = (private, routes.clone());
+    }
+
+    /// Sets the allowed relays and the relayed routes for the next [`Self::update`].
+    pub fn set_relays(
+        &mut self,
+        relays: &BTreeSet<NodeId>,
+        relayed: &SharedMap<NodeId, RelayedRoute>,
+    ) {
+        (self.relays, self.relayed) = (relays.clone(), relayed.clone());
     }
 
     /// Computes the topology for the node that owns `view` and has the endpoints `local`. The
@@ -167,11 +226,21 @@ impl PeerTopology {
             hosted: hosted.collect(),
             members: view.peers.clone(),
             endpoints: remote.lists().clone(),
+            own: own.map(|_| view.node),
+            relays: self.relays.clone(),
+            relayed: self.relayed.clone(),
         };
         let old = std::mem::replace(&mut self.inputs, new);
         let nodes = old.changed_nodes(&self.inputs);
         // A node can take over the peer index of another, so all removals must come before the nodes
         // that have a new index.
+        let links = |inputs: &Inputs| {
+            BTreeMap::from_iter(nodes.iter().filter_map(|it| inputs.relay_link(*it)))
+        };
+        let (old_links, new_links) = (links(&old), links(&self.inputs));
+        for index in old_links.keys().chain(new_links.keys()) {
+            self.relay_links.set(*index, new_links.get(index).copied());
+        }
         let mut added = Vec::new();
         for node in nodes {
             let Some((index, _, before)) = old.derive(node) else {
@@ -216,10 +285,15 @@ impl PeerTopology {
         &self.peers
     }
 
+    pub const fn relay_links(&self) -> &SharedMap<PeerIndex, RelayLink> {
+        &self.relay_links
+    }
+
     /// Whether any member is reached over UDP.
     pub fn uses_udp(&self) -> bool {
         let mut routes = self.routes.values();
         routes.any(|it| it.address.is_some() && it.transport == Transport::Udp)
+            || !self.relayed.is_empty()
     }
 
     /// Returns the peers that share an encrypted network with this node.
@@ -262,7 +336,32 @@ fn udp_route(route: &PeerRoute, vtep: IpAddr) -> Option<UdpRoute> {
         address: translated.unwrap_or(SocketAddr::new(vtep, address.port())),
         spreads_lanes: route.spreads_lanes,
         is_translated: translated.is_some(),
+        avoids_uplink: route.avoids_uplink,
+        relay: None,
     })
+}
+
+/// Returns the VTEP and the route of a relayed peer. The SAs keep the addresses of the `direct` path
+/// if possible, so that neither change of the path needs new keys.
+fn through_relay(
+    member: &ViewPeer,
+    relayed: &RelayedRoute,
+    direct: Option<IpAddr>,
+    direct_udp: Option<UdpRoute>,
+) -> (IpAddr, UdpRoute) {
+    let address = relayed.address;
+    let direct = direct.filter(|it| it.is_ipv4() == address.is_ipv4());
+    let udp = UdpRoute {
+        address,
+        spreads_lanes: false,
+        is_translated: true,
+        avoids_uplink: direct.is_some() && !direct_udp.is_some_and(|it| it.uses_uplink()),
+        relay: Some(relayed.relay_index),
+    };
+    (
+        direct.unwrap_or(stand_in_vtep(member.index, address.ip())),
+        udp,
+    )
 }
 
 /// The peer's VTEP in an address family that both nodes have. IPv4 is preferred, because ESP over

@@ -22,7 +22,6 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::{
     attach::LocalEndpoints,
     claims::{AcceptedEndpoints, endpoint_key},
-    gateway::is_gateway_of,
     identity_row::{self, Assembly},
     owner_table::{OwnerLists, missing_from},
 };
@@ -275,8 +274,5 @@ pub(crate) fn gossiped_identity(
     owner: NodeId,
     record: &EndpointRecord,
 ) -> Assembly {
-    if is_gateway_of(&shared.view, &owner, record.mac) {
-        return Assembly::Missing;
-    }
     identity_row::assemble(record, |key| shared.row(owner, &key))
 }

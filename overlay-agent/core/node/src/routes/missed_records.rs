@@ -31,7 +31,7 @@ impl PeerRoutes {
         now: Instant,
     ) {
         let is_routed =
-            self.traversal.has_address_rows() || self.traversal.routes().contains_key(&peer);
+            self.traversal.watches_paths() || self.traversal.routes().contains_key(&peer);
         let Some(member) = shared.view.peers.get(&peer).filter(|_| is_routed) else {
             return;
         };
@@ -47,9 +47,7 @@ impl PeerRoutes {
     /// Returns the member with which to exchange records now, while this node lacks a path to some
     /// member. That is a manager, or else any member that responds.
     pub(crate) fn poll_records(&mut self, shared: &SharedState, now: Instant) -> Option<NodeId> {
-        if now < self.next_poll
-            || !self.traversal.has_address_rows()
-            || !self.traversal.lacks_a_path()
+        if now < self.next_poll || !self.traversal.watches_paths() || !self.traversal.lacks_a_path()
         {
             return None;
         }

@@ -1,0 +1,106 @@
+//! The options with which a host is a member of a network. They configure the host's
+//! [gateway](crate::gateway).
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use overlay_cluster::{
+    id::NodeId,
+    names::Labels,
+    rows::{
+        ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue,
+        log::{self, RowWrite, Rows},
+    },
+};
+use overlay_dataplane::desired::{Exposure, LocalEndpoint};
+use serde::{Deserialize, Serialize};
+
+use crate::attach::EndpointRequest;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostOptions {
+    /// `None` selects `host-NODE`.
+    pub name: Option<String>,
+    /// The requested addresses. The host keeps or gets an address in each other IP family.
+    pub addresses: Vec<IpAddr>,
+    pub labels: Labels,
+    /// The subnets for which the host is the router.
+    pub owns: Vec<IpNet>,
+    pub enforce_policies: bool,
+    /// Whether the host resolves the network's names.
+    pub dns: bool,
+    /// Whether the options come from a [`HostAssignment`].
+    pub is_assigned: bool,
+}
+
+impl HostOptions {
+    /// Applies the options to the request for a gateway without options.
+    pub fn apply(&self, mut request: EndpointRequest) -> EndpointRequest {
+        let is_requested = |it: &IpAddr| {
+            self.addresses
+                .iter()
+                .any(|own| own.is_ipv4() == it.is_ipv4())
+        };
+        request.addresses.retain(|it| !is_requested(it));
+        request.addresses.extend(&self.addresses);
+        EndpointRequest {
+            name: self.name.clone().unwrap_or(request.name),
+            labels: self.labels.clone(),
+            exposed: Exposure {
+                owns: self.owns.clone(),
+                filters_host: self.enforce_policies,
+                ..Exposure::default()
+            },
+            ..request
+        }
+    }
+
+    /// Whether `gateway` has these options, apart from its name and addresses.
+    pub fn are_applied(&self, gateway: &LocalEndpoint) -> bool {
+        gateway.labels == self.labels
+            && gateway.exposed.owns == self.owns
+            && gateway.exposed.filters_host == self.enforce_policies
+    }
+}
+
+/// The row in which the managers make a node's host a member of a network. The row's name is the
+/// network's.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostAssignment {
+    pub network: String,
+    pub options: HostOptions,
+}
+
+impl RowValue for HostAssignment {
+    const KIND: &'static str = "host endpoint";
+}
+
+impl ManagerRowValue for HostAssignment {
+    const READERS: RowReaders = RowReaders::Nodes;
+}
+
+impl HostAssignment {
+    /// The first release that follows this row.
+    pub const MIN_RELEASE: (u32, u32) = (0, 7);
+
+    pub fn of_node(rows: &Rows, node: NodeId) -> impl Iterator<Item = Self> {
+        let own = log::for_subject(rows, RowSubject::Node(node));
+        let own = own.filter(|(key, _)| key.kind == Self::KIND);
+        own.map(|(_, row)| row.fields.read())
+    }
+
+    pub fn to_row_write(&self, rows: &Rows, node: NodeId) -> RowWrite {
+        RowWrite::set(rows, RowSubject::Node(node), &self.network, self)
+    }
+
+    pub fn removal(rows: &Rows, node: NodeId, network: &str) -> RowWrite {
+        let key = RowKey::new::<Self>(RowSubject::Node(node), network);
+        let version = rows.get(&key).map_or(0, |row| row.version);
+        RowWrite {
+            expected_versions: [(key.clone(), version)].into(),
+            rows: [(key, None)].into(),
+        }
+    }
+}
