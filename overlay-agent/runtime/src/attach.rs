@@ -17,6 +17,7 @@ use overlay_endpoint::{
         self, Allocation,
         reservation::{Reservation, ReservationRequest},
     },
+    host::HostOptions,
 };
 use overlay_kernel::{links, rtnl::Handle};
 use overlay_policy::Identity;
@@ -159,6 +160,18 @@ impl NodeRuntime {
         self.machine
             .update(|machine, _, _| machine.unreserve(network, address))?;
         Ok(self.writer.persist_reservations().await?)
+    }
+
+    /// Stores and persists the options of the host's gateway, which must have a reservation.
+    pub async fn set_host_options(
+        &self,
+        vni: Vni,
+        options: &HostOptions,
+    ) -> Result<(), StateError> {
+        (self.machine).update(|machine, now, rng| machine.set_host_options(vni, options, now, rng));
+        self.writer.persist_reservations().await?;
+        self.wait_until_applied().await;
+        Ok(())
     }
 
     /// Changes the reference through which the agent opens the endpoint's network namespace, for

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use overlay_paths::traversal::{message::is_route_probe, relayed_address};
 use overlay_transport::control::quic::is_quic;
 use tokio::{
     net::UdpSocket,
@@ -70,7 +71,7 @@ impl GossipLoop {
                     // Ignore receive errors: they report that an earlier outgoing datagram was
                     // undeliverable.
                     if let Ok((socket, first)) = received
-                        && self.receive_burst(socket, first, &mut bytes) == MAX_RECEIVE_BURST
+                        && self.receive_burst(sockets, socket, first, &mut bytes) == MAX_RECEIVE_BURST
                     {
                         yield_now().await;
                     }
@@ -83,6 +84,7 @@ impl GossipLoop {
     /// queued in the socket. Returns the number handled, which is at most [`MAX_RECEIVE_BURST`].
     fn receive_burst(
         &self,
+        sockets: &GossipSockets,
         socket: &UdpSocket,
         first: (usize, SocketAddr),
         bytes: &mut [u8],
@@ -92,9 +94,16 @@ impl GossipLoop {
             for handled in 1..=MAX_RECEIVE_BURST {
                 let source = SocketAddr::new(from.ip().to_canonical(), from.port());
                 let datagram = &bytes[..len];
+                let delivery = machine.reachability().open_delivery(source, datagram);
                 // QUIC gets only the datagrams from addresses at which a peer has authenticated.
                 if is_quic(datagram) && machine.reachability().is_routed_address(source) {
                     let _dropped_if_full = self.quic.try_send((source, datagram.to_vec()));
+                } else if let Some(delivery) = delivery.filter(|it| is_quic(it.payload)) {
+                    let source = relayed_address(delivery.sender);
+                    let _dropped_if_full = self.quic.try_send((source, delivery.payload.to_vec()));
+                } else if is_route_probe(datagram) {
+                    let avoids_uplink = sockets.avoids_uplink(source);
+                    machine.handle_route_probe(source, avoids_uplink, datagram, now, rng);
                 } else {
                     machine.handle_datagram(source, datagram, now, rng);
                 }

@@ -8,6 +8,7 @@ use std::{
     task::Poll,
 };
 
+use overlay_primitives::address::scope::{is_public, is_public_uplink};
 use overlay_sockets::udp_source::source_address_for;
 use tokio::{io::ReadBuf, net::UdpSocket};
 
@@ -15,8 +16,10 @@ use tokio::{io::ReadBuf, net::UdpSocket};
 pub(super) struct GossipSockets {
     /// The sockets with their bound addresses. The list is never empty.
     all: Vec<(IpAddr, UdpSocket)>,
-    /// The address of the uplink to which the host has failed over, if any.
+    /// The address of the host's public NIC, or of the uplink to which the host has failed over.
     uplink: Option<IpAddr>,
+    /// Whether `uplink` is public, and the VTEP of its IP family is private.
+    is_public_uplink: bool,
     /// The index of the socket that is polled first. The index rotates, so that a flood on one socket
     /// cannot starve the other sockets.
     next: AtomicUsize,
@@ -32,8 +35,15 @@ impl GossipSockets {
         Self {
             all: all.map(with_address).collect(),
             uplink,
+            is_public_uplink: false,
             next: AtomicUsize::default(),
         }
+    }
+
+    pub fn with_vteps(mut self, mut vteps: impl Iterator<Item = IpAddr>) -> Self {
+        self.is_public_uplink =
+            (self.uplink).is_some_and(|it| vteps.any(|vtep| is_public_uplink(vtep, it)));
+        self
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &UdpSocket> {
@@ -43,7 +53,14 @@ impl GossipSockets {
     /// Returns the address of the second uplink if the host reaches `to` through that uplink.
     pub fn uplink_for(&self, to: SocketAddr) -> Option<IpAddr> {
         let is_source = |uplink: &IpAddr| source_address_for(to.ip()).is_ok_and(|it| it == *uplink);
-        self.uplink.filter(is_source)
+        // A routed fabric can have public addresses on its links, and private VTEPs on `lo`.
+        let is_eligible = !self.is_public_uplink || is_public(to.ip());
+        self.uplink.filter(|_| is_eligible).filter(is_source)
+    }
+
+    /// Whether the host has an uplink, but reaches `to` from its VTEP.
+    pub fn avoids_uplink(&self, to: SocketAddr) -> bool {
+        self.uplink.is_some() && self.uplink_for(to).is_none()
     }
 
     /// Returns the socket that is bound to `from`, or else the first socket for the IP family of

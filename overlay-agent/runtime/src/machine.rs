@@ -126,6 +126,7 @@ impl SharedMachine {
             NodeAction::SendProbe(probe) => self.queues.outbox.send_probe(&probe),
             NodeAction::LookUp { name, is_manager } => self.queues.lookups.push(name, is_manager),
             NodeAction::Routes(routes) => {
+                self.queues.outbox.set_relayed_routes(&routes);
                 let dialer = &self.upstream.client().dialer;
                 if *dialer.routes() == routes {
                     return;

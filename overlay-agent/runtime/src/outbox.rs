@@ -1,7 +1,7 @@
 //! The queue of outgoing gossip datagrams.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     net::{IpAddr, SocketAddr},
     sync::{
         Weak,
@@ -9,7 +9,9 @@ use std::{
     },
 };
 
-use overlay_paths::traversal::OutgoingProbe;
+use overlay_paths::traversal::{
+    OutgoingProbe, RelayedRoute, StoredRoutes, is_stand_in, relayed_address,
+};
 use overlay_sockets::{socket_drops, udp_source};
 use parking_lot::Mutex;
 use tokio::{net::UdpSocket, sync::Notify};
@@ -26,6 +28,8 @@ pub(super) struct Outbox {
     sockets: Weak<GossipSockets>,
     stop: StopSignal,
     queue: Mutex<VecDeque<(SocketAddr, Vec<u8>)>>,
+    /// The relayed routes, by the addresses under which QUIC knows their peers.
+    relayed: Mutex<BTreeMap<SocketAddr, RelayedRoute>>,
     outbox_ready: Notify,
     /// The number of datagrams that were dropped because of a send error or a full queue.
     unsent: AtomicU64,
@@ -37,8 +41,26 @@ impl Outbox {
             sockets,
             stop,
             queue: Mutex::default(),
+            relayed: Mutex::default(),
             outbox_ready: Notify::default(),
             unsent: AtomicU64::default(),
+        }
+    }
+
+    pub(super) fn set_relayed_routes(&self, routes: &StoredRoutes) {
+        let relayed = routes.relayed.iter();
+        *self.relayed.lock() = relayed
+            .map(|(node, route)| (relayed_address(*node), *route))
+            .collect();
+    }
+
+    /// Sends a datagram of QUIC, whose destination may stand for a relayed peer.
+    pub(super) fn send_quic(&self, to: SocketAddr, bytes: &[u8]) {
+        let relayed = self.relayed.lock().get(&to).copied();
+        match relayed {
+            Some(route) => self.send_datagram(route.address, route.wrap(bytes)),
+            None if is_stand_in(to.ip()) => {}
+            None => self.send_datagram(to, bytes.to_vec()),
         }
     }
 
@@ -60,13 +82,22 @@ impl Outbox {
         self.outbox_ready.notify_one();
     }
 
+    /// Returns the address from which the host must send `probe`.
+    pub(super) fn source_of(&self, probe: &OutgoingProbe) -> IpAddr {
+        let uplink = self
+            .sockets
+            .upgrade()
+            .and_then(|it| it.uplink_for(probe.to));
+        uplink.unwrap_or(probe.from)
+    }
+
     /// Sends a route probe, which must have the same source address as the node's ESP packets. A
     /// failure is not counted, because many candidate addresses are expected to be unreachable.
     pub(super) fn send_probe(&self, probe: &OutgoingProbe) {
         let Some(sockets) = self.sockets.upgrade() else {
             return;
         };
-        let from = sockets.uplink_for(probe.to).unwrap_or(probe.from);
+        let from = self.source_of(probe);
         let (bound, socket) = sockets.select(Some(from), probe.to);
         let to = destination(bound, probe.to);
         if !bound.is_unspecified() && bound != from {

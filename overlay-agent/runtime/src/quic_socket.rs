@@ -57,7 +57,7 @@ impl AsyncUdpSocket for QuicSocket {
         if let Some(outbox) = self.outbox.upgrade() {
             let to = transmit.destination;
             let to = SocketAddr::new(to.ip().to_canonical(), to.port());
-            outbox.send_datagram(to, transmit.contents.to_vec());
+            outbox.send_quic(to, transmit.contents);
         }
         Ok(())
     }

@@ -41,7 +41,8 @@ pub(super) async fn send_unsolicited_probes(
         tokio::select! {
             () = queues.probes_queued.notified() => {
                 let probes = std::mem::take(&mut queues.pending().probes);
-                for probe in probes.into_iter().take(MAX_TEMPORARY_PORTS - exchanges.len()) {
+                for mut probe in probes.into_iter().take(MAX_TEMPORARY_PORTS - exchanges.len()) {
+                    probe.from = queues.outbox.source_of(&probe);
                     exchanges.spawn(timeout(REPLY_TIMEOUT, exchange(probe)));
                 }
             }
@@ -70,6 +71,7 @@ pub(super) async fn report_routes(
     reporter: Arc<Reporter>,
 ) {
     let mut logged = client.dialer.routes().routes.clone();
+    let mut logged_relays = client.dialer.routes().relayed.clone();
     loop {
         sleep(REPORT_INTERVAL).await;
         let (routes, view) = (client.dialer.routes().routes.clone(), machine.view());
@@ -85,6 +87,13 @@ pub(super) async fn report_routes(
             tracing::info!(peer = %peer.name, address, "the route to a peer changed: {why}");
         }
         logged = routes;
+        let relayed = client.dialer.routes().relayed.clone();
+        let name = |node| view.peers.get(node).map(|it| it.name.as_str());
+        for change in logged_relays.diff(&relayed) {
+            let (peer, relay) = (name(change.key), change.new.and_then(|it| name(&it.relay)));
+            tracing::info!(peer, relay, "the relay to a peer changed");
+        }
+        logged_relays = relayed;
         if machine.read(|it| it.reachability().spans_sites()) {
             let wall = UNIX_EPOCH.elapsed().unwrap_or_default();
             machine.update(|machine, now, _| machine.set_wall_clock(wall, now));
@@ -112,6 +121,7 @@ fn describe(machine: &NodeMachine, unreachable: &[NodeId]) -> Option<Message> {
     Some(message.with_remedy(format!(
         "if both nodes are behind NAT, forward UDP port {port} on the router of one of them to that \
          node; if that node is already reachable, or the outside port differs, add the outside \
-         address and port to `public_addresses` in that node's configuration"
+         address and port to `public_addresses` in that node's configuration; or let a node that \
+         both can reach relay their traffic, with `overlay node allow-relay NODE`"
     )))
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use overlay_api::{
     ApiError,
     flow::{Flow, FlowDrop},
-    route::Transport,
+    route::{RouteReason, Transport},
     service::Service,
     trace::{Hop, HopKind, HopResult, TraceProtocol},
 };
@@ -410,7 +410,12 @@ fn path(evidence: &Evidence) -> Finding {
     };
     let address = tunnel.route.as_ref().and_then(|it| it.address);
     let mut text = format!("{own} reaches {peer}");
-    text.extend(address.map(|it| format!(" at {}", it.ip())));
+    let relayed = tunnel
+        .route
+        .as_ref()
+        .filter(|it| it.reason == RouteReason::Relay);
+    let preposition = relayed.map_or("at", |_| "through the relay at");
+    text.extend(address.map(|it| format!(" {preposition} {}", it.ip())));
     let ping = tunnel.ping.as_ref();
     let latency = ping.and_then(|it| it.latency_microseconds);
     text.extend(latency.map(|it| format!(" in {}", milliseconds(it))));

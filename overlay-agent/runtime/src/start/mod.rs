@@ -219,11 +219,11 @@ impl NodeRuntime {
         let (clock, contact) = (MonotonicClock::start(), stored.contact.clone());
         let routes = upstream.client().dialer.routes().clone();
         let machine = stored.into_machine(&setup, inherited, &routes, &clock)?;
-        let sockets = Arc::new(GossipSockets::new(
-            setup.socket,
-            setup.additional_sockets,
-            setup.uplink,
-        ));
+        let vteps = contact
+            .running_at(machine.reachability().private_address())
+            .vteps;
+        let sockets = GossipSockets::new(setup.socket, setup.additional_sockets, setup.uplink);
+        let sockets = Arc::new(sockets.with_vteps(vteps.iter()));
         let parts = NodeParts {
             key: setup.stored.key,
             contact,
@@ -269,6 +269,7 @@ fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
         probes: Default::default(),
         path_mtus: Default::default(),
         spans_sites: false,
+        relay_links: Default::default(),
         policies: Default::default(),
         routing: Default::default(),
     })

@@ -2,12 +2,12 @@
 
 use std::{net::SocketAddr, sync::OnceLock, time::Duration};
 
-use futures_util::future::select_ok;
+use futures_util::{FutureExt as _, future::select_ok};
 use overlay_cluster::{
     id::NodeId,
     identity::{Role, revocation::MemberStatus},
 };
-use overlay_paths::traversal::{PeerRoute, RouteReason, StoredRoutes};
+use overlay_paths::traversal::{PeerRoute, RouteReason, StoredRoutes, relayed_address};
 use parking_lot::{RwLock, RwLockReadGuard};
 use rustls::pki_types::CertificateDer;
 use tokio::{
@@ -91,9 +91,18 @@ impl ControlClient {
             Ok::<Connected, _>((Box::new(stream), certificates))
         };
         let endpoint = self.dialer.quic_endpoint();
-        let Some(endpoint) = endpoint.filter(|_| !self.is_manager(node)) else {
+        let is_relayed = || self.dialer.routes().relayed.contains_key(&node);
+        let Some(endpoint) = endpoint.filter(|_| !self.is_manager(node) || is_relayed()) else {
             return tcp.await;
         };
+        if is_relayed() {
+            let quic = self.dial_quic(endpoint, relayed_address(node), node);
+            return match self.is_manager(node) {
+                // A firewall may pass TCP to a manager, and drop UDP.
+                true => Ok(select_ok([quic.boxed(), tcp.boxed()]).await?.0),
+                false => quic.await,
+            };
+        }
         let route = || self.dialer.routes().routes.get(&node).copied();
         if let Some(route) = route().filter(|it| it.reason == RouteReason::Nat)
             && let Some(address) = route.address
