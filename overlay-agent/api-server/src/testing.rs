@@ -301,6 +301,7 @@ pub fn endpoint(text: &str, local: bool) -> Endpoint {
 fn route(number: u8, reason: RouteReason) -> Route {
     Route::from(PeerRoute {
         is_ipv6_only: false,
+        avoids_uplink: false,
         address: (reason != RouteReason::NoPath).then(|| ([192, 0, 2, number], 7790).into()),
         transport: match reason {
             RouteReason::Direct => Transport::Esp,

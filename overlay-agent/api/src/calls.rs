@@ -138,6 +138,14 @@ macro_rules! each_call {
 
             /// Attach this host to a network through a gateway, which persists without endpoints and across reboots until it is detached
             Node PUT "/v1/gateways/{network}": async attach_host([network: String]) -> Endpoint, NotFound Conflict NoQuorum;
+            /// Attach this host to a network, or change the options of its gateway
+            Node PATCH "/v1/gateways/{network}": async update_host([network: String] request: HostUpdate) -> Endpoint, NotFound Conflict NoQuorum;
+            /// List the hosts that the managers attach to networks
+            Node GET "/v1/assigned-hosts": sync assigned_hosts() -> Vec<AssignedHost>;
+            /// Let a node attach its host to a network; the node's status reports a failure
+            Manager PUT "/v1/assigned-hosts": async assign_host(request: AssignedHost) -> Empty, NotFound Conflict;
+            /// Let a node detach its host from a network
+            Manager DELETE "/v1/assigned-hosts/{node}/{network}": async unassign_host([node: String, network: String]) -> Empty, NotFound;
             /// Handle a container runtime's request, forwarded by the `ovl` plugin
             Host POST "/v1/cni": async cni(call: PluginCall) -> PluginAnswer, NotMember Unavailable NotFound Conflict NoQuorum Unsupported;
             /// List the addresses that are reserved on this node for endpoints that request them
@@ -204,6 +212,10 @@ macro_rules! each_call {
             Node GET "/v1/ownable-subnets": sync ownable_subnets() -> OwnableSubnets;
             /// Set the ranges in which endpoints on workers may own subnets
             Manager PUT "/v1/ownable-subnets": async set_ownable_subnets(request: OwnableSubnets) -> OwnableSubnets, Conflict;
+            /// Get the nodes that may relay the encrypted traffic of pairs without a direct path
+            Node GET "/v1/relays": sync allowed_relays() -> AllowedRelays;
+            /// Set the nodes that may relay
+            Manager PUT "/v1/relays": async set_allowed_relays(request: AllowedRelays) -> AllowedRelays, NotFound Conflict;
 
             /// Get the key epoch, the rotation status, the nodes that are behind, and the SAs of each peer
             Node GET "/v1/keys": sync keys() -> KeysStatus;

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ApiError,
+    host::AssignedHost,
     network::NetworkCreate,
-    node::NodeUpdate,
+    node::{AllowedRelays, NodeUpdate},
     policy::{PolicyApply, PolicyRemove},
     service::{ServiceCreate, ServiceUpdate},
 };
@@ -36,6 +37,10 @@ pub enum ChangeCall {
     /// A dry run skips both policy calls. [`PolicyApply::dry_run`] checks a policy.
     ApplyPolicies(PolicyApply),
     RemovePolicies(PolicyRemove),
+    AssignHost(AssignedHost),
+    /// The node's name and the network's name. A dry run skips this call and the next.
+    UnassignHost(String, String),
+    SetRelays(AllowedRelays),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

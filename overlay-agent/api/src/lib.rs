@@ -53,6 +53,7 @@ pub mod floating;
 pub mod flow;
 mod flow_filters;
 pub mod history;
+pub mod host;
 pub mod keys;
 #[doc(hidden)]
 pub mod load;
@@ -78,7 +79,7 @@ pub mod types {
     pub use super::plugin::{PluginAnswer, PluginCall};
     pub use super::{
         address::*, cluster::*, connectivity::*, diagnostics::*, dry_run::*, endpoint::*, event::*,
-        floating::*, flow::*, history::*, keys::*, network::*, node::*, orchestrator::*,
+        floating::*, flow::*, history::*, host::*, keys::*, network::*, node::*, orchestrator::*,
         overview::*, policy::*, route::*, service::*, status::*, throughput::*, trace::*,
     };
 }

@@ -28,6 +28,14 @@ pub struct OwnableSubnets {
     pub allowed: Option<Vec<IpNet>>,
 }
 
+/// Request body of `PUT /v1/relays`, and the response to that call and to `GET`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AllowedRelays {
+    /// The names of the nodes that may relay encrypted traffic. A request may also use their IDs.
+    pub nodes: Vec<String>,
+}
+
 string_enum! {
     /// Whether a manager is the Raft leader and, if not, whether it is reachable.
     pub enum ManagerStatus {

@@ -41,12 +41,25 @@ string_enum! {
         PeerRequest = "peer_request",
         Nat = "nat",
         NoPath = "no_path",
+        /// No direct path works. The route's address is that of the relay.
+        Relay = "relay",
         #[serde(other)]
         Unknown = "unknown",
     }
 }
 
 impl Route {
+    /// Returns the route through the relay `name`, which is at `address`.
+    pub fn through_relay(name: &str, address: SocketAddr) -> Self {
+        Self {
+            address: Some(address),
+            transport: Transport::Udp,
+            reason: RouteReason::Relay,
+            explanation: format!("no direct path works, so {name} relays the encrypted packets"),
+            spreads_lanes: false,
+        }
+    }
+
     pub fn has_no_path(&self) -> bool {
         self.reason == RouteReason::NoPath
     }

@@ -224,6 +224,42 @@ pub fn handle_query(
     decide_query(query, names, scope, forward_to, seed)
 }
 
+/// Handles a DNS message from a process on the host. Only existing names of the form `NAME.NETWORK`
+/// and their reverse records resolve. Every other name gets REFUSED, so that the client asks its next
+/// server.
+pub fn handle_host_query(
+    bytes: &[u8],
+    transport: Transport,
+    names: &DnsNames,
+    scope: &[Vni],
+    seed: u64,
+) -> QueryVerdict {
+    let query = match parse_query(bytes, transport) {
+        Ok(query) => query,
+        Err(verdict) => return verdict,
+    };
+    let (name, query_type) = (query.question.name(), query.question.query_type());
+    if let Some(address) = reverse_lookup_address(name)
+        && matches!(names.reverse_lookup(scope, address), NameLookup::Found(_))
+    {
+        return decide_query(
+            query,
+            names,
+            scope,
+            ForwardTarget::Host { search: &[] },
+            seed,
+        );
+    }
+    let found = names.lookup_qualified(scope, &Vec::from_iter(name.iter()));
+    match found.filter(|_| query.question.query_class() == DNSClass::IN) {
+        Some(found) => query.authoritative_response(
+            ResponseCode::NoError,
+            address_records(&found, query_type, seed),
+        ),
+        None => query.reject(ResponseCode::Refused),
+    }
+}
+
 /// Responds to a query that [`handle_query`] would forward, for a container whose queries must not
 /// be forwarded. Names outside the overlay get REFUSED.
 pub fn respond_without_forwarding(

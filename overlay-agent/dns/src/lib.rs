@@ -385,6 +385,20 @@ impl Dns {
         }
     }
 
+    /// Starts a resolver at `address` for the processes on the host. It has no networks until
+    /// [`Resolver::set_scope`] is called with [`Scope::of_host`].
+    pub fn start_host_resolver(&self, address: SocketAddr) -> Result<Resolver, SocketsError> {
+        let sockets = sockets::open(address)?.into_async()?;
+        let (shared, scope) = (Arc::clone(&self.shared), Scope::of_host(Vec::new()));
+        Ok(Resolver::start(
+            sockets,
+            shared,
+            None,
+            Arc::default(),
+            scope,
+        ))
+    }
+
     /// Returns the number of containers that have a resolver.
     pub async fn resolver_count(&self) -> usize {
         self.containers.lock().await.resolvers.len()

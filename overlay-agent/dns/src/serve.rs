@@ -26,8 +26,8 @@ use tokio::{
 
 use super::{
     answer::{
-        ForwardTarget, MAX_QUERY_BYTES, Query, QueryVerdict, Transport, handle_query,
-        respond_without_forwarding,
+        ForwardTarget, MAX_QUERY_BYTES, Query, QueryVerdict, Transport, handle_host_query,
+        handle_query, respond_without_forwarding,
     },
     docker::DockerDnsServer,
     exchange::write_message,
@@ -93,9 +93,19 @@ pub struct Scope {
     networks: Vec<Vni>,
     /// The name of the first endpoint, for log messages.
     name: String,
+    /// Whether the clients are processes on the host.
+    is_host: bool,
 }
 
 impl Scope {
+    pub fn of_host(networks: Vec<Vni>) -> Self {
+        Self {
+            networks,
+            is_host: true,
+            ..Self::default()
+        }
+    }
+
     pub fn add(&mut self, vni: Vni, name: &str, mac: Option<MacAddr>) {
         if self.endpoints.is_empty() {
             name.clone_into(&mut self.name);
@@ -267,14 +277,12 @@ impl ResolverContext {
             None => ForwardTarget::Host { search: &search },
         };
         let names = names.for_client(&scope.endpoints);
-        match handle_query(
-            bytes,
-            transport,
-            &names,
-            &scope.networks,
-            forward_to,
-            rand::random(),
-        ) {
+        let (networks, seed) = (&scope.networks, rand::random());
+        let verdict = match scope.is_host {
+            true => handle_host_query(bytes, transport, &names, networks, seed),
+            false => handle_query(bytes, transport, &names, networks, forward_to, seed),
+        };
+        match verdict {
             QueryVerdict::Drop => QueryDecision::Drop,
             QueryVerdict::Respond(response) => QueryDecision::Respond(response),
             QueryVerdict::Forward(query) => {

@@ -30,7 +30,7 @@ pub enum SocketsError {
         "another process in the namespace is listening on {0} {1}{REMEDY}stop that process or \
          move it to another address, then attach the endpoint again"
     )]
-    AddressInUse(&'static str, SocketAddrV4),
+    AddressInUse(&'static str, SocketAddr),
     #[error("cannot {attempt}: {source}")]
     Socket {
         attempt: &'static str,
@@ -57,7 +57,12 @@ pub struct Sockets {
 }
 
 /// Opens the sockets in the network namespace of the calling thread.
-pub fn open(address: SocketAddrV4) -> Result<StdSockets, SocketsError> {
+pub fn open(address: impl Into<SocketAddr>) -> Result<StdSockets, SocketsError> {
+    let address = address.into();
+    let family = match address {
+        SocketAddr::V4(_) => AddressFamily::INET,
+        SocketAddr::V6(_) => AddressFamily::INET6,
+    };
     let open = |kind, protocol| {
         let socket_error = |attempt| {
             move |error: rustix::io::Errno| match error {
@@ -69,8 +74,8 @@ pub fn open(address: SocketAddrV4) -> Result<StdSockets, SocketsError> {
             }
         };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let socket = socket_with(AddressFamily::INET, kind, flags, None)
-            .map_err(socket_error("open a socket"))?;
+        let socket =
+            socket_with(family, kind, flags, None).map_err(socket_error("open a socket"))?;
         // `IP_FREEBIND` allows binding while the loopback interface is still down.
         set_ip_freebind(&socket, true).map_err(socket_error("set IP_FREEBIND"))?;
         if kind == SocketType::STREAM {

@@ -63,6 +63,7 @@ fn to_api_reservation(runtime: &NodeRuntime, reservation: reservation::Reservati
         vni,
         address,
         owner,
+        host: _,
     } = reservation;
     let view = runtime.view();
     let network = view.networks.get(&vni);

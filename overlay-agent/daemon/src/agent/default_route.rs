@@ -11,7 +11,10 @@ use overlay_kernel::{
 };
 use overlay_node::failover::{DefaultRoute, FailoverEvidence};
 use overlay_paths::traversal::stand_in_vtep;
-use overlay_primitives::{address::family::Family, diagnostic::ProblemCode};
+use overlay_primitives::{
+    address::{family::Family, scope::is_public_uplink},
+    diagnostic::ProblemCode,
+};
 use overlay_runtime::NodeRuntime;
 use overlay_sockets::udp_source::source_address_for;
 
@@ -25,6 +28,12 @@ pub(super) async fn read(handle: &Handle, vtep: IpAddr, index: PeerIndex) -> Opt
         gateway: hop.via,
         source: source_address_for(target).ok()?,
     })
+}
+
+/// Returns the source address of the default route, if that is public and `vtep` is private.
+pub(super) fn public_uplink(vtep: IpAddr, index: PeerIndex) -> Option<IpAddr> {
+    let source = source_address_for(stand_in_vtep(index, vtep)).ok()?;
+    is_public_uplink(vtep, source).then_some(source)
 }
 
 /// Whether the packets from `vtep` that leave through `device` get no response.

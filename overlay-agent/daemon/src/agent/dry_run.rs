@@ -133,6 +133,15 @@ impl StateCopy {
                     services::stored_service(log.rows(), find_network(log, network)?, name)?;
                 Command::WriteRows(removal_with_drains(log.rows(), &service))
             }
+            ChangeCall::AssignHost(host) => {
+                let mut members = log.member_list().iter().map(|(_, it)| it);
+                let member = members.find(|it| it.is_present() && it.name.as_str() == host.node);
+                let member = member.ok_or_else(|| not_found("node", &host.node))?;
+                let networks = Vec::from_iter(log.networks().iter());
+                let member = (&member.name, &member.contact.software);
+                return super::host_assignments::check(host, member, networks.iter().copied());
+            }
+            ChangeCall::UnassignHost(..) | ChangeCall::SetRelays(_) => return Ok(()),
             // No other call depends on a policy.
             ChangeCall::ApplyPolicies(_) | ChangeCall::RemovePolicies(_) => return Ok(()),
             _ => {

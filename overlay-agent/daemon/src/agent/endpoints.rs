@@ -142,6 +142,7 @@ impl EndpointApi {
             .ok()
             .and_then(|vni| gateways::find_any_gateway(&runtime, vni));
         if let Some(gateway) = gateway.filter(|gateway| gateway.name == name) {
+            super::host_endpoints::check_unassigned(&runtime, gateway.vni)?;
             return self.gateways.detach_host(&runtime, &gateway).await;
         }
         let detached = runtime.detach(&network, &name).await;

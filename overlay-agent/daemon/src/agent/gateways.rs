@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -22,6 +23,7 @@ use overlay_endpoint::{
         reservation::{RequestedAddress, ReservationRequest},
     },
     gateway::{self, RESERVATION_OWNER},
+    host::HostOptions,
 };
 use overlay_kernel::{addresses, links, rtnl};
 use overlay_node::{NodeAttachError, NodeMachine};
@@ -194,25 +196,37 @@ impl Gateways {
         }
     }
 
+    /// Keeps the host's gateway in `network`, without changing its options.
     pub async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
         let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         lookup::wait_for_network(&runtime, &network).await;
         let vni = lookup::vni_by_name(&runtime, &network)?;
         self.ensure_gateway(&runtime, &network).await?;
+        let _guard = self.gateways.lock().await;
         let gateway = find_gateway(&runtime, vni)
             .ok_or_else(|| ApiError::conflict(&ExposureError::NoGateway(network.clone())))?;
-        for &(address, _) in &gateway.addresses {
-            let request = ReservationRequest {
-                network: network.clone(),
-                address: RequestedAddress::Specific(address),
-                owner: RESERVATION_OWNER.to_owned(),
-            };
-            runtime
-                .reserve(request)
-                .await
-                .map_err(|error| attach_error(&error))?;
-        }
+        let options = runtime.read(|it| it.endpoints().host_options(vni).cloned());
+        keep_gateway(&runtime, &gateway, &options.unwrap_or_default()).await?;
         Ok(to_api_endpoint(&runtime, &gateway))
+    }
+
+    /// Blocks the creation and removal of gateways.
+    pub(super) async fn lock(&self) -> impl Drop {
+        self.gateways.lock().await
+    }
+
+    /// Restores the gateways of the networks to which the host itself is attached. A failure is left
+    /// to the task of [`Self::spawn_gateway_sync`].
+    pub(super) async fn restore_host(&self, runtime: &Arc<NodeRuntime>) {
+        let desired = runtime.read(|it| it.endpoints().desired_gateways(it.view()));
+        for vni in desired {
+            if runtime.read(|it| it.endpoints().host_options(vni).is_some()) {
+                let _reported = self
+                    .ensure_gateway(runtime, &network_name(runtime, vni))
+                    .await;
+            }
+        }
+        runtime.wait_until_applied().await;
     }
 
     /// Undoes [`Self::attach_host`]. Fails while this host has other endpoints in the network.
@@ -248,18 +262,7 @@ impl Gateways {
                 "remove those ports from this node with `overlay service update`",
             ));
         }
-        let reserved: Vec<_> = runtime.read(|machine| {
-            machine
-                .endpoints()
-                .reserved_gateway_addresses(gateway.vni)
-                .collect()
-        });
-        for address in reserved {
-            runtime
-                .unreserve(&network, address)
-                .await
-                .map_err(|error| errors::internal(&error))?;
-        }
+        release_gateway_addresses(runtime, gateway.vni, &[]).await?;
         remove_gateway(runtime, gateway).await
     }
 
@@ -306,6 +309,46 @@ impl Gateways {
     }
 }
 
+/// Reserves exactly the addresses of `gateway`, so that it is restored with `options` after a reboot.
+pub(super) async fn keep_gateway(
+    runtime: &NodeRuntime,
+    gateway: &LocalEndpoint,
+    options: &HostOptions,
+) -> Result<(), ApiError> {
+    let addresses = Vec::from_iter(gateway.addresses.iter().map(|it| it.0));
+    for &address in &addresses {
+        let request = ReservationRequest {
+            network: network_name(runtime, gateway.vni),
+            address: RequestedAddress::Specific(address),
+            owner: RESERVATION_OWNER.to_owned(),
+        };
+        runtime
+            .reserve(request)
+            .await
+            .map_err(|error| attach_error(&error))?;
+    }
+    let stored = runtime.set_host_options(gateway.vni, options).await;
+    stored.map_err(|error| errors::internal(&error))?;
+    release_gateway_addresses(runtime, gateway.vni, &addresses).await
+}
+
+/// Releases the addresses that are reserved for the gateway in `vni`, except those in `kept`.
+pub(super) async fn release_gateway_addresses(
+    runtime: &NodeRuntime,
+    vni: Vni,
+    kept: &[IpAddr],
+) -> Result<(), ApiError> {
+    let reserved =
+        runtime.read(|it| Vec::from_iter(it.endpoints().reserved_gateway_addresses(vni)));
+    for address in reserved.into_iter().filter(|it| !kept.contains(it)) {
+        let released = runtime
+            .unreserve(&network_name(runtime, vni), address)
+            .await;
+        released.map_err(|error| errors::internal(&error))?;
+    }
+    Ok(())
+}
+
 /// Returns the gateway that connects this host to network `vni`. An ingress-only gateway does not.
 pub fn find_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
     find_any_gateway(runtime, vni).filter(|gateway| !gateway.is_ingress_only())
@@ -316,7 +359,7 @@ pub(super) fn find_any_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalE
 }
 
 /// Returns the networks in which this host must keep its gateway.
-fn needed_gateways(machine: &NodeMachine) -> BTreeSet<Vni> {
+pub(super) fn needed_gateways(machine: &NodeMachine) -> BTreeSet<Vni> {
     let mut networks = machine.endpoints().desired_gateways(machine.view());
     networks.extend(machine.ports().ingress_networks());
     networks
@@ -359,7 +402,7 @@ async fn remove_idle_gateways(
     Ok(())
 }
 
-async fn remove_gateway(
+pub(super) async fn remove_gateway(
     runtime: &Arc<NodeRuntime>,
     gateway: &LocalEndpoint,
 ) -> Result<(), ApiError> {
@@ -371,7 +414,7 @@ async fn remove_gateway(
 
 /// Returns an error if a gateway in `network` would conflict with an address or a route of this
 /// host, or would capture traffic to a node's underlay address.
-async fn check_host_conflicts(
+pub(super) async fn check_host_conflicts(
     runtime: &NodeRuntime,
     network: &ClusterNetwork,
 ) -> Result<(), ApiError> {

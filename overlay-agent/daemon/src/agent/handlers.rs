@@ -16,6 +16,7 @@ use super::{
     endpoints::EndpointApi,
     floating::FloatingApi,
     gateways::Gateways,
+    host_assignments::HostAssignmentApi,
     keys::KeyApi,
     lifecycle::NodeLifecycle,
     manager_state::ManagerStateApi,
@@ -26,6 +27,7 @@ use super::{
     owned_limits::OwnableApi,
     paths::PathApi,
     policies::PolicyApi,
+    relays::RelayApi,
     services::ServiceApi,
     status::StatusReporter,
     store::StoreApi,
@@ -57,7 +59,7 @@ handlers! { |agent|
         dry_run, egress_default, update_egress_default => &NetworkApi = &agent.networks;
     services, create_service, service, update_service, remove_service
         => &ServiceApi = &agent.services;
-    endpoints, attach, endpoint, detach => &EndpointApi = &agent.endpoints;
+    endpoints, attach, endpoint, detach, update_host => &EndpointApi = &agent.endpoints;
     attach_host => &Gateways = &agent.gateways;
     cni => &CniHandler = &agent.cni;
     reservations, reserve, end_reservation => &AddressApi = &agent.addresses;
@@ -77,6 +79,10 @@ handlers! { |agent|
         => PolicyApi = PolicyApi { runtime: agent.current.runtime()? };
     store, move_store, repair_store, rotate_cluster_key
         => StoreApi = StoreApi { runtime: agent.current.runtime()? };
+    assigned_hosts, assign_host, unassign_host
+        => HostAssignmentApi = HostAssignmentApi { runtime: agent.current.runtime()? };
+    allowed_relays, set_allowed_relays
+        => RelayApi = RelayApi { runtime: agent.current.runtime()? };
     ownable_subnets, set_ownable_subnets
         => OwnableApi = OwnableApi { runtime: agent.current.runtime()? };
     ping => PathApi = PathApi { runtime: agent.current.runtime()? };

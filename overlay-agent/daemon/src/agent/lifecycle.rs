@@ -25,7 +25,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{
     current_node::{CurrentNode, HostState},
-    host_addresses,
+    default_route, host_addresses,
     options::Options,
     resolvers::Resolvers,
 };
@@ -213,7 +213,7 @@ impl NodeLifecycle {
     }
 
     /// Returns the node's VTEP in the IP family that its control address lacks, and the address of
-    /// a second uplink, unless the operator has restricted the node to one address. Also returns
+    /// a public NIC or a second uplink, unless the operator has restricted the node to one address. Also returns
     /// the uplink's address alone.
     fn additional_addresses(
         &self,
@@ -229,7 +229,18 @@ impl NodeLifecycle {
         let control = private.unwrap_or(own.contact.control);
         let mut addresses = local_node_at(own, private).vteps;
         let uplink = self.files().uplink();
-        let uplink = uplink.map_err(|error| errors::internal(&error))?;
+        let mut uplink = uplink.map_err(|error| errors::internal(&error))?;
+        // After the first start, the supervisor follows the host's routes.
+        if uplink.is_none() && self.handover.lock().is_none() {
+            uplink =
+                (addresses.first()).and_then(|it| default_route::public_uplink(*it, own.index));
+            // The stored address remains in use when a VPN takes over the default route.
+            if uplink.is_some()
+                && let Err(error) = self.files().save_uplink(uplink)
+            {
+                tracing::warn!(%error, "failed to store this host's public address");
+            }
+        }
         // The node's VTEPs may have changed since the failover.
         let uplink = uplink.filter(|uplink| {
             let mut vteps = addresses.iter();

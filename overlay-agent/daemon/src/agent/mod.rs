@@ -50,6 +50,9 @@ pub mod gateways;
 pub mod gossip_unreachable;
 mod handlers;
 pub mod host_addresses;
+mod host_assignments;
+mod host_dns;
+mod host_endpoints;
 mod host_ports;
 mod identities;
 mod ingress;
@@ -72,6 +75,7 @@ mod policy_shortages;
 mod private_address;
 mod problems;
 pub mod rejoin;
+mod relays;
 mod report_shortages;
 pub mod resolvers;
 mod restore_preview;
@@ -227,11 +231,12 @@ impl Agent {
         let on_start: StartHook = {
             let (resolvers, gateways) = (resolvers.clone(), gateways.clone());
             let (cni, test_runner) = (cni.clone(), test_runner.clone());
-            let problems = problems.clone();
+            let (problems, endpoints) = (problems.clone(), endpoints.clone());
             Box::new(move |runtime| {
                 resolvers.spawn_dns_sync(runtime);
                 namespaces.spawn_exit_watcher(runtime);
                 gateways.spawn_gateway_sync(runtime);
+                endpoints.spawn_host_sync(runtime);
                 ingress::spawn_port_check(runtime);
                 grants.spawn_grant_sync(runtime);
                 runtime.spawn(owned_limits::track_direct_subnets(runtime.clone()));

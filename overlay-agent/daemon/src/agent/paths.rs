@@ -47,11 +47,20 @@ pub(super) fn routes(
     runtime.read(|machine| {
         let members = view.peers.iter();
         members
-            .filter_map(|(id, peer)| {
-                Some((peer.index, machine.reachability().peer_route(id)?.into()))
-            })
+            .filter_map(|(id, peer)| Some((peer.index, route(machine, id)?)))
             .collect()
     })
+}
+
+fn route(machine: &overlay_node::NodeMachine, node: &NodeId) -> Option<Route> {
+    let reachability = machine.reachability();
+    match reachability.relayed_routes().get(node) {
+        Some(it) => {
+            let relay = machine.view().peers.get(&it.relay)?;
+            Some(Route::through_relay(relay.name.as_str(), it.address))
+        }
+        None => reachability.peer_route(node).map(Route::from),
+    }
 }
 
 /// Returns the problem of a pair whose route has no path.
@@ -61,7 +70,10 @@ pub(super) fn no_path_problem(own: &str, peer: &str) -> Problem {
         code: ProblemCode::PEER_BEHIND_NAT,
         subjects: vec![Subject::node(peer)],
         message: format!("{peer} does not respond to {own} at any of its addresses"),
-        remedy: "if both nodes are behind NAT, forward the UDP control port to one of them".into(),
+        remedy:
+            "if both nodes are behind NAT, forward the UDP control port to one of them, or allow a \
+ relay with `overlay node allow-relay NODE`"
+                .into(),
     }
 }
 
@@ -99,8 +111,7 @@ impl PathApi {
             );
         }
         let pinged = runtime.probing.ping_peer(node.index, &kinds).await;
-        let route =
-            runtime.read(|machine| machine.reachability().peer_route(&node.id).map(Route::from));
+        let route = runtime.read(|machine| route(machine, &node.id));
         let has_no_path = route.as_ref().is_some_and(Route::has_no_path);
         let paths = kinds.into_iter().map(|kind| {
             let found = pinged.iter().find(|pinged| pinged.kind == kind);

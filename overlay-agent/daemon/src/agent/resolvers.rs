@@ -51,6 +51,9 @@ impl Resolvers {
     /// Spawns a task that starts the resolvers of existing endpoints, and then keeps the DNS names
     /// in sync with gossip.
     pub(super) fn spawn_dns_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
+        if let Some(dns) = self.dns.clone() {
+            runtime.spawn(super::host_dns::sync_host_dns(runtime.clone(), dns));
+        }
         let (resolvers, runtime) = (self.clone(), runtime.clone());
         runtime.clone().spawn(async move {
             for endpoint in runtime.endpoints() {

@@ -10,7 +10,7 @@ use std::{
 use overlay_cluster::{id::NodeId, member::Contact, replicated::command::Command};
 use overlay_kernel::rtnl::Handle;
 use overlay_node::{
-    failover::FailoverDetector,
+    failover::{FailoverDetector, needs_evidence},
     relocation::{NodeLocation, RelocationDetector},
     route_changes::RouteChangeDetector,
 };
@@ -215,7 +215,7 @@ impl NodeLifecycle {
         if next == uplink || self.is_restricted(stored_listen) {
             return;
         }
-        if uplink.is_none()
+        if needs_evidence(vtep, uplink.filter(|it| host.all.contains_key(it)), next)
             && let Some(route) = route
         {
             let evidence = runtime.read(|machine| machine.reachability().failover_evidence(vtep));

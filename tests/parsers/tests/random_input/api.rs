@@ -14,9 +14,10 @@ use overlay_api::{
     endpoint::EndpointAttach,
     floating::FloatingCreate,
     flow::FlowFilters,
+    host::{AssignedHost, HostUpdate},
     keys::PolicyRequest,
     network::{EgressDefault, NetworkCreate, NetworkUpdate, PruneRequest},
-    node::{NodeUpdate, OwnableSubnets},
+    node::{AllowedRelays, NodeUpdate, OwnableSubnets},
     parse,
     policy::{HostPathsMode, IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
     service::{ServiceCreate, ServiceUpdate},
@@ -31,7 +32,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 34] = [
+pub const TARGETS: [Target; 37] = [
     ("init", body::<InitRequest>),
     ("follow_orchestrator", body::<InitRequest>),
     ("join", body::<JoinRequest>),
@@ -66,6 +67,9 @@ pub const TARGETS: [Target; 34] = [
     ("preview_restore", body::<RestoreRequest>),
     ("dry_run", body::<DryRun>),
     ("update_egress_default", body::<EgressDefault>),
+    ("set_allowed_relays", body::<AllowedRelays>),
+    ("update_host", body::<HostUpdate>),
+    ("assign_host", body::<AssignedHost>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

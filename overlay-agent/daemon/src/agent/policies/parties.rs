@@ -337,7 +337,7 @@ impl<'a> PartyResolver<'a> {
     }
 
     fn to_party(&self, endpoint: PolicyEndpoint) -> Party {
-        if endpoint.is_gateway {
+        if endpoint.is_gateway && endpoint.identity.is_none() {
             return self.node_party(endpoint.node, endpoint.addresses);
         }
         let peer = self.view.peers.get(&endpoint.node);

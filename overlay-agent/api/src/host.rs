@@ -1,0 +1,97 @@
+//! API types for a host that is itself a member of a network.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use overlay_cluster::names::Labels;
+use overlay_endpoint::host::{HostAssignment, HostOptions};
+use serde::{Deserialize, Serialize};
+
+/// Request body of `PATCH /v1/gateways/{network}`. An omitted field keeps its value.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct HostUpdate {
+    /// Whether the omitted fields return to their defaults. The host keeps its addresses.
+    pub reset: bool,
+    /// The name of the host's endpoint. The default is `host-NODE`.
+    pub name: Option<String>,
+    pub addresses: Option<Vec<IpAddr>>,
+    #[serde(deserialize_with = "Labels::deserialize_new")]
+    pub labels: Option<Labels>,
+    /// The subnets for which the host is the router.
+    pub owns: Option<Vec<IpNet>>,
+    /// Whether network policies select the host by its labels.
+    pub enforce_policies: Option<bool>,
+    /// Whether the host resolves the network's names.
+    pub dns: Option<bool>,
+}
+
+impl HostUpdate {
+    pub fn apply(self, current: HostOptions) -> HostOptions {
+        let current = match self.reset {
+            true => HostOptions::default(),
+            false => current,
+        };
+        HostOptions {
+            name: self.name.or(current.name),
+            addresses: self.addresses.unwrap_or(current.addresses),
+            labels: self.labels.unwrap_or(current.labels),
+            owns: self.owns.unwrap_or(current.owns),
+            enforce_policies: self.enforce_policies.unwrap_or(current.enforce_policies),
+            dns: self.dns.unwrap_or(current.dns),
+            is_assigned: false,
+        }
+    }
+}
+
+/// A host that the managers attach to a network. [`HostUpdate`] describes the options.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AssignedHost {
+    pub node: String,
+    pub network: String,
+    #[serde(default)]
+    pub name: Option<String>,
+    #[serde(default)]
+    pub addresses: Vec<IpAddr>,
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
+    pub labels: Labels,
+    #[serde(default)]
+    pub owns: Vec<IpNet>,
+    #[serde(default)]
+    pub enforce_policies: bool,
+    #[serde(default)]
+    pub dns: bool,
+}
+
+impl AssignedHost {
+    pub fn new(node: &str, HostAssignment { network, options }: HostAssignment) -> Self {
+        Self {
+            node: node.to_owned(),
+            network,
+            name: options.name,
+            addresses: options.addresses,
+            labels: options.labels,
+            owns: options.owns,
+            enforce_policies: options.enforce_policies,
+            dns: options.dns,
+        }
+    }
+
+    pub fn into_assignment(self) -> HostAssignment {
+        HostAssignment {
+            network: self.network,
+            options: HostOptions {
+                name: self.name,
+                addresses: self.addresses,
+                labels: self.labels,
+                owns: self.owns,
+                enforce_policies: self.enforce_policies,
+                dns: self.dns,
+                is_assigned: true,
+            },
+        }
+    }
+}

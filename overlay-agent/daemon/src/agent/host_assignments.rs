@@ -1,0 +1,108 @@
+//! Lists and changes the assignments with which the managers attach hosts to networks.
+
+use std::sync::Arc;
+
+use overlay_api::{ApiError, Code, Empty, host::AssignedHost};
+use overlay_cluster::{
+    names::NodeName,
+    names::SoftwareVersion,
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    replicated::row_error::check_min_release,
+};
+use overlay_control::member::CommandProposalError;
+use overlay_endpoint::{
+    attach::{EndpointError, exposed::ExposureError},
+    host::HostAssignment,
+    owned,
+};
+use overlay_gossip::record::is_dns_label;
+use overlay_runtime::{NodeRuntime, api_errors as errors};
+
+use super::{
+    lookup::{visible_networks, visible_rows, write_rows},
+    nodes::find_node,
+};
+
+/// Handles one API call about the assignments.
+pub struct HostAssignmentApi {
+    pub(super) runtime: Arc<NodeRuntime>,
+}
+
+impl HostAssignmentApi {
+    pub(super) fn assigned_hosts(&self) -> Result<Vec<AssignedHost>, ApiError> {
+        let (view, rows) = (self.runtime.view(), visible_rows(&self.runtime));
+        let all = view.peers.iter().flat_map(|(id, member)| {
+            HostAssignment::of_node(&rows, *id)
+                .map(|it| AssignedHost::new(member.name.as_str(), it))
+        });
+        Ok(all.collect())
+    }
+
+    pub(super) async fn assign_host(&self, request: AssignedHost) -> Result<Empty, ApiError> {
+        let runtime = &self.runtime;
+        let node = find_node(runtime, &request.node)?.id;
+        let networks = visible_networks(runtime);
+        let view = runtime.view();
+        let member = view.peers.get(&node).ok_or_else(ApiError::not_member)?;
+        check(
+            &request,
+            (&member.name, &member.contact.software),
+            networks.values(),
+        )?;
+        let write = request
+            .into_assignment()
+            .to_row_write(&visible_rows(runtime), node);
+        write_rows(runtime, write, visible_rows).await?;
+        Ok(Empty {})
+    }
+
+    pub(super) async fn unassign_host(
+        &self,
+        node: String,
+        network: String,
+    ) -> Result<Empty, ApiError> {
+        let runtime = &self.runtime;
+        let node = find_node(runtime, &node)?.id;
+        let write = HostAssignment::removal(&visible_rows(runtime), node, &network);
+        write_rows(runtime, write, visible_rows).await?;
+        Ok(Empty {})
+    }
+}
+
+/// Checks everything that does not depend on the host's own state.
+pub(super) fn check<'a>(
+    request: &AssignedHost,
+    member: (&NodeName, &SoftwareVersion),
+    networks: impl Iterator<Item = &'a ClusterNetwork> + Clone,
+) -> Result<(), ApiError> {
+    check_min_release([member], HostAssignment::MIN_RELEASE)
+        .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
+    let name = &request.network;
+    let network = networks.clone().find(|it| it.name.as_str() == name);
+    let network =
+        network.ok_or_else(|| ApiError::not_found(&EndpointError::UnknownNetwork(name.clone())))?;
+    if !ConnectivityOptions::from_labels(&network.labels).gateway {
+        return Err(ApiError::conflict(&ExposureError::NoGateway(name.clone())));
+    }
+    if let Some(name) = request.name.as_ref().filter(|it| !is_dns_label(it, b"-")) {
+        return Err(ApiError::bad_request(&EndpointError::InvalidName(
+            name.clone(),
+        )));
+    }
+    let mut subnets = Vec::from_iter(network.subnets.values());
+    for &address in &request.addresses {
+        let Some(position) = subnets.iter().position(|it| it.is_usable(address)) else {
+            return Err(ApiError::new(
+                Code::BadRequest,
+                format!("the host cannot have the address {address} in network {name}"),
+                "specify at most one usable address from each of the network's subnets",
+            ));
+        };
+        subnets.remove(position);
+    }
+    for &subnet in &request.owns {
+        owned::check_subnet(subnet, networks.clone())
+            .map_err(|error| ApiError::bad_request(&error))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,245 @@
+//! Applies the options of the host's own endpoints, which come from the local API or from the
+//! managers. The endpoint is the host's [gateway](super::gateways).
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use overlay_api::{ApiError, Code, endpoint::Endpoint, host::HostUpdate};
+use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_dataplane::desired::LocalEndpoint;
+use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{
+    attach::{EndpointRequest, exposed::ExposureError},
+    host::{HostAssignment, HostOptions},
+};
+use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_runtime::{NodeRuntime, api_errors::attach_error};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    endpoint_listing::to_api_endpoint,
+    endpoints::EndpointApi,
+    engine_range::check_addresses,
+    exposed::sync_subnet_grants,
+    gateways::{self, POLL_INTERVAL, RETRY_INTERVAL, find_gateway},
+    lookup::{self, network_name},
+};
+
+/// Maximum time for which the agent's readiness waits for the host's addresses.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(20);
+
+impl EndpointApi {
+    pub(super) async fn update_host(
+        &self,
+        network: String,
+        update: HostUpdate,
+    ) -> Result<Endpoint, ApiError> {
+        let (runtime, _delay) = self.current.runtime_after_relocation().await?;
+        lookup::wait_for_network(&runtime, &network).await;
+        let vni = lookup::vni_by_name(&runtime, &network)?;
+        check_unassigned(&runtime, vni)?;
+        let options = update.apply(stored_options(&runtime, vni).unwrap_or_default());
+        let gateway = self.configure_host(&runtime, vni, &options).await?;
+        Ok(to_api_endpoint(&runtime, &gateway))
+    }
+
+    /// Waits until the host has its addresses again, so that a service can bind them once the agent is
+    /// ready. This needs no manager.
+    pub async fn restore_host(&self) {
+        if let Ok(runtime) = self.current.runtime()
+            && runtime.read(|it| it.endpoints().reservations().next().is_some())
+        {
+            let _timed_out = timeout(RESTORE_TIMEOUT, self.gateways.restore_host(&runtime)).await;
+        }
+    }
+
+    /// Attaches the host with `options`, and stores them. A failure leaves the host as it was.
+    async fn configure_host(
+        &self,
+        runtime: &Arc<NodeRuntime>,
+        vni: Vni,
+        options: &HostOptions,
+    ) -> Result<LocalEndpoint, ApiError> {
+        if options.dns && !self.resolvers.is_dns_enabled(vni) {
+            return Err(ApiError::new(
+                Code::Conflict,
+                "the host cannot resolve the network's names, because DNS is disabled for this network or this agent",
+                "omit `--dns`, or enable `dns.enabled` in the agent's configuration",
+            ));
+        }
+        let _guard = self.gateways.lock().await;
+        let gateway = self.replace_gateway(runtime, vni, options).await?;
+        gateways::keep_gateway(runtime, &gateway, options).await?;
+        self.resolvers.update_dns_names(runtime);
+        Ok(gateway)
+    }
+
+    /// Gives the gateway in `vni` these options, and creates the gateway if necessary. The caller must
+    /// hold the lock of the gateways.
+    async fn replace_gateway(
+        &self,
+        runtime: &Arc<NodeRuntime>,
+        vni: Vni,
+        options: &HostOptions,
+    ) -> Result<LocalEndpoint, ApiError> {
+        let (view, name) = (runtime.view(), network_name(runtime, vni));
+        let network = view.networks.get(&vni);
+        let network = network.filter(|it| ConnectivityOptions::from_labels(&it.labels).gateway);
+        let network =
+            network.ok_or_else(|| ApiError::conflict(&ExposureError::NoGateway(name.clone())))?;
+        check_addresses(runtime, &name, options.addresses.iter().copied())?;
+        let plain = runtime.read(|it| it.endpoints().plain_gateway_request(it.view(), network));
+        let mut plain = plain.ok_or_else(ApiError::not_member)?;
+        let old = find_gateway(runtime, vni);
+        match &old {
+            Some(old) => plain.addresses = old.addresses.iter().map(|it| it.0).collect(),
+            None => gateways::check_host_conflicts(runtime, network).await?,
+        }
+        let request = options.apply(plain.clone());
+        if let Some(old) = &old
+            && old.name == request.name
+            && options.are_applied(old)
+            && options
+                .addresses
+                .iter()
+                .all(|it| plain.addresses.contains(it))
+        {
+            return Ok(old.clone());
+        }
+        let _granting = self.grants.grant_lock.lock().await;
+        let mut attached = runtime.attach(request.clone()).await;
+        if attached.is_err() && old.is_none() && request.addresses != options.addresses {
+            // Another node may hold the gateway's default address.
+            let addresses = options.addresses.clone();
+            attached = runtime
+                .attach(EndpointRequest {
+                    addresses,
+                    ..request
+                })
+                .await;
+        }
+        let gateway = attached.map_err(|error| attach_error(&error))?;
+        let Err(error) = sync_subnet_grants(runtime).await else {
+            return Ok(gateway);
+        };
+        // The periodic sync releases the grants that are no longer needed.
+        if options.owns.iter().all(|it| {
+            old.as_ref()
+                .is_some_and(|old| old.exposed.owns.contains(it))
+        }) {
+            return Ok(gateway);
+        }
+        match old {
+            Some(LocalEndpoint {
+                name,
+                labels,
+                exposed,
+                ..
+            }) => {
+                let restored = runtime.attach(EndpointRequest {
+                    name,
+                    labels,
+                    exposed,
+                    ..plain
+                });
+                restored.await.map_err(|error| attach_error(&error))?;
+            }
+            None => gateways::remove_gateway(runtime, &gateway).await?,
+        }
+        Err(error)
+    }
+
+    /// Spawns a task that follows the managers' assignments for this host until the node stops.
+    pub(super) fn spawn_host_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
+        let (this, node) = (self.clone(), runtime.clone());
+        runtime.spawn(async move {
+            loop {
+                let mut problem = None;
+                for (vni, options) in outdated_hosts(&node) {
+                    if let Err(error) = this.sync_host(&node, vni, options).await {
+                        let network = network_name(&node, vni);
+                        let text =
+                            format_args!("cannot attach this host to network {network}: {error}");
+                        problem = Some(Message::from_display(&text));
+                    }
+                }
+                let pause = problem.as_ref().map_or(POLL_INTERVAL, |_| RETRY_INTERVAL);
+                node.set_problem(ProblemCode::HOST_ATTACH_FAILED, problem);
+                sleep(pause).await;
+            }
+        });
+    }
+
+    /// `options` is `None` if the host must leave the network.
+    async fn sync_host(
+        &self,
+        runtime: &Arc<NodeRuntime>,
+        vni: Vni,
+        options: Option<HostOptions>,
+    ) -> Result<(), ApiError> {
+        let guard = self.gateways.lock().await;
+        // A request may have changed the host while this task waited for the lock.
+        if outdated_hosts(runtime).get(&vni) != Some(&options) {
+            return Ok(());
+        }
+        if let Some(options) = options {
+            drop(guard);
+            return self.configure_host(runtime, vni, &options).await.map(drop);
+        }
+        gateways::release_gateway_addresses(runtime, vni, &[]).await?;
+        let Some(gateway) = find_gateway(runtime, vni) else {
+            return Ok(());
+        };
+        match runtime.read(gateways::needed_gateways).contains(&vni) {
+            true => self
+                .replace_gateway(runtime, vni, &HostOptions::default())
+                .await
+                .map(drop),
+            false => gateways::remove_gateway(runtime, &gateway).await,
+        }
+    }
+}
+
+fn stored_options(runtime: &NodeRuntime, vni: Vni) -> Option<HostOptions> {
+    runtime.read(|it| it.endpoints().host_options(vni).cloned())
+}
+
+/// Returns the desired options for each network in which the host has others. `None` means that the
+/// host must not be attached.
+fn outdated_hosts(runtime: &NodeRuntime) -> BTreeMap<Vni, Option<HostOptions>> {
+    runtime.read(|machine| {
+        let (view, local) = (machine.view(), machine.endpoints());
+        let assigned = HostAssignment::of_node(&view.rows, view.node);
+        let mut assigned = BTreeMap::from_iter(assigned.map(|it| (it.network, it.options)));
+        let outdated = view.networks.values().filter_map(|network| {
+            let stored = local.host_options(network.vni);
+            let desired = assigned.remove(network.name.as_str());
+            let desired = desired.or_else(|| stored.filter(|it| !it.is_assigned).cloned());
+            let is_applied = |gateway: &LocalEndpoint| match &desired {
+                Some(options) => {
+                    let has = |address| gateway.addresses.iter().any(|it| it.0 == address);
+                    options.are_applied(gateway) && options.addresses.iter().copied().all(has)
+                }
+                None => HostOptions::default().are_applied(gateway),
+            };
+            let gateway = local
+                .gateway(network.vni)
+                .filter(|it| !it.is_ingress_only());
+            (desired.as_ref() != stored || !gateway.is_none_or(is_applied))
+                .then_some((network.vni, desired))
+        });
+        outdated.collect()
+    })
+}
+
+/// Fails if the managers decide about the host's endpoint in `vni`, because they would undo a change.
+pub(super) fn check_unassigned(runtime: &NodeRuntime, vni: Vni) -> Result<(), ApiError> {
+    let (view, network) = (runtime.view(), network_name(runtime, vni));
+    match HostAssignment::of_node(&view.rows, view.node).any(|it| it.network == network) {
+        true => Err(ApiError::new(
+            Code::Conflict,
+            format!("a cluster file has attached this host to network {network}"),
+            "change its item in `hosts`, or set `state: absent` there, and run `overlay apply`",
+        )),
+        false => Ok(()),
+    }
+}
