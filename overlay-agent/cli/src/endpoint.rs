@@ -7,6 +7,7 @@ use clap::Subcommand;
 use overlay_api::endpoint::{
     DEFAULT_INTERFACE, Endpoint, EndpointAttach, EndpointQuery, Netns, OwnedSpec, RouteSpec,
 };
+use overlay_api::host::HostUpdate;
 use overlay_ebpf::abi::MacAddr;
 use overlay_gossip::record::is_dns_label;
 use overlay_primitives::{
@@ -49,10 +50,25 @@ struct AttachTarget {
     /// Path of a network namespace, such as /var/run/docker/netns/…
     #[arg(long, value_name = "FILE")]
     path: Option<PathBuf>,
-    /// Attach the host itself instead of a container. The host then keeps its interface in the
-    /// network (its gateway) even when none of its containers are attached
-    #[arg(long, conflicts_with_all = ["ip", "mac", "interface", "name", "labels", "routes", "publish", "owns"])]
+    /// Attach the host itself instead of a container, also after each reboot. If the host is
+    /// already attached, change only the options that you specify
+    #[arg(long, conflicts_with_all = ["mac", "interface", "routes", "publish"])]
     host: bool,
+}
+
+/// The options that only a host has.
+#[derive(Debug, clap::Args)]
+#[group(multiple = true, conflicts_with_all = ["netns", "pid", "path"])]
+struct HostFlags {
+    /// With --host: let the host resolve the network's names, such as db.blue
+    #[arg(long)]
+    dns: bool,
+    /// With --host: apply network policies to the host's traffic in this network
+    #[arg(long)]
+    enforce_policies: bool,
+    /// With --host: return the options that you omit to their defaults. The host keeps its address
+    #[arg(long)]
+    reset: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -63,6 +79,8 @@ pub struct AttachArguments {
     place: AttachTarget,
     #[command(flatten)]
     options: AttachOptions,
+    #[command(flatten)]
+    host: HostFlags,
     /// Attach on behalf of a container orchestrator. Required for networks created with
     /// `--attachable=false`
     #[arg(long)]
@@ -83,7 +101,7 @@ pub struct AttachOptions {
     #[arg(long, value_name = "NAME", default_value = DEFAULT_INTERFACE)]
     interface: String,
     /// Name of the endpoint, which must be a valid DNS label [default: the name of the network
-    /// namespace]
+    /// namespace, or host-NODE]
     #[arg(long)]
     name: Option<String>,
     /// Set a label on the endpoint. `network create --constraint` uses labels to limit who can attach
@@ -173,8 +191,7 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
                 (None, None, None) => {
                     // The group requires one of its options.
                     debug_assert!(place.host);
-                    let gateway = context.client.attach_host(&network).await?;
-                    return print_attached(context, &gateway, options.format);
+                    return attach_host(context, &network, options, &arguments.host).await;
                 }
             };
             attach(context, network, netns, options, arguments.managed).await
@@ -196,6 +213,29 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
             Ok(Outcome::Success)
         }
     }
+}
+
+async fn attach_host(
+    context: &mut Context,
+    network: &str,
+    options: AttachOptions,
+    flags: &HostFlags,
+) -> Result<Outcome, CliError> {
+    let labels = values::collect_labels(&options.labels)?;
+    let mut update = HostUpdate::default();
+    update.reset = flags.reset;
+    update.name = options.name;
+    update.addresses = Some(options.ip).filter(|it| !it.is_empty());
+    update.labels = Some(labels).filter(|it| !it.is_empty());
+    update.owns = Some(options.owns).filter(|it| !it.is_empty());
+    update.enforce_policies = flags.enforce_policies.then_some(true);
+    update.dns = flags.dns.then_some(true);
+    // An agent of release 0.6 has only the first call.
+    let gateway = match update == HostUpdate::default() {
+        true => context.client.attach_host(network).await?,
+        false => context.client.update_host(network, &update).await?,
+    };
+    print_attached(context, &gateway, options.format)
 }
 
 pub async fn attach(

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 95] = [
+const EXAMPLES: [&str; 97] = [
     "init --advertise 192.0.2.1",
     "init --swarm",
     "join --token-file worker.token 192.0.2.1",
@@ -19,6 +19,7 @@ const EXAMPLES: [&str; 95] = [
     "network prune --yes",
     "network egress-default on",
     "endpoint attach my-net --netns web --name web",
+    "endpoint attach blue --host --ip 10.0.9.2 --name db --dns",
     "endpoint detach my-net web",
     "endpoint ls --filter network=my-net",
     "endpoint inspect my-net web",
@@ -53,6 +54,7 @@ const EXAMPLES: [&str; 95] = [
     "node update node-3 --label-add zone=a",
     "node rm node-3",
     "node allow-owns 10.20.0.0/16",
+    "node allow-relay node-1 node-2",
     "token show worker -q",
     "token rotate worker",
     "cni install my-net",

@@ -54,6 +54,7 @@ mod peers;
 mod ping;
 mod ping_all;
 mod policy;
+mod relays;
 mod report;
 mod secret_file;
 mod service;

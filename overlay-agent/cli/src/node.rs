@@ -12,7 +12,7 @@ use super::{
     eviction::warn_about_uninformed_hosts,
     filter_keys,
     listing::{ListOptions, format_labels, join_with_commas},
-    ownable,
+    ownable, relays,
     table::render_field,
     values,
 };
@@ -39,6 +39,8 @@ pub enum NodeCommand {
     Update(UpdateArguments),
     /// Show or restrict the subnets that endpoints on workers may own
     AllowOwns(ownable::Arguments),
+    /// Show or set the nodes that may relay the encrypted traffic of pairs without a direct path
+    AllowRelay(relays::Arguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -116,6 +118,7 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
     match command {
         NodeCommand::Ls(listing) => ls(context, &listing).await,
         NodeCommand::Inspect(arguments) => inspect(context, &arguments).await,
+        NodeCommand::AllowRelay(arguments) => relays::run(context, arguments).await,
         NodeCommand::AllowOwns(arguments) => ownable::run(context, arguments).await,
         NodeCommand::Promote(nodes) => {
             let message = "is now a manager of the cluster";

@@ -4,7 +4,7 @@ use std::{num::NonZeroU32, time::Duration};
 
 use overlay_api::{
     node::PingedPath,
-    route::{Route, Transport},
+    route::{Route, RouteReason, Transport},
     status::{NetworkKind, Problem},
 };
 use serde::Serialize;
@@ -166,6 +166,9 @@ pub(super) fn format_route(route: &Route, is_encrypted: bool) -> String {
     };
     match (is_encrypted, route.transport) {
         (true, Transport::Esp) => format!("ESP to {}", address.ip()),
+        (true, _) if route.reason == RouteReason::Relay => {
+            format!("ESP in UDP through the relay {address}")
+        }
         (true, Transport::Udp) => format!("ESP in UDP to {address}"),
         _ => address.ip().to_string(),
     }

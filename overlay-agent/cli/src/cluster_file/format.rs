@@ -23,6 +23,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use serde_saphyr::Error as YamlError;
 
+use super::hosts::{HostEntry, HostFields};
 use crate::network::request::{build_subnet_specs, label_mtu, parse_options, validate_request};
 
 /// Why a cluster file is invalid. The text is one line without control characters.
@@ -40,6 +41,8 @@ type ItemError = Box<dyn std::error::Error>;
 struct Document {
     nodes: Option<Vec<NodeEntry>>,
     networks: Option<Vec<NetworkFields>>,
+    hosts: Option<Vec<HostFields>>,
+    relays: Option<BTreeSet<NodeName>>,
     services: Option<Vec<ServiceEntry>>,
     policies: Option<Vec<Map<String, Value>>>,
 }
@@ -49,6 +52,9 @@ struct Document {
 pub struct ClusterFile {
     pub nodes: Vec<NodeEntry>,
     pub networks: Vec<NetworkEntry>,
+    pub hosts: Vec<HostEntry>,
+    /// All nodes that may relay. `None` keeps the current ones.
+    pub relays: Option<BTreeSet<NodeName>>,
     pub services: Vec<ServiceEntry>,
     pub policies: Vec<PolicyEntry>,
 }
@@ -165,6 +171,8 @@ pub fn parse(text: &str) -> Result<ClusterFile, ClusterFileError> {
     let file = ClusterFile {
         nodes: document.nodes.unwrap_or_default(),
         networks: convert_all(document.networks, "networks", convert_network)?,
+        hosts: convert_all(document.hosts, "hosts", |it| Ok(it.into()))?,
+        relays: document.relays,
         services: convert_all(document.services, "services", convert_service)?,
         policies: convert_all(document.policies, "policies", convert_policy)?,
     };
@@ -178,6 +186,7 @@ pub fn parse(text: &str) -> Result<ClusterFile, ClusterFileError> {
         "network",
         networks.map(|it| (it.request.name.to_string(), it.state)),
     )?;
+    check_unique("host", file.hosts.iter().map(|it| (it.label(), it.state)))?;
     check_unique(
         "service",
         file.services.iter().map(|it| (it.label(), it.state)),

@@ -5,6 +5,7 @@
 #[cfg(test)]
 mod dry_run_tests;
 pub mod format;
+mod hosts;
 mod networks;
 mod plan;
 mod services;
@@ -73,6 +74,15 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
     let cluster = Cluster {
         nodes: client.nodes().await?,
         networks: client.networks().await?,
+        // An agent of release 0.6 lacks these two calls.
+        hosts: match file.hosts.is_empty() {
+            true => Vec::new(),
+            false => client.assigned_hosts().await?,
+        },
+        relays: match file.relays {
+            None => Vec::new(),
+            Some(_) => client.allowed_relays().await?.nodes,
+        },
         services: client.services().await?,
         policies: client.policies(&PolicyQuery::default()).await?,
     };
@@ -156,6 +166,15 @@ async fn send(client: &ApiClient, request: &ChangeCall) -> anyhow::Result<Vec<St
         }
         ChangeCall::RemovePolicies(policies) => {
             client.remove_policies(policies).await?;
+        }
+        ChangeCall::AssignHost(host) => {
+            client.assign_host(host).await?;
+        }
+        ChangeCall::UnassignHost(node, network) => {
+            client.unassign_host(node, network).await?;
+        }
+        ChangeCall::SetRelays(relays) => {
+            client.set_allowed_relays(relays).await?;
         }
         other => bail!("this release cannot send {other:?}"),
     }

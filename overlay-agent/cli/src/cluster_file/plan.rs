@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail, ensure};
+use overlay_api::host::AssignedHost;
 use overlay_api::{
     dry_run::{ChangeCall, DryRun, DryRunOutcome},
     network::Network,
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 use super::{
     super::listing::join_with_commas,
     format::{ClusterFile, PolicyEntry, State},
-    networks, services,
+    hosts, networks, services,
 };
 
 /// Maximum total size of the manifests that one request applies or removes, in bytes. The request
@@ -30,6 +31,9 @@ const MAX_POLICY_BATCH: usize = Command::MAX_LEN / 2;
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub networks: Vec<Network>,
+    /// The hosts and the relays are read only if the file mentions them.
+    pub hosts: Vec<AssignedHost>,
+    pub relays: Vec<String>,
     pub services: Vec<Service>,
     pub policies: Vec<PolicyDetail>,
 }
@@ -88,7 +92,7 @@ impl Step {
     fn rank(&self, own_name: Option<&str>, is_kept: impl Fn(&str) -> bool) -> u8 {
         match &self.request {
             // Removals free the ports and subnets that new objects may need.
-            ChangeCall::RemoveService(..) => 0,
+            ChangeCall::RemoveService(..) | ChangeCall::UnassignHost(..) => 0,
             ChangeCall::RemovePolicies(PolicyRemove {
                 network: Some(network),
                 ..
@@ -115,6 +119,7 @@ impl Step {
 pub fn plan(file: &ClusterFile, cluster: &Cluster) -> anyhow::Result<Vec<Step>> {
     let mut steps = plan_nodes(file, &cluster.nodes)?;
     let remaining = networks::plan(file, cluster, &mut steps)?;
+    steps.extend(hosts::plan(file, cluster)?);
     steps.extend(services::plan(file, cluster, &remaining)?);
     for policy in &file.policies {
         if let (Some(network), State::Present) = (&policy.network, policy.state) {

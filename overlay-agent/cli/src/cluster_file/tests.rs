@@ -38,6 +38,8 @@ fn cluster() -> Cluster {
             node(3, Role::Worker),
         ],
         networks: vec![serde_json::from_value(network).unwrap()],
+        hosts: Vec::new(),
+        relays: Vec::new(),
         services: vec![service()],
         policies: vec![serde_json::from_value(policy).unwrap()],
     }

@@ -17,6 +17,8 @@ overlay_public_addresses: []
 overlay_config: {}
 # All labels of the node. The role removes any other label. Hosts whose labels `site` differ may share an address.
 overlay_labels: {}
+# The networks to which the host itself is attached, as in `hosts` of a cluster file, without `node`.
+overlay_host_networks: []
 # auto, ufw, firewalld, nftables or none.
 overlay_firewall: auto
 
@@ -26,6 +28,8 @@ overlay_firewall: auto
 overlay_networks: []
 overlay_services: []
 overlay_policies: []
+# The names of all nodes that may relay. With null, the role keeps the current relays.
+overlay_relays: null
 # These two variables apply only when the role creates the cluster.
 overlay_vxlan_port: 4789
 overlay_init_arguments: []

@@ -241,6 +241,13 @@ def plan(
             for name, host in inspected.items()
             if host["name"] in current
         ],
+        "hosts": [
+            {**network, "node": host["name"]}
+            for host in inspected.values()
+            if host["name"] in current
+            for network in host.get("host_networks", [])
+        ],
+        "unjoined": [host["name"] for host in inspected.values() if host["name"] not in current],
     }
 
 

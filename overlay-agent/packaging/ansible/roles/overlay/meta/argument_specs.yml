@@ -30,6 +30,13 @@ argument_specs:
       overlay_labels:
         type: dict
         description: All labels of the node.
+      overlay_host_networks:
+        type: list
+        elements: dict
+        description: The networks to which the host itself is attached.
+      overlay_relays:
+        type: raw
+        description: The names of all nodes that may relay.
       overlay_firewall:
         type: str
         choices: [auto, ufw, firewalld, nftables, none]

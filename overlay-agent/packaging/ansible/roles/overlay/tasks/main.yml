@@ -13,6 +13,7 @@
       addresses: "{{ overlay_addresses }}"
       labels: "{{ dict(overlay_labels.keys() | zip(overlay_labels.values() | map('string') | map('regex_replace', '^True$', 'true')
         | map('regex_replace', '^False$', 'false'))) }}"
+      host_networks: "{{ overlay_host_networks }}"
       wanted_package: "{{ overlay_package_path | overlay_package_version if overlay_package else '' }}"
 
 - name: Compare the inventory with the cluster
@@ -21,7 +22,7 @@
 - name: Validate the networks, services and policies
   ansible.builtin.command:
     cmd: overlay apply --file - --dry-run
-    stdin: "{{ overlay_cluster_file | combine({'nodes': []}) | to_json(ensure_ascii=false) }}"
+    stdin: "{{ overlay_cluster_objects | to_json(ensure_ascii=false) }}"
   delegate_to: "{{ overlay_plan.control or inventory_hostname }}"
   run_once: true # noqa: run-once[task]
   when: overlay_plan.has_apply

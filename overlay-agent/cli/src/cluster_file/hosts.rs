@@ -1,0 +1,135 @@
+//! The lists `hosts` and `relays` of a cluster file, and the steps that apply them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use anyhow::{Result, bail, ensure};
+use ipnet::IpNet;
+use overlay_api::{dry_run::ChangeCall, host::AssignedHost, node::AllowedRelays};
+use overlay_cluster::names::{Labels, NetworkName, NodeName};
+use overlay_primitives::text::subnet;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{
+    format::{ClusterFile, State},
+    plan::{Change, Cluster, Step},
+};
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HostFields {
+    node: NodeName,
+    network: NetworkName,
+    #[serde(default)]
+    state: State,
+    name: Option<String>,
+    #[serde(default)]
+    addresses: Vec<IpAddr>,
+    #[serde(default, deserialize_with = "Labels::deserialize_new")]
+    labels: Labels,
+    #[serde(default, deserialize_with = "subnet::deserialize_list")]
+    owns: Vec<IpNet>,
+    #[serde(default)]
+    enforce_policies: bool,
+    #[serde(default)]
+    dns: bool,
+}
+
+#[derive(Debug)]
+pub struct HostEntry {
+    pub state: State,
+    pub host: AssignedHost,
+}
+
+impl From<HostFields> for HostEntry {
+    fn from(fields: HostFields) -> Self {
+        let mut host = AssignedHost::default();
+        (host.node, host.network) = (fields.node.to_string(), fields.network.to_string());
+        (host.name, host.addresses) = (fields.name, fields.addresses);
+        (host.labels, host.owns) = (fields.labels, fields.owns);
+        (host.enforce_policies, host.dns) = (fields.enforce_policies, fields.dns);
+        let state = fields.state;
+        Self { state, host }
+    }
+}
+
+impl HostEntry {
+    pub fn label(&self) -> String {
+        format!("{}/{}", self.host.network, self.host.node)
+    }
+}
+
+pub fn plan(file: &ClusterFile, cluster: &Cluster) -> Result<Vec<Step>> {
+    let nodes = BTreeSet::from_iter(cluster.nodes.iter().map(|it| it.name.as_str()));
+    let check_member = |name: &str| {
+        ensure!(
+            nodes.contains(name),
+            "node {name} is not in the cluster: run `overlay join` on that host"
+        );
+        Ok(())
+    };
+    let key = |it: &AssignedHost| (it.network.clone(), it.node.clone());
+    let mut hosts = BTreeMap::from_iter(cluster.hosts.iter().map(|it| (key(it), it)));
+    let mut steps = Vec::new();
+    for entry in &file.hosts {
+        let host = &entry.host;
+        let (before, after, request) = match entry.state {
+            State::Present => {
+                check_member(&host.node)?;
+                (
+                    hosts.insert(key(host), host),
+                    Some(host),
+                    ChangeCall::AssignHost(host.clone()),
+                )
+            }
+            State::Absent => {
+                let request = ChangeCall::UnassignHost(host.node.clone(), host.network.clone());
+                (hosts.remove(&key(host)), None, request)
+            }
+        };
+        if before != after {
+            steps.push(Step::new(
+                request,
+                Change::new("host", entry.label(), json!(before), json!(after)),
+            ));
+        }
+    }
+    check_unique_addresses(hosts.into_values())?;
+    if let Some(relays) = &file.relays {
+        let nodes = Vec::from_iter(relays.iter().map(NodeName::to_string));
+        nodes.iter().try_for_each(|it| check_member(it))?;
+        if nodes != cluster.relays {
+            let change = Change::new(
+                "relays",
+                "of the cluster",
+                json!(cluster.relays),
+                json!(nodes),
+            );
+            steps.push(Step::new(
+                ChangeCall::SetRelays(AllowedRelays { nodes }),
+                change,
+            ));
+        }
+    }
+    Ok(steps)
+}
+
+fn check_unique_addresses<'a>(hosts: impl Iterator<Item = &'a AssignedHost>) -> Result<()> {
+    let mut holders = BTreeMap::new();
+    for host in hosts {
+        for address in &host.addresses {
+            if let Some(other) = holders.insert((&host.network, address), &host.node) {
+                bail!(
+                    "the hosts {other} and {} would both have the address {address} in network {}: \
+                     change one of the addresses",
+                    host.node,
+                    host.network
+                );
+            }
+        }
+    }
+    Ok(())
+}
