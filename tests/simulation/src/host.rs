@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use ed25519_dalek::SigningKey;
@@ -13,13 +13,13 @@ use overlay_cluster::{
     names::{Labels, NodeName, SoftwareVersion},
     replicated::{history::ViewSigner, view::ClusterView},
 };
-use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
+use overlay_dataplane::desired::{DataPlane, LocalEndpoint, LocalNode, RelayLink};
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::record::EndpointRecord;
 use overlay_node::{NodeMachine, plan::HostSettings};
 use overlay_paths::traversal::StoredRoutes;
-use overlay_primitives::time::Instant;
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
 use crate::{kernel::Kernel, relocation::HostHistory};
 
@@ -80,6 +80,10 @@ pub struct Host {
     /// Whether the disk has ever been reverted to a snapshot.
     pub was_reverted: bool,
     pub kernel: Kernel,
+    /// The addresses and the relay links of the latest data plane, which outlive the agent.
+    pub underlay: Option<(LocalNode, SharedMap<PeerIndex, RelayLink>)>,
+    /// The address of a public NIC. The site's router must translate the host one to one.
+    pub uplink: Option<IpAddr>,
     /// The running containers, as pairs of network and container name.
     pub containers: BTreeSet<(Vni, String)>,
     /// The network partition of the host. Hosts reach only hosts in the same partition. Only
@@ -129,6 +133,8 @@ impl Host {
             disk: Disk::default(),
             was_reverted: false,
             kernel: Kernel::default(),
+            underlay: None,
+            uplink: None,
             containers: BTreeSet::new(),
             partition: 0,
             healthy_since: now,

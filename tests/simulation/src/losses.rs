@@ -186,7 +186,7 @@ impl Simulation {
     }
 
     /// Returns whether both hosts have containers in the same encrypted network.
-    pub(crate) fn share_encrypted_network(&self, one: usize, other: usize) -> bool {
+    pub fn share_encrypted_network(&self, one: usize, other: usize) -> bool {
         let networks = |number: usize| -> BTreeSet<Vni> {
             let containers = self.hosts[number].containers.iter();
             containers.map(|(vni, _)| *vni).collect()

@@ -437,6 +437,10 @@ impl Simulation {
         assert_eq!(invalid, []);
         machine.adopt_reservations(host.disk.reservations.clone(), now);
         machine.restore_remote_endpoints(host.restored_endpoints(), now);
+        if host.uplink.is_some() {
+            let (uplink, defaults) = (host.uplink, overlay_node::RestoredState::default());
+            machine.restore(overlay_node::RestoredState { uplink, ..defaults }, now);
+        }
         machine
             .announce(now, &mut self.rng)
             .expect("the node's own record is valid");
@@ -767,6 +771,7 @@ impl Simulation {
             } => {
                 let host = &mut self.hosts[number];
                 host.desired_attempt = attempt;
+                host.underlay = Some((data_plane.node.clone(), data_plane.relay_links.clone()));
                 host.pending_plan = Some((attempt, data_plane));
                 self.apply_next(number);
             }

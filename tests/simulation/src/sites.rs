@@ -1,10 +1,11 @@
 //! Places the hosts in sites behind NAT routers. Without sites, every host reaches every other at
 //! its listed address, and route probes are not simulated.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_cluster::identity::Role;
-use overlay_paths::traversal::{OutgoingProbe, internet::Arrival};
+use overlay_ebpf::{abi::PeerIndex, packet::relay::RelayHeader};
+use overlay_paths::traversal::{OutgoingProbe, internet::Arrival, message::is_route_probe};
 
 use crate::{
     conditions::ms,
@@ -43,14 +44,67 @@ impl Simulation {
 
     pub(crate) fn handle_arrival(&mut self, arrival: Arrival, bytes: &[u8]) {
         let is_bound = self.has_bound_address(arrival.host);
+        if let Some((header, payload)) = bytes.split_first_chunk()
+            && let Some(header) = RelayHeader::parse(header).filter(|it| !it.is_delivery())
+        {
+            if let Some((to, header)) = self.forward(arrival, header) {
+                let bytes = [&header.to_bytes(), payload].concat();
+                self.send_through_routers((arrival.host, arrival.port), to, None, bytes);
+            }
+            return;
+        }
+        let avoids_uplink = self.avoids_uplink(arrival.host, arrival.from.ip());
         let host = &mut self.hosts[arrival.host];
         if is_bound
             && [host.address.port(), TEMPORARY_PORT].contains(&arrival.port)
             && let Some(machine) = &mut host.machine
         {
-            machine.handle_datagram(arrival.from, bytes, self.now, &mut self.rng);
+            let (now, rng) = (self.now, &mut self.rng);
+            match is_route_probe(bytes) {
+                true => machine.handle_route_probe(arrival.from, avoids_uplink, bytes, now, rng),
+                false => machine.handle_datagram(arrival.from, bytes, now, rng),
+            }
             self.process_actions(arrival.host);
         }
+    }
+
+    /// Whether a host with a public NIC reaches `to` through its private network.
+    pub fn avoids_uplink(&self, number: usize, to: IpAddr) -> bool {
+        let mut hosts = self.internet.iter().flat_map(|it| it.hosts.values());
+        self.hosts[number].uplink.is_some() && hosts.any(|it| it.1 == to)
+    }
+
+    /// Models the BPF program of a relay. Returns the destination and the header of the delivery.
+    fn forward(&self, arrival: Arrival, header: RelayHeader) -> Option<(SocketAddr, RelayHeader)> {
+        let (own, links) = self.hosts[arrival.host].underlay.as_ref()?;
+        let link = |index| {
+            links
+                .get(&PeerIndex::new(index).ok()?)
+                .filter(|it| it.forwards)
+        };
+        link(header.sender()).filter(|it| it.address == arrival.from)?;
+        let delivery = RelayHeader::deliver(header.sender(), own.index.get());
+        Some((link(header.other())?.address, delivery))
+    }
+
+    /// Returns whether the relay of host `from` leads to host `to`, or `None` if it uses no relay.
+    pub fn relayed_route_works(&self, from: usize, to: usize) -> Option<bool> {
+        let routes = self.hosts[from]
+            .machine
+            .as_ref()?
+            .reachability()
+            .relayed_routes();
+        let route = routes.get(&self.hosts[to].id)?;
+        let header = RelayHeader::forward(route.ends.0.get(), route.ends.1.get());
+        let source = (from, self.hosts[from].address.port());
+        let arrival = self
+            .internet
+            .clone()?
+            .send(source, route.address, None, self.now);
+        Some(arrival.is_some_and(|arrival| {
+            let forwarded = self.forward(arrival, header);
+            forwarded.is_some_and(|(address, _)| self.arrives(arrival.host, to, address))
+        }))
     }
 
     pub(crate) fn start_lookup(&mut self, number: usize, name: String) {
@@ -99,5 +153,6 @@ impl Simulation {
         from == to
             || (is_manager && tcp.into_iter().any(|it| self.arrives(from, to, it)))
             || self.route_works(from, to)
+            || self.relayed_route_works(from, to) == Some(true)
     }
 }

@@ -1,10 +1,14 @@
 //! Changes routers, addresses and names at random. If a working path exists and one side can know
-//! its address, the pair must find it in time.
+//! its address, the pair must find it in time. In half of the runs, every other pair must find a relay.
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
 
+use overlay_cluster::replicated::command::Command;
 use overlay_paths::traversal::{
-    HostPort, RouteReason,
+    HostPort, Relays, RouteReason,
     internet::{Internet, Nat, Router},
 };
 use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
@@ -14,6 +18,9 @@ use crate::sized;
 
 /// The site of each host. Host 0 is the manager.
 const SITES: [u8; 7] = [0, 0, 1, 1, 2, 3, 4];
+
+/// The address of each public NIC.
+const UPLINK: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 255, 1));
 
 fn internet(sim: &mut Simulation) -> &mut Internet {
     sim.internet.as_mut().unwrap()
@@ -45,6 +52,8 @@ fn start(seed: u64) -> Simulation {
         internet.hosts.insert(number, (site, host.address.ip()));
         let name = |of| HostPort::Name(Internet::name_of(of), 0);
         host.disk.routes.add_join_hosts(&[name(0)]);
+        // The address is never on the simulated wire, so it need not follow the router's.
+        host.uplink = (nat == Nat::OneToOne && number % 2 == 1).then_some(UPLINK);
         if nat == Nat::OneToOne && number > 0 {
             host.settings.public_addresses.push(name(number));
         }
@@ -82,8 +91,60 @@ fn missing_pairs(sim: &Simulation) -> Vec<(usize, usize, &'static str)> {
             }
         }
     }
-    missing.retain(|(from, to, _)| can_connect(sim.internet.as_ref().unwrap(), *from, *to));
+    let internet = sim.internet.as_ref().unwrap();
+    let relays = Relays::from_rows(sim.cluster().rows()).nodes;
+    let relays = (0..SITES.len()).filter(|it| relays.contains(&sim.hosts[*it].id));
+    missing.retain(|&(from, to, why)| {
+        let can_relay = |relay| {
+            [from, to]
+                .iter()
+                .all(|it| can_connect(internet, *it, relay))
+        };
+        let is_relayed = why == "no route" && sim.relayed_route_works(from, to) == Some(true);
+        can_connect(internet, from, to)
+            || (sim.share_encrypted_network(from, to)
+                && relays.clone().any(can_relay)
+                && !is_relayed)
+    });
     missing
+}
+
+/// Checks that the hosts with a public NIC use it exactly for the peers outside their private network,
+/// and that no pair with a direct path uses a relay.
+fn check_choices(sim: &Simulation, context: &str) {
+    for (from, to) in (0..SITES.len()).flat_map(|a| (0..SITES.len()).map(move |b| (a, b))) {
+        let machine = sim.hosts[from].machine.as_ref().unwrap();
+        let route = machine
+            .reachability()
+            .peer_route(&sim.hosts[to].id)
+            .unwrap();
+        if from == to || !sim.route_works(from, to) {
+            continue;
+        }
+        assert_eq!(
+            sim.relayed_route_works(from, to),
+            None,
+            "{from} to {to}: {context}"
+        );
+        if let Some(address) = route.translated_address() {
+            let expected = sim.avoids_uplink(from, address.ip());
+            assert_eq!(route.avoids_uplink, expected, "{from} to {to}: {context}");
+        }
+        let has_uplink = sim.hosts[from]
+            .underlay
+            .as_ref()
+            .unwrap()
+            .0
+            .vteps
+            .contains(&UPLINK);
+        assert_eq!(has_uplink, sim.hosts[from].uplink.is_some(), "{context}");
+    }
+}
+
+fn allow_relays(sim: &mut Simulation, hosts: &[usize]) {
+    let nodes = hosts.iter().map(|it| sim.hosts[*it].id).collect();
+    let write = Relays { nodes }.to_row_write(sim.cluster().rows());
+    sim.commit(Command::WriteRows(write));
 }
 
 #[track_caller]
@@ -171,6 +232,9 @@ fn pairs_find_every_working_path_in_time() {
         let mut history = format!("OVERLAY_SEED={seed}");
         expect_paths(&mut sim, seconds(10), &history);
         sim.attach_everywhere();
+        if seed % 2 == 1 {
+            allow_relays(&mut sim, &[0, 1]);
+        }
         sim.run(seconds(10));
         expect_paths(&mut sim, seconds(0), &history);
         for _ in 0..10 {
@@ -178,6 +242,7 @@ fn pairs_find_every_working_path_in_time() {
             expect_paths(&mut sim, seconds(15), &history);
             let pause = ms(sim.rng.random_range(5_000..15_000));
             sim.run(pause);
+            check_choices(&sim, &history);
         }
         let knows_all = |sim: &mut Simulation| {
             let mut machines = sim.hosts.iter().filter_map(|it| it.machine.as_ref());
