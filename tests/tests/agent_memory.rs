@@ -565,12 +565,14 @@ fn record_bodies(
 
 /// Returns the underlay state of a host that has a route to every peer.
 fn underlay_state(desired: &DataPlane) -> UnderlayState {
-    let route = |address| UnderlayRoute {
-        next_hops: vec![Neighbour {
-            device: "eth0".to_owned(),
-            address,
-        }],
-        mtu: 1500,
+    let route = |address| {
+        UnderlayRoute::new(
+            vec![Neighbour {
+                device: "eth0".to_owned(),
+                address,
+            }],
+            1500,
+        )
     };
     let device = |vtep: &IpAddr| {
         let device = VtepDevice {

@@ -3,10 +3,13 @@
 use anyhow::{Result, ensure};
 use overlay_tests::{
     ansible::{CONTROLLER, HOSTS, Inventory, Site},
+    cluster::node_name,
     ensure_invariant,
-    lab::{Nat, NodeSpec, SiteSpec, Spec},
+    lab::{Nat, NodeSpec, SiteSpec, Spec, traffic::wait_for_source},
 };
 use serde_json::json;
+
+use crate::plain_ansible::hosts::{check_reboot, use_resolved, wait_for_ssh};
 
 #[test]
 #[ignore = "runs the playbook in a guest: run with --long"]
@@ -42,6 +45,84 @@ fn one_playbook_run_connects_two_clouds_with_the_same_subnet() -> Result<()> {
         site.host_variables.insert(node, variables);
     }
     check_playbook_run(&mut site)
+}
+
+/// Hosts 1 and 2 share a cloud, and host 1 is the relay. Hosts 3 and 4 are behind symmetric NAT in two
+/// other sites. Host 4 is the router for a LAN, in which `d` is a machine.
+#[test]
+#[ignore = "runs the playbook in a guest: run with --long"]
+fn one_inventory_builds_a_mesh_of_four_hosts_in_three_sites() -> Result<()> {
+    let mut spec = Spec::new();
+    for nat in [Nat::OneToOne, Nat::Symmetric, Nat::Symmetric] {
+        spec = spec.site(SiteSpec::new(nat));
+    }
+    for (container, site, host) in [("a", 1, 10), ("b", 1, 11), ("c", 2, 10), ("d", 3, 10)] {
+        spec = spec.node(
+            NodeSpec::new()
+                .in_site(site, host)
+                .container(container, &[]),
+        );
+    }
+    let mut site = Site::boot_four_hosts(spec)?;
+    let lab = &site.cluster.lab;
+    let (router, machine) = (&lab.node(4)?.netns, lab.netns("d")?);
+    router.ip(&format!(
+        "link add lan up type veth peer name lan netns {}",
+        machine.name()
+    ))?;
+    router.ip("addr add 172.30.0.1/24 dev lan")?;
+    machine.batch("ip", "addr add 172.30.0.5/24 dev lan\nlink set lan up")?;
+    for node in 1..=4 {
+        let mut network = json!({"network": "blue", "name": format!("h{node}"), "dns": true});
+        network["addresses"] = json!([format!("10.77.0.1{node}")]);
+        network["owns"] = json!(Vec::from_iter((node == 4).then_some("172.30.0.0/24")));
+        let public = site.cluster.address_seen_by(CONTROLLER, node)?;
+        let mut variables = json!({
+            "ansible_host": public,
+            "overlay_advertise_address": site.cluster.address(node)?,
+            "overlay_host_networks": [network],
+        });
+        match node {
+            1 => variables["overlay_join_address"] = json!(public),
+            2 => {}
+            _ => (site.cluster.lab.underlay.site(node as u8 - 1)?).forward_tcp_port(22, 10)?,
+        }
+        site.host_variables.insert(node, variables);
+    }
+    use_resolved(&site, 3)?;
+    let inventory = Inventory {
+        managers: vec![1],
+        workers: vec![2, 3, 4],
+        variables: json!({
+            "overlay_networks": [{"name": "blue", "subnets": ["10.77.0.0/24"], "options": ["gateway"]}],
+            "overlay_relays": ["node-1"],
+            "overlay_timeout": 180,
+            "ansible_timeout": 120,
+        }),
+    };
+    site.play(&inventory, "")?.expect_success()?;
+
+    let capture = site.cluster.lab.capture()?;
+    for node in [1, 2, 4] {
+        wait_for_ssh(&site, 3, &format!("h{node}.blue"), &node_name(node))?;
+    }
+    let route = &site.cluster.peer(3, 4)?["route"];
+    ensure!(route["reason"] == "relay", "{route}");
+    check_reboot(&site, 4, "10.77.0.14")?;
+    wait_for_ssh(&site, 3, "h4.blue", "node-4")?;
+    let lab = &site.cluster.lab;
+    wait_for_source(
+        &lab.node(3)?.netns,
+        "172.30.0.5:80",
+        lab.netns("d")?,
+        "172.30.0.1",
+    )?;
+    let frames = capture.stop()?;
+    frames.check_complete()?;
+    // Both ends of an SSH connection start with this text.
+    let cleartext = frames.count_containing(b"SSH-2.0");
+    ensure_invariant!(cleartext == 0, "{cleartext} frames were not encrypted");
+    Ok(())
 }
 
 fn check_playbook_run(site: &mut Site) -> Result<()> {

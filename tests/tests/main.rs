@@ -77,6 +77,7 @@ mod plain_frames;
 mod plain_gateways;
 mod plain_host;
 mod plain_host_address_changes;
+mod plain_hosts;
 mod plain_image;
 mod plain_interop;
 mod plain_isolation;

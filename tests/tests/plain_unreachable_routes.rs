@@ -318,6 +318,62 @@ fn unreachable_routes_survive_a_damaged_state_file_line_and_networkd_start() -> 
     let host = &cluster.lab.node(1)?.netns;
     host.ip("route add unreachable 10.99.0.0/24 proto 111")?;
     host.ip("route add unreachable fd00:99::/64 proto 111")?;
+    run_networkd(host, || {
+        let routes = unreachable_routes(host)?;
+        ensure!(routes == NETWORK_SUBNETS, "{routes:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn routing_rules_survive_networkd_start_also_after_an_upgrade() -> Result<()> {
+    let mut cluster = single_node_cluster(&["--opt=egress"])?;
+    cluster.attach(
+        "a",
+        "blue",
+        &[&OWNS_OPTIONS[..], &["--publish=8080:80"]].concat(),
+    )?;
+    let own_objects = |cluster: &Cluster| {
+        let host = &cluster.lab.node(1)?.netns;
+        let all = host.ip("rule")? + &host.ip("-6 rule")? + &host.ip("route show table 28500")?;
+        anyhow::Ok(all + &host.ip("-6 route show table 28500")?)
+    };
+    let expected = eventually(SETTLE_TIMEOUT, || {
+        let found = own_objects(&cluster)?;
+        ensure!(
+            found.contains("10.20.0.0/24") && found.contains("fd00:20::/64"),
+            "{found}"
+        );
+        Ok(found)
+    })?;
+
+    // Release 0.6 installed the objects in this form.
+    cluster.agent_mut(1)?.kill()?;
+    let host = &cluster.lab.node(1)?.netns;
+    let route = host
+        .ip("route show table 28500")?
+        .replace("proto kernel", "proto 111");
+    host.ip(&format!("route replace table 28500 {}", route.trim()))?;
+    host.ip("rule del pref 32750")?;
+    host.ip("rule add pref 32750 fwmark 0x4f000000/0xff000000 lookup 28500 protocol 111")?;
+    cluster.agent_mut(1)?.start()?;
+    let check = |cluster: &Cluster| {
+        let found = own_objects(cluster)?;
+        ensure!(found == expected, "{found}, not {expected}");
+        Ok(())
+    };
+    eventually(SETTLE_TIMEOUT, || check(&cluster))?;
+
+    cluster.agent_mut(1)?.kill()?;
+    let host = &cluster.lab.node(1)?.netns;
+    // The removal of these objects shows that the cleanup of systemd-networkd has finished.
+    host.ip("rule add pref 100 to 10.99.0.0/24 lookup 28500 protocol 111")?;
+    host.ip("route add unreachable 10.99.0.0/24 table 28500 proto 111")?;
+    run_networkd(host, || check(&cluster))
+}
+
+/// Starts systemd-networkd on `host`, lets it configure a link, and waits until `check` passes.
+fn run_networkd(host: &Netns, check: impl Fn() -> Result<()>) -> Result<()> {
     // With a read-only /sys, networkd does not wait for udev.
     let script = "mount -t tmpfs tmpfs /run; mount -t tmpfs tmpfs /etc/systemd; mount -t sysfs sysfs /sys
         mount -o remount,bind,ro /sys; mkdir -p /run/systemd/network
@@ -337,8 +393,6 @@ fn unreachable_routes_survive_a_damaged_state_file_line_and_networkd_start() -> 
     host.ip("link set lan-peer up")?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(host.ip("address show lan")?.contains("203.0.113.1"));
-        let routes = unreachable_routes(host)?;
-        ensure!(routes == NETWORK_SUBNETS, "{routes:?}");
-        Ok(())
+        check()
     })
 }

@@ -17,6 +17,7 @@ mount -t overlay -o "lowerdir=$debian,upperdir=$disk/written,workdir=$disk/work"
 cd root
 echo "$name" > etc/hostname
 printf '127.0.0.1 localhost\n127.0.1.1 %s\n' "$name" > etc/hosts
+rm -f etc/resolv.conf etc/systemd/system/*.wants/systemd-resolved.service
 : > etc/resolv.conf
 : > etc/machine-id
 # The machine cannot reach a mirror.

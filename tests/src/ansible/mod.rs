@@ -1,4 +1,4 @@
-//! Runs the Ansible role from a controller against up to three hosts, over SSH.
+//! Runs the Ansible role from a controller against up to four hosts, over SSH.
 //!
 //! The controller and the hosts are Debian machines with their own root directories.
 //! `cargo xtask test ansible` provides the root directory and the packages. The controller
@@ -135,9 +135,16 @@ impl Site {
         Self::boot_nodes(spec_with_containers(&["a", "b", "c"]), &HOSTS[..2])
     }
 
-    fn boot_nodes(hosts: Spec, nodes: &[u32]) -> Result<Self> {
-        let spare = NodeSpec::new().container("d", &[]);
-        let cluster = Cluster::new(hosts.node(spare).node(NodeSpec::new()))?;
+    /// Like [`Self::boot_in`], for four hosts. The fourth takes the place of [`SPARE`].
+    pub fn boot_four_hosts(hosts: Spec) -> Result<Self> {
+        Self::boot_nodes(hosts, &[1, 2, 3, SPARE])
+    }
+
+    fn boot_nodes(mut hosts: Spec, nodes: &[u32]) -> Result<Self> {
+        if !nodes.contains(&SPARE) {
+            hosts = hosts.node(NodeSpec::new().container("d", &[]));
+        }
+        let cluster = Cluster::new(hosts.node(NodeSpec::new()))?;
         let controller = boot_machine(&cluster, CONTROLLER, "controller")?;
         // All machines have the host keys of the shared root directory.
         controller.shell(
@@ -175,6 +182,18 @@ impl Site {
         self.cluster.agent_mut(node)?.set_installed(host.pid());
         self.hosts.insert(node, host);
         Ok(())
+    }
+
+    /// Runs `command` on the host `to` over SSH, from the host `from`. Returns its output.
+    pub fn ssh(&self, from: u32, to: &str, command: &str) -> Result<String> {
+        let host = self.host(from)?;
+        for file in ["id_ed25519", "known_hosts"] {
+            let path = format!("/root/.ssh/{file}");
+            host.write(&path, &self.controller.shell(&format!("cat {path}"))?)?;
+        }
+        host.shell(&format!(
+            "chmod 600 /root/.ssh/id_ed25519 && ssh -o BatchMode=yes -o ConnectTimeout=20 {to} '{command}'"
+        ))
     }
 
     /// Returns the running host on a lab node.

@@ -128,6 +128,7 @@ fn accept_ra_is_not_forced_on_devices_that_already_forwarded() {
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
             spans_sites: false,
+            relay_links: Default::default(),
             policies: Default::default(),
             routing: Default::default(),
         };

@@ -53,10 +53,7 @@ fn route(next_hops: &[&str], mtu: u32) -> UnderlayRoute {
         device: "up0".into(),
         address: ip(address),
     });
-    UnderlayRoute {
-        next_hops: next_hops.collect(),
-        mtu,
-    }
+    UnderlayRoute::new(next_hops.collect(), mtu)
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! also checks that no join token leaks.
 
 mod firewalls;
+pub(crate) mod hosts;
 mod install;
 mod lint;
 mod membership;

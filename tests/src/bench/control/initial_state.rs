@@ -50,6 +50,7 @@ pub fn data_plane(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
         probes: Default::default(),
         path_mtus: Default::default(),
         spans_sites: false,
+        relay_links: Default::default(),
         policies: Default::default(),
         routing: Default::default(),
     })

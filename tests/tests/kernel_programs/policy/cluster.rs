@@ -101,6 +101,7 @@ pub fn compile(policies: PolicySet) -> PolicyEntries {
         ..local(GATEWAY)
     });
     let gateway = Gateway {
+        lans: Default::default(),
         vni,
         mac: MacAddr(GATEWAY.mac),
         addresses: addresses(GATEWAY).into(),

@@ -179,12 +179,15 @@ impl Site {
         ))
     }
 
+    /// Forwards TCP to the same `port` of `host`.
+    pub fn forward_tcp_port(&self, port: u16, host: u8) -> Result<()> {
+        let private = self.private_address(host);
+        (self.router).add_rule(&format!("inbound tcp dport {port} dnat to {private}"))
+    }
+
     /// Forwards the control port to `host`, for both TCP and UDP.
     pub fn forward_control_port(&self, host: u8) -> Result<()> {
-        let private = self.private_address(host);
-        self.router.add_rule(&format!(
-            "inbound tcp dport {CONTROL_PORT} dnat to {private}"
-        ))?;
+        self.forward_tcp_port(CONTROL_PORT, host)?;
         self.forward_udp_port(CONTROL_PORT, host)
     }
 

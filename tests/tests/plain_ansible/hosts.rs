@@ -1,0 +1,76 @@
+//! Tests an inventory that attaches the hosts themselves to a network.
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    ansible::{Inventory, Site},
+    cluster::SETTLE_TIMEOUT,
+    ensure_invariant,
+    lab::eventually,
+};
+use serde_json::json;
+
+/// Makes systemd-resolved the resolver of a host.
+pub(crate) fn use_resolved(site: &Site, node: u32) -> Result<()> {
+    let script =
+        "systemctl start systemd-resolved && echo nameserver 127.0.0.53 > /etc/resolv.conf";
+    site.host(node)?.shell(script).map(drop)
+}
+
+/// Waits until SSH from the host `from` to `name` arrives at the host `expected`.
+pub(crate) fn wait_for_ssh(site: &Site, from: u32, name: &str, expected: &str) -> Result<()> {
+    let found = eventually(SETTLE_TIMEOUT, || site.ssh(from, name, "uname -n"))?;
+    ensure!(found.trim() == expected, "{name} is {found}");
+    Ok(())
+}
+
+/// Removes the state that a reboot loses, and starts a service that needs `address` with the agent.
+pub(crate) fn check_reboot(site: &Site, node: u32, address: &str) -> Result<()> {
+    let script = format!(
+        r#"set -e; systemctl stop overlay-docker.socket overlay-agent
+        overlay dataplane clear; rm -rf /run/overlay
+        if ip address | grep -F {address}/; then exit 1; fi
+        systemd-run --wait --property=After=overlay-agent.service --property=Wants=overlay-agent.service \
+            python3 -c 'import socket; socket.create_server(("{address}", 5432))'"#
+    );
+    site.host(node)?.shell(&script).map(drop)
+}
+
+/// The network has the name of a top-level domain.
+#[test]
+fn hosts_of_an_inventory_reach_each_other_by_name_over_ssh() -> Result<()> {
+    let mut site = Site::boot_two_hosts()?;
+    use_resolved(&site, 1)?;
+    for (node, name) in [(1, "web"), (2, "db")] {
+        let network = json!({"network": "com", "name": name, "addresses": [format!("10.77.0.1{node}")], "dns": true});
+        let variables =
+            json!({"ansible_host": format!("192.0.2.{node}"), "overlay_host_networks": [network]});
+        site.host_variables.insert(node, variables);
+    }
+    let network = json!({"name": "com", "subnets": ["10.77.0.0/24"], "encrypted": false, "options": ["gateway"]});
+    let inventory = Inventory {
+        managers: vec![1],
+        workers: vec![2],
+        variables: json!({"overlay_networks": [network], "overlay_relays": ["node-1"], "overlay_verify": false}),
+    };
+    site.play(&inventory, "")?.expect_success()?;
+    wait_for_ssh(&site, 1, "db.com", "node-2")?;
+    site.host(2)?
+        .shell("echo nameserver 127.0.0.11 > /etc/resolv.conf")?;
+    wait_for_ssh(&site, 2, "web.com", "node-1")?;
+    let relays = site.cluster.overlay(2, &["node", "allow-relay"])?;
+    ensure!(relays.contains("node-1"), "{relays}");
+
+    let link = site
+        .host(1)?
+        .shell("resolvectl domain | grep ovlg; resolvectl default-route | grep ovlg")?;
+    let settings = Vec::from_iter(link.lines().filter_map(|it| Some(it.split_once("): ")?.1)));
+    let mut domains = Vec::from_iter(settings[0].split(' '));
+    domains.sort_unstable();
+    ensure_invariant!(
+        domains == ["~db.com", "~web.com"] && settings[1] == "no",
+        "{link}"
+    );
+
+    check_reboot(&site, 1, "10.77.0.11")?;
+    wait_for_ssh(&site, 1, "db.com", "node-2")
+}

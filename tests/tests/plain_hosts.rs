@@ -1,0 +1,295 @@
+//! Tests hosts that are themselves members of a network.
+
+use std::{fs, net::IpAddr, os::unix::net::UnixDatagram};
+
+use anyhow::{Context as _, Result, ensure};
+use hickory_proto::op::ResponseCode;
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT, query_dns, resolve},
+    container_hosts::power,
+    ensure_invariant,
+    lab::{
+        Netns, eventually,
+        traffic::{observed_source, wait_for_source},
+    },
+};
+
+use crate::plain_gateways::{attach_both, cluster, datagram_arrives};
+
+const DB: &str = "10.0.9.202";
+
+fn attach_host(cluster: &Cluster, node: u32, options: &str) -> Result<String> {
+    let line = format!("endpoint attach blue --host {options}");
+    cluster.overlay(node, &Vec::from_iter(line.split_whitespace()))
+}
+
+fn expect_refusal(cluster: &Cluster, node: u32, line: &str, reason: &str) -> Result<()> {
+    let (_, error) = cluster.expect_failure(node, &Vec::from_iter(line.split_whitespace()))?;
+    ensure!(error.contains(reason), "`{line}`: {error}");
+    Ok(())
+}
+
+fn host(cluster: &Cluster, node: u32) -> Result<&Netns> {
+    Ok(&cluster.lab.node(node)?.netns)
+}
+
+/// Runs `overlay COMMAND --file` on node 1, for a file with `text`.
+fn apply(cluster: &Cluster, command: &[&str], text: &str) -> Result<String> {
+    let path = cluster.lab.directory().join("applied.yaml");
+    fs::write(&path, text)?;
+    cluster.overlay(
+        1,
+        &[command, &["--file", &path.display().to_string()]].concat(),
+    )
+}
+
+fn wait_for_name(netns: &Netns, name: &str, address: &str) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        let found = resolve(netns, name)?;
+        ensure!(found == [address.parse::<IpAddr>()?], "{name} is {found:?}");
+        Ok(())
+    })
+}
+
+fn wait_until_closed(client: &Netns, address: &str, server: &Netns) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        let is_open = observed_source(client, address, server).is_ok();
+        ensure!(!is_open, "{} reaches {address}", client.name());
+        Ok(())
+    })
+}
+
+#[test]
+fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result<()> {
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    attach_both(&mut cluster, &[])?;
+    attach_host(&cluster, 1, "--ip=10.0.9.201 --dns")?;
+    attach_host(&cluster, 2, &format!("--ip={DB} --name=db --label=role=db"))?;
+    for (options, reason) in [
+        ("--ip=10.0.9.201", "10.0.9.201"),
+        ("--ip=10.0.8.1", "10.0.8.1"),
+        ("--name=b", "b"),
+        ("--name=no_label", "DNS label"),
+        ("--owns=10.0.9.0/25", "overlaps"),
+        ("--publish=80:80", "cannot be used with"),
+    ] {
+        expect_refusal(
+            &cluster,
+            2,
+            &format!("endpoint attach blue --host {options}"),
+            reason,
+        )?;
+    }
+    expect_refusal(
+        &cluster,
+        2,
+        "endpoint attach blue --netns d --dns",
+        "cannot be used with",
+    )?;
+    ensure!(attach_host(&cluster, 2, "")?.starts_with(&format!("db   {DB}/24")));
+
+    let (one, two) = (host(&cluster, 1)?, host(&cluster, 2)?);
+    wait_for_source(one, &format!("{DB}:80"), two, "10.0.9.201")?;
+    wait_for_name(one, "db.blue", DB)?;
+    wait_for_name(cluster.lab.netns("a")?, "db", DB)?;
+    for other in ["db", "example.blue", "blue", "example.org"] {
+        let code = query_dns(one, other)?.metadata.response_code;
+        ensure_invariant!(code == ResponseCode::Refused, "{other} gets {code}");
+    }
+    ensure!(
+        two.run("ss", "-Huln sport = 53")?.trim().is_empty(),
+        "node 2 has not opted in"
+    );
+
+    let service =
+        "service create --network blue --ip 10.0.9.100 --port 81:80 --selector role=db sql";
+    cluster.overlay(1, &Vec::from_iter(service.split(' ')))?;
+    wait_for_name(one, "sql.blue", "10.0.9.100")?;
+    for (client, source) in [
+        (one, "10.0.9.201"),
+        (cluster.lab.netns("a")?, "10.0.9.2"),
+        (cluster.lab.netns("b")?, "10.0.9.3"),
+    ] {
+        wait_for_source(client, "10.0.9.100:81", two, source)?;
+    }
+    eventually(SETTLE_TIMEOUT, || {
+        observed_source(two, "10.0.9.100:81", two)
+    })
+    .context("the host cannot reach itself through the service")?;
+
+    cluster.overlay(1, &["node", "drain", "node-2"])?;
+    eventually(SETTLE_TIMEOUT, || {
+        expect_refusal(&cluster, 2, "endpoint attach blue --netns d", "drained")
+    })?;
+    cluster.agent_mut(1)?.stop()?;
+    cluster.agent_mut(2)?.stop()?;
+    power::clear_volatile_state(&cluster, 2)?;
+    power::clear_kernel_state(host(&cluster, 2)?)?;
+    let path = cluster.lab.directory().join("notify");
+    let notifications = UnixDatagram::bind(&path)?;
+    notifications.set_read_timeout(Some(SETTLE_TIMEOUT))?;
+    cluster
+        .agent_mut(2)?
+        .set_environment("NOTIFY_SOCKET", &path);
+    cluster.agent_mut(2)?.start()?;
+    let mut message = [0; 256];
+    while !message.starts_with(b"READY=1") {
+        notifications.recv(&mut message)?;
+    }
+    host(&cluster, 2)?
+        .enter(|| std::net::TcpListener::bind((DB, 22)))?
+        .context("the agent is ready before the host has its address")?;
+    let endpoint = cluster.cli_json(2, &["endpoint", "ls"])?;
+    ensure!(
+        endpoint[0]["name"] == "db" && endpoint[0]["labels"]["role"] == "db",
+        "{endpoint}"
+    );
+    Ok(())
+}
+
+#[test]
+fn policies_apply_only_to_a_host_that_opts_in_and_not_to_the_traffic_that_it_forwards() -> Result<()>
+{
+    let mut cluster = cluster(&["--opt=egress"])?;
+    attach_both(&mut cluster, &["--label=app=web"])?;
+    cluster.attach("d", "blue", &["--ip=10.0.9.4", "--publish=8080:80"])?;
+    attach_host(&cluster, 1, "--ip=10.0.9.201")?;
+    attach_host(
+        &cluster,
+        2,
+        &format!("--ip={DB} --ip=fd00:9::202 --label=role=db"),
+    )?;
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db}, spec: \
+        {podSelector: {matchLabels: {role: db}}, policyTypes: [Ingress, Egress], \
+        ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}}";
+    apply(&cluster, &["policy", "apply"], policy)?;
+    let lab = &cluster.lab;
+    let (one, two, outside) = (host(&cluster, 1)?, host(&cluster, 2)?, &lab.underlay.netns);
+    let (a, b, d) = (lab.netns("a")?, lab.netns("b")?, lab.netns("d")?);
+    let db = &format!("{DB}:80");
+    wait_for_source(one, db, two, "10.0.9.201")?;
+
+    attach_host(&cluster, 2, "--enforce-policies")?;
+    let underlay = cluster.address(2)?;
+    let own_address = &format!("{underlay}:80");
+    for (client, address) in [
+        (one, db.as_str()),
+        (one, "[fd00:9::202]:80"),
+        (b, db),
+        (b, "10.0.9.1:80"),
+        (b, own_address),
+    ] {
+        wait_until_closed(client, address, two)?;
+    }
+    wait_until_closed(two, "10.0.9.2:80", a)?;
+    wait_for_source(a, db, two, "10.0.9.2")?;
+    observed_source(outside, own_address, two).context("another interface is filtered")?;
+    observed_source(outside, &format!("{underlay}:8080"), d)
+        .context("a published port is filtered")?;
+    let server = format!("{}:80", cluster.address(1)?);
+    observed_source(b, &server, one).context("egress is filtered")?;
+    let explained =
+        cluster.overlay_allowing_problems(1, &["policy", "explain", "b", "host-node-2:80"])?;
+    ensure!(explained.contains("default/db"), "{explained}");
+
+    // The host's own label makes it an allowed peer.
+    attach_host(&cluster, 1, "--label=app=web --enforce-policies")?;
+    wait_for_source(one, db, two, "10.0.9.201")?;
+    attach_host(&cluster, 2, "--reset")?;
+    wait_for_source(b, db, two, "10.0.9.3")
+}
+
+/// Connects the namespace `d` to node 2 through the LAN 192.168.7.0/24, without a default route.
+fn add_lan(cluster: &Cluster) -> Result<&Netns> {
+    let (router, machine) = (host(cluster, 2)?, cluster.lab.netns("d")?);
+    router.ip(&format!(
+        "link add lan type veth peer name lan netns {}",
+        machine.name()
+    ))?;
+    for (netns, host) in [(router, 1), (machine, 5)] {
+        netns.ip(&format!("addr add 192.168.7.{host}/24 dev lan"))?;
+        netns.ip(&format!("addr add fd00:7::{host}/64 dev lan nodad"))?;
+        netns.ip("link set lan up")?;
+    }
+    Ok(machine)
+}
+
+#[test]
+fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    attach_both(&mut cluster, &[])?;
+    let machine = add_lan(&cluster)?;
+    let file = |router: &str| {
+        format!(
+            "relays: [node-1]\nhosts:\n- {{node: node-1, network: blue, addresses: [10.0.9.201]}}\n\
+             - {{node: node-2, network: blue, {router}}}"
+        )
+    };
+    for (fields, reason) in [
+        ("addresses: [10.0.9.201]", "would both have"),
+        ("addresses: [10.0.8.1]", "cannot have the address"),
+        ("owns: [10.0.9.0/25]", "overlaps"),
+    ] {
+        let error = apply(&cluster, &["apply"], &file(fields))
+            .err()
+            .context(fields)?;
+        ensure!(format!("{error:#}").contains(reason), "{error:#}");
+    }
+    let text = file("name: router, owns: [192.168.7.0/24, 'fd00:7::/64', 198.18.0.0/24]");
+    ensure!(apply(&cluster, &["apply"], &text)?.lines().count() == 3);
+    ensure!(
+        apply(&cluster, &["apply"], &text)?.is_empty(),
+        "the second run has changes"
+    );
+
+    let (one, two, outside) = (
+        host(&cluster, 1)?,
+        host(&cluster, 2)?,
+        &cluster.lab.underlay.netns,
+    );
+    // Until then, the host's packets follow its default route.
+    eventually(SETTLE_TIMEOUT, || {
+        let routes = one.ip("route show 192.168.7.0/24")?;
+        ensure!(routes.contains("ovlg"), "{routes}");
+        Ok(())
+    })?;
+    for client in [one, cluster.lab.netns("a")?, cluster.lab.netns("b")?] {
+        wait_for_source(client, "192.168.7.5:80", machine, "192.168.7.1")?;
+        wait_for_source(client, "[fd00:7::5]:80", machine, "fd00:7::1")?;
+    }
+    ensure_invariant!(
+        one.ip("route show 198.18.0.0/24")?.is_empty(),
+        "a worker diverts a public range"
+    );
+    expect_refusal(
+        &cluster,
+        2,
+        "endpoint attach blue --host --name other",
+        "cluster file",
+    )?;
+
+    machine.ip("route add default via 192.168.7.1")?;
+    wait_for_source(machine, "10.0.9.201:80", one, "192.168.7.5")?;
+    let underlay = cluster.address(2)?;
+    outside.ip("addr add 192.168.7.6/32 dev lo")?;
+    outside.ip(&format!("route add 10.0.9.0/24 via {underlay}"))?;
+    two.set_sysctl("net/ipv4/conf/all/rp_filter", "0")?;
+    let is_spoofed = datagram_arrives(outside, "192.168.7.6", one, "10.0.9.201")?;
+    ensure_invariant!(
+        !is_spoofed,
+        "the router accepts its LAN's addresses from the WAN"
+    );
+    let server = format!("{}:80", cluster.address(1)?);
+    ensure_invariant!(
+        observed_source(machine, &server, one).is_err(),
+        "the LAN has egress"
+    );
+
+    apply(&cluster, &["apply"], &file("state: absent"))?;
+    eventually(SETTLE_TIMEOUT, || {
+        let routes = one.ip("route show 192.168.7.0/24")?;
+        ensure!(routes.starts_with("unreachable"), "{routes}");
+        cluster.wait_for_endpoints(2, &["b", "host-node-2"])
+    })?;
+    cluster.wait_until_healthy()
+}
