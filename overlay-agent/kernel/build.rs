@@ -68,9 +68,9 @@ fn modified_time(file: &Path) -> Option<SystemTime> {
 fn find_built_object(out: &Path) -> Option<PathBuf> {
     // Find the target directory among the ancestors of `OUT_DIR`, whose depth depends on whether a
     // target triple is set. Cargo writes `CACHEDIR.TAG` only if it created the directory itself.
-    let target = out.ancestors().find(|dir| {
-        dir.join("CACHEDIR.TAG").exists() || dir.join("bpf").join("overlay.o").is_file()
-    })?;
+    let markers = ["CACHEDIR.TAG", ".rustc_info.json", "bpf/overlay.o"];
+    let is_target = |dir: &&Path| markers.iter().any(|name| dir.join(name).exists());
+    let target = out.ancestors().find(is_target)?;
     let dir = target.join("bpf");
     // Watch the directory instead of the object. A missing watched file would rebuild the agent
     // every time, whereas Cargo scans an existing directory for newer files.
