@@ -55,10 +55,14 @@ pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtn
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let route = |message: RouteMessage| {
             let header = &message.header;
-            (header.protocol == PROTOCOL || is_main_default(header) || is_connected(header))
-                .then_some(message)
+            let is_own = header.protocol == PROTOCOL || device_routes::parse(&message).is_some();
+            (is_own || is_main_default(header) || is_connected(header)).then_some(message)
         };
         for message in handle.dump_routes(family, route).await? {
+            if let Some(route) = device_routes::parse(&message) {
+                found.tables.push(route);
+                continue;
+            }
             if is_connected(&message.header) {
                 found
                     .connected
@@ -69,7 +73,6 @@ pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtn
                 found.has_foreign_default = true;
                 continue;
             }
-            found.tables.extend(device_routes::parse(&message));
             match parse_owned_route(&message, index) {
                 Some((route, true)) => found.implied.insert(route),
                 Some((route, false)) => found.explicit.insert(route),
