@@ -326,12 +326,13 @@ impl Problem {
     }
 
     /// Returns whether the problem only recalls a choice of the operator, limits a report or
-    /// concerns keys that still work, so that the node still counts as healthy.
+    /// concerns keys or paths that still work, so that the node still counts as healthy.
     pub fn is_reminder(&self) -> bool {
         self.code == ProblemCode::POLICY_AUDIT_MODE
             || self.code == ProblemCode::POLICY_HOST_PATHS_AUDITED
             || self.code == ProblemCode::REPORT_TABLE_HIGH
             || self.code == ProblemCode::SA_OVERDUE
+            || self.code == ProblemCode::PEER_RELAYED
             || self.code == ProblemCode::DOCKER_EGRESS_OFF
             || self.code == ProblemCode::DOCKER_BUILTIN_DRIVER
     }

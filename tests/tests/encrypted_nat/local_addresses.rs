@@ -22,7 +22,6 @@ fn add_private_network(cluster: &Cluster) -> Result<()> {
     for (number, netns) in [(1, one), (2, other)] {
         netns.ip(&format!("addr add 10.0.0.{number}/24 dev private"))?;
         netns.ip("link set private up")?;
-        netns.ip(&format!("route replace default dev {WIRE}"))?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use overlay_ebpf::packet::relay::RelayHeader;
 use overlay_tests::{
     cluster::{Cluster, node_name},
     ensure_invariant,
-    lab::{Nat, NodeSpec, SiteSpec, Spec, eventually},
+    lab::{Family, Nat, NodeSpec, SiteSpec, Spec, eventually},
 };
 use serde_json::Value;
 
@@ -157,7 +157,15 @@ fn relay_bridges_a_broken_route_and_two_ip_families() -> Result<()> {
         NodeSpec::new().v6(),
     ];
     run(with_nodes(Spec::new(), nodes), |cluster| {
-        cluster.form(1, &[])?;
+        for node in 1..=4 {
+            cluster.agent_mut(node)?.start()?;
+        }
+        cluster.init(1, &[])?;
+        for node in [2, 3] {
+            cluster.join(node, 1, "worker")?;
+        }
+        let manager = cluster.lab.underlay.vtep(1, Family::V6)?;
+        cluster.join_at(4, &manager.to_string(), &cluster.token(1, "worker")?)?;
         allow_relays(cluster, &[1])?;
         let pair = connect(cluster, "blue", &[2, 3])?[0];
         settle(cluster, &[pair])?;

@@ -35,6 +35,7 @@ impl<'a> Reachability<'a> {
         for (node, route) in self.routes.traversal.routes().iter() {
             if route.address.is_none()
                 && !hidden.contains(node)
+                && !self.relayed_routes().contains_key(node)
                 && !self.shared_path_kinds(node).is_empty()
             {
                 absent.push(*node);

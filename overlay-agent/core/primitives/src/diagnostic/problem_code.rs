@@ -76,7 +76,7 @@ super::code::codes! {
         PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
         HOST_DNS_FAILED = "host_dns_failed", Node, "The host has opted in to the names of a network, but cannot resolve all of them.";
         HOST_ATTACH_FAILED = "host_attach_failed", Node, "The agent cannot attach this host to a network as the cluster file specifies.";
-        PEER_RELAYED = "peer_relayed", Node, "This node has no direct path to another node, so a relay forwards their encrypted traffic.";
+        PEER_RELAYED = "peer_relayed", Node, "This node has no direct path to another node, so a relay forwards their encrypted traffic. This warning does not change the exit status of `overlay status`.";
         PEER_BEHIND_NAT = "peer_behind_nat", Node, "Another node responds to UDP at none of its addresses. This happens if both nodes are behind NAT routers in different sites, and neither router forwards the UDP port.";
         PEER_FAMILY_MISMATCH = "peer_family_mismatch", Node, "Another node has only IPv4 addresses and this node only IPv6 addresses, or the reverse. The two nodes cannot exchange traffic.";
         SOURCE_ADDRESS_MISMATCH = "source_address_mismatch", Node, "Another node does not respond, and this host's route to it has a source address other than the one from which this node sends. The advertised address may be unreachable from that node.";
