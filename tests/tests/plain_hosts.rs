@@ -86,7 +86,8 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
         "endpoint attach blue --netns d --dns",
         "cannot be used with",
     )?;
-    ensure!(attach_host(&cluster, 2, "")?.starts_with(&format!("db   {DB}/24")));
+    let unchanged = attach_host(&cluster, 2, "")?;
+    ensure!(unchanged.starts_with(&format!("db   {DB}")), "{unchanged}");
 
     let (one, two) = (host(&cluster, 1)?, host(&cluster, 2)?);
     wait_for_source(one, &format!("{DB}:80"), two, "10.0.9.201")?;
@@ -101,8 +102,8 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
         "node 2 has not opted in"
     );
 
-    let service =
-        "service create --network blue --ip 10.0.9.100 --port 81:80 --selector role=db sql";
+    let service = "service create --network blue --ip 10.0.9.100 --port 81:80 --selector role=db \
+         --publish 8081:81 sql";
     cluster.overlay(1, &Vec::from_iter(service.split(' ')))?;
     wait_for_name(one, "sql.blue", "10.0.9.100")?;
     for (client, source) in [
@@ -116,10 +117,23 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
         observed_source(two, "10.0.9.100:81", two)
     })
     .context("the host cannot reach itself through the service")?;
+    for node in [1, 2] {
+        let published = format!("{}:8081", cluster.address(node)?);
+        eventually(SETTLE_TIMEOUT, || {
+            observed_source(&cluster.lab.underlay.netns, &published, two)
+        })
+        .with_context(|| format!("an external client cannot reach the host at {published}"))?;
+    }
 
     cluster.overlay(1, &["node", "drain", "node-2"])?;
+    let attach = format!(
+        "endpoint attach blue --netns {}",
+        cluster.lab.netns("d")?.name()
+    );
     eventually(SETTLE_TIMEOUT, || {
-        expect_refusal(&cluster, 2, "endpoint attach blue --netns d", "drained")
+        let status = cluster.status(2)?;
+        ensure!(status["node"]["availability"] == "drain", "{status}");
+        expect_refusal(&cluster, 2, &attach, "drained")
     })?;
     cluster.agent_mut(1)?.stop()?;
     cluster.agent_mut(2)?.stop()?;
@@ -189,7 +203,7 @@ fn policies_apply_only_to_a_host_that_opts_in_and_not_to_the_traffic_that_it_for
     let server = format!("{}:80", cluster.address(1)?);
     observed_source(b, &server, one).context("egress is filtered")?;
     let explained =
-        cluster.overlay_allowing_problems(1, &["policy", "explain", "b", "host-node-2:80"])?;
+        cluster.overlay_allowing_problems(1, &["policy", "explain", "b", "host-node-2", "80"])?;
     ensure!(explained.contains("default/db"), "{explained}");
 
     // The host's own label makes it an allowed peer.

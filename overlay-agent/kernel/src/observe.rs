@@ -67,7 +67,7 @@ pub async fn observe(
             &host.directories.state,
         )
         .await?,
-        table_routes: policy_routing::observe_routes(&host.rtnl, &devices, &mark_rules).await?,
+        table_routes: policy_routing::observe_routes(&host.rtnl, &devices, &rules).await?,
         mark_rules,
         return_paths: return_paths::observe(&host.rtnl, &rules).await?,
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,

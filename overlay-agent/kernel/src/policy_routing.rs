@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_dataplane::objects::{
-    Change, MarkAction, MarkRule, TableNextHop, TableRoute, policy_routing::MAIN_TABLE,
-    routing_rule::RouteHop,
+    Change, MarkAction, MarkRule, TableNextHop, TableRoute,
+    policy_routing::MAIN_TABLE,
+    routing_rule::{HOST_BACKEND_TABLES, RouteHop},
 };
 use overlay_primitives::address::family::address_from_u128;
 use rtnetlink::packet_route::{
@@ -28,24 +29,32 @@ pub(super) fn observe_rules(listed: &[RuleMessage]) -> BTreeSet<MarkRule> {
     listed.iter().filter_map(parse_rule).collect()
 }
 
-/// Returns the routes that the agent added to the tables of `rules`. Without such rules, the route
-/// dump is skipped, because a host may have a million routes.
+/// Returns the routes that the agent added to the tables of its mark rules and of the hosts that are
+/// backends. Without such rules in `listed`, the route dump is skipped, because a host may have a
+/// million routes.
 pub(super) async fn observe_routes(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
-    rules: &BTreeSet<MarkRule>,
+    listed: &[RuleMessage],
 ) -> Result<BTreeMap<TableRoute, TableNextHop>, RtnlError> {
-    let families: BTreeSet<_> = rules.iter().map(|rule| rule.family).collect();
-    let mut found = BTreeMap::new();
-    for family in families {
-        let own = |message| parse_route(&message, devices);
-        found.extend(handle.dump_routes(address_family(family), own).await?);
+    let mut tables = BTreeMap::<_, BTreeSet<u32>>::new();
+    for rule in observe_rules(listed) {
+        if let MarkAction::Lookup { table, .. } = rule.action {
+            tables.entry(rule.family).or_default().insert(table);
+        }
     }
     // The agent's other tables belong to `return_paths`.
-    found.retain(|route: &TableRoute, _| {
-        let mut actions = rules.iter().map(|rule| rule.action);
-        actions.any(|it| matches!(it, MarkAction::Lookup { table, .. } if table == route.table))
-    });
+    for rule in routing_rules::parse_own(listed) {
+        if HOST_BACKEND_TABLES.contains(&rule.table) {
+            tables.entry(rule.family).or_default().insert(rule.table);
+        }
+    }
+    let mut found = BTreeMap::new();
+    for (family, tables) in tables {
+        let own =
+            |message| parse_route(&message, devices).filter(|it| tables.contains(&it.0.table));
+        found.extend(handle.dump_routes(address_family(family), own).await?);
+    }
     Ok(found)
 }
 

@@ -9,6 +9,7 @@ pub mod bridge;
 mod compiler;
 mod endpoints;
 pub mod host;
+mod host_backends;
 mod host_policy;
 mod inputs;
 mod ipsec;

@@ -32,14 +32,15 @@ use crate::{
 /// and the CNI plugin `portmap` test, and lie below the mark of the gateways' accept rules.
 const MARKS: std::ops::Range<u32> = 0x41..0x64;
 
-/// Adds the rules, routes and sysctls to `objects`. Returns the marks for the gateway table, in the
-/// order in which it must test them.
+/// Adds the rules, routes and sysctls to `objects`, together with the other `rules` of the host.
+/// Returns the marks for the gateway table, in the order in which it must test them.
 pub(super) fn compile(
     routing: &Routing,
     underlay: &UnderlayState,
+    mut rules: Vec<RoutingRule>,
     objects: &mut Objects,
 ) -> Vec<UplinkMark> {
-    let (mut rules, mut routes, mut marks) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let (mut routes, mut marks) = (BTreeSet::new(), Vec::new());
     for (&family, uplinks) in &underlay.uplinks {
         rules.extend(subnet_rules::compile(
             routing,
@@ -187,7 +188,7 @@ mod tests {
             ..UnderlayState::default()
         };
         let mut objects = Objects::default();
-        let marks = compile(&routing, &underlay, &mut objects);
+        let marks = compile(&routing, &underlay, Vec::new(), &mut objects);
         assert_eq!(marks.is_empty(), objects == Objects::default());
         marks
             .iter()

@@ -52,6 +52,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
                 .extend([prefix_entry(gateway.vni, any_address, gateway.mac)]);
         }
     }
+    let backend_rules = super::host_backends::compile(plan, objects);
     objects.gateway_table = Some(GatewayTable {
         gateways: routing.gateways.clone(),
         cluster_subnets: routing.cluster_subnets.clone(),
@@ -67,7 +68,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         routed_exceptions: Default::default(),
         marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
-        uplink_marks: return_paths::compile(routing, plan.underlay, objects),
+        uplink_marks: return_paths::compile(routing, plan.underlay, backend_rules, objects),
     });
 }
 

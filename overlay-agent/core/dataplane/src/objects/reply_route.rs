@@ -17,8 +17,8 @@ use overlay_primitives::address::{
 
 use super::routing_rule::{MAIN_PRIORITY, MAIN_TABLE, RoutingRule, RulePorts};
 
-const INTERNAL_PRIORITY: u32 = 32_761;
-const PORT_PRIORITY: u32 = 32_762;
+pub const INTERNAL_PRIORITY: u32 = 32_761;
+pub const PORT_PRIORITY: u32 = 32_762;
 /// The rules with this priority consult the main table for any destination, so they must come after
 /// the rules that keep overlay traffic off other interfaces.
 pub const FALLBACK_PRIORITY: u32 = MAIN_PRIORITY - 1;

@@ -11,6 +11,8 @@ use overlay_primitives::address::family::Family;
 pub const MAIN_PRIORITY: u32 = 32_766;
 /// The lowest ID of the routing tables for replies. An ifindex is added to it.
 pub const TABLE_BASE: u32 = 0x7200_0000;
+/// The IDs of the tables for the replies of a host that is a backend. A VNI is added to the first.
+pub const HOST_BACKEND_TABLES: std::ops::Range<u32> = 0x7100_0000..TABLE_BASE;
 
 /// The first and the last port of a range.
 pub type RulePorts = (u16, u16);
