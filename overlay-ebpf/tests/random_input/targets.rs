@@ -19,6 +19,7 @@ use overlay_ebpf::{
         ipv6::Ipv6,
         ndp::{self, NeighbourAdvertisement, NeighbourSolicitation},
         outer::{self, Macs, OuterHeaders},
+        relay::RelayHeader,
         segment::{MAX_HEADERS_LEN, Segment},
         tuple::{Packet, Transport},
         udp::Udp,
@@ -28,10 +29,11 @@ use overlay_ebpf::{
 
 use crate::harness::Target;
 
-pub const TARGETS: [Target; 8] = [
+pub const TARGETS: [Target; 9] = [
     ("outer", outer),
     ("esp", esp),
     ("vxlan", vxlan),
+    ("relay", relay),
     ("arp", arp),
     ("nd", nd),
     ("inner", inner),
@@ -226,6 +228,26 @@ pub fn vxlan(frame: &[u8]) -> bool {
             vxlan::parse_outgoing(&header).is_ok(),
             vxlan::to_bytes(vni) == header
         );
+        true
+    })
+}
+
+/// Parses a relay header at its offsets in IPv4 and IPv6 frames.
+pub fn relay(frame: &[u8]) -> bool {
+    [42, 62].into_iter().any(|offset| {
+        let Some(bytes) = field(frame, offset) else {
+            return false;
+        };
+        let Some(header) = RelayHeader::parse(&bytes) else {
+            return false;
+        };
+        let build = match header.is_delivery() {
+            true => RelayHeader::deliver,
+            false => RelayHeader::forward,
+        };
+        assert_eq!(build(header.sender(), header.other()).to_bytes(), bytes);
+        let start = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
+        assert!(start != 0 && start >> 12 == 0, "a probe or an SPI");
         true
     })
 }

@@ -18,6 +18,7 @@ macro_rules! each_target {
                 nd = frames::nd, 1514;
                 outer = frames::outer, 1514;
                 policy_tuple = policy_tuple::check, 1514;
+                relay = frames::relay, 1514;
                 tuple = frames::tuple, 1514;
                 vxlan = frames::vxlan, 1514;
             }

@@ -26,7 +26,7 @@ pub use self::{
         GrowthOptions, ProgramsOptions, UnselectedCost, path_costs, run_growth, run_programs,
         unselected_costs,
     },
-    rig::{HostPath, HostRig, MeshRig, Rig, WIRE_MTU, balancer, policies},
+    rig::{HostPath, HostRig, MeshRig, RelayRig, Rig, WIRE_MTU, balancer, policies},
     sample::Sample,
     traffic::{TrafficOptions, run_traffic},
 };

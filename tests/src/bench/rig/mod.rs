@@ -12,6 +12,7 @@ mod mesh;
 mod overlay;
 mod pair;
 pub mod policies;
+mod relay;
 mod stock;
 mod swarm;
 mod wireguard;
@@ -25,6 +26,7 @@ use self::pair::HostPair;
 pub use self::{
     host::{HostPath, HostRig},
     mesh::MeshRig,
+    relay::RelayRig,
 };
 use super::{Cipher, Competitor, LoadPath, cipher::Sa};
 use crate::lab::{Lab, Netns, WIRE, eventually, traffic::Ping, unique_prefix};
