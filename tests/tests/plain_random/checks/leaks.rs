@@ -8,6 +8,7 @@ use overlay_tests::{cluster::KernelObjects, lab::eventually};
 use crate::plain_random::{
     heal::heal,
     model::Key,
+    operations::dissolve_mesh,
     remedies::working_manager,
     world::{BYSTANDER_NETWORK, World},
 };
@@ -62,6 +63,7 @@ pub fn remove_workloads(world: &mut World) -> Result<()> {
     world.destroy_containers(|it| it.network != BYSTANDER_NETWORK);
     heal(world)?;
     let manager = working_manager(world)?;
+    dissolve_mesh(world, manager)?;
     for key in world.model.keys() {
         let (line, mut changes) = match &key {
             Key::Policy(name) => (format!("policy rm {name}"), Vec::new()),

@@ -7,6 +7,7 @@ mod containers;
 mod disks;
 mod faults;
 mod membership;
+mod mesh;
 mod objects;
 mod restores;
 
@@ -14,6 +15,7 @@ use anyhow::Result;
 
 pub use self::{
     containers::attach_bystander,
+    mesh::dissolve_mesh,
     objects::{EGRESS_NETWORK, PUBLISHED_PORTS, SERVICE_PORT},
     restores::Backup,
 };
@@ -65,6 +67,8 @@ pub static OPERATIONS: &[Operation] = &[
     action("detach", 3, containers::detach),
     action("exit_container", 2, containers::exit),
     action("move_address", 4, containers::move_address),
+    action("attach_host", 3, mesh::change_host),
+    action("relays", 2, mesh::change_relays),
     action("change_role", 6, membership::change_role),
     action("remove_node", 2, membership::remove_node),
     action("evict_node", 2, membership::evict_node),
