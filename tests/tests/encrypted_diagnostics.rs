@@ -90,6 +90,7 @@ fn diagnostics_confirm_esp_on_the_wire_and_reveal_no_ipsec_key() -> Result<()> {
         )?;
         guide.replace(shown, netns)?;
     }
+    guide.follow("Connect the hosts", &cluster, None)?;
     guide.follow("Connect two containers", &cluster, None)?;
     guide.follow("Verify", &cluster, None)?;
     cluster.wait_until_healthy()?;

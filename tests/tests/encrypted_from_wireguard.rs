@@ -183,6 +183,10 @@ impl Site {
                 eventually(SETTLE_TIMEOUT, || self.cluster.overlay(node, arguments))
             }
             ("overlay", _) => self.cluster.overlay(node, arguments),
+            ("ping", _) => eventually(SETTLE_TIMEOUT, || {
+                let host = &self.cluster.lab.node(node)?.netns;
+                host.run(program, &arguments.join(" "))
+            }),
             _ => command::capture(
                 self.hosts.command(node, program)?.args(arguments),
                 COMMAND_TIMEOUT,
@@ -286,7 +290,7 @@ impl Site {
 #[test]
 fn every_command_on_the_page_is_in_a_tested_section() -> Result<()> {
     let mut tested = 0;
-    for heading in ["1.", "2.", "3.", "4.", "5.", "Roll back"] {
+    for heading in ["1.", "2.", "3.", "4.", "5.", "6.", "Roll back"] {
         tested += steps(heading)?.len();
     }
     let shown = PAGE.lines().filter(|line| line.starts_with("node-"));
@@ -305,27 +309,28 @@ fn containers_stay_connected_and_encrypted_while_they_leave_the_mesh() -> Result
     site.without_loss(MESH, || {
         site.follow("1.")?;
         site.follow("2.")?;
+        site.follow("3.")?;
         for node in NODES {
             eventually(SETTLE_TIMEOUT, || {
                 site.execute(node, "docker network inspect blue")
             })?;
         }
-        site.follow("3.")
+        site.follow("4.")
     })?;
 
-    // Roll back from the middle of step 4, when only `web` has left the mesh.
-    let leave = &steps("4.")?[0];
+    // Roll back from the middle of step 5, when only `web` has left the mesh.
+    let leave = &steps("5.")?[0];
     site.execute(leave.node, leave.line)?;
     site.check_connectivity()?;
     site.follow("Roll back")?;
     ensure!(site.members(MESH)?.len() == CONTAINERS.len());
     ensure!(site.members(OVERLAY)?.len() == 1);
     site.execute(2, "docker network disconnect blue db")?;
-    site.without_loss(MESH, || site.follow("3."))?;
+    site.without_loss(MESH, || site.follow("4."))?;
 
     site.without_loss(OVERLAY, || {
-        site.follow("4.")?;
-        site.follow("5.")
+        site.follow("5.")?;
+        site.follow("6.")
     })?;
     for node in &lab.nodes {
         ensure!(
