@@ -22,7 +22,6 @@ mod egress;
 pub mod endpoint_counters;
 pub mod endpoint_link;
 pub mod engine_bridge;
-pub mod ethtool;
 pub mod execute;
 pub mod features;
 pub mod firewall;
@@ -72,7 +71,6 @@ mod rule_upgrade;
 mod shaping;
 pub mod shared_port;
 mod stored_routes;
-pub mod sysctl;
 mod sysctl_overrides;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -81,3 +79,5 @@ pub mod unreachable;
 mod uplinks;
 mod xdp_rejections;
 pub mod xfrm;
+
+pub use overlay_sockets::{ethtool, sysctl};

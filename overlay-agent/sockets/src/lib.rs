@@ -1,10 +1,12 @@
-//! Linux socket calls and socket tables that the standard library lacks. These modules know nothing
-//! of the data plane.
+//! Linux socket calls, socket tables and sysctls that the standard library lacks. These modules know
+//! nothing of the data plane.
 
+pub mod ethtool;
 pub mod host_sockets;
 pub mod packet_socket;
 pub mod proc_net;
 pub mod socket_drops;
+pub mod sysctl;
 pub mod tcp_counters;
 pub mod udp_sockets;
 pub mod udp_source;
