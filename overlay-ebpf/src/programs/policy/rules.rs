@@ -76,12 +76,17 @@ extern "C" fn is_gateway_transit() -> Bool {
     let address = packet.tuple.ends[PolicyTuple::LOCAL].address.bytes;
     if packet.tuple.form & (PolicyTuple::NOT_IP | PolicyTuple::MULTICAST) != 0
         || ndp::is_link_local(address)
+        // Linux also accepts such a packet in a frame for the gateway's own MAC.
+        || is_group(
+            &packet.tuple.ends[PolicyTuple::LOCAL].address,
+            packet.tuple.has(PolicyTuple::IPV6),
+        )
     {
         return Bool::False;
     }
     set_key_to::<{ PolicyTuple::LOCAL }>(packet);
     Bool::from(
-        !has_peer_flag(packet, PolicyPeer::FILTERED_HOST)
+        !has_peer_flag(packet, PolicyPeer::FILTERED_HOST | PolicyPeer::BROADCAST)
             && maps::owner(&packet.peer_key)
                 .is_none_or(|it| it.reserved[1] != Address::HOST_LAN[1]),
     )

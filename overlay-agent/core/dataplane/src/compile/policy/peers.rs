@@ -215,6 +215,8 @@ pub fn filtered_host_addresses(
         .filter(|it| it.exposed.filters_host)
         .flat_map(|gateway| {
             let own = interface_addresses(&desired.routing, gateway).map(|(ip, _)| ip);
+            let subnets = gateway.subnets().filter(|it| it.addr().is_ipv4());
+            let own = own.chain(subnets.map(|it| it.broadcast()));
             (own.chain(local_addresses.iter().copied())).map(|ip| (gateway.vni, ip))
         })
 }
