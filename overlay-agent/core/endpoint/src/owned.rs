@@ -23,7 +23,11 @@ use overlay_gossip::record::is_dns_label;
 use overlay_primitives::address::{family::nets_overlap, subnet::special_use};
 use serde::{Deserialize, Serialize};
 
-use super::owned_limits::{HostNetworks, check_claim};
+use super::{
+    attach::LocalEndpoints,
+    gateway::gateway_mac,
+    owned_limits::{HostNetworks, check_claim},
+};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubnetGrant {
@@ -144,6 +148,25 @@ pub fn pending_write<'a>(
     })
 }
 
+/// Like [`pending_write`], but keeps the grants of a host whose gateway has yet to be restored after a
+/// reboot. The other hosts would otherwise send the LAN's traffic along their default routes.
+pub fn pending_write_of(view: &ClusterView, local: &LocalEndpoints) -> Option<RowWrite> {
+    let mut write = pending_write(view, local.iter())?;
+    let is_awaited = |key: &RowKey| {
+        let grant = view
+            .rows
+            .get(key)
+            .and_then(|it| read_grant(key, &it.fields));
+        grant.is_some_and(|(_, it)| {
+            let options = local.host_options(it.network);
+            options.is_some_and(|options| options.owns.contains(&it.subnet))
+        })
+    };
+    (write.rows).retain(|key, row| row.is_some() || !is_awaited(key));
+    (write.expected_versions).retain(|key, _| write.rows.contains_key(key));
+    (!write.rows.is_empty()).then_some(write)
+}
+
 /// Validates the subnet grants in a write. The leader must check them, because nodes propose their
 /// own grants.
 pub fn check_write(
@@ -177,7 +200,8 @@ pub fn check_write(
             .filter(|it| member(node).is_some_and(|member| it.may_host(&member.labels).is_ok()));
         hosted.ok_or(RowWriteError::Subject(RowSubject::Network(new.network)))?;
         check_subnet(new.subnet, log.networks().iter())?;
-        check_claim(log, hosts, node, new.subnet)?;
+        let is_host = member(node).is_some_and(|it| gateway_mac(it.index) == new.mac);
+        check_claim(log, hosts, node, new.subnet, is_host)?;
         if let Some((holder, held)) = granted
             .iter()
             .find(|(_, it)| nets_overlap(&it.subnet, &new.subnet))

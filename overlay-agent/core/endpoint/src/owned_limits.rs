@@ -121,18 +121,26 @@ fn check_direct(
 /// Checks on the leader that `claimant` may get a grant for `subnet`.
 ///
 /// A node may be the gateway to a LAN that only its own host reaches. A worker's underlay is no such
-/// LAN, unless NAT separates the members.
+/// LAN, unless NAT separates the members. If the owner is the host itself (`is_host`) and is in that
+/// LAN, other members may be in the LAN too. They keep their own route.
 pub(super) fn check_claim(
     log: &ClusterState,
     hosts: &HostNetworks,
     claimant: NodeId,
     subnet: IpNet,
+    is_host: bool,
 ) -> Result<(), OwnedSubnetError> {
     let members = log.member_list();
     let is_worker = !members.get(&claimant).is_some_and(|it| it.is_manager());
     if is_worker {
         WorkerSubnets::from_rows(log.rows()).check(subnet)?;
     }
+    let mut own = hosts
+        .direct
+        .get(&claimant)
+        .into_iter()
+        .flat_map(|it| &it.subnets);
+    let is_in_lan = is_host && own.any(|it| it.contains(&subnet));
     for (node, member) in members.iter().filter(|(_, it)| it.is_present()) {
         let published = hosts
             .direct
@@ -141,8 +149,11 @@ pub(super) fn check_claim(
             .flat_map(|it| it.subnets.iter().copied());
         let direct = published.chain(member.contact.addresses().map(IpNet::from));
         let is_protected = |it: &IpNet| {
-            *node != claimant
-                || (is_worker && !hosts.spans_sites && is_underlay(it, &member.contact))
+            let is_underlay = !hosts.spans_sites && is_underlay(it, &member.contact);
+            match *node == claimant {
+                true => is_worker && is_underlay,
+                false => !is_in_lan || is_underlay,
+            }
         };
         check_direct(subnet, &member.name, direct.filter(is_protected))?;
     }
@@ -221,9 +232,25 @@ mod tests {
                 &hosts,
                 node(claimant),
                 net(subnet),
+                false,
             );
             assert_eq!(result.is_ok(), expected, "{subnet} for node {claimant}");
         }
+
+        let lan = net("10.2.0.0/24");
+        let claim = |hosts: &HostNetworks, claimant, is_host| {
+            check_claim(
+                state.cluster().unwrap(),
+                hosts,
+                node(claimant),
+                lan,
+                is_host,
+            )
+            .is_ok()
+        };
+        assert!(!claim(&hosts, 1, true), "node 1 is not in the LAN");
+        (hosts.direct.entry(node(1)).or_default().subnets).push(lan);
+        assert!(claim(&hosts, 2, true) && !claim(&hosts, 2, false));
     }
 
     #[test]

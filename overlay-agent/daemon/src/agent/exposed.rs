@@ -15,7 +15,7 @@ use super::gateways::{POLL_INTERVAL, RETRY_INTERVAL};
 /// this node, and releases this node's other grants. The caller must hold [`SubnetGrants::grant_lock`].
 pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let Some(write) =
-        runtime.read(|machine| owned::pending_write(machine.view(), machine.endpoints().iter()))
+        runtime.read(|machine| owned::pending_write_of(machine.view(), machine.endpoints()))
     else {
         return Ok(());
     };
