@@ -8,24 +8,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use overlay_dataplane::{compile::owned_egress, desired::DataPlane, endpoint_name::GATEWAY_PREFIX};
+use overlay_dataplane::{
+    compile::owned_egress, desired::DataPlane, endpoint_name::GATEWAY_PREFIX,
+    objects::routing_rule::MAIN_TABLE,
+};
 use overlay_primitives::address::family::nets_overlap;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
 use super::{
     links::LinkDevice,
+    route_ownership::{PROTOCOL, has_own_protocol},
     routes,
     rtnl::{Handle, RtnlError},
 };
 
-/// Maps each owned subnet that may get egress or a route to the destination of a conflicting route in the main
-/// table, if there is one.
+/// Maps each owned subnet that may get egress or a route to the destination of a conflicting route, if
+/// there is one. For the LAN of another host, the routes in the tables of other software count too.
 pub(super) async fn find_conflicts(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
 ) -> Result<BTreeMap<IpNet, Option<IpNet>>, RtnlError> {
-    let subnets: Vec<_> = owned_egress::checked_subnets(desired).collect();
+    let lans = &desired.routing.lan_subnets;
+    let subnets = owned_egress::candidates(desired).map(|it| it.subnet);
+    let subnets: Vec<_> = subnets.chain(lans.keys().copied()).collect();
     let gateways = devices
         .values()
         .filter(|it| it.name.starts_with(GATEWAY_PREFIX));
@@ -40,9 +46,17 @@ pub(super) async fn find_conflicts(
     for family in families.into_values() {
         let select = |route: RouteMessage| {
             // VPN clients replace the default route with two routes of length 1.
-            let to = routes::destination(&route).filter(|to| to.prefix_len() > 1)?;
+            let to = routes::prefix(&route).filter(|to| to.prefix_len() > 1)?;
+            if routes::table(&route) != MAIN_TABLE {
+                let is_conflict = route.header.kind == RouteType::Unicast
+                    && !has_own_protocol(&route)
+                    && lans.keys().any(|lan| nets_overlap(lan, &to));
+                return is_conflict.then_some((to, false));
+            }
             // An `unreachable` route is the fallback for a route through a gateway.
+            // The agent's own route to a LAN must not hide a covering route that is added later.
             (route.header.kind != RouteType::Unreachable
+                && route.header.protocol != PROTOCOL
                 && subnets.iter().any(|subnet| nets_overlap(subnet, &to)))
             .then(|| (to, route.attributes.iter().any(is_gateway)))
         };

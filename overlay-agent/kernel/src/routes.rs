@@ -268,8 +268,8 @@ pub async fn list_main_table(
 }
 
 /// Lists the routes of the main table that have a next hop on an overlay gateway, each with the
-/// gateway's interface. Default routes are omitted, as are routes that the overlay's `unreachable`
-/// routes would override.
+/// gateway's interface. Default routes are omitted, as are the agent's routes, and routes that the
+/// overlay's `unreachable` routes would override.
 pub(super) async fn list_via_gateways(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
@@ -282,7 +282,9 @@ pub(super) async fn list_via_gateways(
     let mut found = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let through_gateway = |route: RouteMessage| {
-            if route.attributes.iter().any(is_overridden) {
+            if route.attributes.iter().any(is_overridden)
+                || route.header.protocol == route_ownership::PROTOCOL
+            {
                 return None;
             }
             let name = hops(&route)

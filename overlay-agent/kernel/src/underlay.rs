@@ -17,6 +17,7 @@ use overlay_dataplane::{
     desired::{DataPlane, NetnsRef},
     endpoint_name::host_device_name,
     underlay::{UnderlayRoute, UnderlayState, XfrmConflict},
+    unreachable::lan_fallbacks,
 };
 use overlay_primitives::{address::family::Family, shared_map::SharedMap};
 use overlay_sockets::udp_sockets;
@@ -76,7 +77,9 @@ pub async fn gather_within(
     let shared_port = shared_port::detect(host, &all, desired.settings.port).await?;
     let devices = candidates.iter().map(|device| device.name.clone());
     let devices: BTreeSet<String> = devices.collect();
-    let fallbacks = unreachable::fallbacks(host, &all, desired).await?;
+    let owned_subnet_conflicts = owned_subnets::find_conflicts(&host.rtnl, &all, desired).await?;
+    let mut fallbacks = unreachable::fallbacks(host, &all, desired).await?;
+    fallbacks.extend(lan_fallbacks(&desired.routing, &owned_subnet_conflicts));
     let scan = &mut host.route_scan;
     let overlaps = route_conflicts::find(&host.rtnl, scan, &all, desired, &fallbacks).await;
     let mut underlay = UnderlayState {
@@ -96,7 +99,7 @@ pub async fn gather_within(
         xdp_errors: host.xdp_rejections.current_reasons(&all),
         route_conflicts: overlaps.conflicts,
         overlapping_routes: overlaps.forwarded,
-        owned_subnet_conflicts: owned_subnets::find_conflicts(&host.rtnl, &all, desired).await?,
+        owned_subnet_conflicts,
         fallbacks,
         devices,
         layer3,

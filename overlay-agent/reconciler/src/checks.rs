@@ -204,6 +204,8 @@ impl Kernel for InterruptibleKernel<'_> {
 #[derive(Debug, PartialEq, Eq)]
 struct UnderlayScope {
     vteps: Vec<std::net::IpAddr>,
+    /// The observed fallbacks include these, so a removed LAN needs a new observation too.
+    lan_subnets: overlay_dataplane::underlay::Fallbacks,
     encrypted: bool,
     has_local_addresses: bool,
     forwarded: BTreeSet<Family>,
@@ -234,14 +236,17 @@ impl UnderlayScope {
             publishable_subnets: (desired.routing.cluster_subnets.iter().copied())
                 .filter(|_| publishes)
                 .collect(),
-            owned_subnets: overlay_dataplane::compile::owned_egress::checked_subnets(desired)
+            owned_subnets: overlay_dataplane::compile::owned_egress::candidates(desired)
+                .map(|it| it.subnet)
                 .collect(),
+            lan_subnets: desired.routing.lan_subnets.clone(),
         }
     }
 
     fn covers(&self, desired: &DataPlane) -> bool {
         let now = Self::from_desired(desired);
         self.vteps == now.vteps
+            && self.lan_subnets == now.lan_subnets
             && (self.encrypted || !now.encrypted)
             && (self.has_local_addresses || !now.has_local_addresses)
             && (now.shaping.into_iter().zip(self.shaping)).all(|(now, known)| known || !now)

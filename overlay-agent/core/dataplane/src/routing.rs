@@ -41,6 +41,10 @@ pub struct Routing {
     #[serde(rename = "inside")]
     pub cluster_subnets: BTreeSet<IpNet>,
     pub owned: Vec<OwnedSubnet>,
+    /// The LANs of other hosts that this host routes through a gateway, each with a subnet of that
+    /// gateway's network. A LAN stays here while either gateway is missing.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lan_subnets: BTreeMap<IpNet, IpNet>,
     /// The claims to floating addresses, sorted by network and address. Only the first claim to an
     /// address takes effect. The others are stored for the next agent process.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -6,7 +6,8 @@
 //! destination, because the kernel deletes the administrator's route together with the gateway.
 //!
 //! Owning a subnet does not add a route by itself. Otherwise, an endpoint could cut every host off
-//! from any address by claiming it.
+//! from any address by claiming it. The exception is the LAN of another host, to which an attached host
+//! has a route. Its `unreachable` route ends with the managers' grant.
 //!
 //! The routes are in the main table, which a routing rule of other software can bypass. A
 //! [`SubnetFilter`] therefore covers the same subnets. It cannot replace the routes, because it
@@ -58,13 +59,23 @@ pub fn update_fallbacks(
     stored
 }
 
+/// Returns the fallbacks for the LANs that conflict with none of the host's routes.
+pub fn lan_fallbacks(routing: &Routing, conflicts: &BTreeMap<IpNet, Option<IpNet>>) -> Fallbacks {
+    let mut lans = routing.lan_subnets.clone();
+    lans.retain(|lan, _| conflicts.get(lan) == Some(&None));
+    lans
+}
+
 /// Returns the `unreachable` routes that the host should have, both for gateway networks and as
 /// fallbacks.
 pub fn desired_routes(
     desired: &DataPlane,
     underlay: &UnderlayState,
 ) -> BTreeMap<UnreachableRoute, UnreachableState> {
-    let gateway_subnets = &desired.routing.gateway_subnets;
+    let (gateway_subnets, lans) = (
+        &desired.routing.gateway_subnets,
+        &desired.routing.lan_subnets,
+    );
     // A host that already routes a subnet elsewhere, and has no gateway in its network, keeps that
     // route.
     let is_routed_elsewhere = |subnet: &IpNet| {
@@ -90,7 +101,8 @@ pub fn desired_routes(
             && !gateway_subnets.iter().any(|subnet| subnet.contains(*to))
     });
     fallbacks
-        .map(|(to, network)| (*to, Some(*network)))
+        // A route that is stored without its network does not return as a stored fallback.
+        .map(|(to, network)| (*to, (!lans.contains_key(to)).then_some(*network)))
         .chain(networks)
         .filter(|(subnet, _)| subnet.addr().is_ipv4() || underlay.features.ipv6)
         .map(|(subnet, via_subnet)| {

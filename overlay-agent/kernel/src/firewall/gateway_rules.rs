@@ -121,13 +121,15 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
 /// Admits the packets from the host's LANs into the network, unless they arrive on another interface
 /// than the route to their source uses.
 fn lan_prerouting_rules(table: &GatewayTable, gateway: &Gateway) -> Vec<RuleBuilder> {
-    let (own, mut rules) = (gateway_subnets(table, gateway), Vec::new());
-    let overlay = own.iter().chain(gateway.lans.remote.keys());
-    for &destination in overlay {
-        let mut lans = gateway.lans.own.clone();
-        lans.retain(|it| it.addr().is_ipv4() == destination.addr().is_ipv4());
+    let (mut overlay, mut rules) = (gateway_subnets(table, gateway), Vec::new());
+    overlay.extend(gateway.lans.remote.keys());
+    for family in [Family::V4, Family::V6] {
+        let [lans, overlay] = [&gateway.lans.own, &overlay].map(|all| {
+            let all = all.iter().copied();
+            BTreeSet::from_iter(all.filter(|it| Family::from_address(it.addr()) == family))
+        });
         for from_lan in with_subnets(rule().not_loopback(MetaKey::IIF), Source, &lans) {
-            let inbound = with_subnets(from_lan, Destination, &[destination].into());
+            let inbound = with_subnets(from_lan, Destination, &overlay);
             let spoofed = inbound.iter().cloned().map(|it| it.without_reverse_path());
             rules.extend(spoofed.map(|it| it.unless_restored().discard()));
             rules.extend(inbound.into_iter().map(RuleBuilder::accept));

@@ -91,6 +91,7 @@ impl Local {
             gateway_subnets,
             cluster_subnets,
             owned,
+            lan_subnets,
             floating,
             services,
             orchestrated,
@@ -113,6 +114,7 @@ impl Local {
             && *gateway_subnets == new.gateway_subnets
             && *cluster_subnets == new.cluster_subnets
             && *owned == new.owned
+            && *lan_subnets == new.lan_subnets
             && *floating == new.floating
             && *chained == new.chained
     }

@@ -25,13 +25,6 @@ const TABLE: u32 = 28_500;
 /// Shortly before the rule for the main table, so that the administrator's rules come first.
 const RULE_PRIORITY: u32 = 32_750;
 
-/// Returns the subnets for which the host must look for conflicting routes.
-pub fn checked_subnets(desired: &DataPlane) -> impl Iterator<Item = IpNet> {
-    let gateways = desired.routing.gateways.iter();
-    let lans = gateways.flat_map(|it| it.lans.remote.keys().copied());
-    candidates(desired).map(|it| it.subnet).chain(lans)
-}
-
 /// Returns the subnets that local containers own in networks with egress.
 pub fn candidates(desired: &DataPlane) -> impl Iterator<Item = &OwnedSubnet> {
     let routing = &desired.routing;

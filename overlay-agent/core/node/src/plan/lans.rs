@@ -1,29 +1,33 @@
 //! Decides which of the subnets that hosts own this host forwards, and which it routes.
 
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+};
+
 use ipnet::IpNet;
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_dataplane::routing::{Lans, OwnedSubnet, Routing};
-use overlay_endpoint::{attach::LocalEndpoints, gateway::is_gateway_of};
-use overlay_primitives::address::scope::is_public;
+use overlay_dataplane::routing::{Lans, Routing};
+use overlay_endpoint::{attach::LocalEndpoints, gateway::is_gateway_of, owned::SubnetGrant};
+use overlay_primitives::address::{family::Family, scope::is_public};
 
 use super::subnets::RoutedSubnets;
 use crate::reachability::Reachability;
 
-/// Fills in [`Gateway::lans`](overlay_dataplane::routing::Gateway::lans).
+/// Fills in [`Routing::lan_subnets`] and the [`Lans`] of each gateway.
 pub(crate) fn assign(
     routing: &mut Routing,
     subnets: &RoutedSubnets,
     local: &LocalEndpoints,
     reachability: Reachability<'_>,
 ) {
+    routing.lan_subnets = routed_lans(subnets, local, reachability);
     for gateway in &mut routing.gateways {
-        // The host of a gateway that exists only for containers has not joined the network.
-        let is_member = local.host_options(gateway.vni).is_some();
         let mut lans = Lans::default();
         for owned in routing.owned.iter().filter(|it| it.vni == gateway.vni) {
             if owned.mac == gateway.mac {
                 lans.own.insert(owned.subnet);
-            } else if is_member && may_route(owned, subnets, reachability) {
+            } else if routing.lan_subnets.contains_key(&owned.subnet) {
                 lans.remote.insert(owned.subnet, owned.via);
             }
         }
@@ -31,27 +35,39 @@ pub(crate) fn assign(
     }
 }
 
-fn may_route(owned: &OwnedSubnet, subnets: &RoutedSubnets, reachability: Reachability<'_>) -> bool {
+fn routed_lans(
+    subnets: &RoutedSubnets,
+    local: &LocalEndpoints,
+    reachability: Reachability<'_>,
+) -> BTreeMap<IpNet, IpNet> {
     let view = &reachability.shared.view;
-    let mut grants = subnets.grants.iter();
-    let Some((holder, _)) =
-        grants.find(|(_, it)| (it.network, it.subnet) == (owned.vni, owned.subnet))
-    else {
-        return false;
+    let members = LazyCell::new(|| {
+        let routes = view
+            .peers
+            .keys()
+            .filter_map(|it| reachability.peer_route(it));
+        BTreeSet::from_iter(routes.filter_map(|it| Some(it.address?.ip())))
+    });
+    let routed = |(holder, grant): &(NodeId, SubnetGrant)| {
+        let lan = grant.subnet;
+        // The host of a gateway that exists only for containers has not joined the network.
+        local.host_options(grant.network)?;
+        subnets.filter.check(view, *holder, lan).ok()?;
+        // A worker must not divert the hosts' internet traffic, unless the managers have listed the range.
+        let is_trusted = view.peers.get(holder)?.role == Role::Manager
+            || subnets.filter.worker_subnets.allowed.is_some()
+            || is_private(lan);
+        let is_routed = *holder != view.node
+            && is_gateway_of(view, holder, grant.mac)
+            && is_trusted
+            // The route would capture the tunnel to a member in the LAN.
+            && members.range(lan.network()..=lan.broadcast()).next().is_none();
+        let mut own = view.networks.get(&grant.network)?.subnets.values();
+        let family = Family::from_address(lan.addr());
+        let own = own.find(|it| Family::from_address(it.gateway()) == family)?;
+        is_routed.then_some((lan, own.net()))
     };
-    // A worker must not divert the hosts' internet traffic, unless the managers have listed the range.
-    let is_trusted = view
-        .peers
-        .get(holder)
-        .is_some_and(|it| it.role == Role::Manager)
-        || subnets.filter.worker_subnets.allowed.is_some()
-        || is_private(owned.subnet);
-    // The route would capture the tunnel to that member.
-    let contains = |node: &NodeId| {
-        let address = reachability.peer_route(node).and_then(|it| it.address);
-        address.is_some_and(|it| owned.subnet.contains(&it.ip()))
-    };
-    is_gateway_of(view, holder, owned.mac) && is_trusted && !view.peers.keys().any(contains)
+    subnets.grants.iter().filter_map(routed).collect()
 }
 
 /// No prefix that starts and ends in a private range contains a public address, unless it also

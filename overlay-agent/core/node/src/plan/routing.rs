@@ -41,6 +41,7 @@ pub(super) fn desired_routing(
         gateways,
         owned: active_owned_subnets(view, subnets, local, remote),
         // `NodeMachine` fills in the following fields from its cached values.
+        lan_subnets: Default::default(),
         services: Default::default(),
         floating: Vec::new(),
         orchestrated: None,
