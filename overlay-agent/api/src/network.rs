@@ -263,7 +263,7 @@ impl Allocations {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkAllocations {
-    /// The number of endpoints, without the hosts' gateways.
+    /// The number of endpoints. A host's gateway counts only if the host is attached with options.
     pub endpoints: u32,
     /// The address blocks that nodes have leased.
     pub blocks: Vec<IpNet>,

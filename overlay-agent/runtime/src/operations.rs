@@ -10,7 +10,7 @@ use std::{
 use overlay_cluster::{id::NodeId, identity::unlock::UnlockKey, replicated::view::ClusterView};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::{attach::reservation::Reservation, gateway::is_gateway_of};
+use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::record::{EndpointRecord, RecordBody};
 use overlay_node::NodeMachine;
 use overlay_primitives::{
@@ -60,12 +60,12 @@ impl NodeRuntime {
         endpoints
     }
 
-    /// Counts the [`Self::cluster_endpoints`] of each network that has any. Gateways are excluded,
-    /// because they are removed together with their network.
+    /// Counts the [`Self::cluster_endpoints`] of each network that has any, without the gateways that
+    /// are removed together with their network.
     pub fn endpoint_counts(&self) -> BTreeMap<Vni, u32> {
         let mut counts = BTreeMap::<Vni, u32>::new();
-        self.for_each_cluster_endpoint(|view, node, endpoint| {
-            if !is_gateway_of(view, node, endpoint.mac) {
+        self.for_each_cluster_endpoint(|machine, node, endpoint| {
+            if machine.lookup().keeps_network(*node, endpoint) {
                 *counts.entry(endpoint.vni).or_default() += 1;
             }
         });
@@ -74,17 +74,17 @@ impl NodeRuntime {
 
     fn for_each_cluster_endpoint(
         &self,
-        mut visit: impl FnMut(&ClusterView, &NodeId, &EndpointRecord),
+        mut visit: impl FnMut(&NodeMachine, &NodeId, &EndpointRecord),
     ) {
         self.read(|machine| {
             let view = machine.view();
             for signed in machine.gossip().store().records_of(view.node) {
                 if let Some(RecordBody::Endpoint(endpoint)) = signed.record().content.into_body() {
-                    visit(view, &view.node, &endpoint);
+                    visit(machine, &view.node, &endpoint);
                 }
             }
             for (node, endpoint) in machine.accepted_endpoints().endpoints() {
-                visit(view, node, endpoint);
+                visit(machine, node, endpoint);
             }
         });
     }

@@ -1,18 +1,19 @@
 //! The options with which a host is a member of a network. They configure the host's
 //! [gateway](crate::gateway).
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_cluster::{
     id::NodeId,
     names::Labels,
     rows::{
-        ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue,
+        ManagerRowValue, NodeRowValue, RowKey, RowReaders, RowSubject, RowValue,
         log::{self, RowWrite, Rows},
     },
 };
 use overlay_dataplane::desired::{Exposure, LocalEndpoint};
+use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use crate::attach::EndpointRequest;
@@ -63,6 +64,20 @@ impl HostOptions {
             && gateway.exposed.filters_host == self.enforce_policies
     }
 }
+
+/// The gossip row in which a node lists the networks to which a command has attached its host with
+/// options. Such a host prevents the removal of the network, as a container does.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AttachedHost {
+    pub networks: BTreeSet<Vni>,
+}
+
+impl RowValue for AttachedHost {
+    const KIND: &'static str = "attached host";
+}
+
+impl NodeRowValue for AttachedHost {}
 
 /// The row in which the managers make a node's host a member of a network. The row's name is the
 /// network's.

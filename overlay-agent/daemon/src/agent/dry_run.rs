@@ -141,7 +141,14 @@ impl StateCopy {
                 let member = (&member.name, &member.contact.software);
                 return super::host_assignments::check(host, member, networks.iter().copied());
             }
-            ChangeCall::UnassignHost(..) | ChangeCall::SetRelays(_) => return Ok(()),
+            ChangeCall::UnassignHost(_, network) => {
+                let network = find_network(log, network).ok();
+                if let Some(count) = network.and_then(|it| self.endpoints.get_mut(&it.vni)) {
+                    *count = count.saturating_sub(1);
+                }
+                return Ok(());
+            }
+            ChangeCall::SetRelays(_) => return Ok(()),
             // No other call depends on a policy.
             ChangeCall::ApplyPolicies(_) | ChangeCall::RemovePolicies(_) => return Ok(()),
             _ => {

@@ -151,6 +151,8 @@ impl NodeMachine {
         network: &str,
         address: IpAddr,
     ) -> Result<Reservation, ReservationNotFound> {
+        // The reservation may have held the host's options.
+        self.outdated.plan = true;
         self.local
             .endpoints
             .unreserve(&self.shared.view, network, address)

@@ -9,7 +9,10 @@ use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::{NodeAction, plan, remote_endpoints::pending_validation::Changes};
+use crate::{
+    NodeAction, network_use::announce_attached_host, plan,
+    remote_endpoints::pending_validation::Changes,
+};
 
 /// The number of services whose deferred backends one validation releases. It keeps the steps of a
 /// pass, and with them the peak memory, small.
@@ -107,6 +110,7 @@ impl NodeMachine {
         // Update the peers even without a new data plane, so that they keep no installed key.
         self.planner.set_peers(topology, keys.sas.desired());
         if take(&mut outdated.plan) {
+            announce_attached_host(&mut self.shared, &self.local.endpoints, now);
             // A removed node gets an empty data plane. The key rotation has already raised an alarm
             // about the removal.
             let data_plane = self.data_plane();
