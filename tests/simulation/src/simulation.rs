@@ -30,6 +30,7 @@ use overlay_cluster::{
     },
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_ebpf::packet::relay::{self, RelayHeader};
 use overlay_gossip::{engine::SyncSession, envelope::BootNonce};
 use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig};
 use overlay_paths::traversal::internet::{Arrival, Internet};
@@ -706,7 +707,9 @@ impl Simulation {
     fn execute_action(&mut self, number: usize, action: NodeAction) {
         match action {
             NodeAction::Send { to, bytes } => {
-                assert!(bytes.len() <= 1232, "a datagram of {} bytes", bytes.len());
+                let is_relayed = bytes.first_chunk().and_then(RelayHeader::parse).is_some();
+                let limit = 1232 + usize::from(is_relayed) * relay::HEADER_LEN;
+                assert!(bytes.len() <= limit, "a datagram of {} bytes", bytes.len());
                 let host = &mut self.hosts[number];
                 host.traffic.datagrams += 1;
                 host.traffic.datagram_bytes += bytes.len() as u64 + UDP_IPV4_OVERHEAD;

@@ -129,7 +129,17 @@ impl Traversal {
             let is_own_address = false;
             let kind = ProbeKind::Reply { is_own_address };
             self.send_relayed_probe(node, relay, kind, probe.nonce, now);
-            self.update_relay_search(node, |search| search.retry_if_failing(now));
+            // The SAs have the IP family of the selected relay, and cannot receive through a relay
+            // in the other family.
+            let family = |route: &RelayedRoute| route.address.is_ipv4();
+            let own = self.relays.routes.get(&node).map(family);
+            let used = self.route_through(node, relay).as_ref().map(family);
+            self.update_relay_search(node, |search| {
+                if own.zip(used).is_some_and(|(own, used)| own != used) {
+                    search.selected = Some(relay);
+                }
+                search.retry_if_failing(now);
+            });
             // The peer has lost the direct path, which this node may not have noticed yet.
             tests_direct = self.searches.get(&node).is_some_and(|it| it.is_confirmed());
         }
