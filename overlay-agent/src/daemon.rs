@@ -65,7 +65,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
         );
         tokio::spawn(metrics)
     });
-    agent.endpoints.restore_host().await;
+    agent.restore_host().await;
     service.notify_ready("running");
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "agent started");
     loop {

@@ -16,39 +16,58 @@ use overlay_runtime::{NodeRuntime, api_errors::attach_error};
 use tokio::time::{sleep, timeout};
 
 use super::{
+    current_node::HostState,
     endpoint_listing::to_api_endpoint,
     endpoints::EndpointApi,
     engine_range::check_addresses,
     exposed::sync_subnet_grants,
     gateways::{self, POLL_INTERVAL, RETRY_INTERVAL, find_gateway},
     lookup::{self, network_name},
+    nodes::apply_label_changes,
 };
 
 /// Maximum time for which the agent's readiness waits for the host's addresses.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(20);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(30);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl EndpointApi {
     pub(super) async fn update_host(
         &self,
         network: String,
-        update: HostUpdate,
+        mut update: HostUpdate,
     ) -> Result<Endpoint, ApiError> {
         let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         lookup::wait_for_network(&runtime, &network).await;
         let vni = lookup::vni_by_name(&runtime, &network)?;
         check_unassigned(&runtime, vni)?;
-        let options = update.apply(stored_options(&runtime, vni).unwrap_or_default());
+        let stored = stored_options(&runtime, vni).unwrap_or_default();
+        // A new label must not remove one by which a policy protects the host.
+        if let Some(labels) = update.labels.as_mut().filter(|_| !update.reset) {
+            *labels = apply_label_changes(&stored.labels, labels, &[])?;
+        }
+        let options = update.apply(stored);
         let gateway = self.configure_host(&runtime, vni, &options).await?;
         Ok(to_api_endpoint(&runtime, &gateway))
     }
 
     /// Waits until the host has its addresses again, so that a service can bind them once the agent is
-    /// ready. This needs no manager.
-    pub async fn restore_host(&self) {
-        if let Ok(runtime) = self.current.runtime()
-            && runtime.read(|it| it.endpoints().reservations().next().is_some())
-        {
-            let _timed_out = timeout(RESTORE_TIMEOUT, self.gateways.restore_host(&runtime)).await;
+    /// ready. This needs no manager. The node may first need an address on the underlay.
+    pub(super) async fn restore_host(&self) {
+        let restore = async {
+            while matches!(
+                self.current.state(),
+                HostState::Failed(_) | HostState::Restarting(_)
+            ) {
+                sleep(START_POLL_INTERVAL).await;
+            }
+            if let Ok(runtime) = self.current.runtime() {
+                self.gateways.restore_host(&runtime).await;
+            }
+        };
+        if timeout(RESTORE_TIMEOUT, restore).await.is_err() {
+            tracing::warn!(
+                "this host does not have its overlay addresses yet: see `overlay status`"
+            );
         }
     }
 
@@ -153,7 +172,7 @@ impl EndpointApi {
         let (this, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             loop {
-                let mut problem = None;
+                let mut problem = unknown_network_problem(&node);
                 for (vni, options) in outdated_hosts(&node) {
                     if let Err(error) = this.sync_host(&node, vni, options).await {
                         let network = network_name(&node, vni);
@@ -201,6 +220,21 @@ impl EndpointApi {
 
 fn stored_options(runtime: &NodeRuntime, vni: Vni) -> Option<HostOptions> {
     runtime.read(|it| it.endpoints().host_options(vni).cloned())
+}
+
+/// Reports an assignment to a network that this node does not know.
+fn unknown_network_problem(runtime: &NodeRuntime) -> Option<Message> {
+    let view = runtime.view();
+    let is_known = |name: &str| view.networks.values().any(|it| it.name.as_str() == name);
+    let mut assigned = HostAssignment::of_node(&view.rows, view.node);
+    let network = assigned.find(|it| !is_known(&it.network))?.network;
+    let text = format!(
+        "cannot attach this host to network {network}, which was removed or whose constraints \
+         exclude this node"
+    );
+    Some(Message::from(text).with_remedy(
+        "change the node's labels, or set `state: absent` for this host in the cluster file",
+    ))
 }
 
 /// Returns the desired options for each network in which the host has others. `None` means that the

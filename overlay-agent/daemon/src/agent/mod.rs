@@ -92,6 +92,7 @@ mod unpublished_ports;
 
 use std::sync::Arc;
 
+use overlay_endpoint::gateway::RESERVATION_OWNER;
 use overlay_node::plan::HostSettings;
 use overlay_paths::traversal::HostPort;
 use parking_lot::Mutex;
@@ -269,6 +270,14 @@ impl Agent {
             cni,
             services,
             host,
+        }
+    }
+
+    /// Waits until a host that is attached to networks has its addresses.
+    pub async fn restore_host(&self) {
+        let reservations = self.lifecycle.files().reservations().unwrap_or_default();
+        if reservations.iter().any(|it| it.owner == RESERVATION_OWNER) {
+            self.endpoints.restore_host().await;
         }
     }
 

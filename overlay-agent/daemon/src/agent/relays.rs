@@ -76,9 +76,7 @@ impl RelayApi {
         let view = self.runtime.view();
         let members = row.nodes.iter().filter_map(|it| view.peers.get(it));
         let names = BTreeSet::from_iter(members.map(|it| it.name.to_string()));
-        AllowedRelays {
-            nodes: names.into_iter().collect(),
-        }
+        AllowedRelays::new(names.into_iter().collect())
     }
 }
 

@@ -4,6 +4,7 @@ mod resolved;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    fs,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -81,6 +82,12 @@ fn zones(machine: &NodeMachine) -> Vec<Zone> {
     gateways.filter_map(|it| zone(it.vni)).collect()
 }
 
+/// Whether the C library queries the agent before any other name server.
+fn is_first_name_server() -> bool {
+    let text = fs::read(dns::upstream::RESOLV_CONF).unwrap_or_default();
+    dns::upstream::parse_resolvers(&text).first() == Some(&dns::ADDRESS.into())
+}
+
 /// The host's resolvers, and their registrations with systemd-resolved.
 struct HostDns {
     dns: Arc<Dns>,
@@ -140,7 +147,8 @@ impl HostDns {
             })?;
         }
         opened?;
-        match instance.and(zones.iter().find(|it| it.names.len() > MAX_NAMES)) {
+        let truncated = instance.and(zones.iter().find(|it| it.names.len() > MAX_NAMES));
+        match truncated.filter(|_| !is_first_name_server()) {
             Some(zone) => Err(Message::from(format!(
                 "systemd-resolved accepts {MAX_NAMES} names for each network, so this host cannot \
                  resolve {} and the names after it",
