@@ -526,6 +526,7 @@ mod tests {
         "chmod",
         "find",
         "grep",
+        "resolvectl",
         "systemctl",
         "systemd-run",
         "dpkg",

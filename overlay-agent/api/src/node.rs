@@ -31,9 +31,16 @@ pub struct OwnableSubnets {
 /// Request body of `PUT /v1/relays`, and the response to that call and to `GET`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct AllowedRelays {
     /// The names of the nodes that may relay encrypted traffic. A request may also use their IDs.
     pub nodes: Vec<String>,
+}
+
+impl AllowedRelays {
+    pub const fn new(nodes: Vec<String>) -> Self {
+        Self { nodes }
+    }
 }
 
 string_enum! {

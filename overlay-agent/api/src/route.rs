@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn route_of_a_later_release_is_readable() {
         let route = json!({
-            "address": null, "transport": "tcp", "reason": "relay", "explanation": "relayed",
+            "address": null, "transport": "tcp", "reason": "proxy", "explanation": "proxied",
             "spreads_lanes": false,
         });
         let route: Route = from_value(route).unwrap();

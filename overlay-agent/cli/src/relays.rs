@@ -21,7 +21,7 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
         true => {
             context
                 .client
-                .set_allowed_relays(&AllowedRelays { nodes })
+                .set_allowed_relays(&AllowedRelays::new(nodes))
                 .await?
         }
         false => context.client.allowed_relays().await?,

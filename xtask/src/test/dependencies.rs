@@ -35,9 +35,11 @@ const NONE: Dependency = Dependency {
     prepare: |_| Ok(Vec::new()),
 };
 
-/// The only default test that runs the Ansible playbook.
+/// The default tests that run the Ansible playbook.
 const PLAYBOOK_TEST: &str =
     "plain_ansible::oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host";
+const MESH_TEST: &str =
+    "plain_ansible::hosts::hosts_of_an_inventory_reach_each_other_by_name_over_ssh";
 
 const DEPENDENCIES: &[Dependency] = &[
     // Without root, the tests report a skip if a tool is missing.
@@ -68,6 +70,7 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_replies",
             "plain_sysctls",
             PLAYBOOK_TEST,
+            MESH_TEST,
         ],
         long_tests: &["*ansible"],
         prepare: |it| build::plugin(it, false).map(|()| Vec::new()),
@@ -150,7 +153,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &[PLAYBOOK_TEST],
+        tests: &[PLAYBOOK_TEST, MESH_TEST],
         long_tests: &["*ansible"],
         prepare: |it| {
             Ok(vec![(
@@ -161,7 +164,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["plain_package", PLAYBOOK_TEST],
+        tests: &["plain_package", PLAYBOOK_TEST, MESH_TEST],
         long_tests: &["*ansible"],
         prepare: packages::pack_current,
         ..NONE

@@ -109,7 +109,7 @@ pub fn plan(file: &ClusterFile, cluster: &Cluster) -> Result<Vec<Step>> {
                 json!(nodes),
             );
             steps.push(Step::new(
-                ChangeCall::SetRelays(AllowedRelays { nodes }),
+                ChangeCall::SetRelays(AllowedRelays::new(nodes)),
                 change,
             ));
         }

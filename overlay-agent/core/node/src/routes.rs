@@ -109,7 +109,7 @@ impl PeerRoutes {
         let (policy, mut public) = (host.transport, host.public_addresses.clone());
         // Without NAT, a sole manager probes no peer until it has an address to announce.
         let is_manager = shared.is_manager(&shared.view.node);
-        // A public NIC is no sign of another site, so the node waits until a peer sees its address.
+        // A public NIC does not imply another site, so the node waits until a peer sees its address.
         let uplink = self
             .uplink
             .filter(|_| is_manager && !self.has_public_uplink());

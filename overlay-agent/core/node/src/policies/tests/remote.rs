@@ -93,7 +93,7 @@ fn only_the_node_of_the_accepted_endpoint_can_give_it_an_identity() {
 }
 
 #[test]
-fn gateway_has_no_identity_even_if_its_node_publishes_one() {
+fn gateway_has_the_identity_that_its_node_publishes() {
     let mut fixture = Fixture::with_policies(1);
     let [first, second] = overlay_ebpf::abi::GATEWAY_MAC;
     let gateway = EndpointRecord {
@@ -106,7 +106,8 @@ fn gateway_has_no_identity_even_if_its_node_publishes_one() {
         .lookup()
         .endpoint_by_address(vni(BLUE), gateway.ips[0]);
     let found = found.unwrap();
-    assert_eq!((found.is_gateway, found.identity), (true, None));
+    assert!(found.is_gateway);
+    assert_eq!(found.identity.as_deref(), Some(&identity("admin", 0)));
 }
 
 #[test]
