@@ -1,6 +1,11 @@
 //! Tests hosts that are themselves members of a network.
 
-use std::{fs, net::IpAddr, os::unix::net::UnixDatagram};
+use std::{
+    fs,
+    net::{IpAddr, UdpSocket},
+    os::unix::net::UnixDatagram,
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use hickory_proto::op::ResponseCode;
@@ -9,7 +14,7 @@ use overlay_tests::{
     container_hosts::power,
     ensure_invariant,
     lab::{
-        Netns, eventually,
+        Netns, WIRE, eventually,
         traffic::{observed_source, wait_for_source},
     },
 };
@@ -183,7 +188,7 @@ fn policies_apply_only_to_a_host_that_opts_in_and_not_to_the_traffic_that_it_for
     let db = &format!("{DB}:80");
     wait_for_source(one, db, two, "10.0.9.201")?;
 
-    attach_host(&cluster, 2, "--enforce-policies")?;
+    attach_host(&cluster, 2, "--enforce-policies --label=zone=a")?;
     let underlay = cluster.address(2)?;
     let own_address = &format!("{underlay}:80");
     for (client, address) in [
@@ -202,6 +207,19 @@ fn policies_apply_only_to_a_host_that_opts_in_and_not_to_the_traffic_that_it_for
         .context("a published port is filtered")?;
     let server = format!("{}:80", cluster.address(1)?);
     observed_source(b, &server, one).context("egress is filtered")?;
+    // Linux accepts a broadcast packet in a frame for the host's own MAC.
+    let gateway = b.ip("neigh show 10.0.9.1")?;
+    let mut words = gateway.split(' ').skip_while(|it| *it != "lladdr");
+    let mac = words.nth(1).context("the gateway has no neighbour entry")?;
+    b.ip(&format!(
+        "neigh replace 10.0.9.255 lladdr {mac} dev eth0 nud permanent"
+    ))?;
+    let server = two.enter(|| UdpSocket::bind("0.0.0.0:9999"))??;
+    server.set_read_timeout(Some(Duration::from_millis(500)))?;
+    let client = b.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+    client.set_broadcast(true)?;
+    client.send_to(b"denied", "10.0.9.255:9999")?;
+    ensure_invariant!(server.recv(&mut [0; 9]).is_err(), "a broadcast passes");
     let explained =
         cluster.overlay_allowing_problems(1, &["policy", "explain", "b", "host-node-2", "80"])?;
     ensure!(explained.contains("default/db"), "{explained}");
@@ -211,6 +229,41 @@ fn policies_apply_only_to_a_host_that_opts_in_and_not_to_the_traffic_that_it_for
     wait_for_source(one, db, two, "10.0.9.201")?;
     attach_host(&cluster, 2, "--reset")?;
     wait_for_source(b, db, two, "10.0.9.3")
+}
+
+#[test]
+fn network_of_hosts_is_removed_only_after_they_are_detached() -> Result<()> {
+    let cluster = cluster(&["--opt=gateway"])?;
+    let wait_for_count = |count: u32| {
+        eventually(SETTLE_TIMEOUT, || {
+            let listed = cluster
+                .agent(1)?
+                .get_ok("/v1/allocations")?
+                .replace(' ', "");
+            ensure!(
+                listed.contains(&format!("\"endpoints\":{count}")),
+                "{listed}"
+            );
+            Ok(())
+        })
+    };
+    let file = |state| format!("hosts: [{{node: node-1, network: blue, state: {state}}}]");
+    apply(&cluster, &["apply"], &file("present"))?;
+    attach_host(&cluster, 2, &format!("--ip={DB}"))?;
+    wait_for_count(2)?;
+    cluster.overlay(1, &["network", "prune", "--yes"])?;
+    expect_refusal(&cluster, 1, "network rm --yes blue", "attached endpoints")?;
+
+    // A host without options goes with its network, as in release 0.6.
+    attach_host(&cluster, 2, "--reset")?;
+    wait_for_count(1)?;
+    let networks = "networks: [{name: blue, state: absent}]";
+    apply(
+        &cluster,
+        &["apply"],
+        &format!("{networks}\n{}", file("absent")),
+    )?;
+    cluster.wait_until_healthy()
 }
 
 /// Connects the namespace `d` to node 2 through the LAN 192.168.7.0/24, without a default route.
@@ -282,6 +335,21 @@ fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
         "cluster file",
     )?;
 
+    let lan = one.ip("route show 192.168.7.0/24")?;
+    ensure_invariant!(lan.contains("unreachable"), "no fallback: {lan}");
+    // A VPN has the subnet in its own table.
+    for (verb, is_routed) in [("add", false), ("del", true)] {
+        one.ip(&format!("route {verb} 192.168.7.9 dev {WIRE} table 52"))?;
+        eventually(SETTLE_TIMEOUT, || {
+            let routes = one.ip("route show 192.168.7.0/24")?;
+            ensure!(
+                routes.lines().count() == 2 * usize::from(is_routed),
+                "{routes}"
+            );
+            Ok(())
+        })?;
+    }
+
     machine.ip("route add default via 192.168.7.1")?;
     wait_for_source(machine, "10.0.9.201:80", one, "192.168.7.5")?;
     let underlay = cluster.address(2)?;
@@ -302,7 +370,7 @@ fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
     apply(&cluster, &["apply"], &file("state: absent"))?;
     eventually(SETTLE_TIMEOUT, || {
         let routes = one.ip("route show 192.168.7.0/24")?;
-        ensure!(routes.starts_with("unreachable"), "{routes}");
+        ensure!(routes.is_empty(), "the claim outlives its grant: {routes}");
         cluster.wait_for_endpoints(2, &["b", "host-node-2"])
     })?;
     cluster.wait_until_healthy()

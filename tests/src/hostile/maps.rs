@@ -6,7 +6,7 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_ebpf::abi::{Config, RelayLink, map};
+use overlay_ebpf::abi::{Config, map};
 use serde_json::Value;
 
 use crate::lab::{
@@ -96,17 +96,6 @@ pub fn set_flow_lease(node: &Node, until: u64) -> Result<()> {
 /// Empties `queued_devices`, as if the host had an asynchronous cipher and no qdisc.
 pub fn clear_queued_devices(node: &Node) -> Result<()> {
     update_values(node, "queued_devices", |value| value.fill(0))
-}
-
-/// Sets the entry of `relay_links` for the node with the index `peer`.
-pub fn set_relay_link(node: &Node, peer: u32, link: &RelayLink) -> Result<()> {
-    let line = format!(
-        "map update pinned {} key hex {} value hex {}",
-        node.map_path(map::RELAY_LINKS).display(),
-        hex(&peer.to_ne_bytes()),
-        hex(bytemuck::bytes_of(link))
-    );
-    run_batch(node, vec![line])
 }
 
 fn update_values(node: &Node, map: &str, change: impl Fn(&mut [u8])) -> Result<()> {

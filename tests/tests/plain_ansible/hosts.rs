@@ -27,7 +27,7 @@ pub(crate) fn wait_for_ssh(site: &Site, from: u32, name: &str, expected: &str) -
 pub(crate) fn check_reboot(site: &Site, node: u32, address: &str) -> Result<()> {
     let script = format!(
         r#"set -e; systemctl stop overlay-docker.socket overlay-agent
-        overlay dataplane clear; rm -rf /run/overlay
+        overlay dataplane clear --yes; rm -rf /run/overlay
         if ip address | grep -F {address}/; then exit 1; fi
         systemd-run --wait --property=After=overlay-agent.service --property=Wants=overlay-agent.service \
             python3 -c 'import socket; socket.create_server(("{address}", 5432))'"#

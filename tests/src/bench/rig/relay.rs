@@ -7,18 +7,18 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_ebpf::abi::{Ip, RelayLink};
+use aya::maps::{HashMap, Map, MapData};
+use overlay_ebpf::abi::{Ip, RelayLink, map};
 
 use super::{VNI, WIRE_MTU};
-use crate::{
-    hostile::maps,
-    lab::{CONTROL_PORT, Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE},
-};
+use crate::lab::{CONTROL_PORT, Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE};
 
 /// A relay, and two members with the node indexes 2 and 3.
 #[derive(Debug)]
 pub struct RelayRig {
     pub lab: Lab,
+    /// The index of the relay's underlay device.
+    ifindex: u32,
 }
 
 impl RelayRig {
@@ -33,7 +33,9 @@ impl RelayRig {
         let mut lab = Lab::new(spec.node(node("a")).node(node("b")).node(node("c")))?;
         lab.node_mut(Self::RELAY)?.desired.udp_port = Some(CONTROL_PORT);
         lab.node(Self::RELAY)?.apply(&lab.keyring)?;
-        Ok(Self { lab })
+        let device = (lab.node(Self::RELAY)?.netns).ip(&format!("-o link show {WIRE}"))?;
+        let ifindex = device.split(':').next().context("no ifindex")?.parse()?;
+        Ok(Self { lab, ifindex })
     }
 
     /// Returns a node's control address.
@@ -51,17 +53,20 @@ impl RelayRig {
             };
             anyhow::Ok(bytemuck::pod_read_unaligned::<Ip>(&address.octets()))
         };
-        let device = relay.netns.ip(&format!("-o link show {WIRE}"))?;
         let link = RelayLink {
             address: ip(node)?,
             source: ip(Self::RELAY)?,
-            ifindex: device.split(':').next().context("no ifindex")?.parse()?,
+            ifindex: self.ifindex,
             mtu,
             mark: 0,
             port: CONTROL_PORT,
             flags,
         };
-        maps::set_relay_link(relay, node, &link)
+        let pinned = MapData::from_pin(relay.map_path(map::RELAY_LINKS))?;
+        let mut links: HashMap<_, u32, [u8; size_of::<RelayLink>()]> =
+            HashMap::try_from(Map::from_map_data(pinned)?)?;
+        let value = bytemuck::cast_ref::<_, [u8; size_of::<RelayLink>()]>(&link);
+        Ok(links.insert(node, value, 0)?)
     }
 
     /// Opens a socket on `node` at `address`.
