@@ -3,7 +3,10 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use overlay_ebpf::{abi::RelayLink, packet::relay::RelayHeader};
+use overlay_ebpf::{
+    abi::{DropReason, RelayLink},
+    packet::relay::RelayHeader,
+};
 use overlay_tests::{
     bench::{RelayRig, WIRE_MTU},
     ensure_invariant,
@@ -113,7 +116,7 @@ fn relay_forwards_only_a_members_own_request_for_another_member() -> Result<()> 
     }
     sender.set_nonblocking(true)?;
     ensure_invariant!(sender.recv(&mut [0; 64]).is_err(), "the relay has replied");
-    let drops = rig.lab.node(RELAY)?.drops("NotRelayed")?;
+    let drops = rig.lab.node(RELAY)?.drops(DropReason::NotRelayed.name())?;
     ensure!(drops == 6, "{drops} drops are counted");
     Ok(())
 }
