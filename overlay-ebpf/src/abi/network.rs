@@ -40,6 +40,9 @@ impl NetworkFlags {
     /// A policy selects a local endpoint of the network. Without this flag, the BPF programs ignore
     /// the network's entries in `policy_targets`.
     pub const POLICIES: u32 = 1 << 4;
+    /// The cluster is turning the network's encryption on. Frames are accepted both as cleartext and
+    /// as ESP, and [`Self::ENCRYPTED`] only selects how they are sent.
+    pub const MIXED: u32 = 1 << 5;
 }
 
 /// Key of `memberships`: a peer that hosts endpoints of a network.

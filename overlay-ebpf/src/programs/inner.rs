@@ -167,6 +167,7 @@ fn check(
     let network = maps::network(&NetworkKey { vni }).ok_or(DropReason::UnknownNetwork)?;
     let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
     match path {
+        _ if network.flags & NetworkFlags::MIXED != 0 => {}
         Path::Plain if encrypted => return Err(DropReason::CleartextEncryptedVni),
         Path::Ipsec if !encrypted => return Err(DropReason::PlainInEsp),
         Path::Plain | Path::Ipsec => {}

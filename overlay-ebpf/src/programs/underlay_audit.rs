@@ -250,11 +250,15 @@ fn check_udp(
     }
 }
 
-/// Whether `vni` is an unencrypted network on this node.
+/// Whether `vni` is an unencrypted network on this node. A mixed network counts, because cached flows
+/// send cleartext for a moment after it has started to encrypt.
 #[inline(always)]
 fn is_plain(vni: u32) -> bool {
     match maps::network(&NetworkKey { vni }) {
-        Some(network) => network.flags & NetworkFlags::ENCRYPTED == 0,
+        Some(network) => {
+            let mode = network.flags & (NetworkFlags::ENCRYPTED | NetworkFlags::MIXED);
+            mode != NetworkFlags::ENCRYPTED
+        }
         None => false,
     }
 }
