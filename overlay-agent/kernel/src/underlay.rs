@@ -57,7 +57,7 @@ pub async fn gather_within(
     let support = host.module_support.get(desired, host.may_change_host).await;
     features.ipsec = support.ipsec;
     features.esp_gso = support.esp_gso && !packet_copies::are_possible();
-    if features.nft && features.ipsec && is_encrypted(desired) {
+    if features.nft && features.ipsec && desired.needs_ipsec() {
         host.flow_lease.probe().await;
     }
     let all = links::list(&host.rtnl).await?;
@@ -146,7 +146,7 @@ pub async fn gather_within(
         underlay.unrelated_xfrm_destinations,
     ) = match known {
         Some(known)
-            if !scope.xfrm && is_encrypted(desired) && !has_new_xfrm_conflict(known, desired) =>
+            if !scope.xfrm && desired.needs_ipsec() && !has_new_xfrm_conflict(known, desired) =>
         {
             (
                 known.xfrm_conflicts.clone(),
@@ -171,10 +171,6 @@ async fn local_addresses(
     Ok(addresses::on_devices(&host.rtnl, |index| !ipvs.contains(&Some(index))).await?)
 }
 
-fn is_encrypted(desired: &DataPlane) -> bool {
-    desired.networks.values().any(|network| network.encrypted)
-}
-
 /// Whether an XFRM policy that concerned no peer when `known` was gathered concerns one now.
 fn has_new_xfrm_conflict(known: &UnderlayState, desired: &DataPlane) -> bool {
     let mut destinations = known.unrelated_xfrm_destinations.iter();
@@ -186,7 +182,7 @@ pub(super) async fn xfrm_conflicts(
     handle: &xfrm::Handle,
     desired: &DataPlane,
 ) -> Result<(Vec<XfrmConflict>, BTreeSet<IpNet>), HostError> {
-    if !is_encrypted(desired) {
+    if !desired.needs_ipsec() {
         return Ok(Default::default());
     }
     let mut found = handle.find_conflicts(&desired.node.vteps).await?;
@@ -215,7 +211,7 @@ pub(super) async fn update_peer_routes(
     let mut local = desired.node.vteps.clone();
     local.retain(|vtep| underlay.vteps.contains_key(vtep));
     resolve_peer_routes(routes, desired, &local, None, &mut underlay.routes, refresh).await;
-    if is_encrypted(desired) && routes::has_fwmark_rules(handle).await? {
+    if desired.needs_ipsec() && routes::has_fwmark_rules(handle).await? {
         let mark = Some(desired.settings.mark.value);
         let marked = underlay.marked_routes.get_or_insert_default();
         resolve_peer_routes(routes, desired, &local, mark, marked, refresh).await;

@@ -54,6 +54,11 @@ pub struct DataPlane {
 }
 
 impl DataPlane {
+    /// Whether any network sends or accepts ESP.
+    pub fn needs_ipsec(&self) -> bool {
+        (self.networks.values()).any(|it| it.uses(PathKind::Encrypted))
+    }
+
     /// Whether the compiled objects depend on the host's own addresses.
     pub fn needs_local_addresses(&self) -> bool {
         let mut endpoints = self.local_endpoints.iter();
@@ -203,7 +208,10 @@ pub struct MapSizes {
 pub struct DesiredNetwork {
     pub name: String,
     pub vni: Vni,
+    /// Whether this node encrypts the frames that it sends.
     pub encrypted: bool,
+    /// Whether this node accepts both cleartext and ESP, because encryption is being turned on.
+    pub mixed: bool,
     /// Whether broadcast and multicast are sent to every node with an endpoint (head-end
     /// replication).
     pub replicate: bool,
@@ -217,6 +225,16 @@ pub struct DesiredNetwork {
     /// The network's subnets. Only policies use them, to match addresses with
     /// [link scope](overlay_policy::link_scope).
     pub subnets: Vec<IpNet>,
+    /// The network as it would be after a pending change. The compiler only reports whether that
+    /// network could carry traffic.
+    pub proposed: Option<Box<Self>>,
+}
+
+impl DesiredNetwork {
+    /// Whether the network needs the paths of this kind to its peers.
+    pub fn uses(&self, kind: PathKind) -> bool {
+        self.mixed || PathKind::from_encrypted(self.encrypted) == kind
+    }
 }
 
 /// Another node that shares a network with this one.

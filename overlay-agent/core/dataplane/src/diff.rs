@@ -4,8 +4,8 @@
 //! no packet that could be received is dropped:
 //!
 //! 1. **Close** the peers and networks that must not stay open: a peer that loses its slot or a
-//!    prerequisite, and a network that is removed or changes its encryption setting. A peer that
-//!    only changes its slot stays open.
+//!    prerequisite, and a network that is removed or changes its encryption setting in one step.
+//!    A peer that only changes its slot stays open.
 //! 2. **Install the barriers** (block policies, firewall, `underlay_audit`), then devices and
 //!    sysctls.
 //! 3. **Create** endpoints with `endpoint_tx` attached, inbound SAs, outbound SAs, their policies,
@@ -155,10 +155,8 @@ impl Diff<'_> {
         let barrier = !is_safe && guard::encrypted_network_block_reason(&self.current).is_some();
         for (key, network) in self.current.maps.networks.clone() {
             let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
-            let stays =
-                self.desired.maps.networks.get(&key).is_some_and(|desired| {
-                    (desired.flags & NetworkFlags::ENCRYPTED != 0) == encrypted
-                });
+            let desired = self.desired.maps.networks.get(&key);
+            let stays = desired.is_some_and(|it| guard::may_stay_open(network.flags, it.flags));
             if !stays || (encrypted && (barrier || close_all)) {
                 self.emit(Step::Network(Change::Remove(key)));
             }

@@ -211,6 +211,13 @@ pub fn encrypted_network_block_reason(objects: &Objects) -> Option<String> {
     None
 }
 
+/// Whether a network may carry traffic while its flags change from `old` to `new`. If the write
+/// fails, the old flags remain, so they must not allow cleartext that the new flags forbid.
+pub const fn may_stay_open(old: u32, new: u32) -> bool {
+    let starts_encrypting = NetworkFlags::ENCRYPTED | NetworkFlags::MIXED;
+    (old ^ new) & NetworkFlags::ENCRYPTED == 0 || new & starts_encrypting == starts_encrypting
+}
+
 /// Checks a batch of steps against one kernel state.
 pub struct StepGuard<'a> {
     objects: &'a Objects,
@@ -300,11 +307,9 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
         }
         Step::Peer(Change::Set(_, entry)) => peer_block_reason(objects, entry),
         Step::Network(Change::Set(key, network)) => {
-            let known = objects.maps.networks.get(key).map(|network| network.flags);
-            let was = known.map(|flags| flags & NetworkFlags::ENCRYPTED != 0);
             let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
-            match was {
-                Some(was) if was != encrypted => Some(
+            match objects.maps.networks.get(key) {
+                Some(known) if !may_stay_open(known.flags, network.flags) => Some(
                     "the encryption setting of a network cannot change while the network is \
                      open (carrying traffic)"
                         .into(),

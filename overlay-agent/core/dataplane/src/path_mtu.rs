@@ -10,7 +10,7 @@ use overlay_primitives::shared_map::SharedMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    desired::{DataPlane, Peer},
+    desired::{DataPlane, DesiredNetwork, Peer},
     mtu,
     path::{PathId, PathKind},
     underlay::UnderlayRoute,
@@ -115,7 +115,7 @@ pub fn path_mtus(desired: &DataPlane, measured: &MeasuredMtus) -> BTreeMap<PeerI
     let entries = peers.into_iter().map(|peer| {
         // A path without a shared network is not probed, so its result would never be corrected.
         let kinds = PathKind::ALL.into_iter();
-        let mut kinds = kinds.filter(|kind| shares_network(desired, peer, *kind));
+        let mut kinds = kinds.filter(|kind| shares_network(desired, peer, |it| it.uses(*kind)));
         let limits = kinds.clone().filter_map(|kind| {
             let inner = current(peer, kind)?.limit?;
             let carrier = Encapsulation::new(kind == PathKind::Encrypted, esp_in_udp_port);
@@ -124,7 +124,7 @@ pub fn path_mtus(desired: &DataPlane, measured: &MeasuredMtus) -> BTreeMap<PeerI
         let limit = limits.min();
         // Without UDP, both paths take the same route, and one of them may be blocked.
         let is_measured = match peer.udp {
-            Some(_) if shares_network(desired, peer, PathKind::Encrypted) => {
+            Some(_) if shares_network(desired, peer, |it| it.encrypted) => {
                 current(peer, PathKind::Encrypted).is_some()
             }
             _ => kinds.any(|kind| current(peer, kind).is_some()),
@@ -142,9 +142,13 @@ pub fn path_mtus(desired: &DataPlane, measured: &MeasuredMtus) -> BTreeMap<PeerI
         .collect()
 }
 
-fn shares_network(desired: &DataPlane, peer: &Peer, kind: PathKind) -> bool {
+fn shares_network(
+    desired: &DataPlane,
+    peer: &Peer,
+    is_selected: impl Fn(&DesiredNetwork) -> bool,
+) -> bool {
     desired.networks.values().any(|it| {
-        PathKind::from_encrypted(it.encrypted) == kind
+        is_selected(it)
             && (peer.networks.contains(&it.vni)
                 || desired.endpoints_on(it.vni, peer.index).next().is_some())
     })

@@ -65,7 +65,7 @@ impl PeerUsage {
         let networks = self.networks.values();
         let networks = networks.filter_map(|vni| desired.networks.get(vni));
         networks
-            .map(|network| PathKind::from_encrypted(network.encrypted))
+            .flat_map(|network| PathKind::ALL.into_iter().filter(|it| network.uses(*it)))
             .collect()
     }
 }

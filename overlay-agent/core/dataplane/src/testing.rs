@@ -46,6 +46,8 @@ pub fn network(number: u32, encrypted: bool) -> DesiredNetwork {
         replicate: false,
         mtu: None,
         mtu_at_most: None,
+        mixed: false,
+        proposed: None,
         subnets: Vec::new(),
     }
 }

@@ -51,7 +51,7 @@ impl SupportCache {
     /// Returns the kernel's support for `desired`, probing again if the cache is stale. The offload
     /// modules are loaded or unloaded only if `may_change_host` is set.
     pub async fn get(&mut self, desired: &DataPlane, may_change_host: bool) -> ModuleSupport {
-        let encrypted = desired.networks.values().any(|network| network.encrypted);
+        let encrypted = desired.needs_ipsec();
         let vteps = desired.node.vteps.iter().filter(|_| encrypted);
         let families: BTreeSet<_> = vteps.copied().map(Family::from_address).collect();
         // Docker gives up a container whose network is closed, and that network then leaves

@@ -195,7 +195,7 @@ fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
 fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>) {
     let replies = ReplyRoutes::new(&plan.desired.routing);
     for endpoint in &plan.desired.local_endpoints {
-        let mtu = plan.endpoint_mtu[&endpoint.vni];
+        let mtu = plan.interface_mtu(endpoint);
         // The kernel disables IPv6 on a device whose MTU is below the IPv6 minimum (RFC 8200
         // section 5).
         let (usable, lost): (BTreeSet<_>, BTreeSet<_>) =

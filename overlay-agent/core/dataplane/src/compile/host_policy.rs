@@ -23,7 +23,7 @@ pub(super) fn problems(desired: &DataPlane, underlay: &UnderlayState) -> Vec<Pro
         )
     });
     // An encrypted network reports the module itself, as long as this node has that network.
-    let has_encrypted = desired.networks.values().any(|it| it.encrypted);
+    let has_encrypted = desired.needs_ipsec();
     let ipsec = underlay.forbidden_modules.iter();
     let ipsec = ipsec.filter(|it| it.for_ipsec && !has_encrypted).map(|module| {
         Problem::warning(

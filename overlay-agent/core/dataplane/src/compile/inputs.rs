@@ -17,7 +17,7 @@ impl Inputs<'_> {
     /// Whether an encrypted network is desired. If so, the barriers against unencrypted leaks are
     /// installed even if that network cannot be opened.
     pub fn has_encrypted_network(self) -> bool {
-        self.desired.networks.values().any(|it| it.encrypted)
+        self.desired.needs_ipsec()
     }
 
     /// Whether an encrypted network is desired and the kernel supports IPsec.

@@ -86,6 +86,9 @@ fn compile_networks(plan: &Plan<'_>, maps: &mut MapEntries) {
         if network.encrypted {
             flags |= NetworkFlags::ENCRYPTED;
         }
+        if network.mixed {
+            flags |= NetworkFlags::MIXED;
+        }
         if network.replicate {
             flags |= NetworkFlags::REPLICATE;
         }

@@ -96,8 +96,8 @@ impl<'a> Inputs<'a> {
         let networks = self.desired.networks.keys().copied();
         let networks: Vec<_> = networks.filter(is_shared).collect();
         let shares = |encrypted: bool| {
-            let mut shared = networks.iter();
-            shared.any(|vni| self.desired.networks[vni].encrypted == encrypted)
+            let (mut shared, kind) = (networks.iter(), PathKind::from_encrypted(encrypted));
+            shared.any(|vni| self.desired.networks[vni].uses(kind))
         };
         let (encrypted, mut plain) = (shares(true), shares(false));
         let has_local_vtep = self.underlay.vteps.contains_key(&local_vtep);
@@ -145,7 +145,7 @@ impl<'a> Inputs<'a> {
                     "the path to the peer crosses {crossed}, so the peer's endpoints in \
                      unencrypted networks are unreachable"
                 ),
-                "use a network with `--opt encrypted` for containers in different sites",
+                "encrypt those networks with `overlay network update --encrypted NAME`",
             ));
         }
         if plain
@@ -162,10 +162,8 @@ impl<'a> Inputs<'a> {
                     "the route to the peer uses {device}, which does not carry Ethernet frames, \
                      so the peer's endpoints in unencrypted networks are unreachable"
                 ),
-                "create each unencrypted network again with `overlay network create --encrypted \
-                 NAME` or `docker network create -d ovl --opt encrypted NAME`, or with \
-                 `driver_opts: {encrypted: \"true\"}` in a stack file; or route to the peer \
-                 through an Ethernet device",
+                "encrypt each unencrypted network with `overlay network update --encrypted NAME`, \
+                 or route to the peer through an Ethernet device",
             ));
         }
         let mut may_transmit =

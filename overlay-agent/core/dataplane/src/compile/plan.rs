@@ -1,6 +1,9 @@
 //! Determines the MTU and the flood targets of each network, and which networks must stay closed.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
 
 use overlay_ebpf::{
     abi::{self, PeerIndex, Vni},
@@ -8,7 +11,7 @@ use overlay_ebpf::{
 };
 use overlay_primitives::{address::subnet::RouteConflict, diagnostic::ProblemCode};
 
-use super::{inputs::Inputs, peer_summary::PeerSummary};
+use super::{inputs::Inputs, peer_summary::PeerSummary, shaping};
 use crate::{
     desired::{DataPlane, DesiredNetwork, LocalEndpoint, NetnsRef},
     mtu::{self, MtuError, Path},
@@ -33,6 +36,9 @@ pub struct Plan<'a> {
     /// The endpoint MTU of every network. Closed networks are included, because a container keeps
     /// its interface while its network is closed.
     pub endpoint_mtu: BTreeMap<Vni, u32>,
+    /// For each mixed network, the largest inner packet on the kind of path that this node does not
+    /// send on. There is no entry if a proposed network could not carry traffic.
+    mixed_mtu: BTreeMap<Vni, u32>,
     /// The hidden networks that carry probes. The plain or encrypted probe network is open if any
     /// user network of the same kind is open.
     pub probes: Vec<ProbeNetwork<'a>>,
@@ -65,11 +71,23 @@ impl<'a> Plan<'a> {
             open_networks: BTreeMap::new(),
             flood: BTreeMap::new(),
             endpoint_mtu: BTreeMap::new(),
+            mixed_mtu: BTreeMap::new(),
             probes: Vec::new(),
             ipsec: inputs.has_ipsec(),
             shared_firewall: inputs.shared_firewall(),
         };
         for network in desired.networks.values() {
+            let proposed = network.proposed.as_deref();
+            let mut mixed_mtu = proposed.and_then(|it| plan.check_proposed(it, problems));
+            if network.mixed && (network.encrypted || proposed.is_none()) {
+                let other = DesiredNetwork {
+                    encrypted: !network.encrypted,
+                    ..network.clone()
+                };
+                mixed_mtu = plan.try_network(&other, &mut Vec::new());
+            }
+            let mixed_mtu = mixed_mtu.filter(|_| network.mixed);
+            plan.mixed_mtu.extend(mixed_mtu.map(|it| (network.vni, it)));
             plan.plan_network(network, problems);
         }
         let probes = desired.probes.iter();
@@ -82,18 +100,86 @@ impl<'a> Plan<'a> {
     /// Plans the probe network for one kind of path. Returns `None` if there is no peer to probe on
     /// that kind of path.
     fn probe_network(&self, path: PathKind, netns: &'a NetnsRef) -> Option<ProbeNetwork<'a>> {
-        let encrypted = path == PathKind::Encrypted;
         // Use the largest MTU among the open networks of this kind (plain or encrypted), so that a
         // probe can be as large as any container's packet.
-        let same_kind = self.open_networks.iter();
-        let same_kind =
-            same_kind.filter(|(vni, _)| self.desired.networks[vni].encrypted == encrypted);
-        let mtu = same_kind.map(|(_, mtu)| *mtu).max()?;
+        let mtus =
+            self.open_networks.iter().filter_map(|(vni, mtu)| {
+                match PathKind::from_encrypted(self.desired.networks[vni].encrypted) == path {
+                    true => Some(mtu),
+                    false => self.mixed_mtu.get(vni),
+                }
+            });
+        let mtu = *mtus.max()?;
         let is_probed = self.peers.path_kinds.contains(&path);
         is_probed.then_some(ProbeNetwork { path, netns, mtu })
     }
 
-    fn plan_network(&mut self, network: &'a DesiredNetwork, problems: &mut Vec<Problem>) {
+    /// Returns the MTU of an endpoint's interface.
+    ///
+    /// While a mixed network encrypts, other nodes may still send larger cleartext frames. An interface
+    /// that would drop those frames keeps its MTU, and its own large packets get ICMP errors.
+    pub fn interface_mtu(&self, endpoint: &LocalEndpoint) -> u32 {
+        let (mtu, features) = (self.endpoint_mtu[&endpoint.vni], &self.underlay.features);
+        let differs_from_vteps = |(address, _): &(IpAddr, u8)| {
+            (self.desired.node.vteps.iter()).any(|vtep| vtep.is_ipv4() != address.is_ipv4())
+        };
+        // Only `bpf_redirect_peer` delivers a frame without checking the interface's MTU.
+        let checks_mtu = || {
+            endpoint.is_gateway()
+                || shaping::has_upper_device(self, endpoint)
+                || !features.redirect_peer
+                || (!features.decap_l3 && endpoint.addresses.iter().any(differs_from_vteps))
+        };
+        match self.mixed_mtu.get(&endpoint.vni) {
+            Some(&cleartext) if self.desired.networks[&endpoint.vni].encrypted && checks_mtu() => {
+                mtu.max(cleartext)
+            }
+            _ => mtu,
+        }
+    }
+
+    /// Returns the MTU that `network` would have, or `None` if it would be closed. Leaves no entry
+    /// for the network's VNI in the plan.
+    fn try_network(
+        &mut self,
+        network: &DesiredNetwork,
+        problems: &mut Vec<Problem>,
+    ) -> Option<u32> {
+        self.plan_network(network, problems);
+        self.flood.remove(&network.vni);
+        self.endpoint_mtu.remove(&network.vni);
+        self.open_networks.remove(&network.vni)
+    }
+
+    /// Like [`Self::try_network`], but reports each obstacle as a warning.
+    fn check_proposed(
+        &mut self,
+        proposed: &DesiredNetwork,
+        problems: &mut Vec<Problem>,
+    ) -> Option<u32> {
+        let mut found = Vec::new();
+        let mtu = self.try_network(proposed, &mut found);
+        found.retain(|it| it.closes);
+        let has_ipv6 = proposed.subnets.iter().any(|it| it.addr().is_ipv6());
+        if let Some(mtu) = mtu.filter(|mtu| has_ipv6 && *mtu < MIN_INNER_MTU_IPV6) {
+            found.push(Problem::closing(
+                ProblemCode::NETWORK_MTU_INVALID,
+                ProblemSubject::Network(proposed.vni, proposed.name.clone()),
+                format!("the network's MTU is {mtu}, and IPv6 needs at least {MIN_INNER_MTU_IPV6}"),
+                "raise the MTU of the underlay",
+            ));
+        }
+        let mtu = mtu.filter(|_| found.is_empty());
+        problems.extend(found.into_iter().map(|it| Problem {
+            code: ProblemCode::NETWORK_CHANGE_BLOCKED,
+            closes: false,
+            reason: format!("after the change, {}", it.reason),
+            ..it
+        }));
+        mtu
+    }
+
+    fn plan_network(&mut self, network: &DesiredNetwork, problems: &mut Vec<Problem>) {
         let subject = || ProblemSubject::Network(network.vni, network.name.clone());
         for clash in self.route_conflicts(network.vni) {
             problems.push(Problem::warning(

@@ -89,6 +89,40 @@ fn endpoint_without_network_namespace_gets_no_kernel_objects() {
 }
 
 #[test]
+fn proposed_network_that_would_be_closed_is_only_reported() {
+    let mut desired = example();
+    let mut proposed = network(4097, true);
+    proposed.mtu = Some(1450);
+    let current = desired.networks.get_mut(&vni(4097)).unwrap();
+    current.proposed = Some(Box::new(proposed));
+    let (checked, baseline) = (compiled(&desired), compiled(&example()));
+    assert_eq!(checked.objects, baseline.objects);
+    let [problem] = &checked.problems[..] else {
+        panic!("{:?}", checked.problems);
+    };
+    assert!(
+        !problem.closes && problem.reason.contains("1450"),
+        "{problem}"
+    );
+}
+
+#[test]
+fn interface_that_checks_its_mtu_shrinks_only_after_cleartext_has_ended() {
+    let mtu = |mixed, redirect_peer| {
+        let mut desired = example();
+        desired.networks.get_mut(&vni(4096)).unwrap().mixed = mixed;
+        let mut underlay = underlay_state(&desired);
+        underlay.features.redirect_peer = redirect_peer;
+        let mut endpoints = desired.local_endpoints.iter();
+        let endpoint = endpoints.find(|it| it.vni == vni(4096)).unwrap();
+        let objects = compile(&desired, &underlay).unwrap().objects;
+        objects.endpoints[&host_device_name(endpoint.vni, endpoint.mac)].mtu
+    };
+    let mtus = [mtu(true, true), mtu(true, false), mtu(false, false)];
+    assert_eq!(mtus, [1416, 1450, 1416]);
+}
+
+#[test]
 fn example_data_plane_compiles_without_problems() {
     let compiled = compiled(&example());
     assert_eq!(compiled.problems, []);

@@ -269,6 +269,8 @@ impl File {
                 name: network.name.clone(),
                 vni,
                 encrypted: network.encrypted,
+                mixed: network.mixed,
+                proposed: None,
                 replicate: network.replicate,
                 mtu: network.mtu,
                 mtu_at_most: network.mtu_at_most,

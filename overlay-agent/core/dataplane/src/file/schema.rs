@@ -100,6 +100,8 @@ pub struct NetworkSection {
     /// Whether the network is encrypted. Defaults to `true`.
     #[serde(default = "yes")]
     pub encrypted: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mixed: bool,
     #[serde(default)]
     pub replicate: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]

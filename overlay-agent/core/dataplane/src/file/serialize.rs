@@ -64,6 +64,7 @@ impl Serialize for DataPlaneAsFile<'_> {
             name: network.name.clone(),
             vni: network.vni,
             encrypted: network.encrypted,
+            mixed: network.mixed,
             replicate: network.replicate,
             mtu: network.mtu,
             mtu_at_most: network.mtu_at_most,

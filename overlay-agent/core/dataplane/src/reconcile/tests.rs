@@ -305,6 +305,36 @@ fn underlay_device_keeps_its_audit_bpf_program_while_its_link_layer_changes() {
 }
 
 #[test]
+fn network_stays_open_only_through_the_mixed_stages_of_an_encryption() {
+    let writes = |stages: &[(bool, bool)]| {
+        let mut kernel = SimulatedKernel::default();
+        for &(encrypted, mixed) in stages {
+            let (mut desired, mut network) = (example(), network(4096, encrypted));
+            network.mixed = mixed;
+            desired.networks.insert(network.vni, network);
+            apply(&mut kernel, &desired);
+        }
+        assert_eq!(kernel.violations, Vec::<String>::new());
+        let writes = kernel.log.iter().filter_map(|step| match step {
+            Step::Network(change) if change.key().vni == 4096 => {
+                Some(change.value().map(|it| (it.flags, it.mtu)))
+            }
+            _ => None,
+        });
+        Vec::from_iter(writes)
+    };
+    let (esp, mixed) = (NetworkFlags::ENCRYPTED, NetworkFlags::MIXED);
+    assert_eq!(
+        writes(&[(false, false), (false, true), (true, true), (true, false)]),
+        [(0, 1450), (mixed, 1450), (esp | mixed, 1416), (esp, 1416)].map(Some)
+    );
+    assert_eq!(
+        writes(&[(false, true), (true, false)]),
+        [Some((mixed, 1450)), None, Some((esp, 1416))]
+    );
+}
+
+#[test]
 fn network_is_closed_while_its_encryption_is_turned_off() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
