@@ -10,6 +10,7 @@ use overlay_cluster::{
         epochs::{NewEpoch, RotationReason},
         rotation::schedule::{self, RotationStep, ScheduleInput},
     },
+    network::edit::LastNetworkEdit,
     replicated::{
         command::Command,
         rejoin::{self, RejoinWait},
@@ -174,25 +175,27 @@ impl Inner {
         })
     }
 
-    /// Builds a snapshot whenever a key epoch is retired. The snapshot purges the log,
-    /// whose entries still contain that epoch's secrets. This task runs on every manager.
-    pub(super) async fn purge_retired_secrets(self: Arc<Self>) {
+    /// Builds a snapshot whenever a key epoch is retired or a network is edited. The snapshot purges
+    /// the log, whose entries still contain that epoch's secrets or a command that release 0.6 cannot
+    /// decode. This task runs on every manager.
+    pub(super) async fn purge_log(self: Arc<Self>) {
         let mut changes = self.context.reader.changes();
-        let mut oldest = self.oldest_epoch();
+        let read = || {
+            self.with_log(|log| {
+                log.map(|log| (log.epochs().oldest(), LastNetworkEdit::revision(log.rows())))
+            })
+        };
+        let mut purged = read();
         while changes.changed().await.is_ok() {
-            let now = self.oldest_epoch();
-            if now != oldest {
-                oldest = now;
+            let now = read();
+            if now != purged {
+                purged = now;
                 if let Err(error) = self.log.purge().await {
-                    tracing::warn!(%error, "the secrets of a retired epoch remain in the log \
-                         until the next snapshot");
+                    tracing::warn!(%error, "failed to compact the log, so the secrets of a retired \
+                         epoch may remain in it until the next snapshot");
                 }
             }
         }
-    }
-
-    fn oldest_epoch(&self) -> Option<u32> {
-        self.with_log(|log| log.map(|log| log.epochs().oldest()))
     }
 
     /// Leader task that keeps the members of the log equal to the managers in the member list.

@@ -159,7 +159,7 @@ fn run(context: Arc<Context>, log: Arc<dyn Log>, backend: Backend) -> ClusterMan
     tasks.spawn(inner.clone().sync_voters());
     tasks.spawn(inner.clone().clean_up_retained_policies());
     tasks.spawn(inner.clone().forward_digests());
-    tasks.spawn(inner.clone().purge_retired_secrets());
+    tasks.spawn(inner.clone().purge_log());
     drop(tasks);
     ClusterManager(inner)
 }

@@ -60,7 +60,7 @@ impl std::fmt::Display for CommandKind {
             Self::RemoveNode => "remove or evict nodes",
             Self::ChangeTokens => "change join tokens",
             Self::ChangeAuthority => "change the cluster's certificate authority",
-            Self::ChangeNetworks => "create or remove networks",
+            Self::ChangeNetworks => "create, change or remove networks",
             Self::ChangeAddresses => "lease or release addresses",
             Self::RotateKeys => "rotate keys",
             Self::ChangeSettings => "change settings",
@@ -117,6 +117,7 @@ fn required_permission(command: &Command) -> (CommandKind, PermissionScope) {
         | Command::RetireRoot { .. } => (CommandKind::ChangeAuthority, Cluster),
         Command::CreateNetwork(_)
         | Command::RemoveNetwork { .. }
+        | Command::EditNetwork(_)
         | Command::PruneNetworks { .. } => (CommandKind::ChangeNetworks, Cluster),
         Command::LeaseBlock { node, .. }
         | Command::ClaimBlock { node, .. }

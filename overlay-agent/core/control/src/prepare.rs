@@ -15,6 +15,8 @@ use overlay_cluster::{
     member::{Availability, Contact, Role},
     network::{
         blocks::{AddressBlocks, BlockError, has_usable_address},
+        edit::{self, LastNetworkEdit},
+        encryption::EncryptionRequirement,
         floating::floating_addresses,
         networks::{NetworkError, NetworkRequest},
         origin::is_orchestrated,
@@ -119,7 +121,15 @@ pub fn prepare(
         }
         Command::CreateNetwork(request) => {
             check_network_name(log, &request)?;
+            if !request.encrypted && EncryptionRequirement::from_rows(log.rows()).enabled {
+                return Err(NetworkError::EncryptionRequired.into());
+            }
             placeholder::creation_commands(log, request)
+        }
+        Command::EditNetwork(mut command) => {
+            log.check_min_release(edit::MIN_RELEASE)?;
+            LastNetworkEdit::add_to(&mut command.rows, log.rows());
+            vec![Command::EditNetwork(command)]
         }
         command => vec![command],
     };
@@ -152,6 +162,7 @@ pub const fn depends_on_log(command: &Command) -> bool {
                 | Command::SetContact { .. }
                 | Command::SetRole { .. }
                 | Command::CreateNetwork(_)
+                | Command::EditNetwork(_)
                 | Command::RemoveNetwork { .. }
                 | Command::PruneNetworks { .. }
                 | Command::WriteRows(_)

@@ -171,7 +171,9 @@ fn path_to(view: &ClusterView, network: Vni, node: NodeId) -> Option<PathId> {
 
 fn path_kind(view: &ClusterView, network: Vni) -> Option<PathKind> {
     let network = view.networks.get(&network)?;
-    Some(PathKind::from_encrypted(network.encrypted))
+    Some(PathKind::from_encrypted(
+        view.encryption(network.vni).sends_esp(),
+    ))
 }
 
 /// Returns the positions of one node's backends in a list that is sorted by node.

@@ -5,7 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{connectivity::ConnectivityOptions, networks::ClusterNetwork};
+use super::{
+    connectivity::ConnectivityOptions, edit::ENCRYPTED_LATER_LABEL, networks::ClusterNetwork,
+};
 use crate::rows::{
     ManagerRowValue, RowReaders, RowSubject, RowValue,
     log::{self, RowWrite, Rows},
@@ -39,14 +41,14 @@ impl EgressSetting {
     }
 
     /// Whether a network without the option `egress` denies egress to an engine's containers.
-    pub const fn is_closed_by_default(self, encrypted: bool) -> bool {
-        encrypted && !self.enabled
+    pub fn is_closed_by_default(self, network: &ClusterNetwork) -> bool {
+        network.encrypted && !self.enabled && network.labels.get(ENCRYPTED_LATER_LABEL).is_none()
     }
 
     /// Whether the containers that an engine starts in `network` get egress.
     pub fn allows(self, network: &ClusterNetwork) -> bool {
         ConnectivityOptions::from_labels(&network.labels)
-            .allows_engine_egress(self.is_closed_by_default(network.encrypted))
+            .allows_engine_egress(self.is_closed_by_default(network))
     }
 
     /// Whether this setting decides about the egress of `network`.

@@ -147,6 +147,16 @@ pub enum NetworkError {
     /// The node may not host endpoints of the network.
     #[error(transparent)]
     Attach(#[from] AttachPolicyError),
+    /// An edit would give the network invalid labels.
+    #[error("cannot change the network's labels: {0}")]
+    Labels(String),
+    /// The cluster refuses new unencrypted networks.
+    #[error(
+        "cannot create an unencrypted network, because this cluster requires \
+         encryption{REMEDY}add `--opt encrypted`, or run `overlay network require-encryption off` \
+         on a manager"
+    )]
+    EncryptionRequired,
 }
 
 /// Why an endpoint may not attach.
@@ -156,7 +166,7 @@ pub enum AttachPolicyError {
     /// endpoints.
     #[error(
         "network {network} is managed and not attachable{REMEDY}attach through the orchestrator \
-         that manages the network, or create the network with `--attachable`"
+         that manages the network, or run `overlay network update --attachable {network}`"
     )]
     Managed { network: NetworkName },
     /// The labels of the node or the endpoint do not satisfy a rule.
@@ -283,6 +293,12 @@ impl Networks {
         };
         self.networks.insert(vni, network);
         Ok(vni)
+    }
+
+    /// Replaces the network that has the same VNI with the result of a
+    /// [`NetworkEdit`](super::edit::NetworkEdit).
+    pub(crate) fn replace(&mut self, edited: ClusterNetwork) {
+        self.networks.insert(edited.vni, edited);
     }
 
     /// Validates everything in `request` except the VNI, and returns the validated subnets.

@@ -20,7 +20,7 @@ use crate::{
     member::{Availability, Contact, Role},
     member_list::{Admission, JoinCandidate},
     names::{Labels, NodeName},
-    network::networks::NetworkRequest,
+    network::{edit::NetworkEditCommand, networks::NetworkRequest},
     rows::log::RowWrite,
 };
 
@@ -185,6 +185,10 @@ pub enum Command {
 
     /// Writes or deletes rows. All state that was added in release 0.4 or later is stored in rows.
     WriteRows(RowWrite),
+
+    /// Changes the settings of a network. The leader writes this command only if all nodes run
+    /// release 0.7 or later.
+    EditNetwork(Box<NetworkEditCommand>),
 }
 
 impl Command {

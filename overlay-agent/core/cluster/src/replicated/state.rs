@@ -31,11 +31,11 @@ use crate::{
     names::{Labels, NodeName},
     network::{
         blocks::AddressBlocks,
-        networks::{ClusterNetwork, NetworkRequest, Networks},
+        networks::{ClusterNetwork, NetworkError, NetworkRequest, Networks},
     },
     rows::{
         RowSubject,
-        log::{self as rows, RowStore, Rows},
+        log::{self as rows, RowStore, RowWrite, Rows},
     },
 };
 
@@ -444,20 +444,32 @@ impl ClusterState {
                 Ok(self.record_change(LogChange::Settings))
             }
 
-            Command::WriteRows(write) => {
-                // Release 0.4 rejected this write, so a replay of its log must reject it too.
-                let added = write.added_to(self.rows());
-                if added > 0 && self.rows().len() + added > rows::SMALL_TABLE_ROWS {
-                    self.check_min_release(rows::LARGE_TABLES_RELEASE)?;
+            Command::WriteRows(write) => self.write_rows(write),
+            Command::EditNetwork(command) => {
+                let network = self.networks.get(command.vni)?;
+                if network.created != command.created {
+                    return Err(NetworkError::Unknown(command.vni).into());
                 }
-                let exists = subject_exists(&self.member_list, &self.networks);
-                let written = self.rows.write(self.revision + 1, write, exists);
-                for (key, node_readable) in written.map_err(RowWriteError::from)? {
-                    self.record_change(LogChange::Row { key, node_readable });
-                }
-                Ok(CommandOutcome::Done)
+                let edited = command.edit.apply(network)?;
+                self.write_rows(command.rows)?;
+                self.networks.replace(edited);
+                Ok(self.record_change(LogChange::Network(command.vni)))
             }
         }
+    }
+
+    fn write_rows(&mut self, write: RowWrite) -> Result<CommandOutcome, LogCommandError> {
+        // Release 0.4 rejected this write, so a replay of its log must reject it too.
+        let added = write.added_to(self.rows());
+        if added > 0 && self.rows().len() + added > rows::SMALL_TABLE_ROWS {
+            self.check_min_release(rows::LARGE_TABLES_RELEASE)?;
+        }
+        let exists = subject_exists(&self.member_list, &self.networks);
+        let written = self.rows.write(self.revision + 1, write, exists);
+        for (key, node_readable) in written.map_err(RowWriteError::from)? {
+            self.record_change(LogChange::Row { key, node_readable });
+        }
+        Ok(CommandOutcome::Done)
     }
 
     fn record_change(&mut self, change: LogChange) -> CommandOutcome {

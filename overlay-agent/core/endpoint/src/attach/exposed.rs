@@ -25,7 +25,7 @@ use crate::owned;
 pub enum ExposureError {
     #[error(
         "network {0} has no gateway, so it cannot be reached from hosts or through published \
-         ports{REMEDY}create the network with `--opt gateway`"
+         ports{REMEDY}run `overlay network update --opt gateway {0}` on a manager"
     )]
     NoGateway(String),
     #[error(

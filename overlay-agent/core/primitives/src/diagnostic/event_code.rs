@@ -11,6 +11,7 @@ super::code::codes! {
         NODE_REMOVED = "node_removed", Node, "A node left the cluster, or was removed or evicted.";
         SELF_REMOVED = "self_removed", Node, "The managers removed or evicted this node from the cluster.";
         NETWORK_CREATED = "network_created", Subjects, "A network was created.";
+        NETWORK_UPDATED = "network_updated", Subjects, "The settings of a network were changed.";
         NETWORK_REMOVED = "network_removed", Subjects, "A network was removed.";
         ENDPOINT_ATTACHED = "endpoint_attached", Subjects, "A container interface (endpoint) on this node was attached to a network.";
         ENDPOINT_DETACHED = "endpoint_detached", Subjects, "A container interface (endpoint) on this node was detached from a network.";

@@ -37,7 +37,7 @@ impl ClusterView {
         let mut changed = Vec::new();
         match &mut update {
             ViewUpdate::Full(view) => {
-                view.inherit_evictions(self);
+                view.inherit_irreversible(self);
                 view.inherit_positions(self);
             }
             ViewUpdate::Delta(delta) => {
@@ -116,9 +116,10 @@ impl ClusterView {
         receipt.position
     }
 
-    /// Takes over the evictions that the view `previous` has seen, and removes those nodes from this
-    /// view. Every view that replaces another one must do this.
-    pub fn inherit_evictions(&mut self, previous: &Self) {
+    /// Takes over the changes that no restore may undo: the encryption of networks, and the evictions
+    /// that the view `previous` has seen. Every view that replaces another one must do this.
+    pub fn inherit_irreversible(&mut self, previous: &Self) {
+        self.inherit_encryption(previous);
         for (node, key, row) in previous.rows_by_node::<EvictionNotice>() {
             // An old copy of the state is more likely to know the signer of the earlier notice.
             self.rows.insert(key.clone(), row.clone());

@@ -1,0 +1,167 @@
+//! How far a network is encrypted on a node, and the setting that refuses new unencrypted networks.
+
+use overlay_ebpf::abi::Vni;
+use overlay_primitives::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::{change::NetworkChange, networks::ClusterNetwork};
+use crate::{
+    replicated::view::ClusterView,
+    rows::{
+        ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,
+        log::{self, Row, RowWrite, Rows},
+    },
+};
+
+/// The states through which a node takes a network when its encryption is turned on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EncryptionStage {
+    #[default]
+    Off,
+    /// The node sends cleartext, and also accepts ESP.
+    Accepting,
+    /// The node sends ESP, and also accepts cleartext.
+    Sending,
+    On,
+}
+
+impl EncryptionStage {
+    pub const fn sends_esp(self) -> bool {
+        matches!(self, Self::Sending | Self::On)
+    }
+
+    /// Whether the node accepts both cleartext and ESP.
+    pub const fn is_mixed(self) -> bool {
+        matches!(self, Self::Accepting | Self::Sending)
+    }
+}
+
+/// The row that a node puts into its own view if the managers have lost a network's encryption. Its
+/// name is the VNI.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SeenEncryption {
+    stage: EncryptionStage,
+    /// The network's creation time. The row does not apply to a later network with the same VNI.
+    created: Option<Timestamp>,
+}
+
+impl RowValue for SeenEncryption {
+    const KIND: &'static str = "seen_encryption";
+}
+
+impl SeenEncryption {
+    fn key(network: Vni) -> RowKey {
+        RowKey::new::<Self>(RowSubject::Cluster, &network.to_string())
+    }
+
+    fn of(view: &ClusterView, network: &ClusterNetwork) -> Option<Self> {
+        let seen: Self = view.rows.get(&Self::key(network.vni))?.fields.read();
+        (Some(network.created) <= seen.created).then_some(seen)
+    }
+}
+
+impl ClusterView {
+    /// Returns the stage of a network on this node. An unknown network has the stage `Off`.
+    pub fn encryption(&self, network: Vni) -> EncryptionStage {
+        match self.networks.get(&network) {
+            Some(network) if network.encrypted => EncryptionStage::On,
+            Some(network) => {
+                let seen = SeenEncryption::of(self, network).unwrap_or_default();
+                let change = NetworkChange::from_rows(&self.rows, network.vni);
+                change.stage().max(seen.stage)
+            }
+            None => EncryptionStage::Off,
+        }
+    }
+
+    /// Whether this node encrypts a network that the managers neither list as encrypted nor are
+    /// encrypting.
+    pub fn has_lost_encryption(&self, network: &ClusterNetwork) -> bool {
+        !network.encrypted
+            && SeenEncryption::of(self, network).is_some()
+            && !NetworkChange::from_rows(&self.rows, network.vni).is_encrypting()
+    }
+
+    /// Keeps encrypting the networks that the view `previous` encrypts, even if this view comes from
+    /// an older backup.
+    pub(crate) fn inherit_encryption(&mut self, previous: &Self) {
+        for old in previous.networks.values() {
+            let stage = previous.encryption(old.vni);
+            let seen = SeenEncryption::of(previous, old).and_then(|it| it.created);
+            let created = seen.unwrap_or(old.created);
+            let is_reverted = (self.networks.get(&old.vni)).is_some_and(|it| it.created <= created)
+                && self.encryption(old.vni) < stage;
+            if stage.sends_esp() && is_reverted {
+                let created = Some(created);
+                let row = Row {
+                    version: 0,
+                    readers: RowReaders::Nodes,
+                    fields: RowFields::from_value(&SeenEncryption { stage, created }),
+                };
+                self.rows.insert(SeenEncryption::key(old.vni), row);
+            }
+        }
+    }
+}
+
+/// The cluster's setting that refuses new unencrypted networks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EncryptionRequirement {
+    pub enabled: bool,
+}
+
+impl RowValue for EncryptionRequirement {
+    const KIND: &'static str = "require_encryption";
+}
+
+impl ManagerRowValue for EncryptionRequirement {
+    const READERS: RowReaders = RowReaders::Nodes;
+}
+
+impl EncryptionRequirement {
+    pub fn from_rows(rows: &Rows) -> Self {
+        log::read(rows, RowSubject::Cluster, "")
+    }
+
+    pub fn to_row_write(self, rows: &Rows) -> RowWrite {
+        RowWrite::set(rows, RowSubject::Cluster, "", &self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::testing::{self, BLUE};
+
+    fn view_with(encrypted: bool, age_seconds: u64) -> ClusterView {
+        let (mut view, mut network) = (testing::view(), testing::network(BLUE, encrypted));
+        network.created = testing::TIME.saturating_add(Duration::from_secs(100 - age_seconds));
+        view.networks.insert(network.vni, network);
+        view
+    }
+
+    #[test]
+    fn only_a_later_network_with_the_same_vni_may_be_unencrypted() {
+        let vni = testing::vni(BLUE);
+        for (age, expected) in [
+            (50, EncryptionStage::On),
+            (60, EncryptionStage::On),
+            (40, EncryptionStage::Off),
+        ] {
+            let mut previous = view_with(true, 50);
+            // The second round is a repeated restore of the same backup.
+            for _ in 0..2 {
+                let mut view = view_with(false, age);
+                view.inherit_irreversible(&previous);
+                assert_eq!(view.encryption(vni), expected, "{age}");
+                assert_eq!(view.has_lost_encryption(&view.networks[&vni]), age != 40);
+                previous = view;
+            }
+        }
+    }
+}
