@@ -228,7 +228,7 @@ impl UnderlayScope {
                 chained().any(|it| it.egress_limit),
             ],
             vteps: desired.node.vteps.clone(),
-            encrypted: desired.networks.values().any(|network| network.encrypted),
+            encrypted: desired.needs_ipsec(),
             has_local_addresses: desired.needs_local_addresses(),
             forwarded: desired.routing.forwarded_families(),
             connected: desired.routing.gateway_families(),
@@ -630,7 +630,7 @@ impl Reconciler {
             && self
                 .known_objects()
                 .is_some_and(|it| it.policies.is_empty())
-            && desired.networks.values().any(|network| network.encrypted);
+            && desired.needs_ipsec();
         let mut interruptible = InterruptibleKernel {
             host: &mut self.host,
             scope,

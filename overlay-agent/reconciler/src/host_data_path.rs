@@ -45,6 +45,7 @@ use super::{
     desired_saver::{self, DesiredSaver},
     installed_sas::{self, InstalledSas},
     map_usage::map_usage,
+    network_stages,
     pass_times::PassTimes,
 };
 
@@ -76,6 +77,8 @@ pub struct HostDataPath {
     problem: Option<Message>,
     /// The networks whose traffic this host drops after the last pass, each with the reason.
     closed: BTreeMap<Vni, Message>,
+    /// See [`ApplyOutcome::blocked_changes`].
+    blocked_changes: BTreeMap<Vni, String>,
     /// The namespace for the probe endpoints, or `None` if probing was disabled because they could
     /// not be created.
     probes: Option<ProbeNetns>,
@@ -118,6 +121,7 @@ impl HostDataPath {
             installed_paths: InstalledPaths::default(),
             problem: None,
             closed: BTreeMap::new(),
+            blocked_changes: BTreeMap::new(),
             measured_mtus: probes.measured_mtus(),
             has_new_mtus: false,
             probes: Some(probes),
@@ -352,6 +356,7 @@ impl HostDataPath {
                 _ => None,
             });
             self.closed = closed.collect();
+            self.blocked_changes = network_stages::blocked_changes(&report.problems);
         }
         let Some(reconciler) = &self.reconciler else {
             return ApplyOutcome::default();
@@ -377,6 +382,10 @@ impl HostDataPath {
             missing_netns: reconciler.endpoints_without_netns().clone(),
             moved: reconciler.moved_endpoints().clone(),
             closed: self.closed.clone(),
+            stages: (reconciler.known_objects())
+                .filter(|_| self.problem.is_none())
+                .map(network_stages::installed),
+            blocked_changes: self.blocked_changes.clone(),
             paths: self.installed_paths.mtus.clone(),
             path_routes: self.installed_paths.routes.clone(),
             spans_sites: desired.spans_sites,

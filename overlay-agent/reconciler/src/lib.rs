@@ -10,6 +10,7 @@ pub mod host_data_path;
 pub mod installed_sas;
 pub mod kernel_report;
 pub mod map_usage;
+mod network_stages;
 pub mod pass_times;
 #[cfg(test)]
 mod tests;
@@ -23,9 +24,12 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use overlay_cluster::key::{
-    rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
-    sas::InstalledSa,
+use overlay_cluster::{
+    key::{
+        rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
+        sas::InstalledSa,
+    },
+    network::encryption::EncryptionStage,
 };
 use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
@@ -85,6 +89,10 @@ pub struct ApplyOutcome {
     pub moved: BTreeMap<String, u32>,
     /// The networks whose traffic this host drops, each with the reason.
     pub closed: BTreeMap<Vni, Message>,
+    /// The stage of each open network. `None` if the kernel's state is unknown or outdated.
+    pub stages: Option<BTreeMap<Vni, EncryptionStage>>,
+    /// The networks that a pending change would close, each with the reason.
+    pub blocked_changes: BTreeMap<Vni, String>,
     /// The paths to peers that can be probed, each with the MTU of the containers that use it.
     pub paths: SharedMap<PathId, u32>,
     /// The route of each path in `paths`.

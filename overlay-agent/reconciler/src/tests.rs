@@ -100,6 +100,8 @@ fn desired(peers: u8) -> DataPlane {
         replicate: false,
         mtu: None,
         mtu_at_most: None,
+        mixed: false,
+        proposed: None,
         subnets: Vec::new(),
     };
     let peer = |number: u8| Peer {

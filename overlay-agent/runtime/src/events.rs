@@ -61,6 +61,9 @@ pub enum NodeEventKind {
     NetworkCreated {
         name: String,
     },
+    NetworkUpdated {
+        name: String,
+    },
     NetworkRemoved {
         name: String,
         /// Whether the network had constraints on the nodes that may host it. Constraints hide a
@@ -186,6 +189,7 @@ impl NodeEventKind {
             Self::NodeRemoved { .. } => "node-gone",
             Self::Evicted { .. } => "evicted",
             Self::NetworkCreated { .. } => "network-created",
+            Self::NetworkUpdated { .. } => "network-updated",
             Self::NetworkRemoved { .. } => "network-removed",
             Self::Service { .. } => "service",
             Self::Backend(_) => "backend",
@@ -225,6 +229,7 @@ impl fmt::Display for NodeEventKind {
                 write!(f, "this node is no longer a cluster member: {reason}")
             }
             Self::NetworkCreated { name } => write!(f, "network {name} created"),
+            Self::NetworkUpdated { name } => write!(f, "network {name} updated"),
             Self::NetworkRemoved { name, .. } => write!(f, "network {name} removed"),
             Self::Service {
                 action,
@@ -354,6 +359,9 @@ pub fn view_events(before: &ClusterView, now: &ClusterView) -> Vec<NodeEventKind
         if before.is_none() {
             let name = network.name.to_string();
             out.push(NodeEventKind::NetworkCreated { name });
+        } else if before.is_some_and(|old| old.created == network.created && old != network) {
+            let name = network.name.to_string();
+            out.push(NodeEventKind::NetworkUpdated { name });
         }
     }
     for network in before.networks.values().filter(is_named) {

@@ -27,6 +27,7 @@
 //! | [`freshness`] | Determines whether this node's copy of the cluster state may be outdated |
 //! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
 //! | [`node_files`], [`restored`] | Persist state for the next start, and restore it |
+//! | [`network_changes`] | Reports this node's progress in the changes of networks, and drives them on the leader |
 //! | [`handover`] | Keeps secrets in memory while the node restarts within the agent |
 //! | [`probing`] | Probes the data path to each peer |
 //! | [`overview_fanout`] | Sends overview requests to all other nodes |
@@ -66,6 +67,7 @@ mod lockout;
 mod lookups;
 mod machine;
 mod manager;
+mod network_changes;
 mod node_files;
 mod node_tls;
 mod operations;

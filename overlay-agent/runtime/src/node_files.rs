@@ -13,8 +13,10 @@ use std::{
 };
 
 use overlay_cluster::replicated::view::{ClusterView, ViewVersion};
+use overlay_cluster::{network::change::NetworkChange, rows::RowValue as _};
 use overlay_dataplane::{desired::LocalEndpoint, path_mtu::MeasuredMtus};
 use overlay_endpoint::attach::reservation::Reservation;
+use overlay_node::network_change::LocalChanges;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_storage::{
     StateError, applied_policies, endpoints, membership::MembershipFiles, readiness,
@@ -141,6 +143,13 @@ impl NodeFiles {
     }
 }
 
+/// Whether `view` must be written immediately, so that an eviction or the change of a network survives
+/// a crash.
+fn is_urgent(saved: &ClusterView, view: &ClusterView) -> bool {
+    saved.peers.diff(&view.peers).any(|it| it.new.is_none())
+        || (saved.rows.diff(&view.rows)).any(|it| it.key.kind == NetworkChange::KIND)
+}
+
 /// Writes the state machine's persistent state to the [`NodeFiles`], on blocking threads.
 pub(super) struct StateWriter {
     pub files: NodeFiles,
@@ -195,6 +204,8 @@ impl StateWriter {
             if view.peers.contains_key(&view.node) {
                 writer.write_routes()?;
                 writer.files.save_view_or_changes(&view)?;
+                (writer.machine)
+                    .update(|it, now, rng| LocalChanges(it).handle_stored_view(&view, now, rng));
                 // A new view can end reservations, because deleting a network releases its
                 // addresses.
                 writer.write_reservations()?;
@@ -223,7 +234,7 @@ impl StateWriter {
     /// Calls [`Self::persist_state`] whenever the view, the generation or a route changes.
     pub(super) async fn persist_on_change(self: Arc<Self>) {
         let mut views = self.machine.subscribe_views();
-        let mut peers = self.machine.view().peers.clone();
+        let mut saved = self.machine.view();
         loop {
             let failure = self
                 .reporter
@@ -234,16 +245,14 @@ impl StateWriter {
                     if changed.is_err() {
                         return;
                     }
-                    // An eviction is written immediately, so that it survives a crash.
-                    let removal =
-                        views.wait_for(|view| peers.diff(&view.peers).any(|it| it.new.is_none()));
-                    let _is_removed = timeout(PERSIST_DELAY, removal).await.is_ok();
+                    let urgent = views.wait_for(|view| is_urgent(&saved, view));
+                    let _is_urgent = timeout(PERSIST_DELAY, urgent).await.is_ok();
                 }
                 () = self.queues.generation_changed.notified() => {}
                 () = self.queues.evicted.notified() => {}
                 () = self.queues.routes_changed.notified() => sleep(ROUTES_PERSIST_DELAY).await,
             }
-            peers = views.borrow_and_update().peers.clone();
+            saved = views.borrow_and_update().clone();
             self.persist_state().await;
         }
     }

@@ -24,6 +24,7 @@ mod log;
 mod losses;
 mod managers;
 mod measure;
+mod network_changes;
 mod relocation;
 mod report;
 mod resume;

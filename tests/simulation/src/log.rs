@@ -222,10 +222,12 @@ impl Simulation {
             }
         }
         self.managers.compact(|id| managers.contains(id));
-        if let Some(leader) = self.elect_leader()
-            && let Some(step) = self.next_rotation_step(leader)
-        {
-            self.apply_rotation_step(step);
+        self.report_changes();
+        if let Some(leader) = self.elect_leader() {
+            if let Some(step) = self.next_rotation_step(leader) {
+                self.apply_rotation_step(step);
+            }
+            self.drive_changes(leader);
         }
     }
 

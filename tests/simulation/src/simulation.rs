@@ -47,6 +47,7 @@ use crate::{
     leases::{PendingAllocation, PendingHandover},
     log::TICK_INTERVAL,
     managers::{Managers, ProposalError},
+    network_changes::NetworkChanges,
     relocation::{ADDRESS_POLL_INTERVAL, HostHistory},
 };
 
@@ -191,6 +192,7 @@ pub struct Simulation {
     /// The sites and their routers, if the cluster has any.
     pub internet: Option<Internet>,
     pub managers: Managers,
+    pub changes: NetworkChanges,
     pub lost: Vec<LostPacket>,
     /// Number of packet losses while an agent was down, partitioned or still recovering. These
     /// losses are tolerated.
@@ -286,6 +288,7 @@ impl Simulation {
             skipped: Duration::ZERO,
             conditions,
             managers: Managers::bootstrap(first.id, START_TIME, genesis),
+            changes: NetworkChanges::default(),
             hosts: vec![first],
             internet: None,
             lost: Vec::new(),

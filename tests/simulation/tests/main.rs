@@ -4,6 +4,7 @@
 mod addresses;
 mod catch_up;
 mod chaos;
+mod encryption;
 mod gossip;
 mod hostile;
 mod kept_sas;

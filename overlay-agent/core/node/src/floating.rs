@@ -167,7 +167,10 @@ fn claim_path(view: &ClusterView, claim: &FloatingClaim) -> Option<PathId> {
     let peer = view.peers.get(&claim.node);
     Some(PathId {
         peer: peer.filter(|_| claim.node != view.node)?.index,
-        kind: PathKind::from_encrypted(view.networks.get(&claim.vni)?.encrypted),
+        kind: PathKind::from_encrypted(
+            view.encryption(view.networks.get(&claim.vni)?.vni)
+                .sends_esp(),
+        ),
     })
 }
 

@@ -13,6 +13,7 @@
 //! | `local_endpoints`, `remote_endpoints`, `attaching` | The endpoints of this node and of the others |
 //! | `services`, `ingress`, `floating` | Service backends, published ports and floating addresses |
 //! | `policies` | Network policies and the identities that they select |
+//! | `network_change` | The pending changes of networks, and this node's reports about them |
 //! | `plan` | The peers that share a network with this node, and the last data plane |
 #![forbid(unsafe_code)]
 
@@ -29,6 +30,7 @@ mod ingress;
 mod keys;
 mod local_endpoints;
 mod machine;
+pub mod network_change;
 mod network_use;
 pub mod plan;
 mod policies;

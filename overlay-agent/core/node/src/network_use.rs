@@ -59,13 +59,14 @@ impl EndpointLookup<'_> {
     /// [keep their network](Self::keeps_network). Unlike the accepted endpoints, they include the
     /// networks outside this node's view.
     pub fn known_endpoints_of(self, owner: NodeId) -> Vec<EndpointRecord> {
-        let announced = self.shared.endpoints_of(owner);
-        let endpoints = self
-            .remote
-            .restored_endpoints(self.shared, owner)
-            .cloned()
-            .chain(announced);
+        let endpoints = self.all_endpoints_of(owner);
         let endpoints = endpoints.filter(|it| self.keeps_network(owner, it));
         endpoints.collect()
+    }
+
+    /// Like [`Self::known_endpoints_of`], but includes every gateway.
+    pub(crate) fn all_endpoints_of(self, owner: NodeId) -> impl Iterator<Item = EndpointRecord> {
+        let restored = self.remote.restored_endpoints(self.shared, owner);
+        restored.cloned().chain(self.shared.endpoints_of(owner))
     }
 }

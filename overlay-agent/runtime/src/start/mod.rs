@@ -164,7 +164,7 @@ impl NodeRuntime {
         let mut is_confirmed = true;
         if let Some(mut first) = manager.bootstrap_or_restore(start, view).await? {
             // The view from the new Raft log is newer than the stored view.
-            first.inherit_evictions(view);
+            first.inherit_irreversible(view);
             *view = first;
         } else {
             let own = view.peers.get(&view.node);

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 use crate::{
     NodeRuntime, action_queues::ActionQueues, calls::PeerCallQueue, drains::prune_drains,
     drops::emit_drop_events, evidence, floating, gossip_sockets::GossipSockets, key_safety,
-    key_sync, machine::SharedMachine, overview_fanout::OverviewFanout, readiness::ReadinessChecker,
-    routes,
+    key_sync, machine::SharedMachine, network_changes, overview_fanout::OverviewFanout,
+    readiness::ReadinessChecker, routes,
 };
 
 /// Number of worker tasks that send queued calls to peers. Each worker serves one peer at a time.
@@ -73,6 +73,15 @@ impl NodeRuntime {
         self.spawn(self.backends.clone().watch_backends());
         self.spawn(self.backends.clone().prune_counters());
         self.spawn(prune_drains(
+            self.machine.clone(),
+            self.manager.clone(),
+            self.upstream.clone(),
+        ));
+        self.spawn(network_changes::report_progress(
+            self.machine.clone(),
+            self.probing.clone(),
+        ));
+        self.spawn(network_changes::drive_changes(
             self.machine.clone(),
             self.manager.clone(),
             self.upstream.clone(),

@@ -19,6 +19,8 @@ pub fn data_plane(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
         replicate: false,
         mtu: None,
         mtu_at_most: None,
+        mixed: false,
+        proposed: None,
         subnets: Vec::new(),
     };
     let peers = (2..peers + 2).map(|number| {

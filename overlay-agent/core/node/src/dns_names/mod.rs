@@ -60,7 +60,6 @@ pub struct DnsNames {
     cluster: ClusterNames,
     /// The policies that decide whose queries are forwarded.
     policies: PolicySet,
-    egress: EgressSetting,
     /// Whether names from other nodes may still be missing. While this is set, the DNS server must
     /// not respond that a name does not exist.
     pub incomplete: bool,
@@ -72,6 +71,7 @@ struct NetworkZone {
     name: String,
     subnets: Vec<IpNet>,
     is_encrypted: bool,
+    is_closed_by_default: bool,
     is_orchestrated: bool,
     connectivity: ConnectivityOptions,
     by_name: BTreeMap<String, NameAddresses>,
@@ -172,7 +172,6 @@ impl DnsNames {
                 is_client_migrating: false,
             },
             policies: machine.policy_set().clone(),
-            egress: EgressSetting::from_rows(&view.rows),
             incomplete: !machine.is_synced(),
         }
     }
@@ -206,7 +205,7 @@ impl DnsNames {
                 vni,
                 subnets: &zone.subnets,
                 connectivity: zone.connectivity,
-                is_closed_by_default: self.egress.is_closed_by_default(zone.is_encrypted),
+                is_closed_by_default: zone.is_closed_by_default,
                 has_embedded_dns,
                 identity: identity.map(|it| &**it),
             })
@@ -349,7 +348,9 @@ fn local_zones<'a>(
         let subnets = network.subnets.values().map(|subnet| subnet.net());
         names.add_network(network.vni, network.name.as_str(), subnets);
         let zone = names.0.networks.entry(network.vni).or_default();
-        zone.is_encrypted = network.encrypted;
+        zone.is_encrypted = view.encryption(network.vni).sends_esp();
+        zone.is_closed_by_default =
+            EgressSetting::from_rows(&view.rows).is_closed_by_default(network);
         zone.is_orchestrated = is_orchestrated(network);
         zone.connectivity = ConnectivityOptions::from_labels(&network.labels);
     }

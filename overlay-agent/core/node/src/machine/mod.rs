@@ -33,6 +33,7 @@ use crate::{
     ingress::HostPorts,
     keys::Keys,
     local_endpoints::OwnEndpoints,
+    network_change::ChangeTracker,
     plan::{self, HostSettings, PeerTopology, Planner},
     policies::PolicyTracker,
     remote_endpoints::RemoteEndpoints,
@@ -86,19 +87,20 @@ pub struct NodeMachine {
     pub(crate) policies: PolicyTracker,
     pub(crate) topology: PeerTopology,
     pub(crate) planner: Planner,
-    outdated: Outdated,
+    pub(crate) changes: ChangeTracker,
+    pub(crate) outdated: Outdated,
     actions: Vec<NodeAction>,
 }
 
 /// The derived state that the next recomputation must update.
-struct Outdated {
+pub(crate) struct Outdated {
     /// Whether the nodes that share a network with this one may have changed.
     topology: bool,
     /// Whether the key rotation needs a new cluster view, because the shared networks or the key
     /// epochs may have changed.
     pairs: bool,
     /// Whether the data plane may have changed.
-    plan: bool,
+    pub plan: bool,
 }
 
 impl NodeMachine {
@@ -159,6 +161,7 @@ impl NodeMachine {
         services.backends.sync_with_view(&view);
         local.endpoints.set_service_index(services.backends.index());
         Ok(Self {
+            changes: ChangeTracker::new(&view),
             routes: PeerRoutes::new(traversal, plan::local_node(own), now),
             shared: SharedState {
                 gossip: Gossip::new(now, gossip, members.clone()),

@@ -117,8 +117,10 @@ impl NodeMachine {
             let data_plane = data_plane.unwrap_or_else(|| self.closed_data_plane());
             self.actions
                 .retain(|action| !matches!(action, NodeAction::Apply { .. }));
+            let attempt = self.keys.sas.start_attempt();
+            self.changes.on_attempt(attempt);
             self.actions.push(NodeAction::Apply {
-                attempt: self.keys.sas.start_attempt(),
+                attempt,
                 data_plane: Box::new(data_plane),
             });
         }
@@ -167,6 +169,7 @@ impl NodeMachine {
             .planner
             .data_plane(view, node, &self.host, local, &self.topology);
         let mut data_plane = planned.ok()?;
+        self.changes.adjust(view, &mut data_plane);
         data_plane
             .node
             .vteps

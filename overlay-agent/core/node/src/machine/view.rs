@@ -1,7 +1,9 @@
 //! Applies changes of the cluster view to gossip, the endpoints and the services.
 
+use std::collections::BTreeSet;
+
 use overlay_cluster::{
-    network::floating::FloatingAttributes,
+    network::{change::NetworkChange, encryption::SeenEncryption, floating::FloatingAttributes},
     replicated::view::{ViewUpdate, ViewUpdateError},
     rows::RowValue as _,
 };
@@ -36,7 +38,8 @@ impl NodeMachine {
         } else if !leases.ptr_eq(&self.shared.view.leases) {
             self.local.endpoints.sync_with_view(&self.shared.view, now);
         }
-        if networks.is_some_and(|networks| networks != self.shared.view.networks) {
+        let networks_changed = networks.is_some_and(|it| it != self.shared.view.networks);
+        if networks_changed {
             self.remote.request_validation(&self.shared.view);
         }
         if rows_changed && self.services.backends.sync_with_view(&self.shared.view) {
@@ -50,9 +53,18 @@ impl NodeMachine {
         if rows_changed {
             self.routes.sync_relays(&self.shared, now);
         }
-        let floating_changed =
-            (rows.diff(&self.shared.view.rows)).any(|it| it.key.kind == FloatingAttributes::KIND);
-        if floating_changed && self.floating.claims.sync_with_rows(&self.shared.view.rows) {
+        let kinds =
+            BTreeSet::from_iter((rows.diff(&self.shared.view.rows)).map(|it| it.key.kind.clone()));
+        if networks_changed
+            || kinds.contains(NetworkChange::KIND)
+            || kinds.contains(SeenEncryption::KIND)
+        {
+            self.changes.sync_with_view(&self.shared.view);
+            self.outdated.topology = true;
+        }
+        if kinds.contains(FloatingAttributes::KIND)
+            && self.floating.claims.sync_with_rows(&self.shared.view.rows)
+        {
             self.remote.request_validation(&self.shared.view);
         }
         self.keys.sync_epochs(&mut self.shared);

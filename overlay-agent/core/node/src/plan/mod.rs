@@ -25,7 +25,9 @@ use overlay_cluster::{
     id::NodeId,
     key::{DEFAULT_MAX_AGE, rotation::PeerSas},
     log::settings::{ClusterSettings, MtuPolicy},
-    network::{connectivity::LINK_MTU_LABEL, networks::ClusterNetwork},
+    network::{
+        connectivity::LINK_MTU_LABEL, encryption::EncryptionStage, networks::ClusterNetwork,
+    },
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::desired::{
@@ -132,7 +134,10 @@ impl Planner {
             node: node.clone(),
             settings: data_plane_settings(&view.settings, host),
             networks: networks
-                .map(|vni| (vni, desired_network(&view.networks[&vni], &view.settings)))
+                .map(|vni| {
+                    let (network, stage) = (&view.networks[&vni], view.encryption(vni));
+                    (vni, desired_network(network, stage, &view.settings))
+                })
                 .collect(),
             peers: self.peers.peers.clone(),
             relay_links: topology.relay_links().clone(),
@@ -167,24 +172,31 @@ pub fn local_node_at(node: &ViewPeer, private: Option<SocketAddr>) -> desired::L
     }
 }
 
-fn desired_network(
+pub(crate) fn desired_network(
     network: &ClusterNetwork,
+    stage: EncryptionStage,
     settings: &ClusterSettings,
 ) -> desired::DesiredNetwork {
     desired::DesiredNetwork {
         name: network.name.to_string(),
         vni: network.vni,
-        encrypted: network.encrypted,
+        encrypted: stage.sends_esp(),
+        mixed: stage.is_mixed(),
         replicate: network.replicate,
         mtu: network.mtu,
-        mtu_at_most: derived_mtu_limit(network, settings),
+        mtu_at_most: derived_mtu_limit(network, stage.sends_esp(), settings),
         subnets: network.subnets.values().map(|it| it.net()).collect(),
+        proposed: None,
     }
 }
 
 /// Returns the limit for the derived MTU. A network with a manual MTU has a limit only if that MTU
 /// may describe the underlay.
-fn derived_mtu_limit(network: &ClusterNetwork, settings: &ClusterSettings) -> Option<u32> {
+fn derived_mtu_limit(
+    network: &ClusterNetwork,
+    encrypted: bool,
+    settings: &ClusterSettings,
+) -> Option<u32> {
     let of_cluster = match settings.mtu {
         MtuPolicy::Derived => None,
         MtuPolicy::AtMost(mtu) => Some(mtu),
@@ -193,7 +205,7 @@ fn derived_mtu_limit(network: &ClusterNetwork, settings: &ClusterSettings) -> Op
         return of_cluster;
     };
     network.labels.get(LINK_MTU_LABEL)?;
-    let carrier = Encapsulation::new(network.encrypted, settings.esp_in_udp_port.unwrap_or(0));
+    let carrier = Encapsulation::new(encrypted, settings.esp_in_udp_port.unwrap_or(0));
     // The derived MTU itself accounts for the longer header of an IPv6 path.
     let limit = inner_mtu(manual, Family::V4, carrier)?;
     Some(of_cluster.map_or(limit, |it| it.min(limit)))

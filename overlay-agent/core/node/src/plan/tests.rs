@@ -522,8 +522,11 @@ fn manual_mtu_has_a_fallback_only_if_it_may_describe_the_underlay() {
             esp_in_udp_port: None,
             ..view.settings.clone()
         };
-        assert_eq!(derived_mtu_limit(&network, &settings), None);
+        assert_eq!(derived_mtu_limit(&network, encrypted, &settings), None);
         network.labels = labels.clone();
-        assert_eq!(derived_mtu_limit(&network, &settings), Some(expected));
+        assert_eq!(
+            derived_mtu_limit(&network, encrypted, &settings),
+            Some(expected)
+        );
     }
 }

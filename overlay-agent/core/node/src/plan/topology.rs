@@ -10,6 +10,7 @@ use overlay_cluster::{
     key::rotation::RotationMember,
     member::Vteps,
     names::NodeName,
+    network::encryption::EncryptionStage,
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::{
@@ -39,7 +40,7 @@ pub struct TopologyPeer {
     /// Whether a [`PeerRoute`] determines `vtep`, instead of the member list alone.
     pub has_route: bool,
     pub networks: BTreeSet<Vni>,
-    /// Whether any of `networks` is encrypted.
+    /// Whether any of `networks` sends or accepts ESP.
     pub is_encrypted: bool,
 }
 
@@ -71,8 +72,8 @@ pub struct PeerTopology {
 struct Inputs {
     /// This node's VTEPs.
     vteps: Vteps,
-    /// Whether each network with a local endpoint is encrypted. Empty if this node is not a member.
-    hosted: BTreeMap<Vni, bool>,
+    /// The stage of each network with a local endpoint. Empty if this node is not a member.
+    hosted: BTreeMap<Vni, EncryptionStage>,
     members: SharedMap<NodeId, ViewPeer>,
     routes: SharedMap<NodeId, PeerRoute>,
     endpoints: OwnerLists<EndpointRecord>,
@@ -83,6 +84,12 @@ struct Inputs {
 }
 
 impl Inputs {
+    /// Whether a hosted network needs the paths of this kind.
+    fn uses(&self, network: &Vni, kind: PathKind) -> bool {
+        let stage = self.hosted[network];
+        stage.is_mixed() || PathKind::from_encrypted(stage.sends_esp()) == kind
+    }
+
     /// Returns the entry of `node` in the topology, and its sorted endpoints.
     fn derive(&self, node: NodeId) -> Option<(PeerIndex, TopologyPeer, Vec<RemoteEndpoint>)> {
         let member = self.members.get(&node)?;
@@ -120,7 +127,9 @@ impl Inputs {
             vtep,
             udp,
             has_route: route.is_some() || relayed.is_some(),
-            is_encrypted: networks.iter().any(|vni| self.hosted[vni]),
+            is_encrypted: networks
+                .iter()
+                .any(|vni| self.uses(vni, PathKind::Encrypted)),
             networks,
         };
         Some((member.index, peer, endpoints.collect()))
@@ -216,7 +225,8 @@ impl PeerTopology {
         let own = view.peers.get(&view.node);
         let local = local.into_iter();
         let local = local.filter(|it| own.is_some() && has_network(view, it));
-        let hosted = local.map(|it| (it.vni, view.networks[&it.vni].encrypted));
+        let hosted = BTreeSet::from_iter(local.map(|it| it.vni)).into_iter();
+        let hosted = hosted.map(|vni| (vni, view.encryption(vni)));
         let new = Inputs {
             vteps: match self.private {
                 Some(private) => [private.ip()].into_iter().collect(),
@@ -310,8 +320,7 @@ impl PeerTopology {
     pub fn networks_on(&self, path: PathId) -> Vec<Vni> {
         let peer = self.peers.get(&path.peer);
         let networks = peer.into_iter().flat_map(|peer| &peer.networks);
-        let uses_path =
-            |vni: &&Vni| PathKind::from_encrypted(self.inputs.hosted[*vni]) == path.kind;
+        let uses_path = |vni: &&Vni| self.inputs.uses(vni, path.kind);
         networks.filter(uses_path).copied().collect()
     }
 
@@ -321,7 +330,7 @@ impl PeerTopology {
         let peer = member.and_then(|member| self.peers.get(&member.index));
         let networks = peer.into_iter().flat_map(|peer| &peer.networks);
         networks
-            .map(|vni| PathKind::from_encrypted(self.inputs.hosted[vni]))
+            .map(|vni| PathKind::from_encrypted(self.inputs.hosted[vni].sends_esp()))
             .collect()
     }
 }

@@ -1,0 +1,37 @@
+//! Derives from a pass how far the kernel has followed the changes of networks.
+
+use std::collections::BTreeMap;
+
+use overlay_cluster::network::encryption::EncryptionStage;
+use overlay_dataplane::{
+    objects::Objects,
+    problem::{Problem, ProblemSubject},
+};
+use overlay_ebpf::abi::{NetworkFlags, Vni};
+use overlay_primitives::diagnostic::ProblemCode;
+
+/// Returns the stage of each open network.
+pub fn installed(objects: &Objects) -> BTreeMap<Vni, EncryptionStage> {
+    let stages = objects.maps.networks.iter().filter_map(|(key, network)| {
+        let has = |flag| network.flags & flag != 0;
+        let stage = match (has(NetworkFlags::ENCRYPTED), has(NetworkFlags::MIXED)) {
+            (false, false) => EncryptionStage::Off,
+            (false, true) => EncryptionStage::Accepting,
+            (true, true) => EncryptionStage::Sending,
+            (true, false) => EncryptionStage::On,
+        };
+        Some((Vni::new(key.vni).ok()?, stage))
+    });
+    stages.collect()
+}
+
+/// Returns an obstacle and its remedy for each network that a pending change would close.
+pub fn blocked_changes(problems: &[Problem]) -> BTreeMap<Vni, String> {
+    let blocked = problems.iter().rev().filter_map(|it| match it.subject {
+        ProblemSubject::Network(vni, _) if it.code == ProblemCode::NETWORK_CHANGE_BLOCKED => {
+            Some((vni, format!("{}; {}", it.reason, it.remedy)))
+        }
+        _ => None,
+    });
+    blocked.collect()
+}
