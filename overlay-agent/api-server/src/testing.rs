@@ -32,6 +32,9 @@ use overlay_api::{
         Allocations, Blocks, EgressDefault, Network, NetworkCreate, NetworkDetail, NetworkUpdate,
         PruneRequest, Pruned, Subnet,
     },
+    network_change::{
+        NetworkChangePreview, NetworkChangeRequest, NetworkChangeStatus, RequireEncryption,
+    },
     node::{
         Availability, ManagerStatus, Node, NodeStatus, NodeUpdate, Ping, PingedPath, RemoveQuery,
         Removed,
@@ -782,6 +785,44 @@ impl Backend for FakeBackend {
             scope.network, scope.namespace
         );
         self.respond(call, policies::modes())
+    }
+
+    fn change_network(
+        &self,
+        network: String,
+        request: NetworkChangeRequest,
+    ) -> ApiFuture<'_, NetworkChangeStatus> {
+        let call = format!("change_network {network} {request:?}");
+        self.respond(call, NetworkChangeStatus::default())
+    }
+
+    fn network_change(&self, network: String) -> ApiFuture<'_, NetworkChangeStatus> {
+        let call = format!("network_change {network}");
+        self.respond(call, NetworkChangeStatus::default())
+    }
+
+    fn preview_network_change(
+        &self,
+        network: String,
+        request: NetworkChangeRequest,
+    ) -> ApiFuture<'_, NetworkChangePreview> {
+        let mut preview = NetworkChangePreview::default();
+        if request.gateway == Some(false) {
+            preview.closed = vec!["port 8080:80 of web on node-1".into()];
+        }
+        self.respond(format!("preview_network_change {network}"), preview)
+    }
+
+    fn require_encryption(&self) -> ApiFuture<'_, RequireEncryption> {
+        self.respond("require_encryption", RequireEncryption::new(false))
+    }
+
+    fn update_require_encryption(
+        &self,
+        update: RequireEncryption,
+    ) -> ApiFuture<'_, RequireEncryption> {
+        let call = format!("update_require_encryption {}", update.enabled);
+        self.respond(call, update)
     }
 
     fn egress_default(&self) -> ApiFuture<'_, EgressDefault> {

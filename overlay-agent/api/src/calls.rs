@@ -112,8 +112,18 @@ macro_rules! each_call {
             Manager POST "/v1/networks": async create_network(request: NetworkCreate) -> Network, Conflict;
             /// Get a network by name or VNI
             Node GET "/v1/networks/{network}": sync network([network: String]) -> NetworkDetail, NotFound;
-            /// Update a network
+            /// Update a network's description
             Manager PATCH "/v1/networks/{network}": async update_network([network: String] update: NetworkUpdate) -> NetworkDetail, NotFound Conflict;
+            /// Start changing a network's settings; the managers continue the change
+            Manager POST "/v1/networks/{network}/change": async change_network([network: String] request: NetworkChangeRequest) -> NetworkChangeStatus, NotFound Conflict;
+            /// Get the progress or the result of a network's last change
+            Manager GET "/v1/networks/{network}/change": sync network_change([network: String]) -> NetworkChangeStatus, NotFound Conflict;
+            /// List what a change would close, and what it cannot do
+            Manager POST "/v1/networks/{network}/change/preview": query preview_network_change([network: String] request: NetworkChangeRequest) -> NetworkChangePreview, NotFound Conflict;
+            /// Report whether the cluster refuses new unencrypted networks
+            Node GET "/v1/require-encryption": sync require_encryption() -> RequireEncryption;
+            /// Set whether the cluster refuses new unencrypted networks
+            Manager PUT "/v1/require-encryption": async update_require_encryption(update: RequireEncryption) -> RequireEncryption, Conflict;
             /// Remove a network that has no endpoints
             Manager DELETE "/v1/networks/{network}": async remove_network([network: String]) -> Empty, NotFound Conflict;
             /// Remove the networks that have had no endpoints for about a minute, except those of Swarm

@@ -8,6 +8,7 @@ use super::{
     ApiError,
     host::AssignedHost,
     network::NetworkCreate,
+    network_change::NetworkChangeRequest,
     node::{AllowedRelays, NodeUpdate},
     policy::{PolicyApply, PolicyRemove},
     service::{ServiceCreate, ServiceUpdate},
@@ -41,6 +42,8 @@ pub enum ChangeCall {
     /// The node's name and the network's name. A dry run skips this call and the next.
     UnassignHost(String, String),
     SetRelays(AllowedRelays),
+    /// A dry run does not run the check on the nodes.
+    ChangeNetwork(String, NetworkChangeRequest),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

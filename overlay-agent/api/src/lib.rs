@@ -58,6 +58,7 @@ pub mod keys;
 #[doc(hidden)]
 pub mod load;
 pub mod network;
+pub mod network_change;
 pub mod network_options;
 pub mod node;
 mod node_state;
@@ -79,8 +80,9 @@ pub mod types {
     pub use super::plugin::{PluginAnswer, PluginCall};
     pub use super::{
         address::*, cluster::*, connectivity::*, diagnostics::*, dry_run::*, endpoint::*, event::*,
-        floating::*, flow::*, history::*, host::*, keys::*, network::*, node::*, orchestrator::*,
-        overview::*, policy::*, route::*, service::*, status::*, throughput::*, trace::*,
+        floating::*, flow::*, history::*, host::*, keys::*, network::*, network_change::*, node::*,
+        orchestrator::*, overview::*, policy::*, route::*, service::*, status::*, throughput::*,
+        trace::*,
     };
 }
 

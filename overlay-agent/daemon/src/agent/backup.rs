@@ -108,7 +108,7 @@ impl NodeLifecycle {
         }
         etcd_restore::evict(&mut plan.state, &departed)?;
         if let Some(view) = own_view {
-            plan.stored.view.inherit_evictions(view);
+            plan.stored.view.inherit_irreversible(view);
         }
         let is_new = plan.is_new_manager;
         let (now, mut rng) = (now()?, rng()?);

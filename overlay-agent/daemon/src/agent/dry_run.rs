@@ -16,7 +16,7 @@ use overlay_api::{
     service::ServiceCreate,
 };
 use overlay_cluster::{
-    network::networks::ClusterNetwork,
+    network::{edit::NetworkEditCommand, networks::ClusterNetwork},
     replicated::{
         command::Command,
         error::LogCommandError,
@@ -32,8 +32,8 @@ use overlay_primitives::time::Timestamp;
 use overlay_runtime::api_errors as errors;
 
 use super::{
-    lookup::not_found, networks, nodes::apply_label_changes, route_conflicts::check_routes,
-    service_drains::removal_with_drains, services,
+    lookup::not_found, network_changes, networks, nodes::apply_label_changes,
+    route_conflicts::check_routes, service_drains::removal_with_drains, services,
 };
 
 /// A copy of the cluster state, with the other facts that a manager's handlers use.
@@ -117,6 +117,15 @@ impl StateCopy {
                     endpoints: self.endpoints.get(&network.vni).copied().unwrap_or(0),
                     discard: u32::try_from(log.blocks().count(network.vni)).unwrap_or(u32::MAX),
                 }
+            }
+            ChangeCall::ChangeNetwork(name, request) => {
+                let network = find_network(log, name)?;
+                Command::EditNetwork(Box::new(NetworkEditCommand {
+                    vni: network.vni,
+                    created: network.created,
+                    edit: network_changes::to_edit(network, request)?,
+                    rows: Default::default(),
+                }))
             }
             ChangeCall::CreateService(request) => {
                 let reserved = reserved.addresses.entry(request.network.clone());

@@ -52,6 +52,7 @@ pub(super) fn to_api(event: NodeEvent) -> Event {
             (Kind::Alarm, "evicted", "self".into())
         }
         NodeEventKind::NetworkCreated { name } => (Kind::Network, "create", name),
+        NodeEventKind::NetworkUpdated { name } => (Kind::Network, "update", name),
         NodeEventKind::NetworkRemoved { name, .. } => (Kind::Network, "remove", name),
         NodeEventKind::Service {
             action,
@@ -179,6 +180,9 @@ fn classify(kind: &NodeEventKind) -> (EventCode, Vec<Subject>) {
         NodeEventKind::Evicted { .. } => (EventCode::SELF_REMOVED, Vec::new()),
         NodeEventKind::NetworkCreated { name } => {
             (EventCode::NETWORK_CREATED, vec![Subject::network(name)])
+        }
+        NodeEventKind::NetworkUpdated { name } => {
+            (EventCode::NETWORK_UPDATED, vec![Subject::network(name)])
         }
         NodeEventKind::NetworkRemoved { name, .. } => {
             (EventCode::NETWORK_REMOVED, vec![Subject::network(name)])

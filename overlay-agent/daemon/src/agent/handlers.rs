@@ -20,6 +20,7 @@ use super::{
     keys::KeyApi,
     lifecycle::NodeLifecycle,
     manager_state::ManagerStateApi,
+    network_changes::NetworkChangeApi,
     networks::NetworkApi,
     nodes::NodeApi,
     orchestrator::OrchestratorApi,
@@ -81,6 +82,9 @@ handlers! { |agent|
         => StoreApi = StoreApi { runtime: agent.current.runtime()? };
     assigned_hosts, assign_host, unassign_host
         => HostAssignmentApi = HostAssignmentApi { runtime: agent.current.runtime()? };
+    change_network, network_change, preview_network_change, require_encryption,
+        update_require_encryption
+        => NetworkChangeApi = NetworkChangeApi { runtime: agent.current.runtime()? };
     allowed_relays, set_allowed_relays
         => RelayApi = RelayApi { runtime: agent.current.runtime()? };
     ownable_subnets, set_ownable_subnets

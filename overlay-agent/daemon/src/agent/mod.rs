@@ -62,6 +62,7 @@ pub mod lookup;
 mod manager_access;
 mod manager_state;
 mod membership;
+pub mod network_changes;
 pub mod network_use;
 pub mod networks;
 mod nodes;

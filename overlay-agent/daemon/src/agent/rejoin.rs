@@ -164,7 +164,7 @@ impl NodeLifecycle {
     ) -> Result<Membership, ApiError> {
         let view = runtime.view();
         check_acceptable(&joined.view, &view)?;
-        joined.view.inherit_evictions(&view);
+        joined.view.inherit_irreversible(&view);
         joined.view.inherit_rows(&view);
         let incarnation = joined.view.version.incarnation;
         self.resolvers.stop_resolvers(&runtime).await;

@@ -203,6 +203,7 @@ impl StatusReporter {
         problems.extend(runtime.read(super::floating_conflicts::problems));
         problems.extend(runtime.read(super::identities::problems));
         problems.extend(runtime.read(super::relays::problem));
+        problems.extend(super::network_changes::problems(&runtime));
         problems.extend(runtime.read(super::disconnected_endpoints::problems));
         status.managers = Some(managers);
         status.nodes = node_counts(&view, &node);

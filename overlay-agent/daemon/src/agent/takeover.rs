@@ -104,7 +104,7 @@ impl NodeLifecycle {
         );
         let mut first = build_view(&state, &key)?;
         if let Some(view) = view {
-            first.inherit_evictions(view);
+            first.inherit_irreversible(view);
         }
         let stored = StoredMembership {
             key,

@@ -103,8 +103,8 @@ fn to_problem(found: &[&Unpublished]) -> Option<Problem> {
             "{}, because none of the container's networks has a gateway in the port's IP family",
             ports.join(", ")
         ),
-        remedy: "connect the container to a network that was created with `--opt gateway` or \
-                 `--opt egress`"
+        remedy: "run `overlay network update --opt gateway NETWORK` on a manager, or connect the \
+                 container to a network that has a gateway"
             .to_owned(),
     })
 }

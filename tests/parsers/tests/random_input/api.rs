@@ -17,6 +17,7 @@ use overlay_api::{
     host::{AssignedHost, HostUpdate},
     keys::PolicyRequest,
     network::{EgressDefault, NetworkCreate, NetworkUpdate, PruneRequest},
+    network_change::{NetworkChangeRequest, RequireEncryption},
     node::{AllowedRelays, NodeUpdate, OwnableSubnets},
     parse,
     policy::{HostPathsMode, IdentityQuery, PolicyApply, PolicyModeUpdate, PolicyRemove},
@@ -32,7 +33,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::harness::{Target, run_all};
 
 /// One target for each API call that has a body, under the call's name.
-pub const TARGETS: [Target; 37] = [
+pub const TARGETS: [Target; 40] = [
     ("init", body::<InitRequest>),
     ("follow_orchestrator", body::<InitRequest>),
     ("join", body::<JoinRequest>),
@@ -70,6 +71,9 @@ pub const TARGETS: [Target; 37] = [
     ("set_allowed_relays", body::<AllowedRelays>),
     ("update_host", body::<HostUpdate>),
     ("assign_host", body::<AssignedHost>),
+    ("change_network", body::<NetworkChangeRequest>),
+    ("preview_network_change", body::<NetworkChangeRequest>),
+    ("update_require_encryption", body::<RequireEncryption>),
 ];
 
 /// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.

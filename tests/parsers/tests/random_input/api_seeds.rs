@@ -1,7 +1,7 @@
 //! A valid request body for each call of the local API. The agent's API tests use them too.
 
 /// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
-pub const SEEDS: [(&str, &str); 37] = [
+pub const SEEDS: [(&str, &str); 40] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -111,6 +111,15 @@ pub const SEEDS: [(&str, &str); 37] = [
         r#"{"calls":[{"remove_service":["my-net","web"]},{"remove_network":"my-net"}]}"#,
     ),
     ("update_egress_default", r#"{"enabled":true}"#),
+    (
+        "change_network",
+        r#"{"encrypted":true,"mtu":1400,"cut_off":["n2"]}"#,
+    ),
+    (
+        "preview_network_change",
+        r#"{"egress":"off","labels_add":{"a":"b"}}"#,
+    ),
+    ("update_require_encryption", r#"{"enabled":true}"#),
     ("set_allowed_relays", r#"{"nodes":["n1"]}"#),
     (
         "update_host",

@@ -205,7 +205,7 @@ impl<'a> TestChecks<'a> {
             },
             Some(Err(error)) => CheckOutcome::failed(
                 format!("between {own} and {other}, {error}"),
-                "give all devices on the path the same MTU, or create your networks with a lower `--opt mtu=BYTES`",
+                "give all devices on the path the same MTU, or lower the MTU of your networks with `overlay network update --opt mtu=BYTES`",
             ),
         };
         [

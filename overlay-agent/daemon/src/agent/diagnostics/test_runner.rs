@@ -11,6 +11,7 @@ use overlay_api::{
     throughput::{Throughput, ThroughputRequest, ThroughputTest},
 };
 use overlay_cluster::id::NodeId;
+use overlay_cluster::network::encryption::EncryptionRequirement;
 use overlay_diagnostics::connectivity::MAX_NODES;
 use overlay_primitives::text::name_list;
 use overlay_runtime::NodeRuntime;
@@ -145,11 +146,12 @@ impl TestRunner {
                 .filter(|it| !is_test(&it.labels))
                 .map(|it| it.encrypted),
         );
+        let is_required = EncryptionRequirement::from_rows(&runtime.view().rows).enabled;
         let test = ConnectivityTest {
             network: format!("connectivity-test-{:06x}", rand::random::<u32>() >> 8),
             encrypted: request
                 .encrypted
-                .unwrap_or(kinds.is_empty() || kinds.contains(&true)),
+                .unwrap_or(kinds.is_empty() || kinds.contains(&true) || is_required),
             nodes: nodes.len(),
             notes,
             ..ConnectivityTest::default()
