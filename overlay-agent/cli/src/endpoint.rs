@@ -112,7 +112,7 @@ pub struct AttachOptions {
     #[arg(long = "route", value_name = "NET[,via=ADDR]", value_parser = parse_route)]
     routes: Vec<RouteSpec>,
     /// Publish a port of the endpoint on this host, such as 8080:80, or a range, such as
-    /// 8000-8009:9000-9009. Requires a network created with `--opt gateway`
+    /// 8000-8009:9000-9009. Requires a network with `--opt gateway`
     #[arg(short, long, value_name = "[ADDR:]HOST:ENDPOINT[/udp]")]
     publish: Vec<PublishedPort>,
     /// Route a subnet to the endpoint. The endpoint receives the packets for this subnet and may

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 97] = [
+const EXAMPLES: [&str; 100] = [
     "init --advertise 192.0.2.1",
     "init --swarm",
     "join --token-file worker.token 192.0.2.1",
@@ -12,12 +12,15 @@ const EXAMPLES: [&str; 97] = [
     "apply -f cluster.yaml --dry-run",
     "network ls --filter encrypted=true",
     "network inspect my-net",
+    "network update --encrypted my-net",
+    "network update --opt egress --label-add team=shop my-net",
     "network update --description shop my-net",
     "network rm my-net",
     "network connect my-net pid:4711",
     "network disconnect my-net pid:4711",
     "network prune --yes",
     "network egress-default on",
+    "network require-encryption on",
     "endpoint attach my-net --netns web --name web",
     "endpoint attach blue --host --ip 10.0.9.2 --name db --dns",
     "endpoint detach my-net web",

@@ -25,4 +25,9 @@ impl CliError {
     pub(super) fn input(error: impl Into<anyhow::Error>) -> Self {
         Self::Input(error.into())
     }
+
+    pub(super) fn into_inner(self) -> anyhow::Error {
+        let (Self::Input(error) | Self::Runtime(error)) = self;
+        error
+    }
 }

@@ -28,7 +28,7 @@ use overlay_program::text_file::{self, FileSpec};
 use serde::Serialize;
 
 use self::plan::{Change, Cluster, Step};
-use super::{CliError, Context, Format, Outcome, Terminal, listing::to_json};
+use super::{CliError, Context, Format, Outcome, Terminal, listing::to_json, network::progress};
 
 const CLUSTER_FILE: FileSpec = FileSpec {
     name: "cluster file",
@@ -37,6 +37,8 @@ const CLUSTER_FILE: FileSpec = FileSpec {
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of polls before a demotion, while new managers catch up on the Raft log.
 const MAX_POLLS: u32 = 240;
+/// How long the command waits for the change of a network, which a node that is down can delay.
+const NETWORK_CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -46,6 +48,9 @@ pub struct Arguments {
     /// Show what would change, but change nothing
     #[arg(long)]
     dry_run: bool,
+    /// Do not prompt before the change of a network closes published ports
+    #[arg(short, long)]
+    yes: bool,
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
@@ -103,6 +108,12 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
     }
     check_promotions(client, &steps).await?;
     let expected_warnings = check_policies(client, &cluster, &steps).await?;
+    for step in &mut steps {
+        if let ChangeCall::ChangeNetwork(network, request) = &mut step.request {
+            let yes = arguments.yes || arguments.dry_run;
+            progress::confirm(client, &mut context.terminal, network, request, yes).await?;
+        }
+    }
     let mut report = Report::default();
     if arguments.dry_run {
         report.warnings = expected_warnings;
@@ -115,7 +126,7 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
     let mut result = Ok(Outcome::Success);
     for step in steps {
         if !arguments.dry_run {
-            match send(client, &step.request).await {
+            match send(client, &mut context.terminal, &step.request).await {
                 Ok(warnings) => report.warnings.extend(warnings),
                 Err(error) => {
                     result = Err(CliError::Runtime(error.context(step.describe_failure())));
@@ -138,7 +149,11 @@ fn read(terminal: &mut Terminal, path: &Path) -> anyhow::Result<String> {
 }
 
 /// Sends one request to the agent, and returns the agent's warnings.
-async fn send(client: &ApiClient, request: &ChangeCall) -> anyhow::Result<Vec<String>> {
+async fn send(
+    client: &ApiClient,
+    terminal: &mut Terminal,
+    request: &ChangeCall,
+) -> anyhow::Result<Vec<String>> {
     match request {
         ChangeCall::UpdateNode(node, update) => {
             if update.role == Some(Role::Worker) {
@@ -148,6 +163,11 @@ async fn send(client: &ApiClient, request: &ChangeCall) -> anyhow::Result<Vec<St
         }
         ChangeCall::CreateNetwork(network) => {
             client.create_network(network).await?;
+        }
+        ChangeCall::ChangeNetwork(network, request) => {
+            let timeout = Some(NETWORK_CHANGE_TIMEOUT);
+            let changed = progress::change(client, terminal, network, request, timeout).await;
+            changed.map_err(CliError::into_inner)?;
         }
         ChangeCall::RemoveNetwork(network) => {
             client.remove_network(network).await?;

@@ -1,4 +1,4 @@
-//! Plans the removal and creation of networks.
+//! Plans the removal, creation and change of networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,8 +6,12 @@ use anyhow::ensure;
 use overlay_api::{
     dry_run::ChangeCall,
     network::{Network, NetworkCreate},
+    network_change::NetworkChangeRequest,
 };
-use overlay_cluster::{names::Labels, network::connectivity::ConnectivityOptions};
+use overlay_cluster::{
+    names::Labels,
+    network::connectivity::{ConnectivityOptions, LINK_MTU_LABEL},
+};
 use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
 use serde_json::{Value, json};
 
@@ -28,7 +32,7 @@ pub fn plan<'a>(
     for entry in &file.networks {
         let name = &entry.request.name;
         match (entry.state, kept.get(name).copied()) {
-            (State::Present, Some(network)) => check_unchanged(&entry.request, network)?,
+            (State::Present, Some(network)) => steps.extend(plan_change(&entry.request, network)?),
             (State::Present, None) => created.push(&entry.request),
             (State::Absent, Some(network)) => {
                 kept.remove(name);
@@ -55,8 +59,53 @@ pub fn plan<'a>(
     Ok(names.map(|it| it.as_str()).collect())
 }
 
-/// Fails if the network differs from the request, because a network cannot be changed.
-fn check_unchanged(request: &NetworkCreate, network: &Network) -> anyhow::Result<()> {
+/// Returns the step that gives `network` the settings of `request`, unless it has them.
+fn plan_change(request: &NetworkCreate, network: &Network) -> anyhow::Result<Option<Step>> {
+    check_fixed_settings(request, network)?;
+    let [old, new] = [&network.labels, &request.labels].map(ConnectivityOptions::from_labels);
+    let changed = |old: bool, new: bool| (old != new).then_some(new);
+    let mut change = NetworkChangeRequest::default();
+    change.encrypted = changed(network.encrypted, request.encrypted);
+    change.attachable = changed(network.attachable, request.attachable);
+    change.replicate = changed(network.replicate, request.replicate);
+    if (old.egress, old.gateway) != (new.egress, new.gateway) {
+        (change.egress, change.gateway) = (Some(new.egress.into()), Some(new.gateway));
+    }
+    if request.mtu != network.mtu {
+        change.mtu = Some(request.mtu.unwrap_or(0));
+        change.link_mtu = request.labels.get(LINK_MTU_LABEL).is_some();
+    }
+    let added = user_labels(&request.labels).filter(|it| network.labels.get(it.0) != Some(it.1));
+    change.labels_add = Labels::new(added.map(|it| (it.0.into(), it.1.into())).collect())?;
+    let removed = user_labels(&network.labels).filter(|it| request.labels.get(it.0).is_none());
+    change.labels_remove = removed.map(|it| it.0.to_owned()).collect();
+    if change == NetworkChangeRequest::default() {
+        return Ok(None);
+    }
+    let settings = |encrypted, attachable, replicate, mtu, labels: &Labels| {
+        let options = ConnectivityOptions::from_labels(labels);
+        json!({
+            "encrypted": encrypted, "attachable": attachable, "replicate": replicate, "mtu": mtu,
+            "egress": options.egress, "gateway": options.gateway,
+            "labels": BTreeMap::from_iter(user_labels(labels)),
+        })
+    };
+    let (n, r) = (network, request);
+    let before = settings(n.encrypted, n.attachable, n.replicate, n.mtu, &n.labels);
+    let after = settings(r.encrypted, r.attachable, r.replicate, r.mtu, &r.labels);
+    let call = ChangeCall::ChangeNetwork(network.name.to_string(), change);
+    let change = Change::new("network", &network.name, before, after);
+    Ok(Some(Step::new(call, change)))
+}
+
+/// Fails if the network differs from the request in a setting that cannot change.
+fn check_fixed_settings(request: &NetworkCreate, network: &Network) -> anyhow::Result<()> {
+    ensure!(
+        request.encrypted || !network.encrypted,
+        "network {} is encrypted, and encryption can never be turned off: remove `encrypted: \
+         false` from the file",
+        network.name
+    );
     let mut requested = BTreeSet::new();
     for spec in &request.subnets {
         let subnet = Subnet::new(&SubnetRequest::from(spec.clone()))?;
@@ -64,28 +113,19 @@ fn check_unchanged(request: &NetworkCreate, network: &Network) -> anyhow::Result
     }
     let existing = network.subnets.iter();
     let existing = BTreeSet::from_iter(existing.map(|it| (it.subnet, it.gateway, it.ip_range)));
-    let options = ConnectivityOptions::from_labels;
+    let [old, new] = [&network.labels, &request.labels].map(ConnectivityOptions::from_labels);
     let differences = [
-        ("encrypted", request.encrypted != network.encrypted),
-        ("attachable", request.attachable != network.attachable),
         ("subnets", !requested.is_empty() && requested != existing),
         ("constraints", request.rules != network.rules),
-        (
-            "labels",
-            user_labels(&request.labels) != user_labels(&network.labels),
-        ),
-        (
-            "options",
-            options(&request.labels) != options(&network.labels)
-                || (request.replicate, request.mtu) != (network.replicate, network.mtu)
-                || request.vni.is_some_and(|vni| vni != network.vni),
-        ),
+        ("vni", request.vni.is_some_and(|vni| vni != network.vni)),
+        ("dns", old.without_dns != new.without_dns),
+        ("internal", old.internal != new.internal),
     ];
     let fields = differences.iter().filter(|(_, differs)| *differs);
     let fields = join_with_commas(fields.map(|(field, _)| field));
     ensure!(
         fields.is_empty(),
-        "network {} exists with other settings ({fields}), and a network cannot be changed: use \
+        "network {} exists with other settings ({fields}), which cannot be changed: use \
          the settings from `overlay network inspect`, or remove the network first",
         network.name
     );
@@ -93,7 +133,7 @@ fn check_unchanged(request: &NetworkCreate, network: &Network) -> anyhow::Result
 }
 
 /// Omits the labels in which the overlay stores a network's options and origin.
-fn user_labels(labels: &Labels) -> Vec<(&str, &str)> {
+fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     let labels = labels.iter();
-    Vec::from_iter(labels.filter(|(key, _)| !key.starts_with("overlay.")))
+    labels.filter(|(key, _)| !key.starts_with("overlay."))
 }

@@ -104,7 +104,7 @@ impl Step {
             }
             // The constraints of a removed network no longer restrict a node's labels.
             ChangeCall::UpdateNode(..) => 3,
-            ChangeCall::CreateNetwork(_) => 4,
+            ChangeCall::CreateNetwork(_) | ChangeCall::ChangeNetwork(..) => 4,
             // Policies are in place before a service exposes their endpoints.
             ChangeCall::ApplyPolicies(_) => 5,
             // An endpoint stays isolated while one policy replaces another.

@@ -190,9 +190,9 @@ fn invalid_cluster_file_is_rejected_with_a_reason() {
         ),
         (
             "networks: [{name: my-net, encrypted: false}]",
-            "(encrypted)",
+            "never be turned off",
         ),
-        ("networks: [{name: my-net, options: [egress]}]", "(options)"),
+        ("networks: [{name: my-net, options: [dns=false]}]", "(dns)"),
         (
             "networks: [{name: my-net, subnets: [10.0.8.0/24]}]",
             "(subnets)",

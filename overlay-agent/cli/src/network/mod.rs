@@ -2,7 +2,10 @@
 
 mod create;
 mod egress_default;
+pub(crate) mod progress;
 pub(crate) mod request;
+mod require_encryption;
+mod update;
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use overlay_api::{
     Code, Time,
     client::ClientError,
     endpoint::{Endpoint, EndpointQuery, Netns},
-    network::{NetworkDetail, NetworkUpdate, PruneRequest},
+    network::{NetworkDetail, PruneRequest},
 };
 
 use super::{
@@ -32,8 +35,8 @@ pub enum NetworkCommand {
     Ls(ListOptions),
     /// Show detailed information about networks
     Inspect(InspectArguments),
-    /// Update a network
-    Update(UpdateArguments),
+    /// Change the settings of a running network, or encrypt it
+    Update(Box<update::Arguments>),
     /// Remove networks that have no endpoints
     #[command(visible_alias = "remove")]
     Rm(RmArguments),
@@ -45,6 +48,8 @@ pub enum NetworkCommand {
     Prune(PruneArguments),
     /// Show or set whether Docker containers in encrypted networks have egress by default
     EgressDefault(egress_default::Arguments),
+    /// Show or set whether the cluster refuses new unencrypted networks
+    RequireEncryption(require_encryption::Arguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -55,15 +60,6 @@ pub struct InspectArguments {
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Json)]
     format: Format,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct UpdateArguments {
-    /// Network name or VXLAN ID (VNI)
-    network: String,
-    /// One-line description, which `network inspect` shows on every node
-    #[arg(long, value_name = "TEXT", required = true)]
-    description: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -151,13 +147,7 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
         NetworkCommand::Create(arguments) => create::run(context, *arguments).await,
         NetworkCommand::Ls(listing) => ls(context, &listing).await,
         NetworkCommand::Inspect(arguments) => inspect(context, &arguments).await,
-        NetworkCommand::Update(arguments) => {
-            let (network, description) = (arguments.network, arguments.description);
-            let update = NetworkUpdate { description };
-            context.client.update_network(&network, &update).await?;
-            context.terminal.print_line(&network)?;
-            Ok(Outcome::Success)
-        }
+        NetworkCommand::Update(arguments) => update::run(context, *arguments).await,
         NetworkCommand::Rm(arguments) => rm(context, &arguments).await,
         NetworkCommand::Connect(arguments) => {
             let (network, netns) = (arguments.network, arguments.container);
@@ -166,6 +156,9 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
         NetworkCommand::Disconnect(arguments) => disconnect(context, &arguments).await,
         NetworkCommand::Prune(arguments) => prune(context, &arguments).await,
         NetworkCommand::EgressDefault(arguments) => egress_default::run(context, &arguments).await,
+        NetworkCommand::RequireEncryption(arguments) => {
+            require_encryption::run(context, &arguments).await
+        }
     }
 }
 

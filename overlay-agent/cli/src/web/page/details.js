@@ -141,7 +141,7 @@ function linePanel({ overview }, line) {
   const plain = {
     severity: "warning",
     message: "This traffic is not encrypted.",
-    remedy: "to encrypt it, recreate the networks with `--encrypted`",
+    remedy: "to encrypt it, run `overlay network update --encrypted NAME` on a manager",
   };
   return [
     title(
