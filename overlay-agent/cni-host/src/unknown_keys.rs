@@ -46,8 +46,14 @@ const FOREIGN_KEYS: [(&str, &str); 3] = [
         "ipam",
         "the cluster assigns addresses, so use `overlay network create --subnet`",
     ),
-    ("ipMasq", "use `overlay network create --opt egress`"),
-    ("mtu", "use `overlay network create --mtu`"),
+    (
+        "ipMasq",
+        "use `overlay network update --opt egress NETWORK`",
+    ),
+    (
+        "mtu",
+        "use `overlay network update --opt mtu=BYTES NETWORK`",
+    ),
 ];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -19,8 +19,8 @@ use crate::{
     client::{DockerClientError, DockerNetwork, policy_queries::RunningContainer},
 };
 
-pub const ENABLE_REMEDY: &str = "run `overlay network egress-default on` on a manager, or create \
-                                 the network with `--opt egress`";
+pub const ENABLE_REMEDY: &str = "run `overlay network egress-default on` or `overlay network \
+                                 update --opt egress NETWORK` on a manager";
 /// Maximum number of names listed in a problem. Further names are only counted.
 const MAX_LISTED: usize = 10;
 

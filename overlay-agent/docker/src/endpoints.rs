@@ -190,8 +190,8 @@ impl Driver {
                 match EgressSetting::applies_to(&network) {
                     true => egress::ENABLE_REMEDY,
                     false => {
-                        "create the network with `--opt egress`, or also connect the container \
-                         to a network that allows egress"
+                        "run `overlay network update --opt egress NETWORK` on a manager, or also \
+                         connect the container to a network that allows egress"
                     }
                 },
             ));

@@ -13,6 +13,7 @@ use overlay_cluster::{
     names::{Labels, NetworkName, is_bidi_override},
     network::{
         connectivity::{ConnectivityOptions, LINK_MTU_LABEL},
+        edit::ENCRYPTED_LATER_LABEL,
         egress_default::EgressSetting,
         networks::ClusterNetwork,
         origin::{ENGINE_ADDRESSES_LABEL, is_orchestrated},
@@ -107,7 +108,7 @@ impl DockerNetworkSpec {
             )
         };
         let is_open = |connectivity: ConnectivityOptions| {
-            connectivity.allows_engine_egress(egress.is_closed_by_default(network.encrypted))
+            connectivity.allows_engine_egress(egress.is_closed_by_default(network))
         };
         if self.options.encrypted && !network.encrypted {
             return Err(differs("it is not encrypted"));
@@ -264,6 +265,7 @@ fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
             && !DeclaredPorts::LABELS.contains(key)
             && ![
                 UNNAMED_LABEL,
+                ENCRYPTED_LATER_LABEL,
                 ENGINE_ADDRESSES_LABEL,
                 INITIAL_SERVICES_LABEL,
                 LINK_MTU_LABEL,

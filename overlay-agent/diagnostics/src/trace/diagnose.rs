@@ -382,8 +382,8 @@ fn path(evidence: &Evidence) -> Finding {
                     "{source} has no route to {address}, which is outside network {}",
                     evidence.network
                 ),
-                "attach the container to a network that has this address, or to one that was \
-                 created with `--opt egress`",
+                "attach the container to a network that has this address, or run `overlay network \
+                 update --opt egress NETWORK` on a manager",
             );
         }
         (ProbeOutcome::NoRoute, _) => {

@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_api::{ApiError, Code, network_options::NetworkOptions};
-use overlay_cluster::network::{networks::ClusterNetwork, origin::is_orchestrated};
+use overlay_cluster::network::{
+    edit::ENCRYPTED_LATER_LABEL, networks::ClusterNetwork, origin::is_orchestrated,
+};
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::nets_overlap;
@@ -53,7 +55,8 @@ impl KnownNetworks {
             is_orchestrated(network)
                 && !is_unnamed(network)
                 && self.owners(network).next().is_none()
-                && network.encrypted == encrypted
+                && (network.encrypted == encrypted
+                    || network.labels.get(ENCRYPTED_LATER_LABEL).is_some())
                 && subnets_of(network) == *subnets
         })
     }

@@ -217,7 +217,8 @@ impl Fault {
                     ),
                     remedy: format!(
                         "raise the MTU of the devices on the path, allow ICMP \"fragmentation \
-                         needed\" messages, or create the networks with `--opt mtu={mtu}`"
+                         needed\" messages, or run `overlay network update --opt mtu={mtu} \
+                         NETWORK`"
                     ),
                 }
             }
