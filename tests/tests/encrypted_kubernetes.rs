@@ -4,12 +4,14 @@ use anyhow::{Result, ensure};
 use overlay_tests::{
     ensure_invariant,
     kubernetes::{Kubernetes, KubernetesRelease, ROLE_LABEL, helm::CHART, wait_until},
-    lab::{Family, Nat, NodeSpec, SiteSpec, Spec},
+    lab::{Family, Nat, NodeSpec, SiteSpec, Spec, traffic::transfer},
     quick_start::QuickStart,
 };
 
 use crate::{
+    encrypted_cluster,
     encrypted_gateways::assert_capture_encrypted,
+    encrypted_network_change::Traffic,
     plain_kubernetes::{
         PROBE_ONCE,
         checks::{
@@ -54,6 +56,35 @@ fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
         })?;
         assert_capture_encrypted(capture, b"pod of node-")?;
         routed::check_hop_is_encrypted(cluster, &near, &far)
+    })
+}
+
+#[test]
+fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
+    Kubernetes::run_without_garbage_collection(2, |cluster| {
+        label_as_control_plane(cluster, 2)?;
+        let release = format!("overlay {CHART} -n overlay-system --create-namespace");
+        cluster.helm(&format!("install {release} --set encrypted=false,mtu=1450"))?;
+        cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
+        cluster.apply(&servers_manifest())?;
+        let [near, far] = [2, 3].map(|node| wait_for_pod(cluster, "web", node));
+        let (near, far) = (near?, far?);
+        let (from, to) = (near.netns(cluster)?, far.netns(cluster)?);
+        let address = far.addresses[0].parse()?;
+        wait_until(|| transfer(&from, &to, address, 1, PAYLOAD).map(drop))?;
+        let load = Traffic::start((&from, &to, address))?;
+
+        cluster.helm(&format!("upgrade {release} --set encrypted=true"))?;
+        wait_until(|| {
+            let networks = cluster.overlay(3, "network ls")?;
+            ensure!(networks[0]["encrypted"] == true, "{networks}");
+            Ok(())
+        })?;
+        let capture = cluster.lab.capture()?;
+        cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
+        transfer(&from, &to, address, 128 << 10, encrypted_cluster::PAYLOAD)?;
+        load.finish()?;
+        assert_capture_encrypted(capture, encrypted_cluster::PAYLOAD)
     })
 }
 

@@ -67,6 +67,7 @@ impl Controller {
                 context: context.clone(),
                 secret: secret(),
                 needs_encryption: OnceCell::new(),
+                recent_settings: Default::default(),
             },
             nodes: NodeController {
                 context: context.clone(),
@@ -77,6 +78,7 @@ impl Controller {
                 health: health.clone(),
                 socket: config.api.socket.to_path_buf(),
                 origin: OnceCell::new(),
+                has_seen_cleartext: OnceCell::new(),
             },
             pod_repair: PodRepair::new(pods.clone(), &config.directories.run),
             pod_events: PodEventReporter {

@@ -10,12 +10,16 @@ use anyhow::{Context as _, Result};
 use overlay_api::status::{Problem, Severity};
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
+use overlay_config::Kubernetes;
 use overlay_daemon::agent::roster::MembershipState;
 use overlay_ebpf::abi::Vni;
 use overlay_managers::saved::SaveError;
 use overlay_policy::pod_mode::{self, is_from_migration};
 use overlay_primitives::diagnostic::ProblemCode;
-use tokio::{sync::OnceCell, time::sleep};
+use tokio::{
+    sync::{Mutex, OnceCell},
+    time::sleep,
+};
 
 use super::{
     POLL_INTERVAL, ProblemError,
@@ -37,6 +41,8 @@ pub(super) struct LeaderTasks {
     pub(super) secret: JoinSecretStore,
     /// Set once this agent has seen an encrypted pod network, or has removed a network to get one.
     pub(super) needs_encryption: OnceCell<()>,
+    /// The settings in the ConfigMap, and when they were read.
+    pub(super) recent_settings: Mutex<Option<(Instant, Option<Kubernetes>)>>,
 }
 
 impl LeaderTasks {
@@ -192,7 +198,7 @@ impl LeaderTasks {
         }
         // During a rollout, this agent's own settings can be outdated. They would start the
         // enforcement too early, or end it again.
-        let current = self.read_current_settings().await?;
+        let current = self.read_recent_settings().await?;
         let settings = current.as_ref().unwrap_or(&self.context.settings);
         if pod_network::is_migration_complete(settings, &network.labels) {
             self.enforce_policies_by_default().await?;

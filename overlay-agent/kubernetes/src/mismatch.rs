@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use overlay_api::{Time, network::Network};
+use overlay_api::{Time, network::Network, network_change::NetworkChangeRequest};
 use overlay_cluster::network::connectivity::ConnectivityOptions;
 use overlay_config::{Kubernetes, Port};
 use overlay_dataplane::desired::DataPlaneSettings;
@@ -33,17 +33,10 @@ fn differing_subnets(desired: &[IpNet], network: &Network) -> Option<(String, St
 }
 
 pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
-    if settings.encrypted != network.encrypted {
-        let traffic = match network.encrypted {
-            true => "still encrypted, because the agents never turn encryption off",
-            false => "NOT encrypted, because the pod network cannot be changed while pods use it",
-        };
-        let cause = format!(
-            "`encrypted` is {}, but pod traffic is {traffic}",
-            settings.encrypted
-        );
-        let revert = format!("set `encrypted` to {}", network.encrypted);
-        return Some(mismatch(cause, &revert));
+    if network.encrypted && !settings.encrypted {
+        let cause = "`encrypted` is false, but pod traffic is still encrypted, because the agents \
+                     never turn encryption off";
+        return Some(mismatch(cause.into(), "set `encrypted` to true"));
     }
     if let Some((desired, actual)) = differing_subnets(&settings.subnets, network) {
         let cause = format!(
@@ -52,21 +45,20 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
         );
         return Some(mismatch(cause, &format!("set `subnets` to {actual}")));
     }
-    if settings.mtu != network.mtu {
-        let show = |mtu: Option<u32>| mtu.map_or("automatic".into(), |it| it.to_string());
-        let (desired, actual) = (show(settings.mtu), show(network.mtu));
-        let cause = format!(
-            "`mtu` is {desired}, but the MTU of the pod network is {actual} and cannot be changed \
-             while pods use it"
-        );
-        let revert = network.mtu.map(|mtu| format!("set `mtu` to {mtu}"));
-        return Some(mismatch(cause, revert.as_deref().unwrap_or("unset `mtu`")));
-    }
     (ConnectivityOptions::from_labels(&network.labels) != POD_CONNECTIVITY).then(|| {
         let cause =
             "the pod network was created without `--opt egress` or without `--opt dns=false`";
         Message::from(cause).with_remedy(REINSTALL)
     })
+}
+
+/// Returns the change that gives a running pod network the encryption and the MTU of `settings`.
+pub fn change_request(settings: &Kubernetes, network: &Network) -> Option<NetworkChangeRequest> {
+    let mut request = NetworkChangeRequest::default();
+    request.encrypted = (settings.encrypted && !network.encrypted).then_some(true);
+    request.mtu = (settings.mtu != network.mtu).then(|| settings.mtu.unwrap_or(0));
+    let is_needed = request != NetworkChangeRequest::default();
+    (is_needed && of_network(settings, network).is_none()).then_some(request)
 }
 
 /// Whether `settings` can take effect only in a new pod network. Returns `false` for a network that
@@ -164,6 +156,7 @@ mod tests {
         for unchanged in [
             "",
             "vxlan_port = 4789",
+            "mtu = 1300",
             "subnets = ['fd00::/64', '10.1.0.0/16']",
         ] {
             assert_eq!(check(unchanged), None, "{unchanged}");
@@ -172,7 +165,6 @@ mod tests {
             ("encrypted = false", "set `encrypted` to true"),
             ("subnets = ['10.1.0.0/16']", "to 10.1.0.0/16, fd00::/64"),
             ("subnets = ['10.2.0.0/16', 'fd00::/64']", "to 10.1.0.0/16"),
-            ("mtu = 1300", "unset `mtu`"),
             ("vxlan_port = 8472", "port to 4789"),
         ] {
             assert!(
@@ -194,20 +186,41 @@ mod tests {
             encrypted: false,
             ..network()
         };
-        assert!(check("encrypted = true", &unencrypted));
+        assert!(!check("encrypted = true", &unencrypted));
         assert!(!check("encrypted = false", &network()));
         assert!(!check("encrypted = false\nmtu = 1300", &network()));
-        for changed in ["subnets = ['10.2.0.0/16']", "mtu = 1300"] {
-            assert!(check(changed, &network()), "{changed}");
-        }
-        for other in ["", "vxlan_port = 8472", "former_subnets = ['10.3.0.0/16']"] {
+        assert!(check("subnets = ['10.2.0.0/16']", &network()));
+        for other in [
+            "",
+            "mtu = 1300",
+            "vxlan_port = 8472",
+            "former_subnets = ['10.3.0.0/16']",
+        ] {
             assert!(!check(other, &network()), "{other}");
         }
         let manual = Network {
             labels: Labels::default(),
             ..network()
         };
-        assert!(!check("mtu = 1300", &manual));
+        assert!(!check("subnets = ['10.2.0.0/16']", &manual));
+    }
+
+    #[test]
+    fn encryption_and_mtu_change_in_place() {
+        let check = |text: &str, encrypted, mtu| {
+            let network = Network {
+                encrypted,
+                mtu,
+                ..network()
+            };
+            let request = change_request(&toml::from_str(text).unwrap(), &network);
+            request.map(|it| (it.encrypted, it.mtu))
+        };
+        assert_eq!(check("", true, None), None);
+        assert_eq!(check("", false, None), Some((Some(true), None)));
+        assert_eq!(check("mtu = 1300", true, None), Some((None, Some(1300))));
+        assert_eq!(check("", true, Some(1300)), Some((None, Some(0))));
+        assert_eq!(check("encrypted = false\nmtu = 1300", true, None), None);
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub(super) struct PodSetup {
     /// The agent's API socket, which the CNI configuration names.
     pub(super) socket: PathBuf,
     pub(super) origin: OnceCell<ClusterOrigin>,
+    /// Set once this agent has seen the pod network without encryption.
+    pub(super) has_seen_cleartext: OnceCell<()>,
 }
 
 impl PodSetup {

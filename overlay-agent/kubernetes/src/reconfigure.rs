@@ -1,22 +1,34 @@
-//! Lets the settings of the pod network change while no pod uses it. The leader removes the network,
-//! and [its tasks](super::leader_tasks) create a new one.
+//! Applies changed settings to the pod network. Its encryption and its MTU change in place. For other
+//! subnets, the leader removes the network while no pod uses it, and
+//! [its tasks](super::leader_tasks) create a new one.
 //!
 //! The leader reads the settings from the ConfigMap. Its own settings can be outdated, because a
 //! rollout stops at the first agent whose settings do not fit the network.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{Api, api::ListParams};
-use overlay_api::network::Network;
+use overlay_api::{
+    Code,
+    network::Network,
+    network_change::{ChangePhase, NetworkChangeRequest},
+    status::Severity,
+};
 use overlay_api_server::Backend as _;
 use overlay_config::{Config, Kubernetes};
+use overlay_daemon::agent::network_changes::NetworkChangeApi;
+use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::sleep;
 
 use super::{
     api_request,
     leader_tasks::LeaderTasks,
+    problem_error,
     raw_object::{RawObject, parse_pod},
 };
 use crate::mismatch;
@@ -25,31 +37,128 @@ pub(super) const CONFIG_MAP: &str = "overlay";
 const CONFIG_KEY: &str = "overlay-agent.toml";
 /// Interval between checks. A new agent reports settings that do not fit only after 15 seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum interval between two attempts at a change whose check has failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const PODS_PER_PAGE: u32 = 500;
+
+/// This leader's last attempt to change the pod network.
+struct Attempt {
+    request: NetworkChangeRequest,
+    id: Option<String>,
+    started: Instant,
+    /// Why this attempt or the previous one has failed.
+    reason: Option<String>,
+}
+
+/// Builds the problem for settings that have not taken effect. Only a final problem makes this agent
+/// unready, because the change may be waiting for the rollout of this release.
+fn unchanged(
+    is_final: bool,
+    request: &NetworkChangeRequest,
+    cause: &str,
+    remedy: &str,
+) -> anyhow::Error {
+    let state = match request.encrypted {
+        Some(_) => "`encrypted` is true, but pod traffic is NOT encrypted yet",
+        None => "the pod network does not have the configured `mtu` yet",
+    };
+    let message = format!("{state}, because {cause}");
+    let (severity, code) = match is_final {
+        true => (Severity::Error, ProblemCode::KUBERNETES_NETWORK_MISMATCH),
+        false => (Severity::Warning, ProblemCode::KUBERNETES_SYNC_FAILED),
+    };
+    problem_error(severity, code, &message, remedy)
+}
 
 impl LeaderTasks {
     pub(super) async fn sync_network_settings(&self) {
+        let mut last = None;
         loop {
-            self.context
-                .report("network settings", self.remove_outdated_network().await);
+            let result = self.apply_settings(&mut last).await;
+            self.context.report("network settings", result);
             sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn remove_outdated_network(&self) -> Result<()> {
-        let is_leader = self.context.is_leader();
-        let network = self.context.pod_network();
-        if network.as_ref().is_some_and(|it| it.encrypted) {
+    async fn apply_settings(&self, last: &mut Option<Attempt>) -> Result<()> {
+        let Some(network) = self.context.pod_network() else {
+            return Ok(());
+        };
+        if network.encrypted {
             let _already_set = self.needs_encryption.set(());
         }
-        let Some(network) = network.filter(|it| is_leader && self.context.agent.is_unused(it.vni))
-        else {
+        if !self.context.is_leader() {
+            *last = None;
+            return Ok(());
+        }
+        let Some(settings) = self.read_recent_settings().await? else {
             return Ok(());
         };
-        let Some(settings) = self.read_current_settings().await? else {
-            return Ok(());
-        };
-        if !mismatch::needs_new_network(&settings, &network) || self.has_pod_in(&network).await? {
+        match mismatch::change_request(&settings, &network) {
+            Some(request) => self.change_network(&network, request, last).await,
+            None => {
+                *last = None;
+                self.remove_outdated_network(&settings, &network).await
+            }
+        }
+    }
+
+    /// Starts the change, and reports why it has not taken effect. Pods keep starting meanwhile.
+    async fn change_network(
+        &self,
+        network: &Network,
+        request: NetworkChangeRequest,
+        last: &mut Option<Attempt>,
+    ) -> Result<()> {
+        let runtime = self.context.agent.current.runtime()?;
+        let (api, vni) = (NetworkChangeApi { runtime }, network.vni.to_string());
+        let status = api.network_change(vni.clone())?;
+        last.take_if(|it| it.request != request);
+        if let Some(known) = last
+            && status.phase == ChangePhase::Failed
+            && known.id == status.id
+        {
+            known.reason = Some(status.failures.join("; "));
+        }
+        let is_due = last
+            .as_ref()
+            .is_none_or(|it| it.started.elapsed() >= RETRY_INTERVAL);
+        if is_due && !status.phase.is_active() {
+            let known = last.take().and_then(|it| it.reason);
+            let (id, reason, started) = match api.start_change(&vni, &request).await {
+                Ok(status) => (status.id, known, Instant::now()),
+                Err(error) => {
+                    let is_final = error.code == Code::BadRequest;
+                    return Err(unchanged(is_final, &request, &error.message, &error.remedy));
+                }
+            };
+            *last = Some(Attempt {
+                request: request.clone(),
+                id,
+                reason,
+                started,
+            });
+        }
+        match last.as_ref().and_then(|it| it.reason.as_ref()) {
+            Some(reason) => Err(unchanged(
+                true,
+                &request,
+                &format!("the check has failed ({reason})"),
+                "correct the cause, after which the leader tries again, or revert the setting",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    async fn remove_outdated_network(
+        &self,
+        settings: &Kubernetes,
+        network: &Network,
+    ) -> Result<()> {
+        if !mismatch::needs_new_network(settings, network)
+            || !self.context.agent.is_unused(network.vni)
+            || self.has_pod_in(network).await?
+        {
             return Ok(());
         }
         if settings.encrypted {
@@ -65,6 +174,17 @@ impl LeaderTasks {
         removed.context("failed to remove the unused pod network, whose settings have changed")?;
         tracing::info!("removed the unused pod network, because its settings have changed");
         Ok(())
+    }
+
+    /// Like [`Self::read_current_settings`], but shares one request between the periodic checks.
+    pub(super) async fn read_recent_settings(&self) -> Result<Option<Kubernetes>> {
+        let mut recent = self.recent_settings.lock().await;
+        recent.take_if(|(at, _)| at.elapsed() >= CHECK_INTERVAL);
+        let (_, settings) = match &mut *recent {
+            Some(known) => known,
+            none => none.insert((Instant::now(), self.read_current_settings().await?)),
+        };
+        Ok(settings.clone())
     }
 
     /// Returns the settings that a new agent would get. Returns `None` if the ConfigMap is missing

@@ -25,7 +25,13 @@ impl PodSetup {
         let Some((vxlan_port, control_port)) = self.context.agent.ports() else {
             return Ok(false);
         };
-        let mut found = mismatch::of_network(&self.context.settings, network)
+        if !network.encrypted {
+            let _already_set = self.has_seen_cleartext.set(());
+        }
+        // A network can be encrypted before the rollout has replaced this agent.
+        let mut settings = self.context.settings.clone();
+        settings.encrypted |= self.has_seen_cleartext.initialized();
+        let mut found = mismatch::of_network(&settings, network)
             .or_else(|| mismatch::of_vxlan_port(&self.context.settings, vxlan_port))
             .or_else(|| mismatch::of_control_port(self.context.control_port, control_port));
         if found.is_none() && self.context.settings.subnets.is_empty() {

@@ -15,8 +15,7 @@ imagePullSecrets: []
 # Each preset is tested with the distribution's directories, but not with the distribution itself.
 preset: ""
 
-# Whether pod traffic between Nodes is encrypted. After the installation, you can only turn encryption on, and only
-# while no pod uses the pod network.
+# Whether pod traffic between Nodes is encrypted. An upgrade can turn encryption on under traffic, but never off.
 encrypted: true
 # Pods get their addresses from these subnets. You cannot change them while pods use them. The default is
 # 10.42.0.0/16 with the presets k3s and rke2. Otherwise it is the pod subnets that kubeadm was given, or else
@@ -34,7 +33,7 @@ routableFrom: []
 nonMasqueradeCIDRs: []
 # Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
 externalMembers: []
-# The MTU of pod interfaces. 0 derives it from the Nodes' interfaces. You cannot change it while pods use it.
+# The MTU of pod interfaces. 0 derives it from the Nodes' interfaces. A change also applies to running pods.
 mtu: 0
 
 # The transport of encrypted pod traffic. auto uses ESP, and ESP in UDP between Nodes that ESP does not connect. udp

@@ -29,7 +29,7 @@ fn kubectl_shows_faults_and_ineffective_settings() -> Result<()> {
              kubectl get events --field-selector source=overlay -o name",
         )?;
         ensure!(warnings.is_empty(), "{}", cluster.kubectl("get events -A")?);
-        check_changed_encryption_stops_rollout(cluster)?;
+        check_failed_encryption_is_reported(cluster)?;
         check_faults_are_reported_and_cleared(cluster)?;
         check_crash_of_only_manager(cluster)?;
         disk = cluster.power_off(2)?;
@@ -113,34 +113,21 @@ fn wait_for_probe_output(cluster: &Kubernetes, expected: &str) -> Result<()> {
     })
 }
 
-fn check_changed_encryption_stops_rollout(cluster: &Kubernetes) -> Result<()> {
+fn check_failed_encryption_is_reported(cluster: &Kubernetes) -> Result<()> {
     cluster.apply(PODS_MANIFEST)?;
     let (client, web) = (
         wait_for_pod(cluster, "client", 2)?,
         wait_for_pod(cluster, "web", 3)?,
     );
-    let before = [cluster.agent_pid(2)?, cluster.agent_pid(3)?];
-    cluster.apply_manifest(&[])?;
-    restart_agents(cluster)?;
+    cluster.apply_manifest(&[("# mtu = 1400", "mtu = 1500")])?;
     wait_for_probe_output(cluster, "pod traffic is NOT encrypted")?;
-    let replaced = [
-        cluster.agent_pid(2)? != before[0],
-        cluster.agent_pid(3)? != before[1],
-    ];
-    ensure!(replaced[0] != replaced[1], "replaced agents: {replaced:?}");
-    let first = if replaced[0] { 2 } else { 3 };
-    wait_for_state(
-        cluster,
-        first,
-        "OverlayAgentNotReady",
-        "set `encrypted` to false",
-    )?;
+    wait_for_state(cluster, 2, "OverlayAgentNotReady", "the check has failed")?;
     client.shell(cluster, &format!("{WGET} {}", web.web_address()))?;
 
     cluster.apply_manifest(&[DISABLE_ENCRYPTION])?;
     restart_agents(cluster)?;
     cluster.wait_for_rollout(AGENTS)?;
-    wait_for_state(cluster, first, "OverlayIsUp", "")
+    wait_for_state(cluster, 2, "OverlayIsUp", "")
 }
 
 /// Breaks both Nodes: the only manager cannot install its plugin, and the worker's agent exits
