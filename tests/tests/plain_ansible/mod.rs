@@ -53,7 +53,12 @@ fn oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host() -> Result<()> 
     let rpm = mounted_package("OVERLAY_RPM")?;
     let variables = json!({"ansible_host": "192.0.2.2", "overlay_package": rpm});
     site.host_variables.insert(2, variables);
-    site.play(&inventory(&[1], &[2]), "")?.expect_success()?;
+    let mut second = inventory(&[1], &[2]);
+    second.variables["overlay_networks"][0]["options"] = json!(["mtu=1300"]);
+    second.variables["overlay_close_ports"] = json!(true);
+    site.play(&second, "")?.expect_success()?;
+    let green = site.cluster.json(1, &["network", "inspect", "green"])?;
+    ensure!(green.to_string().contains(r#""mtu":1300"#), "{green}");
     let roles = node_fields(&site, 1, "role")?;
     let expected = json!({"node-1": "manager", "node-2": "worker"});
     ensure!(roles == expected, "{roles}");

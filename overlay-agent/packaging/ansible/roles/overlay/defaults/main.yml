@@ -28,6 +28,8 @@ overlay_firewall: auto
 overlay_networks: []
 overlay_services: []
 overlay_policies: []
+# Whether the change of a network may close published ports and disconnect attached hosts.
+overlay_close_ports: false
 # The names of all nodes that may relay. With null, the role keeps the current relays.
 overlay_relays: null
 # These two variables apply only when the role creates the cluster.

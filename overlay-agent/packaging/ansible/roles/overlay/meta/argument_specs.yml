@@ -76,6 +76,9 @@ argument_specs:
         type: list
         elements: dict
         description: Kubernetes NetworkPolicies, each with the optional additional fields `network` and `state`.
+      overlay_close_ports:
+        type: bool
+        description: Whether the change of a network may close published ports and disconnect attached hosts.
       overlay_vxlan_port:
         type: int
         description: UDP port of unencrypted networks. It applies only when the role creates the cluster.

@@ -9,7 +9,9 @@
 
 - name: Apply the cluster file
   ansible.builtin.command:
-    cmd: overlay apply --file - --format json {{ '--dry-run' if ansible_check_mode else '' }}
+    cmd: >-
+      overlay apply --file - --format json {{ '--dry-run' if ansible_check_mode else '' }}
+      {{ '--yes' if overlay_close_ports | bool else '' }}
     stdin: "{{ overlay_cluster_file | to_json(ensure_ascii=false) }}"
   delegate_to: "{{ overlay_plan.control or inventory_hostname }}"
   run_once: true # noqa: run-once[task]
