@@ -20,6 +20,7 @@ use crate::docker_driver::{
     },
     one_cluster_swarm::get,
 };
+use crate::encrypted_network_change::update;
 
 const WEB: (&str, &str) = ("shop_web", "shop_default");
 
@@ -36,12 +37,16 @@ fn deploy(world: &mut World, guide: &QuickStart) -> Result<()> {
 
 /// Runs `work`, and checks that the underlay carries the stack's pages only as ESP. The swarm's own
 /// traffic has TLS, so the payload must not appear there either.
-fn with_capture(world: &mut World, work: impl FnOnce(&mut World) -> Result<()>) -> Result<()> {
+fn with_capture(
+    world: &mut World,
+    min_packets: u64,
+    work: impl FnOnce(&mut World) -> Result<()>,
+) -> Result<()> {
     let capture = world.cluster.lab.capture()?;
     work(world)?;
     let wire = capture.stop()?;
     wire.check_complete()?;
-    ensure!(wire.esp_count() > 500, "{}", wire.summary());
+    ensure!(wire.esp_count() > min_packets, "{}", wire.summary());
     ensure_invariant!(
         wire.count_containing(PAYLOAD.as_bytes()) == 0,
         "the payload is on the wire unencrypted"
@@ -57,7 +62,7 @@ fn stack_stays_encrypted_while_nodes_leave_join_and_fail() -> Result<()> {
     world.create_swarm(1)?;
     world.apply(Join(2, Worker))?;
     world.apply(Join(3, Worker))?;
-    with_capture(&mut world, |world| {
+    with_capture(&mut world, 500, |world| {
         guide.follow("Create the cluster", &world.cluster, None)?;
         deploy(world, &guide)?;
         guide.follow("Verify", &world.cluster, Some(&world.hosts))?;
@@ -86,6 +91,36 @@ fn stack_stays_encrypted_while_nodes_leave_join_and_fail() -> Result<()> {
     })
 }
 
+#[test]
+fn running_stack_is_encrypted_without_loss() -> Result<()> {
+    let mut world = World::new(2, &[DockerRelease::Newest])?;
+    world.create_swarm(1)?;
+    world.apply(Join(2, Worker))?;
+    world.cluster.overlay(1, &["init", "--swarm"])?;
+    world.deploy("{default: {driver: 'ovl:latest'}}")?;
+    world.check()?;
+    let load = Load::start(&world.hosts, WEB, 2, 1)?;
+    let text = update(&world.cluster, "--encrypted --opt=mtu=1400 shop_default")?;
+    ensure!(text.contains("Docker's copy of the options"), "{text}");
+    with_capture(&mut world, 50, |world| {
+        let task = world.hosts.wait_for_task(2, WEB.0)?;
+        let fetch = "for i in $(seq 20); do wget -qO- web; done; ip link show eth0";
+        let output = world.hosts.exec(2, &task, &["sh", "-c", fetch])?;
+        ensure!(
+            output.contains(PAYLOAD) && output.contains(" mtu 1400 "),
+            "{output}"
+        );
+        load.finish(&world.hosts)?;
+        // New tasks start in the same network, although Docker's options still lack `encrypted`.
+        world.manage(&format!("service update --force --detach {}", WEB.0))?;
+        eventually(SETTLE_TIMEOUT, || {
+            ensure!(world.hosts.wait_for_task(2, WEB.0)? != task);
+            Ok(())
+        })?;
+        world.check()
+    })
+}
+
 fn check_port_is_closed(cluster: &Cluster, node: u32) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let page = get(cluster, (node, node), "/");
@@ -111,7 +146,7 @@ fn stack_stays_encrypted_through_an_upgrade_and_the_adoption() -> Result<()> {
     world.create_swarm(1)?;
     world.apply(Join(2, Worker))?;
     world.apply(Join(3, Worker))?;
-    with_capture(&mut world, |world| {
+    with_capture(&mut world, 500, |world| {
         deploy(world, &QuickStart::read("swarm"))?;
         let load = Load::start(&world.hosts, WEB, 2, 3)?;
         for node in 1..=3 {

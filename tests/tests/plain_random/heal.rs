@@ -11,7 +11,7 @@ use overlay_tests::cluster::node_name;
 use super::{
     checks::{self, state::View},
     model::{Key, Model, Value},
-    operations::attach_bystander,
+    operations::{attach_bystander, finish_encryption},
     remedies,
     world::{BYSTANDER_NETWORK, World, log},
 };
@@ -100,10 +100,14 @@ fn remove_lost_node(world: &mut World) -> Result<()> {
 /// Runs the checks of a healed cluster, and returns the view that all nodes share.
 fn compare(world: &mut World) -> Result<View> {
     let view = checks::state::check(world)?;
+    let manager = remedies::working_manager(world)?;
+    if world.variant.encrypted {
+        // The capture must not contain the traffic of the reachability check.
+        finish_encryption(world, manager)?;
+    }
     checks::status::check_succeeds(world, &view)?;
     checks::reachability::check(world, &view)?;
     // An interrupted command that is still in the log takes effect before this change does.
-    let manager = remedies::working_manager(world)?;
     let label = format!("--label-add=change={}", world.next_number());
     world
         .cluster

@@ -1,8 +1,9 @@
 //! The demo, which sets up a three-node cluster with the commands that a user would type.
 //!
 //! It creates an encrypted and an unencrypted network, captures the traffic between the nodes, and
-//! performs a key rotation and an eviction under traffic.
+//! encrypts the second network, rotates the keys and evicts a node under traffic.
 
+mod encryption;
 mod evidence;
 mod explore;
 mod report;
@@ -63,6 +64,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
         show_pings(&cluster, &mut report, &networks)?;
         show_throughput(&cluster, &mut report, &networks)?;
         show_capture(&cluster, &mut report)?;
+        encryption::show(&cluster, &mut report)?;
         tables::show(&cluster, &mut report)?;
         show_rotation(&cluster, &mut report)?;
         if !keep {

@@ -52,7 +52,11 @@ pub fn attach_bystander(world: &mut World, host: u32) -> Result<()> {
     world.run(host, &line, "", changes).map(drop)
 }
 
-fn attach_to(world: &mut World, network: &'static str, address: Option<IpAddr>) -> Result<()> {
+pub(super) fn attach_to(
+    world: &mut World,
+    network: &'static str,
+    address: Option<IpAddr>,
+) -> Result<()> {
     let host = world.pick(&world.responsive(world.members()))?;
     let app = world.pick(&APPS)?;
     let (mut line, changes) = start_container(world, host, network, app)?;

@@ -8,6 +8,7 @@ mod disks;
 mod faults;
 mod membership;
 mod mesh;
+mod network_changes;
 mod objects;
 mod restores;
 
@@ -16,6 +17,7 @@ use anyhow::Result;
 pub use self::{
     containers::attach_bystander,
     mesh::dissolve_mesh,
+    network_changes::finish_encryption,
     objects::{EGRESS_NETWORK, PUBLISHED_PORTS, SERVICE_PORT},
     restores::Backup,
 };
@@ -60,6 +62,8 @@ impl Operation {
 pub static OPERATIONS: &[Operation] = &[
     action("create_network", 4, objects::create_network),
     action("remove_network", 3, objects::remove_network),
+    action("update_network", 3, network_changes::change_settings),
+    action("encrypt_network", 3, network_changes::encrypt).only_if(|it| it.encrypted),
     action("service", 5, objects::change_service),
     action("policy", 4, objects::change_policy),
     action("apply", 3, objects::apply_cluster_file),

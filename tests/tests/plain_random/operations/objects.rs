@@ -82,10 +82,15 @@ impl World {
     }
 }
 
-pub fn create_network(world: &mut World) -> Result<()> {
+/// Returns the name and the subnet of a network that does not exist.
+pub(super) fn pick_missing_network(world: &mut World) -> Result<(&'static str, String)> {
     let mut missing = NETWORKS.to_vec();
     missing.retain(|name| world.subnet_of(name).is_none());
-    let (name, subnet) = (world.pick(&missing)?, world.pick_free_subnet()?);
+    Ok((world.pick(&missing)?, world.pick_free_subnet()?))
+}
+
+pub fn create_network(world: &mut World) -> Result<()> {
+    let (name, subnet) = pick_missing_network(world)?;
     let (line, changes) = world.network_creation(name, &subnet);
     let manager = world.pick_manager()?;
     world.submit(manager, &line, "", changes)

@@ -1,0 +1,173 @@
+//! Tests that a running network is encrypted without loss, and that it stays encrypted.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    ensure_invariant,
+    lab::{
+        Netns, command, eventually,
+        traffic::{Stream, Trickle, UdpEcho, transfer},
+        wire::CapturedFrames,
+    },
+};
+
+use crate::{encrypted_cluster::PAYLOAD, plain_network_change::inspect};
+
+/// The UDP payload of a packet with the MTU of an encrypted network.
+const LARGEST_DATAGRAM: usize = 1416 - 28;
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Runs `overlay network update` on node 1, and returns its progress messages.
+pub fn update(cluster: &Cluster, line: &str) -> Result<String> {
+    let arguments = Vec::from_iter(["network", "update"].into_iter().chain(line.split(' ')));
+    let output = command::run(&mut cluster.command(1, &arguments)?, UPDATE_TIMEOUT)?;
+    println!("{}", output.stderr);
+    ensure!(output.status.success(), "{}", cluster.diagnostics());
+    Ok(output.stderr)
+}
+
+/// Numbered datagrams, and an established TCP connection with full-size segments.
+pub struct Traffic(UdpEcho, Stream, Trickle);
+
+impl Traffic {
+    pub fn start(path: (&Netns, &Netns, std::net::IpAddr)) -> Result<Self> {
+        let echo = UdpEcho::start(path.1, path.2, 0)?;
+        let stream = Stream::start(path.0, echo.address, 50, LARGEST_DATAGRAM, PAYLOAD)?;
+        let connection = Trickle::start(path, 3 << 10, Duration::from_millis(100), PAYLOAD)?;
+        Ok(Self(echo, stream, connection))
+    }
+
+    pub fn finish(self) -> Result<()> {
+        self.2.stop().context("the TCP connection has stalled")?;
+        let result = self.1.stop()?;
+        drop(self.0);
+        println!("{}", result.summary());
+        ensure!(result.expect_no_loss()?.duplicates == 0, "{result:?}");
+        Ok(())
+    }
+}
+
+fn traffic(cluster: &Cluster, from: &str, to: &str) -> Result<Traffic> {
+    let lab = &cluster.lab;
+    Traffic::start((lab.netns(from)?, lab.netns(to)?, lab.ip(to, "blue")?))
+}
+
+/// Captures a transfer from container a to container b.
+fn capture_transfer(cluster: &Cluster, network: &str) -> Result<CapturedFrames> {
+    let (lab, capture) = (&cluster.lab, cluster.lab.capture()?);
+    let (a, b) = (lab.netns("a")?, lab.netns("b")?);
+    transfer(a, b, lab.ip("b", network)?, 128 << 10, PAYLOAD)?;
+    capture.stop()
+}
+
+fn assert_no_cleartext(wire: &CapturedFrames) -> Result<()> {
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > 50, "{}", wire.summary());
+    let readable = wire.count_containing(PAYLOAD);
+    ensure_invariant!(readable == 0, "{readable} frames contain the payload");
+    Ok(())
+}
+
+fn is_encrypted(cluster: &Cluster, node: u32, network: &str) -> Result<bool> {
+    Ok(inspect(cluster, node, network)?["encrypted"] == true)
+}
+
+#[test]
+fn running_networks_are_encrypted_without_loss_and_stay_encrypted() -> Result<()> {
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
+    let options = ["--subnet=10.0.9.0/24", "--opt=gateway", "--opt=mtu=1450"];
+    cluster.create_connected_network("blue", &options, &["a", "b", "c"])?;
+    cluster.create_connected_network("green", &["--subnet=10.0.8.0/24"], &["a", "b", "c"])?;
+    let file = |name| cluster.lab.directory().join(name).display().to_string();
+    let (backup, key) = (file("backup"), file("key"));
+    cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key])?;
+
+    encrypt_under_traffic(&cluster)?;
+    cut_off_a_stopped_node(&mut cluster)?;
+
+    let (load, capture) = (traffic(&cluster, "b", "c")?, cluster.lab.capture()?);
+    cluster.overlay(1, &["restore", "--yes", "--key-file", &key, &backup])?;
+    eventually(2 * SETTLE_TIMEOUT, || {
+        let restored = inspect(&cluster, 2, "blue")?;
+        ensure!(restored["encrypted"] == true && restored["labels"]["team"].is_null());
+        ensure!(is_encrypted(&cluster, 2, "green")?);
+        Ok(())
+    })
+    .with_context(|| cluster.diagnostics())?;
+    load.finish().with_context(|| cluster.diagnostics())?;
+    assert_no_cleartext(&capture.stop()?)
+}
+
+fn encrypt_under_traffic(cluster: &Cluster) -> Result<()> {
+    let lab = &cluster.lab;
+    // Without ICMP errors, container a can learn the new MTU only from its interface.
+    let rules = "table ip t { chain c { type filter hook input priority 0; \
+                 icmp type destination-unreachable drop; }; }";
+    command::capture_with_input(lab.netns("a")?.command("nft").args(["-f", "-"]), rules)?;
+    let endpoints = cluster.json(2, &["endpoint", "ls", "blue"])?;
+    let mut gateways = endpoints.as_array().into_iter().flatten();
+    let gateway = gateways.find(|it| it["gateway"] == true);
+    let host = gateway.and_then(|it| it["addresses"][0].as_str()?.parse().ok());
+    let to_host = (
+        lab.netns("c")?,
+        &lab.node(2)?.netns,
+        host.context("no gateway")?,
+    );
+    let loads = [
+        traffic(cluster, "a", "b")?,
+        traffic(cluster, "c", "a")?,
+        Traffic::start(to_host)?,
+    ];
+
+    let (_, text) = cluster.expect_failure(1, &["network", "update", "--encrypted", "blue"])?;
+    ensure!(text.contains("node-3: ") && text.contains("1450"), "{text}");
+    let request = "--encrypted --opt=mtu=0 --label-add=team=shop blue";
+    let text = update(cluster, &format!("--dry-run {request}"))?;
+    ensure!(text.contains("Nothing was changed"), "{text}");
+    let unchanged = inspect(cluster, 1, "blue")?;
+    ensure!(unchanged["encrypted"] == false && unchanged["mtu"] == 1450);
+    ensure!(capture_transfer(cluster, "blue")?.count_containing(PAYLOAD) > 0);
+
+    let text = update(cluster, request)?;
+    ensure!(text.contains("encrypted on every node"), "{text}");
+    assert_no_cleartext(&capture_transfer(cluster, "blue")?)?;
+    for load in loads {
+        load.finish().with_context(|| cluster.diagnostics())?;
+    }
+    let link = lab.netns("a")?.ip("link show eth0")?;
+    ensure!(link.contains(" mtu 1416 "), "{link}");
+    cluster.wait_until_healthy()?;
+    ensure!(is_encrypted(cluster, 3, "blue")?);
+    update(cluster, request).map(drop)
+}
+
+/// The stopped node keeps sending cleartext from a valid source, which the other nodes must drop.
+fn cut_off_a_stopped_node(cluster: &mut Cluster) -> Result<()> {
+    cluster.agent_mut(3)?.stop()?;
+    let waiting = ["network", "update", "--encrypted", "--timeout=8s", "green"];
+    let (_, text) = cluster.expect_failure(1, &waiting)?;
+    ensure!(text.contains("--cut-off node-3 green"), "{text}");
+    cluster.agent_mut(1)?.kill()?;
+    cluster.agent_mut(1)?.start()?;
+    ensure!(!is_encrypted(cluster, 1, "green")? && !is_encrypted(cluster, 2, "green")?);
+    cluster.lab.ping("c", "b", "green")?.expect_no_loss()?;
+
+    for line in ["--encrypted --cut-off=node-3 green", "--encrypted green"] {
+        let text = update(cluster, line)?;
+        ensure!(text.contains("cut off: node-3."), "{text}");
+    }
+    let stopped = || -> Result<u64> {
+        let count = cluster.status(2)?["encryption"]["cleartext_stopped"].as_u64();
+        count.context("no counter")
+    };
+    let before = stopped()?;
+    let ping = cluster.lab.ping("c", "b", "green")?.count(3).run()?;
+    ensure_invariant!(ping.received == 0 && stopped()? >= before + 3, "{ping:?}");
+    assert_no_cleartext(&capture_transfer(cluster, "green")?)?;
+
+    cluster.agent_mut(3)?.start()?;
+    cluster.wait_for_ping("c", "b", "green")?;
+    cluster.wait_until_healthy()
+}

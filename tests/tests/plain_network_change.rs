@@ -1,0 +1,173 @@
+//! Tests the changes of a running network that need no IPsec.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    cluster::{Cluster, SETTLE_TIMEOUT, previous_release, spec_with_containers},
+    lab::{command, eventually},
+};
+use serde_json::{Value, json};
+
+pub fn inspect(cluster: &Cluster, node: u32, network: &str) -> Result<Value> {
+    let listed = cluster.json(node, &["network", "ls"])?;
+    let mut all = listed.as_array().into_iter().flatten();
+    let found = all.find(|it| it["name"] == network);
+    found.cloned().with_context(|| format!("{listed}"))
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn refusal(cluster: &Cluster, node: u32, line: &str, expected: &str) -> Result<()> {
+    let (_, text) = cluster.expect_failure(node, &words(line))?;
+    ensure!(text.contains(expected), "{line}: {text}");
+    Ok(())
+}
+
+/// Waits until the output of `ip` in a container does or does not contain `text`.
+fn wait_for_ip(
+    cluster: &Cluster,
+    container: &str,
+    line: &str,
+    text: &str,
+    has: bool,
+) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        let output = cluster.lab.netns(container)?.ip(line)?;
+        ensure!(output.contains(text) == has, "{line}: {output}");
+        Ok(())
+    })
+    .with_context(|| cluster.diagnostics())
+}
+
+fn apply(cluster: &Cluster, network: &Value, flags: &str) -> Result<command::Output> {
+    let mut apply = cluster.command(1, &words(&format!("apply -f -{flags}")))?;
+    let file = json!({"networks": [network]}).to_string();
+    command::run_with_input(&mut apply, Some(&file), Duration::from_secs(60))
+}
+
+#[test]
+fn settings_change_under_traffic_and_bad_changes_are_refused() -> Result<()> {
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
+    let options = ["--subnet=10.0.9.0/24", "--opt=publish=web:8000:80"];
+    cluster.create_connected_network("blue", &options, &["a", "b"])?;
+    let (_echo, stream) = cluster.start_stream("a", "b", "blue")?;
+    let update = |cluster: &Cluster, line: &str| {
+        cluster.overlay(1, &words(&format!("network update {line} blue")))
+    };
+    for (node, line, expected) in [
+        (2, "--encrypted", "manager"),
+        (1, "--opt=mtu=9000", "node-2: "),
+        (1, "--opt=mtu=20", "MTU"),
+        (1, "--opt=vni=5000", "cannot be changed"),
+        (1, "--subnet=10.1.0.0/24", "fixed"),
+        (1, "--encrypted --cut-off=nobody", "nobody"),
+    ] {
+        refusal(
+            &cluster,
+            node,
+            &format!("network update {line} blue"),
+            expected,
+        )?;
+    }
+
+    update(
+        &cluster,
+        "--opt=mtu=1300 --opt=replicate --label-add=team=shop",
+    )?;
+    wait_for_ip(&cluster, "b", "link show eth0", " mtu 1300 ", true)?;
+    let changed = inspect(&cluster, 2, "blue")?;
+    ensure!(changed["replicate"] == true && changed["labels"]["team"] == "shop");
+    update(&cluster, "--attachable=false")?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(inspect(&cluster, 3, "blue")?["attachable"] == false);
+        Ok(())
+    })?;
+    cluster.expect_attach_failure("c", "blue", &[], "--attachable")?;
+
+    update(&cluster, "--attachable --opt=egress")?;
+    wait_for_ip(&cluster, "b", "route", "default via 10.0.9.1", true)?;
+    cluster.attach("c", "blue", &["--publish=8080:80"])?;
+    let closing = "network update --opt=gateway=false blue";
+    eventually(SETTLE_TIMEOUT, || {
+        let dry_run = format!("{closing} --dry-run");
+        let listed = command::run(&mut cluster.command(1, &words(&dry_run))?, SETTLE_TIMEOUT)?;
+        ensure!(listed.stderr.contains("8080:80"), "{}", listed.stderr);
+        Ok(())
+    })?;
+    refusal(&cluster, 1, closing, "--yes")?;
+
+    // The file omits every option, so it turns them all off.
+    let file = json!({"name": "blue", "encrypted": false});
+    let refused = apply(&cluster, &file, "")?;
+    ensure!(!refused.status.success() && refused.stderr.contains("of c on node-3"));
+    ensure!(inspect(&cluster, 1, "blue")?["mtu"] == 1300);
+    for expected in ["network blue configured\n", ""] {
+        let applied = apply(&cluster, &file, " --yes")?;
+        ensure!(
+            applied.status.success() && applied.stdout == expected,
+            "{applied:?}"
+        );
+    }
+    wait_for_ip(&cluster, "b", "link show eth0", " mtu 1450 ", true)?;
+    wait_for_ip(&cluster, "c", "route", "default", false)?;
+    cluster.wait_until_healthy()?;
+
+    check_requirement(&cluster)?;
+    // This fails on a kernel without IPsec, and must not disturb the traffic on either kind.
+    let checked = "network update --encrypted --dry-run blue";
+    let checked = command::run(&mut cluster.command(1, &words(checked))?, SETTLE_TIMEOUT)?;
+    let names_nodes = checked.stderr.contains("node-2: ") && checked.stderr.contains("IPsec");
+    ensure!(checked.status.success() || names_nodes, "{checked:?}");
+    cluster.wait_until_healthy()?;
+    let result = stream.stop()?;
+    result
+        .expect_no_loss()
+        .with_context(|| cluster.diagnostics())?;
+    Ok(())
+}
+
+fn check_requirement(cluster: &Cluster) -> Result<()> {
+    cluster.overlay(1, &words("network require-encryption on"))?;
+    refusal(cluster, 1, "network create red", "requires encryption")?;
+    cluster.overlay(1, &words("network create --encrypted red"))?;
+    let status = cluster.overlay(1, &["status"])?;
+    ensure!(status.contains("network blue is not encrypted"), "{status}");
+    refusal(
+        cluster,
+        1,
+        "network update --opt=encrypted=false red",
+        "never",
+    )?;
+    cluster.overlay(1, &words("network require-encryption off"))?;
+    cluster.overlay(1, &words("network create green")).map(drop)
+}
+
+#[test]
+fn changes_wait_for_the_upgrade_and_reach_a_later_manager_of_the_previous_release() -> Result<()> {
+    let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
+    cluster.agent_mut(2)?.set_release(old);
+    (1..=2).try_for_each(|node| cluster.agent_mut(node)?.start())?;
+    cluster.init(1, &[])?;
+    cluster.join(2, 1, "worker")?;
+    cluster.create_network("blue", &[])?;
+    for line in [
+        "update --encrypted blue",
+        "update -o mtu=1300 blue",
+        "require-encryption on",
+    ] {
+        refusal(&cluster, 1, &format!("network {line}"), "runs on node-2")?;
+    }
+    cluster.overlay(1, &words("network update --description=shop blue"))?;
+
+    cluster.overlay(2, &["leave", "--yes"])?;
+    cluster.overlay(1, &words("network update -o mtu=1300 blue"))?;
+    cluster.join(2, 1, "manager")?;
+    cluster.wait_for_voters(1, 2)?;
+    cluster.overlay(2, &words("network create green"))?;
+    ensure!(inspect(&cluster, 2, "blue")?["mtu"] == 1300);
+    Ok(())
+}
