@@ -17,6 +17,7 @@ use crate::{encrypted_cluster::PAYLOAD, plain_network_change::inspect};
 
 /// The UDP payload of a packet with the MTU of an encrypted network.
 const LARGEST_DATAGRAM: usize = 1416 - 28;
+const ECHO_PORT: u16 = 7097;
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Runs `overlay network update` on node 1, and returns its progress messages.
@@ -33,7 +34,7 @@ pub struct Traffic(UdpEcho, Stream, Trickle);
 
 impl Traffic {
     pub fn start(path: (&Netns, &Netns, std::net::IpAddr)) -> Result<Self> {
-        let echo = UdpEcho::start(path.1, path.2, 0)?;
+        let echo = UdpEcho::start(path.1, path.2, ECHO_PORT)?;
         let stream = Stream::start(path.0, echo.address, 50, LARGEST_DATAGRAM, PAYLOAD)?;
         let connection = Trickle::start(path, 3 << 10, Duration::from_millis(100), PAYLOAD)?;
         Ok(Self(echo, stream, connection))
@@ -149,6 +150,19 @@ fn cut_off_a_stopped_node(cluster: &mut Cluster) -> Result<()> {
     let waiting = ["network", "update", "--encrypted", "--timeout=8s", "green"];
     let (_, text) = cluster.expect_failure(1, &waiting)?;
     ensure!(text.contains("--cut-off node-3 green"), "{text}");
+    update(cluster, "--opt=encrypted=false green")?;
+    ensure!(
+        cluster
+            .status(1)?
+            .to_string()
+            .matches("network_encrypting")
+            .count()
+            == 0
+    );
+    cluster.expect_failure(
+        1,
+        &["network", "update", "--encrypted", "--timeout=1s", "green"],
+    )?;
     cluster.agent_mut(1)?.kill()?;
     cluster.agent_mut(1)?.start()?;
     ensure!(!is_encrypted(cluster, 1, "green")? && !is_encrypted(cluster, 2, "green")?);
@@ -169,5 +183,9 @@ fn cut_off_a_stopped_node(cluster: &mut Cluster) -> Result<()> {
 
     cluster.agent_mut(3)?.start()?;
     cluster.wait_for_ping("c", "b", "green")?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(update(cluster, "--encrypted green")?.contains("encrypted on every node"));
+        Ok(())
+    })?;
     cluster.wait_until_healthy()
 }

@@ -87,7 +87,16 @@ fn settings_change_under_traffic_and_bad_changes_are_refused() -> Result<()> {
     })?;
     cluster.expect_attach_failure("c", "blue", &[], "--attachable")?;
 
-    update(&cluster, "--attachable --opt=egress")?;
+    let host = &cluster.lab.node(2)?.netns;
+    host.ip("route add 10.0.9.128/25 via 192.0.2.254")?;
+    eventually(2 * SETTLE_TIMEOUT, || {
+        let line = "network update --dry-run --opt=egress blue";
+        refusal(&cluster, 1, line, "node-2: the network's subnet")
+    })?;
+    host.ip("route del 10.0.9.128/25")?;
+    eventually(2 * SETTLE_TIMEOUT, || {
+        update(&cluster, "--attachable --opt=egress")
+    })?;
     wait_for_ip(&cluster, "b", "route", "default via 10.0.9.1", true)?;
     cluster.attach("c", "blue", &["--publish=8080:80"])?;
     let closing = "network update --opt=gateway=false blue";
@@ -133,7 +142,7 @@ fn check_requirement(cluster: &Cluster) -> Result<()> {
     cluster.overlay(1, &words("network require-encryption on"))?;
     refusal(cluster, 1, "network create red", "requires encryption")?;
     cluster.overlay(1, &words("network create --encrypted red"))?;
-    let status = cluster.overlay(1, &["status"])?;
+    let status = cluster.overlay_allowing_problems(1, &["status"])?;
     ensure!(status.contains("network blue is not encrypted"), "{status}");
     refusal(
         cluster,

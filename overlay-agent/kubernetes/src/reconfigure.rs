@@ -87,13 +87,34 @@ impl LeaderTasks {
         if network.encrypted {
             let _already_set = self.needs_encryption.set(());
         }
+        let own = mismatch::change_request(&self.context.settings, &network);
         if !self.context.is_leader() {
             *last = None;
-            return Ok(());
+            // This agent's `mtu` may be older than the network's.
+            return own
+                .filter(|it| it.encrypted.is_some())
+                .map_or(Ok(()), |it| {
+                    let cause = "the leader has not finished the change";
+                    Err(unchanged(
+                        false,
+                        &it,
+                        cause,
+                        "run `overlay status` on the leader",
+                    ))
+                });
         }
         let Some(settings) = self.read_recent_settings().await? else {
-            return Ok(());
+            return own.map_or(Ok(()), |it| {
+                let cause = "the leader cannot read the ConfigMap `overlay`";
+                let remedy = "apply this release's whole chart or manifest, including its Role";
+                Err(unchanged(true, &it, cause, remedy))
+            });
         };
+        if !settings.encrypted {
+            let runtime = self.context.agent.current.runtime()?;
+            let api = NetworkChangeApi { runtime };
+            api.cancel_encryption(&network.vni.to_string()).await?;
+        }
         match mismatch::change_request(&settings, &network) {
             Some(request) => self.change_network(&network, request, last).await,
             None => {

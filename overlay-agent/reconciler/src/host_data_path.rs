@@ -79,6 +79,8 @@ pub struct HostDataPath {
     closed: BTreeMap<Vni, Message>,
     /// See [`ApplyOutcome::blocked_changes`].
     blocked_changes: BTreeMap<Vni, String>,
+    /// See [`ApplyOutcome::route_overlaps`].
+    route_overlaps: BTreeMap<Vni, String>,
     /// The namespace for the probe endpoints, or `None` if probing was disabled because they could
     /// not be created.
     probes: Option<ProbeNetns>,
@@ -122,6 +124,7 @@ impl HostDataPath {
             problem: None,
             closed: BTreeMap::new(),
             blocked_changes: BTreeMap::new(),
+            route_overlaps: BTreeMap::new(),
             measured_mtus: probes.measured_mtus(),
             has_new_mtus: false,
             probes: Some(probes),
@@ -356,7 +359,9 @@ impl HostDataPath {
                 _ => None,
             });
             self.closed = closed.collect();
-            self.blocked_changes = network_stages::blocked_changes(&report.problems);
+            let obstacles = |code| network_stages::obstacles(&report.problems, code);
+            self.blocked_changes = obstacles(ProblemCode::NETWORK_CHANGE_BLOCKED);
+            self.route_overlaps = obstacles(ProblemCode::NETWORK_ROUTE_OVERLAP);
         }
         let Some(reconciler) = &self.reconciler else {
             return ApplyOutcome::default();
@@ -386,6 +391,7 @@ impl HostDataPath {
                 .filter(|_| self.problem.is_none())
                 .map(network_stages::installed),
             blocked_changes: self.blocked_changes.clone(),
+            route_overlaps: self.route_overlaps.clone(),
             paths: self.installed_paths.mtus.clone(),
             path_routes: self.installed_paths.routes.clone(),
             spans_sites: desired.spans_sites,

@@ -93,6 +93,8 @@ pub struct ApplyOutcome {
     pub stages: Option<BTreeMap<Vni, EncryptionStage>>,
     /// The networks that a pending change would close, each with the reason.
     pub blocked_changes: BTreeMap<Vni, String>,
+    /// How a network's subnets overlap the host's routes.
+    pub route_overlaps: BTreeMap<Vni, String>,
     /// The paths to peers that can be probed, each with the MTU of the containers that use it.
     pub paths: SharedMap<PathId, u32>,
     /// The route of each path in `paths`.

@@ -25,10 +25,10 @@ pub fn installed(objects: &Objects) -> BTreeMap<Vni, EncryptionStage> {
     stages.collect()
 }
 
-/// Returns an obstacle and its remedy for each network that a pending change would close.
-pub fn blocked_changes(problems: &[Problem]) -> BTreeMap<Vni, String> {
+/// Returns the reason and the remedy of each network's first problem with `code`.
+pub fn obstacles(problems: &[Problem], code: ProblemCode) -> BTreeMap<Vni, String> {
     let blocked = problems.iter().rev().filter_map(|it| match it.subject {
-        ProblemSubject::Network(vni, _) if it.code == ProblemCode::NETWORK_CHANGE_BLOCKED => {
+        ProblemSubject::Network(vni, _) if it.code == code => {
             Some((vni, format!("{}; {}", it.reason, it.remedy)))
         }
         _ => None,

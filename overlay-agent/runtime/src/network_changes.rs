@@ -22,6 +22,7 @@ pub(super) async fn report_progress(machine: Arc<SharedMachine>, probing: Arc<Pr
                 attempt: outcome.attempt,
                 stages,
                 blocked: outcome.blocked_changes.clone(),
+                overlaps: outcome.route_overlaps.clone(),
             });
             let reports = probing.reports();
             let reaches = |peer| {

@@ -1,6 +1,6 @@
 //! Runs the changes of networks: the nodes store their views and report, and the leader drives.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use overlay_cluster::network::{change::NetworkChange, encryption::EncryptionStage};
 use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
@@ -90,7 +90,7 @@ impl Simulation {
             let installed = InstalledNetworks {
                 attempt: self.hosts[number].applied_attempt,
                 stages: stages.collect(),
-                blocked: BTreeMap::new(),
+                ..InstalledNetworks::default()
             };
             let replies = |other: &usize| {
                 self.hosts[*other].machine.is_some()

@@ -239,8 +239,15 @@ fn stopped_node_delays_success_until_it_is_cut_off() {
         run.request(|it| it.cut_off = [node].into());
         run.reach(Done);
         assert_eq!(run.sim.network_change(run.vni).cut_off, [node].into());
+        let is_listed = |it: &Run| {
+            let state = ChangeState::read(it.sim.cluster(), it.vni).unwrap();
+            let leader = it.sim.hosts[0].machine.as_ref().unwrap();
+            state.still_cut_off(leader).contains(&node)
+        };
+        assert!(is_listed(&run));
         run.sim.start(WORKER);
-        assert!(run.run_until(seconds(30), |it| it.all_stages_are(EncryptionStage::On)));
+        assert!(run.run_until(seconds(30), |it| !is_listed(it)));
+        assert!(run.all_stages_are(EncryptionStage::On));
     }
 }
 

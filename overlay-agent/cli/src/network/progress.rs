@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use overlay_api::{
     Code,
     client::ApiClient,
-    network_change::{ChangePhase, NetworkChangeRequest, NetworkChangeStatus},
+    network_change::{ChangePhase, DelayedNode, NetworkChangeRequest, NetworkChangeStatus},
 };
 use overlay_primitives::text::visible::escape_line;
 use tokio::time::{Instant, sleep};
@@ -17,6 +17,8 @@ use crate::Terminal;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a phase may take before the nodes that delay it are shown.
 const QUIET_TIME: Duration = Duration::from_secs(3);
+/// How long a running node may delay an encryption before the command offers to cut it off.
+const PATIENCE: Duration = Duration::from_secs(15);
 /// How long the agent or the managers may be unavailable, for example during a restart.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -55,6 +57,7 @@ pub async fn change(
     let started = Instant::now();
     let mut status = client.change_network(network, request).await?;
     let (mut shown, mut phase_started, mut last_response) = (BTreeSet::new(), started, started);
+    let mut requested = status.id.clone();
     let mut show = |terminal: &mut Terminal, line: String| match shown.insert(line.clone()) {
         true => terminal.eprint_line(escape_line(&line)),
         false => Ok(()),
@@ -62,7 +65,7 @@ pub async fn change(
     while status.phase.is_active() {
         show(terminal, describe_phase(&status))?;
         if phase_started.elapsed() >= QUIET_TIME {
-            for line in describe_delays(network, &status) {
+            for line in describe_delays(network, &status, phase_started.elapsed()) {
                 show(terminal, line)?;
             }
         }
@@ -84,6 +87,12 @@ pub async fn change(
                     phase_started = last_response;
                 }
                 status = next;
+                // The later request may have replaced a failed one. A repeated request changes
+                // nothing if the network has the settings.
+                if status.phase == ChangePhase::Done && status.id != requested {
+                    status = client.change_network(network, request).await?;
+                    requested.clone_from(&status.id);
+                }
             }
             Ok(_) => {
                 return Err(CliError::Runtime(anyhow!(
@@ -106,8 +115,8 @@ pub async fn change(
             terminal.eprint_line(escape_line(&format!("  {failure}")))?;
         }
         return Err(CliError::Runtime(anyhow!(
-            "network {network} is unchanged, because the check has failed on the nodes above: \
-             correct the causes, and run the command again"
+            "network {network} is unchanged, for the reasons above: correct them, and run the \
+             command again"
         )));
     }
     if status.dry_run {
@@ -132,12 +141,14 @@ fn unfinished(network: &str, reason: &str) -> CliError {
 
 fn describe_phase(status: &NetworkChangeStatus) -> String {
     match status.phase {
-        ChangePhase::Checking if !status.encrypts => "Checking the new settings on every node.",
+        ChangePhase::Checking if !status.encrypts => {
+            "Checking the new settings on the network's nodes."
+        }
         ChangePhase::Checking if status.dry_run => {
-            "Checking that every node can encrypt and reaches its peers."
+            "Checking that the network's nodes can encrypt and reach each other."
         }
         ChangePhase::Checking => {
-            "Step 1 of 3: checking that every node can encrypt and reaches its peers."
+            "Step 1 of 3: checking that the network's nodes can encrypt and reach each other."
         }
         ChangePhase::Sending => "Step 2 of 3: the nodes start to encrypt.",
         _ => "Step 3 of 3: the nodes stop accepting cleartext.",
@@ -145,18 +156,23 @@ fn describe_phase(status: &NetworkChangeStatus) -> String {
     .to_owned()
 }
 
-fn describe_delays(network: &str, status: &NetworkChangeStatus) -> Vec<String> {
-    let down = Vec::from_iter(status.delayed.iter().filter(|it| it.down));
+fn describe_delays(network: &str, status: &NetworkChangeStatus, waited: Duration) -> Vec<String> {
+    let is_any_down = status.delayed.iter().any(|it| it.down);
     // The other nodes wait for the nodes that are down.
-    let shown = (status.delayed.iter()).filter(|it| it.down || down.is_empty());
-    let mut lines =
-        Vec::from_iter(shown.map(|it| format!("  Waiting for {}: {}.", it.name, it.reason)));
-    if !down.is_empty() && !status.dry_run {
-        let names = Vec::from_iter(down.iter().map(|it| it.name.as_str())).join(",");
+    let shown = Vec::from_iter(status.delayed.iter().filter(|it| it.down == is_any_down));
+    let describe = |it: &&DelayedNode| format!("  Waiting for {}: {}.", it.name, it.reason);
+    let mut lines = Vec::from_iter(shown.iter().map(describe));
+    let is_checking = status.phase == ChangePhase::Checking;
+    let is_stuck = is_any_down || (!is_checking && waited >= PATIENCE && !shown.is_empty());
+    if is_stuck && !status.dry_run {
+        let names = Vec::from_iter(shown.iter().map(|it| it.name.as_str())).join(",");
         lines.push(format!(
             "  The change continues after Ctrl-C. To finish it now, run `overlay network update \
              --encrypted --cut-off {names} {network}`."
         ));
+        lines.extend(is_checking.then(|| {
+            format!("  To cancel it, run `overlay network update --opt encrypted=false {network}`.")
+        }));
     }
     lines
 }

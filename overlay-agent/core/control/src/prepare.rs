@@ -24,7 +24,7 @@ use overlay_cluster::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
-        row_error::RowWriteError,
+        row_error::{self, RowWriteError},
         state::ClusterState,
     },
 };
@@ -127,7 +127,11 @@ pub fn prepare(
             placeholder::creation_commands(log, request)
         }
         Command::EditNetwork(mut command) => {
-            log.check_min_release(edit::MIN_RELEASE)?;
+            // Only managers decode the command. A worker must not be able to block a change.
+            let members = log.member_list().iter().map(|(_, member)| member);
+            let managers = members.filter(|it| it.is_present() && it.role == Role::Manager);
+            let releases = managers.map(|it| (&it.name, &it.contact.software));
+            row_error::check_min_release(releases, edit::MIN_RELEASE)?;
             LastNetworkEdit::add_to(&mut command.rows, log.rows());
             vec![Command::EditNetwork(command)]
         }

@@ -7,7 +7,7 @@ use crate::names::{Labels, NameError};
 
 const EGRESS_LABEL: &str = "overlay.egress";
 const INTERNAL_LABEL: &str = "overlay.internal";
-const GATEWAY_LABEL: &str = "overlay.gateway";
+pub(super) const GATEWAY_LABEL: &str = "overlay.gateway";
 const DNS_LABEL: &str = "overlay.dns";
 
 /// Marks a network whose MTU was given under Docker's name for the option. A node whose paths cannot

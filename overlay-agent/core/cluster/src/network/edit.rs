@@ -6,7 +6,10 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::networks::{ClusterNetwork, NetworkError};
+use super::{
+    connectivity::{GATEWAY_LABEL, LINK_MTU_LABEL},
+    networks::{ClusterNetwork, NetworkError},
+};
 use crate::{
     log::settings::check_mtu,
     names::Labels,
@@ -70,7 +73,12 @@ impl NetworkEdit {
         self.encrypts
             || self.mtu.is_some()
             || self.replicate == Some(true)
-            || (self.labels).contains_key(super::connectivity::LINK_MTU_LABEL)
+            || self.labels.contains_key(LINK_MTU_LABEL)
+            || self.adds_gateways()
+    }
+
+    pub fn adds_gateways(&self) -> bool {
+        matches!(self.labels.get(GATEWAY_LABEL), Some(Some(_)))
     }
 
     /// Returns the edit that has the effect of this one and then of `later`.

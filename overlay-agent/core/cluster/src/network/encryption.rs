@@ -4,7 +4,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{change::NetworkChange, networks::ClusterNetwork};
+use super::{change::NetworkChange, networks::ClusterNetwork, origin::SWARM_NETWORK_LABEL};
 use crate::{
     replicated::view::ClusterView,
     rows::{
@@ -38,7 +38,8 @@ impl EncryptionStage {
 }
 
 /// The row that a node puts into its own view if the managers have lost a network's encryption. Its
-/// name is the VNI.
+/// name is the VNI. If the managers have lost a whole Swarm network, which they create again from
+/// Docker's unchanged options, the name is the ID of that network.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SeenEncryption {
@@ -56,9 +57,23 @@ impl SeenEncryption {
         RowKey::new::<Self>(RowSubject::Cluster, &network.to_string())
     }
 
+    fn swarm_key(network: &ClusterNetwork) -> Option<RowKey> {
+        let id = network.labels.get(SWARM_NETWORK_LABEL)?;
+        Some(RowKey::new::<Self>(RowSubject::Cluster, id))
+    }
+
     fn of(view: &ClusterView, network: &ClusterNetwork) -> Option<Self> {
-        let seen: Self = view.rows.get(&Self::key(network.vni))?.fields.read();
-        (Some(network.created) <= seen.created).then_some(seen)
+        let read = |key| Some(view.rows.get(&key)?.fields.read::<Self>());
+        let by_vni = read(Self::key(network.vni)).filter(|it| Some(network.created) <= it.created);
+        by_vni.or_else(|| read(Self::swarm_key(network)?))
+    }
+
+    fn to_row(&self) -> Row {
+        Row {
+            version: 0,
+            readers: RowReaders::Nodes,
+            fields: RowFields::from_value(self),
+        }
     }
 }
 
@@ -87,6 +102,14 @@ impl ClusterView {
     /// Keeps encrypting the networks that the view `previous` encrypts, even if this view comes from
     /// an older backup.
     pub(crate) fn inherit_encryption(&mut self, previous: &Self) {
+        let is_restored = self.version.incarnation != previous.version.incarnation;
+        let of_swarm = previous.rows.iter().filter(|(key, row)| {
+            key.kind == SeenEncryption::KIND
+                && row.fields.read::<SeenEncryption>().created.is_none()
+        });
+        for (key, row) in of_swarm {
+            self.rows.insert(key.clone(), row.clone());
+        }
         for old in previous.networks.values() {
             let stage = previous.encryption(old.vni);
             let seen = SeenEncryption::of(previous, old).and_then(|it| it.created);
@@ -95,12 +118,16 @@ impl ClusterView {
                 && self.encryption(old.vni) < stage;
             if stage.sends_esp() && is_reverted {
                 let created = Some(created);
-                let row = Row {
-                    version: 0,
-                    readers: RowReaders::Nodes,
-                    fields: RowFields::from_value(&SeenEncryption { stage, created }),
-                };
+                let row = SeenEncryption { stage, created }.to_row();
                 self.rows.insert(SeenEncryption::key(old.vni), row);
+            } else if let Some(key) = SeenEncryption::swarm_key(old)
+                && stage.sends_esp()
+                && is_restored
+                && (self.networks.get(&old.vni)).is_none_or(|it| it.created != old.created)
+            {
+                let created = None;
+                self.rows
+                    .insert(key, SeenEncryption { stage, created }.to_row());
             }
         }
     }
@@ -136,13 +163,38 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::testing::{self, BLUE};
+    use crate::{
+        names::Labels,
+        testing::{self, BLUE},
+    };
 
     fn view_with(encrypted: bool, age_seconds: u64) -> ClusterView {
         let (mut view, mut network) = (testing::view(), testing::network(BLUE, encrypted));
         network.created = testing::TIME.saturating_add(Duration::from_secs(100 - age_seconds));
         view.networks.insert(network.vni, network);
         view
+    }
+
+    #[test]
+    fn swarm_network_stays_encrypted_if_it_is_created_again_after_a_restore() {
+        let (vni, empty) = (testing::vni(BLUE), testing::view());
+        let of_swarm = |mut view: ClusterView, id: &str| {
+            let mut network = view.networks[&vni].clone();
+            let labels = [(SWARM_NETWORK_LABEL.to_owned(), id.to_owned())];
+            network.labels = Labels::new(labels.into()).unwrap();
+            view.networks.insert(vni, network);
+            view
+        };
+        let mut restored = empty;
+        restored.networks.remove(&vni);
+        restored.version.incarnation += 1;
+        restored.inherit_irreversible(&of_swarm(view_with(true, 50), "abc"));
+        for (id, expected) in [("abc", EncryptionStage::On), ("def", EncryptionStage::Off)] {
+            let mut view = of_swarm(view_with(false, 10), id);
+            view.version = restored.version;
+            view.inherit_irreversible(&restored);
+            assert_eq!(view.encryption(vni), expected, "{id}");
+        }
     }
 
     #[test]

@@ -9,6 +9,9 @@ pub const ENGINE_ADDRESSES_LABEL: &str = "overlay.engine-addresses";
 /// Label that marks a network which belongs to Docker Swarm.
 pub const SWARM_LABEL: &str = "overlay.swarm";
 
+/// The label with the ID of the Swarm network.
+pub const SWARM_NETWORK_LABEL: &str = "overlay.swarm-network";
+
 pub fn is_orchestrated(network: &ClusterNetwork) -> bool {
     network.labels.get(SWARM_LABEL).is_some()
 }

@@ -8,8 +8,9 @@ use overlay_cluster::{
     names::{NetworkName, NodeName},
     network::{
         change::{ChangePhase, ChangeReport, NetworkChange, NodeProgress},
-        edit::{NetworkEdit, NetworkEditCommand},
+        edit::{MIN_RELEASE, NetworkEdit, NetworkEditCommand},
         networks::ClusterNetwork,
+        origin::is_orchestrated,
     },
     replicated::{command::Command, state::ClusterState, view::ViewVersion},
     rows::log::{RowWrite, Rows},
@@ -27,8 +28,10 @@ pub struct ChangeState {
     pub change: NetworkChange,
     pub(super) version: ViewVersion,
     rows: Rows,
-    /// The members that may host the network, and whether each holds addresses in it.
+    /// The members that may host the network, and whether each may hold addresses in it.
     members: Vec<(NodeId, NodeName, bool)>,
+    /// The members of an earlier release. They have joined after the change began.
+    outdated: BTreeSet<NodeId>,
 }
 
 /// A node that has not confirmed the current phase.
@@ -42,7 +45,7 @@ pub struct PendingNode {
 pub enum Obstacle {
     #[error("its agent is down")]
     Down,
-    #[error("its agent has not reported its progress")]
+    #[error("its agent has not reported its progress; see `overlay status` there")]
     Unreported,
     #[error("{0}")]
     Waiting(String),
@@ -87,9 +90,14 @@ impl ChangeState {
         let members = log.member_list().iter();
         let members =
             members.filter(|(_, it)| it.is_present() && network.may_host(&it.labels).is_ok());
-        let members = members.map(|(id, it)| (*id, it.name.clone(), holders.contains(id)));
+        // Docker Swarm assigns addresses without the managers.
+        let may_have_endpoints = |id| holders.contains(id) || is_orchestrated(&network);
+        let members = members.map(|(id, it)| (*id, it.name.clone(), may_have_endpoints(id)));
+        let outdated = (log.member_list().iter())
+            .filter(|(_, it)| it.contact.software.release() < Some(MIN_RELEASE));
         Some(Self {
             members: members.collect(),
+            outdated: outdated.map(|(id, _)| *id).collect(),
             network,
             change: NetworkChange::from_rows(log.rows(), vni),
             version: log.version(),
@@ -103,6 +111,14 @@ impl ChangeState {
         members.filter(|it| nodes.contains(&it.0)).map(|it| &it.1)
     }
 
+    /// Returns what `node` reports about the current phase.
+    fn progress_of(&self, node: NodeId, machine: &NodeMachine) -> Option<NodeProgress> {
+        let key = ChangeReport::key(node, self.network.vni);
+        let report = machine.shared.row(node, &key)?.read::<ChangeReport>()?;
+        let is_current = (report.id, report.phase) == (self.change.id, self.change.phase);
+        report.progress.filter(|_| is_current)
+    }
+
     /// Returns the nodes for which an active change waits.
     ///
     /// Every running node must confirm, because it could attach an endpoint at any time. A node that is
@@ -110,13 +126,10 @@ impl ChangeState {
     pub fn pending_nodes(&self, machine: &NodeMachine) -> Vec<PendingNode> {
         let (change, vni) = (&self.change, self.network.vni);
         let obstacle = |node: NodeId, holds_addresses: bool| {
-            let report = machine.shared.row(node, &ChangeReport::key(node, vni));
-            let report = report.and_then(|it| it.read::<ChangeReport>());
-            let report = report.filter(|it| (it.id, it.phase) == (change.id, change.phase));
             let is_up = node == machine.view().node || machine.up_nodes().contains(&node);
             // The reasons come from other nodes.
             let clean = |reason: &str| shorten(&escape_line(reason));
-            match report.and_then(|it| it.progress) {
+            match self.progress_of(node, machine) {
                 // Its peers cannot finish the check while a node is down.
                 Some(NodeProgress::Ready) if is_up || change.phase != ChangePhase::Checking => None,
                 _ if !is_up => {
@@ -128,6 +141,9 @@ impl ChangeState {
                     };
                     (change.edit.encrypts && (holds_addresses || known())).then_some(Obstacle::Down)
                 }
+                _ if self.outdated.contains(&node) => Some(Obstacle::Blocked(
+                    "its release cannot change a network; upgrade it".into(),
+                )),
                 Some(NodeProgress::Waiting(reason)) => Some(Obstacle::Waiting(clean(&reason))),
                 Some(NodeProgress::Blocked(reason)) => Some(Obstacle::Blocked(clean(&reason))),
                 Some(NodeProgress::Ready) | None => Some(Obstacle::Unreported),
@@ -147,13 +163,28 @@ impl ChangeState {
         pending
     }
 
-    /// Returns the nodes that the encryption of this network has cut off, and that are still down.
+    /// Returns the nodes that the encryption of this network has cut off, and that have not confirmed
+    /// it since.
     pub fn still_cut_off(&self, machine: &NodeMachine) -> BTreeSet<NodeId> {
         let members = self.members.iter().map(|it| it.0);
         let listed =
             members.filter(|it| self.network.encrypted && self.change.cut_off.contains(it));
-        let is_up = |it: &NodeId| *it == machine.view().node || machine.up_nodes().contains(it);
-        listed.filter(|it| !is_up(it)).collect()
+        let has_confirmed = |node| {
+            !self.change.phase.is_active()
+                && self.progress_of(node, machine) == Some(NodeProgress::Ready)
+        };
+        listed.filter(|it| !has_confirmed(*it)).collect()
+    }
+
+    /// Returns the command that ends an encryption during its check. Afterwards, it is too late.
+    pub fn cancellation(&self) -> Option<Command> {
+        let cancelled = NetworkChange {
+            phase: ChangePhase::Failed,
+            failures: vec!["an administrator has cancelled the change".into()],
+            ..self.change.clone()
+        };
+        (self.change.is_encrypting() && self.change.phase == ChangePhase::Checking)
+            .then(|| self.command(&cancelled, NetworkEdit::default()))
     }
 
     /// Decides how to carry out `request`. A request for an active change joins that change.

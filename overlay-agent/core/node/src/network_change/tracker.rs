@@ -33,12 +33,15 @@ pub struct InstalledNetworks {
     pub stages: BTreeMap<Vni, EncryptionStage>,
     /// Why a pending change would close the network.
     pub blocked: BTreeMap<Vni, String>,
+    /// How the network's subnets overlap the host's routes, which rules out a gateway.
+    pub overlaps: BTreeMap<Vni, String>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ChangeTracker {
+    /// The changes that need this node's report.
     active: BTreeMap<Vni, NetworkChange>,
-    /// The stages in the view on disk, except for `Off` and for the networks listed as encrypted.
+    /// The stages of those networks in the view on disk, except for `Off`.
     stored: BTreeMap<Vni, EncryptionStage>,
     /// The first attempt whose data plane reflects the fields above.
     first_attempt: Option<u64>,
@@ -56,8 +59,7 @@ impl ChangeTracker {
 
     pub fn sync_with_view(&mut self, view: &ClusterView) {
         let networks = view.networks.keys();
-        let active =
-            networks.filter_map(|vni| Some((*vni, NetworkChange::active(&view.rows, *vni)?)));
+        let active = networks.filter_map(|vni| Some((*vni, reported_change(view, *vni)?)));
         self.active = active.collect();
         self.first_attempt = None;
     }
@@ -94,8 +96,16 @@ impl ChangeTracker {
     }
 }
 
+/// Returns a network's change if it is active, or if it has encrypted the network without this node.
+fn reported_change(view: &ClusterView, vni: Vni) -> Option<NetworkChange> {
+    let change = NetworkChange::from_rows(&view.rows, vni);
+    let is_cut_off = change.cut_off.contains(&view.node) && view.networks.get(&vni)?.encrypted;
+    (change.phase.is_active() || is_cut_off).then_some(change)
+}
+
 fn changing_stages(view: &ClusterView) -> BTreeMap<Vni, EncryptionStage> {
-    let networks = view.networks.values().filter(|it| !it.encrypted);
+    let networks = view.networks.values();
+    let networks = networks.filter(|it| !it.encrypted || reported_change(view, it.vni).is_some());
     let stages = networks.map(|it| (it.vni, view.encryption(it.vni)));
     stages.filter(|it| it.1 != EncryptionStage::Off).collect()
 }
@@ -106,7 +116,17 @@ pub struct LocalChanges<'a>(pub &'a mut NodeMachine);
 impl LocalChanges<'_> {
     /// Whether [`Self::report`] has work to do.
     pub fn need_reports(machine: &NodeMachine) -> bool {
-        !(machine.changes.active.is_empty() && machine.changes.published.is_empty())
+        let ChangeTracker {
+            active, published, ..
+        } = &machine.changes;
+        let is_final = |(vni, change): (&Vni, &NetworkChange)| {
+            let ready = (change.id, change.phase, &Some(NodeProgress::Ready));
+            let report = published
+                .get(vni)
+                .map(|(it, _)| (it.id, it.phase, &it.progress));
+            !change.phase.is_active() && report == Some(ready)
+        };
+        active.len() != published.len() || !active.iter().all(is_final)
     }
 
     /// Records that `view` is on disk.
@@ -177,7 +197,11 @@ fn progress(
     installed: &InstalledNetworks,
     reaches: impl Fn(PeerIndex) -> bool,
 ) -> Option<NodeProgress> {
-    let (tracker, stage) = (&machine.changes, change.stage());
+    let tracker = &machine.changes;
+    let stage = match change.phase.is_active() {
+        true => change.stage(),
+        false => EncryptionStage::On,
+    };
     tracker
         .first_attempt
         .filter(|it| *it <= installed.attempt)?;
@@ -186,7 +210,8 @@ fn progress(
         return waiting("its agent has not written the change to disk");
     }
     let is_checking = change.phase == ChangePhase::Checking;
-    if let Some(reason) = installed.blocked.get(&vni).filter(|_| is_checking) {
+    let overlap = (installed.overlaps.get(&vni)).filter(|_| change.edit.adds_gateways());
+    if let Some(reason) = (installed.blocked.get(&vni).or(overlap)).filter(|_| is_checking) {
         return Some(NodeProgress::Blocked(shorten(reason)));
     }
     // A closed network carries no cleartext either.

@@ -10,7 +10,7 @@ use overlay_cluster::{
     names::Labels,
     network::{
         connectivity::{ConnectivityOptions, LINK_MTU_LABEL},
-        edit::NetworkEdit,
+        edit::{ENCRYPTED_LATER_LABEL, NetworkEdit},
         egress_default::EgressSetting,
         networks::ClusterNetwork,
         origin::{ENGINE_ADDRESSES_LABEL, is_orchestrated},
@@ -68,7 +68,14 @@ pub fn to_edit(
     };
     let edit = NetworkEdit::between(network, &target);
     let applied = edit.apply(network);
-    applied.map_err(|error| ApiError::bad_request(&error))?;
+    let applied = applied.map_err(|error| ApiError::bad_request(&error))?;
+    if edit.encrypts && applied.labels.get(ENCRYPTED_LATER_LABEL).is_none() {
+        return Err(ApiError::new(
+            Code::BadRequest,
+            format!("cannot encrypt network {name}, because it has no room for one more label"),
+            "remove a label with `--label-rm`",
+        ));
+    }
     Ok(edit)
 }
 

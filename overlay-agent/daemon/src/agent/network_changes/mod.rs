@@ -90,6 +90,9 @@ impl NetworkChangeApi {
         request: &NetworkChangeRequest,
     ) -> Result<NetworkChangeStatus, ApiError> {
         let runtime = &self.runtime;
+        if request.encrypted == Some(false) && !request.dry_run {
+            self.cancel_encryption(network).await?;
+        }
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -132,6 +135,19 @@ impl NetworkChangeApi {
                 }
             });
         }
+    }
+
+    /// Ends an encryption that is still in its check.
+    pub async fn cancel_encryption(&self, network: &str) -> Result<(), ApiError> {
+        if let Some(command) = self.read_state(network)?.cancellation() {
+            self.runtime.upstream.propose(command).await?;
+            let has_ended = |it: &ChangeState| it.cancellation().is_none();
+            wait_until_visible(&self.runtime, || {
+                self.read_state(network).ok().filter(has_ended)
+            })
+            .await;
+        }
+        Ok(())
     }
 
     pub fn network_change(&self, network: String) -> Result<NetworkChangeStatus, ApiError> {
@@ -178,7 +194,8 @@ impl NetworkChangeApi {
     ) -> Result<NetworkEdit, ApiError> {
         let edit = to_edit(&state.network, request)?;
         self.find_nodes(&request.cut_off)?;
-        if request.encrypted == Some(false) && state.change.is_encrypting() {
+        let is_too_late = state.change.is_encrypting() && state.cancellation().is_none();
+        if request.encrypted == Some(false) && is_too_late {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
@@ -264,12 +281,13 @@ impl NetworkChangeApi {
     fn describe(&self, state: &ChangeState) -> NetworkChangeStatus {
         let change = &state.change;
         let pending = self.runtime.read(|machine| state.pending_nodes(machine));
-        let mut delayed = Vec::from_iter(
-            pending
-                .iter()
-                .filter(|it| it.obstacle != Obstacle::Unreported),
-        );
-        delayed.sort_by_key(|it| it.obstacle != Obstacle::Down);
+        let mut delayed = Vec::from_iter(&pending);
+        delayed.sort_by_key(|it| {
+            (
+                it.obstacle != Obstacle::Down,
+                it.obstacle == Obstacle::Unreported,
+            )
+        });
         let delayed = delayed.into_iter().take(MAX_LISTED_NODES).map(|node| {
             let mut delayed = DelayedNode::default();
             delayed.name = node.name.to_string();
