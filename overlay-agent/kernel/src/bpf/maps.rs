@@ -401,6 +401,8 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
         flags: desired.flags,
         event_sample: desired.event_sample,
         processors: desired.processors,
+        // The device appears with the first encrypted network, while others carry traffic.
+        xfrm_ifindex: desired.xfrm_ifindex,
         ..*current
     } == *desired
 }
@@ -426,6 +428,7 @@ mod tests {
             event_sample: 1,
             flags: 2,
             processors: 4,
+            xfrm_ifindex: 9,
             ..current
         };
         assert!(can_update_in_place(&current, &sampled));
