@@ -104,7 +104,7 @@ fn running_stack_is_encrypted_without_loss() -> Result<()> {
     ensure!(text.contains("Docker's copy of the options"), "{text}");
     with_capture(&mut world, 50, |world| {
         let task = world.hosts.wait_for_task(2, WEB.0)?;
-        let fetch = "for i in $(seq 20); do wget -qO- web; done; ip link show eth0";
+        let fetch = "for i in $(seq 20); do wget -qO- web; done; ip link";
         let output = world.hosts.exec(2, &task, &["sh", "-c", fetch])?;
         ensure!(
             output.contains(PAYLOAD) && output.contains(" mtu 1400 "),

@@ -446,6 +446,7 @@ mod tests {
             [
                 ("POST", "/v1/flows"),
                 ("POST", "/v1/cluster/restore/preview"),
+                ("POST", "/v1/networks/{network}/change/preview"),
                 ("POST", "/v1/dry-run"),
                 ("POST", "/v1/policies/identities")
             ]

@@ -202,7 +202,7 @@ mod tests {
             (json!({"networkID": "42"}), "networkID"),
             (json!({"description": "red"}), "remove it"),
             (json!({"capabilites": {"ips": true}}), "\"capabilities\""),
-            (json!({"mtu": 1400}), "--mtu"),
+            (json!({"mtu": 1400}), "--opt mtu="),
         ] {
             let warnings = review(&configuration).unwrap();
             assert!(

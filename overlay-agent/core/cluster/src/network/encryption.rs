@@ -46,6 +46,8 @@ pub struct SeenEncryption {
     stage: EncryptionStage,
     /// The network's creation time. The row does not apply to a later network with the same VNI.
     created: Option<Timestamp>,
+    /// The network's fixed MTU. The MTU in the backup may be too large for ESP.
+    mtu: Option<u32>,
 }
 
 impl RowValue for SeenEncryption {
@@ -91,6 +93,15 @@ impl ClusterView {
         }
     }
 
+    /// Returns `network` with the MTU that this node uses for it.
+    pub fn as_running(&self, network: &ClusterNetwork) -> ClusterNetwork {
+        let seen = SeenEncryption::of(self, network).filter(|_| !network.encrypted);
+        ClusterNetwork {
+            mtu: seen.map_or(network.mtu, |it| it.mtu),
+            ..network.clone()
+        }
+    }
+
     /// Whether this node encrypts a network that the managers neither list as encrypted nor are
     /// encrypting.
     pub fn has_lost_encryption(&self, network: &ClusterNetwork) -> bool {
@@ -116,19 +127,20 @@ impl ClusterView {
             let created = seen.unwrap_or(old.created);
             let is_reverted = (self.networks.get(&old.vni)).is_some_and(|it| it.created <= created)
                 && self.encryption(old.vni) < stage;
-            if stage.sends_esp() && is_reverted {
-                let created = Some(created);
-                let row = SeenEncryption { stage, created }.to_row();
-                self.rows.insert(SeenEncryption::key(old.vni), row);
-            } else if let Some(key) = SeenEncryption::swarm_key(old)
-                && stage.sends_esp()
-                && is_restored
-                && (self.networks.get(&old.vni)).is_none_or(|it| it.created != old.created)
-            {
-                let created = None;
-                self.rows
-                    .insert(key, SeenEncryption { stage, created }.to_row());
-            }
+            let is_missing =
+                (self.networks.get(&old.vni)).is_none_or(|it| it.created != old.created);
+            let (key, created) = match SeenEncryption::swarm_key(old) {
+                _ if !stage.sends_esp() => continue,
+                _ if is_reverted => (SeenEncryption::key(old.vni), Some(created)),
+                Some(key) if is_restored && is_missing => (key, None),
+                _ => continue,
+            };
+            let seen = SeenEncryption {
+                stage,
+                created,
+                mtu: previous.as_running(old).mtu,
+            };
+            self.rows.insert(key, seen.to_row());
         }
     }
 }

@@ -86,7 +86,7 @@ impl ChangeDriver {
                 blocked: None,
             }));
             if machine.view().has_lost_encryption(&state.network) && !state.change.is_encrypting() {
-                return Some(resume(state));
+                return Some(resume(state, machine.view()));
             }
             let has_gossip = machine.is_synced() || now.since(timers.started) >= GOSSIP_TIMEOUT;
             has_gossip.then(|| timers.next_command(state, machine, now))?
@@ -97,14 +97,15 @@ impl ChangeDriver {
 
 /// Repeats an encryption that a restore has lost. This manager has seen the check pass, and the other
 /// nodes that have seen it no longer accept cleartext. A worker's word would not be enough.
-fn resume(state: &ChangeState) -> Command {
+fn resume(state: &ChangeState, view: &ClusterView) -> Command {
     let change = NetworkChange {
         id: Some(state.version),
         phase: ChangePhase::Sending,
         edit: only_encryption(true),
         ..NetworkChange::default()
     };
-    state.command(&change, NetworkEdit::default())
+    let running = view.as_running(&state.network);
+    state.command(&change, NetworkEdit::between(&state.network, &running))
 }
 
 fn only_encryption(encrypts: bool) -> NetworkEdit {

@@ -90,7 +90,8 @@ impl ChangeTracker {
                 });
             } else if desired.mixed && !self.stored_stage(*vni).sends_esp() {
                 let stage = EncryptionStage::Accepting;
-                *desired = plan::desired_network(&view.networks[vni], stage, &view.settings);
+                let network = view.as_running(&view.networks[vni]);
+                *desired = plan::desired_network(&network, stage, &view.settings);
             }
         }
     }

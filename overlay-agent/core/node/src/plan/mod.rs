@@ -135,8 +135,9 @@ impl Planner {
             settings: data_plane_settings(&view.settings, host),
             networks: networks
                 .map(|vni| {
-                    let (network, stage) = (&view.networks[&vni], view.encryption(vni));
-                    (vni, desired_network(network, stage, &view.settings))
+                    let (network, stage) =
+                        (view.as_running(&view.networks[&vni]), view.encryption(vni));
+                    (vni, desired_network(&network, stage, &view.settings))
                 })
                 .collect(),
             peers: self.peers.peers.clone(),
