@@ -53,6 +53,7 @@ pub(super) fn diff_from(desired: &Objects, observed: &Objects, is_safe: bool) ->
     diff.close_traffic(is_safe);
     diff.set_barriers();
     diff.set_host_objects();
+    diff.raise_network_mtus();
     diff.set_endpoints();
     diff.set_security_associations();
     diff.set_maps();
@@ -239,6 +240,18 @@ impl Diff<'_> {
         sysctls.sort_by_key(|(path, _)| is_global_ipv6_forwarding(path));
         self.set_all(Step::Sysctl, sysctls);
         self.set(Step::FlowTable, |it| &it.flow_table);
+    }
+
+    /// Raises an open network's MTU before that of its interfaces. A container would otherwise get
+    /// an ICMP error for its first large packet, and use the old MTU for ten more minutes.
+    fn raise_network_mtus(&mut self) {
+        for (key, mut network) in self.current.maps.networks.clone() {
+            let desired = self.desired.maps.networks.get(&key).map(|it| it.mtu);
+            if let Some(mtu) = desired.filter(|it| *it > network.mtu) {
+                network.mtu = mtu;
+                self.emit(Step::Network(Change::Set(key, network)));
+            }
+        }
     }
 
     fn set_endpoints(&mut self) {

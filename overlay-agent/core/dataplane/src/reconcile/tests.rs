@@ -335,6 +335,22 @@ fn network_stays_open_only_through_the_mixed_stages_of_an_encryption() {
 }
 
 #[test]
+fn interface_never_has_a_larger_mtu_than_its_network() {
+    let mut kernel = SimulatedKernel::default();
+    for (mtu, is_network_first) in [(1350, false), (1300, false), (1400, true)] {
+        let (mut desired, mut network) = (example(), network(4096, true));
+        network.mtu = Some(mtu);
+        desired.networks.insert(network.vni, network);
+        kernel.log.clear();
+        apply(&mut kernel, &desired);
+        let first =
+            (kernel.log.iter()).find(|it| matches!(it, Step::Network(_) | Step::EndpointLink(_)));
+        assert_eq!(matches!(first, Some(Step::Network(_))), is_network_first);
+    }
+    assert_eq!(kernel.violations, Vec::<String>::new());
+}
+
+#[test]
 fn network_is_closed_while_its_encryption_is_turned_off() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
