@@ -11,7 +11,10 @@ use overlay_tests::{
     quick_start::QuickStart,
 };
 
-use crate::docker_driver::one_cluster_swarm::{docker, wait_for_problem};
+use crate::{
+    docker_driver::one_cluster_swarm::{docker, wait_for_problem},
+    encrypted_network_change::update,
+};
 
 const PAYLOAD: &str = "the launch code is 0451";
 
@@ -99,7 +102,32 @@ fn docker_container_traffic_is_always_encrypted() -> Result<()> {
     ensure!(routes.contains("default"), "{routes}");
     let status = cluster.status(1)?;
     ensure!(status["encryption"]["egress"][0] == "open", "{status}");
-    Ok(())
+    check_later_encryption(&cluster, &hosts)
+}
+
+/// Encrypts a network that Docker has created. Its container keeps its egress, also after a restart.
+fn check_later_encryption(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
+    docker(
+        hosts,
+        1,
+        "network create -d ovl --subnet 10.0.7.0/24 late",
+        &[],
+    )?;
+    let run = "run -d --name=app --network=late --stop-signal=KILL box sleep 3600";
+    docker(hosts, 1, run, &[])?;
+    let text = update(cluster, "--encrypted late")?;
+    ensure!(text.contains("keep their egress"), "{text}");
+    let check = || {
+        let seen = hosts.exec(1, "app", &["sh", "-c", "ip link; ip route"])?;
+        ensure!(
+            seen.contains(" mtu 1416 ") && seen.contains("default"),
+            "{seen}"
+        );
+        Ok(())
+    };
+    eventually(SETTLE_TIMEOUT, check)?;
+    docker(hosts, 1, "restart app", &[])?;
+    check()
 }
 
 /// Follows the advice of the status in a cluster without egress by default. Leaves the setting off.

@@ -20,7 +20,7 @@ use crate::docker_driver::{
     },
     one_cluster_swarm::get,
 };
-use crate::encrypted_network_change::update;
+use crate::encrypted_network_change::{Cleartext, update};
 
 const WEB: (&str, &str) = ("shop_web", "shop_default");
 
@@ -99,13 +99,21 @@ fn running_stack_is_encrypted_without_loss() -> Result<()> {
     world.cluster.overlay(1, &["init", "--swarm"])?;
     world.deploy("{default: {driver: 'ovl:latest'}}")?;
     world.check()?;
+    let task = world.hosts.wait_for_task(2, WEB.0)?;
+    let fetch = [
+        "sh",
+        "-c",
+        "for i in $(seq 20); do wget -qO- web; done; ip link",
+    ];
+    let send = || world.hosts.exec(2, &task, &fetch).map(drop);
+    let cleartext = Cleartext::record(&world.cluster.lab, PAYLOAD.as_bytes(), send)?;
     let load = Load::start(&world.hosts, WEB, 2, 1)?;
     let text = update(&world.cluster, "--encrypted --opt=mtu=1400 shop_default")?;
     ensure!(text.contains("Docker's copy of the options"), "{text}");
+    let status = |node| world.cluster.status(node);
+    cleartext.expect_dropped(&world.cluster.lab, [1, 2], status)?;
     with_capture(&mut world, 50, |world| {
-        let task = world.hosts.wait_for_task(2, WEB.0)?;
-        let fetch = "for i in $(seq 20); do wget -qO- web; done; ip link";
-        let output = world.hosts.exec(2, &task, &["sh", "-c", fetch])?;
+        let output = world.hosts.exec(2, &task, &fetch)?;
         ensure!(
             output.contains(PAYLOAD) && output.contains(" mtu 1400 "),
             "{output}"

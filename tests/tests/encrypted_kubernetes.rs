@@ -11,7 +11,7 @@ use overlay_tests::{
 use crate::{
     encrypted_cluster,
     encrypted_gateways::assert_capture_encrypted,
-    encrypted_network_change::Traffic,
+    encrypted_network_change::{Cleartext, Traffic},
     plain_kubernetes::{
         PROBE_ONCE,
         checks::{
@@ -71,7 +71,8 @@ fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
         let (near, far) = (near?, far?);
         let (from, to) = (near.netns(cluster)?, far.netns(cluster)?);
         let address = far.addresses[0].parse()?;
-        wait_until(|| transfer(&from, &to, address, 1, PAYLOAD).map(drop))?;
+        let send = || transfer(&from, &to, address, 1, PAYLOAD).map(drop);
+        let cleartext = Cleartext::record(&cluster.lab, PAYLOAD, || wait_until(send))?;
         let load = Traffic::start((&from, &to, address))?;
 
         cluster.helm(&format!("upgrade {release} --set encrypted=true"))?;
@@ -84,7 +85,8 @@ fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
         cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
         transfer(&from, &to, address, 128 << 10, encrypted_cluster::PAYLOAD)?;
         load.finish()?;
-        assert_capture_encrypted(capture, encrypted_cluster::PAYLOAD)
+        assert_capture_encrypted(capture, encrypted_cluster::PAYLOAD)?;
+        cleartext.expect_dropped(&cluster.lab, [2, 3], |it| cluster.overlay(it, "status"))
     })
 }
 

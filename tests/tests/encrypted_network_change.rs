@@ -6,12 +6,14 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,
+    hostile::Attacker,
     lab::{
-        Netns, command, eventually,
+        Lab, Netns, command, eventually,
         traffic::{Stream, Trickle, UdpEcho, transfer},
-        wire::CapturedFrames,
+        wire::{CapturedFrames, FrameKind},
     },
 };
+use serde_json::Value;
 
 use crate::{encrypted_cluster::PAYLOAD, plain_network_change::inspect};
 
@@ -47,6 +49,42 @@ impl Traffic {
         println!("{}", result.summary());
         ensure!(result.expect_no_loss()?.duplicates == 0, "{result:?}");
         Ok(())
+    }
+}
+
+/// A frame from before the encryption, which was valid then.
+pub struct Cleartext(Vec<u8>);
+
+impl Cleartext {
+    /// Records the shortest VXLAN frame in which `work` sends `payload`.
+    pub fn record(lab: &Lab, payload: &[u8], work: impl FnOnce() -> Result<()>) -> Result<Self> {
+        let capture = lab.capture()?;
+        work()?;
+        let wire = capture.stop()?;
+        let frames = (wire.frames()).filter(|it| matches!(it.kind(), FrameKind::Vxlan(_)));
+        let readable = frames.filter(|it| it.bytes.windows(payload.len()).any(|it| it == payload));
+        let shortest = readable.min_by_key(|it| it.bytes.len());
+        Ok(Self(shortest.context("no cleartext")?.bytes.to_vec()))
+    }
+
+    /// Injects the frame, and expects one of `nodes` to count it as dropped.
+    pub fn expect_dropped(
+        &self,
+        lab: &Lab,
+        nodes: [u32; 2],
+        status: impl Fn(u32) -> Result<Value>,
+    ) -> Result<()> {
+        let stopped = |node| -> Result<u64> {
+            let count = status(node)?["encryption"]["cleartext_stopped"].as_u64();
+            count.context("no counter")
+        };
+        let total = || nodes.into_iter().map(stopped).sum::<Result<u64>>();
+        let (before, injector) = (total()?, Attacker::connect(lab)?);
+        eventually(SETTLE_TIMEOUT, || {
+            injector.replay(&self.0)?;
+            ensure!(total()? > before, "no node has dropped the frame");
+            Ok(())
+        })
     }
 }
 
