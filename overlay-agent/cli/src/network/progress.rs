@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a phase may take before the nodes that delay it are shown.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 /// How long a running node may delay an encryption before the command offers to cut it off.
-const PATIENCE: Duration = Duration::from_secs(15);
+const CUT_OFF_HINT_DELAY: Duration = Duration::from_secs(15);
 /// How long the agent or the managers may be unavailable, for example during a restart.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -70,7 +70,7 @@ pub async fn change(
             }
         }
         if timeout.is_some_and(|it| started.elapsed() >= it) {
-            let nodes = join_with_commas(status.delayed.iter().map(|it| &it.name));
+            let nodes = join_with_commas(main_delays(&status).iter().map(|it| &it.name));
             let nodes = if nodes.is_empty() {
                 "the nodes"
             } else {
@@ -156,14 +156,20 @@ fn describe_phase(status: &NetworkChangeStatus) -> String {
     .to_owned()
 }
 
-fn describe_delays(network: &str, status: &NetworkChangeStatus, waited: Duration) -> Vec<String> {
+/// Returns the nodes that are down if there are any, because the other nodes wait for them.
+fn main_delays(status: &NetworkChangeStatus) -> Vec<&DelayedNode> {
     let is_any_down = status.delayed.iter().any(|it| it.down);
-    // The other nodes wait for the nodes that are down.
-    let shown = Vec::from_iter(status.delayed.iter().filter(|it| it.down == is_any_down));
+    Vec::from_iter(status.delayed.iter().filter(|it| it.down == is_any_down))
+}
+
+fn describe_delays(network: &str, status: &NetworkChangeStatus, waited: Duration) -> Vec<String> {
+    let shown = main_delays(status);
+    let is_any_down = shown.iter().any(|it| it.down);
     let describe = |it: &&DelayedNode| format!("  Waiting for {}: {}.", it.name, it.reason);
     let mut lines = Vec::from_iter(shown.iter().map(describe));
     let is_checking = status.phase == ChangePhase::Checking;
-    let is_stuck = is_any_down || (!is_checking && waited >= PATIENCE && !shown.is_empty());
+    let is_stuck =
+        is_any_down || (!is_checking && waited >= CUT_OFF_HINT_DELAY && !shown.is_empty());
     if is_stuck && !status.dry_run {
         let names = Vec::from_iter(shown.iter().map(|it| it.name.as_str())).join(",");
         lines.push(format!(

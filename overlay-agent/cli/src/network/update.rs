@@ -50,7 +50,7 @@ pub struct Arguments {
     #[arg(short, long)]
     yes: bool,
     /// Subnet (not supported)
-    #[arg(long, hide = true, value_parser = unsupported_subnet, group = "change")]
+    #[arg(long, hide = true, value_parser = unsupported_subnet)]
     subnet: Option<String>,
 }
 

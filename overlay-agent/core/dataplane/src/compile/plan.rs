@@ -160,6 +160,11 @@ impl<'a> Plan<'a> {
         let mut found = Vec::new();
         let mtu = self.try_network(proposed, &mut found);
         found.retain(|it| it.closes);
+        for problem in found.iter_mut().filter(|_| proposed.mtu.is_some()) {
+            if problem.code == ProblemCode::NETWORK_MTU_INVALID {
+                problem.remedy = "lower `mtu`, or set it to 0 to derive it".into();
+            }
+        }
         let has_ipv6 = proposed.subnets.iter().any(|it| it.addr().is_ipv6());
         if let Some(mtu) = mtu.filter(|mtu| has_ipv6 && *mtu < MIN_INNER_MTU_IPV6) {
             found.push(Problem::closing(

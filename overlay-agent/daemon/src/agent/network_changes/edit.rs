@@ -147,7 +147,8 @@ pub fn notes(old: &ClusterNetwork, new: &ClusterNetwork, egress: EgressSetting) 
         (
             egress.allows(old) != egress.allows(new)
                 || before.has_gateway_egress() != after.has_gateway_egress(),
-            "A running Docker container follows the new egress setting only when it restarts.",
+            "A running Docker container gains or loses the egress through Docker's bridge only \
+             when it restarts.",
         ),
         (
             loses_egress,

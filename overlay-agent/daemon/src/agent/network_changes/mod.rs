@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use overlay_api::{
     ApiError, Code,
     network_change::{
-        DelayedNode, NetworkChangePreview, NetworkChangeRequest, NetworkChangeStatus,
+        ChangePhase, DelayedNode, NetworkChangePreview, NetworkChangeRequest, NetworkChangeStatus,
         RequireEncryption,
     },
 };
@@ -282,6 +282,10 @@ impl NetworkChangeApi {
         let change = &state.change;
         let pending = self.runtime.read(|machine| state.pending_nodes(machine));
         let mut delayed = Vec::from_iter(&pending);
+        // These nodes are about to fail the check.
+        delayed.retain(|it| {
+            !(change.phase == ChangePhase::Checking && matches!(it.obstacle, Obstacle::Blocked(_)))
+        });
         delayed.sort_by_key(|it| {
             (
                 it.obstacle != Obstacle::Down,
