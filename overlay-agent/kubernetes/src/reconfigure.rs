@@ -1,9 +1,6 @@
-//! Applies changed settings to the pod network. Its encryption and its MTU change in place. For other
-//! subnets, the leader removes the network while no pod uses it, and
-//! [its tasks](super::leader_tasks) create a new one.
-//!
-//! The leader reads the settings from the ConfigMap. Its own settings can be outdated, because a
-//! rollout stops at the first agent whose settings do not fit the network.
+//! Applies changed settings to the pod network. While no pod uses the network, the leader removes it,
+//! and [its tasks](super::leader_tasks) create a new one. Otherwise only the encryption and the MTU
+//! can change, in place.
 
 use std::{
     path::Path,
@@ -115,11 +112,17 @@ impl LeaderTasks {
             let api = NetworkChangeApi { runtime };
             api.cancel_encryption(&network.vni.to_string()).await?;
         }
-        match mismatch::change_request(&settings, &network) {
+        let request = mismatch::change_request(&settings, &network);
+        let is_outdated = request.is_some() || mismatch::needs_new_network(&settings, &network);
+        if is_outdated && self.is_unused(&network).await? {
+            *last = None;
+            return self.remove_network(&settings, &network).await;
+        }
+        match request {
             Some(request) => self.change_network(&network, request, last).await,
             None => {
                 *last = None;
-                self.remove_outdated_network(&settings, &network).await
+                Ok(())
             }
         }
     }
@@ -171,17 +174,11 @@ impl LeaderTasks {
         }
     }
 
-    async fn remove_outdated_network(
-        &self,
-        settings: &Kubernetes,
-        network: &Network,
-    ) -> Result<()> {
-        if !mismatch::needs_new_network(settings, network)
-            || !self.context.agent.is_unused(network.vni)
-            || self.has_pod_in(network).await?
-        {
-            return Ok(());
-        }
+    async fn is_unused(&self, network: &Network) -> Result<bool> {
+        Ok(self.context.agent.is_unused(network.vni) && !self.has_pod_in(network).await?)
+    }
+
+    async fn remove_network(&self, settings: &Kubernetes, network: &Network) -> Result<()> {
         if settings.encrypted {
             let _already_set = self.needs_encryption.set(());
         }
