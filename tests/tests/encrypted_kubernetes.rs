@@ -71,7 +71,7 @@ fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
         let (near, far) = (near?, far?);
         let (from, to) = (near.netns(cluster)?, far.netns(cluster)?);
         let address = far.addresses[0].parse()?;
-        let send = || transfer(&from, &to, address, 1, PAYLOAD).map(drop);
+        let send = || transfer(&from, &to, address, PAYLOAD.len(), PAYLOAD).map(drop);
         let cleartext = Cleartext::record(&cluster.lab, PAYLOAD, || wait_until(send))?;
         let load = Traffic::start((&from, &to, address))?;
 

@@ -1,7 +1,7 @@
 //! API types for changing the settings of an existing network.
 
 use overlay_cluster::names::Labels;
-pub use overlay_cluster::network::change::ChangePhase;
+pub use overlay_cluster::network_change::ChangePhase;
 use serde::{Deserialize, Serialize};
 
 /// Request body of `POST /v1/networks/{network}/change`. Omitted settings are unchanged. The response

@@ -25,11 +25,11 @@ use std::{
 
 use futures_util::FutureExt as _;
 use overlay_cluster::{
+    encryption::EncryptionStage,
     key::{
         rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
         sas::InstalledSa,
     },
-    network::encryption::EncryptionStage,
 };
 use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},

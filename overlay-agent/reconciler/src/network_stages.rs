@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_cluster::network::encryption::EncryptionStage;
+use overlay_cluster::encryption::EncryptionStage;
 use overlay_dataplane::{
     objects::Objects,
     problem::{Problem, ProblemSubject},

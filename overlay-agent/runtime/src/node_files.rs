@@ -13,7 +13,7 @@ use std::{
 };
 
 use overlay_cluster::replicated::view::{ClusterView, ViewVersion};
-use overlay_cluster::{network::change::NetworkChange, rows::RowValue as _};
+use overlay_cluster::{network_change::NetworkChange, rows::RowValue as _};
 use overlay_dataplane::{desired::LocalEndpoint, path_mtu::MeasuredMtus};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_node::network_change::LocalChanges;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_cluster::network::{change::NetworkChange, encryption::EncryptionStage};
+use overlay_cluster::{encryption::EncryptionStage, network_change::NetworkChange};
 use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
 use overlay_ebpf::abi::Vni;
 use overlay_node::network_change::{

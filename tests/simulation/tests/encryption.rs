@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use overlay_cluster::{
+    encryption::EncryptionStage,
     identity::Role,
-    network::{
-        change::ChangePhase::{self, Checking, Done, Enforcing, Failed, Sending},
-        edit::NetworkEdit,
-        encryption::EncryptionStage,
-    },
+    network::edit::NetworkEdit,
+    network_change::ChangePhase::{self, Checking, Done, Enforcing, Failed, Sending},
 };
 use overlay_control::permission::check_permission;
 use overlay_ebpf::abi::Vni;

@@ -64,7 +64,8 @@ fn forty_seeds_schedule_every_operation() {
     use super::runner::{LONG_ROUNDS, STEPS_PER_ROUND};
 
     let mut missing: Vec<_> = OPERATIONS.iter().map(|it| it.name).collect();
-    for variant in (1..=40).map(|seed| Variant::from_seed(seed, false)) {
+    let variants = |seed| [false, true].map(|encrypted| Variant::from_seed(seed, encrypted));
+    for variant in (1..=40).flat_map(variants) {
         for round in 1..=LONG_ROUNDS {
             for step in 1..=STEPS_PER_ROUND {
                 let scheduled = operation(&variant, round, step).name;

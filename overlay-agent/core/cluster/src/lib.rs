@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod checkpoint;
+pub mod encryption;
 pub mod ephemeral;
 pub mod id;
 pub mod identity;
@@ -15,6 +16,7 @@ mod member_index;
 pub mod member_list;
 pub mod names;
 pub mod network;
+pub mod network_change;
 pub mod replicated;
 pub mod rows;
 #[cfg(any(test, feature = "testing"))]

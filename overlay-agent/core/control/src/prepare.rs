@@ -11,12 +11,12 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_cluster::{
+    encryption::EncryptionRequirement,
     id::NodeId,
     member::{Availability, Contact, Role},
     network::{
         blocks::{AddressBlocks, BlockError, has_usable_address},
         edit::{self, LastNetworkEdit},
-        encryption::EncryptionRequirement,
         floating::floating_addresses,
         networks::{NetworkError, NetworkRequest},
         origin::is_orchestrated,

@@ -18,7 +18,7 @@ use overlay_primitives::address::family::nets_overlap;
 use crate::{agent::Networks, options, protocol::DockerId, translate::subnets_of};
 
 /// The labels with the IDs of the Swarm network and of its swarm.
-pub const NETWORK_ID_LABEL: &str = overlay_cluster::network::origin::SWARM_NETWORK_LABEL;
+pub const NETWORK_ID_LABEL: &str = overlay_cluster::network::origin::ORCHESTRATOR_ID_LABEL;
 pub const SWARM_ID_LABEL: &str = "overlay.swarm-cluster";
 
 /// The cluster's networks, with this host's records of Docker IDs.

@@ -111,15 +111,6 @@ pub const SEEDS: [(&str, &str); 40] = [
         r#"{"calls":[{"remove_service":["my-net","web"]},{"remove_network":"my-net"}]}"#,
     ),
     ("update_egress_default", r#"{"enabled":true}"#),
-    (
-        "change_network",
-        r#"{"encrypted":true,"mtu":1400,"cut_off":["n2"]}"#,
-    ),
-    (
-        "preview_network_change",
-        r#"{"egress":"off","labels_add":{"a":"b"}}"#,
-    ),
-    ("update_require_encryption", r#"{"enabled":true}"#),
     ("set_allowed_relays", r#"{"nodes":["n1"]}"#),
     (
         "update_host",
@@ -129,4 +120,13 @@ pub const SEEDS: [(&str, &str); 40] = [
         "assign_host",
         r#"{"node":"n1","network":"my-net","addresses":["10.0.9.2"],"enforce_policies":true}"#,
     ),
+    (
+        "change_network",
+        r#"{"encrypted":true,"mtu":1400,"cut_off":["n2"]}"#,
+    ),
+    (
+        "preview_network_change",
+        r#"{"egress":"off","labels_add":{"a":"b"}}"#,
+    ),
+    ("update_require_encryption", r#"{"enabled":true}"#),
 ];

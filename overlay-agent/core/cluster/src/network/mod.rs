@@ -2,11 +2,9 @@
 //! lease in them.
 
 pub mod blocks;
-pub mod change;
 pub mod connectivity;
 pub mod edit;
 pub mod egress_default;
-pub mod encryption;
 pub mod floating;
 pub mod networks;
 pub mod origin;

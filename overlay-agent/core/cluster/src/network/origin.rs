@@ -10,7 +10,7 @@ pub const ENGINE_ADDRESSES_LABEL: &str = "overlay.engine-addresses";
 pub const SWARM_LABEL: &str = "overlay.swarm";
 
 /// The label with the ID of the Swarm network.
-pub const SWARM_NETWORK_LABEL: &str = "overlay.swarm-network";
+pub const ORCHESTRATOR_ID_LABEL: &str = "overlay.swarm-network";
 
 pub fn is_orchestrated(network: &ClusterNetwork) -> bool {
     network.labels.get(SWARM_LABEL).is_some()

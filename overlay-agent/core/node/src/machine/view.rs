@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use overlay_cluster::{
-    network::{change::NetworkChange, encryption::SeenEncryption, floating::FloatingAttributes},
+    encryption::SeenEncryption,
+    network::floating::FloatingAttributes,
+    network_change::NetworkChange,
     replicated::view::{ViewUpdate, ViewUpdateError},
     rows::RowValue as _,
 };

@@ -5,10 +5,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use overlay_cluster::{
-    network::{
-        change::{ChangePhase, NetworkChange},
-        edit::NetworkEdit,
-    },
+    network::edit::NetworkEdit,
+    network_change::{ChangePhase, NetworkChange},
     replicated::{
         command::Command,
         state::ClusterState,

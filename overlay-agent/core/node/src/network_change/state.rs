@@ -7,11 +7,11 @@ use overlay_cluster::{
     id::NodeId,
     names::{NetworkName, NodeName},
     network::{
-        change::{ChangePhase, ChangeReport, NetworkChange, NodeProgress},
         edit::{MIN_RELEASE, NetworkEdit, NetworkEditCommand},
         networks::ClusterNetwork,
         origin::is_orchestrated,
     },
+    network_change::{ChangePhase, ChangeReport, NetworkChange, NodeProgress},
     replicated::{command::Command, state::ClusterState, view::ViewVersion},
     rows::log::{RowWrite, Rows},
 };

@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use overlay_cluster::{
-    network::{
-        change::{ChangePhase, ChangeReport, NetworkChange, NodeProgress},
-        encryption::EncryptionStage,
-    },
+    encryption::EncryptionStage,
+    network_change::{ChangePhase, ChangeReport, NetworkChange, NodeProgress},
     replicated::view::ClusterView,
     rows::{NodeRow, RowFields},
 };

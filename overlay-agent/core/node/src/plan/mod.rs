@@ -22,12 +22,11 @@ use std::{
 };
 
 use overlay_cluster::{
+    encryption::EncryptionStage,
     id::NodeId,
     key::{DEFAULT_MAX_AGE, rotation::PeerSas},
     log::settings::{ClusterSettings, MtuPolicy},
-    network::{
-        connectivity::LINK_MTU_LABEL, encryption::EncryptionStage, networks::ClusterNetwork,
-    },
+    network::{connectivity::LINK_MTU_LABEL, networks::ClusterNetwork},
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::desired::{

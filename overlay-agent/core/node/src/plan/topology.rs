@@ -6,11 +6,11 @@ use std::{
 };
 
 use overlay_cluster::{
+    encryption::EncryptionStage,
     id::NodeId,
     key::rotation::RotationMember,
     member::Vteps,
     names::NodeName,
-    network::encryption::EncryptionStage,
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::{

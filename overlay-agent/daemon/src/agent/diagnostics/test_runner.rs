@@ -10,8 +10,8 @@ use overlay_api::{
     node::{Availability, NodeStatus},
     throughput::{Throughput, ThroughputRequest, ThroughputTest},
 };
+use overlay_cluster::encryption::EncryptionRequirement;
 use overlay_cluster::id::NodeId;
-use overlay_cluster::network::encryption::EncryptionRequirement;
 use overlay_diagnostics::connectivity::MAX_NODES;
 use overlay_primitives::text::name_list;
 use overlay_runtime::NodeRuntime;

@@ -15,12 +15,12 @@ use overlay_api::{
     },
 };
 use overlay_cluster::{
+    encryption::EncryptionRequirement,
     id::NodeId,
     network::{
         connectivity::ConnectivityOptions,
         edit::{MIN_RELEASE, NetworkEdit},
         egress_default::EgressSetting,
-        encryption::EncryptionRequirement,
         networks::ClusterNetwork,
     },
     replicated::{error::LogCommandError, row_error::RowWriteError},

@@ -1,7 +1,7 @@
 //! Reports the networks that are not encrypted although they should be.
 
 use overlay_api::status::{Problem, Severity};
-use overlay_cluster::network::{change::NetworkChange, encryption::EncryptionRequirement};
+use overlay_cluster::{encryption::EncryptionRequirement, network_change::NetworkChange};
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_runtime::NodeRuntime;
 

@@ -4,8 +4,9 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{change::NetworkChange, networks::ClusterNetwork, origin::SWARM_NETWORK_LABEL};
 use crate::{
+    network::{networks::ClusterNetwork, origin::ORCHESTRATOR_ID_LABEL},
+    network_change::NetworkChange,
     replicated::view::ClusterView,
     rows::{
         ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,
@@ -59,15 +60,15 @@ impl SeenEncryption {
         RowKey::new::<Self>(RowSubject::Cluster, &network.to_string())
     }
 
-    fn swarm_key(network: &ClusterNetwork) -> Option<RowKey> {
-        let id = network.labels.get(SWARM_NETWORK_LABEL)?;
+    fn orchestrator_key(network: &ClusterNetwork) -> Option<RowKey> {
+        let id = network.labels.get(ORCHESTRATOR_ID_LABEL)?;
         Some(RowKey::new::<Self>(RowSubject::Cluster, id))
     }
 
     fn of(view: &ClusterView, network: &ClusterNetwork) -> Option<Self> {
         let read = |key| Some(view.rows.get(&key)?.fields.read::<Self>());
         let by_vni = read(Self::key(network.vni)).filter(|it| Some(network.created) <= it.created);
-        by_vni.or_else(|| read(Self::swarm_key(network)?))
+        by_vni.or_else(|| read(Self::orchestrator_key(network)?))
     }
 
     fn to_row(&self) -> Row {
@@ -129,7 +130,7 @@ impl ClusterView {
                 && self.encryption(old.vni) < stage;
             let is_missing =
                 (self.networks.get(&old.vni)).is_none_or(|it| it.created != old.created);
-            let (key, created) = match SeenEncryption::swarm_key(old) {
+            let (key, created) = match SeenEncryption::orchestrator_key(old) {
                 _ if !stage.sends_esp() => continue,
                 _ if is_reverted => (SeenEncryption::key(old.vni), Some(created)),
                 Some(key) if is_restored && is_missing => (key, None),
@@ -192,7 +193,7 @@ mod tests {
         let (vni, empty) = (testing::vni(BLUE), testing::view());
         let of_swarm = |mut view: ClusterView, id: &str| {
             let mut network = view.networks[&vni].clone();
-            let labels = [(SWARM_NETWORK_LABEL.to_owned(), id.to_owned())];
+            let labels = [(ORCHESTRATOR_ID_LABEL.to_owned(), id.to_owned())];
             network.labels = Labels::new(labels.into()).unwrap();
             view.networks.insert(vni, network);
             view

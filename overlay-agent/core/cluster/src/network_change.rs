@@ -16,9 +16,10 @@ use std::collections::BTreeSet;
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use super::{edit::NetworkEdit, encryption::EncryptionStage};
 use crate::{
+    encryption::EncryptionStage,
     id::NodeId,
+    network::edit::NetworkEdit,
     replicated::view::ViewVersion,
     rows::{
         ManagerRowValue, NodeRowValue, RowKey, RowReaders, RowSubject, RowValue,
