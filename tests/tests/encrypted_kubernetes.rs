@@ -83,7 +83,7 @@ fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
         })?;
         let capture = cluster.lab.capture()?;
         cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
-        transfer(&from, &to, address, 128 << 10, encrypted_cluster::PAYLOAD)?;
+        transfer(&from, &to, address, 2 << 20, encrypted_cluster::PAYLOAD)?;
         load.finish()?;
         assert_capture_encrypted(capture, encrypted_cluster::PAYLOAD)?;
         cleartext.expect_dropped(&cluster.lab, [2, 3], |it| cluster.overlay(it, "status"))
