@@ -5,7 +5,6 @@
 #![forbid(unsafe_code)]
 
 pub mod checkpoint;
-pub mod encryption;
 pub mod ephemeral;
 pub mod id;
 pub mod identity;
@@ -21,6 +20,8 @@ pub mod replicated;
 pub mod rows;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+
+pub use network_change::encryption;
 
 /// The default port on which an agent listens for other nodes: TCP for control connections and UDP
 /// for gossip.

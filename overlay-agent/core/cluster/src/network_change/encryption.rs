@@ -4,9 +4,9 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::NetworkChange;
 use crate::{
     network::{networks::ClusterNetwork, origin::ORCHESTRATOR_ID_LABEL},
-    network_change::NetworkChange,
     replicated::view::ClusterView,
     rows::{
         ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject, RowValue,

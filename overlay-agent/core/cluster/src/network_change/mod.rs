@@ -11,13 +11,15 @@
 //!
 //! A change without encryption ends after the check.
 
+pub mod encryption;
+
 use std::collections::BTreeSet;
 
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
+use self::encryption::EncryptionStage;
 use crate::{
-    encryption::EncryptionStage,
     id::NodeId,
     network::edit::NetworkEdit,
     replicated::view::ViewVersion,
