@@ -59,7 +59,7 @@ impl From<Option<bool>> for Egress {
 pub struct NetworkChangePreview {
     /// The published ports and attached hosts that the change would close.
     pub closed: Vec<String>,
-    /// What the change cannot do, or does only for new containers.
+    /// The limits of the change, such as a setting that applies only to new containers.
     pub notes: Vec<String>,
 }
 
@@ -75,7 +75,7 @@ pub struct NetworkChangeStatus {
     pub dry_run: bool,
     /// The number of nodes that have not confirmed the phase.
     pub pending: usize,
-    /// The first few of these nodes that are down or have reported a reason.
+    /// The first few of these nodes, starting with those that are down.
     pub delayed: Vec<DelayedNode>,
     /// The nodes that may still send cleartext, which all other nodes drop.
     pub cut_off: Vec<String>,

@@ -1,6 +1,9 @@
 //! Applies changed settings to the pod network. While no pod uses the network, the leader removes it,
 //! and [its tasks](super::leader_tasks) create a new one. Otherwise only the encryption and the MTU
 //! can change, in place.
+//!
+//! The leader reads the settings from the ConfigMap. Its own settings can be outdated, because a
+//! rollout stops at the first agent whose settings do not fit the network.
 
 use std::{
     path::Path,

@@ -186,7 +186,7 @@ pub enum Command {
     /// Writes or deletes rows. All state that was added in release 0.4 or later is stored in rows.
     WriteRows(RowWrite),
 
-    /// Changes the settings of a network. The leader writes this command only if all nodes run
+    /// Changes the settings of a network. The leader writes this command only if all managers run
     /// release 0.7 or later.
     EditNetwork(Box<NetworkEditCommand>),
 }
