@@ -36,11 +36,9 @@ pub mod links;
 pub mod listeners;
 pub mod load;
 mod map_entries;
-pub mod modprobe;
 pub mod modules;
 pub mod monitor;
 pub mod neighbours;
-mod netlink_filter;
 mod netlink_query;
 mod netlink_response;
 pub mod netns;
@@ -80,4 +78,5 @@ mod uplinks;
 mod xdp_rejections;
 pub mod xfrm;
 
-pub use overlay_sockets::{ethtool, sysctl};
+use overlay_sockets::netlink_filter;
+pub use overlay_sockets::{ethtool, modprobe, sysctl};

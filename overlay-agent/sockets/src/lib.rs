@@ -1,8 +1,10 @@
-//! Linux socket calls, socket tables and sysctls that the standard library lacks. These modules know
-//! nothing of the data plane.
+//! Linux socket calls, socket tables, sysctls and module rules that the standard library lacks. These
+//! modules know nothing of the data plane.
 
 pub mod ethtool;
 pub mod host_sockets;
+pub mod modprobe;
+pub mod netlink_filter;
 pub mod packet_socket;
 pub mod proc_net;
 pub mod socket_drops;

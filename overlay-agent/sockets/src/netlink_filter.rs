@@ -6,14 +6,14 @@ use socket2::{SockFilter, SockRef};
 
 /// A value of a field of `struct nlmsghdr`.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum HeaderField {
+pub enum HeaderField {
     Type(u16),
     /// The port ID of the socket whose request has caused the notification.
     Port(u32),
 }
 
 /// Replaces the socket's filter with one that discards the messages with this header field.
-pub(super) fn drop_matching(socket: BorrowedFd<'_>, field: HeaderField) -> io::Result<()> {
+pub fn drop_matching(socket: BorrowedFd<'_>, field: HeaderField) -> io::Result<()> {
     // Classic BPF loads in network byte order, but netlink uses the host's byte order.
     let (size, offset, value) = match field {
         HeaderField::Type(kind) => (libc::BPF_H, 4, kind.to_be().into()),
