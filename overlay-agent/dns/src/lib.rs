@@ -43,11 +43,12 @@ use hickory_proto::rr::Name;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::{MacAddr, Vni};
 pub use overlay_node::dns_names as names;
+use overlay_program::ticks::until_tick;
 use parking_lot::Mutex;
 use tokio::{
     sync::Mutex as AsyncMutex,
     task::{JoinHandle, yield_now},
-    time::{MissedTickBehavior, interval},
+    time::sleep,
 };
 
 pub use self::own_servers::RequestedServers;
@@ -487,10 +488,9 @@ async fn poll_host(
     configured: Arc<Mutex<Vec<SocketAddr>>>,
     endpoints_first: bool,
 ) {
-    let mut ticks = interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut pause = Duration::ZERO;
     loop {
-        ticks.tick().await;
+        sleep(pause).await;
         let mut containers = containers.lock().await;
         let before = containers.attached.len();
         containers
@@ -521,6 +521,7 @@ async fn poll_host(
         if shared.forwarder.set_resolvers(resolvers.clone()) {
             tracing::info!(?resolvers, "the upstream DNS resolvers changed");
         }
+        pause = until_tick(POLL_INTERVAL);
     }
 }
 

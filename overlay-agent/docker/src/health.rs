@@ -35,7 +35,7 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
             };
             if let Err(error) = waited.await {
                 tracing::debug!(%error, "failed to watch the health of Docker's containers");
-                sleep(RETRY_DELAY).await;
+                driver.docker.wait_for_retry(RETRY_DELAY).await;
             }
             sleep(EVENT_DELAY).await;
         }

@@ -68,6 +68,7 @@ use std::{
 use overlay_api::{ApiError, Code, status::Problem};
 use overlay_daemon::agent::Agent;
 use overlay_ebpf::abi::Vni;
+use overlay_program::ticks::until_tick;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -371,7 +372,7 @@ async fn serve(
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
-            () = sleep(POLL_INTERVAL) => {}
+            () = sleep(until_tick(POLL_INTERVAL)) => {}
         }
     }
 }
@@ -383,7 +384,7 @@ async fn run_network_sync(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) 
         let networks = driver.agent.cluster_networks().ok();
         let next = match driver.docker.socket().exists() {
             true => driver.sync_networks().await,
-            false => POLL_INTERVAL,
+            false => until_tick(POLL_INTERVAL),
         };
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,

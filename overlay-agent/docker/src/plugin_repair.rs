@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use overlay_api::status::{Problem, Severity};
 use overlay_primitives::diagnostic::ProblemCode;
+use overlay_program::ticks::until_tick;
 use tokio::{sync::watch, time::sleep};
 
 use super::{Driver, POLL_INTERVAL};
@@ -45,7 +46,7 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
         };
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
-            () = sleep(delay) => {}
+            () = sleep(until_tick(delay)) => {}
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::watch, time::sleep};
+use tokio::sync::watch;
 
 use super::Driver;
 
@@ -15,7 +15,7 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
         loop {
             if let Err(error) = driver.docker.wait_for_rename().await {
                 tracing::debug!(%error, "failed to watch Docker for container renames");
-                sleep(RETRY_DELAY).await;
+                driver.docker.wait_for_retry(RETRY_DELAY).await;
                 continue;
             }
             for (network, _) in driver.ids.networks() {

@@ -13,6 +13,7 @@ use overlay_api::status::{Problem, Severity};
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_program::ticks::until_tick;
 use tokio::{sync::watch, time::sleep};
 
 use super::{
@@ -60,7 +61,7 @@ fn is_orphan(listed: &Listings, network: &str, endpoint: &str) -> bool {
 pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     let resync = async {
         while driver.agent.membership().is_none() || driver.docker.containers().await.is_err() {
-            sleep(RETRY_DELAY).await;
+            driver.docker.wait_for_retry(RETRY_DELAY).await;
         }
         let mut orphans = Orphans::default();
         let mut membership = MembershipHandle::default();
@@ -122,7 +123,7 @@ impl Driver {
             now.is_none_or(|now| now.ptr_eq(membership))
         };
         while started.elapsed() < pause && is_same() {
-            sleep(RETRY_DELAY).await;
+            sleep(until_tick(RETRY_DELAY)).await;
         }
     }
 

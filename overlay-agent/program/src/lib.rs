@@ -13,3 +13,4 @@ pub mod log_layer;
 pub mod log_targets;
 pub mod memory;
 pub mod text_file;
+pub mod ticks;

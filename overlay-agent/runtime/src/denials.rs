@@ -18,6 +18,7 @@ use overlay_node::denial::{
     throttle::DenialThrottle,
     totals::{DenialSeries, DenialTotals},
 };
+use overlay_program::ticks::until_tick;
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -79,7 +80,7 @@ impl DenialMonitor {
                 }
                 has_failed = error.is_some();
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(until_tick(POLL_INTERVAL)).await;
         }
     }
 

@@ -8,6 +8,7 @@ use overlay_ebpf::abi::DroppedPacket;
 use overlay_kernel::bpf::{self, RingBufReader};
 use overlay_node::denial::denying_direction;
 use overlay_primitives::time::Timestamp;
+use overlay_program::ticks::until_tick;
 use tokio::time::sleep;
 
 use super::{
@@ -19,8 +20,10 @@ use super::{
 /// Interval between reads of the ring buffer. It is short because the buffer holds only about 200
 /// packets, and because clients that stream events see a drop only after the next read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval after a read that has found no sample.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the ring buffer is reopened, in case it has been recreated.
-const POLLS_PER_REOPEN: u32 = 120;
+const POLLS_PER_REOPEN: u32 = 60;
 
 /// Turns the samples of dropped packets in the BPF ring buffer into events.
 pub(super) async fn emit_drop_events(
@@ -34,10 +37,17 @@ pub(super) async fn emit_drop_events(
         let Ok(mut samples) = RingBufReader::open_samples(&pins) else {
             continue;
         };
+        let mut interval = POLL_INTERVAL;
         for _ in 0..POLLS_PER_REOPEN {
-            sleep(POLL_INTERVAL).await;
+            sleep(until_tick(interval)).await;
+            let Some(first) = samples.try_next() else {
+                interval = IDLE_POLL_INTERVAL;
+                continue;
+            };
+            interval = POLL_INTERVAL;
             let now = (reporter.wall_time(), bpf::monotonic_now());
-            let packets = std::iter::from_fn(|| samples.try_next()).filter_map(Result::ok);
+            let others = std::iter::from_fn(|| samples.try_next());
+            let packets = std::iter::once(first).chain(others).filter_map(Result::ok);
             for (dropped, time) in aggregate(packets, &machine.view(), now) {
                 reporter
                     .events

@@ -11,6 +11,7 @@ use overlay_primitives::{
     text::name_list::{MAX_LISTED_NODES, abbreviate},
     time::Instant,
 };
+use overlay_program::ticks::until_tick;
 use tokio::time::sleep;
 
 use super::{machine::SharedMachine, reporter::Reporter};
@@ -24,7 +25,7 @@ pub(super) async fn check_for_resume(machine: Arc<SharedMachine>, reporter: Arc<
     loop {
         machine
             .update(|machine, now, rng| machine.check_for_resume(reporter.wall_time(), now, rng));
-        sleep(RESUME_CHECK_INTERVAL).await;
+        sleep(until_tick(RESUME_CHECK_INTERVAL)).await;
     }
 }
 

@@ -11,6 +11,7 @@ use overlay_cluster::{
 use overlay_control::renew::RenewedCertificate;
 use overlay_managers::{Clock as _, ClusterManager, HostClock, HostRandom, RngSource as _};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_program::ticks::until_tick;
 use overlay_transport::{
     control::request_handler::ControlBackend as _, members::LiveMembers, renewal::RenewalContext,
 };
@@ -171,7 +172,7 @@ impl RoleController {
         let mut applied = None;
         let mut persisted = None;
         loop {
-            sleep(SUPERVISOR_INTERVAL).await;
+            sleep(until_tick(SUPERVISOR_INTERVAL)).await;
             let Some(manager) = manager_role.cluster_manager() else {
                 (applied, persisted) = (None, None);
                 if manager_role.problem().is_some() {

@@ -14,6 +14,7 @@ use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     text::name_list,
 };
+use overlay_program::ticks::until_tick;
 use overlay_transport::control::client::ControlClient;
 use tokio::{
     net::UdpSocket,
@@ -73,7 +74,7 @@ pub(super) async fn report_routes(
     let mut logged = client.dialer.routes().routes.clone();
     let mut logged_relays = client.dialer.routes().relayed.clone();
     loop {
-        sleep(REPORT_INTERVAL).await;
+        sleep(until_tick(REPORT_INTERVAL)).await;
         let (routes, view) = (client.dialer.routes().routes.clone(), machine.view());
         for change in logged.diff(&routes) {
             let [old, new] =

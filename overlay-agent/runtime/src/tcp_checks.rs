@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, io::ErrorKind, net::SocketAddr, time::Duration}
 use overlay_cluster::id::NodeId;
 use overlay_node::tcp_checks::{MAX_CONCURRENT_CHECKS, TcpChecks};
 use overlay_paths::{probe::ConnectOutcome, traversal::PeerRoute};
+use overlay_program::ticks::until_tick;
 use overlay_transport::control::client::{ClientError, ControlClient};
 use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::sleep};
@@ -26,7 +27,7 @@ pub(super) async fn run(
 ) {
     let mut running: JoinSet<(NodeId, Result<ConnectOutcome, Rejected>)> = JoinSet::new();
     loop {
-        sleep(PASS_INTERVAL).await;
+        sleep(until_tick(PASS_INTERVAL)).await;
         while let Some(result) = running.try_join_next() {
             match result {
                 Ok((node, Ok(outcome))) => checks.lock().record_result(node, outcome),

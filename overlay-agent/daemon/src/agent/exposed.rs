@@ -6,6 +6,7 @@ use overlay_api::ApiError;
 use overlay_cluster::replicated::command::Command;
 use overlay_endpoint::owned;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_program::ticks::until_tick;
 use overlay_runtime::NodeRuntime;
 use tokio::sync::Mutex;
 
@@ -61,7 +62,7 @@ impl SubnetGrants {
                     ))
                 });
                 node.set_problem(ProblemCode::OWNED_SUBNETS_STALE, problem);
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(until_tick(pause)).await;
             }
         });
     }

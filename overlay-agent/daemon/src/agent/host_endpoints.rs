@@ -12,6 +12,7 @@ use overlay_endpoint::{
     host::{HostAssignment, HostOptions},
 };
 use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_program::ticks::until_tick;
 use overlay_runtime::{NodeRuntime, api_errors::attach_error};
 use tokio::time::{sleep, timeout};
 
@@ -183,7 +184,7 @@ impl EndpointApi {
                 }
                 let pause = problem.as_ref().map_or(POLL_INTERVAL, |_| RETRY_INTERVAL);
                 node.set_problem(ProblemCode::HOST_ATTACH_FAILED, problem);
-                sleep(pause).await;
+                sleep(until_tick(pause)).await;
             }
         });
     }

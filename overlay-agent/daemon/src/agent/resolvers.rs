@@ -11,6 +11,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_kernel::netns;
 use overlay_node::dns_names::DnsNames;
 use overlay_paths::probe::PathId;
+use overlay_program::ticks::until_tick;
 use overlay_runtime::NodeRuntime;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
@@ -192,8 +193,10 @@ impl Resolvers {
 
     async fn sync_dns_names(&self, runtime: &NodeRuntime) {
         let mut outcomes = runtime.outcomes();
-        let mut poll = tokio::time::interval(REACHABILITY_POLL_INTERVAL);
-        poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let first = tokio::time::Instant::now() + until_tick(REACHABILITY_POLL_INTERVAL);
+        let mut poll = tokio::time::interval_at(first, REACHABILITY_POLL_INTERVAL);
+        poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        outcomes.mark_changed();
         loop {
             tokio::select! {
                 changed = outcomes.changed() => if changed.is_err() { return },

@@ -15,6 +15,7 @@ use overlay_node::{
     route_changes::RouteChangeDetector,
 };
 use overlay_primitives::{diagnostic::Message, time::Instant};
+use overlay_program::ticks::until_tick;
 use overlay_runtime::{NodeRuntime, UpstreamError};
 use tokio::time::{error::Elapsed, sleep, timeout};
 
@@ -61,7 +62,7 @@ impl NodeLifecycle {
             let mut history = HostHistory::default();
             let mut sampled = None;
             loop {
-                sleep(POLL_INTERVAL).await;
+                sleep(until_tick(POLL_INTERVAL)).await;
                 let Some(lifecycle) = lifecycle.upgrade() else {
                     return;
                 };

@@ -9,6 +9,7 @@ use overlay_api::status::{Problem, Severity};
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_kernel::{links, netns::Netns, rtnl::Handle};
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_program::ticks::until_tick;
 use overlay_runtime::NodeRuntime;
 
 use super::{lookup::network_name, problems::ReportedProblems};
@@ -39,7 +40,7 @@ pub(super) fn spawn_port_check(problems: Arc<ReportedProblems>, runtime: &Arc<No
             let lasting: Vec<_> = now.intersection(&before).collect();
             problems.set_problem(SOURCE, to_problem(&lasting));
             before = now;
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(until_tick(CHECK_INTERVAL)).await;
         }
     });
 }

@@ -20,6 +20,7 @@ use hyper::{Method, Request, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use overlay_primitives::address::family::nets_overlap;
+use overlay_program::ticks::until_tick;
 use overlay_service::readiness::RuntimeHealth;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
@@ -373,6 +374,14 @@ impl DockerClient {
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into(),
+        }
+    }
+
+    /// Waits for `delay`, and then until Docker's socket exists.
+    pub async fn wait_for_retry(&self, delay: Duration) {
+        tokio::time::sleep(delay).await;
+        while !self.socket.exists() {
+            tokio::time::sleep(until_tick(delay)).await;
         }
     }
 

@@ -15,6 +15,7 @@ use std::{
 use hyper::StatusCode;
 use overlay_daemon::agent::roster::MembershipState;
 use overlay_listener::{http_server, socket::Socket};
+use overlay_program::ticks::until_tick;
 use tokio::{
     net::UnixStream,
     sync::watch,
@@ -52,7 +53,7 @@ pub async fn run(driver: Arc<Driver>, plugins: PathBuf, mut stop: watch::Receive
         }
         let serve = async {
             let Some(socket) = &open else {
-                return sleep(POLL_INTERVAL).await;
+                return sleep(until_tick(POLL_INTERVAL)).await;
             };
             match timeout(POLL_INTERVAL, socket.listener().accept()).await {
                 Ok(Ok((docker, _))) => {

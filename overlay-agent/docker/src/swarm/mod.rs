@@ -98,7 +98,7 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
             }
             *driver.swarm.info.lock() = None;
             driver.set_swarm_problems(Vec::new());
-            sleep(RETRY_DELAY).await;
+            driver.docker.wait_for_retry(RETRY_DELAY).await;
         }
     };
     tokio::select! {

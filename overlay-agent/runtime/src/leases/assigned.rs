@@ -12,6 +12,7 @@ use overlay_cluster::{
     },
 };
 use overlay_endpoint::assigned::all_members_accept_unleased;
+use overlay_program::ticks::until_tick;
 use tokio::time::{sleep, timeout};
 
 use super::{AddressLeaser, LEASE_POLL_INTERVAL, RETRY_BACKOFF, liveness::responds};
@@ -88,7 +89,7 @@ impl AddressLeaser {
     /// Periodically connects to the nodes that may be [absent](overlay_endpoint::assigned::absence).
     pub(super) async fn detect_absences(&self) {
         loop {
-            sleep(ABSENCE_POLL_INTERVAL).await;
+            sleep(until_tick(ABSENCE_POLL_INTERVAL)).await;
             let now = self.machine.clock.now();
             let suspects = self.machine.read(|it| it.lookup().absence_suspects(now));
             stream::iter(suspects)

@@ -18,6 +18,7 @@ use overlay_paths::probe::{
     TICK_INTERVAL, TrafficCounters,
 };
 use overlay_primitives::{shared_map::SharedSet, time::Instant};
+use overlay_program::ticks::until_tick;
 use overlay_reconciler::ApplyOutcome;
 use overlay_transport::control::client::{ClientError, ControlClient};
 use tokio::{
@@ -93,7 +94,6 @@ impl ProbeTask {
     /// Sends probes and processes their replies. Returns when no path is left to probe.
     async fn exchange_probes(&mut self, socket: &UdpSocket, outcomes: &mut Outcomes) {
         let mut ticks = interval(TICK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut steps = interval(NEW_PATH_INTERVAL);
         steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut watched = self.probing.watched.subscribe();
@@ -102,7 +102,13 @@ impl ProbeTask {
             let has_new_paths = self.probing.prober.lock().has_new_paths();
             tokio::select! {
                 reply = receive_reply(socket) => self.handle_reply(reply),
-                _ = ticks.tick() => self.run_round(socket).await,
+                _ = ticks.tick() => {
+                    self.run_round(socket).await;
+                    // A round counts as a second, so none may follow much sooner.
+                    let half = TICK_INTERVAL / 2;
+                    let aligned = until_tick(TICK_INTERVAL);
+                    ticks.reset_after(if aligned < half { aligned + TICK_INTERVAL } else { aligned });
+                }
                 _ = steps.tick(), if has_new_paths => self.measure_new_paths(socket).await,
                 Ok(()) = watched.changed() => {
                     self.drain_replies(socket);

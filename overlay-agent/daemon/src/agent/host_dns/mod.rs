@@ -21,6 +21,7 @@ use overlay_gossip::record::is_dns_label;
 use overlay_kernel::{links, rtnl::Handle};
 use overlay_node::NodeMachine;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_program::ticks::until_tick;
 use overlay_runtime::NodeRuntime;
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -118,7 +119,7 @@ pub(super) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Arc<Dns>) {
         if is_idle && outcomes.changed().await.is_ok() {
             outcomes.mark_changed();
         } else {
-            sleep(pause).await;
+            sleep(until_tick(pause)).await;
         }
     }
 }

@@ -28,6 +28,8 @@ use crate::firewall::FirewallError;
 
 /// The kernel sends no notifications for legacy iptables, so the table sizes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// The interval while the host has no legacy table.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(1500);
 /// How long iptables waits for its lock, in seconds.
 const LOCK_TIMEOUT: &str = "20";
 const LIMITS: Limits = Limits {
@@ -109,7 +111,11 @@ impl Backend for LegacyIptables {
 
     async fn changed(&mut self) {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let interval = match self.listings.is_empty() {
+                true => IDLE_POLL_INTERVAL,
+                false => POLL_INTERVAL,
+            };
+            tokio::time::sleep(interval).await;
             if self.poll(&chains().unwrap_or_default()) {
                 return;
             }
