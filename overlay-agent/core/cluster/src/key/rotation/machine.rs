@@ -471,6 +471,16 @@ impl Rotation {
         }
     }
 
+    /// Sets whether traffic from `peer` gets [`RotationSettings::MAX_LANES`]. The pair replaces its
+    /// SAs for that direction without packet loss.
+    pub fn set_busy(&mut self, peer: PeerIndex, is_busy: bool, now: Instant) {
+        self.now = self.now.max(now);
+        let known = self.peers.get(&peer);
+        if known.is_some_and(|it| it.is_listed() && it.is_busy != is_busy) {
+            self.update_peer(peer, 0, |peer, _| peer.set_busy(is_busy));
+        }
+    }
+
     pub const fn generation(&self) -> Generation {
         self.identity.generation
     }

@@ -44,11 +44,14 @@ pub struct RotationSettings {
 }
 
 impl RotationSettings {
+    /// The number of inbound SA lanes of a busy peer. The SPI and the mark allow no more.
+    pub const MAX_LANES: u8 = 16;
+
     /// Returns the number of inbound SA lanes per peer for a node that has `peers` peers. A peer
     /// may request more lanes.
     pub fn inbound_lanes(&self, peers: usize) -> u8 {
         if peers <= self.max_peers_for_double_lanes {
-            (2 * self.lanes).min(16)
+            (2 * self.lanes).min(Self::MAX_LANES)
         } else {
             self.lanes
         }

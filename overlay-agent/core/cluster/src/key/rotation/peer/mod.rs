@@ -155,6 +155,8 @@ pub(crate) struct PeerRotation {
     /// Whether the peer has been dropped from the cluster state's peer list. The entry is deleted
     /// once all its SAs have been removed.
     pub removed: bool,
+    /// Whether traffic from the peer gets all SA lanes.
+    pub is_busy: bool,
     generation: Option<Generation>,
     /// The id of the newest acknowledgement received from the peer.
     seen: Option<MessageId>,
@@ -195,6 +197,7 @@ impl PeerRotation {
             index,
             node: None,
             removed: false,
+            is_busy: false,
             generation: None,
             seen: None,
             peer_epochs: Vec::with_capacity(2),

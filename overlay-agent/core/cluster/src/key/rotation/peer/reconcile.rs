@@ -15,6 +15,7 @@ use crate::{
             epochs::StagingId,
             log_view::EpochRole,
             sa::{Direction, SlotKey},
+            settings::RotationSettings,
             slots::{SlotProgress, SlotState},
         },
         schedule::{PairError, PairSecret, SaParty, SaTranscript},
@@ -311,7 +312,10 @@ impl PeerRotation {
             .peer_epochs
             .iter()
             .find(|remote| remote.epoch == name)?;
-        let lanes = remote.lanes.max(ctx.inbound_lanes);
+        let lanes = match self.is_busy {
+            true => RotationSettings::MAX_LANES,
+            false => remote.lanes.max(ctx.inbound_lanes),
+        };
         Some((remote.secret.as_ref()?, remote.public, lanes))
     }
 

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use super::{PeerContext, PeerRotation};
-use crate::key::rotation::sa::{Direction, SlotKey};
+use crate::key::rotation::{
+    sa::{Direction, SlotKey},
+    settings::RotationSettings,
+};
 
 /// Minimum time between two replacements on suspicion, which anyone on the underlay can cause.
 const SUSPICION_INTERVAL: Duration = Duration::from_secs(60);
@@ -14,6 +17,14 @@ impl PeerRotation {
     pub fn request_replacement(&mut self, key: SlotKey) {
         if let Some(state) = self.slots.get_mut(key) {
             state.needs_replacement = true;
+        }
+    }
+
+    /// Replaces the inbound SAs with a set that has all lanes, or the usual number again.
+    pub fn set_busy(&mut self, is_busy: bool) {
+        self.is_busy = is_busy;
+        for state in self.slots.in_direction_mut(Direction::In) {
+            state.needs_replacement |= (state.lanes == RotationSettings::MAX_LANES) != is_busy;
         }
     }
 
