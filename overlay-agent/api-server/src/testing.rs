@@ -312,6 +312,7 @@ fn route(number: u8, reason: RouteReason) -> Route {
         },
         reason,
         spreads_lanes: false,
+        lane_ports: Default::default(),
     })
 }
 

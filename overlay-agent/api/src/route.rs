@@ -39,6 +39,7 @@ string_enum! {
         EspBlocked = "esp_blocked",
         Forced = "forced",
         PeerRequest = "peer_request",
+        Throughput = "throughput",
         Nat = "nat",
         NoPath = "no_path",
         /// No direct path works. The route's address is that of the relay.
@@ -79,6 +80,7 @@ impl From<PeerRoute> for Route {
                 traversal::RouteReason::EspBlocked => RouteReason::EspBlocked,
                 traversal::RouteReason::Forced => RouteReason::Forced,
                 traversal::RouteReason::PeerRequest => RouteReason::PeerRequest,
+                traversal::RouteReason::Throughput => RouteReason::Throughput,
                 traversal::RouteReason::Nat => RouteReason::Nat,
                 traversal::RouteReason::NoPath => RouteReason::NoPath,
             },

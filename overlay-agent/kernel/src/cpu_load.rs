@@ -1,6 +1,6 @@
 //! Samples each CPU's load, to decide whether ESP is steered across CPUs, and for throughput tests.
 
-use std::{fs, time::Duration};
+use std::{collections::BTreeMap, fs, time::Duration};
 
 use overlay_dataplane::{
     cpu_steering::{CpuLoad, CpuSteering},
@@ -23,12 +23,11 @@ fn try_update_steering(host: &mut Host, is_possible: bool) -> anyhow::Result<Ste
     let Some(maps) = host.programs.pinned().map(bpf::PinnedBpf::maps) else {
         return Ok(SteeringState::default());
     };
-    let online = aya::util::online_cpus().map_err(|(_, error)| error)?;
     let decrypted = maps.cpus.decrypted_per_cpu()?;
     let mut loads = Vec::new();
-    for (cpu, softirq_time) in online.into_iter().zip(softirq_times()?) {
+    for (cpu, softirq_time) in softirq_times_by_cpu()? {
         // Fill the positions of offline CPUs with zero load.
-        loads.resize(cpu as usize, CpuLoad::default());
+        loads.resize(cpu, CpuLoad::default());
         let decrypted = decrypted.get(loads.len()).copied().unwrap_or_default();
         loads.push(CpuLoad {
             softirq_time,
@@ -41,6 +40,13 @@ fn try_update_steering(host: &mut Host, is_possible: bool) -> anyhow::Result<Ste
         .is_some_and(|config| config.processors > 0);
     let steering = host.cpu_steering.get_or_insert(CpuSteering::new(is_on));
     Ok(steering.update(bpf::monotonic_now(), loads, is_possible))
+}
+
+/// Returns [`softirq_times`], keyed by the number of the CPU.
+pub fn softirq_times_by_cpu() -> anyhow::Result<BTreeMap<usize, Duration>> {
+    let online = aya::util::online_cpus().map_err(|(_, error)| error)?;
+    let online = online.into_iter().map(|cpu| cpu as usize);
+    Ok(online.zip(softirq_times()?).collect())
 }
 
 /// Returns the time that each online CPU has spent in softirqs, from `/proc/stat`.

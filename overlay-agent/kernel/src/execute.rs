@@ -87,6 +87,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         }
         Step::RelayLink(change) => map_entries::apply_relay_link(host, change).await?,
         Step::UdpPath(change) => host.change_maps(|maps| maps.apply_udp_path(change))?,
+        Step::LanePorts(change) => host.change_maps(|maps| maps.apply_lane_ports(change))?,
         Step::Vtep(change) => host.change_maps(|maps| maps.vteps.apply_change(change))?,
         Step::Membership(change) => {
             host.change_maps(|maps| maps.memberships.apply_change(change))?

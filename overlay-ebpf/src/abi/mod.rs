@@ -19,6 +19,7 @@ pub mod event;
 pub mod flow_cache;
 pub mod flow_lease;
 pub mod ids;
+mod lanes;
 pub mod network;
 mod own_fragments;
 pub mod peer;
@@ -51,6 +52,7 @@ pub use event::{DropEvent, DroppedPacket, SNAP_LEN, Watch};
 pub use flow_cache::{COUNTED_GENERATION, FLOWS, NEXT_HOPS, NextHop, ReceivedFlow, SentFlow};
 pub use flow_lease::FlowLease;
 pub use ids::{Epoch, IdError, Lane, MacAddr, ParseMacAddrError, PeerIndex, Slot, Spi, Vni};
+pub use lanes::{LANES, LanePorts, LaneStats};
 pub use network::{
     FLOOD_TARGETS_MAX, FloodKey, FloodTarget, Membership, MembershipKey, Network, NetworkFlags,
     NetworkKey,
@@ -100,6 +102,7 @@ pub mod map {
     pub const PEERS: &str = "peers";
     pub const VTEPS: &str = "vteps";
     pub const UDP_PATHS: &str = "udp_paths";
+    pub const LANE_PORTS: &str = "lane_ports";
     pub const RELAY_LINKS: &str = "relay_links";
     pub const MEMBERSHIPS: &str = "memberships";
     pub const FLOOD_LISTS: &str = "flood_lists";
@@ -117,6 +120,7 @@ pub mod map {
     pub const NEXT_HOPS: &str = "next_hops";
     pub const PROCESSORS: &str = "processors";
     pub const DECRYPTED: &str = "decrypted";
+    pub const LANE_STATS: &str = "lane_stats";
     pub const TRANSLATION: &str = "translation";
     pub const FRAGMENTS: &str = "fragments";
     pub const OWN_FRAGMENTS: &str = "own_fragments";
@@ -159,7 +163,7 @@ pub mod map {
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 66] = [
+    pub const ALL: [&str; 68] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -204,12 +208,14 @@ pub mod map {
         FLOOD_LISTS,
         FLOW_LEASE,
         UDP_PATHS,
+        LANE_PORTS,
         RELAY_LINKS,
         QUEUED_DEVICES,
         HOP_TAIL,
         HOST_FRAGMENTS,
         PROCESSORS,
         DECRYPTED,
+        LANE_STATS,
         RECEIVED_FLOWS,
         SAS,
         VTEPS,

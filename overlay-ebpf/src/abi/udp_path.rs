@@ -47,7 +47,13 @@ impl UdpPath {
         (udp::HEADER_LEN + relay) as u32
     }
 
-    /// Returns the UDP source port for the SA with this SPI.
+    /// Whether each SA lane has its own source port.
+    #[inline(always)]
+    pub const fn spreads_lanes(&self) -> bool {
+        self.lane_mask & 0xf != 0
+    }
+
+    /// Returns the first UDP source port of the SA with this SPI. `lane_ports` can change it.
     #[inline(always)]
     pub const fn source_port_for(&self, spi: u32) -> u16 {
         self.source_port

@@ -57,8 +57,9 @@ pub const fn steering_cpu(spi: u32, cpus: u16) -> Option<u32> {
     /// Offset between the CPUs chosen for consecutive sender indices. It is a prime that exceeds
     /// the number of SA lanes.
     const STRIDE: u32 = 17;
-    let (sender, lane) = (spi >> 12, spi & 0xf);
-    (sender * STRIDE + lane).checked_rem(cpus as u32)
+    // Swapping two bits of the lane makes the eight TCP lanes (0 to 3, and 8 to 11) consecutive.
+    let (sender, rank) = (spi >> 12, spi & 3 | spi >> 1 & 4 | spi << 1 & 8);
+    (sender * STRIDE + rank).checked_rem(cpus as u32)
 }
 
 #[cfg(test)]
@@ -74,6 +75,15 @@ mod tests {
             assert_eq!(lanes(5), [1, 2, 3, 0].map(Some));
         }
         assert_eq!(steering_cpu(spi(5, 0, 3), 0), None);
+    }
+
+    #[test]
+    fn lanes_of_one_kind_are_steered_to_eight_different_cpus() {
+        for lanes in [[0, 1, 2, 3, 8, 9, 10, 11], [4, 5, 6, 7, 12, 13, 14, 15]] {
+            let mut cpus = lanes.map(|lane| steering_cpu(5 << 12 | 0xf0 | lane, 8));
+            cpus.sort_unstable();
+            assert_eq!(cpus, [0, 1, 2, 3, 4, 5, 6, 7].map(Some));
+        }
     }
 
     #[test]

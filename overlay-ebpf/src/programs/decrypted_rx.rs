@@ -9,7 +9,8 @@ use aya_ebpf::programs::TcContext;
 use overlay_ebpf::abi::{Config, Direction, DropReason, SaDirection, SecurityAssociationKey};
 
 use super::{
-    deliver, ethernet_header, frame,
+    deliver, ethernet_header,
+    frame::{self, SkBuffFields as _},
     inner::{MAX_HEADERS_LEN, Path},
     maps,
     outer::{self, Class, Outer},
@@ -27,6 +28,7 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
         return Err(drop(DropReason::DecapFailed));
     }
     let (has_sa, spi) = frame::xfrm_spi(ctx);
+    maps::count_lane(spi, ctx.queue_mapping(), ctx.len());
     // Clear the mark that the firewall sets on ESP from peers.
     ctx.set_mark(0);
     let cached = match has_sa {

@@ -211,6 +211,7 @@ pub trait SkBuffFields {
     /// Payload bytes per segment of a GSO packet, or 0 for other packets.
     fn gso_size(&self) -> u32;
     fn gso_segs(&self) -> u32;
+    fn queue_mapping(&self) -> u16;
     fn tc_index(&self) -> u16;
     fn set_tc_index(&self, value: u16);
     fn mark(&self) -> u32;
@@ -255,6 +256,12 @@ impl SkBuffFields for TcContext {
     fn gso_segs(&self) -> u32 {
         // SAFETY: `skb` is the program's context.
         unsafe { (*self.skb.skb).gso_segs }
+    }
+
+    #[inline(always)]
+    fn queue_mapping(&self) -> u16 {
+        // SAFETY: `skb` is the program's context.
+        unsafe { (*self.skb.skb).queue_mapping as u16 }
     }
 
     #[inline(always)]

@@ -18,13 +18,14 @@ use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, BridgePort, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
     Endpoint, EndpointKey, EvictedConnection, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease,
-    GATEWAY_MAC, HOST_FRAGMENTS, Ip, LocalPort, LocalPortKey, MAX_POLICY_BLOCKS, Membership,
-    MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS,
-    PacketCount, Peer, PeerKey, PeerStats, PolicyBucket, PolicyClassKey, PolicyDenialKey,
-    PolicyOwners, PolicyPacket, PolicyPeer, PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState,
-    PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices, Quota, REFUSALS_LEN, ReceivedFlow,
-    RecentTuples, RelayLink, ReportUser, SecurityAssociation, SecurityAssociationKey, SentFlow,
-    Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
+    GATEWAY_MAC, HOST_FRAGMENTS, Ip, LanePorts, LaneStats, LocalPort, LocalPortKey,
+    MAX_POLICY_BLOCKS, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop,
+    OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey, PeerStats, PolicyBucket,
+    PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket, PolicyPeer, PolicyPorts,
+    PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices,
+    Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples, RelayLink, ReportUser, SecurityAssociation,
+    SecurityAssociationKey, SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep,
+    VtepKey, Watch,
 };
 
 use super::mac::{SERVICE_MAC_WORDS, mac_eq, mac_words};
@@ -149,6 +150,8 @@ static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, NO_PREALLOC> = HashMap::n
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
 #[btf_map(name = "udp_paths")]
 static UDP_PATHS: HashMap<VtepKey, UdpPath, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "lane_ports")]
+static LANE_PORTS: HashMap<VtepKey, LanePorts, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "relay_links")]
 static RELAY_LINKS: HashMap<PeerKey, RelayLink, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "queued_devices")]
@@ -161,6 +164,8 @@ static HOST_DATAGRAMS: Array<u64, HOST_FRAGMENTS> = Array::new();
 static CPU_MAP: CpuMap<1> = CpuMap::new();
 #[btf_map(name = "decrypted")]
 static DECRYPTED: PerCpuArray<PacketCount, 1> = PerCpuArray::new();
+#[btf_map(name = "lane_stats")]
+static LANE_STATS: PerCpuArray<LaneStats, { LaneStats::ENTRIES as usize }> = PerCpuArray::new();
 #[btf_map(name = "received_flows")]
 static RECEIVED_FLOWS: PerCpuArray<ReceivedFlow, FLOWS> = PerCpuArray::new();
 #[btf_map(name = "sas")]
@@ -458,6 +463,7 @@ lookup!(flood_target, FLOOD_LISTS, FloodKey => FloodTarget);
 lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation);
 lookup!(vtep_by_key, VTEPS, VtepKey => Vtep);
 lookup!(udp_path, UDP_PATHS, VtepKey => UdpPath);
+lookup!(lane_ports, LANE_PORTS, VtepKey => LanePorts);
 lookup!(relay_link, RELAY_LINKS, PeerKey => RelayLink);
 lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 lookup!(policy_target, POLICY_TARGETS, EndpointKey => PolicyTarget);
@@ -605,6 +611,15 @@ pub fn count_decrypted(bytes: u32) {
             (*count).packets += 1;
             (*count).bytes += u64::from(bytes);
         }
+    }
+}
+
+/// Counts a packet that this CPU received on the SA lane of `spi`.
+#[inline(always)]
+pub fn count_lane(spi: u32, queue: u16, bytes: u32) {
+    if let Some(stats) = LANE_STATS.get_ptr_mut(LaneStats::index(spi)) {
+        // SAFETY: the value belongs to this CPU, and BPF programs do not preempt each other.
+        unsafe { &mut *stats }.count(spi, queue, bytes);
     }
 }
 

@@ -165,9 +165,10 @@ fn wrap_ipv4(ctx: &TcContext, lacks_trailer: bool) -> Result<(), DropReason> {
         return Err(DropReason::UnderlayFragment);
     }
     let address = words::mapped(ip.destination).bytes;
-    let path = direct_path(&VtepKey { address })?;
+    let vtep = &VtepKey { address };
+    let path = direct_path(vtep)?;
     let esp_len = ip.total_len.wrapping_sub(ipv4::HEADER_LEN as u16);
-    let udp = udp_header::<V4_L4>(ctx, path, esp_len, lacks_trailer)?;
+    let udp = udp_header::<V4_L4>(ctx, vtep, path, esp_len, lacks_trailer)?;
     let mut new = *header;
     [new[2], new[3]] = ip.total_len.wrapping_add(UDP_LEN).to_be_bytes();
     [new[9], new[10], new[11]] = [ip_protocol::UDP, 0, 0];
@@ -183,9 +184,10 @@ fn wrap_ipv6(ctx: &TcContext, lacks_trailer: bool) -> Result<(), DropReason> {
         return Err(DropReason::UnderlayFragment);
     }
     let [_, destination] = outer::ipv6_addresses(header);
-    let path = direct_path(bytemuck::cast_ref(destination))?;
+    let vtep = bytemuck::cast_ref(destination);
+    let path = direct_path(vtep)?;
     let esp_len = bytes::be16::<4, _>(header);
-    let udp = udp_header::<V6_L4>(ctx, path, esp_len, lacks_trailer)?;
+    let udp = udp_header::<V6_L4>(ctx, vtep, path, esp_len, lacks_trailer)?;
     let mut new = *header;
     [new[4], new[5]] = esp_len.wrapping_add(UDP_LEN).to_be_bytes();
     new[6] = ip_protocol::UDP;
@@ -201,17 +203,24 @@ fn wrap_ipv6(ctx: &TcContext, lacks_trailer: bool) -> Result<(), DropReason> {
 #[inline(always)]
 fn udp_header<const L4: usize>(
     ctx: &TcContext,
+    vtep: &VtepKey,
     path: &UdpPath,
     esp_len: u16,
     lacks_trailer: bool,
 ) -> Result<[u8; udp::HEADER_LEN], DropReason> {
-    let spi = ctx.bytes::<4>(L4).ok_or(DropReason::TooShort)?;
+    let spi = ctx.bytes::<4>(L4).ok_or(DropReason::TooShort)?[3].into();
     let esp_len = if lacks_trailer {
         esp::with_trailer(esp_len)
     } else {
         esp_len
     };
-    let [a, b] = path.source_port_for(spi[3].into()).to_be_bytes();
+    let mut source_port = path.source_port_for(spi);
+    if path.spreads_lanes()
+        && let Some(ports) = maps::lane_ports(vtep)
+    {
+        source_port = source_port.wrapping_add(ports.offset_for(spi));
+    }
+    let [a, b] = source_port.to_be_bytes();
     let ([c, d], [e, f]) = (
         path.port.to_be_bytes(),
         esp_len.wrapping_add(UDP_LEN).to_be_bytes(),

@@ -25,6 +25,7 @@ pub fn map_entries(objects: &Objects) -> usize {
         maps.peers.len(),
         maps.vteps.len(),
         maps.udp_paths.len(),
+        maps.lane_ports.len(),
         maps.relay_links.len(),
         maps.memberships.len(),
         maps.flood_lists.len(),
@@ -77,6 +78,7 @@ impl CheckScope {
                     | Step::Peer(_)
                     | Step::Vtep(_)
                     | Step::UdpPath(_)
+                    | Step::LanePorts(_)
                     | Step::RelayLink(_)
                     | Step::Membership(_)
                     | Step::Flood(_)

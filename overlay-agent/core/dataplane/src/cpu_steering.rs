@@ -21,10 +21,10 @@ use super::{
 /// Minimum time between two samples. Rates measured over a shorter time are too noisy.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A CPU counts as a bottleneck if it spends at least this fraction of its time in softirqs.
-const BUSY_THRESHOLD: f64 = 0.85;
+pub const BUSY_THRESHOLD: f64 = 0.85;
 /// Minimum decryption rate of a bottleneck CPU, in bytes per second. A busy CPU that decrypts less
 /// is busy with other work.
-const MIN_DECRYPT_RATE: f64 = 100_000.0;
+pub const MIN_DECRYPT_RATE: f64 = 100_000.0;
 /// Steering stays on after a trial if the throughput has grown by at least this factor.
 const MIN_TRIAL_GAIN: f64 = 1.05;
 /// Time to wait after an unsuccessful trial before starting another.
@@ -125,6 +125,7 @@ impl CpuSteering {
                 _ => count,
             },
             decision: self.decision,
+            is_possible,
         }
     }
 

@@ -262,6 +262,8 @@ pub struct UdpRoute {
     pub address: SocketAddr,
     /// Whether each SA lane has its own source port, instead of [`LocalNode::udp_port`].
     pub spreads_lanes: bool,
+    /// The source ports that the peer has requested. They apply only if `spreads_lanes` is set.
+    pub lane_ports: overlay_ebpf::abi::LanePorts,
     /// Whether NAT translates an address of either node. Only ESP in UDP can cross such a path.
     pub is_translated: bool,
     /// Whether the SAs of a translated path use the node's first VTEP, although the node may have

@@ -308,6 +308,7 @@ impl Diff<'_> {
             |it| Step::RelayLink(Box::new(it)),
             |it| &it.maps.relay_links,
         );
+        self.set(Step::LanePorts, |it| &it.maps.lane_ports);
         self.set(Step::UdpPath, |it| &it.maps.udp_paths);
         self.set(Step::Membership, |it| &it.maps.memberships);
         self.set_network_policies();
@@ -347,6 +348,7 @@ impl Diff<'_> {
         self.remove_network_policies();
         self.remove(Step::Membership, |it| &it.maps.memberships);
         self.remove(Step::UdpPath, |it| &it.maps.udp_paths);
+        self.remove(Step::LanePorts, |it| &it.maps.lane_ports);
         self.remove(
             |it| Step::RelayLink(Box::new(it)),
             |it| &it.maps.relay_links,

@@ -88,6 +88,7 @@ pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) 
         was.peers.alarms(&now.peers, map_entry::alarm),
         was.vteps.alarms(&now.vteps, map_entry::alarm),
         was.udp_paths.alarms(&now.udp_paths, map_entry::alarm),
+        was.lane_ports.alarms(&now.lane_ports, map_entry::alarm),
         was.relay_links.alarms(&now.relay_links, map_entry::alarm),
         was.memberships.alarms(&now.memberships, map_entry::alarm),
         was.flood_lists.alarms(&now.flood_lists, map_entry::alarm),

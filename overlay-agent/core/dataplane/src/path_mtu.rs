@@ -174,6 +174,7 @@ mod tests {
         desired.peers.get_mut(&index(2)).unwrap().udp = Some(UdpRoute {
             address: address.parse().unwrap(),
             spreads_lanes: false,
+            lane_ports: Default::default(),
             is_translated,
             avoids_uplink: false,
             relay: None,

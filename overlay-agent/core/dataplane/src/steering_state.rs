@@ -12,6 +12,15 @@ pub struct SteeringState {
     pub cpus: u16,
     /// The most recent decision, if there has been one.
     pub decision: Option<SteeringDecision>,
+    /// Whether an underlay device can run the XDP program.
+    pub is_possible: bool,
+}
+
+impl SteeringState {
+    /// Whether steering is on, or may still lift the limit of one CPU.
+    pub const fn may_help(self) -> bool {
+        self.is_possible && !matches!(self.decision, Some(SteeringDecision::GiveUp { .. }))
+    }
 }
 
 /// A change of [`SteeringState`], with its reason.
@@ -41,7 +50,8 @@ impl fmt::Display for SteeringDecision {
             Self::Unavailable { cpu } => write!(
                 f,
                 "CPU {cpu} is the bottleneck for received ESP traffic, and XDP cannot \
-                 spread the traffic across CPUs on this host: run `overlay doctor` for advice"
+                 spread the traffic across CPUs on this host; if this persists, run `overlay \
+                 doctor` for advice"
             ),
             Self::Keep { percent } => write!(
                 f,

@@ -82,6 +82,7 @@ kinds! {
     Peer(Change<abi::PeerKey, PeerEntry>) in maps.peers,
     Vtep(Change<abi::VtepKey, abi::Vtep>) in maps.vteps,
     UdpPath(Change<abi::VtepKey, abi::UdpPath>) in maps.udp_paths,
+    LanePorts(Change<abi::VtepKey, abi::LanePorts>) in maps.lane_ports,
     RelayLink(Box<Change<abi::PeerKey, RelayLinkEntry>>) in maps.relay_links,
     Membership(Change<abi::MembershipKey, abi::Membership>) in maps.memberships,
     Flood(Change<abi::FloodKey, EndpointEntry>) in maps.flood_lists,

@@ -55,6 +55,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::SAS => hash::<abi::SecurityAssociationKey, abi::SecurityAssociation>(),
         map::VTEPS => hash::<abi::VtepKey, abi::Vtep>(),
         map::UDP_PATHS => hash::<abi::VtepKey, abi::UdpPath>(),
+        map::LANE_PORTS => hash::<abi::VtepKey, abi::LanePorts>(),
         map::RELAY_LINKS => hash::<abi::PeerKey, abi::RelayLink>(),
         map::MEMBERSHIPS => hash::<abi::MembershipKey, abi::Membership>(),
         map::DROPS => per_cpu::<abi::CounterKey, abi::PacketCount>(),
@@ -71,6 +72,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         // The value is a `struct bpf_cpumap_val`: a queue size and a program.
         map::PROCESSORS => (CPUMAP, size_of::<u32>(), 2 * size_of::<u32>()),
         map::DECRYPTED => cache::<abi::PacketCount>(),
+        map::LANE_STATS => cache::<abi::LaneStats>(),
         map::TRANSLATION => cache::<abi::Translation>(),
         map::FRAGMENTS | map::HOST_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::OWN_FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
@@ -129,9 +131,12 @@ pub(super) fn size_setting(name: &str, sizes: &MapSizes) -> Option<(&'static str
         map::LOCAL_PORTS | map::POLICY_TARGETS => ("local_ports", sizes.local_ports),
         map::ENDPOINTS => ("endpoints", sizes.endpoints),
         map::ADDRESSES => ("addresses", sizes.addresses),
-        map::PEERS | map::VTEPS | map::UDP_PATHS | map::RELAY_LINKS | map::PEER_STATS => {
-            ("peers", sizes.peers)
-        }
+        map::PEERS
+        | map::VTEPS
+        | map::UDP_PATHS
+        | map::LANE_PORTS
+        | map::RELAY_LINKS
+        | map::PEER_STATS => ("peers", sizes.peers),
         map::MEMBERSHIPS => ("memberships", sizes.memberships),
         map::FLOOD_LISTS => ("flood_lists", sizes.flood_lists),
         map::SAS => ("sas", sizes.sas),
@@ -323,6 +328,7 @@ mod tests {
                 map::HOST_FRAGMENTS,
                 map::PROCESSORS,
                 map::DECRYPTED,
+                map::LANE_STATS,
                 map::RECEIVED_FLOWS,
                 map::DROPS,
                 map::SAMPLES,

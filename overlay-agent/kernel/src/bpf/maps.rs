@@ -9,9 +9,9 @@ use std::{
 use overlay_dataplane::objects::Change;
 use overlay_ebpf::abi::{
     self, ABI_VERSION, Address, AddressKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey,
-    FloodTarget, LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer,
-    PeerKey, PeerStats, PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices, RelayLink,
-    SecurityAssociation, SecurityAssociationKey, Service, UdpPath, Vtep, VtepKey, map,
+    FloodTarget, LanePorts, LocalPort, LocalPortKey, Membership, MembershipKey, Network,
+    NetworkKey, Peer, PeerKey, PeerStats, PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices,
+    RelayLink, SecurityAssociation, SecurityAssociationKey, Service, UdpPath, Vtep, VtepKey, map,
 };
 
 use super::{
@@ -44,6 +44,8 @@ pub struct Maps {
     pub vteps: table!(VtepKey => Vtep),
     /// `None` for a data plane of release 0.4, which must open so that the agent can take it over.
     pub udp_paths: Option<table!(VtepKey => UdpPath)>,
+    /// `None` for a data plane of release 0.6 or earlier.
+    pub lane_ports: Option<table!(VtepKey => LanePorts)>,
     /// `None` for a data plane of release 0.6 or earlier.
     pub relay_links: Option<table!(PeerKey => RelayLink)>,
     pub memberships: table!(MembershipKey => Membership),
@@ -117,6 +119,10 @@ impl Maps {
                 .has_map(map::UDP_PATHS)
                 .then(|| open_table(pins, map::UDP_PATHS))
                 .transpose()?,
+            lane_ports: pins
+                .has_map(map::LANE_PORTS)
+                .then(|| open_table(pins, map::LANE_PORTS))
+                .transpose()?,
             relay_links: pins
                 .has_map(map::RELAY_LINKS)
                 .then(|| open_table(pins, map::RELAY_LINKS))
@@ -175,6 +181,7 @@ impl Maps {
             sas: _,
             vteps: _,
             udp_paths: _,
+            lane_ports: _,
             relay_links: _,
             memberships: _,
             service_maps: _,
@@ -231,6 +238,18 @@ impl Maps {
     pub fn apply_udp_path(&mut self, change: &Change<VtepKey, UdpPath>) -> Result<(), BpfError> {
         let missing = BpfError::missing_map(map::UDP_PATHS);
         self.udp_paths.as_mut().ok_or(missing)?.apply_change(change)
+    }
+
+    /// Changes an entry of `lane_ports`. See [`Self::service_maps_mut`].
+    pub fn apply_lane_ports(
+        &mut self,
+        change: &Change<VtepKey, LanePorts>,
+    ) -> Result<(), BpfError> {
+        let missing = BpfError::missing_map(map::LANE_PORTS);
+        self.lane_ports
+            .as_mut()
+            .ok_or(missing)?
+            .apply_change(change)
     }
 
     /// Changes an entry of `relay_links`. See [`Self::service_maps_mut`].
@@ -408,7 +427,7 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 66,
+    abi::map::ALL.len() == 68,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

@@ -28,6 +28,7 @@ mod growth;
 mod hook;
 mod in_place;
 mod instruction;
+mod lane_stats;
 mod loader;
 mod lock;
 #[cfg(feature = "aya-log")]
@@ -70,6 +71,7 @@ pub use self::{
     error::{BpfError, ForeignProgram},
     events::{DropEvents, RingBufReader, enable_capture, monotonic_now},
     grace::start_grace_period,
+    lane_stats::{decrypted_bytes, lane_stats},
     loader::{Loader, PreloadedPrograms},
     maps::{ConfigMap, Maps, ObservedMaps, PeerMap, SmallMaps, peer_underlay_ifindexes},
     netlink::NetlinkError,

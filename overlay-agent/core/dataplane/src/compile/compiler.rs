@@ -351,6 +351,7 @@ fn replace_local_objects(old: &Objects, new: &Objects, objects: &mut Objects) {
             peers: maps.peers,
             vteps: maps.vteps,
             udp_paths: maps.udp_paths,
+            lane_ports: maps.lane_ports,
             relay_links: maps.relay_links,
             memberships: maps.memberships,
             sas: maps.sas,

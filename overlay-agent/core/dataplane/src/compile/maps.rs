@@ -50,13 +50,17 @@ pub fn compile_local(plan: &Plan<'_>, maps: &mut MapEntries) {
     }
 }
 
-/// Adds the entries of one peer to the maps `peers`, `vteps` and `udp_paths`.
+/// Adds the entries of one peer to the maps `peers`, `vteps`, `udp_paths` and `lane_ports`.
 pub fn compile_peer(desired: &DataPlane, plan: &PeerPlan<'_>, maps: &mut MapEntries) {
     let index = plan.peer.index;
     (maps.vteps).extend([vtep_entry(plan.peer.vtep, VtepRole::Remote, index)]);
     let path = (plan.udp).map(|udp| udp_path(udp, desired.node.udp_port.unwrap_or(0)));
     if let Some(path) = path {
         maps.udp_paths.insert(vtep_key(plan.peer.vtep), path);
+    }
+    let ports = plan.udp.map(|udp| udp.lane_ports);
+    if let Some(ports) = ports.filter(|it| *it != abi::LanePorts::UNCHANGED) {
+        maps.lane_ports.insert(vtep_key(plan.peer.vtep), ports);
     }
     let route = plan.routes().next();
     let known = desired.path_mtus.get(&index);

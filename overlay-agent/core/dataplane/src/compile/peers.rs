@@ -218,6 +218,11 @@ fn replace_objects(desired: &DataPlane, plan: &PeerPlan<'_>, own: &Objects, all:
     replace(&mut all.peers, [abi::PeerKey { peer }], &own.peers);
     replace(&mut all.vteps, [maps::vtep_key(remote)], &own.vteps);
     replace(&mut all.udp_paths, [maps::vtep_key(remote)], &own.udp_paths);
+    replace(
+        &mut all.lane_ports,
+        [maps::vtep_key(remote)],
+        &own.lane_ports,
+    );
 }
 
 fn replace<K: Ord + Clone, V: Clone + PartialEq>(

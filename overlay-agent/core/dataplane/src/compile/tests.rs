@@ -418,6 +418,7 @@ fn only_peers_across_nat_use_the_second_vtep_of_a_family() {
         desired.peers.get_mut(&index(2)).unwrap().udp = Some(UdpRoute {
             address: "192.0.2.2:7790".parse().unwrap(),
             spreads_lanes: false,
+            lane_ports: Default::default(),
             is_translated,
             avoids_uplink: false,
             relay: None,
@@ -825,6 +826,7 @@ fn with_udp_peer(address: &str, is_translated: bool) -> DataPlane {
     desired.peers.get_mut(&index(2)).unwrap().udp = Some(UdpRoute {
         address: address.parse().unwrap(),
         spreads_lanes: false,
+        lane_ports: Default::default(),
         is_translated,
         avoids_uplink: false,
         relay: None,

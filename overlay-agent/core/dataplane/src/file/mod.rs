@@ -169,6 +169,7 @@ impl File {
                 udp: peer.udp_address.map(|address| super::desired::UdpRoute {
                     address,
                     spreads_lanes: peer.udp_spreads_lanes,
+                    lane_ports: Default::default(),
                     is_translated: peer.udp_nat || address.ip() != peer.vtep,
                     avoids_uplink: false,
                     relay: None,

@@ -28,6 +28,7 @@ pub struct MapEntries {
     pub peers: SharedMap<abi::PeerKey, PeerEntry>,
     pub vteps: SharedMap<abi::VtepKey, abi::Vtep>,
     pub udp_paths: SharedMap<abi::VtepKey, abi::UdpPath>,
+    pub lane_ports: SharedMap<abi::VtepKey, abi::LanePorts>,
     pub relay_links: SharedMap<abi::PeerKey, RelayLinkEntry>,
     pub memberships: SharedMap<abi::MembershipKey, abi::Membership>,
     pub flood_lists: SharedMap<abi::FloodKey, EndpointEntry>,
@@ -141,6 +142,7 @@ entries! {
     abi::PortRangeKey => u32: |it| format!("published_ports[{}]", format_port_range(it));
     abi::VtepKey => abi::Vtep: |it| format!("vteps[{}]", from_mapped_bytes(&it.address));
     abi::VtepKey => abi::UdpPath: |it| format!("udp_paths[{}]", from_mapped_bytes(&it.address));
+    abi::VtepKey => abi::LanePorts: |it| format!("lane_ports[{}]", from_mapped_bytes(&it.address));
     abi::PeerKey => RelayLinkEntry: |it| format!("relay_links[{}]", it.peer);
     abi::MembershipKey => abi::Membership: |it| format!("memberships[{} peer {}]", it.vni, it.peer);
     abi::FloodKey => EndpointEntry: |it| format!("flood_lists[{} {}]", it.vni, it.position);

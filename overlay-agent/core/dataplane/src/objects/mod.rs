@@ -110,7 +110,7 @@ impl Objects {
         share!(maps.local_ports, maps.endpoints, maps.addresses);
         share!(maps.services, maps.backends, maps.flood_lists);
         share!(maps.peers, maps.vteps, maps.memberships, maps.sas);
-        share!(maps.udp_paths);
+        share!(maps.udp_paths, maps.lane_ports);
         share!(maps.relay_links);
         share!(maps.policy.peers, maps.policy.blocks);
         share!(maps.policy.classes, maps.policy.rules);

@@ -344,6 +344,7 @@ fn udp_route(route: &PeerRoute, vtep: IpAddr) -> Option<UdpRoute> {
         // Without NAT, the VTEP can be of another IP family than the control address.
         address: translated.unwrap_or(SocketAddr::new(vtep, address.port())),
         spreads_lanes: route.spreads_lanes,
+        lane_ports: route.lane_ports,
         is_translated: translated.is_some(),
         avoids_uplink: route.avoids_uplink,
         relay: None,
@@ -363,6 +364,7 @@ fn through_relay(
     let udp = UdpRoute {
         address,
         spreads_lanes: false,
+        lane_ports: Default::default(),
         is_translated: true,
         avoids_uplink: direct.is_some() && !direct_udp.is_some_and(|it| it.uses_uplink()),
         relay: Some(relayed.relay_index),

@@ -1,15 +1,23 @@
 //! The route probe: a request or reply with which two nodes test an address.
 //!
 //! A datagram consists of four zero bytes (the non-ESP marker of RFC 3948), a version byte, the
-//! postcard encoding of a [`RouteProbe`], a byte 1 if the sender is dual-stack, and an HMAC-SHA256 tag
-//! over all preceding bytes. Only the two nodes know the tag's key, so other members cannot forge a
-//! probe either.
+//! postcard encoding of a [`RouteProbe`], an extension, and an HMAC-SHA256 tag over all preceding
+//! bytes. Only the two nodes know the tag's key, so other members cannot forge a probe either.
+//!
+//! The extension has the fields that earlier releases lack. Its trailing zeros are omitted.
+//!
+//! | Bytes | Field |
+//! |---|---|
+//! | 1 | 1 if the sender is dual-stack |
+//! | 1 | [`SpreadRequest::wants_udp`] |
+//! | 16 | [`SpreadRequest::ports`] |
 
 use std::net::SocketAddr;
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use hkdf::Hkdf;
 use overlay_cluster::id::{ClusterId, NodeId};
+use overlay_ebpf::abi::{LANES, LanePorts};
 use overlay_primitives::secret::Secret;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -17,6 +25,9 @@ use subtle::ConstantTimeEq as _;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
+use super::SpreadRequest;
+
+const EXTENSION_LEN: usize = 2 + LANES;
 const PREFIX: [u8; 5] = [0, 0, 0, 0, 1];
 const TAG_LEN: usize = 32;
 const KEY_LABEL: &[u8] = b"overlay route probe v1";
@@ -48,16 +59,38 @@ pub enum ProbeKind {
 /// The sender's view of the pair.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PairStatus {
-    /// The sender's configuration forces UDP.
+    /// The sender's configuration forces UDP. [`SpreadRequest::wants_udp`] sets this field too,
+    /// because release 0.6 knows no other request for UDP.
     pub forces_udp: bool,
     /// The sender has just found that ESP is blocked.
     pub found_esp_blocked: bool,
     /// The receiver has answered an unsolicited request.
     pub receiver_is_open: bool,
-    /// The sender has both IP families, and moves its tunnels to the one that works. Release 0.5
-    /// lacks this field, so it is appended to the encoding.
+    /// The sender has both IP families, and moves its tunnels to the one that works.
     #[serde(skip)]
     pub is_dual_stack: bool,
+    #[serde(skip)]
+    pub spread: SpreadRequest,
+}
+
+impl PairStatus {
+    fn write_extension(&self, bytes: &mut Vec<u8>) {
+        let flags = [self.is_dual_stack, self.spread.wants_udp].map(u8::from);
+        let extension = [&flags[..], &self.spread.ports.changes].concat();
+        let last = extension.iter().rposition(|byte| *byte != 0);
+        bytes.extend(&extension[..last.map_or(0, |at| at + 1)]);
+    }
+
+    fn read_extension(&mut self, bytes: &[u8]) {
+        let extension: [u8; EXTENSION_LEN] =
+            std::array::from_fn(|at| bytes.get(at).copied().unwrap_or(0));
+        let [is_dual_stack, wants_udp, changes @ ..] = extension;
+        self.is_dual_stack = is_dual_stack == 1;
+        self.spread = SpreadRequest {
+            wants_udp: wants_udp == 1,
+            ports: LanePorts { changes },
+        };
+    }
 }
 
 /// Whether `datagram` has the form of a route probe instead of gossip.
@@ -85,7 +118,7 @@ fn tag(key: &Secret, bytes: &[u8]) -> [u8; TAG_LEN] {
 impl RouteProbe {
     pub fn seal(&self, key: &Secret) -> Vec<u8> {
         let mut bytes = postcard::to_extend(self, PREFIX.to_vec()).expect("a vector can grow");
-        bytes.extend(self.status.is_dual_stack.then_some(1));
+        self.status.write_extension(&mut bytes);
         bytes.extend(tag(key, &bytes));
         bytes
     }
@@ -99,7 +132,7 @@ impl RouteProbe {
         let (signed, found) = datagram.split_last_chunk::<TAG_LEN>()?;
         let (mut probe, rest) =
             postcard::take_from_bytes::<Self>(signed.strip_prefix(&PREFIX)?).ok()?;
-        probe.status.is_dual_stack = rest.first() == Some(&1);
+        probe.status.read_extension(rest);
         let expected = tag(key_of(probe.sender)?, signed);
         bool::from(expected.ct_eq(found)).then_some(probe)
     }
@@ -129,6 +162,8 @@ mod tests {
             sequence: (u64, u64),
             address: (std::net::IpAddr, u16),
             is_dual_stack: bool,
+            wants_udp: bool,
+            changes in proptest::array::uniform16(prop_oneof![3 => Just(0), 1 => any::<u8>()]),
             bit: usize,
         ) {
             let probe = RouteProbe {
@@ -137,7 +172,11 @@ mod tests {
                 nonce,
                 sent_to: address.into(),
                 kind: ProbeKind::Request,
-                status: PairStatus { is_dual_stack, ..PairStatus::default() },
+                status: PairStatus {
+                    is_dual_stack,
+                    spread: SpreadRequest { wants_udp, ports: LanePorts { changes } },
+                    ..PairStatus::default()
+                },
             };
             let key = Secret::new([3; 32]);
             let mut bytes = probe.seal(&key);

@@ -31,6 +31,9 @@ pub use self::{
     host_port::{HostPort, HostPortError},
     machine::{Delivery, OutgoingProbe, Traversal, TraversalConfig},
     relay::{RelayedRoute, Relays, relayed_address},
-    route::{PeerRoute, RouteReason, Transport, TransportPolicy, is_stand_in, stand_in_vtep},
+    route::{
+        PeerRoute, RouteReason, SpreadRequest, Transport, TransportPolicy, is_stand_in,
+        stand_in_vtep,
+    },
     stored::StoredRoutes,
 };

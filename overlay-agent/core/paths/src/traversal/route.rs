@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 pub use overlay_dataplane::stand_in::{is_stand_in, stand_in_vtep};
+use overlay_ebpf::abi::LanePorts;
 use serde::{Deserialize, Serialize};
 
 /// The operator's choice of the transport for the encrypted traffic that a host sends.
@@ -42,6 +43,8 @@ pub enum RouteReason {
     Forced,
     /// The peer has requested UDP.
     PeerRequest,
+    /// One CPU limited the pair, so one of the nodes has requested UDP with a port per SA lane.
+    Throughput,
     /// NAT translates the address of this node, of the peer, or of both.
     Nat,
     /// The peer has not responded at any of its addresses.
@@ -57,10 +60,20 @@ impl RouteReason {
             Self::EspBlocked => "IP protocol 50 (ESP) is blocked, and UDP passes",
             Self::Forced => "this host's `transport` setting selects the transport",
             Self::PeerRequest => "the peer requested UDP",
+            Self::Throughput => "UDP spreads the pair's traffic across more CPUs",
             Self::Nat => "NAT translates an address on the path",
             Self::NoPath => "the peer responds at none of its addresses",
         }
     }
+}
+
+/// A node's request to a peer, so that more CPUs receive the pair's traffic.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SpreadRequest {
+    /// Whether both directions should use UDP, provided that each SA lane can have its own port.
+    pub wants_udp: bool,
+    /// The source ports from which the peer should send.
+    pub ports: LanePorts,
 }
 
 /// How this node sends traffic to a peer.
@@ -72,6 +85,9 @@ pub struct PeerRoute {
     pub reason: RouteReason,
     /// Whether each SA lane has its own UDP source port.
     pub spreads_lanes: bool,
+    /// The source ports that the peer has requested. Every probe of the peer repeats them.
+    #[serde(skip)]
+    pub lane_ports: LanePorts,
     /// Whether the tunnels use IPv6 although both nodes have an IPv4 address, because IPv4 has no
     /// path.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -87,6 +103,7 @@ impl PeerRoute {
         transport: Transport::Udp,
         reason: RouteReason::NoPath,
         spreads_lanes: false,
+        lane_ports: LanePorts::UNCHANGED,
         is_ipv6_only: false,
         avoids_uplink: false,
     };
@@ -98,6 +115,7 @@ impl PeerRoute {
             transport: Transport::Esp,
             reason: RouteReason::Direct,
             spreads_lanes: false,
+            lane_ports: LanePorts::UNCHANGED,
             is_ipv6_only: false,
             avoids_uplink: false,
         }

@@ -76,6 +76,8 @@ impl Traversal {
     ) -> Option<OutgoingProbe> {
         let from = self.source_for(to)?;
         let search = self.searches.get(&node);
+        let spread = search.map(|it| it.fallback.request(self.policy));
+        let spread = spread.unwrap_or_default();
         self.sequence.1 += 1;
         let probe = RouteProbe {
             sender: self.local,
@@ -84,11 +86,12 @@ impl Traversal {
             sent_to: to,
             kind,
             status: PairStatus {
-                forces_udp: self.policy == TransportPolicy::Udp,
+                forces_udp: self.policy == TransportPolicy::Udp || spread.wants_udp,
                 found_esp_blocked: search
                     .is_some_and(|it| it.fallback.has_just_found_esp_blocked(now)),
                 receiver_is_open: search.is_some_and(|it| it.peer_is_open),
                 is_dual_stack: self.is_dual_stack(),
+                spread,
             },
         };
         Some(OutgoingProbe {

@@ -50,7 +50,9 @@ impl Traversal {
     }
 
     fn run_round(&mut self, node: NodeId, now: Instant, is_up: bool, has_manager: bool) {
-        let (uses_udp, max_delay) = (self.uses_udp(&node), self.max_retry_delay(&node));
+        // A pair tests whether both nodes accept unsolicited UDP before it spreads its lanes.
+        let uses_udp = self.uses_udp(&node) || self.wants_to_spread(&node);
+        let max_delay = self.max_retry_delay(&node);
         let involves_nat = self.announced.contains_key(&node) || !self.own_row.is_empty();
         let (is_hidden_pair, wall) = (self.is_hidden_pair(&node), self.wall_offset);
         let compares_families = self.compares_families(&node);

@@ -6,10 +6,10 @@ use std::{
 };
 
 use overlay_cluster::id::NodeId;
-use overlay_primitives::shared_map::SharedMap;
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
 use super::Traversal;
-use crate::traversal::{PeerRoute, RouteReason, Transport, TransportPolicy};
+use crate::traversal::{PeerRoute, RouteReason, SpreadRequest, Transport, TransportPolicy};
 
 #[derive(Debug, Default)]
 pub(super) struct RouteTable {
@@ -131,6 +131,25 @@ impl Traversal {
         route.is_some_and(|it| it.address.is_some() && it.transport == Transport::Udp)
     }
 
+    pub(super) fn wants_to_spread(&self, node: &NodeId) -> bool {
+        let search = self.searches.get(node);
+        search.and_then(|it| it.fallback.reason(self.policy)) == Some(RouteReason::Throughput)
+    }
+
+    /// Sets this node's request to `node`. While the pair has not followed a request for UDP,
+    /// each call sends another probe.
+    pub fn request_spreading(&mut self, node: NodeId, request: SpreadRequest, now: Instant) {
+        if request != SpreadRequest::default() {
+            self.ensure_search(node, now);
+        }
+        let is_pending = self.wants_to_spread(&node) && !self.uses_udp(&node);
+        self.update_search(node, |search| {
+            if search.fallback.set_request(request) || (is_pending && request.wants_udp) {
+                search.probe_by(now);
+            }
+        });
+    }
+
     /// Whether `address` cannot be the VTEP of `node`, because this host or another peer uses it.
     pub(super) fn is_taken(&self, address: IpAddr, node: NodeId) -> bool {
         let is_own = self.private.is_some_and(|own| own.ip() == address);
@@ -157,7 +176,13 @@ impl Traversal {
         if old.map(|(listed, route)| (*listed, *route)) == entry {
             return;
         }
-        if old.map(|(_, it)| it.address) != route.map(|it| it.address) {
+        // Spreading changes no address, so the control connections stay valid.
+        let address = |route: Option<&PeerRoute>| {
+            let is_listed =
+                |it: &&PeerRoute| it.reason == RouteReason::Throughput && it.address == listed;
+            route.filter(|it| !is_listed(it)).map(|it| it.address)
+        };
+        if address(old.map(|(_, it)| it)) != address(route.as_ref()) {
             self.moved.insert(node);
         }
         let released = self.table.unindex(node);
@@ -198,10 +223,13 @@ impl Traversal {
             true => is_listed_taken(),
             false => self.is_taken(selected.address.ip(), node),
         };
+        let can_spread = search.peer_is_open && search.self_is_open;
         let udp_reason = match selected.is_translated || is_taken {
             true => Some(RouteReason::Nat),
-            false => search.fallback.reason(self.policy),
+            false => (search.fallback.reason(self.policy))
+                .filter(|it| can_spread || *it != RouteReason::Throughput),
         };
+        let spreads_lanes = udp_reason.is_some() && can_spread;
         // In a cluster with NAT, every verified address differs from the default, so it is stored.
         let is_listed = selected.address.port() == listed.port()
             && (member.contact.addresses()).any(|it| it == selected.address.ip());
@@ -213,7 +241,11 @@ impl Traversal {
             address: Some(selected.address),
             transport: udp_reason.map_or(Transport::Esp, |_| Transport::Udp),
             reason: udp_reason.unwrap_or(esp_reason),
-            spreads_lanes: udp_reason.is_some() && search.peer_is_open && search.self_is_open,
+            spreads_lanes,
+            lane_ports: match spreads_lanes {
+                true => search.fallback.peer_request.ports,
+                false => Default::default(),
+            },
             is_ipv6_only: search.is_ipv6_only(),
             avoids_uplink: selected.avoids_uplink && udp_reason == Some(RouteReason::Nat),
         })

@@ -408,3 +408,64 @@ fn operator_can_force_either_transport() {
     (1..=10).for_each(|misses| network.probe(EspEvent::Missed { misses }));
     assert_eq!(network.route(1, 2).transport, Transport::Esp);
 }
+
+/// Lets node 2 send `request` to node 3.
+fn request_spreading(network: &mut Network, wants_udp: bool, changes: u8) {
+    let mut request = SpreadRequest {
+        wants_udp,
+        ..SpreadRequest::default()
+    };
+    request.ports.changes[9] = changes;
+    let now = network.now;
+    network.node(2).request_spreading(id(3), request, now);
+    network.run(2);
+}
+
+#[test]
+fn request_for_throughput_switches_both_directions_and_keeps_the_connections() {
+    let mut network = flat();
+    network.node(2).take_moved();
+    request_spreading(&mut network, true, 0);
+    assert_eq!(network.reasons(2, 3), [RouteReason::Throughput; 2]);
+    assert!(network.route(2, 3).spreads_lanes && network.route(3, 2).spreads_lanes);
+    request_spreading(&mut network, true, 5);
+    assert_eq!(network.route(3, 2).lane_ports.changes[9], 5);
+    assert_eq!(network.route(2, 3).lane_ports, Default::default());
+    request_spreading(&mut network, false, 5);
+    assert_eq!(network.reasons(2, 3), [RouteReason::Direct; 2]);
+    assert!(!network.node(2).spans_sites() && network.node(2).take_moved().is_empty());
+}
+
+#[test]
+fn request_for_throughput_never_overrides_the_peers_setting() {
+    let mut network = flat();
+    let now = network.now;
+    network.node(3).set_settings(TransportPolicy::Esp, &[], now);
+    request_spreading(&mut network, true, 0);
+    for (from, to) in [(2, 3), (3, 2)] {
+        assert_eq!(network.route(from, to).transport, Transport::Esp);
+    }
+}
+
+#[test]
+fn pair_leaves_udp_for_throughput_when_its_probes_are_lost() {
+    let mut network = flat();
+    request_spreading(&mut network, true, 0);
+    let (now, lost) = (network.now, EspEvent::Missed { misses: 3 });
+    network.node(2).handle_esp_event(id(3), lost, now);
+    request_spreading(&mut network, true, 0);
+    assert_eq!(network.reasons(2, 3), [RouteReason::Direct; 2]);
+    request_spreading(&mut network, false, 0);
+    request_spreading(&mut network, true, 0);
+    assert_eq!(network.reasons(2, 3), [RouteReason::Throughput; 2]);
+}
+
+#[test]
+fn restart_of_the_requesting_node_ends_its_request() {
+    let mut network = flat();
+    request_spreading(&mut network, true, 0);
+    let stored = network.node(2).stored();
+    network.start(2, 2, &stored);
+    network.run(2);
+    assert_eq!(network.reasons(2, 3), [RouteReason::Direct; 2]);
+}

@@ -83,6 +83,7 @@ fn block_with_the_vtep_of_another_node_admits_its_gateway_for_ingress_only() {
     peer.udp = Some(UdpRoute {
         address: "203.0.113.2:4500".parse().unwrap(),
         spreads_lanes: false,
+        lane_ports: Default::default(),
         is_translated: true,
         avoids_uplink: false,
         relay: None,
