@@ -6,6 +6,7 @@ mod catch_up;
 mod chaos;
 mod encryption;
 mod gossip;
+mod heartbeats;
 mod hostile;
 mod kept_sas;
 mod membership;

@@ -16,6 +16,12 @@ fn cluster() -> Simulation {
     sim
 }
 
+fn idle_cluster() -> Simulation {
+    let mut sim = cluster();
+    sim.run_resume_checks(40);
+    sim
+}
+
 /// Returns the keys of the outbound SAs of [`HOST`], and the nonce that determines its gossip key.
 fn keys(sim: &Simulation) -> (BTreeSet<u64>, BootNonce) {
     let host = &sim.hosts[HOST];
@@ -81,6 +87,25 @@ fn resumed_host_replaces_its_data_and_gossip_keys_within_seconds() {
             assert_eq!(machine.rotation().alarms().next(), None, "{case}");
             assert_eq!(machine.up_nodes().len(), running - 1, "{case}");
         }
+    }
+}
+
+#[test]
+fn idle_host_notices_a_resume_although_its_witnesses_take_turns() {
+    for (lost, checks) in [
+        (None, 1),
+        (Some(0), 2),
+        (Some(1), 2),
+        (Some(3), 2),
+        (Some(4), 2),
+    ] {
+        let mut sim = idle_cluster();
+        let old = keys(&sim);
+        sim.run_resume_checks(3);
+        lost.into_iter().for_each(|host| sim.kill(host));
+        sim.resume_from(HOST, idle_cluster());
+        sim.run_resume_checks(checks);
+        assert_replaced(&sim, &old, &format!("{lost:?} is down"));
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A resumed host repeats its counters, and with them its AES-GCM nonces. The node recovers by
 //! continuing in a new generation, which its peers treat like a restart of the agent.
+//!
+//! The checkpoints that reveal a resume also serve gossip as heartbeats.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -11,7 +13,9 @@ use overlay_cluster::{
     id::{Generation, NodeId},
     replicated::view::ClusterView,
 };
-use overlay_gossip::{limits::DatagramLimiter, member_keys::MemberKeyLookup as _};
+use overlay_gossip::{
+    limits::DatagramLimiter, member_keys::MemberKeyLookup as _, membership::WITNESSES,
+};
 use overlay_paths::traversal::Traversal;
 use overlay_primitives::time::{Instant, Timestamp};
 
@@ -19,8 +23,9 @@ use crate::shared::SharedState;
 
 /// The interval at which [`crate::NodeMachine::check_for_resume`] must be called.
 pub const RESUME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of members that receive this node's checkpoints.
-const WITNESSES: usize = 2;
+/// A node counts as sending if its SAs have sent this many bytes between two readings. Its probes
+/// are smaller.
+const MIN_SENT_BYTES: u64 = 1024;
 /// The first release whose nodes act as witnesses.
 const WITNESS_RELEASE: (u32, u32) = (0, 6);
 /// The smallest forward step of the wall clock that counts as a possible resume.
@@ -54,6 +59,9 @@ pub(super) struct ResumeDetector {
     limiter: DatagramLimiter,
     /// Both clocks at the previous check.
     clocks: Option<(Instant, Timestamp)>,
+    /// The bytes of all outbound SAs at the previous reading.
+    sent_bytes: u64,
+    is_sending: bool,
     /// The latest proven resume that affected encrypted traffic.
     pub exposure: Option<(Instant, ResumeEvidence)>,
 }
@@ -67,6 +75,8 @@ impl ResumeDetector {
             held: BTreeMap::new(),
             limiter: DatagramLimiter::new(now),
             clocks: None,
+            sent_bytes: 0,
+            is_sending: false,
             exposure: None,
         }
     }
@@ -92,6 +102,28 @@ impl ResumeDetector {
         }
         self.position.1 += 1;
         Checkpoint::sign(view.cluster, &self.key, self.position)
+    }
+
+    /// Records a reading of the bytes that all outbound SAs have sent.
+    pub const fn on_usage(&mut self, sent_bytes: u64) {
+        self.is_sending = sent_bytes.abs_diff(self.sent_bytes) >= MIN_SENT_BYTES;
+        self.sent_bytes = sent_bytes;
+    }
+
+    /// Returns the witnesses that get the latest checkpoint. They take turns while gossip is quiet and
+    /// no container sends encrypted traffic.
+    pub fn recipients(&self, shared: &SharedState, traversal: &Traversal) -> Vec<SocketAddr> {
+        let all = Vec::from_iter(witnesses(shared, traversal).into_iter().map(|it| it.1));
+        let is_idle = !self.is_sending && shared.gossip.membership().quiet_since().is_some();
+        match self.position.1.checked_rem(all.len() as u64) {
+            Some(turn) if is_idle => vec![all[turn as usize]],
+            _ => all,
+        }
+    }
+
+    /// Returns the position in the latest checkpoint of `node`.
+    pub fn position_of(&self, node: &NodeId) -> Option<Position> {
+        self.held.get(node).map(|it| it.position)
     }
 
     /// Processes another member's checkpoint, or one of this node that a witness has returned.

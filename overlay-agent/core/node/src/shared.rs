@@ -31,6 +31,14 @@ pub(crate) struct SharedState {
 }
 
 impl SharedState {
+    /// Lets heartbeats replace most probes, if the releases of all members watch heartbeats.
+    pub fn update_heartbeat_support(&mut self) {
+        const FIRST_RELEASE: (u32, u32) = (0, 7);
+        let mut members = self.view.peers.values();
+        let all_watch = members.all(|it| it.contact.software.release() >= Some(FIRST_RELEASE));
+        self.gossip.rely_on_heartbeats(all_watch);
+    }
+
     /// Returns this node's entry in the member list, or `None` if the node has been removed.
     pub fn own(&self) -> Option<&ViewPeer> {
         self.view.peers.get(&self.view.node)

@@ -338,6 +338,16 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions
     }
 
+    /// See [`GossipMembership::rely_on_heartbeats`].
+    pub const fn rely_on_heartbeats(&mut self, is_enabled: bool) {
+        self.membership.rely_on_heartbeats(is_enabled);
+    }
+
+    /// See [`GossipMembership::handle_heartbeat`].
+    pub fn handle_heartbeat(&mut self, now: Instant, node: NodeId) {
+        self.membership.handle_heartbeat(now, node);
+    }
+
     /// Processes a received datagram. A datagram that does not come from a member costs at most one
     /// check of the authentication tag.
     pub fn handle_datagram(

@@ -33,6 +33,9 @@ const MISSING_RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum interval between anti-entropy exchanges, before jitter is applied.
 const MAX_SYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval between anti-entropy exchanges while this node is quiet, and has been since its last
+/// exchange. Each exchange costs a TLS handshake.
+const QUIET_SYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval after an anti-entropy exchange that delivered a new record. The interval doubles with
 /// each exchange that delivers none.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -191,6 +194,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
         {
             self.timers.schedule_sync(now, Some(sender));
         }
+        if self.timers.next_sync <= now && self.may_skip_sync(now) {
+            self.timers.next_sync = now + self.jittered(MAX_SYNC_INTERVAL);
+        }
         if self.timers.next_sync <= now {
             let partner = self.timers.sync_peer.take();
             self.timers.next_sync = now + self.jittered(MAX_SYNC_INTERVAL);
@@ -205,6 +211,16 @@ impl<R: MemberKeyLookup> Gossip<R> {
             actions.extend(peer.map(|peer| GossipAction::RequestSync { peer }));
         }
         actions
+    }
+
+    /// Whether nothing suggests that this node has missed a record since its last exchange.
+    fn may_skip_sync(&self, now: Instant) -> bool {
+        let last_sync = self.timers.last_sync_response;
+        (self.membership.quiet_since()).is_some_and(|since| since < last_sync)
+            && now.since(last_sync) < QUIET_SYNC_INTERVAL
+            && self.timers.idle_syncs > 0
+            && self.timers.sync_peer.is_none()
+            && self.is_caught_up()
     }
 
     /// Schedules an anti-entropy exchange if the broadcast queue evicts records before their last

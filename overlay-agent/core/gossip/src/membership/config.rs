@@ -15,7 +15,7 @@ const ONE: NonZeroUsize = NonZeroUsize::MIN;
 /// Returns foca's parameters for a cluster of `nodes` members.
 ///
 /// - Each node sends one probe (a ping that must be acknowledged) per second, regardless of cluster
-///   size.
+///   size. A [quiet](super::pacing) node sends fewer.
 /// - Each node retransmits an update often enough that all nodes receive it without anti-entropy.
 ///   If each of n nodes sends it to t random peers, a given node misses it with probability e⁻ᵗ,
 ///   and some node misses it with probability n · e⁻ᵗ. Choosing t = 9 + ln n reduces the latter to

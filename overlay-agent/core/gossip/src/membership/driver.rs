@@ -13,7 +13,7 @@ use overlay_cluster::id::{Generation, NodeId};
 use overlay_primitives::{time::Instant, token_bucket::TokenBucket};
 use rand::{SeedableRng as _, rngs::StdRng};
 
-use super::{GossipIdentity, Message, config, wire::FocaCodec};
+use super::{GossipIdentity, Message, config, pacing::Pacing, wire::FocaCodec};
 use crate::{
     envelope::MAX_PAYLOAD_LEN,
     limits::HINT_RATE,
@@ -69,6 +69,7 @@ pub struct GossipMembership {
     extra_rounds: usize,
     /// The member whose next list of live members overrides this node's own observations.
     authority: Option<NodeId>,
+    pacing: Pacing,
 }
 
 struct FocaRuntime<'a> {
@@ -136,6 +137,7 @@ impl GossipMembership {
             reannounce_limit: TokenBucket::full(HINT_RATE, now),
             extra_rounds: 0,
             authority: None,
+            pacing: Pacing::default(),
         }
     }
 
@@ -161,7 +163,11 @@ impl GossipMembership {
             down: &mut self.down,
             effects,
         };
-        call(&mut self.foca, &mut runtime).is_ok()
+        let result = call(&mut self.foca, &mut runtime);
+        if self.backlog() > 0 {
+            self.pacing.disturb(now);
+        }
+        result.is_ok()
     }
 
     /// Adds a member whose signed node record has arrived, so that foca starts probing it.
@@ -387,21 +393,102 @@ impl GossipMembership {
         effects
     }
 
+    /// Sets whether every member watches the heartbeats that it receives.
+    pub const fn rely_on_heartbeats(&mut self, is_enabled: bool) {
+        self.pacing.is_enabled = is_enabled;
+    }
+
+    /// Records a fresh, authentic heartbeat of `node`.
+    pub fn handle_heartbeat(&mut self, now: Instant, node: NodeId) {
+        if self.up.contains(&node) {
+            self.pacing.on_heartbeat(now, node);
+        }
+    }
+
+    /// Returns the time of the last disturbance, if heartbeats currently replace most probes.
+    pub fn quiet_since(&self) -> Option<Instant> {
+        let is_quiet = self.backlog() == 0 && self.pacing.is_quiet(self.up.len());
+        is_quiet.then_some(self.pacing.disturbed_at)
+    }
+
+    /// Returns the time and the key of foca's next timer. A quiet node postpones its probe, and the
+    /// periodic timers that have nothing to send.
+    fn next_timer(&self) -> Option<(Instant, (Instant, u64))> {
+        if self.quiet_since().is_none() {
+            return self.timers.keys().next().map(|key| (key.0, *key));
+        }
+        let timers = self.timers.iter().filter_map(|(key, timer)| match timer {
+            Timer::PeriodicGossip(_) => None,
+            Timer::PeriodicAnnounceDown(_) if self.down.is_empty() => None,
+            Timer::ProbeRandomMember(_) => Some((key.0.max(self.pacing.next_quiet_probe()), *key)),
+            _ => Some((key.0, *key)),
+        });
+        timers.min()
+    }
+
     pub fn next_timeout(&self) -> Option<Instant> {
-        self.timers.first_key_value().map(|((at, _), _)| *at)
+        let timeouts = [self.next_timer().map(|it| it.0), self.pacing.next_timeout()];
+        timeouts.into_iter().flatten().min()
     }
 
     pub fn handle_timeout(&mut self, now: Instant) -> MembershipEffects {
         let mut effects = MembershipEffects::default();
-        while let Some(entry) = self.timers.first_entry()
-            && entry.key().0 <= now
+        self.pacing.handle_timeout(now);
+        while let Some((_, key)) = self.next_timer().filter(|(at, _)| *at <= now)
+            && let Some(timer) = self.timers.remove(&key)
         {
-            let timer = entry.remove();
+            if matches!(timer, Timer::ProbeRandomMember(_)) {
+                self.probe(now, &timer, &mut effects);
+                continue;
+            }
+            let (sent, is_indirect) = (
+                effects.sends.len(),
+                matches!(timer, Timer::SendIndirectProbe { .. }),
+            );
             self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.handle_timer(timer, runtime)
             });
+            if is_indirect && effects.sends.len() > sent {
+                self.pacing.disturb(now);
+            }
         }
         effects
+    }
+
+    /// Probes a member whose heartbeat is overdue, or else the next member.
+    ///
+    /// Foca cannot probe a given member, so this starts probes until foca selects one. Foca abandons
+    /// a probe without a verdict if its timer for indirect probes has not run. A probe that carries
+    /// updates is never discarded.
+    fn probe(
+        &mut self,
+        now: Instant,
+        timer: &Timer<GossipIdentity>,
+        effects: &mut MembershipEffects,
+    ) {
+        self.pacing.probed_at = now;
+        self.pacing.overdue.retain(|node| self.up.contains(node));
+        // Foca shuffles the members after each cycle.
+        for remaining in (0..=2 * self.up.len()).rev() {
+            let (sent, sequence, backlog) = (effects.sends.len(), self.sequence, self.backlog());
+            self.with_foca(now, effects, |foca, runtime| {
+                foca.handle_timer(timer.clone(), runtime)
+            });
+            let Some((target, _)) = effects.sends[sent..].last() else {
+                return;
+            };
+            if self.pacing.overdue.remove(target)
+                || self.pacing.overdue.is_empty()
+                || backlog + self.backlog() > 0
+                || remaining == 0
+            {
+                return;
+            }
+            effects.sends.truncate(sent);
+            self.timers.retain(|key, timer| {
+                key.1 <= sequence || matches!(timer, Timer::ChangeSuspectToDown { .. })
+            });
+        }
     }
 
     pub fn is_up(&self, node: NodeId) -> bool {

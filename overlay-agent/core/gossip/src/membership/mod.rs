@@ -9,8 +9,10 @@
 
 mod config;
 mod driver;
+mod pacing;
 mod wire;
 
 pub use config::config;
 pub use driver::{GossipMembership, LivenessHint, MAX_BROADCASTS, MembershipEffects};
+pub use pacing::WITNESSES;
 pub use wire::{GossipIdentity, MAX_RECORDS_IN_DATAGRAM, Message, PayloadError, parse};

@@ -22,6 +22,7 @@ impl NodeMachine {
     pub fn announce(&mut self, now: Instant, rng: &mut impl CryptoRng) -> Result<(), PublishError> {
         self.shared.publish_node(now)?;
         self.shared.gossip.finish_publishing(now);
+        self.shared.update_heartbeat_support();
         self.sync_with_view(now, rng);
         Ok(())
     }
@@ -57,11 +58,14 @@ impl NodeMachine {
                 None => traversal.handle_datagram(from, bytes, now),
             }
         } else if let Some(checkpoint) = Checkpoint::decode(bytes) {
+            let (sender, before) = (checkpoint.node, self.resume.position_of(&checkpoint.node));
             if let Some(regression) =
                 self.resume
                     .handle_checkpoint(&self.shared, listed, checkpoint, now)
             {
                 self.handle_regression(regression, now, rng);
+            } else if self.resume.position_of(&sender) > before {
+                self.shared.gossip.handle_heartbeat(now, sender);
             }
         } else {
             let actions = self.shared.gossip.handle_datagram(now, listed, bytes);

@@ -84,6 +84,9 @@ impl NodeMachine {
         if let Some(limit) = self.shared.view.settings.hard_byte_limit {
             self.keys.rotation.lower_byte_limit(limit);
         }
+        let outbound = slots.iter().filter(|it| it.0.1.direction == Direction::Out);
+        let sent = outbound.fold(0, |sum: u64, it| sum.wrapping_add(it.1.bytes));
+        self.resume.on_usage(sent);
         for (&(peer, slot), &usage) in slots {
             let transmit = self.keys.rotation.transmit(peer).map(|it| it.slot);
             if usage.has_regressed
@@ -150,7 +153,7 @@ impl NodeMachine {
         let checkpoint = self
             .resume
             .next_checkpoint(&self.shared.view, generation, now);
-        for (_, address) in witnesses(&self.shared, &self.routes.traversal) {
+        for address in self.resume.recipients(&self.shared, &self.routes.traversal) {
             self.actions
                 .extend(self.routes.send(address, checkpoint.encode()));
         }

@@ -102,6 +102,9 @@ impl NodeMachine {
         let old = std::mem::replace(&mut self.members, self.shared.view.peers.clone());
         let changed = old.diff(&self.members).map(|it| *it.key);
         self.remote.validation.request(changed);
+        if !old.ptr_eq(&self.members) {
+            self.shared.update_heartbeat_support();
+        }
         let actions = self
             .shared
             .gossip

@@ -1,0 +1,45 @@
+//! Tests of idle clusters, in which checkpoints replace most probes of the failure detector.
+
+use overlay_simulation::{NetworkConditions, Simulation};
+
+use crate::start_encrypted_cluster;
+
+fn idle_cluster(seed: u64, nodes: usize) -> Simulation {
+    let mut sim = start_encrypted_cluster(seed, nodes, NetworkConditions::default());
+    sim.run_resume_checks(60);
+    sim
+}
+
+/// Returns the seconds until every running host counts `up` other hosts as up.
+fn seconds_until_up(sim: &mut Simulation, up: usize) -> u32 {
+    let is_done = |_: &u32| {
+        sim.run_resume_checks(1);
+        let mut machines = sim.hosts.iter().filter_map(|host| host.machine.as_ref());
+        machines.all(|it| it.up_nodes().len() == up)
+    };
+    (1..60).find(is_done).expect("the hosts agree")
+}
+
+#[test]
+fn idle_node_sends_little_more_than_one_datagram_per_second() {
+    for nodes in [2, 3, 8] {
+        let mut sim = idle_cluster(1, nodes);
+        let before = sim.traffic().datagrams;
+        sim.run_resume_checks(120);
+        let rate = (sim.traffic().datagrams - before) as f64 / 120.0 / nodes as f64;
+        assert!(rate < 1.3, "{nodes} nodes: {rate}");
+    }
+}
+
+#[test]
+fn crash_in_an_idle_cluster_is_detected_as_soon_as_with_probes() {
+    for (nodes, crashes, limit) in [(2, 1, 7), (3, 1, 7), (12, 1, 8), (12, 6, 14)] {
+        for seed in 1..=2 {
+            let mut sim = idle_cluster(seed, nodes);
+            (1..=crashes).for_each(|host| sim.kill(host));
+            let took = seconds_until_up(&mut sim, nodes - crashes - 1);
+            println!("{crashes} of {nodes} nodes, seed {seed}: {took} s");
+            assert!(took <= limit, "{crashes} of {nodes} nodes: {took} s");
+        }
+    }
+}
