@@ -16,8 +16,11 @@ use super::{REPLY_TIMEOUT, TICK_TOLERANCE};
 const CLOSE_ESTIMATE: u32 = 8;
 /// The time for which a round waits after its first reply, in case the replies are reordered.
 const REORDER_WINDOW: Duration = Duration::from_millis(200);
-/// The interval at which path MTU discovery is repeated, because the underlay path can change.
+/// The interval at which a narrow path is tested for a larger size.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval at which an idle path that carries the full size is tested again. Traffic causes a
+/// check within seconds, so this test only keeps the status current.
+const IDLE_RECHECK_INTERVAL: Duration = Duration::from_secs(1800);
 /// The pause after a round in which even small probes were lost.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(10);
 /// The number of parts into which a round divides the remaining range.
@@ -254,7 +257,11 @@ impl MtuSearch {
             return;
         }
         if self.step != Step::Check {
-            self.recheck_at = now + RECHECK_INTERVAL;
+            self.recheck_at = now
+                + match passed < self.endpoint_mtu {
+                    true => RECHECK_INTERVAL,
+                    false => IDLE_RECHECK_INTERVAL,
+                };
         }
         (self.usable, self.found) = (Some(passed), Some(passed));
         (self.step, self.next_round) = (Step::Recheck, (MtuPriority::Routine, self.recheck_at));

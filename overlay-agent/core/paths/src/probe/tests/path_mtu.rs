@@ -253,10 +253,10 @@ fn stalled_path_among_a_thousand_busy_ones_is_limited_within_15s_and_the_budget(
 }
 
 #[test]
-fn idle_path_is_checked_once_a_minute_and_an_outage_does_not_lower_its_mtu() {
+fn idle_path_is_checked_twice_an_hour_and_an_outage_does_not_lower_its_mtu() {
     let mut sim = Simulation::across_nat(UDP_MTU);
     sim.run(30);
-    let probes = (0..120).flat_map(|_| sim.tick().probes);
+    let probes = (0..3600).flat_map(|_| sim.tick().probes);
     assert_eq!(probes.filter(|it| it.size != SMALL_PROBE_SIZE).count(), 2);
     let known = sim.measured(udp_path());
     let link = sim.link(udp_path());
