@@ -41,7 +41,7 @@ use self::periodic::MemoryRelease;
 use super::{
     ApplyOutcome, DataPath, InheritedState, PendingChanges, ReconcilerEvent,
     auditor::Auditor,
-    checks::{CheckError, DriftEvent, Reconciler, changes_host_objects},
+    checks::{CheckError, DriftEvent, Reconciler, changes_host_objects, next_poll_delay},
     desired_saver::{self, DesiredSaver},
     installed_sas::{self, InstalledSas},
     map_usage::map_usage,
@@ -62,6 +62,8 @@ pub struct HostDataPath {
     priority: CheckPriority,
     auditor: Auditor,
     next_poll: Instant,
+    /// When a pass or a check last executed a step.
+    changed_at: Instant,
     was_poll_cancelled: bool,
     saver: DesiredSaver,
     applied_policies: AppliedPolicies,
@@ -114,6 +116,7 @@ impl HostDataPath {
             priority: CheckPriority::default(),
             auditor: Auditor::new(now),
             next_poll: now,
+            changed_at: now,
             was_poll_cancelled: false,
             memory: MemoryRelease::new(now),
             may_have_stale_objects: true,
@@ -402,6 +405,11 @@ impl HostDataPath {
                 .filter(|link| !link.reply_routes.is_empty())
                 .map(|link| link.netns.clone())
                 .collect(),
+            may_steer: (reconciler.known()).is_some_and(|it| it.underlay.steering.may_help()),
+            vtep_devices: (reconciler.known().into_iter())
+                .flat_map(|it| it.underlay.vteps.values())
+                .map(|vtep| vtep.device.clone())
+                .collect(),
             times: Box::new(self.times),
             maps: reconciler
                 .known_objects()
@@ -497,7 +505,7 @@ impl HostDataPath {
                 self.problem = None;
                 self.erase_keys();
                 self.auditor.on_incremental_pass();
-                self.renew_lease_if_needed(&report);
+                self.note_steps(&report);
                 if changes_host_objects(&report) {
                     // Schedule a check to verify these steps once no change is pending.
                     self.scheduler.notified(self.start.elapsed());
@@ -517,8 +525,14 @@ impl HostDataPath {
         result.unwrap_or_default()
     }
 
-    /// Renews the flow lease without delay if a pass has installed the flowtable.
-    fn renew_lease_if_needed(&mut self, report: &ReconcileReport) {
+    /// Returns to frequent polls after any step, and renews the flow lease without delay if a pass has
+    /// installed the flowtable.
+    fn note_steps(&mut self, report: &ReconcileReport) {
+        if !report.done.is_empty() {
+            self.changed_at = Instant::now();
+            self.next_poll =
+                (self.next_poll).min(self.changed_at + next_poll_delay(Duration::ZERO));
+        }
         if (report.done.iter()).any(|step| matches!(step, Step::FlowTable(_))) {
             self.auditor.request(Audit::FlowLease);
         }
@@ -557,9 +571,11 @@ impl HostDataPath {
         match result {
             Ok(report) => {
                 (self.priority).on_check_finished(self.start.elapsed(), started.elapsed());
-                self.renew_lease_if_needed(&report);
+                self.note_steps(&report);
                 self.disable_probes_on_failure(&report);
-                self.memory.schedule();
+                if !report.done.is_empty() {
+                    self.memory.schedule();
+                }
                 self.problem = None;
                 self.erase_keys();
                 if self.may_have_stale_objects && report.failed.is_empty() && !report.interrupted {

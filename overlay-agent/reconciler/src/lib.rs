@@ -107,6 +107,10 @@ pub struct ApplyOutcome {
     pub local_addresses: BTreeSet<IpAddr>,
     /// The namespaces of the endpoints that have routes for replies from published ports.
     pub reply_namespaces: BTreeSet<NetnsRef>,
+    /// Whether XDP steers received ESP across CPUs, or may still do so.
+    pub may_steer: bool,
+    /// The devices that have this node's VTEP addresses.
+    pub vtep_devices: BTreeSet<String>,
     /// Cumulative timing statistics of all reconciler passes.
     pub times: Box<PassTimes>,
     pub maps: Vec<MapUsage>,

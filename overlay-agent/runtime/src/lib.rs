@@ -30,6 +30,7 @@
 //! | [`network_changes`] | Reports this node's progress in the changes of networks, and drives them on the leader |
 //! | [`handover`] | Keeps secrets in memory while the node restarts within the agent |
 //! | [`probing`] | Probes the data path to each peer |
+//! | [`spreading`] | Lets more CPUs decrypt the traffic of busy pairs |
 //! | [`overview_fanout`] | Sends overview requests to all other nodes |
 //! | [`backends`] | Counts the connections of service backends |
 //! | [`readiness`], [`drains`] | Check the local backends, and delete the drains of removed ones |
@@ -82,6 +83,7 @@ mod reporter;
 mod restored;
 mod role;
 mod routes;
+mod spreading;
 mod start;
 pub mod status;
 mod stop_signal;

@@ -43,8 +43,9 @@ use super::{clock::Backoff, lockout::LockoutDetector};
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// Maximum number of idle connections to managers that are kept for reuse.
 const MAX_IDLE_CONNECTIONS: usize = 3;
-/// Time for which an idle connection is kept. It is shorter than the server's idle timeout.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which an idle connection is kept. After that, its keepalives would cost more traffic than
+/// a new handshake.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which [`Upstream::pull_view_from_remote`] also sends its request to the next manager.
 const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for a request to the manager on this host.
@@ -545,11 +546,15 @@ impl Upstream {
         attempt
     }
 
+    /// Closes the connections that have been idle for [`IDLE_TIMEOUT`].
+    pub fn prune(&self) {
+        let idle = &mut self.state.lock().idle;
+        idle.retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
+    }
+
     fn take_idle_connection(&self, node: NodeId) -> Option<ControlConnection> {
+        self.prune();
         let mut state = self.state.lock();
-        state
-            .idle
-            .retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
         let at = state
             .idle
             .iter()

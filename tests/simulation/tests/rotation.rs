@@ -10,6 +10,8 @@ use overlay_cluster::{
     replicated::command::Command,
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_node::BusyPairs;
+use overlay_paths::spreading::PairRequest;
 use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
 
 use crate::{assert_no_loss_or_alarms, sized, start_encrypted_cluster};
@@ -286,5 +288,43 @@ fn per_node_traffic_and_state_grow_at_most_linearly() {
         let growth = format!("{name}: {small} at {hosts} nodes, {large} at {}", 4 * hosts);
         println!("{growth}");
         assert!(large <= 5 * small, "{growth}");
+    }
+}
+
+#[test]
+fn busy_pair_has_all_lanes_across_rotations_and_other_pairs_stay_small() {
+    for seed in 1..=5 {
+        let mut sim = start_encrypted_cluster(seed, 3, NetworkConditions::default());
+        let index = |sim: &Simulation, host: usize| sim.hosts[host].index.expect("joined");
+        let lanes = |sim: &Simulation| {
+            [(1, 2), (2, 1), (0, 2)].map(|(from, to)| {
+                let machine = sim.hosts[from].machine.as_ref().expect("alive");
+                machine
+                    .rotation()
+                    .transmit(index(sim, to))
+                    .map(|it| it.lanes)
+            })
+        };
+        let usual = lanes(&sim);
+        for is_busy in [true, false] {
+            // The request arrives in another phase of a rotation for each seed.
+            sim.request_rotation();
+            sim.run(Duration::from_millis(200 * seed));
+            let spread = Default::default();
+            let requests = [(index(&sim, 1), PairRequest { is_busy, spread })].into();
+            let machine = sim.hosts[2].machine.as_mut().expect("alive");
+            BusyPairs(machine).request(&requests, sim.now, &mut sim.rng);
+            sim.process_actions(2);
+            let expected = [
+                if is_busy { Some(16) } else { usual[0] },
+                usual[1],
+                usual[2],
+            ];
+            for time in [3, 120] {
+                sim.run(seconds(time));
+                assert_eq!(lanes(&sim), expected, "seed {seed}");
+            }
+        }
+        assert_no_loss_or_alarms(&sim, "busy pair");
     }
 }

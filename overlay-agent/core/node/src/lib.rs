@@ -55,7 +55,7 @@ pub use self::{
         NodeAttachError, NodeDetachError, OwnEndpoints, identity::IdentityPublishError,
         readiness::LocalBackend,
     },
-    machine::{NodeMachine, NodeMachineConfig, NodeMachineError, RestoredState},
+    machine::{BusyPairs, NodeMachine, NodeMachineConfig, NodeMachineError, RestoredState},
     policies::{EndpointLookup, OrchestratorPolicies, PolicyEndpoint},
     reachability::Reachability,
     resume::{RESUME_CHECK_INTERVAL, ResumeEvidence},

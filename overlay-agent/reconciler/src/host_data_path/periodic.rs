@@ -24,6 +24,10 @@ const MIN_SCAN_BATCH: usize = 8;
 /// [`MAX_THRIFTY_POLL_DELAY`].
 const THRIFTY_POLL_FACTOR: u32 = 500;
 const MAX_THRIFTY_POLL_DELAY: Duration = Duration::from_millis(800);
+/// The pause after a poll, once the kernel's state has not changed for [`SETTLING_TIME`]. The median
+/// time to a repair stays below one second.
+const IDLE_POLL_DELAY: Duration = Duration::from_millis(1500);
+const SETTLING_TIME: Duration = Duration::from_secs(30);
 /// Minimum delay between processing a data plane and returning the freed heap memory to the OS.
 /// Further work does not extend the delay.
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
@@ -199,6 +203,9 @@ impl HostDataPath {
         if reconciler.is_audited() {
             let thrifty = started.elapsed() * THRIFTY_POLL_FACTOR;
             delay = delay.max(thrifty.min(MAX_THRIFTY_POLL_DELAY));
+        }
+        if self.changed_at.elapsed() >= SETTLING_TIME && !has_drift {
+            delay = delay.max(IDLE_POLL_DELAY);
         }
         self.next_poll = Instant::now() + delay;
     }

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use overlay_program::ticks::until_tick;
 use overlay_storage::Directories;
 use tokio::time::sleep;
 
@@ -9,7 +10,7 @@ use crate::{
     NodeRuntime, action_queues::ActionQueues, calls::PeerCallQueue, drains::prune_drains,
     drops::emit_drop_events, evidence, floating, gossip_sockets::GossipSockets, key_safety,
     key_sync, machine::SharedMachine, network_changes, overview_fanout::OverviewFanout,
-    readiness::ReadinessChecker, routes,
+    readiness::ReadinessChecker, routes, upstream::Upstream,
 };
 
 /// Number of worker tasks that send queued calls to peers. Each worker serves one peer at a time.
@@ -59,6 +60,7 @@ impl NodeRuntime {
         self.spawn(prune_connections(
             self.machine.clone(),
             queues.calls.clone(),
+            self.upstream.clone(),
             self.overview.clone(),
         ));
         self.spawn(routes::report_routes(
@@ -90,6 +92,11 @@ impl NodeRuntime {
         self.spawn(crate::reply_routes::follow(self.machine.outcomes()));
         self.spawn(floating::watch_assignments(self.machine.clone()));
         self.spawn(floating::announce_holders(self.machine.clone()));
+        self.spawn(crate::spreading::run(
+            self.machine.clone(),
+            self.reporter.clone(),
+            directories.pins.clone(),
+        ));
         self.spawn(emit_drop_events(
             self.machine.clone(),
             self.reporter.clone(),
@@ -112,12 +119,14 @@ impl NodeRuntime {
 async fn prune_connections(
     machine: Arc<SharedMachine>,
     calls: Arc<PeerCallQueue>,
+    upstream: Arc<Upstream>,
     overview: Arc<OverviewFanout>,
 ) {
     loop {
-        sleep(PRUNE_INTERVAL).await;
+        sleep(until_tick(PRUNE_INTERVAL)).await;
         let view = machine.view();
         calls.prune(|node| view.peers.contains_key(node));
+        upstream.prune();
         overview.prune_overview();
     }
 }

@@ -1,6 +1,7 @@
 //! [`NodeMachine`] passes each input to the parts that it concerns, and then recomputes what depends
 //! on them. The parts own the state and make the decisions.
 
+mod busy_pairs;
 mod endpoints;
 mod gossip;
 mod keys;
@@ -25,7 +26,7 @@ use overlay_gossip::{
 use overlay_paths::traversal::{Traversal, TraversalConfig};
 use overlay_primitives::{diagnostic::REMEDY, shared_map::SharedSet, time::Instant};
 
-pub use self::restore::RestoredState;
+pub use self::{busy_pairs::BusyPairs, restore::RestoredState};
 use crate::{
     NodeAction,
     attaching::AttachingEndpoints,

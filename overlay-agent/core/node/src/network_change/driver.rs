@@ -19,10 +19,10 @@ use overlay_primitives::time::Instant;
 use super::state::{ChangeState, Obstacle, PendingNode};
 use crate::NodeMachine;
 
-/// How long the nodes may take to find their encrypted paths, while all of them are up. It includes
+/// The timeout for finding the encrypted paths, while all nodes are up. It includes
 /// the fallback to UDP.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The additional time for each member, because a node probes its new paths one after another.
+/// The additional time for each member, because a node probes its new paths sequentially.
 const CHECK_TIME_PER_MEMBER: Duration = Duration::from_millis(100);
 /// How long a new leader waits for gossip, which shows the running nodes and their endpoints.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);

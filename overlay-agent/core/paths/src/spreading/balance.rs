@@ -1,0 +1,77 @@
+//! Searches for the UDP source ports with which a pair's busy lanes use all receive queues.
+//!
+//! The NIC's hash function is unknown, so each round gives the surplus lanes their next port and
+//! measures where they arrive.
+
+use std::collections::BTreeMap;
+
+use overlay_ebpf::abi::LanePorts;
+
+use super::load::{LaneLoad, PairLoad, Receiver};
+
+/// With eight lanes and eight queues, a search takes eleven rounds on average.
+const MAX_ROUNDS: u32 = 30;
+/// A search ends after this many rounds in which no lane has moved. The NIC then ignores the ports,
+/// or the peer runs release 0.6.
+const MAX_ROUNDS_WITHOUT_EFFECT: u32 = 6;
+
+#[derive(Debug, Default)]
+pub(super) struct PortSearch {
+    rounds: u32,
+    rounds_without_effect: u32,
+    receivers: BTreeMap<usize, Receiver>,
+    /// The ports with which the busiest receiver had the smallest share, and that share.
+    best: Option<(LanePorts, f64)>,
+}
+
+impl PortSearch {
+    /// Evaluates a round that has used `ports`, and sets the ports for the next round. When the search
+    /// is over, returns the share of the busiest receiver.
+    pub fn advance(
+        &mut self,
+        load: &PairLoad,
+        queues: usize,
+        ports: &mut LanePorts,
+    ) -> Option<f64> {
+        let groups = load.groups();
+        let share = groups.first().map_or(0.0, |lanes| load.share_of(lanes));
+        let surplus = surplus_lanes(&groups, queues);
+        if surplus.is_empty() {
+            return Some(share);
+        }
+        let best = self.best.filter(|(_, best)| *best <= share);
+        let best = *self.best.insert(best.unwrap_or((*ports, share)));
+        let mut has_moved = false;
+        for it in &load.lanes {
+            has_moved |= self.receivers.insert(it.lane, it.receiver) != Some(it.receiver);
+        }
+        self.rounds += 1;
+        self.rounds_without_effect = match has_moved {
+            true => 0,
+            false => self.rounds_without_effect + 1,
+        };
+        if self.rounds > MAX_ROUNDS || self.rounds_without_effect >= MAX_ROUNDS_WITHOUT_EFFECT {
+            *ports = best.0;
+            return Some(best.1);
+        }
+        for lane in surplus {
+            ports.changes[lane] = ports.changes[lane].wrapping_add(1);
+        }
+        None
+    }
+}
+
+/// Returns the lanes that should move. Each receiver keeps its busiest lanes.
+fn surplus_lanes(groups: &[Vec<LaneLoad>], queues: usize) -> Vec<usize> {
+    let lanes: usize = groups.iter().map(Vec::len).sum();
+    let fair_count = lanes.div_ceil(queues.max(1));
+    let surplus = groups
+        .iter()
+        .flat_map(|group| group.iter().skip(fair_count));
+    let mut surplus = Vec::from_iter(surplus.map(|it| it.lane));
+    if surplus.is_empty() && groups.len() < queues {
+        let shared = groups.iter().find(|group| group.len() > 1);
+        surplus.extend(shared.and_then(|group| group.last()).map(|it| it.lane));
+    }
+    surplus
+}

@@ -1,0 +1,100 @@
+//! Samples the decrypted traffic, and carries out the decisions of [`Spreading`].
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use overlay_kernel::{bpf, cpu_load, ethtool};
+use overlay_node::BusyPairs;
+use overlay_paths::spreading::{Counters, Decisions, IDLE_INTERVAL, ReceivingHost, Spreading};
+use overlay_program::ticks::until_tick;
+use overlay_reconciler::ApplyOutcome;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
+
+/// Runs until the node stops.
+pub(super) async fn run(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) {
+    let task = SpreadingTask {
+        machine,
+        reporter,
+        pins,
+    };
+    let mut outcomes = task.machine.outcomes();
+    let has_sas = |it: &Arc<ApplyOutcome>| !it.installed_sas.is_empty();
+    while outcomes.wait_for(has_sas).await.is_ok() {
+        let before = task.decrypted_bytes();
+        sleep(until_tick(IDLE_INTERVAL)).await;
+        let bytes = task.decrypted_bytes().saturating_sub(before);
+        if Spreading::is_worth_sampling(bytes, IDLE_INTERVAL) {
+            task.sample_until_quiet().await;
+        }
+    }
+}
+
+struct SpreadingTask {
+    machine: Arc<SharedMachine>,
+    reporter: Arc<Reporter>,
+    pins: PathBuf,
+}
+
+impl SpreadingTask {
+    /// Errors are ignored, because the reconciler reports missing maps.
+    fn decrypted_bytes(&self) -> u64 {
+        bpf::decrypted_bytes(&self.pins).unwrap_or(0)
+    }
+
+    async fn sample_until_quiet(&self) {
+        let mut spreading = Spreading::default();
+        loop {
+            let (pins, outcome) = (self.pins.clone(), self.machine.outcome());
+            match spawn_blocking(move || read(&pins, &outcome)).await {
+                Ok(Ok((counters, queues))) => self.decide(&mut spreading, counters, queues),
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "failed to read the load of the SA lanes")
+                }
+                Err(_) => return,
+            }
+            let (before, interval) = (self.decrypted_bytes(), spreading.interval());
+            sleep(interval).await;
+            let bytes = self.decrypted_bytes().saturating_sub(before);
+            if !spreading.has_busy_pairs() && !Spreading::is_worth_sampling(bytes, interval) {
+                return;
+            }
+        }
+    }
+
+    fn decide(&self, spreading: &mut Spreading, counters: Counters, queues: Option<usize>) {
+        let may_steer = self.machine.outcome().may_steer;
+        let texts = self.machine.update(|machine, now, rng| {
+            let mut pairs = BusyPairs(machine);
+            let host = ReceivingHost {
+                queues,
+                may_try_udp: !may_steer && pairs.may_choose_transport(),
+            };
+            let Decisions { requests, events } =
+                spreading.update(now, counters, host, |peer| pairs.route(peer));
+            let texts = Vec::from_iter(events.iter().filter_map(|(peer, event)| {
+                let peer = pairs.0.view().peers.get(&pairs.node(*peer)?)?;
+                Some(format!("underlay: traffic from {}: {event}", peer.name))
+            }));
+            pairs.request(&requests, now, rng);
+            texts
+        });
+        for text in texts {
+            self.reporter.emit(NodeEventKind::Underlay { text });
+        }
+    }
+}
+
+/// Returns the counters, and the largest number of receive queues of a VTEP's device.
+fn read(pins: &Path, outcome: &ApplyOutcome) -> anyhow::Result<(Counters, Option<usize>)> {
+    let counters = Counters {
+        softirq_times: cpu_load::softirq_times_by_cpu()?,
+        lanes: bpf::lane_stats(pins)?,
+    };
+    let devices = outcome.vtep_devices.iter();
+    let queues = devices.filter_map(|device| ethtool::receive_queues(device));
+    Ok((counters, queues.map(|it| it.used as usize).max()))
+}
