@@ -121,25 +121,24 @@ pub fn advise(name: &str, nic: &Nic, settings: TuningSettings) -> Vec<String> {
     advice
 }
 
-/// Advises how to make the NIC deliver each lane to its own receive queue.
-fn hash_advice(name: &str, nic: &Nic, hash: SpiHash, settings: TuningSettings) -> Vec<String> {
+/// Advises how to make the NIC deliver each lane to its own receive queue. The agents turn to ESP in
+/// UDP by themselves when a CPU is the limit, but that costs more CPU time.
+fn hash_advice(name: &str, nic: &Nic, hash: SpiHash, settings: TuningSettings) -> Option<String> {
     let flow = if settings.ipv6_underlay { 6 } else { 4 };
     let by_spi = format!("run `ethtool -N {name} rx-flow-hash esp{flow} sdfn`");
-    let mut by_port =
-        "set `transport = \"udp\"`, so that the NIC distributes ESP by UDP port".to_owned();
-    if nic.driver == "ena" {
-        by_port += " and EC2 does not limit all ESP between two hosts as one flow";
-    }
     // A NIC that cannot report its hash fields cannot change them either.
     match nic.hashes_spi.map(|_| hash) {
         // Some versions of vmxnet3 hash the SPI only in IPv4.
         Some(SpiHash::Configurable) if !settings.ipv6_underlay => {
-            vec![format!("{by_spi}, so that the NIC distributes ESP by SPI")]
+            Some(format!("{by_spi}, so that the NIC distributes ESP by SPI"))
         }
         Some(SpiHash::Configurable | SpiHash::SomeModels) => {
-            vec![by_port, format!("if this model can hash the SPI, {by_spi}")]
+            Some(format!("if this model can hash the SPI, {by_spi}"))
         }
-        _ => vec![by_port],
+        _ => (nic.driver == "ena").then(|| {
+            "set `transport = \"udp\"`, so that EC2 does not limit all ESP between two hosts as one flow"
+                .to_owned()
+        }),
     }
 }
 
@@ -241,16 +240,16 @@ mod tests {
     fn each_driver_gets_only_advice_that_it_accepts() {
         // The advice with an MTU of 1500, and with jumbo frames.
         let cases: [(&str, &[&str], &[&str]); 10] = [
-            ("bnxt_en", &[SPI, UDP, XDP, JUMBO], &[SPI, UDP, XDP]),
+            ("bnxt_en", &[SPI, XDP, JUMBO], &[SPI, XDP]),
             ("ena", &[UDP, XDP, JUMBO, CONFLICT], &[UDP]),
-            ("gve", &[UDP, JUMBO], &[UDP]),
-            ("hv_netvsc", &[UDP, XDP, JUMBO, CONFLICT], &[UDP]),
-            ("i40e", &[UDP, JUMBO], &[UDP]),
-            ("ice", &[UDP, JUMBO], &[UDP]),
+            ("gve", &[JUMBO], &[]),
+            ("hv_netvsc", &[XDP, JUMBO, CONFLICT], &[]),
+            ("i40e", &[JUMBO], &[]),
+            ("ice", &[JUMBO], &[]),
             ("mlx5_core", &[JUMBO], &[]),
-            ("virtio_net", &[UDP, JUMBO], &[UDP]),
+            ("virtio_net", &[JUMBO], &[]),
             ("vmxnet3", &[SPI, XDP, JUMBO, CONFLICT], &[SPI]),
-            ("unknown", &[UDP, JUMBO], &[UDP]),
+            ("unknown", &[JUMBO], &[]),
         ];
         for (driver, standard, jumbo) in cases {
             let advice = advice_after(driver, |_, _| {});
@@ -285,7 +284,7 @@ mod tests {
         assert!(!advice_after("hv_netvsc", |_, _| {}).contains("lro off"));
         assert!(advice_after("hv_netvsc", |nic, _| nic.lro = true).contains("lro off` and set"));
         let off = advice_after("virtio_net", |_, settings| settings.xdp = XdpMode::Off);
-        assert_eq!(topics(&off), [UDP, AUTO, JUMBO]);
+        assert_eq!(topics(&off), [AUTO, JUMBO]);
     }
 
     #[test]
@@ -311,11 +310,14 @@ mod tests {
         let unused = advice_after("ice", |nic, _| {
             nic.queues = Some(ReceiveQueues { used: 1, max: 8 });
         });
-        assert_eq!(topics(&unused), [QUEUES, UDP, JUMBO]);
+        assert_eq!(topics(&unused), [QUEUES, JUMBO]);
         let fixed = advice_after("vmxnet3", |nic, _| nic.hashes_spi = None);
-        assert_eq!(topics(&fixed), [UDP, XDP, JUMBO, CONFLICT]);
+        assert_eq!(topics(&fixed), [XDP, JUMBO, CONFLICT]);
         let ipv6 = advice_after("vmxnet3", |_, settings| settings.ipv6_underlay = true);
-        assert!(ipv6.contains("esp6") && ipv6.contains(UDP), "{ipv6}");
+        assert!(
+            ipv6.contains("esp6") && ipv6.contains("if this model"),
+            "{ipv6}"
+        );
     }
 
     #[test]

@@ -22,6 +22,7 @@ const LARGE_WINDOW_BYTES: u128 = 2_000_000;
 const STANDARD_MTU: u32 = 1500;
 const JUMBO_FRAMES: &str = "use jumbo frames: raise the MTU of the hosts' devices and of the network between them, for example to 9000";
 const USE_UDP: &str = "set `transport = \"udp\"` in `[data_plane]` on both nodes";
+const SUSTAIN_LOAD: &str = "keep the load up for 30 seconds, after which the agents spread it across CPUs unless `transport` is \"esp\"";
 
 type Finding = (Kind, String, String);
 
@@ -134,7 +135,7 @@ impl Stream<'_> {
             } else if !is_receiver {
                 or_jumbo_frames("use a NIC with several transmit queues")
             } else if self.path.transport == Transport::Esp {
-                format!("{USE_UDP}, so that the NIC distributes the lanes across CPUs, or {doctor}")
+                format!("{SUSTAIN_LOAD}, or {doctor}")
             } else {
                 doctor
             };
@@ -266,16 +267,16 @@ mod tests {
     }
 
     #[test]
-    fn one_saturated_cpu_is_the_limit_and_udp_is_advised_only_for_native_esp() {
+    fn one_saturated_cpu_is_the_limit_and_spreading_is_announced_only_for_native_esp() {
         let mut results = results([4, 4], [20, 25]);
         results.encrypted[1].sender_cpus = busy(1);
         results.encrypted[2].receiver_cpus = busy(1);
         assert_eq!(kinds(&results), [Kind::OneCpu; 2]);
         let limits = find_limits(&results);
         assert!(limits[0].message.contains("n1") && limits[1].message.contains("n2"));
-        assert!(limits[1].remedy.contains(USE_UDP));
+        assert!(limits[1].remedy.contains(SUSTAIN_LOAD));
         results.path.as_mut().unwrap().transport = Transport::Udp;
-        assert!(!find_limits(&results)[1].remedy.contains(USE_UDP));
+        assert!(!find_limits(&results)[1].remedy.contains(SUSTAIN_LOAD));
     }
 
     #[test]
