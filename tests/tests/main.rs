@@ -3,6 +3,7 @@
 
 mod arm64_image;
 mod counted_bridge;
+mod counted_cores;
 mod counted_flannel;
 mod counted_mesh;
 mod counted_paths;
@@ -44,6 +45,7 @@ mod encrypted_random;
 mod encrypted_reboot;
 mod encrypted_releases;
 mod encrypted_services;
+mod encrypted_spreading;
 mod encrypted_sysctls;
 mod encrypted_traffic;
 mod encrypted_udp_transport;

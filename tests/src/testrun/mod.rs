@@ -16,6 +16,7 @@ pub mod fixture;
 pub mod frames;
 pub mod harness;
 pub mod policy_tables;
+pub mod queue_selector;
 pub mod row;
 pub mod sandbox;
 mod shim;

@@ -182,7 +182,7 @@ fn instructions(array: i32) -> [u64; 22] {
 
 /// Returns the BTF for the shim's two functions (include/uapi/linux/btf.h). Without BTF, the kernel
 /// rejects a tail call in a subprogram.
-fn btf() -> Vec<u8> {
+pub(super) fn btf() -> Vec<u8> {
     const KIND_INT: u32 = 1 << 24;
     const KIND_FUNC: u32 = 12 << 24;
     const KIND_FUNC_PROTO: u32 = 13 << 24;

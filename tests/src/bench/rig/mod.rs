@@ -130,6 +130,14 @@ impl Rig {
         })
     }
 
+    /// Returns the client's and the server's host.
+    pub fn hosts(&self) -> Result<[&Netns; 2]> {
+        Ok(match &self.setup {
+            RigSetup::Lab(lab) => [&lab.node(1)?.netns, &lab.node(2)?.netns],
+            RigSetup::Pair(pair) => pair.hosts.each_ref(),
+        })
+    }
+
     /// Returns the addresses of the client's and the server's container.
     fn container_addresses(&self) -> Result<[IpAddr; 2]> {
         Ok(match &self.setup {

@@ -22,8 +22,8 @@ pub struct Spec {
     /// Whether the underlay devices use segmentation and checksum offloads. Without offloads,
     /// captured frames are exactly what a physical link would carry.
     pub offloads: bool,
-    /// Number of queues on each end of a cable, if it has more than one.
-    pub cable_queues: Option<u32>,
+    /// Number of queues on each end of a node's link, if it has more than one.
+    pub link_queues: Option<u32>,
 }
 
 /// The way in which the underlay connects the nodes.
@@ -120,7 +120,7 @@ impl Spec {
             lanes: 1,
             settings,
             offloads: false,
-            cable_queues: None,
+            link_queues: None,
         }
     }
 

@@ -100,7 +100,7 @@ impl Underlay {
             return Ok(netns);
         }
         let port = port_name(index);
-        let mtu = spec.mtu;
+        let options = link_options(spec);
         let ends = [(&self.netns, port.as_str()), (&netns, WIRE)];
         if node.virtio {
             move_virtio_nics(ends)?;
@@ -108,7 +108,7 @@ impl Underlay {
             // Create the other end of the veth pair directly in the node's namespace, where its
             // name is not yet taken.
             self.netns.ip(&format!(
-                "link add {port} mtu {mtu} type veth peer name {WIRE} mtu {mtu} netns {}",
+                "link add {port} {options} type veth peer name {WIRE} {options} netns {}",
                 netns.name()
             ))?;
             add_transmit_queue(&netns, WIRE)?;
@@ -159,9 +159,7 @@ impl Underlay {
         ensure!(index <= 2, "a cable has two ends");
         let loose = port_name(2);
         if index == 1 {
-            let queues = spec.cable_queues;
-            let queues = queues.map(|count| format!(" numtxqueues {count} numrxqueues {count}"));
-            let options = format!("mtu {}{}", spec.mtu, queues.unwrap_or_default());
+            let options = link_options(spec);
             self.netns.ip(&format!(
                 "link add {loose} {options} type veth peer name {WIRE} {options} netns {}",
                 netns.name()
@@ -361,6 +359,13 @@ fn disable_dad(netns: &Netns) -> Result<()> {
         netns.set_sysctl(&format!("net/ipv6/conf/{conf}/accept_dad"), "0")?;
     }
     Ok(())
+}
+
+/// Returns the options of `ip link add` for both ends of a node's link.
+fn link_options(spec: &Spec) -> String {
+    let queues = spec.link_queues;
+    let queues = queues.map(|count| format!(" numtxqueues {count} numrxqueues {count}"));
+    format!("mtu {}{}", spec.mtu, queues.unwrap_or_default())
 }
 
 fn port_name(index: u32) -> String {

@@ -199,10 +199,15 @@ impl Trickle {
         })
     }
 
+    /// Lets the sender finish, without waiting for it.
+    pub fn stop_sending(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+
     /// Stops the connection and returns the number of bytes sent. Fails unless all of them arrived
     /// intact.
     pub fn stop(self) -> Result<usize> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_sending();
         // The sender closes the connection when it exits, which makes the receiver finish.
         let sent = self
             .sender
