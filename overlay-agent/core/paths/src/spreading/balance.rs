@@ -15,6 +15,14 @@ const MAX_ROUNDS: u32 = 30;
 /// or the peer runs release 0.6.
 const MAX_ROUNDS_WITHOUT_EFFECT: u32 = 6;
 
+/// The ports that a pair's lanes use, and the last ones that they have tried. Each search continues
+/// after those, so that it does not repeat a search that has failed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct PortChoice {
+    pub current: LanePorts,
+    tried: LanePorts,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PortSearch {
     rounds: u32,
@@ -31,7 +39,7 @@ impl PortSearch {
         &mut self,
         load: &PairLoad,
         queues: usize,
-        ports: &mut LanePorts,
+        ports: &mut PortChoice,
     ) -> Option<f64> {
         let groups = load.groups();
         let share = groups.first().map_or(0.0, |lanes| load.share_of(lanes));
@@ -40,7 +48,7 @@ impl PortSearch {
             return Some(share);
         }
         let best = self.best.filter(|(_, best)| *best <= share);
-        let best = *self.best.insert(best.unwrap_or((*ports, share)));
+        let best = *self.best.insert(best.unwrap_or((ports.current, share)));
         let mut has_moved = false;
         for it in &load.lanes {
             has_moved |= self.receivers.insert(it.lane, it.receiver) != Some(it.receiver);
@@ -51,11 +59,12 @@ impl PortSearch {
             false => self.rounds_without_effect + 1,
         };
         if self.rounds > MAX_ROUNDS || self.rounds_without_effect >= MAX_ROUNDS_WITHOUT_EFFECT {
-            *ports = best.0;
+            ports.current = best.0;
             return Some(best.1);
         }
         for lane in surplus {
-            ports.changes[lane] = ports.changes[lane].wrapping_add(1);
+            ports.tried.changes[lane] = ports.tried.changes[lane].wrapping_add(1);
+            ports.current.changes[lane] = ports.tried.changes[lane];
         }
         None
     }

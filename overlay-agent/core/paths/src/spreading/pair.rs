@@ -8,7 +8,7 @@ use overlay_primitives::time::Instant;
 
 use super::{
     PairRequest, SpreadingEvent,
-    balance::PortSearch,
+    balance::{PortChoice, PortSearch},
     load::{Bottleneck, Load, PairLoad},
 };
 use crate::traversal::{PeerRoute, RouteReason, SpreadRequest, Transport};
@@ -98,7 +98,7 @@ impl PairSample<'_> {
 pub(super) struct BusyPair {
     busy_at: Instant,
     phase: Phase,
-    ports: LanePorts,
+    ports: PortChoice,
     /// The running search, with the ports at its start.
     search: Option<(PortSearch, LanePorts)>,
     was_spread: bool,
@@ -114,7 +114,7 @@ impl BusyPair {
         Self {
             busy_at: now,
             phase: NATIVE,
-            ports: LanePorts::UNCHANGED,
+            ports: PortChoice::default(),
             search: None,
             was_spread: false,
             next_search: now,
@@ -130,7 +130,7 @@ impl BusyPair {
             is_busy: true,
             spread: SpreadRequest {
                 wants_udp: !matches!(self.phase, Phase::Native { .. }),
-                ports: self.ports,
+                ports: self.ports.current,
             },
         }
     }
@@ -167,12 +167,12 @@ impl BusyPair {
         }
         let Some((search, first_ports)) = &mut self.search else {
             if has_switched || (self.next_search <= sample.now && sample.bottleneck().is_some()) {
-                self.search = Some((PortSearch::default(), self.ports));
+                self.search = Some((PortSearch::default(), self.ports.current));
             }
             return None;
         };
         let share = search.advance(sample.pair, sample.queues, &mut self.ports)?;
-        let has_moved = self.ports != *first_ports;
+        let has_moved = self.ports.current != *first_ports;
         self.search_pause = match has_moved {
             true => FIRST_SEARCH_PAUSE,
             false => (self.search_pause * 2).min(MAX_BACKOFF),

@@ -224,7 +224,7 @@ fn path_mtu_is_discovered() {
     assert_eq!(sim.report(path).mtu, Some(MTU));
     assert_eq!(sim.report(path).reduced_mtu(), None);
     sim.link(path).mtu = Some(1302);
-    sim.run(1200);
+    sim.run(1900);
     let found = sim.report(path).reduced_mtu().unwrap();
     assert!((1302 - 8..=1302).contains(&found), "{found}");
     assert_eq!(

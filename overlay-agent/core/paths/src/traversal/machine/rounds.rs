@@ -22,6 +22,9 @@ const KEEPALIVE_SPACING: Duration = Duration::from_millis(4);
 /// the probes on their data path also notice a failure.
 const ESP_KEEPALIVE_SPACING: Duration = Duration::from_millis(100);
 
+/// The time between two rounds until a pair has followed a request to spread its lanes.
+const SPREADING_RETRY_DELAY: Duration = Duration::from_millis(300);
+
 fn count(peers: usize) -> u32 {
     u32::try_from(peers).unwrap_or(u32::MAX)
 }
@@ -141,6 +144,7 @@ impl Traversal {
     pub(super) fn keepalive(&self, node: &NodeId, uses_udp: bool) -> Option<Duration> {
         let (active, members) = (count(self.active.len()), count(self.members.len()));
         Some(match (uses_udp, self.is_active(node)) {
+            _ if self.wants_to_spread(node) && !self.uses_udp(node) => SPREADING_RETRY_DELAY,
             (true, _) => self.udp_keepalive(node),
             // Between sites, a private address stops working when a VPN ends.
             (false, _) if !self.may_move(node) => return None,

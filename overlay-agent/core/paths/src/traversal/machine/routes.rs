@@ -136,15 +136,13 @@ impl Traversal {
         search.and_then(|it| it.fallback.reason(self.policy)) == Some(RouteReason::Throughput)
     }
 
-    /// Sets this node's request to `node`. While the pair has not followed a request for UDP,
-    /// each call sends another probe.
+    /// Sets this node's request to `node`.
     pub fn request_spreading(&mut self, node: NodeId, request: SpreadRequest, now: Instant) {
         if request != SpreadRequest::default() {
             self.ensure_search(node, now);
         }
-        let is_pending = self.wants_to_spread(&node) && !self.uses_udp(&node);
         self.update_search(node, |search| {
-            if search.fallback.set_request(request) || (is_pending && request.wants_udp) {
+            if search.fallback.set_request(request) {
                 search.probe_by(now);
             }
         });
