@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use overlay_ebpf::abi::LANES;
 use overlay_kernel::bpf;
 
@@ -106,8 +106,14 @@ impl BulkStreams {
     pub fn start(path: &LoadPath<'_>, count: usize, pattern: &[u8]) -> Result<Self> {
         let ends = (path.client, path.server, path.address);
         // Each write stays far below the time after which a connection counts as stalled.
-        let start = |_| Trickle::start(ends, 32 << 10, Duration::ZERO, pattern);
-        (0..count).map(start).collect::<Result<_>>().map(Self)
+        let start = || Trickle::start(ends, 32 << 10, Duration::ZERO, pattern);
+        // Sequential handshakes would each wait behind the data of the earlier connections.
+        thread::scope(|scope| {
+            let threads = Vec::from_iter((0..count).map(|_| scope.spawn(start)));
+            let streams = threads.into_iter().map(|it| it.join());
+            let streams = streams.map(|it| it.map_err(|_| anyhow!("a connection panicked"))?);
+            streams.collect::<Result<_>>().map(Self)
+        })
     }
 
     /// Returns the number of bytes. Fails if a connection has broken or stalled.

@@ -50,7 +50,8 @@ fn start_spreading(model: &ManyQueues) -> Result<BulkStreams> {
     ensure!(share > 0.99, "the link spreads native ESP: {share}");
     wait_for_route(cluster, (2, 1), "UDP for throughput", |route| {
         route.reason == RouteReason::Throughput && route.spreads_lanes
-    })?;
+    })
+    .with_context(|| cluster.diagnostics())?;
     let elapsed = started.elapsed();
     ensure!(elapsed <= DEADLINE, "the switch took {elapsed:?}");
     check_capture(cluster, &capture.stop()?)?;

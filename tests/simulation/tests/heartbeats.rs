@@ -1,11 +1,13 @@
 //! Tests of idle clusters, in which checkpoints replace most probes of the failure detector.
 
-use overlay_simulation::{NetworkConditions, Simulation};
+use overlay_simulation::{NetworkConditions, Simulation, seconds};
 
-use crate::start_encrypted_cluster;
-
-fn idle_cluster(seed: u64, nodes: usize) -> Simulation {
-    let mut sim = start_encrypted_cluster(seed, nodes, NetworkConditions::default());
+pub fn idle_cluster(seed: u64, nodes: usize, encrypted: bool) -> Simulation {
+    let conditions = NetworkConditions::default();
+    let mut sim = Simulation::new(seed, nodes, 1, conditions, "10.9.0.0/16", encrypted);
+    sim.start_all();
+    sim.attach_everywhere();
+    sim.wait_for_convergence(seconds(120));
     sim.run_resume_checks(60);
     sim
 }
@@ -21,21 +23,21 @@ fn seconds_until_up(sim: &mut Simulation, up: usize) -> u32 {
 }
 
 #[test]
-fn idle_node_sends_little_more_than_one_datagram_per_second() {
-    for nodes in [2, 3, 8] {
-        let mut sim = idle_cluster(1, nodes);
+fn idle_node_sends_little_more_than_its_checkpoints() {
+    for (nodes, encrypted, checkpoints) in [(2, true, 1.0), (3, true, 2.0), (8, false, 1.0)] {
+        let mut sim = idle_cluster(1, nodes, encrypted);
         let before = sim.traffic().datagrams;
         sim.run_resume_checks(120);
         let rate = (sim.traffic().datagrams - before) as f64 / 120.0 / nodes as f64;
-        assert!(rate < 1.3, "{nodes} nodes: {rate}");
+        assert!((rate - checkpoints).abs() < 0.3, "{nodes} nodes: {rate}");
     }
 }
 
 #[test]
 fn crash_in_an_idle_cluster_is_detected_as_soon_as_with_probes() {
-    for (nodes, crashes, limit) in [(2, 1, 7), (3, 1, 7), (12, 1, 8), (12, 6, 14)] {
+    for (nodes, crashes, limit) in [(2, 1, 7), (3, 1, 7), (12, 1, 8), (12, 6, 10)] {
         for seed in 1..=2 {
-            let mut sim = idle_cluster(seed, nodes);
+            let mut sim = idle_cluster(seed, nodes, seed == 1);
             (1..=crashes).for_each(|host| sim.kill(host));
             let took = seconds_until_up(&mut sim, nodes - crashes - 1);
             println!("{crashes} of {nodes} nodes, seed {seed}: {took} s");

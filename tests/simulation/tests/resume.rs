@@ -6,19 +6,13 @@ use overlay_cluster::{checkpoint::Checkpoint, id::Generation, key::rotation::Dir
 use overlay_gossip::envelope::BootNonce;
 use overlay_simulation::{NetworkConditions, Simulation, seconds};
 
-use crate::{assert_no_loss_or_alarms, start_encrypted_cluster};
+use crate::{assert_no_loss_or_alarms, heartbeats::idle_cluster, start_encrypted_cluster};
 
 const HOST: usize = 2;
 
 fn cluster() -> Simulation {
     let mut sim = start_encrypted_cluster(1, 5, NetworkConditions::default());
     sim.run_resume_checks(2);
-    sim
-}
-
-fn idle_cluster() -> Simulation {
-    let mut sim = cluster();
-    sim.run_resume_checks(40);
     sim
 }
 
@@ -91,20 +85,14 @@ fn resumed_host_replaces_its_data_and_gossip_keys_within_seconds() {
 }
 
 #[test]
-fn idle_host_notices_a_resume_although_its_witnesses_take_turns() {
-    for (lost, checks) in [
-        (None, 1),
-        (Some(0), 2),
-        (Some(1), 2),
-        (Some(3), 2),
-        (Some(4), 2),
-    ] {
-        let mut sim = idle_cluster();
+fn host_without_sas_notices_a_resume_although_its_witnesses_take_turns() {
+    for lost in [None, Some(0), Some(1), Some(3), Some(4)] {
+        let mut sim = idle_cluster(1, 5, false);
         let old = keys(&sim);
-        sim.run_resume_checks(3);
+        sim.run_resume_checks(4);
         lost.into_iter().for_each(|host| sim.kill(host));
-        sim.resume_from(HOST, idle_cluster());
-        sim.run_resume_checks(checks);
+        sim.resume_from(HOST, idle_cluster(1, 5, false));
+        sim.run_resume_checks(1 + u32::from(lost.is_some()));
         assert_replaced(&sim, &old, &format!("{lost:?} is down"));
     }
 }

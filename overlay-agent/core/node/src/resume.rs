@@ -23,9 +23,6 @@ use crate::shared::SharedState;
 
 /// The interval at which [`crate::NodeMachine::check_for_resume`] must be called.
 pub const RESUME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node counts as sending if its SAs have sent this many bytes between two readings. Its probes
-/// are smaller.
-const MIN_SENT_BYTES: u64 = 1024;
 /// The first release whose nodes act as witnesses.
 const WITNESS_RELEASE: (u32, u32) = (0, 6);
 /// The smallest forward step of the wall clock that counts as a possible resume.
@@ -59,9 +56,6 @@ pub(super) struct ResumeDetector {
     limiter: DatagramLimiter,
     /// Both clocks at the previous check.
     clocks: Option<(Instant, Timestamp)>,
-    /// The bytes of all outbound SAs at the previous reading.
-    sent_bytes: u64,
-    is_sending: bool,
     /// The latest proven resume that affected encrypted traffic.
     pub exposure: Option<(Instant, ResumeEvidence)>,
 }
@@ -75,8 +69,6 @@ impl ResumeDetector {
             held: BTreeMap::new(),
             limiter: DatagramLimiter::new(now),
             clocks: None,
-            sent_bytes: 0,
-            is_sending: false,
             exposure: None,
         }
     }
@@ -104,19 +96,18 @@ impl ResumeDetector {
         Checkpoint::sign(view.cluster, &self.key, self.position)
     }
 
-    /// Records a reading of the bytes that all outbound SAs have sent.
-    pub const fn on_usage(&mut self, sent_bytes: u64) {
-        self.is_sending = sent_bytes.abs_diff(self.sent_bytes) >= MIN_SENT_BYTES;
-        self.sent_bytes = sent_bytes;
-    }
-
-    /// Returns the witnesses that get the latest checkpoint. They take turns while gossip is quiet and
-    /// no container sends encrypted traffic.
-    pub fn recipients(&self, shared: &SharedState, traversal: &Traversal) -> Vec<SocketAddr> {
+    /// Returns the witnesses that get the latest checkpoint. They take turns while gossip is quiet,
+    /// unless the node has SAs, whose nonces must not depend on a single witness.
+    pub fn recipients(
+        &self,
+        shared: &SharedState,
+        traversal: &Traversal,
+        has_sas: bool,
+    ) -> Vec<SocketAddr> {
         let all = Vec::from_iter(witnesses(shared, traversal).into_iter().map(|it| it.1));
-        let is_idle = !self.is_sending && shared.gossip.membership().quiet_since().is_some();
+        let takes_turns = !has_sas && shared.gossip.membership().quiet_since().is_some();
         match self.position.1.checked_rem(all.len() as u64) {
-            Some(turn) if is_idle => vec![all[turn as usize]],
+            Some(turn) if takes_turns => vec![all[turn as usize]],
             _ => all,
         }
     }

@@ -13,7 +13,7 @@ use std::{
 use overlay_cluster::id::NodeId;
 use overlay_primitives::time::Instant;
 
-/// The number of members that receive a node's heartbeats, in turns of one per second.
+/// The number of members that receive a node's heartbeats, each at least every other second.
 pub const WITNESSES: usize = 2;
 /// A late heartbeat costs only a few probes, so the margin is small.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2300);

@@ -84,9 +84,6 @@ impl NodeMachine {
         if let Some(limit) = self.shared.view.settings.hard_byte_limit {
             self.keys.rotation.lower_byte_limit(limit);
         }
-        let outbound = slots.iter().filter(|it| it.0.1.direction == Direction::Out);
-        let sent = outbound.fold(0, |sum: u64, it| sum.wrapping_add(it.1.bytes));
-        self.resume.on_usage(sent);
         for (&(peer, slot), &usage) in slots {
             let transmit = self.keys.rotation.transmit(peer).map(|it| it.slot);
             if usage.has_regressed
@@ -153,7 +150,8 @@ impl NodeMachine {
         let checkpoint = self
             .resume
             .next_checkpoint(&self.shared.view, generation, now);
-        for address in self.resume.recipients(&self.shared, &self.routes.traversal) {
+        let has_sas = !self.topology.encrypted_peers().is_empty();
+        for address in (self.resume).recipients(&self.shared, &self.routes.traversal, has_sas) {
             self.actions
                 .extend(self.routes.send(address, checkpoint.encode()));
         }
