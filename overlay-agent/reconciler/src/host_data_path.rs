@@ -544,7 +544,7 @@ impl HostDataPath {
         changes: &PendingChanges,
         emit: &mut dyn FnMut(ReconcilerEvent),
     ) -> Option<ApplyOutcome> {
-        if !self.is_audited() {
+        if !self.is_audited() && !self.has_settled() {
             // Release freed memory first, because the check allocates its own copies of the data
             // plane.
             self.memory.release(false);

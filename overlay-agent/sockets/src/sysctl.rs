@@ -47,13 +47,22 @@ fn hint(error: &io::Error) -> &'static str {
 
 /// Returns a sysctl's value without the trailing newline, or `None` if the sysctl does not exist.
 pub fn read(name: &str) -> Result<Option<String>, SysctlError> {
-    match fs::read_to_string(path(name)?) {
+    match read_value(&path(name)?) {
         Ok(value) => Ok(Some(value.trim_end().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(SysctlError::Read {
             name: name.to_owned(),
             error,
         }),
+    }
+}
+
+/// Reads a short value with one system call, because the agent polls many sysctls.
+fn read_value(path: &Path) -> io::Result<String> {
+    let mut start = [0; 64];
+    match io::Read::read(&mut fs::File::open(path)?, &mut start)? {
+        len if len < start.len() => Ok(String::from_utf8_lossy(&start[..len]).into_owned()),
+        _ => fs::read_to_string(path),
     }
 }
 

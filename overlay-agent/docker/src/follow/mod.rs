@@ -97,7 +97,7 @@ pub async fn run(
                 never = Follower::default().run(&driver, &admission) => match never {},
             }
             clear_problems(&driver, &[SYNC_SOURCE, NODES_SOURCE, LOCK_SOURCE]);
-            sleep(BUSY_INTERVAL).await;
+            driver.docker.wait_for_retry(BUSY_INTERVAL).await;
         }
     };
     tokio::select! {

@@ -37,6 +37,9 @@ const MEMORY_RELEASE_FACTOR: u32 = 200;
 /// Memory is released after this many delays even without work, because other parts of the agent
 /// also free memory.
 const IDLE_MEMORY_RELEASE_DELAYS: u32 = 10;
+/// The delay in a small cluster without changes. Each release makes the next check fault its pages in
+/// again.
+const SETTLED_MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(60);
 /// The time after which the BPF programs are loaded, and the data that only the start reads is
 /// released.
 const STARTUP_TIME: Duration = Duration::from_secs(10);
@@ -80,6 +83,10 @@ impl MemoryRelease {
 impl HostDataPath {
     pub(super) fn is_audited(&self) -> bool {
         self.reconciler.as_ref().is_some_and(Reconciler::is_audited)
+    }
+
+    pub(super) fn has_settled(&self) -> bool {
+        self.changed_at.elapsed() >= SETTLING_TIME
     }
 
     fn check_at(&self) -> Instant {
@@ -158,6 +165,9 @@ impl HostDataPath {
         }
         if self.memory.due_at <= now {
             self.memory.release(self.is_audited());
+            if self.has_settled() && !self.is_audited() {
+                self.memory.due_at = now + SETTLED_MEMORY_RELEASE_DELAY;
+            }
         }
         match self.auditor.advance(self.reconciler.as_mut()?).await {
             Some(AuditOutcome::Drift) => self.scheduler.on_drift_found(self.start.elapsed()),
@@ -204,7 +214,7 @@ impl HostDataPath {
             let thrifty = started.elapsed() * THRIFTY_POLL_FACTOR;
             delay = delay.max(thrifty.min(MAX_THRIFTY_POLL_DELAY));
         }
-        if self.changed_at.elapsed() >= SETTLING_TIME && !has_drift {
+        if self.has_settled() && !has_drift {
             delay = delay.max(IDLE_POLL_DELAY);
         }
         self.next_poll = Instant::now() + delay;
