@@ -26,6 +26,7 @@ use crate::{
 };
 
 pub const NETWORK: &str = "blue";
+const SEND_BUFFER: &str = "net/ipv4/tcp_wmem";
 const RECEIVER_PORT: &str = "port2";
 
 /// A cluster in which the container `a` on node 1 sends to `b` on node 2.
@@ -70,17 +71,20 @@ impl ManyQueues {
     }
 
     /// Limits each receive queue to a rate that one real CPU can serve eight times.
+    /// Small send buffers keep the queues from dropping, which would stall single connections.
     pub fn limit_queues(&self) -> Result<()> {
+        (self.path()?.client).set_sysctl(SEND_BUFFER, "4096 6144 6144")?;
         let mut lines = vec![format!("qdisc add dev {RECEIVER_PORT} root handle 1: mq")];
         lines.extend((1..=QUEUES).map(|queue| {
             format!(
-                "qdisc add dev {RECEIVER_PORT} parent 1:{queue} tbf rate 3mbit burst 16k limit 100k"
+                "qdisc add dev {RECEIVER_PORT} parent 1:{queue} tbf rate 3mbit burst 16k limit 600k"
             )
         }));
         (self.cluster.lab.underlay.netns).batch("tc", &lines.join("\n"))
     }
 
     pub fn lift_queue_limits(&self) -> Result<()> {
+        (self.path()?.client).set_sysctl(SEND_BUFFER, "4096 16384 4194304")?;
         let arguments = format!("qdisc del dev {RECEIVER_PORT} root");
         (self.cluster.lab.underlay.netns.run("tc", &arguments)).map(drop)
     }
@@ -106,7 +110,7 @@ impl BulkStreams {
     pub fn start(path: &LoadPath<'_>, count: usize, pattern: &[u8]) -> Result<Self> {
         let ends = (path.client, path.server, path.address);
         // Each write stays far below the time after which a connection counts as stalled.
-        let start = || Trickle::start(ends, 32 << 10, Duration::ZERO, pattern);
+        let start = || Trickle::start(ends, 16 << 10, Duration::ZERO, pattern);
         // Sequential handshakes would each wait behind the data of the earlier connections.
         thread::scope(|scope| {
             let threads = Vec::from_iter((0..count).map(|_| scope.spawn(start)));

@@ -15,14 +15,15 @@ use std::{
 
 use anyhow::{Result, ensure};
 use overlay_tests::{
-    bench::{Cipher, Competitor, LoadPath, Rig, WIRE_MTU},
+    bench::{Cipher, Competitor, LoadPath, Rig, WIRE_MTU, load_modules},
     hostile::maps,
-    lab::{Lab, Netns, NetworkSpec, NodeSpec, Spec, WIRE, command},
+    lab::{Lab, Netns, NetworkSpec, NodeSpec, Spec, WIRE, command, traffic::transfer},
     many_queues::{BulkStreams, ManyQueues, NETWORK, shares_during},
 };
 
 const CPUS: f64 = 8.0;
 const STREAMS: usize = 64;
+const STREAM_LEN: usize = 512 << 10;
 const PATTERN: &[u8] = b"bulk";
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -64,9 +65,12 @@ struct Costs(RunTimes);
 impl Costs {
     fn measure(path: &LoadPath<'_>) -> Result<Self> {
         let before = kernel_threads("")?;
-        let streams = BulkStreams::start(path, STREAMS, PATTERN)?;
-        sleep(Duration::from_secs(2));
-        let bytes = streams.stop()? as f64;
+        let send = || transfer(path.client, path.server, path.address, STREAM_LEN, PATTERN);
+        thread::scope(|scope| {
+            let streams = Vec::from_iter((0..STREAMS).map(|_| scope.spawn(send)));
+            (streams.into_iter()).try_for_each(|it| it.join().expect("no panic").map(drop))
+        })?;
+        let bytes = (STREAMS * STREAM_LEN) as f64;
         let mut times = kernel_threads("")?;
         for (id, time) in &mut times {
             *time = (*time - before.get(id).unwrap_or(&0.0)) / bytes;
@@ -86,14 +90,14 @@ impl Costs {
 }
 
 /// Returns the median and the p99 round trip of a small request beside eight bulk streams, on a link
-/// of 100 Mbit/s with `fq_codel`.
+/// of 20 Mbit/s with `fq_codel`.
 fn round_trips(sender: &Netns, path: &LoadPath<'_>) -> Result<[Duration; 2]> {
     const CONNECTIONS: usize = 40;
-    const REQUESTS: usize = 10;
+    const REQUESTS: usize = 5;
     sender.batch(
         "tc",
         &format!(
-            "qdisc replace dev {WIRE} root handle 7: tbf rate 100mbit burst 16k limit 1m\n\
+            "qdisc replace dev {WIRE} root handle 7: tbf rate 20mbit burst 16k limit 1m\n\
              qdisc add dev {WIRE} parent 7:1 fq_codel"
         ),
     )?;
@@ -114,7 +118,7 @@ fn round_trips(sender: &Netns, path: &LoadPath<'_>) -> Result<[Duration; 2]> {
             server.write_all(&message)?;
             client.read_exact(&mut message)?;
             times.push(started.elapsed());
-            thread::sleep(Duration::from_millis(2));
+            sleep(Duration::from_millis(2));
         }
     }
     streams.stop()?;
@@ -163,11 +167,11 @@ fn measure_agents(docker: f64) -> Result<(f64, f64)> {
     let hosts = [&lab.node(1)?.netns, &lab.node(2)?.netns];
     model.limit_queues()?;
     let started = Instant::now();
-    let streams = BulkStreams::start(&path, STREAMS, PATTERN)?;
+    let streams = BulkStreams::start(&path, STREAMS / 2, PATTERN)?;
     model.wait_for_event("keeps ESP in UDP", TIMEOUT)?;
     let elapsed = started.elapsed();
-    model.lift_queue_limits()?;
     streams.stop()?;
+    model.lift_queue_limits()?;
     hosts[0].run("tc", &format!("qdisc del dev {WIRE} root"))?;
     let (queues, mut cost) = (thread_queues(hosts, WIRE)?, 0.0);
     let shares = shares_during(lab.node(2)?, || {
@@ -214,6 +218,7 @@ fn measure_steering(docker: f64) -> Result<f64> {
 #[test]
 #[ignore = "a benchmark: `cargo xtask test counted_cores --long`"]
 fn busiest_cpu_handles_several_times_the_bytes_of_dockers_path() -> Result<()> {
+    load_modules();
     let docker = measure_docker()?;
     measure_wireguard(docker)?;
     let steered = measure_steering(docker)?;

@@ -82,7 +82,7 @@ impl Cipher {
 const CRYPTO_MODULES: [&str; 4] = ["aesni_intel", "esp4_offload", "wireguard", "vxlan"];
 
 /// Loads [`CRYPTO_MODULES`]. Failures are ignored, because a module may be built in or unavailable.
-pub(super) fn load_modules() {
+pub fn load_modules() {
     for module in CRYPTO_MODULES {
         let _absent = command::run_args("modprobe", module);
     }

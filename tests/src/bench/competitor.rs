@@ -12,7 +12,7 @@ pub enum Competitor {
     OursUdp,
     /// Like `ours-udp`, with native XDP.
     OursUdpXdp,
-    /// Like `ours`, on a link that spreads the SA lanes over several queues.
+    /// Like `ours` with the 16 SA lanes of a busy pair, on a link that spreads them over its queues.
     OursQueues,
     /// Like `ours`, over an IPv6 underlay.
     OursIpv6,

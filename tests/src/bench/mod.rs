@@ -18,7 +18,7 @@ mod traffic;
 
 pub use self::{
     bridge::{BridgeOptions, run_bridge},
-    cipher::Cipher,
+    cipher::{Cipher, load_modules},
     competitor::Competitor,
     control::{ControlOptions, run_control, start_reconciler},
     load::{BatchedLoad, Load, LoadPath, Measurement},

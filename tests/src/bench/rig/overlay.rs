@@ -43,7 +43,10 @@ pub(super) fn build(variant: Competitor, cipher: Cipher, wire_mtu: u32) -> Resul
     spec.settings.clear();
     match variant {
         Competitor::OursUdpXdp => spec = spec.setting("xdp", "native"),
-        Competitor::OursQueues => spec.link_queues = Some(QUEUES),
+        Competitor::OursQueues => {
+            spec.link_queues = Some(QUEUES);
+            spec.lanes = RotationSettings::MAX_LANES;
+        }
         _ => {}
     }
     let mut lab = Lab::new(spec)?;
