@@ -11,7 +11,7 @@ use overlay_paths::traversal::RouteReason;
 use overlay_tests::{
     cluster::{Cluster, previous_release},
     lab::eventually,
-    many_queues::{BulkStreams, ManyQueues, shares_during},
+    many_queues::{BulkStreams, ManyQueues, NETWORK, shares_during},
 };
 
 use crate::{
@@ -66,7 +66,7 @@ fn start_spreading(model: &ManyQueues) -> Result<BulkStreams> {
 
 #[test]
 fn limited_pair_spreads_across_queues_and_returns_to_native_esp() -> Result<()> {
-    let model = ManyQueues::start(|_| Ok(()))?;
+    let mut model = ManyQueues::start(|_| Ok(()))?;
     let cluster = &model.cluster;
     let streams = start_spreading(&model)?;
     model.wait_for_event("moved to other UDP ports", TIMEOUT)?;
@@ -75,7 +75,11 @@ fn limited_pair_spreads_across_queues_and_returns_to_native_esp() -> Result<()> 
     let share = busiest_queue(cluster)?;
     ensure!(share <= 0.25, "the busiest queue has {share}");
     streams.stop().context("a connection was lost")?;
+    // The pair returns even if it no longer shares a network.
+    cluster.overlay(2, &["endpoint", "detach", NETWORK, "b"])?;
     model.wait_for_event("one CPU is enough again", TIMEOUT)?;
+    model.cluster.attach("b", NETWORK, &[])?;
+    let cluster = &model.cluster;
     for nodes in [(1, 2), (2, 1)] {
         wait_for_route(cluster, nodes, "ESP", |it| it.reason == RouteReason::Direct)?;
     }

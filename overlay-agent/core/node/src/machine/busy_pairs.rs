@@ -23,9 +23,14 @@ impl BusyPairs<'_> {
         self.0.host.transport == TransportPolicy::Auto
     }
 
-    /// Returns the node with this index, if it shares an encrypted network with this node.
+    /// Returns the member with this index. It may have left the last shared network since its pair was
+    /// busy, and must still learn that this node withdraws its request.
     pub fn node(&self, peer: PeerIndex) -> Option<NodeId> {
-        Some(self.0.topology.encrypted_peers().get(&peer)?.node)
+        let known = self.0.topology.encrypted_peers().get(&peer);
+        known.map(|it| it.node).or_else(|| {
+            let mut members = self.0.shared.view.peers.iter();
+            members.find_map(|(node, member)| (member.index == peer).then_some(*node))
+        })
     }
 
     /// Returns the direct route to [`Self::node`]. A relayed pair has [`PeerRoute::NO_PATH`].
