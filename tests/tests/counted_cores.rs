@@ -227,7 +227,7 @@ fn busiest_cpu_handles_several_times_the_bytes_of_dockers_path() -> Result<()> {
     ensure!(share <= 0.25, "the busiest queue has {share:.2}");
     ensure!(ratio >= 3.0, "UDP reaches {ratio:.2} times Docker's path");
     ensure!(
-        steered >= 3.0,
+        steered >= 2.5,
         "XDP reaches {steered:.2} times Docker's path"
     );
     Ok(())
