@@ -90,7 +90,7 @@ fn limited_pair_spreads_across_queues_and_returns_to_native_esp() -> Result<()> 
 
 #[test]
 #[ignore = "takes about a minute: `cargo xtask test encrypted_spreading --long`"]
-fn sender_of_the_previous_release_uses_all_lanes_and_udp() -> Result<()> {
+fn sender_of_the_previous_release_uses_all_lanes_and_survives_a_trial() -> Result<()> {
     let previous = previous_release().context(
         "OVERLAY_PREVIOUS_BIN is not set: run `cargo xtask test encrypted_spreading --long`",
     )?;
@@ -98,9 +98,18 @@ fn sender_of_the_previous_release_uses_all_lanes_and_udp() -> Result<()> {
         cluster.agent_mut(1)?.set_release(previous);
         Ok(())
     })?;
-    let streams = start_spreading(&model)?;
-    rotate(&model.cluster)?;
-    let share = busiest_queue(&model.cluster)?;
-    ensure!(share <= 0.6, "the busiest queue has {share}");
-    streams.stop().map(drop)
+    let cluster = &model.cluster;
+    model.limit_queues()?;
+    let capture = cluster.lab.capture()?;
+    let streams = BulkStreams::start(&model.path()?, STREAMS, PAYLOAD)?;
+    model.wait_for_event("testing whether", TIMEOUT)?;
+    // Release 0.6 may test unsolicited UDP only after the trial has timed out.
+    wait_for_route(cluster, (1, 2), "UDP on request", |route| {
+        route.reason == RouteReason::PeerRequest
+    })?;
+    sleep(Duration::from_secs(6));
+    check_capture(cluster, &capture.stop()?)?;
+    rotate(cluster)?;
+    expect_lanes(cluster, 16)?;
+    streams.stop().context("a connection was lost").map(drop)
 }
