@@ -365,7 +365,9 @@ impl PeerSearch {
             } else if self.is_ipv6_only() {
                 keepalive = keepalive.or(Some(RECHECK_INTERVAL));
             }
-            self.next_round = keepalive.map(|interval| now + interval);
+            // A round that is already due reports a change of the pair's status.
+            let due = self.next_round.filter(|at| *at <= now);
+            self.next_round = due.or(keepalive.map(|interval| now + interval));
         } else if current.map_or(!found.is_translated, |it| {
             found.is_better_than(it, self.is_dual_stack)
         }) {
@@ -415,6 +417,22 @@ mod tests {
         search.recheck(at(10_100));
         search.recheck(at(10_200));
         assert_eq!(search.attempt_start, at(10_100));
+    }
+
+    #[test]
+    fn reply_does_not_postpone_a_round_that_is_due() {
+        let at = |millis| Instant::from_start(Duration::from_millis(millis));
+        let found = Selection {
+            address: ([192, 0, 2, 2], 7790).into(),
+            is_translated: false,
+            avoids_uplink: false,
+        };
+        let mut search = PeerSearch::new(at(0));
+        search.on_reply(found, Some(RECHECK_INTERVAL), false, at(0));
+        search.advance(at(0), true, false, RECHECK_INTERVAL);
+        search.on_unsolicited_reply(found.address, at(1));
+        search.on_reply(found, Some(RECHECK_INTERVAL), false, at(1));
+        assert_eq!(search.deadline(), Some(at(1)));
     }
 
     #[test]

@@ -22,7 +22,8 @@ const KEEPALIVE_SPACING: Duration = Duration::from_millis(4);
 /// the probes on their data path also notice a failure.
 const ESP_KEEPALIVE_SPACING: Duration = Duration::from_millis(100);
 
-/// The time between two rounds until a pair has followed a request to spread its lanes.
+/// The time between two rounds until a pair has followed a request to spread its lanes. The
+/// saturated CPU that caused the request also drops probes.
 const SPREADING_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 fn count(peers: usize) -> u32 {

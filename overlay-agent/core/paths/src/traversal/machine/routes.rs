@@ -174,12 +174,8 @@ impl Traversal {
         if old.map(|(listed, route)| (*listed, *route)) == entry {
             return;
         }
-        // Spreading changes no address, so the control connections stay valid.
-        let address = |route: Option<&PeerRoute>| {
-            let is_listed =
-                |it: &&PeerRoute| it.reason == RouteReason::Throughput && it.address == listed;
-            route.filter(|it| !is_listed(it)).map(|it| it.address)
-        };
+        // A change of the transport alone leaves the control connections valid.
+        let address = |route: Option<&PeerRoute>| route.map_or(listed, |it| it.address);
         if address(old.map(|(_, it)| it)) != address(route.as_ref()) {
             self.moved.insert(node);
         }
