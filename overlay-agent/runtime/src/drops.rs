@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::dropped::{self, Flow, is_routine};
-use overlay_ebpf::abi::DroppedPacket;
+use overlay_ebpf::abi::{DroppedPacket, PeerIndex};
 use overlay_kernel::bpf::{self, RingBufReader};
 use overlay_node::denial::denying_direction;
 use overlay_primitives::time::Timestamp;
@@ -71,9 +71,8 @@ fn aggregate(
     let packets = packets.filter(|it| denying_direction(it.reason).is_none());
     for packet in packets.filter(|it| !is_routine(it.reason)) {
         let peer = peers.entry(packet.peer).or_insert_with(|| {
-            let mut all = view.peers.values().take_while(|_| packet.peer != 0);
-            let peer = all.find(|peer| peer.index.get() == packet.peer);
-            peer.map(|peer| peer.name.to_string())
+            let (_, peer) = view.member_at(PeerIndex::new(packet.peer).ok()?)?;
+            Some(peer.name.to_string())
         });
         let dropped = describe(&packet, view, peer.clone());
         let (_, count) = found.entry(dropped).or_insert((packet.time, 0));

@@ -48,8 +48,7 @@ pub(super) fn findings(
     let near_limit = peers.iter().filter_map(|peer| {
         let sends = peer.transmit.as_ref();
         sends.filter(|it| it.sequence_share() >= NEAR_LIMIT_SHARE)?;
-        let mut members = machine.view().peers.values();
-        let name = &members.find(|it| it.index == peer.peer)?.name;
+        let name = &machine.view().member_at(peer.peer)?.1.name;
         let text = format_args!(
             "the key for traffic to node {name} has not been replaced after half of its packet \
              limit, and that traffic stops at the limit{REMEDY}check that the agent on {name} is \

@@ -11,7 +11,6 @@ use overlay_cluster::{
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_node::BusyPairs;
-use overlay_paths::spreading::PairRequest;
 use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
 
 use crate::{assert_no_loss_or_alarms, sized, start_encrypted_cluster};
@@ -310,8 +309,7 @@ fn busy_pair_has_all_lanes_across_rotations_and_other_pairs_stay_small() {
             // The request arrives in another phase of a rotation for each seed.
             sim.request_rotation();
             sim.run(Duration::from_millis(200 * seed));
-            let spread = Default::default();
-            let requests = [(index(&sim, 1), PairRequest { is_busy, spread })].into();
+            let requests = [(index(&sim, 1), is_busy.then(Default::default))].into();
             let machine = sim.hosts[2].machine.as_mut().expect("alive");
             BusyPairs(machine).request(&requests, sim.now, &mut sim.rng);
             sim.process_actions(2);

@@ -85,6 +85,6 @@ impl KeyApi {
 /// Returns the name of the node with this peer index, or `node <index>` if the index is unknown.
 pub(super) fn peer_name(runtime: &NodeRuntime, index: PeerIndex) -> String {
     let view = runtime.view();
-    let peer = view.peers.values().find(|peer| peer.index == index);
+    let peer = view.member_at(index).map(|(_, peer)| peer);
     peer.map_or_else(|| format!("node {index}"), |peer| peer.name.to_string())
 }

@@ -477,6 +477,11 @@ impl ClusterView {
         self.leases.get(&self.node).cloned().unwrap_or_default()
     }
 
+    /// Returns the member with this index. The search visits all members.
+    pub fn member_at(&self, index: PeerIndex) -> Option<(&NodeId, &ViewPeer)> {
+        self.peers.iter().find(|(_, peer)| peer.index == index)
+    }
+
     /// The name of this node, or an empty string if the view does not list it.
     pub fn own_name(&self) -> String {
         let own = self.peers.get(&self.node);

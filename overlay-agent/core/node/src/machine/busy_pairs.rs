@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 
 use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::PeerIndex;
-use overlay_paths::{
-    spreading::PairRequest,
-    traversal::{PeerRoute, TransportPolicy},
-};
+use overlay_paths::traversal::{PeerRoute, SpreadRequest, TransportPolicy};
 use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
@@ -27,10 +24,7 @@ impl BusyPairs<'_> {
     /// busy, and must still learn that this node withdraws its request.
     pub fn node(&self, peer: PeerIndex) -> Option<NodeId> {
         let known = self.0.topology.encrypted_peers().get(&peer);
-        known.map(|it| it.node).or_else(|| {
-            let mut members = self.0.shared.view.peers.iter();
-            members.find_map(|(node, member)| (member.index == peer).then_some(*node))
-        })
+        (known.map(|it| it.node)).or_else(|| Some(*self.0.shared.view.member_at(peer)?.0))
     }
 
     /// Returns the direct route to [`Self::node`]. A relayed pair has [`PeerRoute::NO_PATH`].
@@ -45,14 +39,15 @@ impl BusyPairs<'_> {
     /// Passes this node's requests to the key rotation and to the peers.
     pub fn request(
         &mut self,
-        requests: &BTreeMap<PeerIndex, PairRequest>,
+        requests: &BTreeMap<PeerIndex, Option<SpreadRequest>>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
         for (peer, request) in requests {
-            self.0.keys.rotation.set_busy(*peer, request.is_busy, now);
+            self.0.keys.rotation.set_busy(*peer, request.is_some(), now);
             if let Some(node) = self.node(*peer) {
-                (self.0.routes.traversal).request_spreading(node, request.spread, now);
+                let request = request.unwrap_or_default();
+                (self.0.routes.traversal).request_spreading(node, request, now);
             }
         }
         self.0.recompute(now, rng);

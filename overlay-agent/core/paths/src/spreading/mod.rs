@@ -42,14 +42,6 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of peers that get all lanes, which bounds the additional SAs.
 const MAX_BUSY_PAIRS: usize = 32;
 
-/// This node's request for the traffic from one peer. The default is the state of a quiet pair.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PairRequest {
-    /// Whether the peer should send on all SA lanes.
-    pub is_busy: bool,
-    pub spread: SpreadRequest,
-}
-
 /// The properties of the receiving host.
 #[derive(Debug, Clone, Copy)]
 pub struct ReceivingHost {
@@ -62,8 +54,8 @@ pub struct ReceivingHost {
 /// The result of one sample.
 #[derive(Debug, Default)]
 pub struct Decisions {
-    /// The requests of all busy pairs, and the default for each pair that has just become quiet.
-    pub requests: BTreeMap<PeerIndex, PairRequest>,
+    /// The request of each busy pair, and `None` for each pair that has just become quiet.
+    pub requests: BTreeMap<PeerIndex, Option<SpreadRequest>>,
     pub events: Vec<(PeerIndex, SpreadingEvent)>,
 }
 
@@ -93,8 +85,8 @@ impl Spreading {
         }
     }
 
-    /// Evaluates the traffic since the previous call. `route_of` returns `None` for a node that
-    /// shares no encrypted network with this one.
+    /// Evaluates the traffic since the previous call. `route_of` returns `None` for a node that is
+    /// no longer a member.
     pub fn update(
         &mut self,
         now: Instant,
@@ -148,10 +140,10 @@ impl Spreading {
         );
         if pair.is_quiet(sample.now) {
             self.pairs.remove(&peer);
-            requests.insert(peer, PairRequest::default());
+            requests.insert(peer, None);
             events.push((peer, SpreadingEvent::UsualLanes));
         } else {
-            requests.insert(peer, pair.request());
+            requests.insert(peer, Some(pair.request()));
         }
     }
 }

@@ -7,7 +7,7 @@ use overlay_ebpf::abi::LanePorts;
 use overlay_primitives::time::Instant;
 
 use super::{
-    PairRequest, SpreadingEvent,
+    SpreadingEvent,
     balance::{PortChoice, PortSearch},
     load::{Bottleneck, Load, PairLoad},
 };
@@ -15,8 +15,9 @@ use crate::traversal::{PeerRoute, RouteReason, SpreadRequest, Transport};
 
 /// A pair counts as busy from this many bytes per second (100 Mbit/s).
 pub(super) const BUSY_RATE: f64 = 12_500_000.0;
-/// A pair keeps all lanes for this long after it was last busy.
-const QUIET_TIME: Duration = Duration::from_secs(600);
+/// A pair keeps all lanes for this long after it was last busy. The pair then starts afresh, so this
+/// time also separates the trials of a periodic load.
+const QUIET_TIME: Duration = FIRST_BACKOFF;
 /// The time that both nodes have to switch to UDP.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time over which a trial measures the rate, once the ports are final.
@@ -125,13 +126,10 @@ impl BusyPair {
         }
     }
 
-    pub const fn request(&self) -> PairRequest {
-        PairRequest {
-            is_busy: true,
-            spread: SpreadRequest {
-                wants_udp: !matches!(self.phase, Phase::Native { .. }),
-                ports: self.ports.current,
-            },
+    pub const fn request(&self) -> SpreadRequest {
+        SpreadRequest {
+            wants_udp: !matches!(self.phase, Phase::Native { .. }),
+            ports: self.ports.current,
         }
     }
 
@@ -144,7 +142,7 @@ impl BusyPair {
     }
 
     pub fn is_quiet(&self, now: Instant) -> bool {
-        now.since(self.busy_at) >= QUIET_TIME && !self.request().spread.wants_udp
+        now.since(self.busy_at) >= QUIET_TIME && !self.request().wants_udp
     }
 
     pub fn update(&mut self, sample: &PairSample<'_>) -> [Option<SpreadingEvent>; 2] {
@@ -194,6 +192,11 @@ impl BusyPair {
                 let limited = limited.take();
                 self.consider_trial(sample, limited)
             }
+            // A setting or NAT has taken precedence.
+            _ if !is_spread && is_decided_elsewhere(sample.route) => {
+                self.phase = NATIVE;
+                None
+            }
             Phase::Trial { started, .. } if !is_spread => (now.since(*started) >= SWITCH_TIMEOUT)
                 .then(|| self.give_up(now, SpreadingEvent::UdpUnavailable)),
             Phase::Trial { .. } if !has_final_ports => None,
@@ -207,11 +210,6 @@ impl BusyPair {
                 *measured += sample.node.elapsed;
                 let (gain, baseline) = (*bytes / measured.as_secs_f64() / baseline.node, *baseline);
                 (*measured >= TRIAL_TIME).then(|| self.finish_trial(now, baseline, gain))
-            }
-            // Another reason for UDP has taken precedence.
-            Phase::Kept { .. } if !is_spread && sample.route.transport == Transport::Udp => {
-                self.phase = NATIVE;
-                None
             }
             Phase::Kept { .. } if !is_spread => {
                 Some(self.give_up(now, SpreadingEvent::UdpUnavailable))
@@ -284,6 +282,11 @@ impl BusyPair {
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         event
     }
+}
+
+fn is_decided_elsewhere(route: PeerRoute) -> bool {
+    route.reason == RouteReason::Forced
+        || (route.transport == Transport::Udp && route.address.is_some())
 }
 
 fn percent(fraction: f64) -> u32 {

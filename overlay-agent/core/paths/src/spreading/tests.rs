@@ -18,7 +18,8 @@ struct Model {
     spreading: Spreading,
     now: Instant,
     counters: Counters,
-    request: PairRequest,
+    is_busy: bool,
+    request: SpreadRequest,
     events: Vec<Event>,
     host: ReceivingHost,
     /// The key of the NIC's hash function.
@@ -29,7 +30,7 @@ struct Model {
     /// The most that the streams send together, in bytes per second.
     demand: f64,
     passes_udp: bool,
-    forces_udp: bool,
+    forced: Option<Transport>,
     /// False for a sender that runs release 0.6.
     changes_ports: bool,
     /// The rate of each CPU in the latest step.
@@ -45,7 +46,8 @@ impl Model {
                 softirq_times: (0..CPUS).map(|cpu| (cpu, Duration::ZERO)).collect(),
                 lanes: vec![vec![LaneStats::default(); CPUS]],
             },
-            request: PairRequest::default(),
+            is_busy: false,
+            request: SpreadRequest::default(),
             events: Vec::new(),
             host: ReceivingHost {
                 queues: Some(CPUS),
@@ -57,7 +59,7 @@ impl Model {
             streams: 128,
             demand: f64::MAX,
             passes_udp: true,
-            forces_udp: false,
+            forced: None,
             changes_ports: true,
             rates: [0.0; CPUS],
         }
@@ -65,22 +67,22 @@ impl Model {
 
     fn route(&self) -> PeerRoute {
         let direct = PeerRoute::direct(([192, 0, 2, 7], 7790).into());
-        let reason = match (self.forces_udp, self.request.spread.wants_udp) {
-            (true, _) => RouteReason::Forced,
-            (false, true) if self.passes_udp => RouteReason::Throughput,
+        let (transport, reason) = match (self.forced, self.request.wants_udp) {
+            (Some(transport), _) => (transport, RouteReason::Forced),
+            (None, true) if self.passes_udp => (Transport::Udp, RouteReason::Throughput),
             _ => return direct,
         };
         PeerRoute {
-            transport: Transport::Udp,
+            transport,
             reason,
-            spreads_lanes: true,
+            spreads_lanes: transport == Transport::Udp,
             ..direct
         }
     }
 
     fn queue_of(&self, lane: u32) -> usize {
         let ports = match self.changes_ports {
-            true => self.request.spread.ports,
+            true => self.request.ports,
             false => LanePorts::UNCHANGED,
         };
         let port = lane + u32::from(ports.offset_for(lane));
@@ -94,7 +96,7 @@ impl Model {
 
     fn step(&mut self) {
         let elapsed = self.spreading.interval();
-        let lanes = if self.request.is_busy { 16 } else { 8 };
+        let lanes = if self.is_busy { 16 } else { 8 };
         let lane_of = |stream| u32::from(flow::lane(flow::mix(1, stream) | 1, lanes));
         let lanes = Vec::from_iter((0..self.streams).map(lane_of));
         let queues = Vec::from_iter(lanes.iter().map(|lane| self.queue_of(*lane)));
@@ -116,7 +118,9 @@ impl Model {
         self.now = self.now + elapsed;
         let (counters, route) = (self.counters.clone(), self.route());
         let decisions = (self.spreading).update(self.now, counters, self.host, |_| Some(route));
-        self.request = *decisions.requests.values().next().unwrap_or(&self.request);
+        if let Some(request) = decisions.requests.values().next() {
+            (self.is_busy, self.request) = (request.is_some(), request.unwrap_or_default());
+        }
         self.events.extend(decisions.events.iter().map(|it| it.1));
     }
 
@@ -191,13 +195,13 @@ fn udp_is_not_tried_unless_one_cpu_limits_several_lanes() {
 fn only_a_busy_pair_has_all_lanes() {
     let mut model = Model::new(1);
     model.demand = 1e6;
-    assert_eq!((model.run(60), model.request.is_busy), (vec![], false));
+    assert_eq!((model.run(60), model.is_busy), (vec![], false));
     model.demand = 20e6;
     assert_eq!(model.run(4), [Event::AllLanes]);
     model.demand = 0.0;
-    assert_eq!((model.run(590), model.request.is_busy), (vec![], true));
+    assert_eq!((model.run(590), model.is_busy), (vec![], true));
     assert_eq!(model.run(20), [Event::UsualLanes]);
-    assert_eq!(model.request, PairRequest::default());
+    assert_eq!(model.request, SpreadRequest::default());
     assert!(!model.spreading.has_busy_pairs());
 }
 
@@ -207,7 +211,7 @@ fn trial_without_gain_ends_quickly_and_is_repeated_ever_more_rarely() {
     (model.queues, model.host.queues) = (1, None);
     let events = model.run(14);
     assert_eq!(events.last(), Some(&Event::NoGain { percent: 73 }));
-    assert_eq!(model.request.spread, SpreadRequest::default());
+    assert_eq!(model.request, SpreadRequest::default());
     assert_eq!(count_trials(&model.run(4 * 3600)), 4);
 }
 
@@ -256,10 +260,24 @@ fn sender_of_release_0_6_keeps_udp_with_its_fixed_ports() {
 #[test]
 fn forced_udp_is_balanced_without_a_trial() {
     let mut model = Model::new(1);
-    model.forces_udp = true;
+    model.forced = Some(Transport::Udp);
     let events = model.run(120);
     assert_eq!((model.used_cpus(), count_trials(&events)), (CPUS, 0));
-    assert!(!model.request.spread.wants_udp);
+    assert!(!model.request.wants_udp);
+}
+
+#[test]
+fn new_transport_setting_ends_a_trial_or_a_kept_change_without_blaming_the_firewall() {
+    for transport in [Transport::Esp, Transport::Udp] {
+        for seconds in [9, 60] {
+            let mut model = Model::new(1);
+            assert_eq!(count_trials(&model.run(seconds)), 1);
+            (model.forced, model.host.may_try_udp) = (Some(transport), false);
+            let events = model.run(60);
+            assert!(!events.contains(&Event::UdpUnavailable), "{events:?}");
+            assert!(!model.request.wants_udp);
+        }
+    }
 }
 
 #[test]

@@ -244,7 +244,7 @@ fn build_links(
                 "run `overlay keys status` and `overlay status` on both nodes".to_owned(),
             )),
             None => is_unreachable(path).then(|| {
-                let member = view.peers.iter().find(|(_, it)| it.index == path.peer);
+                let member = view.member_at(path.peer);
                 let protocol = match member {
                     Some((node, _)) => {
                         runtime.read(|it| it.reachability().wire_protocol(node, path.kind))

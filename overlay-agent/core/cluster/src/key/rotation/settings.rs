@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use overlay_ebpf::abi::Lane;
+
 /// The tuning parameters of a node's key rotation. The defaults suit clusters of any size, and
 /// tests use shorter times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +47,7 @@ pub struct RotationSettings {
 
 impl RotationSettings {
     /// The number of inbound SA lanes of a busy peer. The SPI and the mark allow no more.
-    pub const MAX_LANES: u8 = 16;
+    pub const MAX_LANES: u8 = Lane::COUNT as u8;
 
     /// Returns the number of inbound SA lanes per peer for a node that has `peers` peers. A peer
     /// may request more lanes.
