@@ -31,11 +31,15 @@ pub(crate) struct SharedState {
 }
 
 impl SharedState {
-    /// Lets heartbeats replace most probes, if the releases of all members watch heartbeats.
-    pub fn update_heartbeat_support(&mut self) {
+    /// Lets heartbeats replace most probes, if the releases of all members watch heartbeats. `old` is
+    /// the member list at the previous call.
+    pub fn update_heartbeat_support(&mut self, old: &Members) {
         const FIRST_RELEASE: (u32, u32) = (0, 7);
-        let mut members = self.view.peers.values();
-        let all_watch = members.all(|it| it.contact.software.release() >= Some(FIRST_RELEASE));
+        let watches = |it: &ViewPeer| it.contact.software.release() >= Some(FIRST_RELEASE);
+        let all_watch = match self.gossip.membership().relies_on_heartbeats() {
+            true => (old.diff(&self.view.peers)).all(|it| it.new.is_none_or(watches)),
+            false => self.view.peers.values().all(watches),
+        };
         self.gossip.rely_on_heartbeats(all_watch);
     }
 

@@ -398,6 +398,10 @@ impl GossipMembership {
         self.pacing.is_enabled = is_enabled;
     }
 
+    pub const fn relies_on_heartbeats(&self) -> bool {
+        self.pacing.is_enabled
+    }
+
     /// Records a fresh, authentic heartbeat of `node`.
     pub fn handle_heartbeat(&mut self, now: Instant, node: NodeId) {
         if self.up.contains(&node) {

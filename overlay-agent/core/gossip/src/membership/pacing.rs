@@ -1,9 +1,9 @@
 //! Replaces most SWIM probes with heartbeats while nothing in the cluster changes.
 //!
-//! Every node sends heartbeats to the two members that follow it, so those two notice its failure
-//! without probing. A node is *quiet* while its heartbeats arrive and it has nothing to gossip. It
-//! then probes rarely. A missing heartbeat makes it probe that member at once, and SWIM decides
-//! as usual.
+//! Every node sends heartbeats to the next two members, its witnesses. The witnesses notice the
+//! node's failure without probing. A node is *quiet* while the heartbeats of other members arrive
+//! and the node has nothing to gossip. A quiet node probes rarely. If a heartbeat is missing, the
+//! witness probes that member at once, and SWIM decides as usual.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -22,7 +22,7 @@ impl NodeMachine {
     pub fn announce(&mut self, now: Instant, rng: &mut impl CryptoRng) -> Result<(), PublishError> {
         self.shared.publish_node(now)?;
         self.shared.gossip.finish_publishing(now);
-        self.shared.update_heartbeat_support();
+        self.shared.update_heartbeat_support(&self.members);
         self.sync_with_view(now, rng);
         Ok(())
     }

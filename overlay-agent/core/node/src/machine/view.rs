@@ -103,7 +103,7 @@ impl NodeMachine {
         let changed = old.diff(&self.members).map(|it| *it.key);
         self.remote.validation.request(changed);
         if !old.ptr_eq(&self.members) {
-            self.shared.update_heartbeat_support();
+            self.shared.update_heartbeat_support(&old);
         }
         let actions = self
             .shared
