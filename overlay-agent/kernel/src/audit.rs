@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::atomic::Ordering::Relaxed,
 };
 
 use overlay_dataplane::{desired::DataPlane, objects::MapEntries, reconcile::KernelSnapshot};
@@ -103,23 +102,12 @@ impl Host {
     }
 
     /// Returns whether the large BPF maps differ from `known`. It ignores the network policies.
-    ///
-    /// Reading a map visits all its empty buckets, which takes milliseconds. While the maps' memory
-    /// use shows that no entry was added, looking up the known entries is enough.
     pub fn large_maps_differ(&self, known: &MapEntries) -> Result<bool, HostError> {
         let Some(pinned) = self.pinned() else {
             return Ok(false);
         };
-        let maps = LargeMaps::new(pinned.maps(), &self.devices);
-        let memory_use = maps.memory_use();
-        if memory_use == Some(self.verified_map_memory.load(Relaxed)) && !maps.lack_any(known)? {
-            return Ok(false);
-        }
         let mut observed = known.clone();
-        maps.read_all(&mut observed)?;
-        let differs = observed != *known;
-        let verified = memory_use.filter(|_| !differs);
-        (self.verified_map_memory).store(verified.unwrap_or(0), Relaxed);
-        Ok(differs)
+        LargeMaps::new(pinned.maps(), &self.devices).read_all(&mut observed)?;
+        Ok(observed != *known)
     }
 }

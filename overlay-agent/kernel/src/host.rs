@@ -1,6 +1,6 @@
 //! [`Host`], the handle through which the reconciler reads and changes this host's kernel state.
 
-use std::{collections::BTreeMap, sync::atomic::AtomicU64, thread};
+use std::{collections::BTreeMap, thread};
 
 use overlay_dataplane::{
     cpu_steering::CpuSteering,
@@ -131,8 +131,6 @@ pub struct Host {
     pub(super) flow_lease: FlowLeaseState,
     /// `None` until the CPU load has been sampled for the first time.
     pub(super) cpu_steering: Option<CpuSteering>,
-    /// The memory use of the large maps when they last had exactly the known entries, or 0.
-    pub(super) verified_map_memory: AtomicU64,
     /// The VXLAN UDP port.
     pub(super) port: u16,
     /// The cached routing table scan, or `None` before the first scan.
@@ -181,7 +179,6 @@ impl Host {
             xdp_rejections: XdpRejections::default(),
             flow_lease: FlowLeaseState::default(),
             cpu_steering: None,
-            verified_map_memory: AtomicU64::new(0),
             port: settings.port,
             route_scan: None,
             route_file: RouteFile::default(),

@@ -1,14 +1,9 @@
 //! Translates between BPF map entries, which identify devices by ifindex, and the reconciler's
 //! entries, which identify devices by name.
 
-use std::{
-    collections::BTreeMap,
-    convert::identity,
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{collections::BTreeMap, convert::identity, sync::Arc, time::Duration};
 
-use aya::util::KernelVersion;
+use bytemuck::{CheckedBitPattern, NoUninit};
 use overlay_dataplane::objects::{
     Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
     RelayLinkEntry, StaleRevision, XFRM_DEVICE,
@@ -17,9 +12,10 @@ use overlay_ebpf::abi::{
     self, BackendKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, Ip,
     LocalPort, LocalPortKey, Location, Peer, PeerKey, QueuedDevices, RelayLink,
 };
+use overlay_primitives::shared_map::SharedMap;
 
 use super::{
-    bpf::{BpfError, Maps, monotonic_now},
+    bpf::{BpfError, Maps, Table, monotonic_now},
     host::{Host, HostError},
     links::{self, LinkDevice},
 };
@@ -87,10 +83,7 @@ impl<'a> LargeMaps<'a> {
         let peers = self.maps.peers.table();
         entries.peers = peers.read_reusing(&entries.peers, |it| self.peer(it))?;
         entries.vteps = self.maps.vteps.read_reusing(&entries.vteps, identity)?;
-        entries.udp_paths = match &self.maps.udp_paths {
-            Some(table) => table.read_reusing(&entries.udp_paths, identity)?,
-            None => Default::default(),
-        };
+        entries.udp_paths = read_optional(&self.maps.udp_paths, &entries.udp_paths, identity)?;
         Ok(())
     }
 
@@ -108,14 +101,10 @@ impl<'a> LargeMaps<'a> {
     pub(super) fn read_all(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
         self.read_peers(entries)?;
         let maps = self.maps;
-        entries.lane_ports = match &maps.lane_ports {
-            Some(table) => table.read_reusing(&entries.lane_ports, identity)?,
-            None => Default::default(),
-        };
-        entries.relay_links = match &maps.relay_links {
-            Some(table) => table.read_reusing(&entries.relay_links, |it| self.relay_link(it))?,
-            None => Default::default(),
-        };
+        entries.lane_ports = read_optional(&maps.lane_ports, &entries.lane_ports, identity)?;
+        entries.relay_links = read_optional(&maps.relay_links, &entries.relay_links, |it| {
+            self.relay_link(it)
+        })?;
         entries.endpoints =
             (maps.endpoints).read_reusing(&entries.endpoints, |it| self.endpoint(it))?;
         entries.addresses = maps.addresses.read_reusing(&entries.addresses, identity)?;
@@ -135,59 +124,7 @@ impl<'a> LargeMaps<'a> {
         Ok(())
     }
 
-    /// Returns the memory use of the maps that [`Self::read_all`] reads, if it reveals added entries.
-    pub(super) fn memory_use(&self) -> Option<u64> {
-        static FOLLOWS_ENTRIES: LazyLock<bool> = LazyLock::new(|| {
-            KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(6, 4, 0))
-        });
-        let maps = Some(self.maps).filter(|_| *FOLLOWS_ENTRIES)?;
-        let service_maps = maps.service_maps.as_ref()?;
-        let uses = [
-            maps.peers.table().memory_use(),
-            maps.vteps.memory_use(),
-            maps.udp_paths.as_ref()?.memory_use(),
-            maps.lane_ports.as_ref()?.memory_use(),
-            maps.relay_links.as_ref()?.memory_use(),
-            maps.endpoints.memory_use(),
-            maps.addresses.memory_use(),
-            maps.memberships.memory_use(),
-            maps.flood_lists.memory_use(),
-            maps.sas.memory_use(),
-            service_maps.services.memory_use(),
-            service_maps.backends.memory_use(),
-        ];
-        uses.into_iter().sum()
-    }
-
-    /// Applies [`Table::lacks_any`](super::bpf::Table::lacks_any) to each map that
-    /// [`Self::read_all`] reads.
-    pub(super) fn lack_any(&self, known: &MapEntries) -> Result<bool, BpfError> {
-        let maps = self.maps;
-        let (Some(udp_paths), Some(lane_ports), Some(relay_links), Some(service_maps)) = (
-            &maps.udp_paths,
-            &maps.lane_ports,
-            &maps.relay_links,
-            &maps.service_maps,
-        ) else {
-            return Ok(true);
-        };
-        Ok(
-            (maps.peers.table()).lacks_any(&known.peers, |it| self.peer(it))?
-                || maps.vteps.lacks_any(&known.vteps, identity)?
-                || udp_paths.lacks_any(&known.udp_paths, identity)?
-                || lane_ports.lacks_any(&known.lane_ports, identity)?
-                || relay_links.lacks_any(&known.relay_links, |it| self.relay_link(it))?
-                || (maps.endpoints).lacks_any(&known.endpoints, |it| self.endpoint(it))?
-                || maps.addresses.lacks_any(&known.addresses, identity)?
-                || maps.memberships.lacks_any(&known.memberships, identity)?
-                || (maps.flood_lists).lacks_any(&known.flood_lists, |it| self.target(it))?
-                || maps.sas.lacks_any(&known.sas, identity)?
-                || service_maps.services.lacks_any(&known.services, identity)?
-                || service_maps.backends.lacks_any(&known.backends, identity)?,
-        )
-    }
-
-    /// Applies [`Table::differs`](super::bpf::Table::differs) to each map.
+    /// Applies [`Table::differs`] to each map.
     pub(super) fn differ(&self, all: [&MapEntries; 3]) -> Result<bool, BpfError> {
         let maps = self.maps;
         let services_differ = match &maps.service_maps {
@@ -204,24 +141,11 @@ impl<'a> LargeMaps<'a> {
             Some(maps) => maps.differ(all.map(|it| &it.policy))?,
             None => false,
         };
-        let udp_paths_differ = match &maps.udp_paths {
-            Some(table) => table.differs(all.map(|it| &it.udp_paths), identity)?,
-            None => false,
-        };
-        let lane_ports_differ = match &maps.lane_ports {
-            Some(table) => table.differs(all.map(|it| &it.lane_ports), identity)?,
-            None => false,
-        };
-        let relay_links_differ = match &maps.relay_links {
-            Some(table) => {
-                table.differs(all.map(|it| &it.relay_links), |it| self.relay_link(it))?
-            }
-            None => false,
-        };
+        let relay_link = |it| self.relay_link(it);
         Ok(services_differ
-            || relay_links_differ
-            || udp_paths_differ
-            || lane_ports_differ
+            || optional_differs(&maps.relay_links, all.map(|it| &it.relay_links), relay_link)?
+            || optional_differs(&maps.udp_paths, all.map(|it| &it.udp_paths), identity)?
+            || optional_differs(&maps.lane_ports, all.map(|it| &it.lane_ports), identity)?
             || policies_differ
             || (maps.peers.table()).differs(all.map(|it| &it.peers), |it| self.peer(it))?
             || maps.vteps.differs(all.map(|it| &it.vteps), identity)?
@@ -281,6 +205,33 @@ impl<'a> LargeMaps<'a> {
             Location::Remote => EndpointEntry::Remote { peer },
         }
     }
+}
+
+/// Like [`Table::read_reusing`], for a map that the data plane of an earlier release lacks.
+fn read_optional<K, V, W, const KS: usize, const VS: usize>(
+    table: &Option<Table<K, V, KS, VS>>,
+    known: &SharedMap<K, W>,
+    convert: impl Fn(V) -> W,
+) -> Result<SharedMap<K, W>, BpfError>
+where
+    K: NoUninit + CheckedBitPattern + Ord,
+    V: NoUninit + CheckedBitPattern,
+    W: Clone + PartialEq,
+{
+    (table.as_ref()).map_or(Ok(SharedMap::new()), |it| it.read_reusing(known, convert))
+}
+
+/// Like [`Table::differs`], for a map that the data plane of an earlier release lacks.
+fn optional_differs<K, V, W: PartialEq, const KS: usize, const VS: usize>(
+    table: &Option<Table<K, V, KS, VS>>,
+    all: [&SharedMap<K, W>; 3],
+    convert: impl Fn(V) -> W,
+) -> Result<bool, BpfError>
+where
+    K: NoUninit + CheckedBitPattern + Ord,
+    V: NoUninit + CheckedBitPattern,
+{
+    (table.as_ref()).map_or(Ok(false), |it| it.differs(all, convert))
 }
 
 /// The ifindexes and MAC address of the overlay's own devices, as stored in the `config` map.

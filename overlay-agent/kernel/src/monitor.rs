@@ -33,7 +33,7 @@ const NEIGHBOUR_LEN: usize = 512;
 const RECEIVE_BUFFER_SIZE: libc::c_int = 1 << 20;
 
 /// The rtnetlink multicast groups to join (`RTNLGRP_*`, include/uapi/linux/rtnetlink.h).
-const ROUTE_GROUPS: [(u32, &str); 11] = [
+pub(super) const ROUTE_GROUPS: [(u32, &str); 11] = [
     (1, "LINK"),
     (3, "NEIGH"),
     (4, "TC"),

@@ -1,17 +1,9 @@
 //! Reads the current state of all kernel objects that the overlay manages.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use overlay_dataplane::{
-    audit::CheckScope,
-    objects::{Attachment, Objects},
-};
-use overlay_storage::shared_ports::SharedPorts;
+use overlay_dataplane::{audit::CheckScope, objects::Objects};
 
 use super::{
-    addresses, attachments,
-    bpf::SmallMaps,
-    endpoint_link, firewall,
+    addresses, attachments, endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
     links, map_entries, neighbours, policy_routing, return_paths, routing_rules, rule_upgrade,
     sysctl, unreachable, xfrm,
@@ -81,39 +73,9 @@ pub async fn observe(
     })
 }
 
-/// Kernel state that must be polled because it has no change notifications: sysctls, attached BPF
-/// programs, the small maps and the stored list of shared ports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PolledState {
-    /// The sysctls that the agent has changed, including those that no longer exist.
-    sysctl_names: Vec<String>,
-    sysctls: BTreeMap<String, String>,
-    attachments: BTreeSet<Attachment>,
-    maps: Option<SmallMaps>,
-    shared_ports: Vec<u16>,
-}
-
-/// Reads the polled state, for comparison with the previous poll. This is cheap enough to run
-/// several times per second. It yields every few milliseconds so that the caller can cancel it.
-///
-/// Only the agent's own steps change the list of sysctls, so a poll takes it from `previous`.
-pub async fn polled_state(
-    host: &Host,
-    previous: Option<&PolledState>,
-) -> Result<PolledState, HostError> {
-    let sysctl_names: Vec<String> = match previous {
-        Some(previous) => previous.sysctl_names.clone(),
-        None => host.original_sysctls.read()?.into_keys().collect(),
-    };
-    let pinned = host.programs.pinned();
-    Ok(PolledState {
-        sysctls: sysctl::observe(sysctl_names.iter().map(String::as_str))?,
-        sysctl_names,
-        attachments: match pinned {
-            Some(pinned) => pinned.observe_attachments_async().await?,
-            None => Default::default(),
-        },
-        maps: pinned.map(|it| it.maps().read_small()).transpose()?,
-        shared_ports: SharedPorts::new(&host.directories.state).read()?,
-    })
+/// Inspects both ends of all endpoint devices, and returns whether any differs from `known`.
+pub async fn endpoints_differ(host: &Host, known: &Objects) -> Result<bool, HostError> {
+    let devices = links::list(&host.rtnl).await?;
+    let found = endpoint_link::observe_with_scan(&devices, &mut Default::default()).await?;
+    Ok(!found.iter().eq(&known.endpoints))
 }

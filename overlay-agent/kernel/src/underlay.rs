@@ -162,6 +162,12 @@ pub async fn gather_within(
     Ok(underlay)
 }
 
+/// Samples the load of the CPUs, and returns whether that changes [`UnderlayState::steering`].
+pub fn has_steering_changed(host: &mut Host, desired: &DataPlane, known: &UnderlayState) -> bool {
+    let can_steer = cpu_steering::is_possible(desired.settings.xdp, known);
+    cpu_load::update_steering(host, can_steer) != known.steering
+}
+
 /// Computes [`UnderlayState::local_addresses`].
 async fn local_addresses(
     host: &Host,

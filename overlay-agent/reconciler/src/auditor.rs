@@ -83,13 +83,21 @@ impl Auditor {
         self.has_unverified_pass = true;
     }
 
-    /// Returns when [`Self::advance`] has work to do, or `None` while an audit is running.
-    pub fn due_at(&self, is_large: bool) -> Option<Instant> {
+    /// Returns when [`Self::advance`] has work to do, or `None` while an audit is running or no audit
+    /// is needed.
+    pub fn due_at(&self, reconciler: &Reconciler) -> Option<Instant> {
         match self.state {
-            AuditState::Idle => Some(self.start + self.scheduler.next(is_large).1),
+            AuditState::Idle => self.next(reconciler).map(|(_, due)| self.start + due),
             AuditState::Running(..) => None,
             AuditState::Finished(..) => Some(self.start),
         }
+    }
+
+    /// A small cluster only needs the counters of its SAs.
+    fn next(&self, reconciler: &Reconciler) -> Option<(Audit, Duration)> {
+        let is_large = reconciler.is_audited();
+        let has_sas = (reconciler.known_objects()).is_some_and(|it| !it.states.is_empty());
+        (is_large || has_sas).then(|| self.scheduler.next(is_large))
     }
 
     /// Waits until the running audit finishes. Cancel-safe.
@@ -105,7 +113,7 @@ impl Auditor {
     pub async fn advance(&mut self, reconciler: &mut Reconciler) -> Option<AuditOutcome> {
         match std::mem::replace(&mut self.state, AuditState::Idle) {
             AuditState::Idle => {
-                let (audit, due) = self.scheduler.next(reconciler.is_audited());
+                let (audit, due) = self.next(reconciler)?;
                 if due <= self.start.elapsed() {
                     self.scheduler.on_started(audit);
                     self.state = match self.spawn(audit, reconciler) {

@@ -2,6 +2,7 @@
 //! changes to the desired state incrementally, and runs full checks that report and repair drift
 //! caused by other software.
 
+mod polls;
 mod scoped;
 
 use std::{
@@ -47,7 +48,8 @@ use overlay_kernel::{
     host::{Host, HostError},
     links,
     netns::{Netns, NetnsId},
-    observe::{self, PolledState},
+    observe,
+    polled_state::{MapCopies, PolledState},
     underlay::{self, add_routes},
 };
 
@@ -283,6 +285,7 @@ pub struct Reconciler {
     /// The polled kernel state at the last check, with which later polls are compared to detect
     /// drift. `None` while another check is already due.
     polled: Option<PolledState>,
+    map_copies: MapCopies,
     problems: BTreeSet<Finding>,
     /// The most recently reported decision about steering ESP across CPUs.
     steering_decision: Option<SteeringDecision>,
@@ -312,6 +315,7 @@ impl Reconciler {
             has_checked: false,
             desired_changed: false,
             polled: None,
+            map_copies: MapCopies::default(),
             problems: BTreeSet::new(),
             steering_decision: None,
             missing_netns: BTreeSet::new(),
@@ -325,6 +329,7 @@ impl Reconciler {
     pub fn reopen(&mut self, host: Host, desired: DataPlane) -> Result<(), HostError> {
         // Drop the old `Host` first, because it holds the lock on the pin directory.
         drop(std::mem::replace(&mut self.host, host));
+        self.map_copies = MapCopies::default();
         self.host.take_over()?;
         self.namespaces = process_namespaces(&desired);
         self.replace_desired(desired);
@@ -519,6 +524,7 @@ impl Reconciler {
         }
         self.unrouted.clear();
         let polled = self.polled.take();
+        let map_copies = std::mem::take(&mut self.map_copies);
         self.consistent = false;
         let report =
             reconcile::apply_incremental(&mut self.host, &desired, known, &mut self.planner, stop)
@@ -526,6 +532,7 @@ impl Reconciler {
         self.consistent = report.failed.is_empty() && !report.interrupted;
         self.desired_changed = false;
         self.after_incremental(polled, &report);
+        self.keep_map_copies(map_copies, &report);
         self.emit_problem_changes(&report, emit);
         Ok(Some(report))
     }
@@ -594,6 +601,7 @@ impl Reconciler {
         emit: &mut dyn FnMut(DriftEvent),
     ) -> Result<ReconcileReport, ReconcileError<CheckError>> {
         self.polled = None;
+        let map_copies = std::mem::take(&mut self.map_copies);
         let mut superseded = std::pin::pin!(superseded);
         let mut superseded: Option<Pin<&mut (dyn Future<Output = ()> + '_)>> =
             Some(superseded.as_mut());
@@ -612,12 +620,10 @@ impl Reconciler {
                 self.moved.insert(device, pid);
             }
         }
-        let polled = InterruptibleKernel::unless_superseded(
-            &mut superseded,
-            observe::polled_state(&self.host, None),
-        )
-        .await
-        .map_err(ReconcileError::Kernel)?;
+        let read = async { PolledState::read(&self.host) };
+        let polled = InterruptibleKernel::unless_superseded(&mut superseded, read)
+            .await
+            .map_err(ReconcileError::Kernel)?;
         if !self.is_audited() {
             // No audit verifies the incremental results, so this check compiles everything.
             self.planner = Planner::default();
@@ -741,30 +747,13 @@ impl Reconciler {
         if report.done.is_empty() {
             self.polled = Some(polled);
         }
+        self.keep_map_copies(map_copies, &report);
         self.after_check(&report).await;
         self.consistent = report.failed.is_empty() && !report.interrupted;
         self.desired_changed = false;
         self.emit_problem_changes(&report, emit);
         self.has_checked = true;
         Ok(report)
-    }
-
-    /// Returns whether the kernel state that has no change notifications differs from that at the
-    /// last check.
-    pub async fn has_polled_drift(&self) -> bool {
-        let Some(known) = &self.polled else {
-            return false;
-        };
-        let differs = match observe::polled_state(&self.host, Some(known)).await {
-            Ok(now) => now != *known,
-            // Trigger a check, which then reports the error.
-            Err(_) => true,
-        };
-        let maps_differ = |known: &Objects| self.host.large_maps_differ(&known.maps);
-        let known = self.known_objects().filter(|_| !self.is_audited());
-        let differs = differs || known.is_some_and(|known| maps_differ(known).unwrap_or(true));
-        let unresolved = self.find_unresolved_endpoints().await;
-        differs || unresolved.is_ok_and(|(missing, _)| missing != self.missing_netns)
     }
 
     /// Finds the endpoints whose namespace reference does not resolve, and returns two sets of

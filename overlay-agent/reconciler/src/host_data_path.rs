@@ -64,6 +64,10 @@ pub struct HostDataPath {
     next_poll: Instant,
     /// When a pass or a check last executed a step.
     changed_at: Instant,
+    /// When a check last completed.
+    checked_at: Instant,
+    /// When an inspection last started.
+    inspected_at: Instant,
     was_poll_cancelled: bool,
     saver: DesiredSaver,
     applied_policies: AppliedPolicies,
@@ -117,6 +121,8 @@ impl HostDataPath {
             auditor: Auditor::new(now),
             next_poll: now,
             changed_at: now,
+            checked_at: now,
+            inspected_at: now,
             was_poll_cancelled: false,
             memory: MemoryRelease::new(now),
             may_have_stale_objects: true,
@@ -571,6 +577,7 @@ impl HostDataPath {
         match result {
             Ok(report) => {
                 (self.priority).on_check_finished(self.start.elapsed(), started.elapsed());
+                self.checked_at = Instant::now();
                 self.note_steps(&report);
                 self.disable_probes_on_failure(&report);
                 if !report.done.is_empty() {

@@ -23,12 +23,11 @@ pub(super) async fn run(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pi
     };
     let mut outcomes = task.machine.outcomes();
     let has_sas = |it: &Arc<ApplyOutcome>| !it.installed_sas.is_empty();
+    let mut total = task.decrypted_bytes();
     while outcomes.wait_for(has_sas).await.is_ok() {
-        let before = task.decrypted_bytes();
         sleep(until_tick(IDLE_INTERVAL)).await;
-        let bytes = task.decrypted_bytes().saturating_sub(before);
-        if Spreading::is_worth_sampling(bytes, IDLE_INTERVAL) {
-            task.sample_until_quiet().await;
+        if Spreading::is_worth_sampling(task.bytes_since(&mut total), IDLE_INTERVAL) {
+            task.sample_until_quiet(&mut total).await;
         }
     }
 }
@@ -45,7 +44,13 @@ impl SpreadingTask {
         bpf::decrypted_bytes(&self.pins).unwrap_or(0)
     }
 
-    async fn sample_until_quiet(&self) {
+    /// Returns the bytes that the node has decrypted beyond `total`, and updates `total`.
+    fn bytes_since(&self, total: &mut u64) -> u64 {
+        let before = std::mem::replace(total, self.decrypted_bytes());
+        total.saturating_sub(before)
+    }
+
+    async fn sample_until_quiet(&self, total: &mut u64) {
         let mut spreading = Spreading::default();
         loop {
             let (pins, outcome) = (self.pins.clone(), self.machine.outcome());
@@ -56,9 +61,9 @@ impl SpreadingTask {
                 }
                 Err(_) => return,
             }
-            let (before, interval) = (self.decrypted_bytes(), spreading.interval());
+            let interval = spreading.interval();
             sleep(interval).await;
-            let bytes = self.decrypted_bytes().saturating_sub(before);
+            let bytes = self.bytes_since(total);
             if !spreading.has_busy_pairs() && !Spreading::is_worth_sampling(bytes, interval) {
                 return;
             }

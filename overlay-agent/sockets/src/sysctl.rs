@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     fs, io,
+    os::unix::fs::FileExt as _,
     path::{Component, Path, PathBuf},
 };
 
@@ -64,6 +65,44 @@ fn read_value(path: &Path) -> io::Result<String> {
         len if len < start.len() => Ok(String::from_utf8_lossy(&start[..len]).into_owned()),
         _ => fs::read_to_string(path),
     }
+}
+
+/// An open sysctl, with the start of the value that it had when it was opened.
+#[derive(Debug)]
+pub struct WatchedSysctl {
+    file: fs::File,
+    value: [u8; WATCHED_LEN],
+}
+
+/// The sysctls that the agent changes hold one number.
+const WATCHED_LEN: usize = 32;
+
+impl WatchedSysctl {
+    /// Returns `None` if the sysctl does not exist.
+    pub fn open(name: &str) -> Result<Option<Self>, SysctlError> {
+        let open = |path| {
+            let file = fs::File::open(path)?;
+            read_start(&file).map(|value| Self { file, value })
+        };
+        match open(path(name)?) {
+            Ok(watched) => Ok(Some(watched)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(SysctlError::Read {
+                name: name.to_owned(),
+                error,
+            }),
+        }
+    }
+
+    /// Returns whether the sysctl has another value, or no longer exists. Takes one system call.
+    pub fn has_changed(&self) -> bool {
+        !read_start(&self.file).is_ok_and(|value| value == self.value)
+    }
+}
+
+fn read_start(file: &fs::File) -> io::Result<[u8; WATCHED_LEN]> {
+    let mut start = [0; WATCHED_LEN];
+    file.read_at(&mut start, 0).map(|_| start)
 }
 
 /// Sets a sysctl. Skips the write if the sysctl already has this value.
@@ -135,6 +174,14 @@ mod tests {
         for name in ["", "/etc/passwd", "net/../../etc/passwd", "../sys"] {
             assert!(matches!(read(name), Err(SysctlError::Name(_))), "{name:?}");
         }
+    }
+
+    #[test]
+    fn watched_sysctl_reports_only_a_new_value() {
+        let watch = |name| WatchedSysctl::open(name).unwrap();
+        assert!(!watch("kernel/ostype").unwrap().has_changed());
+        assert!(watch("kernel/random/uuid").unwrap().has_changed());
+        assert!(watch("net/ipv4/conf/no-such-device/forwarding").is_none());
     }
 
     #[test]

@@ -44,6 +44,12 @@ impl DropCounters {
     }
 }
 
+/// Returns the drops of the data plane pinned at `root`. Unlike [`super::PinnedBpf::drops`], this
+/// opens only one map.
+pub fn drops(root: &Path) -> Result<BTreeMap<(DropReason, Direction), PacketCount>, BpfError> {
+    DropCounters::open(&PinRoot::new(root))?.read()
+}
+
 /// Returns the frames and bytes exchanged with each peer of the data plane pinned at `root`. Unlike
 /// [`super::PinnedBpf::peer_stats`], this opens only one map.
 pub fn peer_stats(root: &Path) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {

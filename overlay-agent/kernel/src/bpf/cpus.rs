@@ -1,7 +1,7 @@
 //! The maps for steering ESP across CPUs. `processors` is the CPU map to which XDP redirects ESP
 //! packets, and `decrypted` counts the decrypted packets per CPU.
 
-use std::fmt;
+use std::{fmt, path::Path};
 
 use aya::maps::{CpuMap, Map, MapData, PerCpuArray, xdp::XdpMapError};
 use overlay_ebpf::abi::{PacketCount, map};
@@ -79,4 +79,10 @@ impl CpuMaps {
             .map(|count| from_array(map::DECRYPTED, "value", &[], count))
             .collect()
     }
+}
+
+/// Returns the bytes that all CPUs have decrypted since the data plane at `root` was loaded.
+pub fn decrypted_bytes(root: &Path) -> Result<u64, BpfError> {
+    let counts = CpuMaps::open(&PinRoot::new(root))?.decrypted_per_cpu()?;
+    Ok(counts.iter().map(|it| it.bytes).sum())
 }

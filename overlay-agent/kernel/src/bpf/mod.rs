@@ -29,11 +29,13 @@ mod hook;
 mod in_place;
 mod instruction;
 mod lane_stats;
+mod link_watch;
 mod loader;
 mod lock;
 #[cfg(feature = "aya-log")]
 mod logs;
 mod map_spec;
+mod map_watch;
 mod maps;
 mod netlink;
 mod pin_root;
@@ -67,12 +69,15 @@ pub use self::{
     clear::clear,
     connection_usage::{OpenConnections, may_have_many_connections, prune_client_usage},
     counted_flows::CountedFlows,
-    counters::{peer_stats, stats_of_peers},
+    counters::{drops, peer_stats, stats_of_peers},
+    cpus::decrypted_bytes,
     error::{BpfError, ForeignProgram},
     events::{DropEvents, RingBufReader, enable_capture, monotonic_now},
     grace::start_grace_period,
-    lane_stats::{decrypted_bytes, lane_stats},
+    lane_stats::lane_stats,
+    link_watch::WatchedLink,
     loader::{Loader, PreloadedPrograms},
+    map_watch::WatchedMap,
     maps::{ConfigMap, Maps, ObservedMaps, PeerMap, SmallMaps, peer_underlay_ifindexes},
     netlink::NetlinkError,
     pinned::PinnedBpf,

@@ -54,55 +54,6 @@ pub(super) struct PinnedLink {
     pub(super) info: LinkInfo,
 }
 
-/// An incremental scan of the attached programs, which can pause between links.
-struct AttachmentScan {
-    netlink: Netlink,
-    names: BTreeMap<u32, String>,
-    links: std::vec::IntoIter<PathBuf>,
-    found: BTreeSet<Attachment>,
-}
-
-impl AttachmentScan {
-    fn insert(&mut self, program: Program, ifindex: u32) {
-        if let Some(name) = self.names.get(&ifindex) {
-            self.found.insert(Attachment {
-                program,
-                device: name.clone(),
-            });
-        }
-    }
-
-    /// Examines up to `limit` more links. Returns whether any links remain.
-    fn scan_links(&mut self, pinned: &PinnedBpf, limit: usize) -> Result<bool, BpfError> {
-        let paths: Vec<PathBuf> = self.links.by_ref().take(limit).collect();
-        for path in paths {
-            let Some(link) = open_link_at(path)? else {
-                continue;
-            };
-            let Some(program) = hook::tc_program(link.program) else {
-                continue;
-            };
-            if Some(link.info.program) == pinned.program_id(link.program)
-                && self.names.contains_key(&link.info.ifindex)
-                && is_in_chain(&link)?
-            {
-                self.insert(program, link.info.ifindex);
-            }
-        }
-        Ok(self.links.len() > 0)
-    }
-
-    /// Adds the clsact filters, which have no links, and returns all attachments found.
-    fn finish(mut self, pinned: &PinnedBpf) -> Result<BTreeSet<Attachment>, BpfError> {
-        for attached in clsact::list(&mut self.netlink)? {
-            if Some(attached.filter.program) == pinned.program_id(hook::name(attached.program)) {
-                self.insert(attached.program, attached.ifindex);
-            }
-        }
-        Ok(self.found)
-    }
-}
-
 impl PinnedBpf {
     /// Opens the data plane pinned at `root` without modifying it. Returns `None` if there is no
     /// data plane, or if a process is still loading it.
@@ -196,36 +147,12 @@ impl PinnedBpf {
     /// Returns the programs attached to devices of the current network namespace. Outdated versions
     /// of a program are not included.
     pub fn observe_attachments(&self) -> Result<BTreeSet<Attachment>, BpfError> {
-        let mut scan = self.start_scan()?;
-        while scan.scan_links(self, usize::MAX)? {}
-        scan.finish(self)
-    }
-
-    /// Like [`Self::observe_attachments`], but yields to other tasks every few milliseconds.
-    pub async fn observe_attachments_async(&self) -> Result<BTreeSet<Attachment>, BpfError> {
-        /// Examining one link takes about three system calls.
-        const LINKS_PER_YIELD: usize = 64;
-        let mut scan = self.start_scan()?;
-        while scan.scan_links(self, LINKS_PER_YIELD)? {
-            tokio::task::yield_now().await;
-        }
-        scan.finish(self)
-    }
-
-    fn start_scan(&self) -> Result<AttachmentScan, BpfError> {
         let mut netlink = self.netlink()?;
         let devices = netlink
             .devices()
             .map_err(BpfError::netlink("list the network devices"))?;
-        let mut scan = AttachmentScan {
-            netlink,
-            names: devices
-                .iter()
-                .map(|device| (device.ifindex, device.name.clone()))
-                .collect(),
-            links: pin_root::list_dir(&self.pins.links_dir())?.into_iter(),
-            found: BTreeSet::new(),
-        };
+        let names = BTreeMap::from_iter(devices.iter().map(|it| (it.ifindex, &it.name)));
+        let mut found = Vec::new();
         let xdp = self.id(program::UNDERLAY_RX_XDP)?;
         for device in &devices {
             for (mode, _) in device.xdp.iter().filter(|(_, id)| *id == xdp) {
@@ -233,10 +160,29 @@ impl PinnedBpf {
                     XdpMode::Native => Program::UnderlayRxXdpNative,
                     XdpMode::Generic => Program::UnderlayRxXdpGeneric,
                 };
-                scan.insert(program, device.ifindex);
+                found.push((program, device.ifindex));
             }
         }
-        Ok(scan)
+        for link in self.links()? {
+            if let Some(program) = hook::tc_program(link.program)
+                && Some(link.info.program) == self.program_id(link.program)
+                && names.contains_key(&link.info.ifindex)
+                && is_in_chain(&link)?
+            {
+                found.push((program, link.info.ifindex));
+            }
+        }
+        // The clsact filters have no links.
+        for attached in clsact::list(&mut netlink)? {
+            if Some(attached.filter.program) == self.program_id(hook::name(attached.program)) {
+                found.push((attached.program, attached.ifindex));
+            }
+        }
+        let attachment = |(program, ifindex)| {
+            let device = names.get(&ifindex)?.to_string();
+            Some(Attachment { program, device })
+        };
+        Ok(found.into_iter().filter_map(attachment).collect())
     }
 
     /// Returns other software's programs that run **before** the attachment's program in the same

@@ -9,15 +9,15 @@ use std::{
     ffi::{CStr, CString},
     io,
     os::{
-        fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd},
+        fd::{AsFd as _, AsRawFd, BorrowedFd, FromRawFd as _, OwnedFd, RawFd},
         unix::ffi::OsStrExt as _,
     },
     path::Path,
 };
 
 use aya_obj::generated::{
-    BPF_F_BEFORE, XDP_FLAGS_DRV_MODE, XDP_FLAGS_SKB_MODE, bpf_attach_type, bpf_cmd, bpf_link_type,
-    bpf_map_type, bpf_prog_type,
+    BPF_F_BEFORE, BPF_F_NO_PREALLOC, XDP_FLAGS_DRV_MODE, XDP_FLAGS_SKB_MODE, bpf_attach_type,
+    bpf_cmd, bpf_link_type, bpf_map_type, bpf_prog_type,
 };
 use bytemuck::{Pod, Zeroable};
 
@@ -347,6 +347,98 @@ struct MapInfo {
     id: u32,
     key_size: u32,
     value_size: u32,
+    max_entries: u32,
+    flags: u32,
+}
+
+/// An array, or a hash map or trie that allocates its entries on demand. Its entries are plain bytes.
+#[derive(Debug)]
+pub(super) struct RawMap {
+    fd: OwnedFd,
+    is_array: bool,
+    capacity: usize,
+    key_len: usize,
+    value_len: usize,
+}
+
+impl RawMap {
+    /// Fails for any other kind of map.
+    pub(super) fn new(fd: OwnedFd) -> io::Result<Self> {
+        let mut info = MapInfo::zeroed();
+        object_info(fd.as_fd(), &mut info)?;
+        let is = |kind: bpf_map_type| info.kind == kind as u32;
+        let is_array = is(bpf_map_type::BPF_MAP_TYPE_ARRAY);
+        let is_sparse = info.flags & BPF_F_NO_PREALLOC != 0
+            && (is(bpf_map_type::BPF_MAP_TYPE_HASH) || is(bpf_map_type::BPF_MAP_TYPE_LPM_TRIE));
+        if !is_array && !is_sparse {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        Ok(Self {
+            fd,
+            is_array,
+            capacity: info.max_entries as usize,
+            key_len: info.key_size as usize,
+            value_len: info.value_size as usize,
+        })
+    }
+
+    pub(super) const fn is_array(&self) -> bool {
+        self.is_array
+    }
+
+    /// Returns each key, followed by its value. May fail if the map changes meanwhile.
+    pub(super) fn entries(&self) -> io::Result<Vec<u8>> {
+        let (mut entries, mut previous) = (Vec::new(), None);
+        for _ in 0..=self.capacity {
+            let (mut key, mut value) = (vec![0; self.key_len], vec![0; self.value_len]);
+            match self.next_key(previous.as_deref(), &mut key) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
+                result => result.and_then(|()| self.look_up(&key, &mut value))?,
+            }
+            entries.extend(key.iter().chain(&value));
+            previous = Some(key);
+        }
+        Err(io::ErrorKind::Interrupted.into())
+    }
+
+    /// Returns whether each key in a result of [`Self::entries`] still has its value.
+    pub(super) fn has_entries(&self, entries: &[u8]) -> bool {
+        let mut found = vec![0; self.value_len.min(entries.len())];
+        (entries.chunks_exact(self.key_len + self.value_len)).all(|entry| {
+            let (key, value) = entry.split_at(self.key_len);
+            self.look_up(key, &mut found).is_ok() && found == value
+        })
+    }
+
+    fn look_up(&self, key: &[u8], value: &mut [u8]) -> io::Result<()> {
+        assert!((key.len(), value.len()) == (self.key_len, self.value_len));
+        let mut attr = MapElement {
+            map_fd: fd_number(self.fd.as_fd()),
+            key: key.as_ptr() as u64,
+            value: value.as_mut_ptr() as u64,
+            ..MapElement::zeroed()
+        };
+        // SAFETY: the buffers have the map's sizes, and the map has one value for each key.
+        unsafe { bpf(bpf_cmd::BPF_MAP_LOOKUP_ELEM, &mut attr) }.map(drop)
+    }
+
+    fn next_key(&self, previous: Option<&[u8]>, next: &mut [u8]) -> io::Result<()> {
+        assert!(next.len() == self.key_len && previous.is_none_or(|it| it.len() == self.key_len));
+        let mut attr = MapElement {
+            map_fd: fd_number(self.fd.as_fd()),
+            key: previous.map_or(0, |it| it.as_ptr() as u64),
+            value: next.as_mut_ptr() as u64,
+            ..MapElement::zeroed()
+        };
+        // SAFETY: both buffers have the map's key size.
+        unsafe { bpf(bpf_cmd::BPF_MAP_GET_NEXT_KEY, &mut attr) }.map(drop)
+    }
+}
+
+impl AsRawFd for RawMap {
+    fn as_raw_fd(&self) -> RawFd {
+        self.fd.as_raw_fd()
+    }
 }
 
 /// Reads an entry of an array map; `value` must have the map's value size.

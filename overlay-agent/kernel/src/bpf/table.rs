@@ -11,10 +11,9 @@
 use std::{
     collections::BTreeMap,
     fmt::Write as _,
-    fs::File,
-    io::{self, Read as _},
+    io,
     marker::PhantomData,
-    os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
 };
 
 use aya::maps::{HashMap, Map, MapData, MapError};
@@ -215,31 +214,6 @@ where
             }
         }
         Ok(false)
-    }
-
-    /// Returns whether an entry of `known` is missing or has another value. Unlike a full read, this
-    /// takes no time for the map's empty buckets.
-    pub fn lacks_any<W: PartialEq>(
-        &self,
-        known: &SharedMap<K, W>,
-        convert: impl Fn(V) -> W,
-    ) -> Result<bool, BpfError> {
-        for (key, value) in known {
-            if self.get(key)?.map(&convert).as_ref() != Some(value) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    /// Returns the map's memory use in bytes. From Linux 6.4 on, it follows the number of entries.
-    pub fn memory_use(&self) -> Option<u64> {
-        let mut info = [0; 512];
-        let path = format!("/proc/self/fdinfo/{}", self.fd().as_raw_fd());
-        let len = File::open(path).ok()?.read(&mut info).ok()?;
-        let mut lines = str::from_utf8(&info[..len]).ok()?.lines();
-        let bytes = lines.find_map(|line| line.strip_prefix("memlock:"))?;
-        bytes.trim().parse().ok()
     }
 
     /// Reads all entries in the kernel's order. `expected` is the likely number of entries.

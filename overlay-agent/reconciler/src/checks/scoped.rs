@@ -8,7 +8,7 @@ use overlay_dataplane::{
     desired::DataPlane,
     reconcile::{FailureCause, KernelSnapshot, Planner, ReconcileReport},
 };
-use overlay_kernel::{host::Host, observe::PolledState};
+use overlay_kernel::{host::Host, polled_state::PolledState};
 
 use super::{Reconciler, without_endpoints};
 

@@ -6,7 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_dataplane::{audit::Audit, check_priority::Priority};
+use overlay_dataplane::{
+    audit::{Audit, FLOW_LEASE_RENEWAL_INTERVAL},
+    check_priority::Priority,
+    drift::{CheckOutcome, CheckScheduler},
+};
 use overlay_kernel::monitor::ChangeSource;
 use overlay_program::memory;
 
@@ -24,10 +28,12 @@ const MIN_SCAN_BATCH: usize = 8;
 /// [`MAX_THRIFTY_POLL_DELAY`].
 const THRIFTY_POLL_FACTOR: u32 = 500;
 const MAX_THRIFTY_POLL_DELAY: Duration = Duration::from_millis(800);
-/// The pause after a poll, once the kernel's state has not changed for [`SETTLING_TIME`]. The median
-/// time to a repair stays below one second.
-const IDLE_POLL_DELAY: Duration = Duration::from_millis(1500);
+/// A node has settled once the kernel's state has not changed for this long. The pause after a poll
+/// is then [`MAX_THRIFTY_POLL_DELAY`], and inspections replace most periodic checks.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
+/// An inspection starts with the last poll before the periodic check that it replaces.
+const INSPECTION_INTERVAL: Duration =
+    CheckScheduler::CHECK_INTERVAL.saturating_sub(Duration::from_secs(1));
 /// Minimum delay between processing a data plane and returning the freed heap memory to the OS.
 /// Further work does not extend the delay.
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
@@ -101,7 +107,8 @@ impl HostDataPath {
     pub(super) async fn wait_until_due(&mut self) {
         loop {
             let always = self.check_at().min(self.poll_at()).min(self.memory.due_at);
-            let others = [self.saver.due_at(), self.auditor.due_at(self.is_audited())];
+            let audit = (self.reconciler.as_ref()).and_then(|it| self.auditor.due_at(it));
+            let others = [self.saver.due_at(), audit];
             let due = others.into_iter().flatten().fold(always, Instant::min);
             // Test the time first, so that a flood of notifications cannot delay the work.
             if self.has_new_mtus || due <= Instant::now() {
@@ -177,6 +184,7 @@ impl HostDataPath {
         if self.check_at() > now {
             if self.poll_at() <= now {
                 self.poll(changes).await;
+                self.inspect(changes).await;
             }
             return None;
         }
@@ -192,7 +200,7 @@ impl HostDataPath {
 
     /// Polls the kernel state that has no notifications. A change cancels a poll only once.
     async fn poll(&mut self, changes: &PendingChanges) {
-        let Some(reconciler) = &self.reconciler else {
+        let Some(reconciler) = &mut self.reconciler else {
             return;
         };
         let started = Instant::now();
@@ -215,9 +223,33 @@ impl HostDataPath {
             delay = delay.max(thrifty.min(MAX_THRIFTY_POLL_DELAY));
         }
         if self.has_settled() && !has_drift {
-            delay = delay.max(IDLE_POLL_DELAY);
+            delay = delay.max(MAX_THRIFTY_POLL_DELAY);
         }
         self.next_poll = Instant::now() + delay;
+    }
+
+    /// Postpones the periodic check of a settled node if an inspection finds no change. The checks of
+    /// a large cluster already inspect only a few containers.
+    async fn inspect(&mut self, changes: &PendingChanges) {
+        // The checks of a small cluster renew the flow lease.
+        let next_check_age = self.checked_at.elapsed() + CheckScheduler::CHECK_INTERVAL;
+        let is_due = self.inspected_at.max(self.checked_at).elapsed() >= INSPECTION_INTERVAL
+            && next_check_age < FLOW_LEASE_RENEWAL_INTERVAL
+            && self.has_settled()
+            && !self.is_audited();
+        let Some(reconciler) = self.reconciler.as_mut().filter(|_| is_due) else {
+            return;
+        };
+        self.inspected_at = Instant::now();
+        let is_undisturbed = tokio::select! {
+            biased;
+            () = changes.superseded() => false,
+            is_undisturbed = reconciler.is_undisturbed() => is_undisturbed,
+        };
+        if is_undisturbed {
+            let now = self.start.elapsed();
+            (self.scheduler).on_check_finished(now, Duration::ZERO, CheckOutcome::Complete);
+        }
     }
 
     /// Runs a check. Returns `None` if new desired state has interrupted it.

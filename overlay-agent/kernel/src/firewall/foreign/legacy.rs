@@ -28,8 +28,6 @@ use crate::firewall::FirewallError;
 
 /// The kernel sends no notifications for legacy iptables, so the table sizes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
-/// The interval while the host has no legacy table.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(1500);
 /// How long iptables waits for its lock, in seconds.
 const LOCK_TIMEOUT: &str = "20";
 const LIMITS: Limits = Limits {
@@ -110,12 +108,12 @@ impl Backend for LegacyIptables {
     }
 
     async fn changed(&mut self) {
+        if self.listings.is_empty() {
+            // The reconciler's polls notice the first table.
+            return std::future::pending().await;
+        }
         loop {
-            let interval = match self.listings.is_empty() {
-                true => IDLE_POLL_INTERVAL,
-                false => POLL_INTERVAL,
-            };
-            tokio::time::sleep(interval).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if self.poll(&chains().unwrap_or_default()) {
                 return;
             }

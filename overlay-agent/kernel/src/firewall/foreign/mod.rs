@@ -11,6 +11,7 @@
 
 mod base_chains;
 mod legacy;
+mod legacy_names;
 mod legacy_size;
 mod nftables;
 pub(super) mod port_drops;
@@ -24,10 +25,12 @@ use overlay_dataplane::{
     firewall::egress::EgressPath,
     objects::{ChainFamily, ForeignChain},
 };
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::{
     legacy::LegacyIptables,
+    legacy_names::TableNames,
     nftables::ForeignNftables,
     worker::{Wait, Worker},
 };
@@ -40,6 +43,7 @@ use super::FirewallError;
 pub(crate) struct ForeignFirewalls {
     nftables: Worker,
     legacy: Worker,
+    legacy_names: Mutex<TableNames>,
     changed: Arc<Notify>,
     wait: Wait,
 }
@@ -50,6 +54,7 @@ impl Default for ForeignFirewalls {
         Self {
             nftables: Worker::new::<ForeignNftables>("nftables", changed.clone()),
             legacy: Worker::new::<LegacyIptables>("iptables", changed.clone()),
+            legacy_names: Mutex::default(),
             changed,
             wait: Wait::UntilDone,
         }
@@ -66,6 +71,13 @@ impl ForeignFirewalls {
     /// tables. Cancel-safe.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
+    }
+
+    /// Makes the worker read the legacy tables if one has appeared or disappeared.
+    pub(crate) fn poll_legacy_tables(&self) {
+        if self.legacy_names.lock().have_changed() {
+            self.legacy.read_again();
+        }
     }
 
     /// Selects the paths for [`ForeignState::egress_drops`].

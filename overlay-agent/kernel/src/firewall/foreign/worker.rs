@@ -88,6 +88,10 @@ impl Worker {
         }
     }
 
+    pub(super) fn read_again(&self) {
+        self.request(|_| {});
+    }
+
     pub(super) async fn state(&self, wait: Wait) -> Result<ForeignState, FirewallError> {
         let mut report = self.reports()?.borrow().clone();
         if wait == Wait::UntilDone || report.state.is_none() {
