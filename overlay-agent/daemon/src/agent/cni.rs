@@ -19,9 +19,9 @@ use overlay_runtime::{NodeRuntime, api_errors as errors};
 use super::{
     current_node::{CurrentNode, HostState},
     endpoints::EndpointApi,
-    gateways::RETRY_INTERVAL,
     host_ports,
     lookup::{self, network_name},
+    node_changes::RETRY_INTERVAL,
     resolvers::Resolvers,
 };
 use crate::integration::Integrations;

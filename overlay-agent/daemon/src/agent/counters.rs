@@ -10,7 +10,7 @@ use overlay_api::status::{Drop, Layer, Problem, Severity};
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerKey, PeerStats};
 use overlay_gossip::engine::GossipCounters;
 use overlay_kernel::{
-    bpf::{BpfError, PinnedBpf},
+    bpf::{self, BpfError, PinnedBpf},
     drops,
 };
 use overlay_primitives::diagnostic::ProblemCode;
@@ -85,7 +85,11 @@ impl CounterReader {
         let pins = self.pins.clone();
         let read = spawn_blocking(move || -> Result<_, BpfError> {
             let mut counters = ProgramCounters::default();
-            if let Some(pinned) = PinnedBpf::open(&pins)? {
+            if detail == Detail::Drops
+                && let Ok(drops) = bpf::drops(&pins)
+            {
+                counters.drops = drops;
+            } else if let Some(pinned) = PinnedBpf::open(&pins)? {
                 counters.drops = pinned.drops()?;
                 if detail == Detail::Traffic {
                     counters.peers = pinned.peer_stats()?;

@@ -6,11 +6,10 @@ use overlay_api::ApiError;
 use overlay_cluster::replicated::command::Command;
 use overlay_endpoint::owned;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_program::ticks::until_tick;
 use overlay_runtime::NodeRuntime;
 use tokio::sync::Mutex;
 
-use super::gateways::{POLL_INTERVAL, RETRY_INTERVAL};
+use super::node_changes::NodeChanges;
 
 /// Requests the managers' permission (a grant) for each subnet that is routed to an endpoint of
 /// this node, and releases this node's other grants. The caller must hold [`SubnetGrants::grant_lock`].
@@ -46,15 +45,12 @@ impl SubnetGrants {
     pub(super) fn spawn_grant_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (grants, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
+            let mut changes = NodeChanges::new(&node);
             loop {
                 let guard = grants.grant_lock.lock().await;
                 let failed = sync_subnet_grants(&node).await.err();
                 drop(guard);
-                let pause = if failed.is_none() {
-                    POLL_INTERVAL
-                } else {
-                    RETRY_INTERVAL
-                };
+                let has_failed = failed.is_some();
                 let problem = failed.map(|error| {
                     Message::from_display(&format_args!(
                         "failed to register the subnets routed to this node's endpoints with the \
@@ -62,7 +58,7 @@ impl SubnetGrants {
                     ))
                 });
                 node.set_problem(ProblemCode::OWNED_SUBNETS_STALE, problem);
-                tokio::time::sleep(until_tick(pause)).await;
+                changes.pause(has_failed).await;
             }
         });
     }

@@ -40,16 +40,13 @@ use super::{
     current_node::CurrentNode,
     endpoint_listing::to_api_endpoint,
     lookup::{self, network_name},
+    node_changes::NodeChanges,
     route_conflicts::{check_routes, host_routes},
 };
 
 /// Time for which a gateway is kept after its last endpoint is detached. Containers that run in
 /// sequence then do not have to wait for a new gateway.
 const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between syncs of the gateways and subnet grants. [`RETRY_INTERVAL`] applies instead
-/// after a failed sync.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between two checks of a changing cluster view.
 pub(super) const VIEW_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which the status reports a gateway that the kernel has rejected. The failed attach is
@@ -270,7 +267,7 @@ impl Gateways {
     pub(super) fn spawn_gateway_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (this, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
-            let mut views = node.subscribe_views();
+            let (mut views, mut changes) = (node.subscribe_views(), NodeChanges::new(&node));
             loop {
                 let mut result =
                     remove_idle_gateways(&node, &mut *this.gateways.lock().await).await;
@@ -288,11 +285,7 @@ impl Gateways {
                 for &vni in &ingress {
                     result = result.and(this.ensure_ingress_gateway(&node, vni).await);
                 }
-                let pause = if result.is_ok() {
-                    POLL_INTERVAL
-                } else {
-                    RETRY_INTERVAL
-                };
+                let has_failed = result.is_err();
                 let problem = result.err().map(|error| Message::from_display(&error));
                 let problem = problem.or_else(|| this.recent_rejection(&node));
                 node.set_problem(ProblemCode::GATEWAY_FAILED, problem);
@@ -303,7 +296,10 @@ impl Gateways {
                         tokio::time::sleep(VIEW_INTERVAL).await;
                     }
                 };
-                let _unchanged = tokio::time::timeout(pause, ingress_changed).await;
+                tokio::select! {
+                    () = ingress_changed => {}
+                    () = changes.pause(has_failed) => {}
+                }
             }
         });
     }

@@ -12,7 +12,6 @@ use overlay_endpoint::{
     host::{HostAssignment, HostOptions},
 };
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_program::ticks::until_tick;
 use overlay_runtime::{NodeRuntime, api_errors::attach_error};
 use tokio::time::{sleep, timeout};
 
@@ -22,8 +21,9 @@ use super::{
     endpoints::EndpointApi,
     engine_range::check_addresses,
     exposed::sync_subnet_grants,
-    gateways::{self, POLL_INTERVAL, RETRY_INTERVAL, find_gateway},
+    gateways::{self, find_gateway},
     lookup::{self, network_name},
+    node_changes::NodeChanges,
     nodes::apply_label_changes,
 };
 
@@ -172,6 +172,7 @@ impl EndpointApi {
     pub(super) fn spawn_host_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (this, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
+            let mut changes = NodeChanges::new(&node);
             loop {
                 let mut problem = unknown_network_problem(&node);
                 for (vni, options) in outdated_hosts(&node) {
@@ -182,9 +183,9 @@ impl EndpointApi {
                         problem = Some(Message::from_display(&text));
                     }
                 }
-                let pause = problem.as_ref().map_or(POLL_INTERVAL, |_| RETRY_INTERVAL);
+                let has_failed = problem.is_some();
                 node.set_problem(ProblemCode::HOST_ATTACH_FAILED, problem);
-                sleep(until_tick(pause)).await;
+                changes.pause(has_failed).await;
             }
         });
     }

@@ -13,15 +13,19 @@ use overlay_primitives::{
     diagnostic::{Message, ProblemCode, REMEDY, Subject},
     text::name_list::abbreviate,
 };
+use overlay_program::ticks::until_tick;
 use overlay_runtime::NodeRuntime;
 use overlay_service::row::ClusterService;
 use overlay_sockets::host_sockets;
 use tokio::{
     task::spawn_blocking,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
-use super::gateways::{POLL_INTERVAL, VIEW_INTERVAL};
+use super::{
+    gateways::VIEW_INTERVAL,
+    node_changes::{NodeChanges, POLL_INTERVAL},
+};
 
 /// Maximum time for which an API call waits until this node has opened a service's ports.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +50,7 @@ pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
                 .collect()
         };
         let mut views = node.subscribe_views();
-        let mut was_publishing = true;
+        let (mut changes, mut was_publishing) = (NodeChanges::new(&node), true);
         loop {
             let ports = node.read(published);
             let (is_publishing, started) =
@@ -55,7 +59,7 @@ pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
                 check_ports(&node, is_publishing).await;
             }
             was_publishing = is_publishing;
-            let pause = POLL_INTERVAL
+            let pause = until_tick(POLL_INTERVAL)
                 .max(started.elapsed() * LISTING_PAUSE_FACTOR)
                 .min(MAX_LISTING_PAUSE);
             let ports_changed = async {
@@ -63,7 +67,11 @@ pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
                     sleep(VIEW_INTERVAL).await;
                 }
             };
-            let _unchanged = timeout(pause, ports_changed).await;
+            tokio::select! {
+                () = ports_changed => {}
+                () = sleep(pause), if is_publishing => {}
+                () = changes.pause(false), if !is_publishing => {}
+            }
         }
     });
 }

@@ -11,13 +11,14 @@ use overlay_api::{ApiError, node::OwnableSubnets};
 use overlay_cluster::replicated::row_error::{OwnedSubnetError, check_min_release};
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::owned_limits::WorkerSubnets;
-use overlay_kernel::direct_subnets;
+use overlay_kernel::{direct_subnets, routing_watch::RoutingWatch};
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY};
+use overlay_program::ticks::until_tick;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 use super::lookup::{visible_rows, write_rows};
 
-const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(3);
+const SCAN_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a scan as a multiple of its duration, because a host may have a million routes.
 const SCAN_INTERVAL_FACTOR: u32 = 50;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(300);
@@ -63,15 +64,18 @@ impl OwnableApi {
 
 /// Passes the host's direct subnets to the node, and reports an owned subnet that the node refuses.
 pub(super) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
+    let (mut watch, mut subnets) = (RoutingWatch::default(), None);
     loop {
         let started = Instant::now();
-        let listed = direct_subnets::list().await;
-        let pause = started.elapsed() * SCAN_INTERVAL_FACTOR;
-        match listed {
-            Ok(subnets) => {
-                runtime.update(|machine, now, rng| machine.set_direct_subnets(subnets, now, rng))
-            }
-            Err(error) => tracing::warn!(%error, "failed to list the host's subnets; retrying"),
+        if watch.has_changed() || subnets.is_none() {
+            let listed = direct_subnets::list().await.inspect_err(
+                |error| tracing::warn!(%error, "failed to list the host's subnets; retrying"),
+            );
+            subnets = listed.ok();
+        }
+        let pause = (started.elapsed() * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL);
+        if let Some(subnets) = subnets.clone() {
+            runtime.update(|machine, now, rng| machine.set_direct_subnets(subnets, now, rng));
         }
         let refused = runtime.read(|machine| machine.refused_grant());
         let problem = refused.map(|(grant, error)| {
@@ -84,6 +88,6 @@ pub(super) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
             ))
         });
         runtime.set_problem(ProblemCode::OWNED_SUBNET_REFUSED, problem);
-        tokio::time::sleep(pause.clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL)).await;
+        tokio::time::sleep(pause.max(until_tick(SCAN_INTERVAL))).await;
     }
 }

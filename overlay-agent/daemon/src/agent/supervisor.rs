@@ -24,7 +24,7 @@ use super::{
     current_node::HostState,
     default_route,
     drop_history::DROP_SAMPLE_INTERVAL,
-    host_addresses,
+    host_reader::HostReader,
     lifecycle::NodeLifecycle,
     status::StatusReporter,
 };
@@ -40,6 +40,7 @@ type ManagerResult = Result<Result<(), UpstreamError>, Elapsed>;
 /// The supervisor's memory of the host's addresses and routes.
 #[derive(Default)]
 struct HostHistory {
+    reader: HostReader,
     relocation: RelocationDetector,
     failover: FailoverDetector,
     routes: RouteChangeDetector,
@@ -147,13 +148,10 @@ impl NodeLifecycle {
             return self.restart_node(runtime, listed, private, None).await;
         }
         let families = if is_placeholder { &current } else { listed };
-        let Ok(handle) = Handle::open() else {
-            return;
-        };
-        let host = match host_addresses::read_for_contact(&handle, &view, &routes.routes, families)
-            .await
+        let vtep = current.vteps.iter().next();
+        let (host, route) = match (history.reader.read(&view, &routes.routes, families, vtep)).await
         {
-            Ok(host) => host,
+            Ok(reading) => reading,
             Err(error) => {
                 tracing::debug!(%error, "failed to read this host's addresses");
                 return;
@@ -162,10 +160,9 @@ impl NodeLifecycle {
         if bound.is_some_and(|at| at != listen) && host.all.contains_key(&listen.ip()) {
             return self.restart_node(runtime, listed, private, uplink).await;
         }
-        let Some(vtep) = current.vteps.iter().next() else {
+        let Some(vtep) = vtep else {
             return;
         };
-        let route = default_route::read(&handle, vtep, own.index).await;
         let routes_changed = history.routes.poll(&host, route);
         if routes_changed {
             tracing::debug!(?route, "this host's routes have changed");
@@ -220,6 +217,9 @@ impl NodeLifecycle {
             && let Some(route) = route
         {
             let evidence = runtime.read(|machine| machine.reachability().failover_evidence(vtep));
+            let Ok(handle) = Handle::open() else {
+                return;
+            };
             if !default_route::is_dead_end(&handle, vtep, route.device, &evidence).await {
                 return;
             }
