@@ -1,13 +1,20 @@
 //! Tests that external changes to the kernel state are detected, reported and repaired. The cases
 //! that need IPsec are in `encrypted_drift`.
 
-use std::time::{Duration, Instant};
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
+use overlay_ebpf::abi::map;
 use overlay_tests::{
-    hostile::faults,
+    cluster::Cluster,
+    hostile::{faults, maps},
     lab::{Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE, Watcher, eventually, in_test_vm},
 };
+
+use crate::plain_gateways::{attach_both, cluster};
 
 /// Timeout for a single repair. It is generous because the machine may be emulated and busy.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
@@ -179,4 +186,86 @@ fn endpoint_is_removed_and_recreated_with_its_namespace() -> Result<()> {
     overlay_tests::lab::command::run_args("ip", &format!("netns add {name}"))?;
     watch.wait_for_line(since, &["repaired: create endpoint"], REPAIR_TIMEOUT)?;
     watch.stop()
+}
+
+#[test]
+fn polls_notice_changes_without_a_notification() -> Result<()> {
+    /// The polls copy the maps once the kernel has been unchanged for two polls.
+    const QUIET_TIME: Duration = Duration::from_millis(1500);
+    /// The periodic check would take another 8.5 s.
+    const POLL_TIMEOUT: Duration = Duration::from_secs(7);
+    let lab = pair()?;
+    let node = &lab.nodes[0];
+    let watch = node.watch(&lab.keyring)?;
+    let expect_repair = |name: &str, damage: &dyn Fn() -> Result<()>| {
+        sleep(QUIET_TIME);
+        let since = Instant::now();
+        damage()?;
+        let repaired = watch.wait_for_line(since, &["repaired: ", name], POLL_TIMEOUT);
+        repaired.map(drop)
+    };
+    for name in [
+        map::LOCAL_PORTS,
+        map::PEERS,
+        map::VTEPS,
+        map::ENDPOINTS,
+        map::ADDRESSES,
+        map::MEMBERSHIPS,
+    ] {
+        expect_repair(name, &|| maps::clear(node, name))?;
+    }
+    for name in [map::NETWORKS, map::PEERS] {
+        expect_repair(name, &|| maps::add_stray_entry(node, name))?;
+    }
+    expect_repair(map::CONFIG, &|| maps::zero_config(node))?;
+    expect_repair("underlay_audit", &|| faults::detach_audit(node))?;
+    watch.stop()
+}
+
+fn completed_checks(cluster: &Cluster) -> Result<Option<String>> {
+    let series = "overlay_reconciler_pass_seconds_count{pass=\"check\"}";
+    let metrics = cluster.scrape(1)?;
+    let mut counts = metrics.lines().filter_map(|it| it.strip_prefix(series));
+    Ok(counts.next().map(str::to_owned))
+}
+
+#[test]
+fn settled_node_skips_periodic_checks_and_still_inspects_its_containers() -> Result<()> {
+    /// Longer than the interval of the periodic checks. The next check is then 25 s away.
+    const SKIPPED: Duration = Duration::from_secs(13);
+    let mut cluster = cluster(&["--opt=egress"])?;
+    attach_both(&mut cluster, &[])?;
+    let agent = cluster.agent_mut(1)?;
+    agent.enable_metrics()?;
+    agent.stop()?;
+    agent.start()?;
+    let mut last = (None, Instant::now());
+    eventually(Duration::from_secs(180), || {
+        sleep(Duration::from_secs(1));
+        let count = completed_checks(&cluster)?;
+        if count.is_none() || count != last.0 {
+            last = (count, Instant::now());
+        }
+        ensure!(last.1.elapsed() > SKIPPED, "the periodic checks continue");
+        Ok(())
+    })?;
+    let container = cluster.lab.netns("a")?;
+    container.ip("-4 address flush scope global")?;
+    eventually(Duration::from_secs(15), || {
+        ensure!(container.ip("-4 address show")?.contains("10.0.9.2/"));
+        Ok(())
+    })?;
+
+    let host = &cluster.lab.node(1)?.netns;
+    // Many kernels have no legacy iptables.
+    if host.run("iptables-legacy", "-P FORWARD DROP").is_ok() {
+        eventually(Duration::from_secs(5), || {
+            ensure!(
+                host.run("iptables-legacy", "-S FORWARD")?
+                    .contains("-j ACCEPT")
+            );
+            Ok(())
+        })?;
+    }
+    Ok(())
 }

@@ -44,6 +44,19 @@ pub fn clear(node: &Node, map: &str) -> Result<()> {
     run_batch(node, lines)
 }
 
+/// Copies the first entry of a hash map to a key whose first byte is larger by 100.
+pub fn add_stray_entry(node: &Node, map: &str) -> Result<()> {
+    let mut entry = dump_entries(node, map)?.into_iter().next();
+    let Entry { key, value } = entry.as_mut().context("the map is empty")?;
+    key[0] = key[0].wrapping_add(100);
+    let (path, key, value) = (node.map_path(map), hex(key), hex(value));
+    let line = format!(
+        "map update pinned {} key hex {key} value hex {value}",
+        path.display()
+    );
+    run_batch(node, vec![line])
+}
+
 /// Overwrites the `config` map with zeros.
 pub fn zero_config(node: &Node) -> Result<()> {
     update_values(node, "config", |value| value.fill(0))

@@ -8,6 +8,7 @@ use overlay_dataplane::objects::{
 use overlay_kernel::{
     addresses,
     links::{self, LinkError},
+    routing_watch::RoutingWatch,
     rtnl::Handle,
     sysctl,
 };
@@ -340,5 +341,25 @@ fn sysctls_use_the_calling_threads_namespace() {
         );
         let missing = sysctl::write("net/ipv4/conf/gone/accept_local", "1").unwrap_err();
         assert!(missing.to_string().contains("no such device"), "{missing}");
+    });
+}
+
+#[test]
+fn routing_watch_reports_each_change_twice_and_then_stays_quiet() {
+    in_new_netns(|| async {
+        let mut watch = RoutingWatch::default();
+        for change in [
+            "ip link set lo up",
+            "ip address add 198.18.0.1/24 dev lo",
+            "ip route add 198.18.1.0/24 dev lo",
+            "ip -6 route add 2001:db8::/64 dev lo",
+            "ip rule add to 198.18.2.0/24 lookup 7",
+        ] {
+            command(change);
+            // The kernel sends some notifications after the command has returned.
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            let reports = [(); 4].map(|()| watch.has_changed());
+            assert_eq!(reports, [true, true, false, false], "{change}");
+        }
     });
 }
