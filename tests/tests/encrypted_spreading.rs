@@ -89,11 +89,9 @@ fn limited_pair_spreads_across_queues_and_returns_to_native_esp() -> Result<()> 
 }
 
 #[test]
-#[ignore = "takes about a minute: `cargo xtask test encrypted_spreading --long`"]
 fn sender_of_the_previous_release_uses_all_lanes_and_survives_a_trial() -> Result<()> {
-    let previous = previous_release().context(
-        "OVERLAY_PREVIOUS_BIN is not set: run `cargo xtask test encrypted_spreading --long`",
-    )?;
+    let previous = previous_release()
+        .context("OVERLAY_PREVIOUS_BIN is not set: run `cargo xtask test encrypted_spreading`")?;
     let model = ManyQueues::start(|cluster| {
         cluster.agent_mut(1)?.set_release(previous);
         Ok(())
