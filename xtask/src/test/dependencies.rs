@@ -106,7 +106,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        long_tests: &["encrypted_from_wireguard"],
+        long_tests: &["counted_cores", "counted_relay", "encrypted_from_wireguard"],
         prepare: |it| install(it, tools::WIREGUARD_TOOLS),
         ..NONE
     },
