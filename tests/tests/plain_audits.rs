@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use aya::maps::{HashMap, Map, MapData};
 use overlay_dataplane::desired::{DataPlane, DesiredNetwork, RemoteEndpoint};
 use overlay_ebpf::abi::{Endpoint, EndpointKey, MacAddr, Peer, PeerIndex, PeerKey, Vni, map};
-use overlay_kernel::probe_netns::ProbeNetns;
+use overlay_reconciler::probe_netns::ProbeNetns;
 use overlay_reconciler::{
     ReconcilerEvent, ReconcilerThread, checks::DriftEvent, host_data_path::HostDataPath,
 };

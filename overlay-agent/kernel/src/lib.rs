@@ -3,10 +3,9 @@
 //! [`host::Host`] combines them for the reconciler: [`observe`] reads the kernel state, and
 //! [`execute`] applies changes to it.
 
-mod address_query;
+pub mod address_query;
 pub mod addresses;
 pub mod announcement;
-pub mod announcement_listener;
 mod attachments;
 pub mod audit;
 pub mod bpf;
@@ -25,7 +24,6 @@ pub mod engine_bridge;
 pub mod execute;
 pub mod features;
 pub mod firewall;
-pub mod floating;
 pub mod flow_lease;
 mod flow_state;
 mod gateway_table;
@@ -52,7 +50,6 @@ mod owned_subnets;
 mod packet_copies;
 mod policy_routing;
 pub mod polled_state;
-pub mod probe_netns;
 mod probe_sa;
 pub mod probe_thread;
 mod queued_devices;

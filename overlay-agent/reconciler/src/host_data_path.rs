@@ -25,9 +25,7 @@ use overlay_dataplane::{
 };
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
-use overlay_kernel::{
-    bpf, host::Host, monitor::NetlinkMonitor, neighbours, probe_netns::ProbeNetns,
-};
+use overlay_kernel::{bpf, host::Host, monitor::NetlinkMonitor, neighbours};
 use overlay_policy::PolicySet;
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
 use overlay_storage::{
@@ -48,6 +46,7 @@ use super::{
     network_stages,
     pass_times::PassTimes,
 };
+use crate::probe_netns::ProbeNetns;
 
 /// The [`DataPath`] that applies the desired state to this host's kernel.
 pub struct HostDataPath {

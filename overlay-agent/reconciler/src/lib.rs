@@ -12,6 +12,7 @@ pub mod kernel_report;
 pub mod map_usage;
 mod network_stages;
 pub mod pass_times;
+pub mod probe_netns;
 #[cfg(test)]
 mod tests;
 

@@ -18,13 +18,12 @@ use overlay_dataplane::{
     endpoint_name::host_device_name,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_kernel::{
-    probe_netns::ProbeNetns, probe_thread::unshare_network, testing::in_namespace,
-};
+use overlay_kernel::{probe_thread::unshare_network, testing::in_namespace};
 use overlay_storage::{Directories, last_desired::LastDesired};
 use tempfile::TempDir;
 
 use super::{host_data_path::HostDataPath, *};
+use crate::probe_netns::ProbeNetns;
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -5,6 +5,9 @@
 //! host. The agent polls the interfaces instead. A netlink subscription would be faster, but its
 //! socket would keep a container's namespace alive.
 
+mod announcement_listener;
+mod interfaces;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -15,17 +18,14 @@ use std::{
 use overlay_dataplane::{endpoint_name::host_device_name, routing::floating_holders};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::floating::claims::Assignment;
-use overlay_kernel::{
-    announcement_listener::AnnouncementListener,
-    floating::{self, Announcement},
-    netns_worker::NetnsWorker,
-};
+use overlay_kernel::netns_worker::NetnsWorker;
 use overlay_node::FloatingCandidate;
 use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
 
+use self::{announcement_listener::AnnouncementListener, interfaces::Announcement};
 use super::machine::SharedMachine;
 
 /// Minimum interval between two reads of the candidates' addresses. It adds to the failover time.
@@ -123,7 +123,7 @@ async fn read_addresses(
     worker: Option<&NetnsWorker>,
     it: &FloatingCandidate,
 ) -> Option<BTreeSet<IpAddr>> {
-    floating::interface_addresses(worker?, &it.netns, &it.interface)
+    interfaces::interface_addresses(worker?, &it.netns, &it.interface)
         .await
         .ok()
 }
@@ -183,7 +183,7 @@ async fn announce(machine: &SharedMachine, holders: &Holders) {
             }
         }
     }
-    if let Ok(Err(error)) = spawn_blocking(move || floating::announce(&announcements)).await {
+    if let Ok(Err(error)) = spawn_blocking(move || interfaces::announce(&announcements)).await {
         tracing::warn!(%error, "cannot announce that a floating address has moved; containers on this node reach its new \
              holder only after their neighbour entries expire");
     }

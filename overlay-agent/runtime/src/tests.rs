@@ -57,7 +57,7 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::attach;
 use overlay_gossip::anti_entropy::SyncError;
-use overlay_kernel::{probe_netns::ProbeNetns, testing::in_namespace};
+use overlay_kernel::testing::in_namespace;
 use overlay_node::{
     NodeAction, NodeMachine,
     dns_names::{DnsNames, NameLookup},
@@ -66,6 +66,7 @@ use overlay_node::{
 use overlay_primitives::{
     address::subnet::SubnetRequest, diagnostic::ProblemCode, secret::KeyMaterial, time::Timestamp,
 };
+use overlay_reconciler::probe_netns::ProbeNetns;
 use overlay_reconciler::{
     ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
 };

@@ -16,7 +16,6 @@ use overlay_cluster::id::NodeId;
 use overlay_dataplane::path_mtu::MeasuredMtus;
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
-use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_node::tcp_checks::TcpChecks;
 use overlay_paths::{
     probe::{
@@ -27,6 +26,7 @@ use overlay_paths::{
     traversal::PeerRoute,
 };
 use overlay_reconciler::ApplyOutcome;
+use overlay_reconciler::probe_netns::ProbeNetns;
 use overlay_transport::control::client::ControlClient;
 use parking_lot::Mutex;
 use tokio::{

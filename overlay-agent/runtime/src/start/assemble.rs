@@ -5,9 +5,9 @@ use std::{net::SocketAddr, sync::Arc};
 use overlay_cluster::{
     identity::node_key::NodeKey, member::Contact, replicated::view::ClusterView,
 };
-use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_node::NodeMachine;
 use overlay_reconciler::ReconcilerThread;
+use overlay_reconciler::probe_netns::ProbeNetns;
 use overlay_storage::{Directories, membership::MembershipFiles};
 use overlay_transport::{control::quic, members::LiveMembers};
 use parking_lot::Mutex;

@@ -11,10 +11,10 @@ use overlay_cluster::{
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_endpoint::owned::grant_node;
 use overlay_gossip::{envelope::BootNonce, record::EndpointRecord};
-use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_node::{NodeMachine, NodeMachineConfig, NodeMachineError, RestoredState};
 use overlay_paths::traversal::StoredRoutes;
 use overlay_reconciler::InheritedState;
+use overlay_reconciler::probe_netns::ProbeNetns;
 use overlay_service::backends::RestoredBackends;
 use overlay_storage::{endpoints, membership::MembershipFiles};
 use overlay_transport::random::KernelRng;

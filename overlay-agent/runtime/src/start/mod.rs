@@ -16,13 +16,13 @@ use overlay_cluster::{
     identity::Role, key::rotation::RotationSettings, replicated::view::ClusterView,
 };
 use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
-use overlay_kernel::probe_netns::ProbeNetns;
 use overlay_managers::saved::ObjectStore;
 use overlay_node::{
     NodeMachineError,
     plan::{self, HostSettings},
 };
 use overlay_primitives::diagnostic::Message;
+use overlay_reconciler::probe_netns::ProbeNetns;
 use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
 use overlay_storage::{
     Directories,

@@ -14,8 +14,9 @@ use overlay_cluster::{names::Labels, replicated::view::ClusterView};
 use overlay_dataplane::desired::{Exposure, NetnsRef};
 use overlay_diagnostics::connectivity::{TestAction, TestPeer, TestStep};
 use overlay_endpoint::attach::EndpointRequest;
-use overlay_kernel::{netns::Netns, probe_netns::create_netns};
+use overlay_kernel::netns::Netns;
 use overlay_policy::identity::NAMESPACE_LABEL;
+use overlay_reconciler::probe_netns::create_netns;
 use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use serde_json::Value;
 use tokio::{

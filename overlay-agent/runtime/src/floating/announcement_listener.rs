@@ -6,11 +6,9 @@ use std::{collections::BTreeSet, io, net::IpAddr, os::fd::OwnedFd, sync::Arc};
 use nix::net::if_::if_nametoindex;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::packet::ethernet::ether_type;
+use overlay_kernel::{announcement::announced_address, netns::Netns, netns_worker::NetnsWorker};
 use overlay_sockets::packet_socket;
 use socket2::{SockFilter, SockRef};
-
-use super::{netns::Netns, netns_worker::NetnsWorker};
-use crate::announcement::announced_address;
 
 /// Maximum number of frames that one call of [`AnnouncementListener::drain`] reads.
 const MAX_FRAMES: usize = 256;

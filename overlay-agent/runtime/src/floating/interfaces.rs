@@ -13,10 +13,9 @@ use overlay_ebpf::{
         ndp,
     },
 };
+use overlay_kernel::{address_query::assigned_addresses, netns::Netns, netns_worker::NetnsWorker};
 use overlay_sockets::packet_socket;
 use rustix::net::{SendFlags, send};
-
-use super::{address_query::assigned_addresses, netns::Netns, netns_worker::NetnsWorker};
 
 /// Returns the addresses of `interface` in `netns`, except those that failed duplicate address
 /// detection. No socket stays open, because a socket would keep the namespace alive.

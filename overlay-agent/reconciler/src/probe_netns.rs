@@ -6,17 +6,16 @@
 use std::{io, net::UdpSocket, sync::Arc};
 
 use overlay_dataplane::{desired::NetnsRef, path_mtu::MeasuredMtus};
+use overlay_kernel::{
+    netns::{Netns, NetnsError},
+    probe_thread::{run_on_thread, unshare_network},
+    sysctl,
+};
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, ipproto,
     sockopt::{self, Ipv4PathMtuDiscovery},
 };
 use tokio::sync::{OnceCell, watch};
-
-use super::{
-    netns::{Netns, NetnsError},
-    probe_thread::{run_on_thread, unshare_network},
-    sysctl,
-};
 
 /// A handle to the probe namespace, which is created on first use. Clones share the namespace.
 #[derive(Debug, Clone, Default)]
