@@ -22,7 +22,7 @@ use crate::{
     bench::LoadPath,
     cluster::{Cluster, spec_with_containers},
     lab::{Node, eventually, traffic::Trickle},
-    testrun::queue_selector::{self, QUEUES},
+    testrun::nic_model::{self, QUEUES},
 };
 
 pub const NETWORK: &str = "blue";
@@ -44,7 +44,7 @@ impl ManyQueues {
         let mut cluster = Cluster::new(spec)?;
         let mut pin = cluster.lab.node(2)?.pins().as_os_str().to_owned();
         pin.push("-queues");
-        queue_selector::attach(&cluster.lab.underlay.netns, RECEIVER_PORT, pin.as_ref())?;
+        nic_model::select_queues(&cluster.lab.underlay.netns, RECEIVER_PORT, pin.as_ref())?;
         let cpus = FakeCpus::start(cluster.lab.directory())?;
         cluster.agent_mut(2)?.set_host(cpus.namespace.id());
         prepare(&mut cluster)?;

@@ -19,6 +19,7 @@ use overlay_tests::{
     hostile::maps,
     lab::{Lab, Netns, NetworkSpec, NodeSpec, Spec, WIRE, command, traffic::transfer},
     many_queues::{BulkStreams, ManyQueues, NETWORK, shares_during},
+    testrun::nic_model,
 };
 
 const CPUS: f64 = 8.0;
@@ -41,18 +42,19 @@ fn kernel_threads(prefix: &str) -> Result<RunTimes> {
     Ok(fs::read_dir("/proc")?.flatten().filter_map(read).collect())
 }
 
-/// Gives each receive queue of `device` a thread on both hosts. Returns the receiver's threads.
+/// Gives each receive queue of `device` a thread.
+fn enable_threads(host: &Netns, device: &str) -> Result<()> {
+    let script = format!("mount -t sysfs sysfs /sys && echo 1 >/sys/class/net/{device}/threaded");
+    let mut command = host.command("unshare");
+    command.args(["--mount", "sh", "-c", &script]);
+    command::capture(&mut command, TIMEOUT).map(drop)
+}
+
+/// Applies [`enable_threads`] on both hosts. Returns the receiver's threads.
 fn thread_queues([sender, receiver]: [&Netns; 2], device: &str) -> Result<Vec<u32>> {
-    let enable = |host: &Netns| {
-        let script =
-            format!("mount -t sysfs sysfs /sys && echo 1 >/sys/class/net/{device}/threaded");
-        let mut command = host.command("unshare");
-        command.args(["--mount", "sh", "-c", &script]);
-        command::capture(&mut command, TIMEOUT)
-    };
-    enable(sender)?;
+    enable_threads(sender, device)?;
     let before = kernel_threads("napi/")?;
-    enable(receiver)?;
+    enable_threads(receiver, device)?;
     let threads = kernel_threads("napi/")?.into_keys();
     let threads = Vec::from_iter(threads.filter(|id| !before.contains_key(id)));
     ensure!(!threads.is_empty(), "{device} has no threads");
@@ -186,11 +188,10 @@ fn measure_agents(docker: f64) -> Result<(f64, f64)> {
 }
 
 /// XDP passes all lanes to the one thread of the CPU map. The model assumes the worst case, in which
-/// the CPU of the receive queue also gets the busiest lane. That CPU also pays for the copy of each
-/// packet that veth makes for XDP.
+/// the CPU of the receive queue also gets the busiest lane.
 fn measure_steering(docker: f64) -> Result<f64> {
     let node = |name| NodeSpec::new().container(name, &[NETWORK]);
-    let spec = Spec::new().cabled().setting("xdp", "native").lanes(16);
+    let spec = Spec::new().setting("xdp", "native").lanes(16);
     let spec = spec.network(NetworkSpec::encrypted(NETWORK, 4096));
     let lab = Lab::up(spec.node(node("a")).node(node("b")))?;
     lab.wait_for_ping("a", "b", NETWORK)?;
@@ -198,6 +199,12 @@ fn measure_steering(docker: f64) -> Result<f64> {
     maps::set_flow_lease(sender, u64::MAX)?;
     maps::set_flow_lease(receiver, u64::MAX)?;
     maps::enable_cpu_steering(receiver, 1)?;
+    let switch = &lab.underlay.netns;
+    let mut pin = sender.pins().as_os_str().to_owned();
+    pin.push("-xdp");
+    nic_model::forward_frames(switch, "port1", "port2", pin.as_ref())?;
+    // The switch's copy of each packet must not count towards the thread that has woken it.
+    enable_threads(switch, "port1")?;
     let queues = thread_queues([&sender.netns, &receiver.netns], WIRE)?;
     let path = LoadPath {
         client: lab.netns("a")?,
@@ -227,7 +234,7 @@ fn busiest_cpu_handles_several_times_the_bytes_of_dockers_path() -> Result<()> {
     ensure!(share <= 0.25, "the busiest queue has {share:.2}");
     ensure!(ratio >= 3.0, "UDP reaches {ratio:.2} times Docker's path");
     ensure!(
-        steered >= 2.5,
+        steered >= 5.0,
         "XDP reaches {steered:.2} times Docker's path"
     );
     Ok(())

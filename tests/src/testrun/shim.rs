@@ -15,7 +15,7 @@ use std::{
 
 use bytemuck::{Pod, Zeroable};
 
-use super::sys::{self, FunctionInfo};
+use super::sys::{self, FunctionInfo, ProgramType};
 use crate::container_hosts::host::is_user_mode_linux;
 
 /// The context of a TC program, `struct __sk_buff` from include/uapi/linux/bpf.h.
@@ -92,7 +92,7 @@ impl Shim {
             code.drain(CALL_INDEX as usize..TAIL_FUNCTION_INDEX as usize);
             functions = &functions[..1];
         }
-        let program = sys::load_classifier(&code, btf.as_fd(), functions)?;
+        let program = sys::load_program(ProgramType::Classifier, &code, btf.as_fd(), functions)?;
         Ok(Self {
             program,
             array,

@@ -18,7 +18,6 @@ const BPF_PROG_TEST_RUN: libc::c_long = 10;
 const BPF_BTF_LOAD: libc::c_long = 18;
 
 const BPF_MAP_TYPE_PROG_ARRAY: u32 = 3;
-const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 
 /// Invokes the bpf(2) system call.
 ///
@@ -122,8 +121,16 @@ pub(super) struct FunctionInfo {
     pub(super) type_id: u32,
 }
 
-/// Loads a TC classifier from raw BPF instructions. A failure includes the verifier's log.
-pub(super) fn load_classifier(
+/// Values of the kernel's `enum bpf_prog_type`.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ProgramType {
+    Classifier = 3,
+    Xdp = 6,
+}
+
+/// Loads a program from raw BPF instructions. A failure includes the verifier's log.
+pub(super) fn load_program(
+    kind: ProgramType,
     instructions: &[u64],
     btf: BorrowedFd<'_>,
     functions: &[FunctionInfo],
@@ -151,7 +158,7 @@ pub(super) fn load_classifier(
     }
     let mut log = vec![0u8; 1 << 16];
     let mut attr = Attr {
-        prog_type: BPF_PROG_TYPE_SCHED_CLS,
+        prog_type: kind as u32,
         insn_cnt: instructions.len() as u32,
         insns: instructions.as_ptr() as u64,
         license: c"Dual MIT/GPL".as_ptr() as u64,
