@@ -68,7 +68,7 @@ impl Workspace {
         self.target.join("xtask")
     }
 
-    /// Returns the path of the BPF object that the agent embeds. `kernel/build.rs` must use
+    /// Returns the path of the BPF object that the agent embeds. `loader/build.rs` must use
     /// the same path.
     pub fn bpf_object(&self) -> PathBuf {
         self.build.join("bpf").join("overlay.o")

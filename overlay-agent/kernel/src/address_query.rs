@@ -3,10 +3,9 @@
 use std::{collections::BTreeSet, io, net::IpAddr};
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-
-use super::{
-    netlink_query::{DUMP, QuerySocket, attribute},
-    xfrm::wire::Request,
+use overlay_netlink::{
+    query::{DUMP, QuerySocket},
+    wire::{Request, attribute},
 };
 
 /// Attributes and flags from include/uapi/linux/if_addr.h.
@@ -43,10 +42,10 @@ fn parse(message: &[u8], interface: u32) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_netlink::wire::append_attribute;
     use proptest::prelude::*;
 
     use super::{IFA_ADDRESS, IFA_F_DADFAILED, IFA_LOCAL, IpAddr, parse};
-    use crate::xfrm::wire::append_attribute;
 
     proptest! {
         #[test]

@@ -11,15 +11,13 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use overlay_netlink::wire::{Request, append_attribute, attribute};
 use overlay_primitives::address::port::PublishedPort;
 
 use super::{
     firewall::flows::ZONE,
-    xfrm::{
-        socket::{
-            ACKNOWLEDGE, DUMP_ATTEMPTS, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket,
-        },
-        wire::{Request, append_attribute, attribute},
+    xfrm::socket::{
+        ACKNOWLEDGE, DUMP_ATTEMPTS, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket,
     },
 };
 
@@ -248,9 +246,9 @@ fn tuple(source: (IpAddr, u16), destination: (IpAddr, u16)) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use netlink_sys::{Socket, protocols::NETLINK_USERSOCK};
+    use overlay_netlink::{response::NLMSG_ERROR, wire::messages};
 
     use super::*;
-    use crate::{netlink_response::NLMSG_ERROR, xfrm::wire::messages};
 
     const INTERRUPTED: u16 = libc::NLM_F_DUMP_INTR as u16;
 

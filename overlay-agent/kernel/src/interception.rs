@@ -8,15 +8,17 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_ROUTE;
+use overlay_netlink::{
+    query::{DUMP, MAX_DATAGRAMS, QuerySocket},
+    wire::{Request, attribute},
+};
 use overlay_nftables::{Expression, Family, Hook, Query, Rule};
 use overlay_sockets::proc_net::has_socket_for_all_frames;
 
 use super::{
     address_query::assigned_addresses,
     firewall::has_legacy_prerouting_rules,
-    netlink_query::{DUMP, MAX_DATAGRAMS, QuerySocket, attribute},
     nftables::{NftablesError, NftablesSocket},
-    xfrm::wire::Request,
 };
 
 /// Maximum number of prerouting chains whose rules are read.

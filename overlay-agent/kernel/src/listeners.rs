@@ -10,13 +10,12 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use overlay_netlink::{
+    query::{DUMP, QuerySocket},
+    wire::Request,
+};
 use overlay_primitives::address::port::Protocol;
 use rustix::net::netdevice::name_to_index;
-
-use super::{
-    netlink_query::{DUMP, QuerySocket},
-    xfrm::wire::Request,
-};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// Socket states from include/net/tcp_states.h. An unconnected UDP socket is in `TCP_CLOSE`.

@@ -6,10 +6,9 @@
 use std::io;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-
-use super::{
-    netlink_query::{DUMP, QuerySocket, attribute},
-    xfrm::wire::{Request, append_attribute, attributes, u32_at},
+use overlay_netlink::{
+    query::{DUMP, QuerySocket},
+    wire::{Request, append_attribute, attribute, attributes, u32_at},
 };
 
 /// The sizes of `struct tcmsg` and `struct tcamsg` (linux/rtnetlink.h).

@@ -13,13 +13,13 @@ use overlay_dataplane::{
     desired::{DataPlaneSettings, Keying},
     objects::{Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
 };
+use overlay_netlink::wire::{Request, Truncated};
 use overlay_primitives::{diagnostic::REMEDY, shared_map::SharedMap};
 use tokio::sync::Mutex;
 
 use self::{
     dumped::Dumped,
     socket::{NetlinkRequestError, NetlinkSocket},
-    wire::Request,
 };
 pub use self::{
     foreign::{ConflictSeverity, ForeignXfrmObject},
@@ -31,7 +31,6 @@ mod foreign;
 mod policies;
 pub(super) mod socket;
 mod states;
-pub(super) mod wire;
 
 type Policies = SharedMap<PolicyKey, Policy>;
 type States = SharedMap<StateKey, XfrmState>;
@@ -110,6 +109,19 @@ pub enum XfrmError {
         path: &'static str,
         error: io::Error,
     },
+}
+
+impl From<Truncated> for XfrmError {
+    fn from(Truncated(what): Truncated) -> Self {
+        malformed(what, "the data is truncated")
+    }
+}
+
+fn malformed(what: &'static str, reason: impl ToString) -> XfrmError {
+    XfrmError::Malformed {
+        what,
+        reason: reason.to_string(),
+    }
 }
 
 fn parenthesize(message: &Option<String>) -> String {
@@ -233,7 +245,7 @@ impl Handle {
         let request = Request::new(nl::XFRM_MSG_GETDEFAULT, 0, &UserPolicyDefault::default());
         let parse = |body: &[u8]| {
             let what = "the default XFRM policies";
-            UserPolicyDefault::parse(body).map_err(|error| wire::malformed(what, error))
+            UserPolicyDefault::parse(body).map_err(|error| malformed(what, error))
         };
         match socket.get(request, parse).await {
             Ok(defaults) => Ok(Some(defaults)),

@@ -3,16 +3,16 @@
 use std::{collections::BTreeSet, io, thread, time::Duration};
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use overlay_netlink::{
+    response::{DATAGRAM_BYTES, NLMSG_ERROR, NetlinkError, Response, status},
+    wire::messages,
+};
 use overlay_nftables::{
     Batch, Component, Decode, Element, Generation, Malformed, Query, Set, TableId,
 };
 use rustix::net::sockopt;
 
 use super::NftablesError;
-use crate::{
-    netlink_response::{DATAGRAM_BYTES, NLMSG_ERROR, NetlinkError, Response, status},
-    xfrm::wire::messages,
-};
 
 /// Maximum number of datagrams in a response, which is enough for millions of chains.
 const MAX_DATAGRAMS: usize = 32 * 1024;

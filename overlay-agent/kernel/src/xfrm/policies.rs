@@ -8,13 +8,13 @@ use netlink_packet_xfrm::{
 };
 use overlay_dataplane::objects::{Policy, PolicyAction, PolicyKey};
 use overlay_ebpf::abi::Spi;
+use overlay_netlink::wire::{Request, attributes, u32_at};
 use rtnetlink::packet_core::Emitable;
 
 use super::{
-    LabelledRequest, Ownership, XfrmError,
+    LabelledRequest, Ownership, XfrmError, malformed,
     socket::ACKNOWLEDGE,
     states::{host_prefix_len, to_ip_addr},
-    wire::{Request, attributes, malformed, u32_at},
 };
 
 /// An XFRM policy as reported by the kernel, which may belong to any software.
@@ -282,7 +282,7 @@ mod tests {
         };
         let mut request = labelled.request;
         let bytes = request.bytes_with_sequence(0);
-        KernelPolicy::parse(&bytes[super::super::wire::HEADER_LEN..]).unwrap()
+        KernelPolicy::parse(&bytes[overlay_netlink::wire::HEADER_LEN..]).unwrap()
     }
 
     fn encrypt_policy() -> (PolicyKey, Policy) {

@@ -4,13 +4,13 @@
 use std::{fmt, io, slice};
 
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
+use overlay_netlink::{
+    response::{NLMSG_ERROR, NetlinkError, Next, Response, status},
+    wire::{Message, Request, messages},
+};
 use zeroize::{Zeroize as _, Zeroizing};
 
-use super::{
-    XfrmError,
-    wire::{self, Message, Request, messages},
-};
-use crate::netlink_response::{NLMSG_ERROR, NetlinkError, Next, Response, status};
+use super::{XfrmError, malformed};
 
 /// Size of the buffer for one datagram. The kernel sends at most 32 KiB per datagram
 /// (`netlink_dump` in net/netlink/af_netlink.c).
@@ -62,7 +62,7 @@ impl From<NetlinkError> for NetlinkRequestError {
     fn from(error: NetlinkError) -> Self {
         match error.raw_os_error() {
             Some(_) => Self::Kernel(error),
-            None => Self::Other(wire::malformed("a netlink message", error)),
+            None => Self::Other(malformed("a netlink message", error)),
         }
     }
 }
@@ -112,7 +112,7 @@ impl NetlinkSocket {
                 .iter()
                 .take(MAX_BATCH_REQUESTS)
                 .take_while(|request| {
-                    bytes += request.len();
+                    bytes += request.encoded_len();
                     bytes <= MAX_BATCH_BYTES
                 })
                 .count()
@@ -172,7 +172,7 @@ impl NetlinkSocket {
         responses: &mut [Option<Result<(), NetlinkRequestError>>],
     ) -> io::Result<()> {
         let first = self.sequence.wrapping_add(1);
-        let total = batch.iter().map(Request::len).sum();
+        let total = batch.iter().map(Request::encoded_len).sum();
         let mut bytes = Zeroizing::new(Vec::with_capacity(total));
         for request in batch.iter_mut() {
             self.sequence = self.sequence.wrapping_add(1);
@@ -200,7 +200,7 @@ impl NetlinkSocket {
                 Err(error) => return Err(error),
             };
             for message in messages(datagram) {
-                let message = message.map_err(io::Error::other)?;
+                let message = message.map_err(|it| io::Error::other(XfrmError::from(it)))?;
                 let Some(response) =
                     responses.get_mut(message.sequence.wrapping_sub(first) as usize)
                 else {
@@ -227,7 +227,7 @@ impl NetlinkSocket {
             Ok(Next::End)
         })
         .await?;
-        Ok(object.ok_or_else(|| wire::malformed("a response", "it contains no object"))?)
+        Ok(object.ok_or_else(|| malformed("a response", "it contains no object"))?)
     }
 
     /// Dumps all objects with the request type `kind`, and collects the values that `parse`
@@ -360,9 +360,12 @@ pub(crate) const ACKNOWLEDGE: u16 = NLM_F_ACK;
 mod tests {
     use netlink_sys::protocols::NETLINK_XFRM;
     use overlay_dataplane::objects::PolicyKey;
+    use overlay_netlink::{
+        response::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NLMSGERR_ATTR_MSG},
+        wire,
+    };
 
     use super::{super::policies, *};
-    use crate::netlink_response::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NLMSGERR_ATTR_MSG};
     use crate::testing::in_namespace;
 
     #[test]

@@ -11,13 +11,10 @@ use overlay_dataplane::{
     objects::{Encap, StateKey, StateMode, XfrmState},
 };
 use overlay_ebpf::abi::Spi;
+use overlay_netlink::wire::{Request, attributes, u32_at};
 use overlay_primitives::secret::KeyMaterial;
 
-use super::{
-    LabelledRequest, Ownership, XfrmError,
-    socket::ACKNOWLEDGE,
-    wire::{Request, attributes, malformed, u32_at},
-};
+use super::{LabelledRequest, Ownership, XfrmError, malformed, socket::ACKNOWLEDGE};
 
 /// Name of AES-GCM for ESP (RFC 4106) in the kernel's crypto API.
 const AEAD: &[u8] = b"rfc4106(gcm(aes))";
@@ -386,8 +383,9 @@ fn sa_id(key: &StateKey) -> UserSaId {
 
 #[cfg(test)]
 mod tests {
+    use overlay_netlink::wire::HEADER_LEN;
+
     use super::*;
-    use crate::xfrm::wire::HEADER_LEN;
 
     const OWNERSHIP: Ownership = Ownership {
         reqid: 7,

@@ -4,10 +4,9 @@ use std::io;
 
 use netlink_sys::{Socket, SocketAddr};
 
-pub use super::xfrm::wire::attribute;
-use super::{
-    netlink_response::{DATAGRAM_BYTES, Response},
-    xfrm::wire::Request,
+use crate::{
+    response::{DATAGRAM_BYTES, Response},
+    wire::Request,
 };
 
 pub const DUMP: u16 = libc::NLM_F_DUMP as u16;

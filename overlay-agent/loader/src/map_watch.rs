@@ -30,7 +30,7 @@ const SMALL_MAPS: [&str; 10] = [
     map::QUEUED_DEVICES,
 ];
 
-/// The maps that [`crate::host::Host::large_maps_differ`] reads.
+/// The maps that `Host::large_maps_differ` in `overlay-kernel` reads.
 const LARGE_MAPS: [&str; 12] = [
     map::PEERS,
     map::VTEPS,

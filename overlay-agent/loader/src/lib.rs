@@ -11,6 +11,7 @@
 //! The kernel needs the BPF features of Linux 6.1.
 
 mod attach;
+pub mod bpf_object;
 mod bridge;
 mod clear;
 mod clsact;

@@ -32,8 +32,8 @@ use rtnetlink::{
 };
 
 use super::hook::{Hook, XdpMode};
-pub use crate::netlink_response::NetlinkError;
-use crate::netlink_response::{Next, Response};
+pub use overlay_netlink::response::NetlinkError;
+use overlay_netlink::response::{Next, Response};
 
 const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
 

@@ -6,7 +6,7 @@ use super::{error::BpfError, map_spec, pin_root::PinRoot, table::Table};
 
 macro_rules! table {
     ($key:ty => $value:ty) => {
-        $crate::bpf::table::Table<$key, $value, { size_of::<$key>() }, { size_of::<$value>() }>
+        $crate::table::Table<$key, $value, { size_of::<$key>() }, { size_of::<$value>() }>
     };
 }
 

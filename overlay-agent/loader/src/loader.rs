@@ -369,7 +369,7 @@ mod tests {
     /// x86 never reorders loads, so only the instructions show that arm64 cannot either.
     #[test]
     fn connection_fields_are_read_after_the_timestamp() {
-        use crate::bpf::instruction::{LOAD_U64, MOV_REGISTER};
+        use crate::instruction::{LOAD_U64, MOV_REGISTER};
         const AND: u8 = 0x57;
         let object = parse(crate::bpf_object::BPF_OBJECT).unwrap();
         for name in [

@@ -4,22 +4,22 @@ use std::{fmt, io};
 
 use netlink_sys::Socket;
 
-use crate::xfrm::wire::{HEADER_LEN, Message, attribute, messages, u32_at};
+use crate::wire::{HEADER_LEN, Message, attribute, messages, u32_at};
 
 const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
-pub(crate) const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
+pub const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
 const NLM_F_DUMP_INTR: u16 = 0x10;
-pub(crate) const NLM_F_CAPPED: u16 = 0x100;
-pub(crate) const NLM_F_ACK_TLVS: u16 = 0x200;
+pub const NLM_F_CAPPED: u16 = 0x100;
+pub const NLM_F_ACK_TLVS: u16 = 0x200;
 /// The kernel fills at most this many bytes per datagram of a dump (net/netlink/af_netlink.c).
-pub(crate) const DATAGRAM_BYTES: usize = 32 * 1024;
+pub const DATAGRAM_BYTES: usize = 32 * 1024;
 
 /// A failed netlink request.
 #[derive(Debug)]
 pub struct NetlinkError {
-    pub(crate) source: io::Error,
+    pub source: io::Error,
     /// The kernel's error message from the extended ACK (`NLMSGERR_ATTR_MSG`).
-    pub(crate) message: Option<String>,
+    pub message: Option<String>,
 }
 
 impl NetlinkError {
@@ -28,7 +28,7 @@ impl NetlinkError {
         self.source.raw_os_error()
     }
 
-    pub(crate) fn truncated() -> Self {
+    pub fn truncated() -> Self {
         Self::from(io::Error::new(
             io::ErrorKind::InvalidData,
             "truncated netlink message",
@@ -67,17 +67,17 @@ impl fmt::Display for NetlinkError {
 impl std::error::Error for NetlinkError {}
 
 /// The extended ACK attribute that holds the kernel's error message.
-pub(crate) const NLMSGERR_ATTR_MSG: u16 = 1;
+pub const NLMSGERR_ATTR_MSG: u16 = 1;
 
 /// Whether a response continues after a message that carries data.
 #[derive(PartialEq, Eq)]
-pub(crate) enum Next {
+pub enum Next {
     Message,
     End,
 }
 
 /// The progress of one response, which may span many datagrams.
-pub(crate) struct Response {
+pub struct Response {
     sequence: u32,
     /// Whether the last message has been read. That message may have been an error.
     pub is_complete: bool,
@@ -149,7 +149,7 @@ impl Response {
 }
 
 /// Converts the status in an `NLMSG_ERROR` or `NLMSG_DONE` message into a `Result`.
-pub(crate) fn status(message: &Message<'_>) -> Result<(), NetlinkError> {
+pub fn status(message: &Message<'_>) -> Result<(), NetlinkError> {
     let code = match u32_at(message.body, 0) {
         Some(code) => code.cast_signed(),
         // The status of `NLMSG_DONE` is optional.
@@ -182,7 +182,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::xfrm::wire::{Request, append_attribute};
+    use crate::wire::{Request, append_attribute};
 
     const DATA: u16 = 20;
 

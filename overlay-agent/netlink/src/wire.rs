@@ -4,10 +4,8 @@
 use rtnetlink::packet_core::Emitable;
 use zeroize::Zeroizing;
 
-use super::XfrmError;
-
 /// Size of `struct nlmsghdr` in bytes (linux/netlink.h).
-pub(crate) const HEADER_LEN: usize = 16;
+pub const HEADER_LEN: usize = 16;
 const ATTRIBUTE_HEADER_LEN: usize = 4;
 /// Removes the flags `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER` from an attribute's type.
 const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
@@ -16,13 +14,17 @@ const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
 /// reallocation would leave a copy of the key in freed memory.
 const REQUEST_CAPACITY: usize = 1536;
 
+/// The input ended within the named item.
+#[derive(Debug)]
+pub struct Truncated(pub &'static str);
+
 /// One netlink request, zeroized when dropped.
-pub(crate) struct Request(Zeroizing<Vec<u8>>);
+pub struct Request(Zeroizing<Vec<u8>>);
 
 impl Request {
     /// Builds a request of type `kind` with the fixed-size part `body`. `flags` are combined with
     /// `NLM_F_REQUEST`.
-    pub(super) fn new(kind: u16, flags: u16, body: &impl Emitable) -> Self {
+    pub fn new(kind: u16, flags: u16, body: &impl Emitable) -> Self {
         let mut request = Self::without_body(kind, flags);
         let start = request.0.len();
         request.0.resize(start + body.buffer_len(), 0);
@@ -32,14 +34,14 @@ impl Request {
     }
 
     /// Builds a request of type `kind` whose fixed-size part is already encoded.
-    pub(crate) fn with_body(kind: u16, flags: u16, body: &[u8]) -> Self {
+    pub fn with_body(kind: u16, flags: u16, body: &[u8]) -> Self {
         let mut request = Self::without_body(kind, flags);
         request.0.extend_from_slice(body);
         request.set_length();
         request
     }
 
-    pub(super) fn without_body(kind: u16, flags: u16) -> Self {
+    pub fn without_body(kind: u16, flags: u16) -> Self {
         let mut bytes = Zeroizing::new(Vec::with_capacity(REQUEST_CAPACITY));
         bytes.resize(HEADER_LEN, 0);
         let flags = libc::NLM_F_REQUEST as u16 | flags;
@@ -51,7 +53,7 @@ impl Request {
     }
 
     /// Appends an attribute whose value is the concatenation of `parts`.
-    pub(crate) fn attribute(mut self, kind: u16, parts: &[&[u8]]) -> Self {
+    pub fn attribute(mut self, kind: u16, parts: &[&[u8]]) -> Self {
         append_attribute(&mut self.0, kind, parts);
         debug_assert!(self.0.len() <= REQUEST_CAPACITY);
         self.set_length();
@@ -63,26 +65,26 @@ impl Request {
         self.0[0..4].copy_from_slice(&length.to_ne_bytes());
     }
 
-    pub(crate) fn bytes_with_sequence(&mut self, sequence: u32) -> &[u8] {
+    pub fn bytes_with_sequence(&mut self, sequence: u32) -> &[u8] {
         self.0[8..12].copy_from_slice(&sequence.to_ne_bytes());
         &self.0
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub fn encoded_len(&self) -> usize {
         self.0.len()
     }
 }
 
 /// One netlink message of a response, borrowed from the receive buffer.
-pub(crate) struct Message<'a> {
-    pub(crate) kind: u16,
-    pub(crate) flags: u16,
-    pub(crate) sequence: u32,
-    pub(crate) body: &'a [u8],
+pub struct Message<'a> {
+    pub kind: u16,
+    pub flags: u16,
+    pub sequence: u32,
+    pub body: &'a [u8],
 }
 
 /// Iterates over the messages in a datagram, stopping after the first malformed one.
-pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Result<Message<'_>, XfrmError>> {
+pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Result<Message<'_>, Truncated>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;
@@ -101,8 +103,8 @@ pub fn attribute(bytes: Option<&[u8]>, kind: u16) -> Option<&[u8]> {
     all.find_map(|(found, value)| (found == kind).then_some(value))
 }
 
-fn read_message<'a>(bytes: &mut &'a [u8]) -> Result<Message<'a>, XfrmError> {
-    let truncated = || malformed("a netlink message", "the data is truncated");
+fn read_message<'a>(bytes: &mut &'a [u8]) -> Result<Message<'a>, Truncated> {
+    let truncated = || Truncated("a netlink message");
     let length = u32_at(bytes, 0).ok_or_else(truncated)? as usize;
     let message = bytes
         .get(..length)
@@ -118,7 +120,7 @@ fn read_message<'a>(bytes: &mut &'a [u8]) -> Result<Message<'a>, XfrmError> {
 }
 
 /// Appends an attribute whose value is the concatenation of `parts`, padded to four bytes.
-pub(crate) fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts: &[&[u8]]) {
+pub fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts: &[&[u8]]) {
     let length = ATTRIBUTE_HEADER_LEN + parts.iter().map(|part| part.len()).sum::<usize>();
     let padded = length.next_multiple_of(4);
     let end = bytes.len() + padded;
@@ -133,9 +135,7 @@ pub(crate) fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts: &[&[u8]]) 
 
 /// Iterates over the types and values of encoded attributes, stopping after the first malformed
 /// one.
-pub(crate) fn attributes(
-    mut bytes: &[u8],
-) -> impl Iterator<Item = Result<(u16, &[u8]), XfrmError>> {
+pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = Result<(u16, &[u8]), Truncated>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;
@@ -148,8 +148,8 @@ pub(crate) fn attributes(
     })
 }
 
-fn read_attribute<'a>(bytes: &mut &'a [u8]) -> Result<(u16, &'a [u8]), XfrmError> {
-    let truncated = || malformed("a netlink attribute", "the data is truncated");
+fn read_attribute<'a>(bytes: &mut &'a [u8]) -> Result<(u16, &'a [u8]), Truncated> {
+    let truncated = || Truncated("a netlink attribute");
     let length = u16_at(bytes, 0).ok_or_else(truncated)? as usize;
     let kind = u16_at(bytes, 2).ok_or_else(truncated)? & ATTRIBUTE_TYPE_MASK;
     let value = bytes
@@ -159,19 +159,12 @@ fn read_attribute<'a>(bytes: &mut &'a [u8]) -> Result<(u16, &'a [u8]), XfrmError
     Ok((kind, value))
 }
 
-pub(super) fn malformed(what: &'static str, reason: impl ToString) -> XfrmError {
-    XfrmError::Malformed {
-        what,
-        reason: reason.to_string(),
-    }
-}
-
-pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+pub fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     let field = bytes.get(offset..offset + 2)?;
     field.try_into().ok().map(u16::from_ne_bytes)
 }
 
-pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+pub fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     let field = bytes.get(offset..offset + 4)?;
     field.try_into().ok().map(u32::from_ne_bytes)
 }
