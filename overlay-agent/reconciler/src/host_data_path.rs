@@ -38,6 +38,7 @@ use tokio::sync::watch;
 use self::periodic::MemoryRelease;
 use super::{
     ApplyOutcome, DataPath, InheritedState, PendingChanges, ReconcilerEvent,
+    alarm::Alarm,
     auditor::Auditor,
     checks::{CheckError, DriftEvent, Reconciler, changes_host_objects, next_poll_delay},
     desired_saver::{self, DesiredSaver},
@@ -68,6 +69,7 @@ pub struct HostDataPath {
     /// When an inspection last started.
     inspected_at: Instant,
     was_poll_cancelled: bool,
+    alarm: Alarm,
     saver: DesiredSaver,
     applied_policies: AppliedPolicies,
     memory: MemoryRelease,
@@ -123,6 +125,7 @@ impl HostDataPath {
             checked_at: now,
             inspected_at: now,
             was_poll_cancelled: false,
+            alarm: Alarm::default(),
             memory: MemoryRelease::new(now),
             may_have_stale_objects: true,
             previous_settings: Vec::new(),

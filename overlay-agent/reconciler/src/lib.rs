@@ -3,6 +3,7 @@
 //! The reconciler runs on a dedicated thread, because its steps are blocking system calls and
 //! network namespaces are per thread.
 
+mod alarm;
 mod auditor;
 pub mod checks;
 mod desired_saver;

@@ -125,7 +125,7 @@ impl HostDataPath {
             };
             let notification = tokio::select! {
                 biased;
-                () = tokio::time::sleep_until(due.into()) => return,
+                () = self.alarm.sleep_until(due) => return,
                 () = self.auditor.finished() => return,
                 Ok(()) = self.measured_mtus.changed() => {
                     self.has_new_mtus = true;
