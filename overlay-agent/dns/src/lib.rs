@@ -503,7 +503,7 @@ async fn poll_host(
             );
             containers.reconcile().await;
         }
-        for resolver in containers.resolvers.values() {
+        for resolver in (containers.resolvers.values()).filter(|it| it.has_docker_server()) {
             resolver.update_docker_filter();
             // An update blocks this thread while the kernel replaces the rules.
             yield_now().await;

@@ -218,6 +218,10 @@ impl Resolver {
         *self.context.scope.lock() = Arc::new(scope);
     }
 
+    pub fn has_docker_server(&self) -> bool {
+        self.context.docker.is_some()
+    }
+
     /// Applies the current names and policies to the queries that reach Docker's DNS server.
     pub fn update_docker_filter(&self) {
         self.context.update_docker_filter();

@@ -38,6 +38,7 @@ use overlay_primitives::{
     address::family::Family,
     diagnostic::{Message, ProblemCode},
 };
+use overlay_program::ticks::until_tick;
 use overlay_transport::random::KernelRng;
 use tokio::{
     sync::Mutex as AsyncMutex,
@@ -321,7 +322,7 @@ impl AddressLeaser {
     async fn maintain_blocks(&self) {
         let mut backoff = RETRY_BACKOFF;
         loop {
-            sleep(LEASE_POLL_INTERVAL).await;
+            sleep(until_tick(LEASE_POLL_INTERVAL)).await;
             if self.apply_lease_changes().await {
                 backoff.reset();
             } else {

@@ -64,19 +64,21 @@ impl OwnableApi {
 
 /// Passes the host's direct subnets to the node, and reports an owned subnet that the node refuses.
 pub(super) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
-    let (mut watch, mut subnets) = (RoutingWatch::default(), None);
+    // The published subnets also depend on this node's addresses in the view.
+    let (mut watch, mut listed_for) = (RoutingWatch::default(), None);
     loop {
-        let started = Instant::now();
-        if watch.has_changed() || subnets.is_none() {
-            let listed = direct_subnets::list().await.inspect_err(
-                |error| tracing::warn!(%error, "failed to list the host's subnets; retrying"),
-            );
-            subnets = listed.ok();
+        let (started, view) = (Instant::now(), Some(runtime.view().version));
+        if watch.has_changed() || listed_for != view {
+            listed_for = None;
+            match direct_subnets::list().await {
+                Ok(subnets) => {
+                    runtime.update(|it, now, rng| it.set_direct_subnets(subnets, now, rng));
+                    listed_for = view;
+                }
+                Err(error) => tracing::warn!(%error, "failed to list the host's subnets; retrying"),
+            }
         }
         let pause = (started.elapsed() * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL);
-        if let Some(subnets) = subnets.clone() {
-            runtime.update(|machine, now, rng| machine.set_direct_subnets(subnets, now, rng));
-        }
         let refused = runtime.read(|machine| machine.refused_grant());
         let problem = refused.map(|(grant, error)| {
             let reason = Message::from_display(&error);

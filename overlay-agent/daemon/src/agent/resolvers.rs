@@ -2,15 +2,18 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
-use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_cluster::{
+    id::NodeId, network::connectivity::ConnectivityOptions, replicated::view::ViewVersion,
+};
 use overlay_cni_host::dns::servers_of;
 use overlay_config::Config;
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_dns::{self as dns, Dns, RequestedServers, ResolverMode};
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::netns;
-use overlay_node::dns_names::DnsNames;
+use overlay_node::{NodeMachine, dns_names::DnsNames};
 use overlay_paths::probe::PathId;
+use overlay_primitives::shared_map::SharedSet;
 use overlay_program::ticks::until_tick;
 use overlay_runtime::NodeRuntime;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
@@ -24,6 +27,28 @@ const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::fro
 /// Maximum time for which a new container's forwarded queries wait for its DNS servers. It is below
 /// the five seconds after which clients retry.
 const DNS_SERVERS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(4);
+
+/// The state that can change the DNS names without a new data plane.
+#[derive(PartialEq)]
+struct NameSources {
+    view: ViewVersion,
+    /// The hash of all gossip records, which include this node's aliases and attaching endpoints.
+    records: u64,
+    /// The endpoints of unreachable nodes are listed last.
+    up_nodes: SharedSet<NodeId>,
+    failing_paths: Arc<BTreeSet<PathId>>,
+}
+
+impl NameSources {
+    fn new(machine: &NodeMachine, failing_paths: Arc<BTreeSet<PathId>>) -> Self {
+        Self {
+            view: machine.view().version,
+            records: machine.gossip().store().root_hash(),
+            up_nodes: machine.up_nodes().clone(),
+            failing_paths,
+        }
+    }
+}
 
 /// The DNS resolvers of this host's endpoints.
 pub struct Resolvers {
@@ -197,13 +222,18 @@ impl Resolvers {
         let mut poll = tokio::time::interval_at(first, REACHABILITY_POLL_INTERVAL);
         poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         outcomes.mark_changed();
+        let mut polled = None;
         loop {
             tokio::select! {
                 changed = outcomes.changed() => if changed.is_err() { return },
-                // Reachability affects DNS responses: the endpoints of unreachable nodes are listed
-                // last.
                 _ = poll.tick() => {
-                    self.failing_paths.send_replace(Arc::new(runtime.probing.failing_paths()));
+                    let failing_paths = Arc::new(runtime.probing.failing_paths());
+                    let sources = runtime.read(|it| NameSources::new(it, failing_paths.clone()));
+                    if polled.as_ref() == Some(&sources) {
+                        continue;
+                    }
+                    polled = Some(sources);
+                    self.failing_paths.send_replace(failing_paths);
                 }
             }
             self.update_dns_names(runtime);

@@ -58,7 +58,7 @@ impl AddressLeaser {
     pub(super) async fn take_over_leases(&self) {
         let mut backoff = RETRY_BACKOFF;
         loop {
-            sleep(LEASE_POLL_INTERVAL).await;
+            sleep(until_tick(LEASE_POLL_INTERVAL)).await;
             if !self.has_managers() || self.try_take_over().await {
                 backoff.reset();
             } else {
