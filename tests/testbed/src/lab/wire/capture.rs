@@ -6,7 +6,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Result, anyhow};
@@ -133,20 +133,20 @@ fn capture_device(
     started: Duration,
     stop: &AtomicBool,
 ) -> Result<DeviceCapture> {
-    /// Time limit for draining the ring after the stop request.
-    const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
     /// Time after the stop request by which the kernel has handed over all earlier frames.
     const FLUSH_DELAY: Duration =
         Duration::from_millis(3 * BLOCK_RETIRE_TIMEOUT.as_millis() as u64);
     let limit = memory_limit();
     let mut captured = DeviceCapture::default();
-    let mut stopping: Option<Instant> = None;
+    // The time of the stop request, on the clock of the frames.
+    let mut stopping: Option<Duration> = None;
     loop {
-        if stop.load(Ordering::Relaxed) {
-            stopping.get_or_insert_with(Instant::now);
-        }
-        let waited = stopping.map(|since| since.elapsed());
+        let is_stopping = stop.load(Ordering::Relaxed);
+        let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
+        let stopped_at = is_stopping.then(|| *stopping.get_or_insert(now));
+        let mut newest = Duration::ZERO;
         let got_block = ring.read_block(|frame| {
+            newest = frame.at;
             if !frame.complete || captured.bytes.len() + frame.bytes.len() > limit {
                 captured.discarded += 1;
                 return;
@@ -168,14 +168,13 @@ fn capture_device(
                 at: frame.at.saturating_sub(started),
             });
         });
-        match (got_block, waited) {
-            (false, Some(waited)) if waited > FLUSH_DELAY => break,
-            (true, Some(waited)) if waited > DRAIN_TIMEOUT => {
-                captured.discarded += 1;
-                break;
-            }
-            (true, _) => {}
-            (false, _) => ring.wait()?,
+        // Under constant traffic the ring is never empty, so a late frame also ends the capture.
+        let read_until = if got_block { newest } else { now };
+        if stopped_at.is_some_and(|at| read_until > at + FLUSH_DELAY) {
+            break;
+        }
+        if !got_block {
+            ring.wait()?;
         }
     }
     captured.missed = ring.missed()?;
