@@ -1,4 +1,4 @@
-//! Tells a periodic task whether it must read the host's devices, addresses and routes again.
+//! Detects changes of the host's devices, addresses and routes, for tasks that run periodically.
 
 use std::{
     io,

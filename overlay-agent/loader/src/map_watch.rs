@@ -100,3 +100,45 @@ impl PinnedBpf {
         SMALL_MAPS.iter().chain(large).map(watch).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use aya_obj::generated::{BPF_F_NO_PREALLOC, bpf_map_type};
+
+    use super::*;
+
+    /// The BPF programs write the first group. Only checks and audits read the second group.
+    const UNPOLLED_TABLES: [&[&str]; 2] = [
+        &[
+            map::REPORT_USAGE,
+            map::BACKEND_STATS,
+            map::CLIENT_USAGE,
+            map::COUNTED_FLOWS,
+            map::COUNTED_PAIRS,
+            map::POLICY_DENIALS,
+        ],
+        &[
+            map::POLICY_PEERS,
+            map::POLICY_BLOCKS,
+            map::POLICY_CLASSES,
+            map::POLICY_RULES,
+        ],
+    ];
+
+    #[test]
+    fn every_table_is_watchable_or_listed_as_unpolled() {
+        let object = aya_obj::Object::parse(crate::bpf_object::BPF_OBJECT).unwrap();
+        for name in map::ALL {
+            let definition = &object.maps[name];
+            let is = |kind: bpf_map_type| definition.map_type() == kind as u32;
+            let is_table =
+                is(bpf_map_type::BPF_MAP_TYPE_HASH) || is(bpf_map_type::BPF_MAP_TYPE_LPM_TRIE);
+            if SMALL_MAPS.contains(&name) || LARGE_MAPS.contains(&name) {
+                let is_sparse = is_table && definition.map_flags() & BPF_F_NO_PREALLOC != 0;
+                assert!(is_sparse || is(bpf_map_type::BPF_MAP_TYPE_ARRAY), "{name}");
+            } else if is_table {
+                assert!(UNPOLLED_TABLES.concat().contains(&name), "watch {name}");
+            }
+        }
+    }
+}

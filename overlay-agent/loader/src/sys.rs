@@ -393,7 +393,7 @@ impl RawMap {
             let (mut key, mut value) = (vec![0; self.key_len], vec![0; self.value_len]);
             match self.next_key(previous.as_deref(), &mut key) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
-                result => result.and_then(|()| self.look_up(&key, &mut value))?,
+                result => result.and_then(|()| self.lookup(&key, &mut value))?,
             }
             entries.extend(key.iter().chain(&value));
             previous = Some(key);
@@ -406,11 +406,11 @@ impl RawMap {
         let mut found = vec![0; self.value_len.min(entries.len())];
         (entries.chunks_exact(self.key_len + self.value_len)).all(|entry| {
             let (key, value) = entry.split_at(self.key_len);
-            self.look_up(key, &mut found).is_ok() && found == value
+            self.lookup(key, &mut found).is_ok() && found == value
         })
     }
 
-    fn look_up(&self, key: &[u8], value: &mut [u8]) -> io::Result<()> {
+    fn lookup(&self, key: &[u8], value: &mut [u8]) -> io::Result<()> {
         assert!((key.len(), value.len()) == (self.key_len, self.value_len));
         let mut attr = MapElement {
             map_fd: fd_number(self.fd.as_fd()),

@@ -620,10 +620,8 @@ impl Reconciler {
                 self.moved.insert(device, pid);
             }
         }
-        let read = async { PolledState::read(&self.host) };
-        let polled = InterruptibleKernel::unless_superseded(&mut superseded, read)
-            .await
-            .map_err(ReconcileError::Kernel)?;
+        let polled =
+            PolledState::read(&self.host).map_err(|it| ReconcileError::Kernel(it.into()))?;
         if !self.is_audited() {
             // No audit verifies the incremental results, so this check compiles everything.
             self.planner = Planner::default();
