@@ -112,6 +112,11 @@ impl History {
         had_outage
     }
 
+    /// Ignores the loss of the probes that are sent before `until`.
+    pub const fn suspend_judgement(&mut self, until: Instant) {
+        self.judged_from = until;
+    }
+
     /// Whether the loss of a probe that was sent at `sent_at` counts.
     pub fn is_judged(&self, sent_at: Instant) -> bool {
         sent_at + TICK_TOLERANCE >= self.judged_from

@@ -38,6 +38,8 @@ impl Prober {
         let old = std::mem::replace(&mut self.routes, routes.clone());
         for change in old.diff(routes).filter(|it| it.new.is_some()) {
             self.restart_mtu_search(now, *change.key);
+            self.paths
+                .update(*change.key, |it| it.on_route_changed(now));
         }
     }
 

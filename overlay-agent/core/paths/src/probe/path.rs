@@ -175,6 +175,9 @@ impl PathState {
     pub fn on_small_probe_sent(&mut self, now: Instant) {
         self.history.on_sent();
         self.postpone(match self.history.reachable {
+            _ if self.history.outage.is_some() && !self.history.is_judged(now) => {
+                now + TICK_INTERVAL
+            }
             Some(false) => now + BLOCKED_PROBE_INTERVAL,
             None if !self.history.is_judged(now) => now + TICK_INTERVAL,
             _ => now + MISS_INTERVAL,
@@ -206,6 +209,15 @@ impl PathState {
     pub fn forget_outage(&mut self, now: Instant) {
         if self.history.forget_outage(now) {
             (self.next_probe_at, self.is_prioritized) = (now, false);
+        }
+    }
+
+    /// Probes a path with an outage every second while the peer follows the change of the route. The
+    /// outage continues, so that frequent changes cannot hide it.
+    pub fn on_route_changed(&mut self, now: Instant) {
+        if self.history.outage.is_some() {
+            self.history.suspend_judgement(now + FIRST_PROBE_DELAY);
+            self.next_probe_at = self.next_probe_at.min(now);
         }
     }
 

@@ -264,3 +264,39 @@ fn idle_path_is_checked_twice_an_hour_and_an_outage_does_not_lower_its_mtu() {
     sim.run(60);
     assert_eq!(sim.measured(udp_path()), known);
 }
+
+/// The peer follows a change of the route with a delay, and its replies are lost until then.
+#[test]
+fn new_route_ends_an_outage_within_a_second_of_working() {
+    for (outage, peer_delay) in (10..40).flat_map(|it| [(it, 0), (it, 1), (it, 2)]) {
+        let mut sim = Simulation::across_nat(UDP_MTU);
+        sim.run(60);
+        sim.link(udp_path()).blocked = true;
+        sim.run(outage);
+        let was_reachable = sim.report(udp_path()).reachable;
+        sim.set_route(Some(route_to(2)));
+        for _ in 0..peer_delay {
+            sim.tick();
+            assert_eq!(
+                sim.report(udp_path()).reachable,
+                was_reachable,
+                "{outage} s"
+            );
+        }
+        sim.link(udp_path()).blocked = false;
+        sim.tick();
+        assert_eq!(sim.report(udp_path()).reachable, Some(true), "{outage} s");
+    }
+}
+
+#[test]
+fn changing_routes_do_not_hide_an_outage() {
+    let mut sim = Simulation::across_nat(UDP_MTU);
+    sim.run(60);
+    sim.link(udp_path()).blocked = true;
+    for host in 2..10 {
+        sim.set_route(Some(route_to(host)));
+        sim.run(6);
+    }
+    assert_eq!(sim.report(udp_path()).reachable, Some(false));
+}
