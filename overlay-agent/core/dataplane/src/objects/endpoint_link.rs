@@ -75,6 +75,31 @@ impl EndpointLink {
                     ..self.clone()
                 }
     }
+
+    /// Describes the most important difference of the observed pair `now`.
+    fn describe_change(&self, now: &Self) -> String {
+        let mut lost_routes = (self.routes.difference(&now.routes))
+            .chain(self.implied_routes.difference(&now.implied_routes));
+        if self.has_upper_device && !now.has_upper_device {
+            "its upper device was deleted".to_owned()
+        } else if let Some(reason) = &now.altered {
+            reason.clone()
+        } else if self.netns != now.netns {
+            "it was replaced by a different interface".to_owned()
+        } else if self.interface != now.interface {
+            format!("it was renamed to {}", now.interface)
+        } else if self.mac != now.mac {
+            format!("its MAC address was set to {}", now.mac)
+        } else if self.mtu != now.mtu {
+            format!("its MTU was set to {}", now.mtu)
+        } else if let Some((address, length)) = self.addresses.difference(&now.addresses).next() {
+            format!("its address {address}/{length} was deleted")
+        } else if let Some(route) = lost_routes.next() {
+            format!("its route {route} was deleted")
+        } else {
+            "its addresses or routes were changed".to_owned()
+        }
+    }
 }
 
 impl fmt::Display for Change<String, EndpointLink> {
@@ -97,20 +122,55 @@ pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
         Drift::Removed(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
         Drift::Removed(link) => (link, String::new()),
         Drift::Changed(link, now) if link.is_intact_in(now) => return None,
-        Drift::Changed(link, now) if link.has_upper_device && !now.has_upper_device => {
-            (link, ": its upper device was deleted".to_owned())
-        }
-        Drift::Changed(link, now) => {
-            let reason = now
-                .altered
-                .as_deref()
-                .unwrap_or("it was replaced by a different interface");
-            (link, format!(": {reason}"))
-        }
+        Drift::Changed(link, now) => (link, format!(": {}", link.describe_change(now))),
         Drift::Appeared(_) => return None,
     };
     Some(format!(
         "endpoint {name} ({}) {drift}{reason}",
         link.interface
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_ebpf::abi::PeerIndex;
+
+    use super::*;
+    use crate::path::PathKind;
+
+    #[test]
+    fn alarm_names_the_part_of_the_endpoint_that_has_changed() {
+        let link = PathKind::Plain.link(PeerIndex::new(1).unwrap(), &NetnsRef::Host, 1400);
+        let (route, address) = (
+            link.routes.first().unwrap(),
+            link.addresses.first().unwrap(),
+        );
+        let reason = |change: &dyn Fn(&mut EndpointLink)| {
+            let mut now = link.clone();
+            change(&mut now);
+            let alarm = alarm(&"ovl1".to_owned(), Drift::Changed(&link, &now)).unwrap();
+            alarm.split_once(": ").unwrap().1.to_owned()
+        };
+        assert_eq!(
+            reason(&|it| it.routes.clear()),
+            format!("its route {route} was deleted")
+        );
+        assert_eq!(
+            reason(&|it| (it.addresses, it.routes) = Default::default()),
+            format!("its address {}/32 was deleted", address.0)
+        );
+        assert_eq!(
+            reason(&|it| it.implied_routes = link.routes.clone()),
+            "its addresses or routes were changed"
+        );
+        assert_eq!(reason(&|it| it.mtu = 1300), "its MTU was set to 1300");
+        assert_eq!(
+            reason(&|it| it.interface = "eth9".to_owned()),
+            "it was renamed to eth9"
+        );
+        assert_eq!(
+            reason(&|it| it.mac = MacAddr([2; 6])),
+            "its MAC address was set to 02:02:02:02:02:02"
+        );
+    }
 }
