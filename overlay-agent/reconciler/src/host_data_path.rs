@@ -66,8 +66,6 @@ pub struct HostDataPath {
     changed_at: Instant,
     /// When a check last completed.
     checked_at: Instant,
-    /// When an inspection last started.
-    inspected_at: Instant,
     was_poll_cancelled: bool,
     alarm: Alarm,
     saver: DesiredSaver,
@@ -123,7 +121,6 @@ impl HostDataPath {
             next_poll: now,
             changed_at: now,
             checked_at: now,
-            inspected_at: now,
             was_poll_cancelled: false,
             alarm: Alarm::default(),
             memory: MemoryRelease::new(now),

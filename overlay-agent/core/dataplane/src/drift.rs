@@ -9,6 +9,7 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use overlay_primitives::shared_map::SharedMap;
 
 use super::{
+    audit::FLOW_LEASE_RENEWAL_INTERVAL,
     objects::{
         Change, EndpointLink, ObjectTable as _, Objects, address, attachment, endpoint_link,
         firewall, flow_table, gateway, link, map_entry, neighbour, policy, policy_routing,
@@ -203,6 +204,8 @@ pub struct CheckScheduler {
     notified: Option<Duration>,
     /// When the next periodic check is due.
     periodic_at: Duration,
+    /// When the next inspection is due.
+    inspection_at: Duration,
 }
 
 impl CheckScheduler {
@@ -212,6 +215,9 @@ impl CheckScheduler {
     /// The interval between periodic checks. They detect changes that cause no notification, such
     /// as changes inside a container.
     pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+    /// An inspection starts with the last poll before the periodic check that it replaces.
+    const INSPECTION_INTERVAL: Duration =
+        Self::CHECK_INTERVAL.saturating_sub(Duration::from_secs(1));
     /// The minimum delay after a failed check. The check's own steps may trigger notifications,
     /// which must not cause a busy loop.
     pub const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -224,6 +230,7 @@ impl CheckScheduler {
             not_before: now,
             notified: None,
             periodic_at: now + Self::CHECK_INTERVAL,
+            inspection_at: now + Self::INSPECTION_INTERVAL,
         }
     }
 
@@ -246,6 +253,22 @@ impl CheckScheduler {
         earliest.max(self.not_before)
     }
 
+    /// Starts an inspection if one is due, and returns whether it did. `check_age` is the time since
+    /// the last complete check. Only a check renews the flow lease, so no inspection may delay that.
+    pub fn start_inspection(&mut self, now: Duration, check_age: Duration) -> bool {
+        let is_due = self.inspection_at <= now
+            && check_age + Self::CHECK_INTERVAL < FLOW_LEASE_RENEWAL_INTERVAL;
+        if is_due {
+            self.inspection_at = now + Self::INSPECTION_INTERVAL;
+        }
+        is_due
+    }
+
+    /// Postpones the periodic check, because an inspection has found no change.
+    pub fn on_inspection_passed(&mut self, now: Duration) {
+        self.on_check_finished(now, Duration::ZERO, CheckOutcome::Complete);
+    }
+
     /// Records that a check has started. Any later notification schedules another check.
     pub fn on_check_started(&mut self) {
         self.notified = None;
@@ -255,6 +278,7 @@ impl CheckScheduler {
     /// check that made repairs is followed by one more check, which finds nothing.
     pub fn on_check_finished(&mut self, now: Duration, elapsed: Duration, outcome: CheckOutcome) {
         self.periodic_at = now + Self::CHECK_INTERVAL;
+        self.inspection_at = now + Self::INSPECTION_INTERVAL;
         self.not_before = now
             + match outcome {
                 CheckOutcome::Complete => elapsed.min(Self::MAX_COOLDOWN),
@@ -293,6 +317,23 @@ mod tests {
             .find(|(_, policy)| (policy.action == PolicyAction::Block) == block)
             .unwrap()
             .0
+    }
+
+    #[test]
+    fn passed_inspections_postpone_checks_only_until_the_flow_lease_is_due() {
+        for passes in [true, false] {
+            let mut scheduler = CheckScheduler::new(Duration::ZERO);
+            let mut polls = (0..200).map(|it| Duration::from_millis(800) * it);
+            let check = polls.find(|&now| {
+                if scheduler.start_inspection(now, now) && passes {
+                    scheduler.on_inspection_passed(now);
+                }
+                scheduler.next_check_at() <= now
+            });
+            let is_postponed = check.unwrap() > CheckScheduler::CHECK_INTERVAL * 2;
+            assert_eq!(is_postponed, passes);
+            assert!(scheduler.next_check_at() <= FLOW_LEASE_RENEWAL_INTERVAL);
+        }
     }
 
     #[test]

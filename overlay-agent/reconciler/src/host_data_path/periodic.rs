@@ -6,11 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_dataplane::{
-    audit::{Audit, FLOW_LEASE_RENEWAL_INTERVAL},
-    check_priority::Priority,
-    drift::{CheckOutcome, CheckScheduler},
-};
+use overlay_dataplane::{audit::Audit, check_priority::Priority};
 use overlay_kernel::monitor::ChangeSource;
 use overlay_program::memory;
 
@@ -31,9 +27,6 @@ const MAX_THRIFTY_POLL_DELAY: Duration = Duration::from_millis(800);
 /// A node has settled once the kernel's state has not changed for this long. The pause after a poll
 /// is then [`MAX_THRIFTY_POLL_DELAY`], and inspections replace most periodic checks.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
-/// An inspection starts with the last poll before the periodic check that it replaces.
-const INSPECTION_INTERVAL: Duration =
-    CheckScheduler::CHECK_INTERVAL.saturating_sub(Duration::from_secs(1));
 /// Minimum delay between processing a data plane and returning the freed heap memory to the OS.
 /// Further work does not extend the delay.
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
@@ -231,24 +224,19 @@ impl HostDataPath {
     /// Postpones the periodic check of a settled node if an inspection finds no change. The checks of
     /// a large cluster already inspect only a few containers.
     async fn inspect(&mut self, changes: &PendingChanges) {
-        // The checks of a small cluster renew the flow lease.
-        let next_check_age = self.checked_at.elapsed() + CheckScheduler::CHECK_INTERVAL;
-        let is_due = self.inspected_at.max(self.checked_at).elapsed() >= INSPECTION_INTERVAL
-            && next_check_age < FLOW_LEASE_RENEWAL_INTERVAL
-            && self.has_settled()
-            && !self.is_audited();
+        let is_due = self.has_settled()
+            && !self.is_audited()
+            && (self.scheduler).start_inspection(self.start.elapsed(), self.checked_at.elapsed());
         let Some(reconciler) = self.reconciler.as_mut().filter(|_| is_due) else {
             return;
         };
-        self.inspected_at = Instant::now();
         let is_undisturbed = tokio::select! {
             biased;
             () = changes.superseded() => false,
             is_undisturbed = reconciler.is_undisturbed() => is_undisturbed,
         };
         if is_undisturbed {
-            let now = self.start.elapsed();
-            (self.scheduler).on_check_finished(now, Duration::ZERO, CheckOutcome::Complete);
+            self.scheduler.on_inspection_passed(self.start.elapsed());
         }
     }
 
