@@ -269,3 +269,31 @@ fn settled_node_skips_periodic_checks_and_still_inspects_its_containers() -> Res
     }
     Ok(())
 }
+
+#[test]
+fn checks_without_a_route_to_a_peer_repeat_no_warning() -> Result<()> {
+    let mut cluster = cluster(&[])?;
+    attach_both(&mut cluster, &[])?;
+    let (host, agent) = (&cluster.lab.node(1)?.netns, cluster.agent(1)?);
+    let peer = cluster.lab.node(2)?.desired.vteps[0];
+    host.ip(&format!("route add unreachable {peer}"))?;
+    eventually(REPAIR_TIMEOUT, || {
+        ensure!(agent.log_text().contains("no route to the peer's VTEP"));
+        Ok(())
+    })?;
+    // Each new route causes a check.
+    for subnet in 1..=4 {
+        host.ip(&format!("route add blackhole 198.18.{subnet}.0/24"))?;
+        sleep(Duration::from_millis(700));
+    }
+    let log = agent.log_text();
+    let warnings = Vec::from_iter(
+        log.lines()
+            .filter_map(|it| Some(it.split_once(" WARN ")?.1)),
+    );
+    for warning in warnings.iter().filter(|it| it.contains("no route")) {
+        let count = warnings.iter().filter(|it| *it == warning).count();
+        ensure!(count == 1, "logged {count} times: {warning}");
+    }
+    Ok(())
+}

@@ -247,7 +247,8 @@ async fn resolve_peer_routes(
         }
         let route = wire_routes::peer_route(routes, desired, |it| local.contains(it), peer, mark);
         let route = route.await.and_then(|route| {
-            route.inspect_err(|error| tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer"))
+            // The reconciler reports the missing route as a problem, and only once.
+            route.inspect_err(|error| tracing::debug!(peer = %peer.name, %error, "no underlay route to the peer"))
                 .ok()
         });
         reachable += usize::from(route.is_some());

@@ -61,7 +61,7 @@ pub async fn add_routes(
                 continue;
             };
             if let Err(error) = &route {
-                tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer");
+                tracing::debug!(peer = %peer.name, %error, "no underlay route to the peer");
             }
             let is_described = |route: &UnderlayRoute| {
                 route.devices().all(|it| underlay.devices.contains(it))
