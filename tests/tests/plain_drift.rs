@@ -283,7 +283,7 @@ fn checks_without_a_route_to_a_peer_repeat_no_warning() -> Result<()> {
     })?;
     // Each new route causes a check.
     for subnet in 1..=4 {
-        host.ip(&format!("route add blackhole 198.18.{subnet}.0/24"))?;
+        host.ip(&format!("route add blackhole 10.250.{subnet}.0/24"))?;
         sleep(Duration::from_millis(700));
     }
     let log = agent.log_text();
