@@ -135,3 +135,11 @@ pub fn stop_etcd(world: &mut World) -> Result<()> {
     world.outages.is_etcd_down = true;
     Ok(())
 }
+
+/// Changes nothing until the agents have slowed their polls and their gossip, which the next step then
+/// interrupts.
+pub fn idle(world: &mut World) -> Result<()> {
+    world.finish_commands()?;
+    thread::sleep(Duration::from_secs(40));
+    Ok(())
+}

@@ -90,6 +90,7 @@ pub static OPERATIONS: &[Operation] = &[
     action("revert_disk", 1, disks::revert_disk),
     action("revert_managers", 1, disks::revert_managers).only_if(|it| !it.etcd),
     action("revert_etcd", 2, disks::revert_etcd).only_if(|it| it.etcd),
+    action("idle", 2, faults::idle),
     fault("kill", 4, faults::kill),
     fault("restart", 3, faults::restart),
     fault("freeze", 3, faults::freeze),
