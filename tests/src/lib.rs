@@ -10,6 +10,7 @@ pub mod etcd;
 pub mod hostile;
 pub mod image;
 pub mod kubernetes;
+pub mod manual;
 pub mod many_queues;
 pub mod process_cpu;
 pub mod quick_start;

@@ -97,6 +97,7 @@ mod plain_layer3;
 mod plain_lifecycle;
 mod plain_log;
 mod plain_managers;
+mod plain_manual;
 mod plain_mesh;
 mod plain_metrics;
 mod plain_network_change;
