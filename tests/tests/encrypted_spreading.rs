@@ -68,6 +68,10 @@ fn start_spreading(model: &ManyQueues) -> Result<BulkStreams> {
 fn limited_pair_spreads_across_queues_and_returns_to_native_esp() -> Result<()> {
     let mut model = ManyQueues::start(|_| Ok(()))?;
     let cluster = &model.cluster;
+    // The connections must survive the smaller path MTU although the sender never learns of it.
+    let drop_icmp = "add table ip filter { chain input { type filter hook input priority 0; \
+                     icmp type destination-unreachable drop; }; }";
+    cluster.lab.netns("a")?.run("nft", drop_icmp)?;
     let streams = start_spreading(&model)?;
     model.wait_for_event("moved to other UDP ports", TIMEOUT)?;
     rotate(cluster)?;

@@ -98,6 +98,18 @@ fn leaves(name: &str, segment: Segment, underlay_mtu: u32, (old, new): (u16, u16
         .sent(PEER4, expected.frame.len())
 }
 
+/// Expects a SYN with the MSS 1460 to leave for encryption with the MSS `new`.
+fn leaves_encrypted(name: &str, underlay_mtu: u32, new: u16) -> Row {
+    let mut expected = PLAIN_SYN.with_mss(new);
+    expected.hash = for_tcp_segment(expected.hash, SYN);
+    tx(name, &PLAIN_SYN.with_mss(1460), underlay_mtu)
+        .on_device(device::ENCRYPTED_A)
+        .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 1))
+        .redirects(outer4(TO_STACK, ENCRYPTED, &expected))
+        .leaves_marked(0x6120_00a7, ORIGIN_ENCRYPT)
+        .sent(PEER4, expected.frame.len())
+}
+
 pub fn rows() -> Vec<Row> {
     let case = |name: &str, change: fn(&mut Segment), new: u16| {
         let mut segment = PLAIN_SYN;
@@ -106,8 +118,6 @@ pub fn rows() -> Vec<Row> {
     };
     let to = |to: TestEndpoint| Segment { to, ..PLAIN_SYN };
     let (over_ipv6, local) = (to(D).with_mss(1290), to(B).with_mss(1460));
-    // Encryption leaves 1316 bytes.
-    let encrypted = PLAIN_SYN.with_mss(1276);
     vec![
         case("a SYN is clamped", |_| {}, 1310),
         case("a SYN-ACK is clamped", |it| it.flags |= ACK, 1310),
@@ -147,22 +157,8 @@ pub fn rows() -> Vec<Row> {
         .redirects(outer6(TO_NIC6, PLAIN, &over_ipv6))
         .leaves_marked(0, ORIGIN_PLAINTEXT)
         .sent(PEER6, over_ipv6.frame.len()),
-        tx(
-            "encryption lowers the MSS",
-            &PLAIN_SYN.with_mss(1460),
-            NARROW,
-        )
-        .on_device(device::ENCRYPTED_A)
-        .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 1))
-        .redirects(outer4(
-            TO_STACK,
-            ENCRYPTED,
-            &Inner {
-                hash: for_tcp_segment(encrypted.hash, SYN),
-                ..encrypted.clone()
-            },
-        ))
-        .leaves_marked(0x6120_00a7, ORIGIN_ENCRYPT)
-        .sent(PEER4, encrypted.frame.len()),
+        // ESP leaves 1316 bytes, and ESP in UDP 1308.
+        leaves_encrypted("the MSS leaves room for ESP in UDP", NARROW, 1268),
+        leaves_encrypted("a path with room for UDP keeps the MSS", 1600, 1460),
     ]
 }

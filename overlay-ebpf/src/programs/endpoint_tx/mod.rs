@@ -35,7 +35,6 @@ use super::{
 };
 pub use autoconfiguration::refine_reason;
 use inner_flow::{InnerFlow, family};
-use mss::NARROW_PATH;
 use next_hop::RouteError;
 pub use tx_cache::is_cached_without_services;
 use tx_cache::{RECEIVER_SELECTED, SENDER_SELECTED};
@@ -52,10 +51,11 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         ControlFlow::Break(verdict) => return Ok(verdict),
         ControlFlow::Continue(target) => target,
     };
-    if target.network.flags & (SENDER_SELECTED | RECEIVER_SELECTED | NARROW_PATH) == 0 {
-        policy::ports::record_handshake(ctx);
-    } else {
-        apply_flags(ctx, target).map_err(|reason| Drop {
+    if mss::may_be_syn(ctx) {
+        handle_handshake(ctx, target);
+    }
+    if target.network.flags & (SENDER_SELECTED | RECEIVER_SELECTED) != 0 {
+        apply_policies(ctx, target).map_err(|reason| Drop {
             vni: target.vni,
             peer: target.peer_index,
             ..drop(reason)
@@ -116,24 +116,27 @@ fn to_local_endpoint(ctx: &TcContext, target: &SentFlow) -> i32 {
     unsafe { bpf_redirect(ifindex, 0) as i32 }
 }
 
-/// Applies the policies of the sender and of a local destination. Clamps the MSS on a narrow path.
+/// Records the server's port for later policies, and clamps the MSS.
 #[inline(always)]
-fn apply_flags(ctx: &TcContext, target: &SentFlow) -> Result<(), DropReason> {
+fn handle_handshake(ctx: &TcContext, target: &SentFlow) {
+    if target.network.flags & SENDER_SELECTED == 0 {
+        policy::ports::record_handshake(ctx.skb.skb);
+    }
+    mss::clamp_mss(ctx.skb.skb, target);
+}
+
+/// Applies the policies of the sender and of a local destination.
+#[inline(always)]
+fn apply_policies(ctx: &TcContext, target: &SentFlow) -> Result<(), DropReason> {
     // Every IPv6 host sends some multicast. It is not a denial if the network drops it anyway.
     if target.ifindex | target.peer_index | target.network.flags & NetworkFlags::REPLICATE == 0 {
         return Ok(());
     }
-    match target.network.flags & SENDER_SELECTED {
-        0 => policy::ports::record_handshake(ctx),
-        _ => policy::check_sent(ctx)?,
+    if target.network.flags & SENDER_SELECTED != 0 {
+        policy::check_sent(ctx)?;
     }
-    // The first flag needs a local destination and the second a peer, so one test rules out both.
-    match target.network.flags & (RECEIVER_SELECTED | NARROW_PATH) {
+    match target.network.flags & RECEIVER_SELECTED {
         0 => Ok(()),
-        NARROW_PATH => {
-            mss::clamp_mss(ctx.skb.skb, target);
-            Ok(())
-        }
         _ => policy::check_local(ctx, target.ifindex & !tx_cache::SERVICE_CLIENT),
     }
 }

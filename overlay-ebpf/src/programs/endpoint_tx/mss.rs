@@ -2,6 +2,9 @@
 //! depend on ICMP errors.
 //!
 //! The MSS limits the segments that the other end sends. The peer's host clamps the other direction.
+//!
+//! A pair can switch from native ESP to ESP in UDP at any time, but a connection keeps its MSS. The
+//! MSS on an encrypted network therefore always leaves room for the UDP header.
 
 use aya_ebpf::{
     bindings::__sk_buff,
@@ -23,12 +26,8 @@ use super::inner_flow::family;
 use crate::programs::{
     frame::Frame as _,
     maps,
-    subprog::{Unit, argument, scratch_mut, without_unrolling},
+    subprog::{Unit, argument, without_unrolling},
 };
-
-/// Flag in the cached copy of [`Network::flags`](overlay_ebpf::abi::Network::flags): the path to the
-/// peer cannot carry the network's MTU. The frames of other flows never reach this module.
-pub const NARROW_PATH: u32 = 1 << 28;
 
 const L3: usize = ethernet::HEADER_LEN;
 
@@ -40,39 +39,57 @@ const MSS_OPTION_LEN: u8 = 4;
 /// Maximum number of options, including padding, among which the MSS is searched.
 const MAX_OPTIONS: u32 = 16;
 
-/// Global function that sets [`NARROW_PATH`] in a newly resolved flow, if it applies.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn mark_narrow_path(flow: *mut SentFlow) -> Unit {
-    if let Some(flow) = scratch_mut(flow)
-        && flow.peer_index != 0
-        && installed_path_mtu(flow) < flow.network.mtu
-    {
-        flow.network.flags |= NARROW_PATH;
+/// Whether the frame can be a TCP segment with the SYN flag. The check runs for every frame, so it
+/// accepts a few other frames too.
+#[inline(always)]
+pub fn may_be_syn(ctx: &TcContext) -> bool {
+    const V4_FLAGS: usize = L3 + ipv4::HEADER_LEN + tcp::FLAGS_OFFSET;
+    const V6_FLAGS: usize = L3 + ipv6::HEADER_LEN + tcp::FLAGS_OFFSET;
+    const V4_WITHOUT_OPTIONS: u8 = 0x45;
+    let Some(headers) = ctx.bytes::<{ V4_FLAGS + 1 }>(0) else {
+        return false;
+    };
+    // The second byte of the Ethertype is enough to rule out nearly all frames.
+    match headers[L3 - 1] == ether_type::IPV4 as u8 {
+        true => {
+            headers[L3 + 9] == TCP
+                && (headers[V4_FLAGS] & tcp::SYN != 0 || headers[L3] != V4_WITHOUT_OPTIONS)
+        }
+        false => {
+            let flags = ctx.bytes::<1>(V6_FLAGS);
+            headers[L3 + 6] == TCP && flags.is_some_and(|it| it[0] & tcp::SYN != 0)
+        }
     }
-    Unit::Unit
 }
 
-/// Global function that returns the largest inner packet that `peers` allows for the flow.
+/// Global function that returns the largest inner packet that reaches the flow's peer with every
+/// transport that the pair can use.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn installed_path_mtu(flow: *const SentFlow) -> u32 {
+extern "C" fn lasting_path_mtu(flow: *const SentFlow) -> u32 {
     let (Some(config), Some(flow)) = (maps::config(), argument(flow)) else {
         return u32::MAX;
     };
-    let is_encrypted = flow.network.flags & NetworkFlags::ENCRYPTED != 0;
-    let carrier = Encapsulation::new(is_encrypted, config.esp_in_udp_port);
-    // For a peer that alone uses ESP in UDP, the agent has already subtracted the UDP header.
+    let carrier = match flow.network.flags & NetworkFlags::ENCRYPTED != 0 {
+        false => Encapsulation::Plain,
+        // For a peer that alone uses ESP in UDP, the agent has already subtracted the UDP header.
+        true if config.esp_in_udp_port == 0 && flow.peer.tx.is_in_udp() => Encapsulation::Esp,
+        true => Encapsulation::EspInUdp,
+    };
     let inner = mtu::inner_mtu(flow.peer.underlay_mtu, family(&flow.peer), carrier);
     inner.unwrap_or(0).max(MIN_PATH_MTU_IPV4)
 }
 
-/// Global function that lowers the MSS if the frame is a SYN or SYN-ACK. Any other frame, and one
-/// with IPv6 extension headers, stays unchanged.
+/// Global function that lowers the MSS if the frame is a SYN or SYN-ACK, and the path to its peer
+/// may not carry the network's MTU. Any other frame, and one with IPv6 extension headers, stays
+/// unchanged.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn clamp_mss(skb: *mut __sk_buff, flow: *const SentFlow) -> Unit {
-    if let Some(flow) = argument(flow) {
+    if let Some(flow) = argument(flow)
+        && flow.peer_index != 0
+        && lasting_path_mtu(flow) < flow.network.mtu
+    {
         clamp(&TcContext::new(skb), flow);
     }
     Unit::Unit
@@ -95,7 +112,7 @@ fn clamp(ctx: &TcContext, flow: &SentFlow) -> Option<()> {
         return None;
     }
     // The MSS excludes only the fixed headers (RFC 9293 section 3.7.1).
-    let limit = installed_path_mtu(flow).saturating_sub((fixed_len + tcp::HEADER_LEN) as u32);
+    let limit = lasting_path_mtu(flow).saturating_sub((fixed_len + tcp::HEADER_LEN) as u32);
     let old = ctx.load::<u16>(at as usize).ok()?;
     if u32::from(u16::from_be(old)) <= limit {
         return None;

@@ -16,7 +16,6 @@ use overlay_ebpf::{
 };
 
 use super::{
-    mss,
     neighbour::{self, Neighbour},
     stale_mac,
 };
@@ -160,7 +159,6 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
     let ctx = TcContext::new(skb);
     match resolve(&ctx, flow) {
         Ok(resolution @ (Resolution::CACHEABLE | Resolution::UNCACHEABLE)) => {
-            mss::mark_narrow_path(flow);
             if flow.network.flags & NetworkFlags::POLICIES != 0 {
                 flow.network.flags |= selected_ends(skb, flow.vni, flow.ifindex);
             }

@@ -12,7 +12,7 @@ use overlay_ebpf::{
 
 use crate::programs::{
     atomic::{load, store},
-    frame::{self, Frame as _, SkBuffFields as _},
+    frame::{self, SkBuffFields as _},
     maps,
     subprog::{Unit, scratch_mut, without_unrolling},
 };
@@ -20,29 +20,11 @@ use crate::programs::{
 /// The start of Linux's default range of ephemeral ports.
 const FIRST_EPHEMERAL_PORT: u64 = 32_768;
 
-/// Records the server's port if an endpoint that no policy selects sends a SYN or a SYN-ACK.
-#[inline(always)]
-pub fn record_handshake(ctx: &TcContext) {
-    const V4_FLAGS: usize = 14 + 20 + tcp::FLAGS_OFFSET;
-    let Some(headers) = ctx.bytes::<{ V4_FLAGS + 1 }>(0) else {
-        return;
-    };
-    // The second byte of the Ethertype is enough to rule out nearly all frames.
-    let is_candidate = match headers[13] == ether_type::IPV4 as u8 {
-        true => headers[14 + 9] == TCP && headers[V4_FLAGS] & tcp::SYN != 0,
-        false => {
-            let flags = ctx.bytes::<1>(V4_FLAGS + 20);
-            headers[14 + 6] == TCP && flags.is_some_and(|it| it[0] & tcp::SYN != 0)
-        }
-    };
-    if is_candidate {
-        record_policy_port(ctx.skb.skb);
-    }
-}
-
-#[unsafe(no_mangle)]
+/// Global function that records the server's port in a SYN or a SYN-ACK of an endpoint that no policy
+/// selects. It ignores IPv4 packets with options. Any other frame must have the SYN flag.
+#[unsafe(export_name = "record_policy_port")]
 #[inline(never)]
-extern "C" fn record_policy_port(skb: *mut __sk_buff) -> Unit {
+pub extern "C" fn record_handshake(skb: *mut __sk_buff) -> Unit {
     record(&TcContext::new(skb));
     Unit::Unit
 }
