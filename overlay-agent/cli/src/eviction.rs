@@ -15,6 +15,8 @@ use super::{CliError, Context};
 
 /// How long a responding host may take to learn of the eviction.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long this manager may take to report the eviction itself.
+const BUSY_MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Names the hosts that do not confirm the eviction of `evicted`. Hosts learn of evictions in order,
@@ -45,7 +47,8 @@ pub async fn warn_about_uninformed_hosts(
             }
         }
         hosts.retain(|host| host.name != evicted && !informed.contains(&host.name));
-        if hosts.iter().all(|host| host.report.is_none()) || started.elapsed() >= TIMEOUT {
+        let is_rest_silent = hosts.iter().all(|host| host.report.is_none());
+        if is_finished(started.elapsed(), !informed.is_empty(), is_rest_silent) {
             break Vec::from_iter(hosts.into_iter().map(|host| host.name));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -59,6 +62,15 @@ pub async fn warn_about_uninformed_hosts(
         ))?;
     }
     Ok(())
+}
+
+/// Returns whether the wait is over. This manager knows of the eviction, so an overview without any
+/// confirmation only shows that the manager is busy.
+fn is_finished(elapsed: Duration, has_confirmation: bool, is_rest_silent: bool) -> bool {
+    match has_confirmation {
+        true => is_rest_silent || elapsed >= TIMEOUT,
+        false => elapsed >= BUSY_MANAGER_TIMEOUT,
+    }
 }
 
 /// Returns whether a host's report shows the removal of `evicted`. A report has only the latest
@@ -80,6 +92,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn overview_in_which_even_this_manager_is_silent_is_repeated() {
+        assert!(!is_finished(TIMEOUT, false, true));
+        assert!(is_finished(BUSY_MANAGER_TIMEOUT, false, true));
+        assert!(is_finished(Duration::ZERO, true, true));
+        assert!(!is_finished(Duration::ZERO, true, false));
+    }
 
     #[test]
     fn removal_of_an_earlier_node_with_the_same_name_is_no_proof() {
