@@ -64,19 +64,20 @@ impl OwnableApi {
 
 /// Passes the host's direct subnets to the node, and reports an owned subnet that the node refuses.
 pub(super) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
-    // The published subnets also depend on this node's addresses in the view.
-    let (mut watch, mut listed_for) = (RoutingWatch::default(), None);
+    let (mut watch, mut listed, mut published_for) = (RoutingWatch::default(), None, None);
     loop {
         let (started, view) = (Instant::now(), Some(runtime.view().version));
-        if watch.has_changed() || listed_for != view {
-            listed_for = None;
-            match direct_subnets::list().await {
-                Ok(subnets) => {
-                    runtime.update(|it, now, rng| it.set_direct_subnets(subnets, now, rng));
-                    listed_for = view;
-                }
-                Err(error) => tracing::warn!(%error, "failed to list the host's subnets; retrying"),
-            }
+        if watch.has_changed() || listed.is_none() {
+            let subnets = direct_subnets::list().await.inspect_err(|error| {
+                tracing::warn!(%error, "failed to list the host's subnets; retrying");
+            });
+            listed = subnets.ok();
+            published_for = None;
+        }
+        // The published subnets also depend on this node's addresses in the view.
+        if let Some(subnets) = listed.as_ref().filter(|_| published_for != view) {
+            runtime.update(|it, now, rng| it.set_direct_subnets(subnets.clone(), now, rng));
+            published_for = view;
         }
         let pause = (started.elapsed() * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL);
         let refused = runtime.read(|machine| machine.refused_grant());
