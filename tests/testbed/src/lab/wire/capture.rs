@@ -6,7 +6,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Result, anyhow};
@@ -138,12 +138,13 @@ fn capture_device(
         Duration::from_millis(3 * BLOCK_RETIRE_TIMEOUT.as_millis() as u64);
     let limit = memory_limit();
     let mut captured = DeviceCapture::default();
-    // The time of the stop request, on the clock of the frames.
-    let mut stopping: Option<Duration> = None;
+    // The time of the stop request, on the clock of the frames and on the monotonic clock.
+    let mut stopping: Option<(Duration, Instant)> = None;
     loop {
         let is_stopping = stop.load(Ordering::Relaxed);
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-        let stopped_at = is_stopping.then(|| *stopping.get_or_insert(now));
+        let polled = Instant::now();
+        let stopped_at = is_stopping.then(|| *stopping.get_or_insert((now, polled)));
         let mut newest = Duration::ZERO;
         let got_block = ring.read_block(|frame| {
             newest = frame.at;
@@ -169,8 +170,11 @@ fn capture_device(
             });
         });
         // Under constant traffic the ring is never empty, so a late frame also ends the capture.
-        let read_until = if got_block { newest } else { now };
-        if stopped_at.is_some_and(|at| read_until > at + FLUSH_DELAY) {
+        let is_flushed = |(at, instant): (Duration, Instant)| match got_block {
+            true => newest > at + FLUSH_DELAY,
+            false => polled > instant + FLUSH_DELAY,
+        };
+        if stopped_at.is_some_and(is_flushed) {
             break;
         }
         if !got_block {
