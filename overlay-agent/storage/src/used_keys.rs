@@ -30,8 +30,8 @@ const FILES: [&str; 3] = [PERMANENT_FILE, PREVIOUS_EPOCH_FILE, RECENT_EPOCH_FILE
 /// Length of a line in bytes: 16 hexadecimal digits and a newline.
 const LINE_LEN: usize = 17;
 
-const REMEDY: &str = "this ledger prevents key reuse: restore it from a backup, or remove it and generate new \
-     keys for every pair of nodes";
+const REMEDY: &str = "this ledger prevents key reuse: remove it, and generate new keys for every pair of \
+     nodes; an older copy would allow a used key again";
 
 /// The ledger of used keys, stored in files with one key ID per line.
 #[derive(Debug)]
