@@ -2,10 +2,14 @@
 //! baseline in `verified_insns.json`. This catches a rise in complexity before a user's kernel
 //! rejects the program.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, process::Command};
 
 use overlay_kernel::bpf::{Bpf, ProgramVerdict};
-use overlay_tests::testrun::Harness;
+use overlay_tests::{
+    cluster::COMMAND_TIMEOUT,
+    lab::{command, overlay_binary},
+    testrun::Harness,
+};
 
 /// Verified instruction counts, keyed by kernel version (`major.minor`) and then by program name.
 type Budget = BTreeMap<String, BTreeMap<String, u64>>;
@@ -72,4 +76,16 @@ fn every_test_kernel_has_a_budget() {
     for kernel in ["6.1", "6.12", "7.2"] {
         assert!(budget.contains_key(kernel), "{kernel}");
     }
+}
+
+/// From Linux 6.8, the loader then tags the context arguments. `vm_no_btf` has a kernel without BTF.
+#[test]
+fn programs_load_where_the_kernels_btf_is_hidden() -> anyhow::Result<()> {
+    if Harness::skip_reason().is_some() {
+        return Ok(());
+    }
+    let script = "mount -t tmpfs tmpfs /sys/kernel/btf && exec \"$0\" dataplane verify";
+    let mut verify = Command::new("unshare");
+    verify.args(["--mount", "sh", "-c", script]);
+    command::capture(verify.arg(overlay_binary()?), COMMAND_TIMEOUT).map(drop)
 }

@@ -118,7 +118,7 @@ fn check_bpf(findings: &Findings) -> Check {
     if !findings.btf {
         return warning_check(
             "BPF",
-            "the kernel has no BTF (/sys/kernel/btf/vmlinux), which the BPF programs need",
+            "the kernel has no BTF (/sys/kernel/btf/vmlinux), which the BPF programs need before Linux 6.8",
             BTF_REMEDY,
         );
     }
@@ -133,7 +133,7 @@ fn check_bpf(findings: &Findings) -> Check {
     match findings.jit {
         Jit::On => passed_check(
             "BPF",
-            "BTF, the BPF file system and the JIT compiler are available",
+            "the BPF file system and the JIT compiler are available",
         ),
         Jit::Off => warning_check(
             "BPF",

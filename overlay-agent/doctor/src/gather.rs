@@ -98,7 +98,7 @@ pub async fn gather(
             .ok()
             .flatten()
             .unwrap_or_default(),
-        btf: Path::new("/sys/kernel/btf/vmlinux").exists(),
+        btf: !bpf::lacks_required_btf(),
         bpffs: is_bpffs(pins),
         jit: detect_jit(),
         tcx: bpf::supports_tcx().unwrap_or(false),

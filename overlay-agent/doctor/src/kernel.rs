@@ -8,7 +8,8 @@ use super::{
 };
 
 pub(super) const OPTION_CHECK: &str = "kernel options";
-pub(super) const BTF_REMEDY: &str = "use a kernel that is built with CONFIG_DEBUG_INFO_BTF";
+pub(super) const BTF_REMEDY: &str =
+    "use Linux 6.8 or later, or a kernel that is built with CONFIG_DEBUG_INFO_BTF";
 
 pub(super) fn check_kernel(findings: &Findings) -> Check {
     let release = &findings.kernel_release;
@@ -100,7 +101,7 @@ mod tests {
             assert_eq!(check.verdict, Verdict::Fail);
             let remedy = check.remedy.unwrap();
             assert_eq!(remedy.contains("CONFIG_DEBUG_INFO_BTF"), !has_btf);
-            assert_eq!(remedy.contains("or later"), has_btf);
+            assert_eq!(remedy.contains("6.1 or later"), has_btf);
         }
     }
 

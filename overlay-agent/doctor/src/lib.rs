@@ -39,7 +39,7 @@ pub struct Findings {
     pub options: Vec<(KernelOption, OptionState)>,
     /// The error that prevented the options from being probed.
     pub options_error: Option<String>,
-    /// Whether the kernel provides BTF (`/sys/kernel/btf/vmlinux`).
+    /// Whether the kernel provides BTF (`/sys/kernel/btf/vmlinux`), or works without it.
     pub btf: bool,
     /// Whether a BPF file system is mounted at or above the pin directory.
     pub bpffs: bool,

@@ -125,11 +125,12 @@ pub enum BpfError {
         log: String,
     },
 
-    /// The verifier rejected a program on a kernel without BTF. It needs the kernel's BTF to
-    /// recognize the context that the programs pass to their global functions.
+    /// The verifier rejected a program on a kernel without BTF. Before Linux 6.8, it needs the
+    /// kernel's BTF to recognize the context that the programs pass to their global functions.
     #[error(
         "the kernel rejected BPF program `{program}`, because the kernel has no BTF \
-         (/sys/kernel/btf/vmlinux){REMEDY}use a kernel that is built with CONFIG_DEBUG_INFO_BTF"
+         (/sys/kernel/btf/vmlinux){REMEDY}use Linux 6.8 or later, or a kernel that is built with \
+         CONFIG_DEBUG_INFO_BTF"
     )]
     NoKernelBtf { program: &'static str },
 

@@ -17,6 +17,7 @@ mod clear;
 mod clsact;
 mod connection_table;
 mod connection_usage;
+mod context_tags;
 mod counted_flows;
 mod counters;
 mod cpus;
@@ -69,6 +70,7 @@ pub use self::{
     attach::TcHook,
     clear::clear,
     connection_usage::{OpenConnections, may_have_many_connections, prune_client_usage},
+    context_tags::lacks_required_btf,
     counted_flows::CountedFlows,
     counters::{drops, peer_stats, stats_of_peers},
     cpus::decrypted_bytes,
@@ -90,7 +92,7 @@ pub use self::{
     refusals::recent_refusals,
     report_usage::ReportUsage,
     table::Table,
-    verify::{ProgramReport, ProgramVerdict},
+    verify::{ProgramReport, ProgramVerdict, check_kernel},
 };
 use self::{generation::GenerationMap, lock::PinLock};
 

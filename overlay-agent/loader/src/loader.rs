@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use super::{
     Bpf,
     attach::TcHook,
-    bridge, device_flags,
+    bridge, context_tags, device_flags,
     error::BpfError,
     generation::GenerationMap,
     hook::BASE_PROGRAMS,
@@ -233,7 +233,8 @@ fn load_and_verify<'a>(
             loader.override_global(POLICY_BUCKETS, &spec.max_entries, true);
         }
     }
-    let mut ebpf = loader.load(bytes).map_err(BpfError::Load)?;
+    let bytes = context_tags::for_running_kernel(bytes)?;
+    let mut ebpf = loader.load(&bytes).map_err(BpfError::Load)?;
     verify::load_programs(&mut ebpf, programs)?;
     Ok(ebpf)
 }

@@ -1,13 +1,18 @@
 //! Loads the BPF programs through the kernel's verifier and reports the results.
 
-use std::{collections::BTreeMap, panic::resume_unwind, path::Path, thread, time::Instant};
+use std::{collections::BTreeMap, panic::resume_unwind, thread, time::Instant};
 
 use aya::{
     Ebpf, EbpfLoader,
     programs::{Program, ProgramError},
+    util::KernelVersion,
 };
 
-use super::{error::BpfError, hook::PROGRAMS};
+use super::{
+    context_tags,
+    error::BpfError,
+    hook::{BASE_PROGRAMS, PROGRAMS},
+};
 
 /// Number of trailing verifier log lines included in an error. The reason for a rejection is at the
 /// end of the log.
@@ -39,7 +44,7 @@ pub struct ProgramVerdict {
 pub(super) fn verify(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
     let mut ebpf = EbpfLoader::new()
         .btf(None)
-        .load(object)
+        .load(&context_tags::for_running_kernel(object)?)
         .map_err(BpfError::Load)?;
     Ok(PROGRAMS
         .into_iter()
@@ -51,6 +56,20 @@ pub(super) fn verify(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
             },
         })
         .collect())
+}
+
+/// Returns an error if the kernel rejects the programs. Verification is slow, so it is skipped on a
+/// kernel that is known to work.
+pub fn check_kernel() -> Result<(), BpfError> {
+    let is_recent = KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(6, 1, 0));
+    if is_recent && !context_tags::lacks_required_btf() {
+        return Ok(());
+    }
+    let mut verdicts = verify(crate::bpf_object::BPF_OBJECT)?.into_iter();
+    verdicts.try_for_each(|verdict| match BASE_PROGRAMS.contains(&verdict.program) {
+        true => verdict.outcome.map(drop),
+        false => Ok(()),
+    })
 }
 
 /// Loads the named programs into the kernel in parallel, one thread per program. Verification is slow
@@ -79,7 +98,7 @@ fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramRepo
         Program::Xdp(program) => program.load(),
         _ => Err(ProgramError::UnexpectedProgramType),
     }
-    .map_err(|error| load_error(name, error, lacks_btf(Path::new("/sys/kernel"))))?;
+    .map_err(|error| load_error(name, error, context_tags::lacks_required_btf()))?;
     let load_time_us = start.elapsed().as_micros() as u64;
     let info = program.info().map_err(BpfError::program("query", name))?;
     Ok(ProgramReport {
@@ -87,12 +106,6 @@ fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramRepo
         jited_bytes: info.size_jitted(),
         load_time_us,
     })
-}
-
-/// Whether the directory `/sys/kernel` shows that the kernel has no BTF. A container without sysfs
-/// shows nothing.
-fn lacks_btf(directory: &Path) -> bool {
-    directory.exists() && matches!(directory.join("btf/vmlinux").try_exists(), Ok(false))
 }
 
 fn load_error(program: &'static str, error: ProgramError, lacks_btf: bool) -> BpfError {
@@ -126,17 +139,6 @@ fn log_tail(log: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn missing_btf_is_established_only_where_sysfs_is_mounted() {
-        let sysfs = tempfile::tempdir().unwrap();
-        let kernel = sysfs.path().join("kernel");
-        assert!(!lacks_btf(&kernel));
-        std::fs::create_dir_all(kernel.join("btf")).unwrap();
-        assert!(lacks_btf(&kernel));
-        std::fs::write(kernel.join("btf/vmlinux"), "").unwrap();
-        assert!(!lacks_btf(&kernel));
-    }
 
     #[test]
     fn long_verifier_log_is_truncated_to_its_tail() {

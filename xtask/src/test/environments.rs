@@ -225,6 +225,7 @@ fn unsorted_environments(
         "vm_docker_overlay" => {
             return vec![TestEnvironment::Guest(Flavour::UserMode, Kernel::Ipvs)];
         }
+        "vm_no_btf" => return vec![TestEnvironment::Guest(Flavour::UserMode, Kernel::NoBtf)],
         // User-mode Linux has most options built in, so a test cannot take them away. The oldest
         // kernel needs every module that the newer ones need.
         "vm_kernel_options" => {

@@ -61,6 +61,8 @@ pub enum KernelChoice {
     Newest,
     /// 6.12 with KASAN and symbols; user-mode Linux only, built on first use
     Kasan,
+    /// 6.12 without BTF; user-mode Linux only, built on first use
+    NoBtf,
     /// `newest` with IPVS, for Docker's overlay driver; user-mode Linux only, built on first use
     Ipvs,
     /// `newest` with a BPF JIT, vector cryptography and symbols, for benchmarks; user-mode Linux
@@ -78,6 +80,7 @@ impl KernelChoice {
             Self::V6_12 => &[Kernel::V6_12],
             Self::Newest => &[Kernel::Newest],
             Self::Kasan => &[Kernel::Kasan],
+            Self::NoBtf => &[Kernel::NoBtf],
             Self::Ipvs => &[Kernel::Ipvs],
             Self::Native => &[Kernel::Native],
             Self::All => &Kernel::ALL,

@@ -26,6 +26,8 @@ pub enum Kernel {
     Newest,
     /// 6.12 with KASAN and symbols; user-mode Linux only, built on first use
     Kasan,
+    /// 6.12 without BTF; user-mode Linux only, built on first use
+    NoBtf,
     /// `newest` with IPVS, for Docker's overlay driver; user-mode Linux only, built on first use
     Ipvs,
     /// `newest` with a BPF JIT, vector cryptography and symbols, for benchmarks; user-mode Linux
@@ -44,6 +46,7 @@ impl Kernel {
             Self::V6_12 => "6.12",
             Self::Newest => "newest",
             Self::Kasan => "kasan",
+            Self::NoBtf => "no-btf",
             Self::Ipvs => "ipvs",
             Self::Native => "native",
         }
@@ -54,7 +57,7 @@ impl Kernel {
     pub(super) fn package_suffix(self) -> &'static str {
         match self {
             Self::Newest | Self::Ipvs | Self::Native => "",
-            Self::Kasan => Self::V6_12.version(),
+            Self::Kasan | Self::NoBtf => Self::V6_12.version(),
             stable => stable.version(),
         }
     }
@@ -63,7 +66,7 @@ impl Kernel {
     pub(super) fn suites(self) -> &'static [&'static str] {
         match self {
             Self::V6_1 => &["bookworm"],
-            Self::V6_12 | Self::Kasan => &["bookworm-backports", "trixie"],
+            Self::V6_12 | Self::Kasan | Self::NoBtf => &["bookworm-backports", "trixie"],
             Self::Newest | Self::Ipvs | Self::Native => &["sid"],
         }
     }
@@ -96,7 +99,10 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<KernelImage> {
             std::env::consts::ARCH
         );
     }
-    if matches!(kernel, Kernel::Kasan | Kernel::Ipvs | Kernel::Native) {
+    if matches!(
+        kernel,
+        Kernel::Kasan | Kernel::NoBtf | Kernel::Ipvs | Kernel::Native
+    ) {
         bail!(
             "QEMU cannot run the kernel `{kernel}`, which exists only as user-mode Linux: use \
              `cargo xtask vm --user-mode`, or select only tests that run in user-mode Linux"

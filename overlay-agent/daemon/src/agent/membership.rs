@@ -33,7 +33,7 @@ use overlay_control::{
     new_cluster::{FirstManager, new_cluster},
 };
 use overlay_ebpf::abi::Vni;
-use overlay_kernel::removal;
+use overlay_kernel::{bpf, removal};
 use overlay_managers as managers;
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{
@@ -250,6 +250,7 @@ impl NodeLifecycle {
                 "specify a manager's address and port, as printed by `overlay token show`",
             ));
         }
+        check_kernel().await?;
         let files = self.files();
         let key = load_or_create_key(&files)?;
         let (sockets, joined, contact) = match self.request_join(&request, &key).await {
@@ -613,6 +614,14 @@ fn may_be_unready(error: &ClientError) -> bool {
 pub(super) fn no_manager_error(last_error: Option<ClientError>) -> ApiError {
     let error = last_error.map_or_else(Message::default, |error| Message::from_display(&error));
     ApiError::from_error(Code::NoQuorum, &error)
+}
+
+/// Fails if the kernel cannot run the data plane. The managers would otherwise record a node that
+/// cannot start.
+async fn check_kernel() -> Result<(), ApiError> {
+    let checked = tokio::task::spawn_blocking(bpf::check_kernel).await;
+    let checked = checked.map_err(|error| errors::internal(&error))?;
+    checked.map_err(|error| ApiError::from_error(Code::Internal, &error))
 }
 
 /// Runs `work` on a new thread, because entering a network namespace affects the whole thread.

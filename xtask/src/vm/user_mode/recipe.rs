@@ -35,6 +35,10 @@ impl Recipe {
                 &["6.12.config", "kasan.config"],
                 &["kernel.patch", "6.12.patch"],
             ),
+            Kernel::NoBtf => (
+                &["6.12.config", "no-btf.config"],
+                &["kernel.patch", "6.12.patch"],
+            ),
             Kernel::Newest => (&["newest.config"], &["newest.patch"]),
             Kernel::Ipvs => (&["newest.config", "ipvs.config"], &["newest.patch"]),
             Kernel::Native => (
