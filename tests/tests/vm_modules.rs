@@ -237,6 +237,15 @@ fn pod_loads_esp_only_for_an_encrypted_network_and_only_if_the_host_allows_it() 
     let loaded = loaded_esp_modules();
     ensure!(loaded.is_empty(), "no network needs {loaded:?}");
 
+    const MODPROBE: &str = "/proc/sys/kernel/modprobe";
+    let program = fs::read_to_string(MODPROBE)?;
+    fs::write(MODPROBE, "/bin/false\n")?;
+    let doctor = cluster.overlay_allowing_problems(1, &["doctor"]);
+    fs::write(MODPROBE, program)?;
+    let (doctor, reason) = (doctor?, "esp4 is forbidden by `kernel.modprobe=/bin/false`");
+    ensure!(doctor.contains(reason), "{doctor}");
+    ensure!(!doctor.contains("already loaded"), "{doctor}");
+
     // A blacklist entry does not stop `modprobe` from loading `esp4` by name or as a dependency of
     // `esp4_offload`, so the agent must honour the entry itself.
     let blocked = BlockedModules;

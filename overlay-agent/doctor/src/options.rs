@@ -233,7 +233,10 @@ pub async fn inspect() -> io::Result<Vec<(KernelOption, OptionState)>> {
                 None if inventory.needs_loading(&option.module_names()) => OptionState::Installed,
                 None => match option.probe.run().await {
                     Ok(()) => OptionState::Works,
-                    Err(error) => OptionState::Missing(error.to_string()),
+                    Err(error) => match inventory.unloadable(option.modules) {
+                        Some(module) => OptionState::Forbidden(module),
+                        None => OptionState::Missing(error.to_string()),
+                    },
                 },
             };
             states.push((option, state));

@@ -184,6 +184,7 @@ pub fn inspect(families: &BTreeSet<Family>) -> Vec<ModuleStatus> {
     let modules = MODULES.into_iter().filter(|it| it.is_used_with(families));
     let modules: Vec<_> = modules.collect();
     let (rules, installed) = (host_rules::read(), read_module_list("modules.dep"));
+    let single_rules = host_rules::read_for_single_modules();
     let status = |(module, in_kernel): (&Module, bool)| ModuleStatus {
         module: *module,
         presence: match in_kernel {
@@ -191,7 +192,8 @@ pub fn inspect(families: &BTreeSet<Family>) -> Vec<ModuleStatus> {
             false if installed.contains(module.name) => ModulePresence::Installed,
             false => ModulePresence::Missing,
         },
-        forbidden: module.forbidden_by(&rules),
+        // A hardened host loads its modules on purpose before it disables all loading.
+        forbidden: module.forbidden_by(if in_kernel { &single_rules } else { &rules }),
     };
     let in_kernel = check_in_kernel(&modules, &built_in_modules());
     modules.iter().zip(in_kernel).map(status).collect()

@@ -1,4 +1,5 @@
-//! Parses the rules by which a host forbids kernel modules: modprobe.d(5) files and the kernel command line.
+//! Parses the rules by which a host forbids kernel modules: modprobe.d(5) files, the kernel command
+//! line and sysctls.
 
 /// The value of [`Rule::source`] for rules that come from the kernel command line.
 pub const COMMAND_LINE: &str = "the kernel command line";
@@ -6,7 +7,7 @@ pub const COMMAND_LINE: &str = "the kernel command line";
 /// A host rule that can prevent a kernel module from being loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// The path of the file on the host, or [`COMMAND_LINE`].
+    /// The path of the file on the host, or a description such as [`COMMAND_LINE`].
     pub source: String,
     /// The rule as written, with single spaces between its words.
     pub text: String,
@@ -92,6 +93,26 @@ pub fn parse_command_line(line: &str) -> Vec<Rule> {
     rules
 }
 
+/// Returns the rule that forbids all modules, given the sysctls `kernel.modules_disabled` and
+/// `kernel.modprobe`. The latter names the program that loads a module on demand.
+pub fn parse_sysctls(modules_disabled: &str, modprobe: &str) -> Option<Rule> {
+    let (text, source) = match modprobe.rsplit('/').next() {
+        _ if modules_disabled == "1" => (
+            "kernel.modules_disabled=1".to_owned(),
+            "the host's sysctls, until the next boot",
+        ),
+        Some("" | "true" | "false") => {
+            (format!("kernel.modprobe={modprobe}"), "the host's sysctls")
+        }
+        _ => return None,
+    };
+    Some(Rule {
+        source: source.to_owned(),
+        text,
+        kind: Kind::Install("*".to_owned()),
+    })
+}
+
 /// Returns whether an `install` command still loads its module, and so is only a wrapper.
 fn loads_module(command: &[&str]) -> bool {
     let words = command.iter().take_while(|word| !word.starts_with('#'));
@@ -125,6 +146,15 @@ mod tests {
     fn forbids_esp4(rules: &[Rule]) -> bool {
         let mut rules = rules.iter();
         rules.any(|rule| rule.forbids("esp4", "xfrm-type-2-50"))
+    }
+
+    #[test]
+    fn sysctls_that_disable_loading_forbid_every_module() {
+        assert_eq!(parse_sysctls("0", "/sbin/modprobe"), None);
+        for (disabled, program) in [("1", "/sbin/modprobe"), ("0", ""), ("0", "/bin/false")] {
+            let rule = parse_sysctls(disabled, program).unwrap();
+            assert!(rule.forbids("esp4", "xfrm-type-2-50"), "{rule:?}");
+        }
     }
 
     #[test]

@@ -14,7 +14,10 @@ use rustix::{
     io::Errno,
 };
 
-use crate::modprobe::{self, Rule};
+use crate::{
+    modprobe::{self, Rule},
+    sysctl,
+};
 
 /// The modprobe configuration directories, in the order of modprobe.d(5). A file hides files of the
 /// same name in later directories.
@@ -30,9 +33,22 @@ pub const HOST_ROOT: &str = "/proc/1/root";
 /// Maximum number of bytes read from one file.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 
+/// Reads all rules that forbid modules.
+pub fn read() -> Vec<Rule> {
+    let mut rules = read_for_single_modules();
+    rules.extend(read_for_all_modules());
+    rules
+}
+
+/// Reads the sysctl that keeps the kernel from loading any module, if one is set.
+pub fn read_for_all_modules() -> Option<Rule> {
+    let read = |name| sysctl::read(name).ok().flatten();
+    modprobe::parse_sysctls(&read("kernel/modules_disabled")?, &read("kernel/modprobe")?)
+}
+
 /// Reads the modprobe rules from the host's root directory, this process's root directory, and the
 /// kernel command line.
-pub fn read() -> Vec<Rule> {
+pub fn read_for_single_modules() -> Vec<Rule> {
     let mut rules = read_from_root(Path::new(HOST_ROOT));
     rules.extend(read_from_root(Path::new("/")));
     let command_line = fs::read_to_string("/proc/cmdline").unwrap_or_default();

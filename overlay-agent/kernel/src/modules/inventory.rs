@@ -5,26 +5,28 @@ use std::{collections::BTreeSet, path::Path};
 use overlay_dataplane::underlay::ForbiddenModule;
 
 use super::{built_in_modules, find_forbidding_rule, host_rules, read_module_list};
-use crate::{modprobe::Rule, sysctl};
+use crate::modprobe::Rule;
 
 /// The running kernel's modules, and the host's rules for them.
 #[derive(Debug)]
 pub struct Inventory {
     rules: Vec<Rule>,
+    rule_for_all: Option<Rule>,
     built_in: BTreeSet<String>,
     loadable: BTreeSet<String>,
 }
 
 impl Inventory {
     pub fn read() -> Self {
-        let disabled = sysctl::read("kernel/modules_disabled").ok().flatten();
+        let rule_for_all = host_rules::read_for_all_modules();
         Self {
-            rules: host_rules::read(),
+            rules: host_rules::read_for_single_modules(),
             built_in: built_in_modules(),
-            loadable: match disabled.as_deref() {
-                Some("1") => BTreeSet::new(),
-                _ => read_module_list("modules.dep"),
+            loadable: match rule_for_all {
+                Some(_) => BTreeSet::new(),
+                None => read_module_list("modules.dep"),
             },
+            rule_for_all,
         }
     }
 
@@ -35,8 +37,18 @@ impl Inventory {
     /// Returns the first of `modules`, which are pairs of a name and an alias, that is not in the
     /// kernel and that a rule forbids.
     pub fn forbidden(&self, modules: &[(&str, &str)]) -> Option<ForbiddenModule> {
+        self.find_absent(modules, &self.rules)
+    }
+
+    /// Like [`Self::forbidden`], for a host that loads no modules at all. It only explains a failed
+    /// probe, because a pod may not see the list of built-in modules.
+    pub fn unloadable(&self, modules: &[(&str, &str)]) -> Option<ForbiddenModule> {
+        self.find_absent(modules, self.rule_for_all.as_slice())
+    }
+
+    fn find_absent(&self, modules: &[(&str, &str)], rules: &[Rule]) -> Option<ForbiddenModule> {
         let mut absent = modules.iter().filter(|(name, _)| !self.is_in_kernel(name));
-        absent.find_map(|(name, alias)| find_forbidding_rule(&self.rules, name, alias))
+        absent.find_map(|(name, alias)| find_forbidding_rule(rules, name, alias))
     }
 
     /// Returns whether some of the modules are not in the kernel, and all of those are installed.
@@ -55,6 +67,7 @@ mod tests {
     fn inventory(rules: &str) -> Inventory {
         Inventory {
             rules: parse_file("/etc/modprobe.d/a.conf", rules),
+            rule_for_all: None,
             built_in: ["inside".to_owned()].into(),
             loadable: ["on_disk".to_owned()].into(),
         }
