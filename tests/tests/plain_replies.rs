@@ -58,11 +58,20 @@ fn check_ports(client: &Netns, (host, source): (&str, &str), server: &Netns) -> 
 
 /// Runs the plugin as netavark does, for container `a` with the ports of [`check_ports`].
 fn netavark(cluster: &Cluster, verb: &str, network: &str) -> Result<()> {
+    netavark_with_routes(cluster, verb, network, &Value::Null)
+}
+
+fn netavark_with_routes(
+    cluster: &Cluster,
+    verb: &str,
+    network: &str,
+    routes: &Value,
+) -> Result<()> {
     let port = |host: u16, container: u16, protocol: &str| json!({"host_ip": "", "host_port": host, "container_port": container, "protocol": protocol, "range": 1});
     let input = json!({
         "container_id": "0a", "container_name": "web",
         "port_mappings": [port(8080, 80, "tcp"), port(8053, 5353, "udp")],
-        "network": {"name": network, "options": {"socket": cluster.agent(1)?.socket()}},
+        "network": {"name": network, "routes": routes, "options": {"socket": cluster.agent(1)?.socket()}},
         "network_options": {"interface_name": network},
     });
     let mut plugin = Command::new(overlay_binary()?.with_file_name("ovl"));
@@ -226,6 +235,48 @@ fn container_in_several_networks_publishes_its_ports_once() -> Result<()> {
     netavark(&cluster, "teardown", "blue")?;
     ensure!(publishers(&cluster)?.is_empty());
     ensure!(observed_source(outside, "198.18.1.1:8080", a).is_err());
+    Ok(())
+}
+
+#[test]
+fn podman_routes_that_reject_traffic_last_as_long_as_their_network() -> Result<()> {
+    let mut cluster = cluster(&["--opt=egress"])?;
+    cluster.create_network("red", &["--subnet=10.0.8.0/24"])?;
+    let cases = [
+        ("blackhole", "198.18.1.0/24"),
+        ("unreachable", "10.77.0.0/16"),
+        ("prohibit", "fd00:77::/64"),
+    ];
+    let routes = json!(cases.map(|(kind, to)| json!({"destination": to, "route_type": kind})));
+    let expect = |cluster: &Cluster, count: usize| {
+        let container = cluster.lab.netns("a")?;
+        eventually(SETTLE_TIMEOUT, || {
+            let listed = container.ip("route")? + &container.ip("-6 route")?;
+            let counts = cases.map(|(kind, to)| listed.matches(&format!("{kind} {to}")).count());
+            ensure!(counts == [count; 3], "expected {count} of each: {listed}");
+            Ok(())
+        })
+    };
+    for network in ["blue", "red"] {
+        netavark_with_routes(&cluster, "setup", network, &routes)?;
+    }
+    expect(&cluster, 2)?;
+    ensure!(
+        cluster
+            .lab
+            .netns("a")?
+            .ip("route get 198.18.1.254")
+            .is_err()
+    );
+    check_no_drift(&cluster)?;
+    cluster.agent_mut(1)?.kill()?;
+    cluster.lab.netns("a")?.ip("route flush type blackhole")?;
+    cluster.agent_mut(1)?.start()?;
+    expect(&cluster, 2)?;
+    for (network, remaining) in [("red", 1), ("blue", 0)] {
+        netavark_with_routes(&cluster, "teardown", network, &routes)?;
+        expect(&cluster, remaining)?;
+    }
     Ok(())
 }
 

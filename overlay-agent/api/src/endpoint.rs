@@ -180,10 +180,7 @@ impl RouteSpec {
                 "specify a next hop of the same family",
             ));
         }
-        Ok(Route {
-            to: (to.addr(), to.prefix_len()),
-            via,
-        })
+        Ok(Route::unicast((to.addr(), to.prefix_len()), via))
     }
 }
 

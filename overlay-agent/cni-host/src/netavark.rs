@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_dataplane::desired::Route;
+use overlay_dataplane::desired::{Route, RouteKind};
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::{address::port::PublishedPort, diagnostic::Message};
 use serde::Deserialize;
@@ -151,18 +151,24 @@ fn parse_routes(routes: &Value) -> (Vec<Route>, Vec<String>) {
             .parse::<IpNet>()
             .ok()?
             .trunc();
-        let via: IpAddr = route["gateway"].as_str()?.parse().ok()?;
-        (via.is_ipv4() == to.addr().is_ipv4()).then_some(Route {
-            to: (to.addr(), to.prefix_len()),
-            via: Some(via),
-        })
+        let kind = match &route["route_type"] {
+            kind if kind.is_null() || kind == "" => RouteKind::Unicast,
+            kind => RouteKind::deserialize(kind).ok()?,
+        };
+        let via = match kind {
+            RouteKind::Unicast => Some(route["gateway"].as_str()?.parse::<IpAddr>().ok()?),
+            _ => None,
+        };
+        let to = (to.addr(), to.prefix_len());
+        let is_usable = via.is_none_or(|via| via.is_ipv4() == to.0.is_ipv4());
+        is_usable.then_some(Route { to, via, kind })
     };
     let all = routes.as_array().map_or(&[][..], Vec::as_slice);
     let parsed: Vec<_> = all.iter().filter_map(parse).take(MAX_ROUTES).collect();
     let warning = (parsed.len() < all.len()).then(|| {
         format!(
             "some routes of the Podman network are ignored: a route needs a next hop of its own \
-             IP family, and the limit is {MAX_ROUTES} routes"
+             IP family, or the type blackhole, unreachable or prohibit, and the limit is {MAX_ROUTES} routes"
         )
     });
     (parsed, Vec::from_iter(warning))

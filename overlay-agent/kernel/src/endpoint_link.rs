@@ -527,5 +527,25 @@ async fn activate(
 /// Deletes the pair, including the container's interface with its addresses and routes. Succeeds if
 /// the pair does not exist.
 pub async fn detach(handle: &Handle, device: &str) -> Result<(), EndpointLinkError> {
-    Ok(links::delete(handle, device).await?)
+    let rejecting = find_rejecting_routes(handle, device).await;
+    links::delete(handle, device).await?;
+    match rejecting {
+        Some((netns, routes)) => container_side::remove_rejecting_routes(&netns, routes).await,
+        None => Ok(()),
+    }
+}
+
+/// Finds the container's routes that belong to the pair, but outlive it because they have no device.
+/// A namespace that cannot be read has usually ended, and must not prevent the deletion.
+async fn find_rejecting_routes(
+    handle: &Handle,
+    device: &str,
+) -> Option<(Netns, (u32, Vec<Route>))> {
+    let host_side = links::find(handle, device).await.ok()??;
+    let netns = match Alias::parse(host_side.alias.as_deref()?)?.netns {
+        NetnsRef::Host | NetnsRef::Runtime(_) => return None,
+        netns => Netns::open(&netns).ok()?,
+    };
+    let routes = container_side::find_rejecting_routes(&netns, &host_side).await;
+    Some((netns, routes.ok()??))
 }

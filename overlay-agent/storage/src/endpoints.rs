@@ -60,6 +60,7 @@ impl EndpointFileEntry {
             Destination::Network(to) => Ok(desired::Route {
                 to: (to.ip, to.prefix_length),
                 via: route.via,
+                kind: route.kind,
             }),
             Destination::Default => Err("a route has no address family".to_owned()),
         });

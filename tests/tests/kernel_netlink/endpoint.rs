@@ -82,9 +82,8 @@ fn subnet_without_its_owner_never_follows_a_foreign_default_route() {
     for (has_own_default, has_foreign_default) in [(false, true), (true, true), (true, false)] {
         in_new_netns(move || async move {
             let (handle, container) = (Handle::open().unwrap(), Namespace::new());
-            let route = |to: &str, length| Route {
-                to: (to.parse().unwrap(), length),
-                via: Some([10, 0, 9, 1].into()),
+            let route = |to: &str, length| {
+                Route::unicast((to.parse().unwrap(), length), Some([10, 0, 9, 1].into()))
             };
             let mut desired = endpoint(container.netns_ref());
             desired.implied_routes.insert(route("10.20.0.0", 24));
@@ -265,10 +264,10 @@ fn drift_on_either_veth_end_is_detected_and_repaired() {
 }
 
 fn route(to: &str, length: u8, via: Option<&str>) -> Route {
-    Route {
-        to: (to.parse().unwrap(), length),
-        via: via.map(|via| via.parse().unwrap()),
-    }
+    Route::unicast(
+        (to.parse().unwrap(), length),
+        via.map(|via| via.parse().unwrap()),
+    )
 }
 
 #[test]

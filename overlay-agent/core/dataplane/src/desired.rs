@@ -421,11 +421,53 @@ pub struct Route {
     pub to: (IpAddr, u8),
     /// The next hop; `None` if the destinations are on the link.
     pub via: Option<IpAddr>,
+    pub kind: RouteKind,
+}
+
+/// The type of a [`Route`], as in ip-route(8). All types but `Unicast` reject the traffic.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum RouteKind {
+    #[default]
+    Unicast,
+    Blackhole,
+    Unreachable,
+    Prohibit,
+}
+
+impl RouteKind {
+    pub fn is_unicast(&self) -> bool {
+        *self == Self::Unicast
+    }
+}
+
+impl Route {
+    pub const fn unicast(to: (IpAddr, u8), via: Option<IpAddr>) -> Self {
+        let kind = RouteKind::Unicast;
+        Self { to, via, kind }
+    }
 }
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (address, length) = self.to;
+        f.write_str(match self.kind {
+            RouteKind::Unicast => "",
+            RouteKind::Blackhole => "blackhole ",
+            RouteKind::Unreachable => "unreachable ",
+            RouteKind::Prohibit => "prohibit ",
+        })?;
         write!(f, "{address}/{length}")?;
         match self.via {
             Some(via) => write!(f, " via {via}"),

@@ -34,17 +34,14 @@ impl PathKind {
     pub(super) fn link(self, own: PeerIndex, netns: &NetnsRef, mtu: u32) -> EndpointLink {
         let (_, next_hop) = self.next_hop();
         let routes = [
-            Route {
-                to: (next_hop.into(), 32),
-                via: None,
-            },
-            Route {
-                to: (
+            Route::unicast((next_hop.into(), 32), None),
+            Route::unicast(
+                (
                     Ipv4Addr::from_bits(self.subnet()).into(),
                     32 - NODE_INDEX_BITS as u8,
                 ),
-                via: Some(next_hop.into()),
-            },
+                Some(next_hop.into()),
+            ),
         ];
         EndpointLink {
             netns: netns.clone(),

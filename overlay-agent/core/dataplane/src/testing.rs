@@ -123,10 +123,7 @@ pub fn local(number: u32, host: u8) -> LocalEndpoint {
 /// destination.
 pub fn route(number: u32, via: Option<u8>) -> Route {
     let to = format!("10.{}.0.0", number - 4000).parse().unwrap();
-    Route {
-        to: (to, 16),
-        via: via.map(|host| [10, 0, 0, host].into()),
-    }
+    Route::unicast((to, 16), via.map(|host| [10, 0, 0, host].into()))
 }
 
 pub fn remote(number: u32, peer: u32, host: u8) -> RemoteEndpoint {

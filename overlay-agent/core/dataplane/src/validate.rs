@@ -221,6 +221,11 @@ pub enum InvalidRoute {
     OffLink,
     #[error("the next hop is the endpoint itself{REMEDY}use another endpoint of the network")]
     Itself,
+    #[error(
+        "a route of this type can have no next hop, and cannot be on the host{REMEDY}omit `via` or \
+         `type`"
+    )]
+    Rejecting,
 }
 
 /// Checks a desired data plane. Returns all errors together, so that the operator can fix them in
@@ -808,6 +813,11 @@ fn check_routes<'a>(
             });
             continue;
         }
+        // Each endpoint's rejecting routes have their own metric, so two endpoints can have the same.
+        let is_only = || local.routes.iter().filter(|it| it.to == route.to).count() == 1;
+        if !route.kind.is_unicast() && is_only() {
+            continue;
+        }
         let second = format!("a route of {endpoint}");
         if let Some(first) = destinations.insert((&local.netns, route.to), second.clone()) {
             let (address, length) = route.to;
@@ -820,7 +830,7 @@ fn check_routes<'a>(
     }
 }
 
-fn route_error(local: &LocalEndpoint, Route { to, via }: Route) -> Option<InvalidRoute> {
+fn route_error(local: &LocalEndpoint, Route { to, via, kind }: Route) -> Option<InvalidRoute> {
     let (address, length) = to;
     let (family, max) = if address.is_ipv4() {
         ("IPv4", 32)
@@ -836,6 +846,9 @@ fn route_error(local: &LocalEndpoint, Route { to, via }: Route) -> Option<Invali
             address: network,
             length,
         });
+    }
+    if !kind.is_unicast() {
+        return (via.is_some() || local.is_gateway()).then_some(InvalidRoute::Rejecting);
     }
     if via.is_some_and(|via| via.is_ipv4() != address.is_ipv4()) {
         return Some(InvalidRoute::Family);

@@ -103,6 +103,42 @@ pub(super) async fn inspect(
         .await?
 }
 
+/// Returns the ifindex of the peer of `host_side`, and its routes that reject traffic.
+pub(super) async fn find_rejecting_routes(
+    netns: &Netns,
+    host_side: &LinkDevice,
+) -> Result<Option<(u32, Vec<Route>)>, EndpointLinkError> {
+    let host_side = HostSide::new(host_side)?;
+    netns
+        .run(move || async move {
+            let handle = Handle::open()?;
+            let Some(device) = find_peer(&handle, &host_side).await? else {
+                return Ok(None);
+            };
+            let found = routes::list(&handle, device.index).await?.explicit;
+            let found = Vec::from_iter(found.into_iter().filter(|it| !it.kind.is_unicast()));
+            Ok((!found.is_empty()).then_some((device.index, found)))
+        })
+        .await?
+}
+
+/// Removes the result of [`find_rejecting_routes`].
+pub(super) async fn remove_rejecting_routes(
+    netns: &Netns,
+    (index, found): (u32, Vec<Route>),
+) -> Result<(), EndpointLinkError> {
+    netns
+        .run(move || async move {
+            let (handle, implied) = (Handle::open()?, false);
+            for route in &found {
+                let target = routes::RouteTarget { index, implied };
+                routes::remove(&handle, target, "the container", route).await?;
+            }
+            Ok(())
+        })
+        .await?
+}
+
 /// Adds routing rules that keep traffic for `subnets` off the container's default route, even if
 /// the interface is removed. Returns the name of the peer of `host_side`, or `None` without adding
 /// rules if the container runtime has not yet set the peer up in `netns`.

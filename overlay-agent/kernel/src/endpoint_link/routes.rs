@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, net::IpAddr, ops::Range};
 
-use overlay_dataplane::{desired::Route, objects::routing_rule::DeviceRoute};
+use overlay_dataplane::{
+    desired::{Route, RouteKind},
+    objects::routing_rule::DeviceRoute,
+};
 use overlay_primitives::address::family::address_from_u128;
 use rtnetlink::packet_route::{
     AddressFamily,
@@ -23,6 +26,14 @@ use crate::{
 /// the default metrics. The ifindex is added so that each interface's routes have a distinct
 /// metric.
 const IMPLIED_METRIC_BASE: u32 = 2000;
+
+/// The kernel's type for each kind of route that rejects traffic. Such a route has no device. Its
+/// metric is therefore the ifindex of the interface that it belongs to.
+const REJECTING_TYPES: [(RouteKind, RouteType); 3] = [
+    (RouteKind::Blackhole, RouteType::BlackHole),
+    (RouteKind::Unreachable, RouteType::Unreachable),
+    (RouteKind::Prohibit, RouteType::Prohibit),
+];
 
 /// The tables into which the CNI plugin `sbr` moves an interface's routes, including the agent's.
 const SBR_TABLES: Range<u8> = 100..252;
@@ -165,6 +176,12 @@ fn route_message(RouteTarget { index, implied }: RouteTarget, route: &Route) -> 
     message.header.destination_prefix_length = length;
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = PROTOCOL;
+    message.attributes = vec![RouteAttribute::Destination(address.into())];
+    if let Some((_, kind)) = REJECTING_TYPES.iter().find(|it| it.0 == route.kind) {
+        message.header.kind = *kind;
+        message.attributes.push(RouteAttribute::Priority(index));
+        return message;
+    }
     message.header.kind = RouteType::Unicast;
     // IPv6 routes do not use scopes.
     message.header.scope = if address.is_ipv4() && route.via.is_none() {
@@ -172,10 +189,7 @@ fn route_message(RouteTarget { index, implied }: RouteTarget, route: &Route) -> 
     } else {
         RouteScope::Universe
     };
-    message.attributes = vec![
-        RouteAttribute::Destination(address.into()),
-        RouteAttribute::Oif(index),
-    ];
+    message.attributes.push(RouteAttribute::Oif(index));
     if implied {
         message
             .attributes
@@ -194,7 +208,6 @@ fn parse_owned_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)
     // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
     if header.protocol != PROTOCOL
         || !(header.table == RouteHeader::RT_TABLE_MAIN || SBR_TABLES.contains(&header.table))
-        || header.kind != RouteType::Unicast
         || header.flags.contains(RouteFlags::Cloned)
     {
         return None;
@@ -215,10 +228,17 @@ fn parse_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
         }
     }
     let to = (address, header.destination_prefix_length);
+    if header.kind != RouteType::Unicast {
+        let &(kind, _) = REJECTING_TYPES.iter().find(|it| it.1 == header.kind)?;
+        let is_own = message
+            .attributes
+            .contains(&RouteAttribute::Priority(index));
+        return is_own.then_some((Route { to, via, kind }, false));
+    }
     let implied = message
         .attributes
         .contains(&RouteAttribute::Priority(IMPLIED_METRIC_BASE + index));
-    (device == Some(index)).then_some((Route { to, via }, implied))
+    (device == Some(index)).then_some((Route::unicast(to, via), implied))
 }
 
 #[cfg(test)]
@@ -226,10 +246,10 @@ mod tests {
     use super::*;
 
     fn route(to: &str, length: u8, via: Option<&str>) -> Route {
-        Route {
-            to: (to.parse().unwrap(), length),
-            via: via.map(|via| via.parse().unwrap()),
-        }
+        Route::unicast(
+            (to.parse().unwrap(), length),
+            via.map(|via| via.parse().unwrap()),
+        )
     }
 
     #[test]

@@ -215,8 +215,13 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
         // If a container runtime moves the interface into the container, the runtime also assigns
         // the addresses.
         let is_agent_managed = !matches!(endpoint.netns, NetnsRef::Runtime(_));
-        let is_set =
-            |route: &Route| is_agent_managed && (route.to.0.is_ipv4() || mtu >= MIN_INNER_MTU_IPV6);
+        let is_set = |route: &Route| {
+            let allows_ipv6 = match route.kind.is_unicast() {
+                true => mtu >= MIN_INNER_MTU_IPV6,
+                false => plan.underlay.features.ipv6,
+            };
+            is_agent_managed && (route.to.0.is_ipv4() || allows_ipv6)
+        };
         let implied = routing::implied_routes(plan.desired, endpoint);
         let mut reply_routes = replies.of(endpoint);
         reply_routes.retain(|route| {

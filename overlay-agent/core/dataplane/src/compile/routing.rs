@@ -193,10 +193,7 @@ pub(super) fn service_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<R
     let addresses = gateway.into_iter().flat_map(Gateway::routed_services);
     addresses
         .filter(|address| address.is_ipv4() || plan.underlay.features.ipv6)
-        .map(|address| Route {
-            to: (address, Family::from_address(address).bits()),
-            via: None,
-        })
+        .map(|address| Route::unicast((address, Family::from_address(address).bits()), None))
         .collect()
 }
 
@@ -206,10 +203,7 @@ pub(super) fn lan_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<Route
     let gateway = gateway.filter(|_| endpoint.is_gateway());
     let lans = gateway.into_iter().flat_map(|it| &it.lans.remote);
     lans.filter(|(lan, _)| plan.underlay.owned_subnet_conflicts.get(lan) == Some(&None))
-        .map(|(lan, via)| Route {
-            to: (lan.addr(), lan.prefix_len()),
-            via: Some(*via),
-        })
+        .map(|(lan, via)| Route::unicast((lan.addr(), lan.prefix_len()), Some(*via)))
         .collect()
 }
 
@@ -250,6 +244,6 @@ pub(super) fn implied_routes(desired: &DataPlane, endpoint: &LocalEndpoint) -> B
     defaults
         .chain(owned)
         .filter(|(_, via)| endpoint.subnets().any(|subnet| subnet.contains(via)))
-        .map(|(to, via)| Route { to, via: Some(via) })
+        .map(|(to, via)| Route::unicast(to, Some(via)))
         .collect()
 }

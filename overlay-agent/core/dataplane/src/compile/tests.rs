@@ -459,10 +459,7 @@ fn endpoint_ipv6_routes_are_dropped_when_mtu_is_too_small() {
     let mut desired = example();
     let endpoint = &mut desired.local_endpoints[0];
     endpoint.addresses.push(("fd00::1".parse().unwrap(), 64));
-    let to = |to: &str| Route {
-        to: (to.parse().unwrap(), 32),
-        via: None,
-    };
+    let to = |to: &str| Route::unicast((to.parse().unwrap(), 32), None);
     endpoint.routes = vec![to("10.9.0.1"), to("fd00:9::")];
     let routes = |desired: &DataPlane| {
         let endpoints = compiled(desired).objects.endpoints;
@@ -908,10 +905,10 @@ fn foreign_socket_on_esp_in_udp_port_is_reported() {
 fn invalid_data_planes_are_rejected_with_specific_errors() {
     type Mutation = fn(&mut DataPlane);
     fn route(to: &str, length: u8, via: Option<&str>) -> Route {
-        Route {
-            to: (to.parse().unwrap(), length),
-            via: via.map(|via| via.parse().unwrap()),
-        }
+        Route::unicast(
+            (to.parse().unwrap(), length),
+            via.map(|via| via.parse().unwrap()),
+        )
     }
     let cases: [(&str, Mutation); 27] = [
         ("already used by this node", |d| {

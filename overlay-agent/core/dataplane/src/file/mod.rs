@@ -331,7 +331,11 @@ fn resolve_route(route: &s::Route) -> Option<Route> {
         (s::Destination::Default, Some(IpAddr::V6(_))) => (Ipv6Addr::UNSPECIFIED.into(), 0),
         (s::Destination::Default, None) => return None,
     };
-    Some(Route { to, via: route.via })
+    Some(Route {
+        to,
+        via: route.via,
+        kind: route.kind,
+    })
 }
 
 impl KeyEntry {

@@ -16,7 +16,7 @@ use overlay_policy::{
 use overlay_primitives::text::HEX_DIGITS;
 use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
 
-use crate::desired::{self, NetnsRef, Transmit, XdpMode};
+use crate::desired::{self, NetnsRef, RouteKind, Transmit, XdpMode};
 
 /// The contents of a data-plane file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,6 +157,12 @@ pub struct Route {
     pub to: Destination,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<IpAddr>,
+    #[serde(
+        rename = "type",
+        default,
+        skip_serializing_if = "RouteKind::is_unicast"
+    )]
+    pub kind: RouteKind,
 }
 
 fn eth0() -> String {

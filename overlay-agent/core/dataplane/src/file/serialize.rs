@@ -115,6 +115,7 @@ impl From<desired::Route> for Route {
         Self {
             to: Destination::Network(prefix(route.to)),
             via: route.via,
+            kind: route.kind,
         }
     }
 }
