@@ -138,6 +138,11 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
     }
     // The report is also printed after a failure, because the earlier changes remain.
     print(&mut context.terminal, &report, arguments)?;
+    if result.is_ok() && report.changes.is_empty() && arguments.format != Format::Json {
+        // Standard output stays empty, because scripts detect a change by its line.
+        let line = "Nothing to change: the cluster already matches the file.";
+        context.terminal.eprint_line(line)?;
+    }
     result
 }
 

@@ -21,6 +21,18 @@ async fn apply_changes_the_cluster_only_without_dry_run() {
 }
 
 #[tokio::test]
+async fn apply_says_on_standard_error_that_nothing_changes() {
+    const FILE: &str = "networks: []";
+    let running = TestApiServer::start(FakeBackend::default()).await;
+    let result = run_with(&running, "apply -f -", TestInput::Piped(FILE)).await;
+    assert_eq!((result.status, &*result.out), (0, ""));
+    assert!(result.err.starts_with("Nothing to change"), "{result:?}");
+
+    let result = run_with(&running, "apply -f - --format json", TestInput::Piped(FILE)).await;
+    assert_eq!((result.status, &*result.err), (0, ""));
+}
+
+#[tokio::test]
 async fn apply_dry_run_uses_the_checks_of_the_agent() {
     const HIDES_NODE: &str = "networks: [{name: new, subnets: [192.0.2.0/24]}]";
     const POLICY: &str = "policies: [{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
