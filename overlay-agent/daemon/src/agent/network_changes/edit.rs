@@ -128,6 +128,8 @@ pub fn notes(old: &ClusterNetwork, new: &ClusterNetwork, egress: EgressSetting) 
     let changes_options =
         encrypts || before != after || (old.mtu, old.replicate) != (new.mtu, new.replicate);
     let loses_egress = egress.allows(old) && !egress.allows(new);
+    let changes_egress = egress.allows(old) != egress.allows(new)
+        || before.has_gateway_egress() != after.has_gateway_egress();
     let notes = [
         (
             is_from_docker && changes_options,
@@ -144,9 +146,10 @@ pub fn notes(old: &ClusterNetwork, new: &ClusterNetwork, egress: EgressSetting) 
             "If a service publishes its ports through another unencrypted network, the ports move \
              to this network, which resets their connections.",
         ),
+        // Docker containers can join any network, and may keep an egress that was turned off. With
+        // egress through the gateways, the bridge is worth a note only in Docker's own networks.
         (
-            egress.allows(old) != egress.allows(new)
-                || before.has_gateway_egress() != after.has_gateway_egress(),
+            changes_egress && (is_from_docker || !after.has_gateway_egress()),
             "A running Docker container gains or loses the egress through Docker's bridge only \
              when it restarts.",
         ),

@@ -83,3 +83,16 @@ fn docker_containers_keep_their_egress_when_their_network_is_encrypted() {
     let closed = edited(&new, json!({"egress": "off"})).unwrap();
     assert!(notes(&new, &closed, setting).concat().contains("restarts"));
 }
+
+#[test]
+fn turning_egress_on_mentions_docker_only_for_its_own_networks() {
+    let text = |old: &ClusterNetwork, egress: &str| {
+        let new = edited(old, json!({"egress": egress})).unwrap();
+        notes(old, &new, EgressSetting::default()).concat()
+    };
+    assert_eq!(text(&network(&[]), "on"), "");
+    assert_eq!(text(&testing::network(BLUE, true), "on"), "");
+    let compose = network(&[("com.docker.compose.project", "shop")]);
+    assert!(text(&compose, "on").contains("restarts"));
+    assert!(text(&network(&[]), "off").contains("restarts"));
+}
