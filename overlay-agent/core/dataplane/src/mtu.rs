@@ -1,6 +1,6 @@
 //! Derives the MTU of an overlay network from the MTUs of the underlay routes.
 
-use std::net::IpAddr;
+use std::{fmt, net::IpAddr};
 
 use overlay_ebpf::packet::{
     mtu::{
@@ -10,12 +10,28 @@ use overlay_ebpf::packet::{
     udp,
 };
 
+/// How error messages name a [`Path`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PathName<'a> {
+    /// The route to the peer with this name.
+    Peer(&'a str),
+    /// The device that holds a local VTEP. Its MTU applies while no route to a peer is known.
+    Device(&'a str),
+}
+
+impl fmt::Display for PathName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Peer(name) => write!(f, "the path to {name}"),
+            Self::Device(name) => write!(f, "device {name}"),
+        }
+    }
+}
+
 /// An underlay path that carries a network's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Path<'a> {
-    /// The name of the path in error messages: a peer's name, or the device that holds the local
-    /// VTEP.
-    pub to: &'a str,
+    pub name: PathName<'a>,
     pub family: Family,
     /// The largest outer IP packet that the path carries, in bytes.
     pub outer_mtu: u32,
@@ -25,11 +41,11 @@ pub struct Path<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MtuError {
     #[error(
-        "the path to {to} has MTU {outer_mtu}, which leaves less than {MIN_INNER_MTU} bytes for the \
+        "{path} has MTU {outer_mtu}, which leaves less than {MIN_INNER_MTU} bytes for the \
          inner packet: {arithmetic}"
     )]
     PathTooSmall {
-        to: String,
+        path: String,
         outer_mtu: u32,
         arithmetic: String,
     },
@@ -38,10 +54,10 @@ pub enum MtuError {
          IPv6 at least 1280 (RFC 8200 section 5)"
     )]
     ManualTooSmall { wanted: u32 },
-    #[error("mtu = {wanted} is too large: the path to {to} has MTU {outer_mtu}, and {arithmetic}")]
+    #[error("mtu = {wanted} is too large: {path} has MTU {outer_mtu}, and {arithmetic}")]
     ManualTooLarge {
         wanted: u32,
-        to: String,
+        path: String,
         outer_mtu: u32,
         arithmetic: String,
     },
@@ -71,7 +87,7 @@ pub fn network_mtu<'a>(
     for path in paths {
         let inner = inner_mtu(path.outer_mtu, path.family, carrier).ok_or_else(|| {
             MtuError::PathTooSmall {
-                to: path.to.to_owned(),
+                path: path.name.to_string(),
                 outer_mtu: path.outer_mtu,
                 arithmetic: explain_calculation(path.outer_mtu, path.family, carrier),
             }
@@ -84,7 +100,7 @@ pub fn network_mtu<'a>(
         (Some((derived, path)), Some(requested)) if requested > derived => {
             Err(MtuError::ManualTooLarge {
                 wanted: requested,
-                to: path.to.to_owned(),
+                path: path.name.to_string(),
                 outer_mtu: path.outer_mtu,
                 arithmetic: explain_calculation(path.outer_mtu, path.family, carrier),
             })
@@ -123,12 +139,12 @@ mod tests {
     use super::*;
 
     const ETHERNET: Path<'static> = Path {
-        to: "b",
+        name: PathName::Peer("b"),
         family: Family::V4,
         outer_mtu: 1500,
     };
     const SMALL: Path<'static> = Path {
-        to: "c",
+        name: PathName::Peer("c"),
         family: Family::V6,
         outer_mtu: 1400,
     };
@@ -177,6 +193,17 @@ mod tests {
                 .to_string()
                 .ends_with("1500 − 20 (outer IP) − 30 (UDP, VXLAN, Ethernet) = 1450")
         );
+    }
+
+    #[test]
+    fn mtu_error_names_the_device_if_there_is_no_peer() {
+        let device = Path {
+            name: PathName::Device("eth0"),
+            ..ETHERNET
+        };
+        let error = network_mtu([device], Encapsulation::Plain, Some(1500)).unwrap_err();
+        let text = error.to_string();
+        assert!(text.contains("large: device eth0 has MTU 1500"), "{text}");
     }
 
     #[test]

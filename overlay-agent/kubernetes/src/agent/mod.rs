@@ -74,7 +74,7 @@ impl KubernetesHandle {
         }
         let devices = host_addresses::devices_with(&own).await?;
         let paths = devices.iter().map(|(address, device)| mtu::Path {
-            to: &device.device,
+            name: mtu::PathName::Device(&device.device),
             family: mtu::family(*address),
             outer_mtu: device.mtu,
         });

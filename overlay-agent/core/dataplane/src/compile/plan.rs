@@ -14,7 +14,7 @@ use overlay_primitives::{address::subnet::RouteConflict, diagnostic::ProblemCode
 use super::{inputs::Inputs, peer_summary::PeerSummary, shaping};
 use crate::{
     desired::{DataPlane, DesiredNetwork, LocalEndpoint, NetnsRef},
-    mtu::{self, MtuError, Path},
+    mtu::{self, MtuError, Path, PathName},
     objects::SharedFirewall,
     path::PathKind,
     problem::{Problem, ProblemSubject},
@@ -349,7 +349,7 @@ impl<'a> Plan<'a> {
         let paths = self.peers.paths.get(&network.vni).into_iter().flatten();
         let paths: Vec<Path<'_>> = paths
             .map(|path| Path {
-                to: &path.name,
+                name: PathName::Peer(&path.name),
                 family: mtu::family(path.vtep),
                 outer_mtu: path.outer_mtu,
             })
@@ -357,7 +357,7 @@ impl<'a> Plan<'a> {
         let devices = self.desired.node.vteps.iter().filter_map(|vtep| {
             let device = self.underlay.vteps.get(vtep)?;
             Some(Path {
-                to: &device.device,
+                name: PathName::Device(&device.device),
                 family: mtu::family(*vtep),
                 outer_mtu: device.mtu,
             })
