@@ -124,13 +124,8 @@ impl NodeLifecycle {
                  ca rotate`");
         }
         if let Some(recipient) = recipient {
-            store::move_to(&runtime, etcd, recipient).await.map_err(|error| {
-                errors::with_advice(
-                    error.code,
-                    &format_args!("the cluster is restored, but its state is in the built-in Raft log: {error}"),
-                    "fix the cause, and run `overlay store move`",
-                )
-            })?;
+            let moved = store::move_to(&runtime, etcd, recipient).await;
+            moved.map_err(|error| failed_move_error(&error, is_new))?;
         }
         Ok(Restored {
             membership: local_membership(&runtime)?,
@@ -417,6 +412,25 @@ async fn check_old_managers_down(
     ))
 }
 
+/// Builds the error for a restore whose state did not move to etcd. The error replaces the response,
+/// so it must also say whether the nodes have to join again.
+fn failed_move_error(error: &ApiError, nodes_join_again: bool) -> ApiError {
+    let mut advice = "fix the cause, and run `overlay store move`".to_owned();
+    if nodes_join_again {
+        advice.push_str(
+            "; the running nodes do not know this manager, so also run `overlay token show worker` \
+             here, and its join command on each of them",
+        );
+    }
+    errors::with_advice(
+        error.code,
+        &format_args!(
+            "the cluster is restored, but its state is in the built-in Raft log: {error}"
+        ),
+        &advice,
+    )
+}
+
 /// Switches to a new root CA immediately, so that certificates are issued with a key that the
 /// previous managers do not know. New join tokens identify the new root.
 async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
@@ -452,4 +466,19 @@ async fn with_updated_contact(
             .map_err(|error| ApiError::from(&error))?;
     }
     Ok(state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_move_to_etcd_says_whether_the_nodes_must_join_again() {
+        let cause = ApiError::new(Code::Unavailable, "etcd is down", "start etcd");
+        for nodes_join_again in [false, true] {
+            let remedy = failed_move_error(&cause, nodes_join_again).remedy;
+            assert!(remedy.contains("overlay store move"), "{remedy}");
+            assert_eq!(remedy.contains("join command"), nodes_join_again);
+        }
+    }
 }
