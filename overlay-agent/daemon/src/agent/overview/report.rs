@@ -253,10 +253,11 @@ fn build_links(
                 };
                 let address = route.and_then(|it| it.address);
                 let at = address.map_or(String::new(), |it| format!(" at {}", it.ip()));
+                let is_rejected = runtime.read(|it| it.is_rejected_on(*path));
                 (
                     ProblemCode::PATH_BLOCKED,
                     format!("{peer} does not respond to probes from {own} over {protocol}{at}"),
-                    inconclusive_remedy(protocol),
+                    lost_probes_remedy(&own, protocol, is_rejected),
                 )
             }),
         };
@@ -289,6 +290,18 @@ fn build_links(
         .take(limit)
         .map(link)
         .collect()
+}
+
+/// Returns the remedy for the lost probes of node `own`. `is_rejected` says whether the peer rejects
+/// all endpoints of that node.
+fn lost_probes_remedy(own: &str, protocol: WireProtocol, is_rejected: bool) -> String {
+    match is_rejected {
+        true => format!(
+            "run `overlay status` on {own}, and follow the remedy for the address that is not \
+             leased to that node"
+        ),
+        false => inconclusive_remedy(protocol),
+    }
 }
 
 #[cfg(test)]
@@ -362,6 +375,13 @@ mod tests {
             view.leases.remove(&id(2));
             assert_eq!(seen_by_worker(&view, [denied()]).len(), expected);
         }
+    }
+
+    #[test]
+    fn path_of_a_node_without_leased_addresses_does_not_blame_the_network() {
+        let remedy = |is_rejected| lost_probes_remedy("node-1", WireProtocol::Esp, is_rejected);
+        assert!(remedy(false).contains("ESP"));
+        assert!(remedy(true).contains("on node-1") && !remedy(true).contains("ESP"));
     }
 
     #[test]
