@@ -133,7 +133,9 @@ fn explain_no_suggestion(connections: &[ObservedConnection]) -> Vec<String> {
          --duration"
     } else {
         "saw connections, but no endpoint with labels that a policy can select: give each container \
-         a label such as app=NAME, and run this command again"
+         a label such as app=NAME, and run this command again; Podman and nerdctl do not pass \
+         labels, so write the policies for their containers with an `ipBlock` or an empty \
+         `podSelector`"
     };
     let warnings = notes.iter().map(|note| format!("warning: {note}"));
     warnings.chain([format!("overlay: {reason}")]).collect()
@@ -184,5 +186,6 @@ mod tests {
             "{lines:?}"
         );
         assert!(lines[1].contains("saw connections, but"), "{lines:?}");
+        assert!(lines[1].contains("Podman"), "{lines:?}");
     }
 }
