@@ -241,7 +241,8 @@ enum Command {
     /// Set whether this manager must be unlocked after a restart
     Autolock(lock::AutolockArguments),
     /// Confirm that this host's clock is correct. After the cluster was shut down for more than
-    /// eight days, the managers wait for this confirmation before they resume
+    /// eight days, a single manager waits for this confirmation. Several managers wait only if no
+    /// majority of their clocks agrees
     ConfirmTime(confirm_time::Arguments),
     /// Write an encrypted backup of the cluster state
     Backup(backup::BackupArguments),
