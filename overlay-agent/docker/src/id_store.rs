@@ -86,6 +86,24 @@ where
             }
             entries.version
         };
+        self.write(changed).await
+    }
+
+    /// Removes the entries with these keys in one write.
+    async fn remove_all(&self, keys: &BTreeSet<String>) -> Result<(), StateError> {
+        let changed = {
+            let mut entries = self.entries.lock();
+            if !keys.is_empty() {
+                entries.by_id.retain(|key, _| !keys.contains(key));
+                entries.version += 1;
+            }
+            entries.version
+        };
+        self.write(changed).await
+    }
+
+    /// Writes the entries, unless the file already has the version `changed` or a later one.
+    async fn write(&self, changed: u64) -> Result<(), StateError> {
         let mut written = self.written_version.lock().await;
         if *written >= changed {
             return Ok(());
@@ -148,6 +166,25 @@ impl DockerIdStore {
             Some(id) => self.image_namespaces.set(&id, Some(namespace)).await,
             None => Ok(()),
         }
+    }
+
+    /// Returns the IDs of the images that have a record, without the prefix `sha256:`.
+    pub fn recorded_images(&self) -> BTreeSet<String> {
+        let entries = self.image_namespaces.entries.lock();
+        entries.by_id.keys().cloned().collect()
+    }
+
+    /// Removes the records of `images`. The last record of each namespace stays, so that
+    /// [`Self::is_image_namespace`] gives the same results.
+    pub async fn remove_images(&self, mut images: BTreeSet<String>) -> Result<(), StateError> {
+        let records = self.image_namespaces.entries.lock().by_id.clone();
+        let kept = records.iter().filter(|(id, _)| !images.contains(*id));
+        let mut namespaces = BTreeSet::from_iter(kept.filter_map(|(_, it)| it.as_deref()));
+        images.retain(|id| match records.get(id) {
+            Some(Some(namespace)) => !namespaces.insert(namespace.as_str()),
+            _ => true,
+        });
+        self.image_namespaces.remove_all(&images).await
     }
 
     /// Returns the lock to hold while an endpoint is created, renamed or removed. The locks are

@@ -183,6 +183,16 @@ impl Driver {
         }
     }
 
+    /// Removes the records of the deleted images that no container uses.
+    pub(super) async fn prune_image_records(&self) -> anyhow::Result<()> {
+        // A record that is added during the requests may be of an image that Docker has not listed.
+        let mut unused = self.ids.recorded_images();
+        for image in self.docker.images_in_use().await? {
+            unused.remove(image.trim_start_matches("sha256:"));
+        }
+        Ok(self.ids.remove_images(unused).await?)
+    }
+
     /// Returns one problem for each endpoint whose policy namespace is a guess.
     pub(super) fn guessed_namespace_problems(&self) -> Vec<Problem> {
         let problems = self.ids.endpoints().into_iter().filter_map(|(id, stored)| {
@@ -255,6 +265,8 @@ mod tests {
                 Some("/images/sha256:02/json") => (200, r#"{"Config":{"Labels":null}}"#),
                 Some("/images/busy/json") => (503, "{}"),
                 Some("/images/broken/json") => (500, "{}"),
+                Some("/images/json?all=1") => (200, r#"[{"Id":"sha256:01"}]"#),
+                Some("/containers/json?all=1") => (200, r#"[{"Id":"c","ImageID":"sha256:03"}]"#),
                 Some(path) if path.starts_with("/images/json?") => (
                     200,
                     r#"[7,{"Labels":null},{"Labels":{"overlay.namespace":"image"}}]"#,
@@ -311,6 +323,37 @@ mod tests {
                 assert_eq!(source.ok(), Some(expected), "{image}");
             }
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn records_of_unused_images_are_pruned_but_their_namespaces_stay_known() {
+        let directory = tempfile::tempdir().unwrap();
+        let driver = start_driver(directory.path()).await;
+        for (image, namespace) in [
+            ("sha256:01", Some("image")),
+            ("sha256:03", None),
+            ("sha256:04", None),
+            ("sha256:05", Some("image")),
+            ("sha256:06", Some("old")),
+            ("sha256:07", Some("old")),
+        ] {
+            let namespace = namespace.map(str::to_owned);
+            driver
+                .ids
+                .set_image_namespace(image, namespace)
+                .await
+                .unwrap();
+        }
+        driver.prune_image_records().await.unwrap();
+        assert_eq!(
+            Vec::from_iter(driver.ids.recorded_images()),
+            ["01", "03", "06"]
+        );
+        assert!(driver.ids.is_image_namespace("old"));
+
+        std::fs::remove_file(driver.docker.socket()).unwrap();
+        assert!(driver.prune_image_records().await.is_err());
+        assert_eq!(driver.ids.recorded_images().len(), 3);
     }
 
     #[test]

@@ -67,6 +67,7 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
         let mut membership = MembershipHandle::default();
         let may_have_failed = &driver.may_have_failed_containers;
         let mut pauses = INITIAL_DELAYS.into_iter();
+        let mut image_count = 0;
         loop {
             let now = driver.agent.membership().unwrap_or_default();
             if !now.ptr_eq(&membership) {
@@ -86,6 +87,13 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
                 .sleep_unless_membership_changes(pause, &membership)
                 .await;
             orphans = driver.remove_orphans(&orphans).await;
+            // Listing all images is expensive, so only a new record triggers it.
+            if driver.ids.recorded_images().len() > image_count {
+                if let Err(error) = driver.prune_image_records().await {
+                    tracing::debug!(%error, "failed to remove the records of deleted images");
+                }
+                image_count = driver.ids.recorded_images().len();
+            }
         }
     };
     tokio::select! {

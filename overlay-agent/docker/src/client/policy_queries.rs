@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{ContainerConfig, DockerClient, NetworkSettings, Result, filter_query, or_default};
+use super::{
+    ContainerConfig, ContainerSummary, DockerClient, NetworkSettings, Result, filter_query,
+    or_default,
+};
 
 /// An entry of the Docker API's list of running containers.
 #[derive(Debug, Deserialize)]
@@ -35,6 +38,24 @@ impl DockerClient {
         let path = format!("/images/{id}/json");
         let image: Image = self.inspect(&path).await?;
         Ok(image.config.labels)
+    }
+
+    /// Returns the IDs of this host's images, and of the deleted images that a container still uses.
+    pub async fn images_in_use(&self) -> Result<Vec<String>> {
+        #[derive(Deserialize)]
+        struct Image {
+            #[serde(rename = "Id")]
+            id: String,
+        }
+        // The images come first, because an image that is already deleted gets no new container.
+        let images: Vec<Image> = self.list("/images/json?all=1").await?;
+        let containers: Vec<ContainerSummary> = self.list("/containers/json?all=1").await?;
+        let of_containers = containers.into_iter().map(|it| it.image);
+        Ok(images
+            .into_iter()
+            .map(|it| it.id)
+            .chain(of_containers)
+            .collect())
     }
 
     /// Returns whether any image on this host defines the label `key` with this value.
