@@ -231,3 +231,70 @@ fn check_acceptable(offered: &ClusterView, own: &ClusterView) -> Result<(), ApiE
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::{
+        rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::Row},
+        testing::{id, peer, view},
+    };
+    use serde::{Deserialize, Serialize};
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// The stored form of the row that proves an eviction.
+    #[derive(Default, Serialize, Deserialize)]
+    struct EvictionNotice {
+        node: Value,
+    }
+
+    impl RowValue for EvictionNotice {
+        const KIND: &'static str = "eviction-notice";
+    }
+
+    fn view_with_managers(incarnation: u32, managers: &[u8]) -> ClusterView {
+        let mut offered = view();
+        offered.version.incarnation = incarnation;
+        for number in managers {
+            let mut manager = peer(*number);
+            manager.role = Role::Manager;
+            offered.peers.insert(id(*number), manager);
+        }
+        offered
+    }
+
+    #[test]
+    fn managers_of_an_earlier_incarnation_are_rejected() {
+        let own = view_with_managers(1, &[2]);
+        for (incarnation, expected) in [(0, false), (1, true), (2, true)] {
+            let offered = view_with_managers(incarnation, &[3]);
+            assert_eq!(
+                check_acceptable(&offered, &own).is_ok(),
+                expected,
+                "{incarnation}"
+            );
+        }
+    }
+
+    #[test]
+    fn restored_cluster_is_rejected_if_all_its_managers_were_evicted() {
+        let notice = EvictionNotice {
+            node: json!({"statement": id(2), "signer": id(3), "signature": ""}),
+        };
+        let row = Row {
+            version: 0,
+            readers: RowReaders::Nodes,
+            fields: RowFields::from_value(&notice),
+        };
+        let key = RowKey::new::<EvictionNotice>(RowSubject::Cluster, &id(2).to_string());
+        let mut own = view_with_managers(0, &[3]);
+        own.rows.insert(key, row);
+        let accepts =
+            |managers: &[u8]| check_acceptable(&view_with_managers(1, managers), &own).is_ok();
+        assert!(!accepts(&[2]));
+        assert!(!accepts(&[]));
+        assert!(accepts(&[2, 3]));
+        assert!(accepts(&[4]));
+    }
+}
