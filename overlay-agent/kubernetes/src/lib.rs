@@ -87,7 +87,11 @@ use overlay_api::status::{Problem, Severity};
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::timeout;
 
-pub use self::integration::KubernetesIntegration;
+pub use self::{
+    decisions::{health::Health, pod_events::DisconnectedPods, policy_overflows::PolicyOverflows},
+    integration::KubernetesIntegration,
+    raw_object::{parse_namespace, parse_pod, parse_policy},
+};
 
 /// The environment variable that holds the name of this host's Kubernetes Node.
 const NODE_NAME_ENV: &str = "OVERLAY_KUBERNETES_NODE";

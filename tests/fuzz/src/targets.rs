@@ -72,6 +72,8 @@ macro_rules! each_target {
                 history_report = diagnostics::history_report, 65_536;
                 iptables_listing = host_rules::iptables_listing, 65_536;
                 kubernetes_list = kubernetes::list, 65_536;
+                kubernetes_object = kubernetes::object, 65_536;
+                kubernetes_report = kubernetes::report, 1024;
                 lookup_response = diagnostics::lookup_response, 1500;
                 manager_message = managers::message, 409_600;
                 metrics_accept = metrics::accept, 16_384;

@@ -34,7 +34,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 32] = [
+const TARGETS: [Target; 34] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
@@ -51,6 +51,8 @@ const TARGETS: [Target; 32] = [
     ("grpc_stream", grpc::stream),
     ("iptables_listing", host_rules::iptables_listing),
     ("kubernetes_list", kubernetes::list),
+    ("kubernetes_object", kubernetes::object),
+    ("kubernetes_report", kubernetes::report),
     ("manager_message", managers::message),
     ("metrics_accept", metrics::accept),
     ("modprobe_rules", host_rules::modprobe_rules),
