@@ -77,13 +77,17 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub use self::client::{
-    ContainerDetails, DockerNetwork,
-    swarm_queries::{SwarmService, SwarmTask},
-    tolerant,
-};
 use self::{
     addresses::AddressTracker, id_store::DockerIdStore, refusals::Refusals, swarm::SwarmSignals,
+};
+pub use self::{
+    client::{
+        ContainerDetails, DockerNetwork,
+        follow_queries::SwarmNode,
+        swarm_queries::{SwarmService, SwarmTask},
+        tolerant,
+    },
+    follow::messages::Message as SwarmMessage,
 };
 use crate::{
     agent::{DockerHandle, Networks, ViewReceiver},

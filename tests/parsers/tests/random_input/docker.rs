@@ -1,9 +1,10 @@
-//! The fuzz targets for Docker plugin calls, and for the objects of Docker's API.
+//! The fuzz targets for Docker plugin calls, the objects of Docker's API, and swarm messages.
 
 use overlay_api::network_options::NetworkOptions;
 use overlay_cluster::names::Labels;
 use overlay_docker::{
-    ContainerDetails, DockerNetwork, SwarmService, SwarmTask, protocol::DriverRequest, tolerant,
+    ContainerDetails, DockerNetwork, SwarmMessage, SwarmNode, SwarmService, SwarmTask,
+    protocol::DriverRequest, tolerant,
 };
 use overlay_service::declared::DeclaredPorts;
 use serde::de::DeserializeOwned;
@@ -43,7 +44,7 @@ pub fn call(bytes: &[u8]) -> bool {
     }
 }
 
-/// Parses an object of Docker's API as a network, a container, a service and a task.
+/// Parses an object of Docker's API as a network, a container, a service, a task and a node.
 pub fn object(bytes: &[u8]) -> bool {
     let Ok(object @ Value::Object(_)) = serde_json::from_slice(bytes) else {
         return false;
@@ -60,6 +61,26 @@ pub fn object(bytes: &[u8]) -> bool {
     parse_object::<ContainerDetails>(&object);
     parse_object::<SwarmService>(&object);
     parse_object::<SwarmTask>(&object);
+    let has_manager_role = object["Spec"]["Role"].as_str() == Some("manager");
+    let node = SwarmNode::from(object);
+    assert!(has_manager_role || !(node.is_manager || node.is_reachable));
+    true
+}
+
+/// Parses the message in the label of a volume.
+pub fn message(bytes: &[u8]) -> bool {
+    let Ok(message) = serde_json::from_slice::<SwarmMessage>(bytes) else {
+        return false;
+    };
+    let encoded = serde_json::to_string(&message).unwrap();
+    let decoded: SwarmMessage = serde_json::from_str(&encoded).unwrap();
+    assert_eq!(serde_json::to_string(&decoded).unwrap(), encoded);
+    // The name becomes part of the path of a request to Docker.
+    let name = message.name();
+    assert!(
+        name.bytes()
+            .all(|it| it.is_ascii_alphanumeric() || it == b'-')
+    );
     true
 }
 
@@ -73,12 +94,19 @@ fn parse_object<T: DeserializeOwned>(object: &Value) -> Option<T> {
     parsed
 }
 
-/// A network, a container, a service and a task. Each has a value with an unexpected format.
-const OBJECTS: [&str; 4] = [
+/// A network, a container, a service, a task and a node. Each has a value with an unexpected format.
+const OBJECTS: [&str; 5] = [
     r#"{"Name":"blue","Id":"0b","Internal":true,"Options":{"encrypted":""},"IPAM":{"Config":[{"Subnet":"10.0.9.0/24","AuxiliaryAddresses":{"a":""}}]}}"#,
     r#"{"Id":"1","Name":"/web","Config":{"Labels":{"a":null,"b":"c"}},"NetworkSettings":{"Networks":{"blue":{"Aliases":["web",7]}}}}"#,
     r#"{"ID":"s","Version":{"Index":-1},"Spec":{"Name":"web"},"Endpoint":{"Ports":[{"Protocol":"tcp","TargetPort":80}]}}"#,
     r#"{"ID":"t","ServiceID":"s","NetworksAttachments":[{"Network":{"ID":"0b"},"Addresses":["10.0.9.2/24",""]}]}"#,
+    r#"{"ID":"n1","Spec":{"Role":"manager","Availability":"active"},"Status":{"State":"ready","Addr":""},"ManagerStatus":{"Reachability":"reachable"}}"#,
+];
+
+/// An invitation, and a request for a promotion.
+const MESSAGES: [&str; 2] = [
+    r#"{"node":"n1","sent":1800000000000,"content":{"invitation":{"cluster":"07070707070707070707070707070707","incarnation":1,"token":"t","managers":["10.0.0.1:7790"],"evicted":["01010101010101010101010101010101"],"secret":"s"}}}"#,
+    r#"{"node":"n1","sent":1800000000000,"content":{"promotion":{"cluster":"07070707070707070707070707070707","member":"01010101010101010101010101010101"}}}"#,
 ];
 
 /// Valid calls: the path, a newline and the body.
@@ -92,5 +120,6 @@ pub const SEEDS: [&str; 4] = [
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let calls = SEEDS.map(|call| ("docker_call", call.into()));
     let objects = OBJECTS.map(|object| ("docker_object", object.into()));
-    calls.into_iter().chain(objects).collect()
+    let messages = MESSAGES.map(|message| ("docker_message", message.into()));
+    calls.into_iter().chain(objects).chain(messages).collect()
 }

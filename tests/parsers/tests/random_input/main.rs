@@ -34,7 +34,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 34] = [
+const TARGETS: [Target; 35] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
@@ -47,6 +47,7 @@ const TARGETS: [Target; 34] = [
     ("dns_response", dns::response),
     ("dns_query", dns::query),
     ("docker_call", docker::call),
+    ("docker_message", docker::message),
     ("docker_object", docker::object),
     ("grpc_stream", grpc::stream),
     ("iptables_listing", host_rules::iptables_listing),
