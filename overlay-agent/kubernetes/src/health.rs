@@ -83,7 +83,7 @@ impl HealthMonitor {
             let has_leader = matches!(
                 self.context.agent.current.membership_state(),
                 MembershipState::Member { .. }
-            ) && self.context.agent.index_if_managers_lost().is_none();
+            ) && !self.context.agent.has_lost_managers();
             let health = self.health.borrow().clone();
             let agent = AgentEvidence {
                 is_up: true,

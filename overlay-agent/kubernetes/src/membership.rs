@@ -96,7 +96,7 @@ impl Membership {
                 if self.is_behind(cluster) && !self.is_takeover_pending.load(Ordering::Relaxed) {
                     return self.follow_takeover(&own, cluster).await;
                 }
-                if self.context.agent.index_if_managers_lost().is_some() {
+                if self.context.agent.has_lost_managers() {
                     return self.rediscover_managers(&own, cluster, lease).await;
                 }
                 *lease = LeaseObserver::default();

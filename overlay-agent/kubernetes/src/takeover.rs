@@ -90,7 +90,7 @@ impl Membership {
     /// Returns `None` while the node is stopped or evicted.
     fn contact(&self) -> Option<ManagerContact> {
         let agent = &self.context.agent;
-        let is_stranded = agent.index_if_managers_lost().is_some() || agent.is_superseded();
+        let is_stranded = agent.has_lost_managers() || agent.is_superseded();
         match agent.current.membership_state() {
             MembershipState::NotMember => Some(ManagerContact::Stranded),
             MembershipState::Member { .. } if !is_stranded => Some(ManagerContact::Connected),

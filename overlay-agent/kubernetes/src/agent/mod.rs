@@ -22,10 +22,7 @@ use overlay_dataplane::{
     mtu,
     routing::{ClusterIpRules, OrchestratorServices},
 };
-use overlay_ebpf::{
-    abi::{PeerIndex, Vni},
-    packet::mtu::Encapsulation,
-};
+use overlay_ebpf::{abi::Vni, packet::mtu::Encapsulation};
 use overlay_managers::{ClusterManager, saved::SaveMode};
 use overlay_runtime::api_errors as errors;
 use overlay_storage::service_subnets;
@@ -106,16 +103,12 @@ impl KubernetesHandle {
         Some((runtime.view().settings.port, runtime.contact.control.port()))
     }
 
-    /// Returns this node's peer index if its managers are unreachable or have no quorum. Returns
-    /// `None` otherwise.
-    pub fn index_if_managers_lost(&self) -> Option<PeerIndex> {
-        let view = self
-            .current
-            .runtime()
-            .ok()
-            .filter(|it| it.has_lost_managers())?
-            .view();
-        Some(view.peers.get(&view.node)?.index)
+    /// Returns whether this node is a member whose managers are unreachable or have no quorum.
+    pub fn has_lost_managers(&self) -> bool {
+        self.current.runtime().is_ok_and(|runtime| {
+            let view = runtime.view();
+            runtime.has_lost_managers() && view.peers.contains_key(&view.node)
+        })
     }
 
     /// Returns whether this node is a leader whose state is older than the saved state.
