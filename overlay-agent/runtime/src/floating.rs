@@ -7,6 +7,7 @@
 
 mod announcement_listener;
 mod interfaces;
+pub(super) mod moved_hosts;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -184,7 +185,7 @@ async fn announce(machine: &SharedMachine, holders: &Holders) {
         }
     }
     if let Ok(Err(error)) = spawn_blocking(move || interfaces::announce(&announcements)).await {
-        tracing::warn!(%error, "cannot announce that a floating address has moved; containers on this node reach its new \
+        tracing::warn!(%error, "cannot announce that an address has moved; containers on this node reach its new \
              holder only after their neighbour entries expire");
     }
 }

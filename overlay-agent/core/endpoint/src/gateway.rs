@@ -33,7 +33,7 @@ pub const RESERVATION_OWNER: &str = "gateway of this host";
 
 /// Returns the MAC address of a node's gateway. Other nodes use it to distinguish the gateway from
 /// the node's other endpoints.
-pub(crate) const fn gateway_mac(node: PeerIndex) -> MacAddr {
+pub const fn gateway_mac(node: PeerIndex) -> MacAddr {
     let [a, b, c, d] = node.get().to_be_bytes();
     let [local, gateway] = GATEWAY_MAC;
     MacAddr([local, gateway, a, b, c, d])

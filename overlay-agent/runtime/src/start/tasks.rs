@@ -92,6 +92,7 @@ impl NodeRuntime {
         self.spawn(crate::reply_routes::follow(self.machine.outcomes()));
         self.spawn(floating::watch_assignments(self.machine.clone()));
         self.spawn(floating::announce_holders(self.machine.clone()));
+        self.spawn(floating::moved_hosts::announce_moves(self.machine.clone()));
         self.spawn(crate::spreading::run(
             self.machine.clone(),
             self.reporter.clone(),
