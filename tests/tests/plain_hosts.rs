@@ -69,6 +69,16 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
     let mut cluster = cluster(&["--opt=gateway"])?;
     attach_both(&mut cluster, &[])?;
     attach_host(&cluster, 1, "--ip=10.0.9.201 --dns")?;
+    // With systemd-resolved, the agent does not need port 53.
+    if !fs::exists("/run/systemd/resolve/io.systemd.Resolve")? {
+        let _dns_server = host(&cluster, 2)?.enter(|| UdpSocket::bind("0.0.0.0:53"))??;
+        expect_refusal(
+            &cluster,
+            2,
+            "endpoint attach blue --host --dns",
+            "another process",
+        )?;
+    }
     attach_host(&cluster, 2, &format!("--ip={DB} --name=db --label=role=db"))?;
     for (options, reason) in [
         ("--ip=10.0.9.201", "10.0.9.201"),

@@ -22,6 +22,7 @@ use super::{
     engine_range::check_addresses,
     exposed::sync_subnet_grants,
     gateways::{self, find_gateway},
+    host_dns,
     lookup::{self, network_name},
     node_changes::NodeChanges,
     nodes::apply_label_changes,
@@ -41,6 +42,9 @@ impl EndpointApi {
         lookup::wait_for_network(&runtime, &network).await;
         let vni = lookup::vni_by_name(&runtime, &network)?;
         check_unassigned(&runtime, vni)?;
+        if update.dns == Some(true) {
+            host_dns::check_port(&runtime).await?;
+        }
         let stored = stored_options(&runtime, vni).unwrap_or_default();
         // A new label must not remove one by which a policy protects the host.
         if let Some(labels) = update.labels.as_mut().filter(|_| !update.reset) {

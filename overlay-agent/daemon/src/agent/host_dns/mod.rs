@@ -5,11 +5,13 @@ mod resolved;
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     fs,
-    net::{IpAddr, SocketAddr},
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr, TcpListener, UdpSocket},
     sync::Arc,
     time::Duration,
 };
 
+use overlay_api::{ApiError, Code};
 use overlay_cluster::network::connectivity::ConnectivityOptions;
 use overlay_dataplane::endpoint_name::gateway_name;
 use overlay_dns::{
@@ -32,6 +34,8 @@ use self::resolved::{MAX_NAMES, Registration};
 const GATEWAY_PORT: u16 = 653;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of polls for a free port. They outlast the agent's own resolver after an opt-out.
+const MAX_PORT_POLLS: u32 = 3;
 
 /// A network whose names the host resolves.
 struct Zone {
@@ -87,6 +91,32 @@ fn zones(machine: &NodeMachine) -> Vec<Zone> {
 fn is_first_name_server() -> bool {
     let text = fs::read(dns::upstream::RESOLV_CONF).unwrap_or_default();
     dns::upstream::parse_resolvers(&text).first() == Some(&dns::ADDRESS.into())
+}
+
+/// Fails if the host could resolve no name, because it has no systemd-resolved and another process
+/// has the resolver's port.
+pub(super) async fn check_port(runtime: &NodeRuntime) -> Result<(), ApiError> {
+    for _ in 0..MAX_PORT_POLLS {
+        if resolved::instance().is_some() || !runtime.read(zones).is_empty() || !is_port_taken() {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(ApiError::new(
+        Code::Conflict,
+        format!(
+            "the host cannot resolve the network's names, because another process is listening on {}",
+            dns::ADDRESS
+        ),
+        "bind that DNS server to specific addresses instead of all, or omit `--dns`",
+    ))
+}
+
+fn is_port_taken() -> bool {
+    let udp = UdpSocket::bind(dns::ADDRESS).err();
+    let tcp = TcpListener::bind(dns::ADDRESS).err();
+    let mut errors = udp.into_iter().chain(tcp);
+    errors.any(|it| it.kind() == ErrorKind::AddrInUse)
 }
 
 /// The host's resolvers, and their registrations with systemd-resolved.
