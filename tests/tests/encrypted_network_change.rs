@@ -210,6 +210,8 @@ fn cut_off_a_stopped_node(cluster: &mut Cluster) -> Result<()> {
         let text = update(cluster, line)?;
         ensure!(text.contains("cut off: node-3."), "{text}");
     }
+    let status = cluster.status(1)?.to_string();
+    ensure!(status.contains("green has cut off node-3"), "{status}");
     let stopped = || -> Result<u64> {
         let count = cluster.status(2)?["encryption"]["cleartext_stopped"].as_u64();
         count.context("no counter")
@@ -223,6 +225,8 @@ fn cut_off_a_stopped_node(cluster: &mut Cluster) -> Result<()> {
     cluster.wait_for_ping("c", "b", "green")?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(update(cluster, "--encrypted green")?.contains("encrypted on every node"));
+        let status = cluster.status(1)?.to_string();
+        ensure!(!status.contains("network_node_cut_off"), "{status}");
         Ok(())
     })?;
     cluster.wait_until_healthy()

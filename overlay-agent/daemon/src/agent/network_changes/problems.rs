@@ -2,7 +2,12 @@
 
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::{encryption::EncryptionRequirement, network_change::NetworkChange};
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_ebpf::abi::Vni;
+use overlay_node::network_change::ChangeState;
+use overlay_primitives::{
+    diagnostic::{ProblemCode, Subject},
+    text::name_list::{self, MAX_LISTED_NODES},
+};
 use overlay_runtime::NodeRuntime;
 
 use crate::agent::lookup::{visible_networks, visible_rows};
@@ -11,12 +16,17 @@ pub fn problems(runtime: &NodeRuntime) -> Vec<Problem> {
     let (view, rows) = (runtime.view(), visible_rows(runtime));
     let is_required = EncryptionRequirement::from_rows(&rows).enabled;
     let networks = visible_networks(runtime).into_values();
-    let problems = networks.filter(|it| !it.encrypted).filter_map(|network| {
+    let problems = networks.filter_map(|network| {
+        let change = NetworkChange::from_rows(&rows, network.vni);
+        if network.encrypted {
+            return match change.cut_off.is_empty() {
+                true => None,
+                false => cut_off_problem(runtime, network.vni),
+            };
+        }
         let name = &network.name;
         let command = format!("run `overlay network update --encrypted {name}` on a manager");
-        let (severity, code, message, remedy) = if NetworkChange::from_rows(&rows, network.vni)
-            .is_encrypting()
-        {
+        let (severity, code, message, remedy) = if change.is_encrypting() {
             (
                 Severity::Warning,
                 ProblemCode::NETWORK_ENCRYPTING,
@@ -52,4 +62,26 @@ pub fn problems(runtime: &NodeRuntime) -> Vec<Problem> {
         })
     });
     problems.collect()
+}
+
+/// Names the nodes that an encryption has cut off, until they confirm it. Returns `None` on a worker.
+fn cut_off_problem(runtime: &NodeRuntime, vni: Vni) -> Option<Problem> {
+    let manager = runtime.manager.cluster_manager()?;
+    let state = manager.with_log(|log| ChangeState::read(log?, vni))?;
+    let nodes = runtime.read(|machine| state.still_cut_off(machine));
+    let names = Vec::from_iter(state.names(&nodes).map(ToString::to_string));
+    let network = &state.network.name;
+    (!names.is_empty()).then(|| Problem {
+        severity: Severity::Warning,
+        code: ProblemCode::NETWORK_NODE_CUT_OFF,
+        subjects: vec![Subject::network(network)],
+        message: format!(
+            "the encryption of network {network} has cut off {}, whose containers may still send \
+             cleartext",
+            name_list::abbreviate(&names, MAX_LISTED_NODES)
+        ),
+        remedy: "start the agent there and let it reach a manager, or remove the node with \
+                 `overlay node rm --force`"
+            .to_owned(),
+    })
 }
