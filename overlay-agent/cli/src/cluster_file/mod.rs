@@ -117,6 +117,8 @@ pub(crate) async fn run(context: &mut Context, arguments: &Arguments) -> Result<
     let mut report = Report::default();
     if arguments.dry_run {
         report.warnings = expected_warnings;
+        let unchecked = steps.iter().filter_map(|it| unchecked_change(&it.request));
+        report.warnings.extend(unchecked);
     }
     if !has_dry_run && !steps.is_empty() {
         let warning = "the agent is older than this command, so it could not check the changes in \
@@ -204,6 +206,21 @@ async fn send(
         other => bail!("this release cannot send {other:?}"),
     }
     Ok(Vec::new())
+}
+
+/// Returns a warning if the nodes could still reject `call`. A dry run omits their check, which
+/// writes to the cluster state and installs SAs.
+fn unchecked_change(call: &ChangeCall) -> Option<String> {
+    let ChangeCall::ChangeNetwork(network, request) = call else {
+        return None;
+    };
+    let enables = [request.encrypted, request.replicate, request.gateway].contains(&Some(true));
+    (enables || request.mtu.is_some()).then(|| {
+        format!(
+            "the nodes have not checked the change of network {network}: run `overlay network \
+             update --dry-run` with the new settings"
+        )
+    })
 }
 
 /// Has the agent connect to each new manager, because NAT may hide it.

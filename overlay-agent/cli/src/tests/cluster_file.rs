@@ -56,6 +56,15 @@ async fn apply_dry_run_uses_the_checks_of_the_agent() {
 }
 
 #[tokio::test]
+async fn apply_dry_run_warns_that_the_nodes_have_not_checked_an_encryption() {
+    const FILE: &str = "networks: [{name: lab, encrypted: true, constraints: ['node.zone==a']}]";
+    let running = TestApiServer::start(FakeBackend::default()).await;
+    let result = run_with(&running, "apply -f - --dry-run", TestInput::Piped(FILE)).await;
+    let warning = "have not checked the change of network lab";
+    assert!(result.err.contains(warning), "{result:?}");
+}
+
+#[tokio::test]
 async fn apply_warns_that_an_older_agent_cannot_check_the_changes() {
     const FILE: &str = "networks: [{name: new, subnets: [10.1.0.0/24]}]";
     let mut backend = FakeBackend::default();
