@@ -377,6 +377,14 @@ fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
         "the LAN has egress"
     );
 
+    let filtered = file("name: router, owns: [192.168.7.0/24], enforce_policies: true");
+    apply(&cluster, &["apply"], &filtered)?;
+    eventually(SETTLE_TIMEOUT, || {
+        let text = cluster.overlay(1, &["policy", "explain", "a", "192.168.7.5", "80"])?;
+        ensure!(text.contains("is behind host node-2"), "{text}");
+        Ok(())
+    })?;
+
     apply(&cluster, &["apply"], &file("state: absent"))?;
     eventually(SETTLE_TIMEOUT, || {
         let routes = one.ip("route show 192.168.7.0/24")?;

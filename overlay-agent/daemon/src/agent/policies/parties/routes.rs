@@ -13,7 +13,9 @@ use overlay_diagnostics::policy_report::explain::{
     explain, target_port,
 };
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::{gateway::is_gateway_of, owned};
 use overlay_policy::link_scope::{link_local_address, link_local_owner};
+use overlay_primitives::text::visible::escape_line;
 
 use super::{Candidates, PartyResolver};
 
@@ -84,6 +86,8 @@ impl PartyResolver<'_> {
                 && !sources.is_empty()
                 && !found.parties.is_empty()
             {
+                let ends = [&query.source, &query.destination].into_iter();
+                notes.extend(ends.filter_map(|it| self.router_note(vni, it.parse().ok()?)));
                 networks.push(NetworkParties {
                     vni: network.vni,
                     network: network.name.to_string(),
@@ -114,6 +118,23 @@ impl PartyResolver<'_> {
         let mut explanation = explain(&set, query.protocol, &networks);
         explanation.notes.append(&mut notes);
         Ok(explanation)
+    }
+
+    /// Returns a note if `address` is in the LAN of a host that enforces policies. Policies treat the
+    /// address as that host on the router, but as an external address at the other end.
+    fn router_note(&self, vni: Vni, address: IpAddr) -> Option<String> {
+        let (node, grant) = owned::grants(&self.view.rows).find(|(node, it)| {
+            it.network == vni
+                && it.subnet.contains(&address)
+                && is_gateway_of(&self.view, node, it.mac)
+        })?;
+        let identity = self.runtime.read(|it| it.lookup().identity(vni, grant.mac));
+        let router = identity.and(self.node_name(node))?;
+        Some(format!(
+            "{address} is behind host {router}, whose policies also apply and are not included \
+             here: repeat the command with {} in place of that address",
+            escape_line(&grant.endpoint)
+        ))
     }
 
     /// A service takes precedence over the endpoints with the same name, as it does in DNS.
