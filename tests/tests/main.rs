@@ -132,5 +132,6 @@ mod vm_kernel_options;
 mod vm_kill;
 mod vm_modules;
 mod vm_netkit;
+mod vm_no_btf;
 mod vm_offload;
 mod vm_soak;
