@@ -1,17 +1,9 @@
 //! Sends an HTTP health check to a backend from inside its network namespace.
 
-use std::{
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_kernel::{
-    interception::may_intercept, listeners::Listeners, netns::Netns, netns_worker::NetnsWorker,
-};
+use overlay_kernel::{netns::Netns, netns_worker::NetnsWorker};
 use overlay_node::LocalBackend;
-use overlay_primitives::address::port::Protocol;
 use overlay_service::http_check::{HttpCheck, HttpFailure, evaluate_response};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -58,20 +50,7 @@ async fn connect(
     port: u16,
 ) -> Option<(TcpStream, SocketAddr)> {
     let netns = Arc::new(Netns::open(&backend.netns).ok()?);
-    let (interface, all) = (backend.interface.clone(), backend.addresses.clone());
-    let select = move || {
-        let Ok(mut listeners) = Listeners::open(&interface) else {
-            return all;
-        };
-        let index = listeners.interface;
-        addresses_to_try(
-            &all,
-            |address| listeners.accepts(address, Protocol::Tcp, port),
-            || may_intercept(index, &all),
-        )
-    };
-    let addresses = worker.run(&netns, select).await.ok()?;
-    for address in addresses {
+    for &address in &backend.addresses {
         let open = move || {
             let socket = match address.is_ipv4() {
                 true => TcpSocket::new_v4()?,
@@ -89,39 +68,4 @@ async fn connect(
         }
     }
     None
-}
-
-/// Omits the addresses that are known to refuse a connection. The kernel would count each refusal as
-/// a failed connection of the container, which `overlay flows --since` reports.
-fn addresses_to_try(
-    all: &[IpAddr],
-    mut listens: impl FnMut(IpAddr) -> io::Result<bool>,
-    may_redirect: impl FnOnce() -> bool,
-) -> Vec<IpAddr> {
-    let mut open = all.to_vec();
-    open.retain(|it| listens(*it).unwrap_or(true));
-    match open.is_empty() && may_redirect() {
-        true => all.to_vec(),
-        false => open,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn health_check_skips_the_addresses_that_are_known_to_refuse_it() {
-        let all: [IpAddr; 2] = ["10.0.9.2", "fd00:9::2"].map(|it| it.parse().unwrap());
-        assert!(addresses_to_try(&all, |_| Ok(false), || false).is_empty());
-        assert_eq!(
-            addresses_to_try(&all, |it| Ok(it.is_ipv6()), || true),
-            [all[1]]
-        );
-        assert_eq!(addresses_to_try(&all, |_| Ok(false), || true), all);
-        assert_eq!(
-            addresses_to_try(&all, |_| Err(io::ErrorKind::Unsupported.into()), || false),
-            all
-        );
-    }
 }
