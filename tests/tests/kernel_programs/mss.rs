@@ -133,6 +133,11 @@ pub fn rows() -> Vec<Row> {
             |it| it.ip_options = &[0x94, 4, 0, 0],
             1310,
         ),
+        case(
+            "a SYN with a TCP-AO signature is not changed",
+            |it| it.before = &[29, 8, 1, 1, 9, 9, 9, 9],
+            1460,
+        ),
         case("no MSS without the SYN flag", |it| it.flags = ACK, 1460),
         case(
             "no MSS after the last option",

@@ -36,6 +36,8 @@ const END_OF_OPTIONS: u8 = 0;
 const NO_OPERATION: u8 = 1;
 const MSS: u8 = 2;
 const MSS_OPTION_LEN: u8 = 4;
+/// The TCP Authentication Option (RFC 5925), whose signature covers the MSS.
+const AUTHENTICATION: u8 = 29;
 /// Maximum number of options, including padding, among which the MSS is searched.
 const MAX_OPTIONS: u32 = 16;
 
@@ -132,7 +134,7 @@ fn clamp(ctx: &TcContext, flow: &SentFlow) -> Option<()> {
 }
 
 /// Global function that returns the offset of the MSS value in the frame. Returns 0 if the TCP
-/// header at `l4` has no SYN flag or no such value.
+/// header at `l4` has no SYN flag or no such value, or is signed.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn find_mss_of_syn(skb: *mut __sk_buff, l4: u32) -> u32 {
@@ -148,30 +150,34 @@ fn find(ctx: &TcContext, l4: u32) -> Option<u32> {
         return None;
     }
     let (mut at, end) = (l4 + tcp::HEADER_LEN as u32, l4 + u32::from(offset >> 4) * 4);
+    let mut found = None;
     for _ in without_unrolling(MAX_OPTIONS) {
         if at + u32::from(MSS_OPTION_LEN) > end {
             break;
         }
         match tcp_option_len(ctx.skb.skb, at) {
             0 => break,
-            IS_MSS => return Some(at + 2),
+            IS_SIGNATURE => return None,
+            IS_MSS => (found, at) = (Some(at + 2), at + u32::from(MSS_OPTION_LEN)),
             length => at += length,
         }
     }
-    None
+    found
 }
 
-/// The result of [`tcp_option_len`] for a valid MSS option.
+/// The results of [`tcp_option_len`] for a valid MSS option, and for an authentication option.
 const IS_MSS: u32 = 256;
+const IS_SIGNATURE: u32 = 257;
 
-/// Global function that returns the length of the option at offset `at`, or [`IS_MSS`]. Returns 0
-/// at the end of the list, and for a malformed option.
+/// Global function that returns the length of the option at offset `at`, [`IS_MSS`] or
+/// [`IS_SIGNATURE`]. Returns 0 at the end of the list, and for a malformed option.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn tcp_option_len(skb: *mut __sk_buff, at: u32) -> u32 {
     match TcContext::new(skb).load::<[u8; 2]>(at as usize) {
         Ok([NO_OPERATION, _]) => 1,
         Ok([MSS, MSS_OPTION_LEN]) => IS_MSS,
+        Ok([AUTHENTICATION, _]) => IS_SIGNATURE,
         Ok([END_OF_OPTIONS, _] | [_, 0 | 1]) | Err(_) => 0,
         Ok([_, length]) => length.into(),
     }
