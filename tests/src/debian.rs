@@ -61,9 +61,18 @@ impl DebianHost {
     /// Runs `program` on the host with whitespace-separated arguments, and returns its standard
     /// output.
     pub fn run(&self, program: &str, arguments: &str) -> Result<String> {
+        self.capture(program, &Vec::from_iter(arguments.split_whitespace()))
+    }
+
+    /// Runs a command line with Bash in the host's `/tmp`, and returns its standard output.
+    pub fn shell(&self, line: &str) -> Result<String> {
+        self.capture("bash", &["-c", &format!("cd /tmp && {line}")])
+    }
+
+    fn capture(&self, program: &str, arguments: &[&str]) -> Result<String> {
         let mut command = self.0.command(None, program);
         command
-            .args(arguments.split_whitespace())
+            .args(arguments)
             // Debian's helper tools require this variable, which dpkg does not set when a test runs
             // a maintainer script directly.
             .env("DPKG_MAINTSCRIPT_PACKAGE", "overlay")

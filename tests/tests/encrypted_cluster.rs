@@ -17,6 +17,8 @@ use overlay_tests::{
     },
 };
 
+use crate::plain_manual::{check_promotion, perform, procedure, renamed_first_node};
+
 pub const PAYLOAD: &[u8] = b"the launch code is 0451";
 const GRACE_PERIOD: &str = "3s";
 
@@ -151,40 +153,32 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
     for node in 1..=3 {
         eventually(SETTLE_TIMEOUT, || cluster.check_healthy(node))?;
     }
-    let file = |name| cluster.lab.directory().join(name).display().to_string();
-    let (backup, key) = (file("backup"), file("key"));
     // The nodes need longer than the grace period to rejoin, and use keys that the backup lacks.
     cluster.overlay(1, &["keys", "policy", "--grace", GRACE_PERIOD])?;
-    cluster.overlay(1, &["backup", "--out", &backup, "--key-out", &key])?;
+    perform("operation.md", "Backup and restore", &[], &mut cluster)?;
     cluster.overlay(1, &["keys", "rotate", "--wait"])?;
-    let restore = ["restore", "--yes", "--key-file", &key, &backup];
-    let restore = [
-        &restore[..],
-        &["--advertise", "192.0.2.4", "--name", "node-1"],
-    ]
-    .concat();
-    let (_, output) = cluster.expect_failure(4, &restore)?;
-    ensure!(output.contains("node-1 at 192.0.2.1"), "{output}");
+    let same_name = [("--advertise", "--name node-1 --advertise")];
+    let [restore, second, third] = procedure("operation.md", "Restore on a new host", &same_name)?;
+    let refused = restore.execute(&cluster, None).err();
+    let refusal = refused.context("the old manager runs")?.to_string();
+    ensure!(refusal.contains("node-1 at 192.0.2.1"), "{refusal}");
 
     let capture = cluster.lab.capture()?;
     let (_echo, stream) = cluster.start_stream("b", "c", "blue")?;
     cluster.agent_mut(1)?.kill()?;
-    let output = cluster.overlay(4, &restore)?;
+    let output = restore.perform(&mut cluster)?;
     ensure!(
         output.contains("overlay join --token-file - 192.0.2.4"),
         "{output}"
     );
-    let token = cluster.token(4, "worker")?;
-    for node in [2, 3] {
+    for (node, join) in [(2, second), (3, third)] {
         let before = cluster.json(node, &["endpoint", "ls"])?;
         eventually(SETTLE_TIMEOUT, || {
             let status = cluster.status(node)?;
             ensure!(status["managers"]["quorum"] == false, "{status}");
             Ok(())
         })?;
-        cluster
-            .join_at(node, "192.0.2.4", &token)
-            .with_context(|| cluster.diagnostics())?;
+        join.perform(&mut cluster)?;
         let after = cluster.json(node, &["endpoint", "ls"])?;
         ensure!(before == after, "{before} {after}");
     }
@@ -206,6 +200,12 @@ fn restoring_the_manager_on_another_host_loses_no_traffic() -> Result<()> {
         })
         .with_context(|| cluster.diagnostics())?;
     }
+    let lost = renamed_first_node(&cluster, 4)?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.overlay(4, &["node", "rm", "--yes", &lost])
+    })?;
+    cluster.wait_until_healthy()?;
+    check_promotion(&cluster, 4, 2)?;
     cluster.wait_for_ping("b", "c", "blue")?;
     stream
         .stop()?

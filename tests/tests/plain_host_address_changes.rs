@@ -15,7 +15,9 @@ use overlay_tests::{
     lab::{Family, NodeSpec, Spec, WIRE, eventually},
 };
 
-use crate::{plain_etcd::wait_for_problem, plain_reverted_disks::clone_disk};
+use crate::{
+    plain_etcd::wait_for_problem, plain_manual::procedure, plain_reverted_disks::clone_disk,
+};
 
 fn connected_cluster(containers: &[&str]) -> Result<Cluster> {
     let mut cluster = Cluster::up(spec_with_containers(containers))?;
@@ -116,6 +118,7 @@ fn cloned_disk_does_not_take_over_the_running_original() -> Result<()> {
     cluster.init(1, &[])?;
     cluster.join(2, 1, "worker")?;
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/24"], &["a", "b"])?;
+    let [leave, join] = procedure("operation.md", "Join a host again", &[])?;
     // The last copy starts while it cannot reach the original, so its node is already running.
     for (original, starts_isolated) in [(1, false), (2, false), (2, true)] {
         let address = cluster.address(original)?.to_string();
@@ -141,11 +144,11 @@ fn cloned_disk_does_not_take_over_the_running_original() -> Result<()> {
             cluster.agent_mut(original)?.start()?;
         }
         ensure!(cluster.status(COPY)?["state"] == "stopped");
-        cluster.overlay(COPY, &["leave", "--force", "--yes"])?;
+        leave.perform(&mut cluster)?;
         ensure!(cluster.vtep_of(&format!("node-{original}"), 2)? == address);
         cluster.wait_for_ping("a", "b", "green")?;
     }
-    cluster.join(COPY, 1, "worker")?;
+    join.perform(&mut cluster)?;
     cluster.wait_for_network(COPY, "green")?;
     cluster.attach("c", "green", &[])?;
     cluster.wait_for_ping("c", "b", "green")?;

@@ -1,5 +1,5 @@
-//! Tests installing, upgrading, removing and purging the Debian package on two hosts of one
-//! cluster.
+//! Tests installing, upgrading, rolling back and removing the Debian package and the archive on two
+//! hosts of one cluster, with the commands of the manual.
 //!
 //! `cargo xtask test` builds the packages of the current and the previous release, and a fresh
 //! Debian root in which to install them.
@@ -7,17 +7,26 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
+    container_hosts::power::clear_kernel_state,
     debian::DebianHost,
-    lab::{Netns, eventually},
+    lab::{Netns, WIRE, eventually},
+    manual::Step,
 };
 
+use crate::plain_manual::{check_promotion, procedure, renamed_first_node};
+
 const CURRENT_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Keeps the backup's files in `/tmp`, which the snapshots of a host skip.
+const BACKUP_FILES: (&str, &str) = (" state.", " /tmp/state.");
+/// The name under which the hosts have the archive, in `/tmp`.
+const ARCHIVE: &str = "overlay-test-linux.tar.gz";
 
 /// Paths that may differ after the package is removed but not purged. They hold configuration and
 /// the node's persistent state.
@@ -106,82 +115,158 @@ impl HostSnapshot {
     }
 }
 
-#[test]
-fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
-    let root = path_from_env("OVERLAY_DEBIAN")?;
-    let (current, previous) = (
-        path_from_env("OVERLAY_PACKAGE")?,
-        path_from_env("OVERLAY_PREVIOUS_PACKAGE")?,
-    );
-    let packages = current.parent().context("a package without a directory")?;
-    let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]).default_map_sizes())?;
-    let first = DebianHost::boot(&mut cluster, 1, &root, packages)?;
-    let second = DebianHost::boot(&mut cluster, 2, &root, packages)?;
-    let hosts = [(1, &first), (2, &second)];
-    let before = hosts
-        .iter()
-        .map(|(node, debian)| HostSnapshot::capture(debian, &cluster.lab.node(*node)?.netns))
-        .collect::<Result<Vec<_>>>()?;
+/// Two Debian hosts, and the paths at which they see the packages.
+struct Hosts {
+    // Declared before `cluster`, so that the hosts stop before the lab is removed.
+    debian: [DebianHost; 2],
+    before: Vec<HostSnapshot>,
+    cluster: Cluster,
+    current: String,
+    previous: String,
+}
 
-    // Simulate an installation that was interrupted between unpacking and configuring, and then
-    // resume it.
-    let package = first.package_path(&current)?;
-    first.run("dpkg", &format!("--unpack {package}"))?;
-    first.apt(&format!("install {package}"))?;
-    first.run("sh", "/var/lib/dpkg/info/overlay.postinst configure")?;
-    second.apt(&format!("install {}", second.package_path(&previous)?))?;
-    for (node, debian) in hosts {
-        debian.run("getent", "group overlay")?;
-        ensure!(is_enabled(debian), "node {node}: not enabled");
-        cluster.agent_mut(node)?.start()?;
+impl Hosts {
+    fn boot(root: &Path, current: &Path, previous: &Path) -> Result<Self> {
+        let packages = current.parent().context("a package without a directory")?;
+        let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]).default_map_sizes())?;
+        let debian = [
+            DebianHost::boot(&mut cluster, 1, root, packages)?,
+            DebianHost::boot(&mut cluster, 2, root, packages)?,
+        ];
+        let snapshot = |(host, node)| HostSnapshot::capture(host, &cluster.lab.node(node)?.netns);
+        let before = debian.iter().zip(1..).map(snapshot);
+        Ok(Self {
+            before: before.collect::<Result<_>>()?,
+            current: debian[0].package_path(current)?,
+            previous: debian[0].package_path(previous)?,
+            debian,
+            cluster,
+        })
     }
-    for directory in ["cni", "netavark"] {
-        first.run(&format!("/usr/lib/{directory}/ovl"), "info")?;
+
+    fn host(&self, node: u32) -> &DebianHost {
+        &self.debian[node as usize - 1]
     }
+
+    fn changed_files(&self, node: u32) -> Result<Vec<String>> {
+        let netns = &self.cluster.lab.node(node)?.netns;
+        self.before[node as usize - 1].changed_files(self.host(node), netns)
+    }
+
+    fn check_purged(&self, node: u32) -> Result<()> {
+        let left = self.changed_files(node)?;
+        ensure!(left.is_empty(), "node {node} keeps {left:#?}");
+        Ok(())
+    }
+
+    /// Starts or restarts the agent, as the package does on a host that runs systemd.
+    fn restart_agent(&mut self, node: u32) -> Result<()> {
+        let agent = self.cluster.agent_mut(node)?;
+        if agent.is_running() {
+            agent.stop()?;
+        }
+        agent.start()
+    }
+
+    /// Clears the kernel state and the runtime files of a host, and waits until it works again.
+    fn reboot(&mut self, node: u32) -> Result<()> {
+        self.cluster.agent_mut(node)?.stop()?;
+        self.host(node)
+            .shell("rm -r /run/overlay /sys/fs/bpf/overlay")?;
+        // The agent's record of the original value was in `/run`.
+        let sysctl = format!("/proc/sys/net/ipv4/conf/{WIRE}/arp_evict_nocarrier");
+        self.host(node).shell(&format!("echo 1 > {sysctl}"))?;
+        clear_kernel_state(&self.cluster.lab.node(node)?.netns)?;
+        self.cluster.agent_mut(node)?.start()?;
+        self.cluster.wait_until_healthy()
+    }
+
+    /// Runs commands of the manual. The hosts lack systemd, so the test imitates its commands.
+    fn perform(&mut self, steps: &[Step]) -> Result<()> {
+        for step in steps {
+            let node = step.host()?;
+            match Vec::from_iter(step.line.split(' '))[..] {
+                ["overlay" | "systemctl", ..] => step.perform(&mut self.cluster)?,
+                ["systemd-sysusers"] => self.host(node).shell("groupadd --system overlay")?,
+                ["apt", ..] => self.host(node).shell(&format!("{} --yes", step.line))?,
+                _ => self.host(node).shell(&step.line)?,
+            };
+            if step.line.starts_with("apt install ") {
+                self.restart_agent(node)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_for_release(&self, node: u32, is_current: bool) -> Result<()> {
+        eventually(SETTLE_TIMEOUT, || {
+            let release = self.cluster.release_of(node, 1)?;
+            let is_expected = (release == CURRENT_VERSION) == is_current;
+            ensure!(is_expected, "node {node} runs {release}");
+            Ok(())
+        })
+    }
+
+    /// Attaches both containers to the network `green`, and waits until they reach each other.
+    fn connect(&mut self) -> Result<()> {
+        for container in ["a", "b"] {
+            eventually(SETTLE_TIMEOUT, || {
+                self.cluster.attach(container, "green", &[])
+            })?;
+        }
+        self.cluster.wait_for_ping("a", "b", "green")
+    }
+}
+
+/// Creates a cluster of the previous release, backs it up, and upgrades it under traffic.
+fn check_upgrade(hosts: &mut Hosts) -> Result<()> {
+    for node in [1, 2] {
+        hosts
+            .host(node)
+            .apt(&format!("install {}", hosts.previous))?;
+        hosts.restart_agent(node)?;
+    }
+    let cluster = &mut hosts.cluster;
     cluster.init(1, &[])?;
     cluster.join(2, 1, "worker")?;
     cluster.create_connected_network("green", &[], &["a", "b"])?;
     cluster.create_network("hosts", &["--opt=gateway", "--subnet=10.77.0.0/24"])?;
-    let released = cluster.release_of(2, 1)?;
-    ensure!(
-        released != CURRENT_VERSION,
-        "both packages have release {CURRENT_VERSION}"
-    );
+    hosts.wait_for_release(2, false)?;
+    let backup: [_; 1] = procedure("operation.md", "Backup and restore", &[BACKUP_FILES])?;
+    hosts.perform(&backup)?;
 
     let streams = [("a", "b"), ("b", "a")]
-        .map(|(from, to)| cluster.start_stream(from, to, "green"))
+        .map(|(from, to)| hosts.cluster.start_stream(from, to, "green"))
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
-    second.apt(&format!("install {}", second.package_path(&current)?))?;
+    for (node, prompt) in [(1, "node-1#"), (2, "node-2#")] {
+        let changes = [("./overlay_*.deb", &*hosts.current), ("node-2#", prompt)];
+        let upgrade: [_; 2] = procedure("upgrade.md", "Upgrading hosts", &changes)?;
+        hosts.perform(&upgrade)?;
+        hosts.wait_for_release(node, true)?;
+        hosts.cluster.wait_until_healthy()?;
+    }
+    let second = &hosts.debian[1];
     ensure!(second.path("/usr/bin/overlay").is_symlink());
     second.run("/usr/bin/overlay-agent-kubernetes", "--version")?;
-    // Restart the agent manually, because systemd is not running in this test.
-    let agent = cluster.agent_mut(2)?;
-    agent.stop()?;
-    agent.start()?;
-    cluster.wait_until_healthy()?;
-    eventually(SETTLE_TIMEOUT, || {
-        ensure!(
-            cluster.release_of(2, 1)? == CURRENT_VERSION,
-            "{}",
-            cluster.diagnostics()
-        );
-        Ok(())
-    })?;
-    check_route_restored_at_boot(&mut cluster, &second)?;
+    check_route_restored_at_boot(&mut hosts.cluster, second)?;
     for (_echo, stream) in streams {
         stream
             .stop()?
             .expect_no_loss()
-            .with_context(|| cluster.diagnostics())?;
+            .with_context(|| hosts.cluster.diagnostics())?;
     }
+    Ok(())
+}
 
-    let netns = &cluster.lab.node(2)?.netns;
+/// Removes the package from node 2 without a purge, and checks that the node returns with it.
+fn check_removal_keeps_the_node(hosts: &mut Hosts) -> Result<()> {
+    let second = hosts.host(2);
     // Simulate an interrupted removal by running only `prerm`, and then remove the package
     // completely.
     second.run("sh", "/var/lib/dpkg/info/overlay.prerm remove")?;
     second.apt("remove overlay")?;
-    let left = before[1].changed_files(&second, netns)?;
+    let left = hosts.changed_files(2)?;
     let is_preserved = |name: &&String| {
         PRESERVED_PATHS
             .iter()
@@ -194,18 +279,104 @@ fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
             .any(|name| name.starts_with("/var/lib/overlay/"))
     );
 
-    // Reinstalling the package restores the node's membership.
-    second.apt(&format!("install {}", second.package_path(&current)?))?;
-    let agent = cluster.agent_mut(2)?;
+    second.apt(&format!("install {}", hosts.current))?;
+    ensure!(is_enabled(second), "not enabled again");
+    let agent = hosts.cluster.agent_mut(2)?;
     agent.kill()?;
     agent.start()?;
-    cluster.wait_until_healthy()?;
-    ensure!(is_enabled(&second), "not enabled again");
+    hosts.cluster.wait_until_healthy()
+}
 
-    for ((node, debian), before) in hosts.into_iter().zip(before) {
-        debian.apt("purge overlay")?;
-        let left = before.changed_files(debian, &cluster.lab.node(node)?.netns)?;
-        ensure!(left.is_empty(), "a purge leaves {left:#?}");
+/// Uninstalls the current release, and rebuilds the cluster with the previous one from its backup.
+fn check_rollback(hosts: &mut Hosts) -> Result<()> {
+    for (node, prompt) in [(2, "node-2#"), (1, "node-1#")] {
+        let uninstall: [_; 4] = procedure("operation.md", "Uninstall", &[("node-2#", prompt)])?;
+        hosts.perform(&uninstall)?;
+        hosts.check_purged(node)?;
+    }
+    let previous = hosts.previous.clone();
+    let mut changes = vec![("./overlay_0.6*.deb", &*previous), BACKUP_FILES];
+    let steps: [_; 6] = procedure("upgrade.md", "Rollback", &changes)?;
+    hosts.perform(&steps[..3])?;
+    let former_manager = renamed_first_node(&hosts.cluster, 1)?;
+    changes.push(("node-1-542e4379", &former_manager));
+    let steps: [_; 6] = procedure("upgrade.md", "Rollback", &changes)?;
+    hosts.perform(&steps[3..])?;
+    hosts.wait_for_release(2, false)?;
+    hosts.connect()?;
+    check_promotion(&hosts.cluster, 1, 2)
+}
+
+/// Simulates an installation that was interrupted between unpacking and configuring, and resumes it.
+fn check_interrupted_installation(hosts: &Hosts) -> Result<()> {
+    let first = hosts.host(1);
+    first.run("dpkg", &format!("--unpack {}", hosts.current))?;
+    first.apt(&format!("install {}", hosts.current))?;
+    first.run("sh", "/var/lib/dpkg/info/overlay.postinst configure")?;
+    first.run("getent", "group overlay")?;
+    ensure!(is_enabled(first), "not enabled");
+    for directory in ["cni", "netavark"] {
+        first.run(&format!("/usr/lib/{directory}/ovl"), "info")?;
     }
     Ok(())
+}
+
+/// Installs, upgrades, reboots and uninstalls node 2 with an archive of the package's files.
+fn check_archive(hosts: &mut Hosts) -> Result<()> {
+    let pack = format!("dpkg-deb --fsys-tarfile {} > {ARCHIVE}", hosts.current);
+    hosts.host(2).shell(&pack)?;
+    let install: [_; 1] = procedure("install.md", "From the archive", &[("target/dist/", "")])?;
+    let start: [_; 3] = procedure("install.md", "Start the agent", &[])?;
+    hosts.perform(&install)?;
+    hosts.perform(&start)?;
+    hosts.cluster.join(2, 1, "worker")?;
+    hosts.connect()?;
+
+    let configuration = "/etc/overlay/overlay-agent.toml";
+    hosts
+        .host(2)
+        .shell(&format!("echo '# edited' >> {configuration}"))?;
+    let upgrade: [_; 3] = procedure("upgrade.md", "Upgrading from the archive", &[])?;
+    hosts.perform(&upgrade)?;
+    hosts
+        .host(2)
+        .shell(&format!("grep '# edited' {configuration}"))?;
+    hosts.cluster.wait_for_ping("a", "b", "green")?;
+    hosts.reboot(2)?;
+
+    let [uninstall @ .., _purge] = procedure::<4>("operation.md", "Uninstall", &[])?;
+    let remove: [_; 4] = procedure("operation.md", "Uninstall without the package", &[])?;
+    hosts.perform(&uninstall)?;
+    hosts.perform(&remove)?;
+    // The archive has created directories that other software shares, such as `/etc/cni`.
+    let mut left = hosts.changed_files(2)?;
+    left.retain(|name| name.contains("overlay") || !hosts.host(2).path(name).is_dir());
+    ensure!(left.is_empty(), "the archive leaves {left:#?}");
+    Ok(())
+}
+
+#[test]
+fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
+    let hosts = &mut Hosts::boot(
+        &path_from_env("OVERLAY_DEBIAN")?,
+        &path_from_env("OVERLAY_PACKAGE")?,
+        &path_from_env("OVERLAY_PREVIOUS_PACKAGE")?,
+    )?;
+    check_upgrade(hosts).context("upgrade")?;
+    check_removal_keeps_the_node(hosts).context("removal")?;
+    check_rollback(hosts).context("rollback")?;
+    for node in [1, 2] {
+        hosts.host(node).apt("purge overlay")?;
+        hosts.cluster.agent_mut(node)?.kill()?;
+        hosts.check_purged(node)?;
+    }
+
+    check_interrupted_installation(hosts)?;
+    hosts.restart_agent(1)?;
+    hosts.cluster.init(1, &[])?;
+    hosts.cluster.create_network("green", &[])?;
+    check_archive(hosts).context("archive")?;
+    // A purge alone must also remove a running node.
+    hosts.host(1).apt("purge overlay")?;
+    hosts.check_purged(1)
 }

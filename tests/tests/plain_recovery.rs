@@ -13,7 +13,10 @@ use overlay_tests::{
     },
 };
 
-use crate::plain_managers::{find_node, network_names, wait_for_quorum_state};
+use crate::{
+    plain_managers::{find_node, network_names, wait_for_quorum_state},
+    plain_manual::perform,
+};
 
 const STALE_WARNING: &str = "may be outdated";
 
@@ -103,6 +106,18 @@ fn check_orphaned_endpoint(cluster: &Cluster, vni: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || cluster.overlay(2, &["status"])).map(drop)
 }
 
+/// Backs up and restores a cluster with three managers, and checks that all of them work again.
+fn restore_as_in_the_manual(cluster: &mut Cluster) -> Result<()> {
+    perform("operation.md", "Backup and restore", &[], cluster)?;
+    perform("operation.md", "Restore on a manager", &[], cluster)?;
+    for (node, network) in [(2, "second"), (3, "third")] {
+        cluster.create_network_with_retry(node, network, &[])?;
+        cluster.wait_for_network(1, network)?;
+    }
+    (1..=3).try_for_each(|node| cluster.wait_for_voters(node, 3))?;
+    cluster.wait_for_ping("a", "c", "green")
+}
+
 #[test]
 fn restore_refuses_only_because_of_nodes_that_are_managers_now() -> Result<()> {
     let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c"]), 2)?;
@@ -169,6 +184,7 @@ fn managers_that_keep_their_quorum_step_down_after_a_restore() -> Result<()> {
     (1..=3).try_for_each(|node| cluster.wait_for_voters(node, 3))?;
     cluster.wait_for_ping("a", "c", "green")?;
     check_orphaned_endpoint(&cluster, LATE_VNI)?;
+    restore_as_in_the_manual(&mut cluster)?;
 
     // The managers do not know a new host, so only its join token makes them step down.
     let (backup, key) = (

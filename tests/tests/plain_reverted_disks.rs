@@ -12,6 +12,7 @@ use overlay_tests::{
 use crate::{
     plain_etcd::{NETWORK, check_stays_out, evict, has_peer, wait_for_problem},
     plain_managers::network_names,
+    plain_manual::{check_promotion, perform, procedure},
 };
 
 const OUTDATED: &str = "manager_state_outdated";
@@ -85,7 +86,8 @@ pub(crate) fn check_outdated(cluster: &Cluster, manager: u32) -> Result<()> {
 
 /// Runs the remedy on node 1, and checks that `worker` follows that manager again.
 pub(crate) fn recover(cluster: &Cluster, worker: u32) -> Result<()> {
-    cluster.overlay(1, &["restore", "--yes"])?;
+    let [_status, restore] = procedure("operation.md", "Loss of quorum", &[])?;
+    restore.check(&restore.execute(cluster, None)?)?;
     commit(cluster, 1, "recovered", worker).with_context(|| cluster.diagnostics())
 }
 
@@ -105,8 +107,9 @@ fn reverted_manager_that_overtakes_a_stopped_worker_is_rejected_until_a_restore(
     cluster.create_connected_network(NETWORK, &[], &["a", "b", "c"])?;
     snapshot(&cluster, 1)?;
     cluster.agent_mut(3)?.kill()?;
-    evict(&cluster, 1, 3, 2)?;
+    perform("operation.md", "Evicting a node", &[], &mut cluster)?;
     commit(&cluster, 1, "later", 2)?;
+    wait_for_eviction(&cluster, 2, 3)?;
     cluster.agent_mut(2)?.stop()?;
 
     revert(&mut cluster, 1)?;
@@ -130,9 +133,10 @@ fn reverted_manager_that_overtakes_a_stopped_worker_is_rejected_until_a_restore(
     for member in ["a", "b"] {
         check_stays_out(&cluster, member, "c")?;
     }
-    cluster.agent_mut(3)?.kill()?;
+    perform("operation.md", "Join a host again", &[], &mut cluster)?;
     cluster.wait_for_ping("a", "b", NETWORK)?;
-    cluster.wait_until_healthy()
+    cluster.wait_until_healthy()?;
+    check_promotion(&cluster, 1, 3)
 }
 
 #[test]
@@ -198,7 +202,19 @@ fn reverted_follower_and_worker_catch_up_but_three_reverted_managers_need_a_rest
     ensure!(remedy.contains("`overlay status`"), "{remedy}");
     cluster.agent_mut(3)?.start()?;
     (1..=3).try_for_each(|node| cluster.wait_for_voters(node, 3))?;
-    cluster.wait_until_healthy()
+    cluster.wait_until_healthy()?;
+    check_loss_of_two_managers(&mut cluster)
+}
+
+/// Destroys the managers 2 and 3, and recovers with the manager 1 and the worker 4.
+fn check_loss_of_two_managers(cluster: &mut Cluster) -> Result<()> {
+    (2..=3).try_for_each(|node| cluster.agent_mut(node)?.kill())?;
+    perform("operation.md", "Loss of quorum", &[], cluster)?;
+    perform("operation.md", "Lost host", &[], cluster)?;
+    let third = [("node-2", "node-3"), ("192.0.2.2", "192.0.2.3")];
+    perform("operation.md", "Lost host", &third, cluster)?;
+    cluster.wait_until_healthy()?;
+    check_promotion(cluster, 1, 4)
 }
 
 #[test]
@@ -282,7 +298,6 @@ fn manager_reverted_to_before_a_restore_recovers_with_one_restore() -> Result<()
     })?;
     let remedy = wait_for_problem(&cluster, 3, "managers_unreachable")?;
     ensure!(remedy.contains("`overlay leave --force`"), "{remedy}");
-    cluster.overlay(3, &["leave", "--force", "--yes"])?;
-    cluster.join(3, 1, "worker")?;
+    perform("operation.md", "Join a host again", &[], &mut cluster)?;
     cluster.wait_until_healthy()
 }

@@ -66,6 +66,9 @@ impl Step {
     /// Supports `overlay`, `docker`, the network tools, and a pipe through `ssh` to `overlay`.
     pub fn execute(&self, cluster: &Cluster, hosts: Option<&DockerHosts>) -> Result<String> {
         let node = self.host()?;
+        if self.line == "overlay status" && self.shown.iter().any(|it| it == "Problems:") {
+            return cluster.overlay_allowing_problems(node, &["status"]);
+        }
         let Some((local, remote)) = self.line.split_once(" | ssh node-") else {
             return execute_line(cluster, hosts, node, &self.line, None);
         };
@@ -90,7 +93,7 @@ impl Step {
         .with_context(|| format!("{}\n{}", self.line, cluster.diagnostics()))
     }
 
-    /// Stands in for systemd, which the nodes of a lab do not run.
+    /// Imitates systemd, which the nodes of a lab do not run.
     fn control_agent(&self, cluster: &mut Cluster) -> Result<()> {
         let words = Vec::from_iter(self.line.split_whitespace().skip(1));
         let (stops, starts) = match words[..] {

@@ -1,18 +1,24 @@
 //! Replaces the data in etcd with older or modified data.
 
+use std::{fs, os::unix::fs::PermissionsExt as _};
+
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT},
+    cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     ensure_invariant,
-    etcd::{DEFAULT_PREFIX, Etcd, Version, arguments},
+    etcd::{DEFAULT_PREFIX, Etcd, Version, find_cluster_key},
     lab::eventually,
+    manual::Step,
 };
 
 use super::{
-    Traffic, check_accepts_changes, check_refuses_changes, check_stays_out, evict, has_peer,
-    restore_from_etcd, start, wait_for_networks, wait_for_problem,
+    NETWORK, Traffic, check_accepts_changes, check_refuses_changes, check_stays_out, evict,
+    has_peer, restore_from_etcd, start, wait_for_networks, wait_for_problem,
 };
-use crate::plain_reverted_disks::{check_outdated, recover, revert, snapshot, wait_for_eviction};
+use crate::{
+    plain_manual::{check_promotion, procedure},
+    plain_reverted_disks::{check_outdated, recover, revert, snapshot, wait_for_eviction},
+};
 
 const ROLLED_BACK: &str = "store_rolled_back";
 const REPAIR: [&str; 2] = ["store", "repair"];
@@ -26,9 +32,51 @@ fn check_detected(cluster: &Cluster, manager: u32, command: &str) -> Result<()> 
     check_refuses_changes(cluster, manager)
 }
 
+/// Replaces the etcd in a command of the manual with `location`, which is the end of the command.
+fn with_location(mut step: Step, location: &[String]) -> Result<Step> {
+    let (start, rest) = step.line.split_once("https://").context("no URL")?;
+    let options = rest.split(' ').filter(|it| it.starts_with("--"));
+    let expected = location.iter().filter_map(|it| Some(it.split_once('=')?.0));
+    ensure!(options.eq(expected), "{}", step.line);
+    step.line = format!("{start}{}", location.join(" "));
+    Ok(step)
+}
+
+/// Like [`start`] with one manager and two workers, but creates the cluster as the manual does.
+fn start_as_in_the_manual() -> Result<(Cluster, Etcd)> {
+    let containers = ["a", "b", "c"];
+    let mut cluster = Cluster::new(spec_with_containers(&containers))?;
+    let etcd = Etcd::up(&cluster.lab, Version::V3_5, 1)?;
+    (1..=3).try_for_each(|node| cluster.agent_mut(node)?.start())?;
+    let [init] = procedure("etcd.md", "Create a cluster", &[])?;
+    with_location(init, &etcd.location(DEFAULT_PREFIX))?.perform(&mut cluster)?;
+    for node in [2, 3] {
+        cluster.join(node, 1, "worker")?;
+    }
+    cluster.create_connected_network(NETWORK, &[], &containers)?;
+    Ok((cluster, etcd))
+}
+
+/// Restores etcd while the only manager is stopped, and then restores the cluster with `key`.
+fn restore_as_in_the_manual(cluster: &mut Cluster, etcd: &mut Etcd, key: &str) -> Result<()> {
+    let data = etcd.save_snapshot("backup")?;
+    check_accepts_changes(cluster, 1, "lost")?;
+    cluster.agent_mut(1)?.stop()?;
+    etcd.restore_snapshot(&data)?;
+    cluster.agent_mut(1)?.start()?;
+
+    let key_file = cluster.lab.directory().join("cluster.key");
+    fs::write(&key_file, key)?;
+    fs::set_permissions(&key_file, fs::Permissions::from_mode(0o600))?;
+    let [restore] = procedure("etcd.md", "If no manager has kept running", &[])?;
+    with_location(restore, &etcd.location(DEFAULT_PREFIX))?.perform(cluster)?;
+    check_accepts_changes(cluster, 1, "restored")?;
+    check_promotion(cluster, 1, 2)
+}
+
 #[test]
 fn repair_undoes_a_rollback_and_the_evicted_node_stays_out() -> Result<()> {
-    let (mut cluster, mut etcd, _) = start(&["a", "b", "c"], 1, Version::V3_5)?;
+    let (mut cluster, mut etcd) = start_as_in_the_manual()?;
     let traffic = Traffic::start(&cluster, "a", "b")?;
     // There is nothing to repair yet.
     cluster.expect_failure(1, &REPAIR)?;
@@ -41,18 +89,19 @@ fn repair_undoes_a_rollback_and_the_evicted_node_stays_out() -> Result<()> {
     etcd.restore_snapshot(&snapshot)?;
     check_detected(&cluster, 1, "overlay store repair")?;
     check_stays_out(&cluster, "b", "c")?;
-    let location = etcd.second_location(DEFAULT_PREFIX);
-    let follow = arguments(&["store", "move"], &location);
-    let (_, stderr) = cluster.expect_failure(1, &follow)?;
-    ensure_invariant!(stderr.contains("does not hold"), "{stderr}");
-    cluster.overlay(1, &REPAIR)?;
+    let [follow] = procedure("etcd.md", "If the old address is gone", &[])?;
+    let follow = with_location(follow, &etcd.second_location(DEFAULT_PREFIX))?;
+    let refusal = format!("{:?}", follow.execute(&cluster, None).err());
+    ensure_invariant!(refusal.contains("does not hold"), "{refusal}");
+    let [repair] = procedure("etcd.md", "Backup and restore", &[])?;
+    repair.perform(&mut cluster)?;
 
     // The restart shows that the newer state is in etcd, and not only in the manager's memory.
     // Meanwhile, etcd loses its old address.
     cluster.agent_mut(1)?.kill()?;
     cluster.block_traffic(&Etcd::first_port_match())?;
     cluster.agent_mut(1)?.start()?;
-    cluster.overlay(1, &follow)?;
+    follow.perform(&mut cluster)?;
     check_accepts_changes(&cluster, 1, "repaired")?;
     cluster.wait_for_network(2, "repaired")?;
     wait_for_networks(&cluster, 1, &["newer".to_owned()])?;
@@ -62,6 +111,7 @@ fn repair_undoes_a_rollback_and_the_evicted_node_stays_out() -> Result<()> {
         "the token that the evicted node knows is valid again"
     );
     check_stays_out(&cluster, "a", "c")?;
+    check_promotion(&cluster, 1, 2)?;
     traffic.expect_no_loss(&cluster)
 }
 
@@ -79,10 +129,18 @@ fn worker_reveals_that_the_only_manager_was_reverted_together_with_etcd() -> Res
     check_outdated(&cluster, 1)?;
     wait_for_eviction(&cluster, 1, 3)?;
     recover(&cluster, 2)?;
-    let location = etcd.location(DEFAULT_PREFIX);
-    cluster.overlay(1, &arguments(&["store", "move"], &location))?;
+    let [to_etcd, to_raft, delete] = procedure("etcd.md", "Move a running cluster", &[])?;
+    let output = with_location(to_etcd, &etcd.location(DEFAULT_PREFIX))?.perform(&mut cluster)?;
     check_accepts_changes(&cluster, 1, "moved")?;
     cluster.wait_for_network(2, "moved")?;
+    check_stays_out(&cluster, "b", "c")?;
+
+    restore_as_in_the_manual(&mut cluster, &mut etcd, &find_cluster_key(&output)?)?;
+    to_raft.perform(&mut cluster)?;
+    let prefix = delete.line.strip_prefix("etcdctl del --prefix ");
+    etcd.delete(prefix.context("the command deletes no prefix")?)?;
+    check_accepts_changes(&cluster, 2, "moved-back")?;
+    ensure!(etcd.dump("")?.is_empty(), "etcd still has keys");
     check_stays_out(&cluster, "b", "c")
 }
 
