@@ -2,19 +2,18 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, helm::CHART, wait_until},
+    kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, wait_until},
     lab::eventually,
 };
 
 use crate::plain_kubernetes::{
     DISABLE_ENCRYPTION,
     checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
-    problems,
+    manual, problems,
     rollout::check_rollout_is_lossless,
 };
 
 const AGENTS: &str = "-n overlay-system daemonset/overlay";
-const RELEASE: &str = "overlay -n overlay-system";
 /// Isolates the clients for ingress, which does not affect the traffic of the rollout's check.
 const DENY_CLIENT: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
     metadata: {name: deny}, spec: {podSelector: {matchLabels: {app: client}}}}";
@@ -37,7 +36,7 @@ fn previous_manifest_upgrades_with_kubectl_apply() -> Result<()> {
     })
 }
 
-/// The commands are those of `docs/upgrade.md`.
+/// The commands come from the manual.
 #[test]
 #[ignore = "builds the previous release's image: `cargo xtask test kubernetes_upgrade --long`"]
 fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
@@ -45,25 +44,41 @@ fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
         eventually(SETTLE_TIMEOUT, || {
             cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane=")
         })?;
-        let chart = format!("{RELEASE} {CHART} --set encrypted=false");
-        let helm = |arguments: String| cluster.helm(&format!("{arguments} --wait")).map(drop);
+        (cluster.host(1)?).write("/tmp/values.yaml", "encrypted: false")?;
+        let adopt = manual::steps::<2>("upgrade.md", "Switching from the manifest to Helm", &[])?;
         check_upgrade(cluster, Mode::Enforce, || {
-            cluster.helm(&format!(
-                "template {chart} | kubectl apply --server-side --field-manager=helm --force-conflicts -f -"
-            ))?;
-            helm(format!("install {chart} --take-ownership"))
+            manual::run_all(cluster, &adopt).map(drop)
         })?;
         check_rollout_is_lossless(cluster, || {
+            let [mut upgrade] = manual::steps("upgrade.md", "Upgrading Kubernetes", &[])?;
             // Helm would report a conflict if kubectl still owned the field that this value changes.
-            helm(format!("upgrade {chart} --set resources.requests.cpu=60m"))?;
-            let error = helm(format!("upgrade {chart} --set mtu=1300 --timeout=30s")).err();
-            let error = format!(
-                "{:#}",
-                error.context("the MTU of the pod network has changed")?
-            );
-            ensure!(error.contains("not ready"), "{error}");
-            helm(format!("rollback {RELEASE}"))
-        })
+            upgrade.line += " --set resources.requests.cpu=60m";
+            manual::run(cluster, &upgrade)?;
+            check_rollback(cluster)
+        })?;
+        cluster.kubectl("delete pods -l app=web --grace-period=1")?;
+        check_connectivity(cluster)
+    })
+}
+
+/// Stops a rollout with a setting that cannot take effect, and follows the manual to undo it.
+fn check_rollback(cluster: &Kubernetes) -> Result<()> {
+    let other_subnet = ("logLevel=debug", "'subnets={10.50.0.0/16}' --timeout=30s");
+    let [change] = manual::steps("kubernetes.md", "Settings", &[other_subnet])?;
+    let error = manual::run(cluster, &change).err();
+    let error = error.context("the subnet of the pod network has changed")?;
+    ensure!(format!("{error:#}").contains("not ready"), "{error:#}");
+    let [events, rollback] = manual::steps("kubernetes-operation.md", "A rollout stops", &[])?;
+    wait_until(|| manual::run(cluster, &events))?;
+    manual::run(cluster, &rollback)?;
+    cluster.wait_for_rollout(AGENTS)
+}
+
+fn check_connectivity(cluster: &Kubernetes) -> Result<()> {
+    let far = wait_for_pod(cluster, "web", 3)?;
+    let client = wait_for_pod(cluster, "client", 2)?;
+    wait_for_output("from a pod", "pod of node-3", || {
+        client.shell(cluster, &format!("{WGET} {}", far.web_address()))
     })
 }
 
@@ -82,14 +97,7 @@ fn check_upgrade(
     cluster.wait_for_rollout(AGENTS)?;
     cluster.apply(PODS_MANIFEST)?;
     cluster.apply(DENY_CLIENT)?;
-    let check_connectivity = || {
-        let far = wait_for_pod(cluster, "web", 3)?;
-        let client = wait_for_pod(cluster, "client", 2)?;
-        wait_for_output("from a pod", "pod of node-3", || {
-            client.shell(cluster, &format!("{WGET} {}", far.web_address()))
-        })
-    };
-    check_connectivity()?;
+    check_connectivity(cluster)?;
     wait_for_ping_verdict(cluster, "denied")?;
     if mode == Mode::Audit {
         set_policy_mode(cluster, "audit")?;
@@ -123,22 +131,15 @@ fn check_upgrade(
     wait_until(|| cluster.kubectl("-n overlay-system get secret overlay-state-0"))?;
     // The new agents must remove the old release's endpoints, and create new ones.
     cluster.kubectl("delete pods -l app=web --grace-period=1")?;
-    check_connectivity()
+    check_connectivity(cluster)
 }
 
-/// The commands are those of `docs/kubernetes-networking.md`.
 fn set_policy_mode(cluster: &Kubernetes, mode: &str) -> Result<()> {
-    let kubectl = |arguments: &str| cluster.kubectl(&format!("-n overlay-system {arguments}"));
-    wait_until(|| {
-        let leader = kubectl("get lease overlay -o jsonpath='{.spec.holderIdentity}'")?;
-        let agent = kubectl(&format!(
-            "get pods -l app.kubernetes.io/name=overlay --field-selector spec.nodeName={leader} -o name"
-        ))?;
-        kubectl(&format!(
-            "exec {agent} -- overlay policy mode {mode} --network pods"
-        ))
-        .map(drop)
-    })
+    let heading = "Enforcing policies after an upgrade";
+    let mode = format!(" {mode}");
+    let changes = [(" enforce", mode.as_str())];
+    let steps = manual::steps::<3>("kubernetes-networking.md", heading, &changes)?;
+    wait_until(|| manual::run_all(cluster, &steps)).map(drop)
 }
 
 /// Waits until a ping between two clients is `allowed` or `denied`.

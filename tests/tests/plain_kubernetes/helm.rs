@@ -5,16 +5,25 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, api, helm::CHART, wait_until},
     lab::command,
+    manual::Step,
 };
 
 use super::{
     checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
-    problems,
+    manual, problems,
     rollout::check_rollout_is_lossless,
 };
 
 const RELEASE: &str = "pod-network -n kube-system";
 const WAIT: &str = "--wait --timeout=280s";
+/// Gives the manual's commands the name and the namespace of [`RELEASE`].
+const RENAME_RELEASE: [(&str, &str); 5] = [
+    ("install overlay overlay-", "install pod-network overlay-"),
+    ("upgrade overlay overlay-", "upgrade pod-network overlay-"),
+    ("uninstall overlay -n", "uninstall pod-network -n"),
+    ("release \"overlay\"", "release \"pod-network\""),
+    ("-n overlay-system", "-n kube-system"),
+];
 
 #[test]
 #[ignore = "its own cluster: `cargo xtask test plain_kubernetes::helm --long`"]
@@ -64,13 +73,22 @@ fn wrong_values_fail_the_installation_and_can_be_corrected_before_pods_start() -
     })
 }
 
-/// Installs the chart. `values` is an argument for `--set`.
-pub fn install(cluster: &Kubernetes, values: &str) -> Result<()> {
-    let arguments = format!(
-        "{RELEASE} --set '{values}' \
-         --set encrypted=false,mtu=1300,ports.control=7800,ports.vxlan=8472,metrics.enabled=true"
-    );
-    install_without_warnings(cluster, &arguments)
+/// Returns the commands of the manual's migration for one Node.
+pub fn migration_steps(node: u32) -> Result<[Step; 5]> {
+    let name = format!("node-{node}");
+    let changes = [&RENAME_RELEASE[..], &[("node-2", name.as_str())]].concat();
+    let heading = "Migrating from another pod network";
+    manual::steps("kubernetes.md", heading, &changes)
+}
+
+/// Installs the chart for a migration, with additional values.
+pub fn install(cluster: &Kubernetes) -> Result<()> {
+    let [mut install, ..] = migration_steps(2)?;
+    install.line +=
+        " --set encrypted=false,mtu=1300,ports.control=7800,ports.vxlan=8472,metrics.enabled=true";
+    let output = manual::run(cluster, &install)?;
+    ensure!(!output.to_lowercase().contains("warn"), "{output}");
+    Ok(())
 }
 
 /// Installs the chart, and fails if Helm prints a warning. `arguments` starts with the release.
@@ -131,12 +149,8 @@ pub fn check_test(cluster: &Kubernetes) -> Result<()> {
 pub fn check_upgrade(cluster: &Kubernetes) -> Result<()> {
     let secret = || cluster.api_get("/api/v1/namespaces/kube-system/secrets/overlay");
     let before = secret()?;
-    check_rollout_is_lossless(cluster, || {
-        let values = "--reuse-values --set-json 'formerSubnets=[]'";
-        cluster
-            .helm(&format!("upgrade {RELEASE} {CHART} {WAIT} {values}"))
-            .map(drop)
-    })?;
+    let [.., upgrade] = migration_steps(2)?;
+    check_rollout_is_lossless(cluster, || manual::run(cluster, &upgrade).map(drop))?;
     // The leader would refill an emptied Secret, but its resource version would change.
     ensure!(secret()? == before, "the upgrade has changed the Secret");
     let settings = cluster.kubectl("-n kube-system get configmap/overlay -o jsonpath={.data}")?;
@@ -157,7 +171,8 @@ pub fn check_uninstall(cluster: &Kubernetes) -> Result<()> {
         anyhow::Ok(Vec::from_iter(own).join(" "))
     };
     ensure!(objects()?.contains("pod/overlay-"));
-    cluster.helm(&format!("uninstall {RELEASE} {WAIT}"))?;
+    let [uninstall, _, _, _, _] = manual::steps("kubernetes.md", "Uninstall", &RENAME_RELEASE)?;
+    manual::run(cluster, &uninstall)?;
     // The pods disappear last, and are cheaper to poll.
     wait_until(|| {
         let pods = cluster.api_get("/api/v1/namespaces/kube-system/pods")?;

@@ -5,6 +5,7 @@ pub mod cluster_ips;
 mod health;
 pub mod helm;
 mod host_cluster_ips;
+pub mod manual;
 mod measurements;
 mod node_files;
 pub mod nodes;
@@ -239,7 +240,8 @@ fn check_api_server_outage(cluster: &mut Kubernetes) -> Result<()> {
 }
 
 /// The cluster migrates from the stock bridge plugin with static routes between the hosts. Helm
-/// installs the overlay, completes the migration with an upgrade, and uninstalls the overlay.
+/// installs the overlay, completes the migration with an upgrade, and uninstalls the overlay. The
+/// commands come from the manual.
 #[test]
 fn running_cluster_migrates_node_by_node() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
@@ -286,13 +288,12 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             anyhow::Ok(())
         };
         wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "web", 3))?;
-        helm::install(
-            cluster,
-            "formerSubnets={10.244.0.0/16},subnets={10.42.0.0/16}",
-        )?;
+        helm::install(cluster)?;
         check_connectivity(["10.244.", "10.244."])?;
         for (node, subnets) in [(2, ["10.42.", "10.244."]), (3, ["10.42.", "10.42."])] {
-            cluster.label(&format!("nodes/node-{node}"), "overlay/moved", Some("true"))?;
+            let [_, label, drain, uncordon, _] = helm::migration_steps(node)?;
+            manual::run_all(cluster, &[label, drain])?;
+            // The test replaces the pods instead of rebooting the Node.
             wait_until(|| {
                 cluster
                     .host(node)?
@@ -301,6 +302,7 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             cluster.kubectl(&format!(
                 "delete pods --field-selector spec.nodeName=node-{node}"
             ))?;
+            manual::run(cluster, &uncordon)?;
             check_connectivity(subnets)?;
         }
         let status = problems(cluster, 2)?;
@@ -324,7 +326,13 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
         wait_until(check_enforced)?;
         helm::check_upgrade(cluster)?;
         wait_until(check_enforced)?;
-        helm::check_uninstall(cluster)
+
+        let image = manual::agent_image(cluster, "kube-system")?;
+        helm::check_uninstall(cluster)?;
+        manual::clean_nodes(cluster, &image)?;
+        // The former network is still installed, and serves the new pods.
+        cluster.kubectl("delete pods --all")?;
+        check_connectivity(["10.244.", "10.244."])
     })
 }
 

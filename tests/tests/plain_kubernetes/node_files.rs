@@ -6,11 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 use serde_json::{Value, json};
 
-use super::{DISABLE_ENCRYPTION, bridge_config, checks::wait_for_pod};
+use super::{DISABLE_ENCRYPTION, bridge_config, checks::wait_for_pod, manual};
 
 const LIST: &str = "/etc/cni/net.d/00-ovl.conflist";
-const REMOVE_CONDITION: &str =
-    r#"{"status":{"conditions":[{"type":"NetworkUnavailable","$patch":"delete"}]}}"#;
 
 /// Node 2 has no plugin `loopback`. Node 3 has its plugins behind an absolute link, as k3s does.
 #[test]
@@ -30,23 +28,19 @@ fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
         check_pods_connect(cluster, "first")?;
         cluster.host(2)?.shell("ip link | grep bwp")?;
 
-        let image = cluster.kubectl("-n overlay-system get daemonset overlay -o jsonpath='{.spec.template.spec.containers[0].image}'")?;
-        let output = uninstall(cluster, 2, &image)?;
+        let image = manual::agent_image(cluster, "overlay-system")?;
+        let output = manual::try_to_clean_node(cluster, 2, &image)?;
         ensure!(output.contains("the agent is running"), "{output}");
         cluster.kubectl("delete -f /opt/dist/overlay.yaml")?;
+        manual::clean_nodes(cluster, &image)?;
         for node in [2, 3] {
-            let output = uninstall(cluster, node, &image)?;
-            ensure!(output.contains("The overlay is removed"), "{output}");
-            cluster.kubectl(&format!(
-                "patch node node-{node} --subresource=status -p '{REMOVE_CONDITION}'"
-            ))?;
             let left = cluster.host(node)?.shell(
                 "(ip link; ip rule; ip route show table all; nft list ruleset; iptables-save; ip6tables-save
                   find /etc/cni /opt/cni/bin/ /var/lib /run /sys/fs/bpf -maxdepth 2 |
                   grep -vxE '/run/overlay(/pod-endpoints.json)?') 2>&1 |
                  grep -E 'ovl|overlay($|[_/ ])|bwp|unreachable 10' || true",
             )?;
-            ensure!(left.is_empty(), "node {node}: {left}\n{output}");
+            ensure!(left.is_empty(), "node {node}: {left}");
         }
         cluster.host(2)?.shell("test ! -e /opt/cni/bin/loopback")?;
         cluster.host(3)?.shell("test -L /opt/cni/bin/loopback")?;
@@ -72,29 +66,19 @@ fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
         }
         let address = check_pods_connect(cluster, "third")?;
         ensure!(address.starts_with("10.42."), "{address}");
-        wait_until(|| {
-            let events = cluster.kubectl("get events --field-selector reason=PodDisconnected")?;
-            ensure!(events.contains("pod/first"), "{events}");
-            Ok(())
-        })
+        replace_disconnected_pods(cluster)
     })
 }
 
-/// Runs the documented command, and returns its output.
-fn uninstall(cluster: &Kubernetes, node: u32, image: &str) -> Result<String> {
-    let attached = cluster.kubectl(&format!(
-        "debug node/node-{node} -n kube-system --profile=sysadmin --attach --image={image} -- \
-         overlay uninstall --root /host --yes 2>&1"
-    ))?;
-    // kubectl can detach before the container has ended.
-    let mut words = attached.split_whitespace();
-    let pod = words.find(|it| it.starts_with("node-debugger-"));
-    let pod = format!("-n kube-system {}", pod.context(attached.clone())?);
-    wait_until(|| {
-        let phase = cluster.kubectl(&format!("get pod {pod} -o jsonpath='{{.status.phase}}'"))?;
-        ensure!(matches!(phase.trim(), "Succeeded" | "Failed"), "{phase}");
-        cluster.kubectl(&format!("logs {pod}"))
-    })
+/// Follows the manual for the pods that have lost their interfaces in the uninstallation.
+fn replace_disconnected_pods(cluster: &Kubernetes) -> Result<()> {
+    for pod in ["first-2", "first-3"] {
+        let (page, heading) = ("kubernetes-operation.md", "A pod has lost its interface");
+        let [list, delete] = manual::steps(page, heading, &[("web-0", pod)])?;
+        wait_until(|| manual::run(cluster, &list))?;
+        manual::run(cluster, &delete)?;
+    }
+    check_pods_connect(cluster, "first").map(drop)
 }
 
 /// Starts a pod with a bandwidth limit on each Node, and pings one from the other. Returns the

@@ -6,7 +6,7 @@ use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, STANDBY_LABEL, wa
 use super::{
     DISABLE_ENCRYPTION, PROBE_ONCE,
     checks::{WGET, servers_manifest, wait_for_output, wait_for_pod},
-    security, startup,
+    manual, security, startup,
 };
 
 /// Waits until the agent on `node` lists exactly the members in `expected`, such as `"2m 3 4?"`.
@@ -162,7 +162,7 @@ fn offline_node_finds_new_managers_and_cluster_survives_scaling_to_zero() -> Res
         wait_for_members(cluster, 3, "2 3m 4?")?;
         wait_for_voters(cluster, 3, 1)?;
         cluster.destroy(2)?;
-        cluster.kubectl("delete node node-2")?;
+        manual::delete_node(cluster, 2)?;
         wait_for_members(cluster, 3, "3m 4?")?;
         cluster.power_on(4, Some(&disk))?;
         wait_for_members(cluster, 4, "3m 4")?;
@@ -182,6 +182,25 @@ fn offline_node_finds_new_managers_and_cluster_survives_scaling_to_zero() -> Res
         cluster.power_on(3, None)?;
         wait_for_members(cluster, 3, "3m")?;
         ensure!(cluster.overlay(3, "status")?["cluster"] != before["cluster"]);
-        Ok(())
+        check_recovery_without_saved_state(cluster)
     })
+}
+
+/// Loses the only manager, which is Node 3, together with the saved state, and follows the manual.
+fn check_recovery_without_saved_state(cluster: &mut Kubernetes) -> Result<()> {
+    cluster.power_on(4, None)?;
+    wait_for_members(cluster, 4, "3m 4")?;
+    let former = cluster.overlay(4, "status")?["cluster"].clone();
+    cluster.destroy(3)?;
+    cluster.kubectl("-n overlay-system delete secret overlay-state")?;
+    label_as_control_plane(cluster, 4)?;
+
+    let (page, heading) = ("reference/kubernetes.md", "Losing the saved state");
+    let nodes = [("node-2", "node-4"), ("node-1", "node-3")];
+    manual::run_all(cluster, &manual::steps::<4>(page, heading, &nodes)?)?;
+    wait_for_members(cluster, 4, "4m")?;
+    ensure!(cluster.overlay(4, "status")?["cluster"] != former);
+    cluster.power_on(2, None)?;
+    wait_for_members(cluster, 4, "2 4m")?;
+    check_pod_reachable(cluster, 2, 4).map(drop)
 }
