@@ -1,10 +1,11 @@
 //! Tests swarms that are set up in an unusual order, or with the previous release.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, previous_release, spec_with_containers},
     container_hosts::{DockerHosts, DockerRelease, use_stripped_binaries, wait_for_data_planes},
     lab::eventually,
+    manual::Page,
 };
 use serde_json::{Value, json};
 
@@ -170,8 +171,14 @@ fn upgrade(cluster: &mut Cluster, hosts: &DockerHosts, node: u32) -> Result<()> 
 
 /// Makes the cluster follow the swarm, from a worker of the cluster. Node 3 runs no Docker daemon.
 fn adopt(cluster: &Cluster) -> Result<()> {
-    let result = cluster.cli_json(2, &["init", "--swarm"])?;
-    ensure!(result["is_new"] == false, "{result}");
+    let id = cluster.status(1)?["cluster"].clone();
+    let mut page = Page::read("swarm.md").ignoring_numbers();
+    page.replace("node-1# overlay init", "node-2# overlay init")?;
+    let [init, leave] = &page.steps("A cluster that was set up by hand")?[..] else {
+        bail!("the adoption has other commands");
+    };
+    init.check(&init.execute(cluster, None)?)?;
+    ensure!(cluster.status(2)?["cluster"] == id);
     eventually(SETTLE_TIMEOUT, || {
         let result: Value = serde_json::from_str(&cluster.agent(2)?.get_ok("/v1/orchestrator")?)?;
         let is_linked = result["members"] == json!(["node-1", "node-2"]);
@@ -184,6 +191,6 @@ fn adopt(cluster: &Cluster) -> Result<()> {
     cluster.wait_for_voters(1, 2)?;
     cluster.check_healthy(3)?;
     // The rest of the test stops node 2, and needs a quorum without it.
-    cluster.overlay(1, &["leave", "--swarm"])?;
+    leave.check(&leave.execute(cluster, None)?)?;
     cluster.overlay(1, &["node", "demote", "node-2"]).map(drop)
 }

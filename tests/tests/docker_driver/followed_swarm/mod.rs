@@ -8,12 +8,11 @@ use overlay_tests::{
     cluster::SETTLE_TIMEOUT,
     container_hosts::DockerRelease::{Debian12, Newest},
     lab::{command, eventually},
+    manual::Page,
 };
 
 use self::world::{
-    Operation::{
-        Destroy, ForceNewCluster, Join, Recreate, Reinstall, Remove, RotateSwarmToken, SetRole,
-    },
+    Operation::{Destroy, ForceNewCluster, Join, Recreate, Reinstall, RotateSwarmToken, SetRole},
     Role::{Manager, Worker},
     SWARM_TIMEOUT, World,
 };
@@ -110,6 +109,7 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
         Ok(())
     })?;
     uninstall(&world, 1)?;
+    check_ignored_host_runs_docker(&mut world)?;
     world.cluster.overlay(2, &["leave", "--swarm"])?;
     let left = docker(&world.hosts, 1, "volume ls -q", &[])?;
     ensure!(left.is_empty(), "{left}");
@@ -118,6 +118,23 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
     world.cluster.join(1, 2, "worker")?;
     ensure!(world.manage("config ls -q")?.is_empty());
     Ok(())
+}
+
+/// Labels node 1 as the manual does, and restarts its Docker daemon without the overlay.
+fn check_ignored_host_runs_docker(world: &mut World) -> Result<()> {
+    let mut page = Page::read("swarm.md");
+    page.replace("node-2", "node-1")?;
+    page.replace("node-1#", "node-2#")?;
+    let steps = page.steps("The overlay follows the swarm")?;
+    world.run(steps.last().context("no command")?)?;
+    world.hosts.stop(1)?;
+    world.hosts.start(1, &[])?;
+    docker(&world.hosts, 1, "run --rm box true", &[])?;
+    eventually(SETTLE_TIMEOUT, || {
+        let invitations = world.manage("service ls -q")?;
+        ensure!(invitations.is_empty(), "{invitations}");
+        Ok(())
+    })
 }
 
 /// Runs `overlay uninstall` with a root directory that contains only the host's `/run`. The hosts
@@ -164,7 +181,10 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
         .create_network("payroll", &["--subnet=192.168.77.0/24"])?;
     world.step(&[SetRole(2, Manager), RotateSwarmToken])?;
     world.step(&[Destroy(1), ForceNewCluster(2)])?;
-    world.step(&[Remove(1)])?;
+    let [_, remove] = world.recovery_steps(2, 1)?;
+    world.run(&remove)?;
+    world.destroyed.remove(&1);
+    world.check()?;
 
     // The swarm's backup is all that remains of the only manager.
     world.cluster.overlay(

@@ -11,6 +11,7 @@ use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, node_name, spec_with_containers},
     container_hosts::{DockerHosts, DockerRelease, use_stripped_binaries},
     lab::eventually,
+    manual::{Page, Step},
 };
 use serde_json::{Value, json};
 
@@ -130,6 +131,21 @@ impl World {
         })
     }
 
+    /// Runs a command of the manual once, and checks its output.
+    pub fn run(&self, step: &Step) -> Result<()> {
+        step.check(&step.execute(&self.cluster, Some(&self.hosts))?)
+    }
+
+    /// Returns the manual's commands that make `survivor` the only manager, and that remove `lost`.
+    pub fn recovery_steps(&self, survivor: u32, lost: u32) -> Result<[Step; 2]> {
+        let mut page = Page::read("swarm.md");
+        page.replace("192.0.2.2", &self.cluster.address(survivor)?.to_string())?;
+        page.replace("node-1", &node_name(lost))?;
+        page.replace("node-2#", &format!("{}#", node_name(survivor)))?;
+        let steps = page.steps("Recover the swarm")?.try_into();
+        steps.ok().context("the recovery has other commands")
+    }
+
     pub fn apply(&mut self, operation: Operation) -> Result<()> {
         match operation {
             Operation::Join(node, role) => {
@@ -170,9 +186,8 @@ impl World {
                 self.destroyed.insert(node);
             }
             Operation::ForceNewCluster(node) => {
-                let address = self.cluster.address(node)?.to_string();
-                let line = "swarm init --force-new-cluster --advertise-addr";
-                docker(&self.hosts, node, line, &[&address])?;
+                let [force, _] = self.recovery_steps(node, node)?;
+                self.run(&force)?;
                 self.forced = Some((node, self.hosts.log_text(node)?.len()));
             }
             Operation::Reinstall(node) => {
