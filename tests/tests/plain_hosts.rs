@@ -68,7 +68,29 @@ fn wait_until_closed(client: &Netns, address: &str, server: &Netns) -> Result<()
 fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
     attach_both(&mut cluster, &[])?;
-    attach_host(&cluster, 1, "--ip=10.0.9.201 --dns")?;
+    attach_host(&cluster, 2, "--ip=10.0.9.201")?;
+    let client = cluster.lab.netns("a")?;
+    wait_for_source(client, "10.0.9.201:80", host(&cluster, 2)?, "10.0.9.2")?;
+    let cached_mac = || -> Result<String> {
+        let entry = client.ip("neighbour show 10.0.9.201")?;
+        let mac = entry
+            .split_whitespace()
+            .skip_while(|it| *it != "lladdr")
+            .nth(1);
+        Ok(mac.context("the client has no neighbour entry")?.to_owned())
+    };
+    let first_mac = cached_mac()?;
+    attach_host(&cluster, 2, &format!("--ip={DB}"))?;
+    eventually(SETTLE_TIMEOUT, || {
+        attach_host(&cluster, 1, "--ip=10.0.9.201 --dns")
+    })?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(
+            cached_mac()? != first_mac,
+            "the address has moved unannounced"
+        );
+        Ok(())
+    })?;
     // With systemd-resolved, the agent does not need port 53.
     if !fs::exists("/run/systemd/resolve/io.systemd.Resolve")? {
         let _dns_server = host(&cluster, 2)?.enter(|| UdpSocket::bind("0.0.0.0:53"))??;
