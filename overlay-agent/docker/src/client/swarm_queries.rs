@@ -27,6 +27,8 @@ pub struct SwarmInfo {
     #[serde(rename = "NodeAddr", deserialize_with = "parse_or_none")]
     pub node_address: Option<IpAddr>,
     local_node_state: String,
+    #[serde(deserialize_with = "or_default")]
+    error: String,
     /// Whether this host has the manager role, even if the swarm has no leader.
     pub control_available: bool,
     #[serde(deserialize_with = "or_default")]
@@ -44,7 +46,14 @@ struct RemoteManager {
 
 impl SwarmInfo {
     pub fn is_active(&self) -> bool {
-        self.local_node_state == "active"
+        match self.local_node_state.as_str() {
+            "active" => true,
+            // Docker restarts its swarm node after some failures, such as one during a demotion. It
+            // then reports this state without a message until the daemon restarts, although the node
+            // works (`nodeRunner.State` in moby's daemon/cluster/noderunner.go).
+            "error" => self.error.is_empty() && !self.node_id.is_empty(),
+            _ => false,
+        }
     }
 
     /// Whether this host is joining a swarm, or reconnecting to it.
@@ -361,5 +370,27 @@ impl DockerClient {
         let path = format!("/events?{}", filter_query(&filters));
         let (content, mode) = ((JSON, Bytes::new()), BodyMode::Follow(&on_chunk));
         (self.exchange(Method::GET, &path, content, mode).await).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn restarted_swarm_node_is_active_although_docker_reports_an_error_state() {
+        for (state, node, error, expected) in [
+            ("active", "a", "", true),
+            ("error", "a", "", true),
+            ("error", "a", "certificate has expired", false),
+            ("error", "", "", false),
+            ("pending", "a", "", false),
+        ] {
+            let info = json!({"LocalNodeState": state, "NodeID": node, "Error": error});
+            let info: SwarmInfo = serde_json::from_value(info).unwrap();
+            assert_eq!(info.is_active(), expected, "{info:?}");
+        }
     }
 }

@@ -186,6 +186,11 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
     world.destroyed.remove(&1);
     world.check()?;
 
+    // A manager that is promoted after the recovery votes.
+    world.step(&[SetRole(3, Manager)])?;
+    world.cluster.wait_for_voters(2, 2)?;
+    world.step(&[SetRole(3, Worker)])?;
+
     // The swarm's backup is all that remains of the only manager.
     world.cluster.overlay(
         2,
@@ -197,6 +202,9 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
     ensure!(world.hosts.wait_for_task(3, "shop_web")? == task);
 
     world.cluster.overlay(3, &["network", "inspect", "late"])?;
+    // The backup was taken while the eviction of node 1 was replacing the root CA.
+    let log = world.cluster.agent(2)?.log_text();
+    ensure!(!log.contains("failed to rotate the cluster's root CA"));
 
     world.step(&[Recreate(3)])?;
     world
