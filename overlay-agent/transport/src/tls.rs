@@ -162,6 +162,10 @@ impl Tls {
         }
     }
 
+    pub fn identity(&self) -> &TlsIdentity {
+        &self.identity
+    }
+
     /// Returns the source of trusted roots and member statuses that handshakes use.
     pub fn members(&self) -> &Arc<dyn TrustSource> {
         &self.members

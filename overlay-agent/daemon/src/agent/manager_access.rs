@@ -6,7 +6,7 @@ use overlay_api::{
     ApiError, SecretText,
     calls::{Taker, by_name},
 };
-use overlay_cluster::identity::Role;
+use overlay_cluster::identity::{Role, certificate};
 use overlay_managers::ClusterManager;
 use overlay_runtime::{ManagerState, NodeRuntime, api_errors as errors};
 use tokio::time::{Instant, sleep, timeout};
@@ -17,6 +17,8 @@ use super::current_node::CurrentNode;
 const PULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call waits for a new manager to receive the cluster state.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a call then waits for the manager's certificate. Renewals are at least ten seconds apart.
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a call waits for the managers to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -76,6 +78,15 @@ pub(super) async fn wait_for_promotion(runtime: &Arc<NodeRuntime>) {
         && runtime.manager.problem().is_none()
         && Instant::now() < deadline
     {
+        sleep(POLL_INTERVAL).await;
+    }
+    // The leader treats a node with a worker's certificate as a worker.
+    let has_worker_certificate = || {
+        let own = runtime.upstream.client().tls().identity().certificate();
+        certificate::unverified_role(&own).is_ok_and(|role| role == Role::Worker)
+    };
+    let deadline = Instant::now() + CERTIFICATE_TIMEOUT;
+    while has_state() && has_worker_certificate() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
 }
