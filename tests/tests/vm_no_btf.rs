@@ -24,7 +24,8 @@ fn encrypted_network_works_without_btf() -> Result<()> {
     }
     cluster.wait_for_ping("a", "b", "blue")?;
     rotate(&cluster)?;
-    cluster.wait_for_ping("b", "a", "blue")?;
+    // The check of the capture needs more than 50 packets.
+    (0..30).try_for_each(|_| cluster.wait_for_ping("b", "a", "blue"))?;
     check_capture(&cluster, &capture.stop()?)?;
     cluster.overlay(1, &["dataplane", "verify"])?;
     let doctor = cluster.overlay_allowing_problems(1, &["doctor"])?;

@@ -38,8 +38,8 @@ pub fn check_running_kernel() -> Result<()> {
         "Linux {release} is too old: use Linux 6.1 or later"
     );
     ensure!(
-        Path::new("/sys/kernel/btf/vmlinux").exists(),
-        "the running kernel has no BTF: use a kernel with CONFIG_DEBUG_INFO_BTF"
+        Path::new("/sys/kernel/btf/vmlinux").exists() || is_at_least(&release, [6, 8]),
+        "the running kernel has no BTF: use Linux 6.8 or later, or a kernel with CONFIG_DEBUG_INFO_BTF"
     );
     Ok(())
 }
@@ -65,10 +65,14 @@ pub fn ensure_tools(workspace: &Workspace, needs_guest: bool) -> Result<()> {
 
 /// Enterprise Linux 9 has backports of the required features.
 fn is_recent(release: &str) -> bool {
+    is_at_least(release, [6, 1]) || release.contains(".el9")
+}
+
+fn is_at_least(release: &str, version: [u32; 2]) -> bool {
     let numbers = release
         .split(['.', '-'])
         .map_while(|it| it.parse::<u32>().ok());
-    numbers.ge([6, 1]) || release.contains(".el9")
+    numbers.ge(version)
 }
 
 /// Returns the fastest guest that boots and has IPsec: a cached user-mode kernel, or else a stable

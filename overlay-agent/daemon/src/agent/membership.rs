@@ -136,6 +136,7 @@ impl NodeLifecycle {
         }
 
         check_advertised(&request.advertise, request.listen).await?;
+        check_kernel().await?;
         if let Some(listen) = request.listen {
             // Test the requested address now. If it is unavailable, starting the node would assume
             // that the host's address has changed and would silently bind another one.
@@ -616,9 +617,9 @@ pub(super) fn no_manager_error(last_error: Option<ClientError>) -> ApiError {
     ApiError::from_error(Code::NoQuorum, &error)
 }
 
-/// Fails if the kernel cannot run the data plane. The managers would otherwise record a node that
-/// cannot start.
-async fn check_kernel() -> Result<(), ApiError> {
+/// Fails if the kernel cannot run the data plane. The cluster would otherwise get a node that cannot
+/// carry traffic.
+pub(super) async fn check_kernel() -> Result<(), ApiError> {
     let checked = tokio::task::spawn_blocking(bpf::check_kernel).await;
     let checked = checked.map_err(|error| errors::internal(&error))?;
     checked.map_err(|error| ApiError::from_error(Code::Internal, &error))
