@@ -34,11 +34,13 @@ use overlay_storage::{StateError, manager::ManagerFiles, membership::StoredMembe
 use overlay_transport::control::manager_probe::may_be_manager;
 
 use super::{
-    cluster::{introduce_root, promote_root},
+    cluster::force_root_rotation,
     current_node::HostState,
     etcd_restore, host_addresses,
     lifecycle::NodeLifecycle,
-    membership::{build_view, load_or_create_key, local_membership, save_credentials},
+    membership::{
+        build_view, check_kernel, load_or_create_key, local_membership, save_credentials,
+    },
     store,
     system::{now, rng},
 };
@@ -59,6 +61,9 @@ impl NodeLifecycle {
         }
         let files = self.files();
         let before = files.load().map_err(|error| errors::internal(&error))?;
+        if before.is_none() {
+            check_kernel().await?;
+        }
         let own_view = before.as_ref().map(|before| &before.view);
         let etcd = store::checked_location(request.store.clone())?;
         let (mut state, recipient) = match &etcd {
@@ -429,12 +434,6 @@ fn failed_move_error(error: &ApiError, nodes_join_again: bool) -> ApiError {
         ),
         &advice,
     )
-}
-
-/// Switches to a new root CA immediately, so that certificates are issued with a key that the
-/// previous managers do not know. New join tokens identify the new root.
-async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
-    promote_root(runtime, introduce_root(runtime).await?).await
 }
 
 /// Updates the addresses and control port of `node` in `state` to those given in `request`.

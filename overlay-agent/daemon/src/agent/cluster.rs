@@ -130,8 +130,37 @@ impl ClusterApi {
     }
 }
 
-/// Makes `root` the issuer, and replaces the join tokens.
-pub(super) async fn promote_root(runtime: &NodeRuntime, root: RootDigest) -> Result<(), ApiError> {
+/// Switches to a new root CA immediately, so that certificates are issued with a key that the
+/// previous managers do not know. New join tokens identify the new root.
+///
+/// The restored state may be in the middle of a rotation, whose next step the leader takes
+/// concurrently. That step must not prevent this switch.
+pub(super) async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
+    let introduced = match introduce_root(runtime).await {
+        Ok(root) => root,
+        // The issuer may have changed since the command was built.
+        Err(_) => introduce_root(runtime).await?,
+    };
+    let promotion = || {
+        let (now, mut rng) = (now()?, rng()?);
+        let command = require_manager(runtime)?
+            .with_log(|log| Some(log?.promote_root_command(introduced, true, now, &mut rng)));
+        command.ok_or_else(no_cluster_state)
+    };
+    let first = promotion()?;
+    if runtime.upstream.propose(first).await.is_err() {
+        let second = promotion()?;
+        runtime.upstream.propose(second).await?;
+    }
+    let is_issuer = |log: &ClusterState| log.trust().issuer().digest() == introduced;
+    match wait_until_applied(runtime, is_issuer).await? {
+        true => Ok(()),
+        false => Err(root_not_issuing()),
+    }
+}
+
+/// Makes `root` the issuer and replaces the join tokens, unless a later rotation has started.
+async fn promote_root(runtime: &NodeRuntime, root: RootDigest) -> Result<(), ApiError> {
     let manager = require_manager(runtime)?;
     let (now, mut rng) = (now()?, rng()?);
     let is_issuer = |log: &ClusterState| log.trust().issuer().digest() == root;
@@ -149,11 +178,15 @@ pub(super) async fn promote_root(runtime: &NodeRuntime, root: RootDigest) -> Res
         return Ok(());
     }
     proposed?;
-    Err(ApiError::new(
+    Err(root_not_issuing())
+}
+
+fn root_not_issuing() -> ApiError {
+    ApiError::new(
         Code::Conflict,
         "the new root CA does not issue certificates, because another rotation has started",
         "wait one minute, and run `overlay token show` to see whether the tokens have changed",
-    ))
+    )
 }
 
 /// Waits briefly for a committed change, which this manager may apply later than the leader. Returns
