@@ -271,7 +271,11 @@ fn podman_routes_that_reject_traffic_last_as_long_as_their_network() -> Result<(
     check_no_drift(&cluster)?;
     cluster.agent_mut(1)?.kill()?;
     cluster.lab.netns("a")?.ip("route flush type blackhole")?;
+    cluster.lab.netns("a")?.ip("link delete red")?;
     cluster.agent_mut(1)?.start()?;
+    eventually(SETTLE_TIMEOUT, || {
+        cluster.lab.netns("a")?.ip("link show red")
+    })?;
     expect(&cluster, 2)?;
     for (network, remaining) in [("red", 1), ("blue", 0)] {
         netavark_with_routes(&cluster, "teardown", network, &routes)?;

@@ -527,25 +527,24 @@ async fn activate(
 /// Deletes the pair, including the container's interface with its addresses and routes. Succeeds if
 /// the pair does not exist.
 pub async fn detach(handle: &Handle, device: &str) -> Result<(), EndpointLinkError> {
-    let rejecting = find_rejecting_routes(handle, device).await;
+    let alias = links::find(handle, device).await?.and_then(|it| it.alias);
     links::delete(handle, device).await?;
-    match rejecting {
-        Some((netns, routes)) => container_side::remove_rejecting_routes(&netns, routes).await,
-        None => Ok(()),
-    }
-}
-
-/// Finds the container's routes that belong to the pair, but outlive it because they have no device.
-/// A namespace that cannot be read has usually ended, and must not prevent the deletion.
-async fn find_rejecting_routes(
-    handle: &Handle,
-    device: &str,
-) -> Option<(Netns, (u32, Vec<Route>))> {
-    let host_side = links::find(handle, device).await.ok()??;
-    let netns = match Alias::parse(host_side.alias.as_deref()?)?.netns {
-        NetnsRef::Host | NetnsRef::Runtime(_) => return None,
-        netns => Netns::open(&netns).ok()?,
+    let netns = match alias.as_deref().and_then(Alias::parse).map(|it| it.netns) {
+        None | Some(NetnsRef::Host | NetnsRef::Runtime(_)) => return Ok(()),
+        Some(netns) => netns,
     };
-    let routes = container_side::find_rejecting_routes(&netns, &host_side).await;
-    Some((netns, routes.ok()??))
+    // The namespace has usually ended together with its container.
+    let Ok(netns) = Netns::open(&netns) else {
+        return Ok(());
+    };
+    let clean = || async { container_side::remove_orphaned_routes(&Handle::open()?).await };
+    if let Err(error) = netns
+        .run(clean)
+        .await
+        .map_err(EndpointLinkError::from)
+        .flatten()
+    {
+        tracing::warn!(%error, device, "failed to remove the routes of a detached endpoint");
+    }
+    Ok(())
 }

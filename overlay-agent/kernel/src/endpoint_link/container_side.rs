@@ -103,40 +103,17 @@ pub(super) async fn inspect(
         .await?
 }
 
-/// Returns the ifindex of the peer of `host_side`, and its routes that reject traffic.
-pub(super) async fn find_rejecting_routes(
-    netns: &Netns,
-    host_side: &LinkDevice,
-) -> Result<Option<(u32, Vec<Route>)>, EndpointLinkError> {
-    let host_side = HostSide::new(host_side)?;
-    netns
-        .run(move || async move {
-            let handle = Handle::open()?;
-            let Some(device) = find_peer(&handle, &host_side).await? else {
-                return Ok(None);
-            };
-            let found = routes::list(&handle, device.index).await?.explicit;
-            let found = Vec::from_iter(found.into_iter().filter(|it| !it.kind.is_unicast()));
-            Ok((!found.is_empty()).then_some((device.index, found)))
-        })
-        .await?
-}
-
-/// Removes the result of [`find_rejecting_routes`].
-pub(super) async fn remove_rejecting_routes(
-    netns: &Netns,
-    (index, found): (u32, Vec<Route>),
-) -> Result<(), EndpointLinkError> {
-    netns
-        .run(move || async move {
-            let (handle, implied) = (Handle::open()?, false);
-            for route in &found {
-                let target = routes::RouteTarget { index, implied };
-                routes::remove(&handle, target, "the container", route).await?;
-            }
-            Ok(())
-        })
-        .await?
+/// Removes the rejecting routes of the interfaces that no longer exist. Such a route has no device,
+/// so the kernel keeps it.
+pub(super) async fn remove_orphaned_routes(handle: &Handle) -> Result<(), EndpointLinkError> {
+    for (index, route) in routes::list_rejecting(handle).await? {
+        if links::name_by_index(handle, index).await?.is_none() {
+            let implied = false;
+            let target = routes::RouteTarget { index, implied };
+            routes::remove(handle, target, "the container", &route).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Adds routing rules that keep traffic for `subnets` off the container's default route, even if
@@ -427,6 +404,9 @@ async fn set_routes(
                 });
             }
         }
+    }
+    if desired.routes.iter().any(|it| !it.kind.is_unicast()) {
+        remove_orphaned_routes(handle).await?;
     }
     if !tables.is_empty() || !desired.reply_routes.is_empty() {
         reply_mtu::update(handle, &desired.netns).await?;

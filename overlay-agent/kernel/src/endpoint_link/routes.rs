@@ -150,6 +150,21 @@ pub(super) async fn remove(
     Ok(())
 }
 
+/// Returns the agent's rejecting routes on all interfaces, each with its interface's ifindex.
+pub(super) async fn list_rejecting(handle: &Handle) -> Result<Vec<(u32, Route)>, rtnl::RtnlError> {
+    let parse = |message: RouteMessage| {
+        let index = message.attributes.iter().find_map(|it| match it {
+            RouteAttribute::Priority(index) => Some(*index),
+            _ => None,
+        })?;
+        let (route, _) = parse_owned_route(&message, index)?;
+        (!route.kind.is_unicast()).then_some((index, route))
+    };
+    let mut found = handle.dump_routes(AddressFamily::Inet, parse).await?;
+    found.extend(handle.dump_routes(AddressFamily::Inet6, parse).await?);
+    Ok(found)
+}
+
 /// Returns the table in which `sbr` keeps the interface's routes of the same IP family as `route`.
 async fn find_sbr_table(
     handle: &Handle,
