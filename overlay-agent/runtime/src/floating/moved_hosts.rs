@@ -56,7 +56,7 @@ pub async fn announce_moves(machine: Arc<SharedMachine>) {
     while outcomes.changed().await.is_ok() {
         let (current, attempt) =
             machine.inspect(|machine, state| (host_addresses(machine), state.desired_attempt));
-        let moved = new_holders(&known, &current);
+        let mut moved = new_holders(&known, &current);
         known = current;
         if !moved.is_empty() {
             // Until the BPF maps are updated, they would respond to ARP with the previous holder.
@@ -65,9 +65,13 @@ pub async fn announce_moves(machine: Arc<SharedMachine>) {
             }
             // That outcome may include changes that the scan has not seen.
             outcomes.mark_changed();
-            announce(&machine, &moved).await;
-            sleep(REPEAT_DELAY).await;
-            announce(&machine, &moved).await;
+            for delay in [Duration::ZERO, REPEAT_DELAY] {
+                sleep(delay).await;
+                // An outdated announcement would overwrite the entry of the next holder.
+                let current = machine.inspect(|machine, _| host_addresses(machine));
+                moved.retain(|key, mac| current.get(key) == Some(&*mac));
+                announce(&machine, &moved).await;
+            }
         }
         sleep(SCAN_INTERVAL).await;
     }
