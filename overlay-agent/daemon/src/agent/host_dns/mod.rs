@@ -97,7 +97,11 @@ fn is_first_name_server() -> bool {
 /// has the resolver's port.
 pub(super) async fn check_port(runtime: &NodeRuntime) -> Result<(), ApiError> {
     for _ in 0..MAX_PORT_POLLS {
-        if resolved::instance().is_some() || !runtime.read(zones).is_empty() || !is_port_taken() {
+        let has_own_resolver = !runtime.read(zones).is_empty()
+            && runtime
+                .problem_message(&ProblemCode::HOST_DNS_FAILED)
+                .is_none();
+        if resolved::instance().is_some() || has_own_resolver || !is_port_taken() {
             return Ok(());
         }
         sleep(POLL_INTERVAL).await;
