@@ -23,6 +23,7 @@ mod encrypted_docker_swarm;
 mod encrypted_drift;
 mod encrypted_etcd;
 mod encrypted_fallback;
+mod encrypted_first_cluster;
 mod encrypted_floods;
 mod encrypted_flows;
 mod encrypted_frames;
