@@ -226,7 +226,7 @@ mod tests {
         fs::write(&path, "not a key\n").unwrap();
         let error = ledger.read().unwrap_err().to_string();
         assert!(
-            error.contains("used-keys") && error.contains("backup"),
+            error.contains("used-keys") && error.contains("generate new keys"),
             "{error}"
         );
         fs::remove_file(&path).unwrap();
