@@ -134,28 +134,15 @@ impl ClusterApi {
 /// previous managers do not know. New join tokens identify the new root.
 ///
 /// The restored state may be in the middle of a rotation, whose next step the leader takes
-/// concurrently. That step must not prevent this switch.
+/// concurrently. That step changes the issuer and makes a command fail, so each command is retried once.
 pub(super) async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let introduced = match introduce_root(runtime).await {
         Ok(root) => root,
-        // The issuer may have changed since the command was built.
         Err(_) => introduce_root(runtime).await?,
     };
-    let promotion = || {
-        let (now, mut rng) = (now()?, rng()?);
-        let command = require_manager(runtime)?
-            .with_log(|log| Some(log?.promote_root_command(introduced, true, now, &mut rng)));
-        command.ok_or_else(no_cluster_state)
-    };
-    let first = promotion()?;
-    if runtime.upstream.propose(first).await.is_err() {
-        let second = promotion()?;
-        runtime.upstream.propose(second).await?;
-    }
-    let is_issuer = |log: &ClusterState| log.trust().issuer().digest() == introduced;
-    match wait_until_applied(runtime, is_issuer).await? {
-        true => Ok(()),
-        false => Err(root_not_issuing()),
+    match promote_root(runtime, introduced).await {
+        Ok(()) => Ok(()),
+        Err(_) => promote_root(runtime, introduced).await,
     }
 }
 
@@ -165,8 +152,7 @@ async fn promote_root(runtime: &NodeRuntime, root: RootDigest) -> Result<(), Api
     let (now, mut rng) = (now()?, rng()?);
     let is_issuer = |log: &ClusterState| log.trust().issuer().digest() == root;
     let promote = manager.with_log(|log| {
-        let log =
-            log.filter(|log| log.authorities().pending_root().map(|it| it.0) == Some(root))?;
+        let log = log.filter(|log| log.authorities().newest_root() == root && !is_issuer(log))?;
         Some(log.promote_root_command(root, true, now, &mut rng))
     });
     let proposed = match promote {

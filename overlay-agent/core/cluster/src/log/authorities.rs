@@ -249,14 +249,18 @@ impl Authorities {
         Ok(())
     }
 
+    /// Returns the root that was introduced last. The times of introduction cannot show that, because
+    /// two roots may share one second.
+    pub fn newest_root(&self) -> RootDigest {
+        let newest = self.trust.roots().last();
+        newest.unwrap_or_else(|| self.trust.issuer()).digest()
+    }
+
     /// Returns the root that has been introduced but not yet promoted, and the time of its
     /// introduction.
     pub fn pending_root(&self) -> Option<(RootDigest, Timestamp)> {
-        let entry = self
-            .keys
-            .iter()
-            .map(|(root, entry)| (entry.introduced, *root));
-        let (introduced, root) = entry.max()?;
+        let root = self.newest_root();
+        let introduced = self.keys.get(&root)?.introduced;
         let is_pending =
             root != self.trust.issuer().digest() && introduced >= self.trust.promoted_at();
         is_pending.then_some((root, introduced))
@@ -275,14 +279,7 @@ impl Authorities {
     /// Returns the step of the automatic CA rotation that is due at `now`, if any.
     pub fn due_action(&self, now: Timestamp) -> Option<RootAction> {
         let issuer = self.trust.issuer();
-        let newest = self
-            .trust
-            .roots()
-            .iter()
-            .filter_map(|root| Some((self.keys.get(&root.digest())?.introduced, root.digest())))
-            .max();
-        let (introduced, newest) = newest?;
-        if newest != issuer.digest() && introduced >= self.trust.promoted_at() {
+        if let Some((newest, introduced)) = self.pending_root() {
             let promote = now >= introduced.saturating_add(Self::PROMOTE_AFTER);
             return promote.then_some(RootAction::Promote(newest));
         }
@@ -655,6 +652,20 @@ mod tests {
             .retire(digest, root(1), false, days(2541))
             .expect("retired");
         assert_eq!(roots.due_action(days(4000)), None);
+    }
+
+    #[test]
+    fn later_of_two_roots_from_the_same_second_is_pending() {
+        for (first, second) in [(2, 3), (3, 2)] {
+            let mut roots = Authorities::new(CLUSTER, &authority(1), now(0)).expect("an authority");
+            for n in [first, second] {
+                (roots.introduce(root(1), &authority(n), now(5))).expect("introduced");
+            }
+            assert_eq!(roots.pending_root(), Some((root(second), now(5))));
+            (roots.promote(root(1), root(second), true, now(5))).expect("promoted");
+            assert_eq!(roots.pending_root(), None);
+            assert_eq!(roots.due_action(now(10 * 86_400)), None);
+        }
     }
 
     #[test]
