@@ -53,9 +53,7 @@ fn lacks_btf(directory: &Path) -> bool {
 fn tag_object(object: &[u8]) -> Option<Vec<u8>> {
     let file = ElfFile64::<NativeEndian>::parse(object).ok()?;
     let section = file.section_by_name(".BTF")?;
-    let mut btf = Btf::parse(section.data().ok()?)?;
-    btf.tag_context_arguments()?;
-    let btf = btf.to_bytes();
+    let btf = tag_btf_section(section.data().ok()?)?;
 
     let headers = usize::try_from(file.elf_header().e_shoff.get(NativeEndian)).ok()?;
     let field = headers + section.index().0 * SECTION_HEADER_LEN + SECTION_RANGE_OFFSET;
@@ -66,6 +64,13 @@ fn tag_object(object: &[u8]) -> Option<Vec<u8>> {
     (tagged.get_mut(field..field + range.len())?).copy_from_slice(range);
     tagged.extend(btf);
     Some(tagged)
+}
+
+/// Returns a `.BTF` section with tagged context arguments, or `None` if `section` is malformed.
+pub fn tag_btf_section(section: &[u8]) -> Option<Vec<u8>> {
+    let mut btf = Btf::parse(section)?;
+    btf.tag_context_arguments()?;
+    Some(btf.to_bytes())
 }
 
 /// The content of a `.BTF` section.
@@ -130,6 +135,9 @@ impl Btf {
             };
             let count = next.member_words()?;
             next.members.extend(words.by_ref().take(count));
+            if next.members.len() < count {
+                return None;
+            }
             types.push(next);
         }
         Some(Self {

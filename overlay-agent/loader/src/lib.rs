@@ -70,7 +70,7 @@ pub use self::{
     attach::TcHook,
     clear::clear,
     connection_usage::{OpenConnections, may_have_many_connections, prune_client_usage},
-    context_tags::lacks_required_btf,
+    context_tags::{lacks_required_btf, tag_btf_section},
     counted_flows::CountedFlows,
     counters::{drops, peer_stats, stats_of_peers},
     cpus::decrypted_bytes,

@@ -14,6 +14,8 @@ mod harness;
 
 #[path = "../../parsers/tests/random_input/api.rs"]
 mod api;
+#[path = "../../parsers/tests/random_input/btf.rs"]
+mod btf;
 #[path = "../../parsers/tests/random_input/cluster_file.rs"]
 mod cluster_file;
 #[path = "../../parsers/tests/random_input/cni.rs"]

@@ -58,6 +58,7 @@ macro_rules! each_target {
             parsers("overlay-parsers") {
                 announcement = host_state::announcement, 78;
                 api_request = api::any_request, 262_144;
+                btf_section = btf::section, 65_536;
                 bundle_text = diagnostics::bundle_text, 65_536;
                 check_results = diagnostics::check_results, 65_536;
                 cluster_file = cluster_file::file, 65_536;

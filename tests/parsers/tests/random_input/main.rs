@@ -7,6 +7,7 @@ mod harness;
 
 mod api;
 mod api_seeds;
+mod btf;
 mod cluster_file;
 mod cni;
 mod config;
@@ -34,12 +35,13 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 35] = [
+const TARGETS: [Target; 36] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
     ("proc_socket", host_state::proc_socket),
     ("api_request", api::any_request),
+    ("btf_section", btf::section),
     ("cluster_file", cluster_file::file),
     ("cni_call", cni::call),
     ("cni_list", cni::list),
@@ -76,6 +78,7 @@ fn generate_seeds() -> Vec<NamedInput> {
     let api_bodies = api_seeds::SEEDS.map(|(_, body)| ("api_request", body.into()));
     let seeds = [
         Vec::from(api_bodies),
+        btf::generate_seeds(),
         cluster_file::generate_seeds(),
         cni::generate_seeds(),
         config::generate_seeds(),
