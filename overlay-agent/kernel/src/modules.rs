@@ -183,8 +183,10 @@ pub struct ModuleStatus {
 pub fn inspect(families: &BTreeSet<Family>) -> Vec<ModuleStatus> {
     let modules = MODULES.into_iter().filter(|it| it.is_used_with(families));
     let modules: Vec<_> = modules.collect();
-    let (rules, installed) = (host_rules::read(), read_module_list("modules.dep"));
+    let installed = read_module_list("modules.dep");
     let single_rules = host_rules::read_for_single_modules();
+    let mut rules = single_rules.clone();
+    rules.extend(host_rules::read_for_all_modules());
     let status = |(module, in_kernel): (&Module, bool)| ModuleStatus {
         module: *module,
         presence: match in_kernel {
