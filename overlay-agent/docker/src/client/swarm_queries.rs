@@ -48,9 +48,9 @@ impl SwarmInfo {
     pub fn is_active(&self) -> bool {
         match self.local_node_state.as_str() {
             "active" => true,
-            // Docker restarts its swarm node after some failures, such as one during a demotion. It
-            // then reports this state without a message until the daemon restarts, although the node
-            // works (`nodeRunner.State` in moby's daemon/cluster/noderunner.go).
+            // Docker restarts its swarm node after some failures, such as a failed demotion.
+            // Docker then reports this state without a message until the daemon restarts, although the
+            // node works (`nodeRunner.State` in moby's daemon/cluster/noderunner.go).
             "error" => self.error.is_empty() && !self.node_id.is_empty(),
             _ => false,
         }
