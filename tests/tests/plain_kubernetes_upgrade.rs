@@ -6,11 +6,14 @@ use overlay_tests::{
     lab::eventually,
 };
 
-use crate::plain_kubernetes::{
-    DISABLE_ENCRYPTION,
-    checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
-    manual, problems,
-    rollout::check_rollout_is_lossless,
+use crate::{
+    plain_kubernetes::{
+        DISABLE_ENCRYPTION,
+        checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
+        manual, problems,
+        rollout::check_rollout_is_lossless,
+    },
+    plain_manual::procedure,
 };
 
 const AGENTS: &str = "-n overlay-system daemonset/overlay";
@@ -45,12 +48,12 @@ fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
             cluster.kubectl("label node node-3 node-role.kubernetes.io/control-plane=")
         })?;
         (cluster.host(1)?).write("/tmp/values.yaml", "encrypted: false")?;
-        let adopt = manual::steps::<2>("upgrade.md", "Switching from the manifest to Helm", &[])?;
+        let adopt = procedure::<2>("upgrade.md", "Switching from the manifest to Helm", &[])?;
         check_upgrade(cluster, Mode::Enforce, || {
             manual::run_all(cluster, &adopt).map(drop)
         })?;
         check_rollout_is_lossless(cluster, || {
-            let [mut upgrade] = manual::steps("upgrade.md", "Upgrading Kubernetes", &[])?;
+            let [mut upgrade] = procedure("upgrade.md", "Upgrading Kubernetes", &[])?;
             // Helm would report a conflict if kubectl still owned the field that this value changes.
             upgrade.line += " --set resources.requests.cpu=60m";
             manual::run(cluster, &upgrade)?;
@@ -64,11 +67,11 @@ fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
 /// Stops a rollout with a setting that cannot take effect, and follows the manual to undo it.
 fn check_rollback(cluster: &Kubernetes) -> Result<()> {
     let other_subnet = ("logLevel=debug", "'subnets={10.50.0.0/16}' --timeout=30s");
-    let [change] = manual::steps("kubernetes.md", "Settings", &[other_subnet])?;
+    let [change] = procedure("kubernetes.md", "Settings", &[other_subnet])?;
     let error = manual::run(cluster, &change).err();
     let error = error.context("the subnet of the pod network has changed")?;
     ensure!(format!("{error:#}").contains("not ready"), "{error:#}");
-    let [events, rollback] = manual::steps("kubernetes-operation.md", "A rollout stops", &[])?;
+    let [events, rollback] = procedure("kubernetes-operation.md", "A rollout stops", &[])?;
     wait_until(|| manual::run(cluster, &events))?;
     manual::run(cluster, &rollback)?;
     cluster.wait_for_rollout(AGENTS)
@@ -138,7 +141,7 @@ fn set_policy_mode(cluster: &Kubernetes, mode: &str) -> Result<()> {
     let heading = "Enforcing policies after an upgrade";
     let mode = format!(" {mode}");
     let changes = [(" enforce", mode.as_str())];
-    let steps = manual::steps::<3>("kubernetes-networking.md", heading, &changes)?;
+    let steps = procedure::<3>("kubernetes-networking.md", heading, &changes)?;
     wait_until(|| manual::run_all(cluster, &steps)).map(drop)
 }
 

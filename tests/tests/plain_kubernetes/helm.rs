@@ -13,6 +13,7 @@ use super::{
     manual, problems,
     rollout::check_rollout_is_lossless,
 };
+use crate::plain_manual::procedure;
 
 const RELEASE: &str = "pod-network -n kube-system";
 const WAIT: &str = "--wait --timeout=280s";
@@ -78,7 +79,7 @@ pub fn migration_steps(node: u32) -> Result<[Step; 5]> {
     let name = format!("node-{node}");
     let changes = [&RENAME_RELEASE[..], &[("node-2", name.as_str())]].concat();
     let heading = "Migrating from another pod network";
-    manual::steps("kubernetes.md", heading, &changes)
+    procedure("kubernetes.md", heading, &changes)
 }
 
 /// Installs the chart for a migration, with additional values.
@@ -171,7 +172,7 @@ pub fn check_uninstall(cluster: &Kubernetes) -> Result<()> {
         anyhow::Ok(Vec::from_iter(own).join(" "))
     };
     ensure!(objects()?.contains("pod/overlay-"));
-    let [uninstall, _, _, _, _] = manual::steps("kubernetes.md", "Uninstall", &RENAME_RELEASE)?;
+    let [uninstall, _, _, _, _] = procedure("kubernetes.md", "Uninstall", &RENAME_RELEASE)?;
     manual::run(cluster, &uninstall)?;
     // The pods disappear last, and are cheaper to poll.
     wait_until(|| {

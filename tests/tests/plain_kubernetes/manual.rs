@@ -2,30 +2,17 @@
 
 use std::slice;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     kubernetes::{Kubernetes, SETTLE_TIMEOUT, wait_until},
     lab::command,
     manual::{Page, Step},
 };
 
+use crate::plain_manual::procedure;
+
 /// Gives the shell Helm, and the release's files in its working directory.
 const PREPARE_SHELL: &str = "PATH=$PATH:/opt/helm; cd /tmp; ln -sf /opt/dist/* .";
-
-/// Returns the commands of a section, after the text replacements in `changes`. Fails unless the
-/// section has `N` commands, so that a test cannot miss a new one.
-pub fn steps<const N: usize>(
-    path: &str,
-    heading: &str,
-    changes: &[(&str, &str)],
-) -> Result<[Step; N]> {
-    let mut page = Page::read(path);
-    for (old, new) in changes {
-        page.replace(old, new)?;
-    }
-    let steps = page.steps(heading)?.try_into();
-    steps.map_err(|all| anyhow!("{heading} does not have {N} commands: {all:?}"))
-}
 
 /// Runs one command on host 1, and returns its checked standard output and standard error.
 pub fn run(cluster: &Kubernetes, step: &Step) -> Result<String> {
@@ -52,7 +39,7 @@ fn execute(cluster: &Kubernetes, script: &str) -> Result<String> {
 pub fn delete_node(cluster: &Kubernetes, node: u32) -> Result<()> {
     let name = format!("node-{node}");
     let page = "kubernetes-operation.md";
-    let [delete] = steps(page, "Deleting a Node", &[("node-2", name.as_str())])?;
+    let [delete] = procedure(page, "Deleting a Node", &[("node-2", name.as_str())])?;
     run(cluster, &delete).map(drop)
 }
 
@@ -70,7 +57,7 @@ fn uninstall_steps(node: u32, image: &str) -> Result<[Step; 5]> {
     let example = rest.split(' ').next().unwrap_or_default();
     let name = format!("node-{node}");
     let changes = [("node-2", name.as_str()), (example, image)];
-    steps("kubernetes.md", "Uninstall", &changes)
+    procedure("kubernetes.md", "Uninstall", &changes)
 }
 
 /// Runs `overlay uninstall` on a Node, and returns its output even if it fails.

@@ -7,6 +7,7 @@ use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 use serde_json::{Value, json};
 
 use super::{DISABLE_ENCRYPTION, bridge_config, checks::wait_for_pod, manual};
+use crate::plain_manual::procedure;
 
 const LIST: &str = "/etc/cni/net.d/00-ovl.conflist";
 
@@ -74,7 +75,7 @@ fn node_files_survive_other_writers_and_are_uninstalled() -> Result<()> {
 fn replace_disconnected_pods(cluster: &Kubernetes) -> Result<()> {
     for pod in ["first-2", "first-3"] {
         let (page, heading) = ("kubernetes-operation.md", "A pod has lost its interface");
-        let [list, delete] = manual::steps(page, heading, &[("web-0", pod)])?;
+        let [list, delete] = procedure(page, heading, &[("web-0", pod)])?;
         wait_until(|| manual::run(cluster, &list))?;
         manual::run(cluster, &delete)?;
     }

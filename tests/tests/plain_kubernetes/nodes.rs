@@ -8,6 +8,7 @@ use super::{
     checks::{WGET, servers_manifest, wait_for_output, wait_for_pod},
     manual, security, startup,
 };
+use crate::plain_manual::procedure;
 
 /// Waits until the agent on `node` lists exactly the members in `expected`, such as `"2m 3 4?"`.
 /// Each entry is a node number, followed by `m` for a manager and `?` for a node that is not ready.
@@ -197,7 +198,7 @@ fn check_recovery_without_saved_state(cluster: &mut Kubernetes) -> Result<()> {
 
     let (page, heading) = ("reference/kubernetes.md", "Losing the saved state");
     let nodes = [("node-2", "node-4"), ("node-1", "node-3")];
-    manual::run_all(cluster, &manual::steps::<4>(page, heading, &nodes)?)?;
+    manual::run_all(cluster, &procedure::<4>(page, heading, &nodes)?)?;
     wait_for_members(cluster, 4, "4m")?;
     ensure!(cluster.overlay(4, "status")?["cluster"] != former);
     cluster.power_on(2, None)?;
