@@ -12,6 +12,7 @@ use crate::{
         checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
         manual, problems,
         rollout::check_rollout_is_lossless,
+        routed,
     },
     plain_manual::procedure,
 };
@@ -60,7 +61,8 @@ fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
             check_rollback(cluster)
         })?;
         cluster.kubectl("delete pods -l app=web --grace-period=1")?;
-        check_connectivity(cluster)
+        check_connectivity(cluster)?;
+        routed::check_routing_procedure(cluster)
     })
 }
 

@@ -14,10 +14,11 @@ use serde_json::json;
 use super::{
     DISABLE_ENCRYPTION, PROBE_ONCE,
     checks::{Pod, servers_manifest, wait_for_pod},
+    manual,
     nodes::label_as_control_plane,
     responder::{PROTOCOLS, Protocol, Responder, request, request_text},
 };
-use crate::plain_policies::agreement::gateway_address;
+use crate::{plain_manual::procedure, plain_policies::agreement::gateway_address};
 
 /// The change to the manifest. The unmasqueraded ranges include the two Nodes.
 pub const SETTINGS: (&str, &str) = (
@@ -127,6 +128,29 @@ pub fn check_routed_ranges(cluster: &Kubernetes) -> Result<()> {
     check_policies(cluster, &pods)?;
     for family in &FAMILIES {
         outside.ip(&format!("route delete {}", family.pods))?;
+    }
+    Ok(())
+}
+
+/// Follows the manual to admit a LAN, in a cluster that Helm manages and that has the pods `web`.
+/// Host 1 is both the LAN's router and its client.
+pub fn check_routing_procedure(cluster: &Kubernetes) -> Result<()> {
+    const CLIENT: &str = "192.168.1.20";
+    let family = &FAMILIES[0];
+    let (outside, entry) = (&cluster.lab.node(1)?.netns, &cluster.lab.node(2)?.netns);
+    outside.ip(&format!("address add {CLIENT} dev lo"))?;
+    let next_hop = format!("via {} src {CLIENT}", family.entry);
+    let changes = [("router# ", "$ "), ("via 192.168.1.10", next_hop.as_str())];
+    let heading = "Routing a LAN or VPN to pods";
+    let steps = procedure::<2>("kubernetes-networking.md", heading, &changes)?;
+    manual::run_all(cluster, &steps)?;
+
+    let near = wait_for_pod(cluster, "web", 2)?;
+    let far = wait_for_pod(cluster, "web", 3)?;
+    let gateway = gateway_address(entry, family.of(&far)?)?;
+    for (pod, seen) in [(near, CLIENT.parse::<IpAddr>()?), (far, gateway)] {
+        let _server = Responder::start(&pod.netns(cluster)?, "pod", PORT)?;
+        wait_until_seen(outside, family.of(&pod)?, seen)?;
     }
     Ok(())
 }
