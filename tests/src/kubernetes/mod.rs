@@ -222,10 +222,22 @@ impl Kubernetes {
 
     /// Like [`Self::destroy`], but returns a tar archive of the overlay's state directory.
     pub fn power_off(&mut self, host: u32) -> Result<Vec<u8>> {
+        self.power_off_keeping(host, "var/lib/overlay")
+    }
+
+    /// Restarts a Node that keeps the overlay's state and its CNI files. The Node loses its
+    /// containers, so the kubelet creates new sandboxes for its pods.
+    pub fn reboot(&mut self, host: u32) -> Result<()> {
+        let disk = self.power_off_keeping(host, "var/lib/overlay etc/cni opt/cni")?;
+        self.power_on(host, Some(&disk))
+    }
+
+    /// `directories` are relative to the host's root, and separated by spaces.
+    fn power_off_keeping(&mut self, host: u32, directories: &str) -> Result<Vec<u8>> {
         let machine = self.host(host)?;
         let agent = self.agent_pid(host)?;
         machine.shell(&format!(
-            "kill -STOP {agent}; busybox tar -cf /tmp/disk -C / var/lib/overlay"
+            "kill -STOP {agent}; busybox tar -cf /tmp/disk -C / {directories}"
         ))?;
         let disk = fs::read(machine.path("/tmp/disk"))?;
         self.destroy(host).map(|()| disk)
@@ -233,11 +245,12 @@ impl Kubernetes {
 
     /// Boots a host again. `disk` is an optional archive from [`Self::power_off`] to restore.
     pub fn power_on(&mut self, host: u32, disk: Option<&[u8]>) -> Result<()> {
-        let machine = self.boot_with_runtime(host)?;
+        let mut machine = self.boot(host)?;
         if let Some(disk) = disk {
             fs::write(machine.path("/tmp/disk"), disk)?;
             machine.shell("busybox tar -xf /tmp/disk -C /")?;
         }
+        prepare_node(&mut machine, self.lab.directory())?;
         self.register_node(host, machine)
     }
 

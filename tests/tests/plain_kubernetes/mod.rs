@@ -27,7 +27,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
 
 use self::checks::{
-    BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, repeat_url,
+    BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, ready_pod, repeat_url,
     wait_for_output, wait_for_pod,
 };
 
@@ -260,50 +260,15 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web}, spec: \
              {podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: {}}]}]}}",
         )?;
-        let check_connectivity = |subnets: [&str; 2]| {
-            let webs = [
-                wait_for_pod(cluster, "web", 2)?,
-                wait_for_pod(cluster, "web", 3)?,
-            ];
-            for (node, subnet) in (2..).zip(subnets) {
-                let client = wait_for_pod(cluster, "client", node)?;
-                ensure!(
-                    client.addresses[0].starts_with(subnet),
-                    "{:?}",
-                    client.addresses
-                );
-                let direct = webs
-                    .each_ref()
-                    .map(|web| format!("{WGET} {}/big >/dev/null; {WGET} {0}", web.web_address()));
-                wait_for_output("directly", BOTH_BACKENDS, || {
-                    client.shell(cluster, &direct.join(";"))
-                })?;
-                wait_for_output("by ClusterIP", BOTH_BACKENDS, || {
-                    client.shell(
-                        cluster,
-                        &repeat_url(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
-                    )
-                })?;
-            }
-            anyhow::Ok(())
-        };
         wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "web", 3))?;
         helm::install(cluster)?;
-        check_connectivity(["10.244.", "10.244."])?;
+        check_migration_connectivity(cluster, ["10.244.", "10.244."])?;
         for (node, subnets) in [(2, ["10.42.", "10.244."]), (3, ["10.42.", "10.42."])] {
             let [_, label, drain, uncordon, _] = helm::migration_steps(node)?;
             manual::run_all(cluster, &[label, drain])?;
-            // The test replaces the pods instead of rebooting the Node.
-            wait_until(|| {
-                cluster
-                    .host(node)?
-                    .shell("test -e /etc/cni/net.d/00-ovl.conflist")
-            })?;
-            cluster.kubectl(&format!(
-                "delete pods --field-selector spec.nodeName=node-{node}"
-            ))?;
+            move_remaining_pods(cluster, node)?;
             manual::run(cluster, &uncordon)?;
-            check_connectivity(subnets)?;
+            check_migration_connectivity(cluster, subnets)?;
         }
         let status = problems(cluster, 2)?;
         ensure!(status.contains("during the migration"), "{status}");
@@ -332,8 +297,63 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
         manual::clean_nodes(cluster, &image)?;
         // The former network is still installed, and serves the new pods.
         cluster.kubectl("delete pods --all")?;
-        check_connectivity(["10.244.", "10.244."])
+        check_migration_connectivity(cluster, ["10.244.", "10.244."])
     })
+}
+
+/// Checks that the client on each Node has an address with that Node's prefix in `subnets`, and
+/// reaches both servers.
+fn check_migration_connectivity(cluster: &Kubernetes, subnets: [&str; 2]) -> Result<()> {
+    let webs = [
+        wait_for_pod(cluster, "web", 2)?,
+        wait_for_pod(cluster, "web", 3)?,
+    ];
+    for (node, subnet) in (2..).zip(subnets) {
+        let client = wait_for_pod(cluster, "client", node)?;
+        ensure!(
+            client.addresses[0].starts_with(subnet),
+            "{:?}",
+            client.addresses
+        );
+        let direct = webs
+            .each_ref()
+            .map(|web| format!("{WGET} {}/big >/dev/null; {WGET} {0}", web.web_address()));
+        wait_for_output("directly", BOTH_BACKENDS, || {
+            client.shell(cluster, &direct.join(";"))
+        })?;
+        wait_for_output("by ClusterIP", BOTH_BACKENDS, || {
+            client.shell(
+                cluster,
+                &repeat_url(12, &format!("{WGET} {WEB_CLUSTER_IP}")),
+            )
+        })?;
+    }
+    Ok(())
+}
+
+/// Makes the pods of a drained Node's DaemonSets move to the overlay. Node 2 reboots, as the manual
+/// prescribes. The pods of Node 3 are deleted instead, which is faster.
+fn move_remaining_pods(cluster: &mut Kubernetes, node: u32) -> Result<()> {
+    let has_list = "test -e /etc/cni/net.d/00-ovl.conflist";
+    wait_until(|| cluster.host(node)?.shell(has_list))?;
+    if node == 2 {
+        cluster.reboot(node)?;
+    } else {
+        cluster.kubectl(&format!(
+            "delete pods --field-selector spec.nodeName=node-{node}"
+        ))?;
+    }
+    // After a reboot, a pod's status still has the former container and addresses for a while.
+    for app in ["web", "client"] {
+        wait_until(|| {
+            let pod = ready_pod(cluster, app, node, &format!("node-{node}"))?;
+            let interfaces = pod.shell(cluster, "ip address")?;
+            let address = pod.addresses.first().context("no address")?;
+            ensure!(interfaces.contains(&format!(" {address}/")), "{interfaces}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 fn bridge_config(node: u32) -> serde_json::Value {
