@@ -1,10 +1,12 @@
 //! Tests that the Kubernetes manifest encrypts the pod network by default, also across NAT.
 
-use anyhow::{Result, ensure};
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     ensure_invariant,
     kubernetes::{Kubernetes, KubernetesRelease, ROLE_LABEL, helm::CHART, wait_until},
-    lab::{Family, Nat, NodeSpec, SiteSpec, Spec, traffic::transfer},
+    lab::{Family, Nat, Netns, NodeSpec, SiteSpec, Spec, traffic::transfer},
     quick_start::QuickStart,
 };
 
@@ -25,6 +27,7 @@ use crate::{
         },
         routed,
     },
+    plain_kubernetes_upgrade::identities,
 };
 
 /// A cluster with a control-plane Node does not need the bootstrap pod.
@@ -87,6 +90,75 @@ fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
         load.finish()?;
         assert_capture_encrypted(capture, encrypted_cluster::PAYLOAD)?;
         cleartext.expect_dropped(&cluster.lab, [2, 3], |it| cluster.overlay(it, "status"))
+    })
+}
+
+#[test]
+#[ignore = "builds the previous release's image: `cargo xtask test encrypted_kubernetes --long`"]
+fn previous_release_upgrades_under_encrypted_traffic() -> Result<()> {
+    Kubernetes::run_without_garbage_collection(2, |cluster| {
+        label_as_control_plane(cluster, 2)?;
+        // A new agent could repeat any nonce of the previous one, so the capture needs them all.
+        let capture = cluster.lab.capture()?;
+        let changes = [&PROBE_ONCE[..], &[NO_BOOTSTRAP_POD]].concat();
+        cluster.install_previous(&changes)?;
+        cluster.apply(&servers_manifest())?;
+        let (from, to, address) = connect_servers(cluster)?;
+        let before = identities(cluster)?;
+        ensure!(count_current_agents(cluster)? == 0, "an agent is not old");
+        let load = Traffic::start((&from, &to, address))?;
+
+        cluster.install(&changes)?;
+        ensure!(count_current_agents(cluster)? == 2, "an agent is not new");
+        wait_for_members(cluster, 2, "2m 3")?;
+        rotate_keys(cluster)?;
+        load.finish()?;
+        let after = identities(cluster)?;
+        ensure!(after == before, "{before:?} became {after:?}");
+
+        // These handles would keep the network namespaces of the deleted pods alive.
+        drop((from, to));
+        cluster.kubectl("delete pods -l app=web")?;
+        connect_servers(cluster)?;
+        encrypted_cluster::assert_encrypted(&capture.stop()?)
+    })
+}
+
+/// Waits until the pod `web` on Node 2 can send data to the one on Node 3. Returns the network
+/// namespaces of both pods, and the receiver's address.
+fn connect_servers(cluster: &Kubernetes) -> Result<(Netns, Netns, IpAddr)> {
+    let near = wait_for_pod(cluster, "web", 2)?;
+    let far = wait_for_pod(cluster, "web", 3)?;
+    let (from, to) = (near.netns(cluster)?, far.netns(cluster)?);
+    let address: IpAddr = far.addresses[0].parse()?;
+    wait_until(|| transfer(&from, &to, address, 128 << 10, encrypted_cluster::PAYLOAD))?;
+    Ok((from, to, address))
+}
+
+/// Returns how many of the agents on Nodes 2 and 3 report the version of this release.
+fn count_current_agents(cluster: &Kubernetes) -> Result<usize> {
+    let mut count = 0;
+    for node in [2, 3] {
+        let status = cluster.overlay(node, "status")?;
+        let version = status["version"].as_str().context("no version")?;
+        count += usize::from(version == env!("CARGO_PKG_VERSION"));
+    }
+    Ok(count)
+}
+
+/// Rotates the keys on Node 2, and checks that Nodes 2 and 3 then send with a newer epoch.
+fn rotate_keys(cluster: &Kubernetes) -> Result<()> {
+    let sending_epoch = |node: u32| -> Result<u64> {
+        let keys = cluster.overlay(node, "keys status")?;
+        let epoch = keys["peers"][0]["sends"]["epoch"].as_u64();
+        epoch.with_context(|| format!("node-{node} has no outbound SA: {keys}"))
+    };
+    let before = wait_until(|| Ok(sending_epoch(2)?.max(sending_epoch(3)?)))?;
+    cluster.overlay_text(2, "keys rotate --wait")?;
+    wait_until(|| {
+        let oldest = sending_epoch(2)?.min(sending_epoch(3)?);
+        ensure!(oldest > before, "a Node still sends with epoch {oldest}");
+        Ok(())
     })
 }
 

@@ -5,6 +5,7 @@ use overlay_tests::{
     kubernetes::{Kubernetes, KubernetesRelease, SETTLE_TIMEOUT, wait_until},
     lab::eventually,
 };
+use serde_json::Value;
 
 use crate::{
     plain_kubernetes::{
@@ -93,13 +94,7 @@ fn check_upgrade(
     mode: Mode,
     upgrade: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    for node in [2, 3] {
-        let import = "ctr -n k8s.io images import /opt/previous/image.tar";
-        cluster.host(node)?.shell(import)?;
-    }
-    let manifest = cluster.host(1)?.shell("cat /opt/previous/overlay.yaml")?;
-    cluster.apply(&manifest.replace(DISABLE_ENCRYPTION.0, DISABLE_ENCRYPTION.1))?;
-    cluster.wait_for_rollout(AGENTS)?;
+    cluster.install_previous(&[DISABLE_ENCRYPTION])?;
     cluster.apply(PODS_MANIFEST)?;
     cluster.apply(DENY_CLIENT)?;
     check_connectivity(cluster)?;
@@ -108,20 +103,12 @@ fn check_upgrade(
         set_policy_mode(cluster, "audit")?;
         wait_for_ping_verdict(cluster, "allowed")?;
     }
-    let identities = || {
-        wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "client", 3))?;
-        let pods = cluster.kubectl(
-            "get pods -o jsonpath='{range .items[*]}{.metadata.uid} {.status.podIPs} \
-             {.status.containerStatuses[*].containerID}{end}'",
-        )?;
-        let secret = cluster.get("-n overlay-system secret/overlay")?;
-        anyhow::Ok((pods, secret["data"]["cluster"].clone()))
-    };
-    let before = identities()?;
+    wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "client", 3))?;
+    let before = identities(cluster)?;
 
     check_rollout_is_lossless(cluster, upgrade)?;
     cluster.wait_for_rollout(AGENTS)?;
-    let after = identities()?;
+    let after = identities(cluster)?;
     ensure!(after == before, "{before:?} became {after:?}");
     if mode == Mode::Audit {
         wait_for_ping_verdict(cluster, "allowed")?;
@@ -137,6 +124,17 @@ fn check_upgrade(
     // The new agents must remove the old release's endpoints, and create new ones.
     cluster.kubectl("delete pods -l app=web --grace-period=1")?;
     check_connectivity(cluster)
+}
+
+/// Returns the pods' UIDs, addresses and containers, and the ID of the overlay cluster. An upgrade
+/// must change none of them.
+pub fn identities(cluster: &Kubernetes) -> Result<(String, Value)> {
+    let pods = cluster.kubectl(
+        "get pods -o jsonpath='{range .items[*]}{.metadata.uid} {.status.podIPs} \
+         {.status.containerStatuses[*].containerID}{end}'",
+    )?;
+    let secret = cluster.get("-n overlay-system secret/overlay")?;
+    Ok((pods, secret["data"]["cluster"].clone()))
 }
 
 fn set_policy_mode(cluster: &Kubernetes, mode: &str) -> Result<()> {

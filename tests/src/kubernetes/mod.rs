@@ -332,15 +332,24 @@ impl Kubernetes {
     /// Applies this release's manifest with the text replacements in `changes`.
     pub fn apply_manifest(&self, changes: &[(&str, &str)]) -> Result<()> {
         let manifest = fs::read_to_string(dir_from_env("DIST")?.join("overlay.yaml"))?;
-        let change = |text: String, &(old, new): &(&str, &str)| text.replace(old, new);
         // The tests on the host validate the same manifest at a lower cost.
         let validate = !is_user_mode_linux();
-        self.kubectl_apply(&changes.iter().fold(manifest, change), validate)
+        self.kubectl_apply(&replace_all(manifest, changes), validate)
     }
 
     /// Like [`Self::apply_manifest`], but also waits until the agents are ready.
     pub fn install(&self, changes: &[(&str, &str)]) -> Result<()> {
         self.apply_manifest(changes)?;
+        self.wait_for_rollout("-n overlay-system daemonset/overlay")
+    }
+
+    /// Like [`Self::install`], with the previous release's image and manifest.
+    pub fn install_previous(&self, changes: &[(&str, &str)]) -> Result<()> {
+        let manifest = fs::read_to_string(dir_from_env("PREVIOUS")?.join("overlay.yaml"))?;
+        for node in self.machines.values().filter(|it| it.is_running("kubelet")) {
+            node.shell("ctr -n k8s.io images import /opt/previous/image.tar")?;
+        }
+        self.apply(&replace_all(manifest, changes))?;
         self.wait_for_rollout("-n overlay-system daemonset/overlay")
     }
 
@@ -391,12 +400,23 @@ impl Kubernetes {
             anyhow::ensure!(response.status == 200, "GET {path}: {response:?}");
             return Ok(serde_json::from_str(&response.body)?);
         }
-        let inside = format!("busybox nsenter -t {} -m -r", self.agent_pid(host)?);
-        let line = format!("{inside} overlay {arguments} --format json || true");
-        let output = self.host(host)?.shell(&line)?;
+        let output = self.overlay_text(host, &format!("{arguments} --format json || true"))?;
         serde_json::from_str(&output)
             .with_context(|| format!("`overlay {arguments}` printed {output:?}"))
     }
+
+    /// Runs `overlay` in the agent's container on a Node, and returns its output. A shell interprets
+    /// `arguments`. Fails unless the command succeeds.
+    pub fn overlay_text(&self, host: u32, arguments: &str) -> Result<String> {
+        let agent = self.agent_pid(host)?;
+        let line = format!("busybox nsenter -t {agent} -m -r overlay {arguments}");
+        self.host(host)?.shell(&line)
+    }
+}
+
+fn replace_all(text: String, changes: &[(&str, &str)]) -> String {
+    let change = |text: String, &(old, new): &(&str, &str)| text.replace(old, new);
+    changes.iter().fold(text, change)
 }
 
 /// Returns a lab for the control plane and `nodes` Nodes.

@@ -140,6 +140,7 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         tests: &["plain_kubernetes_upgrade"],
+        long_tests: &["encrypted_kubernetes::previous_release_upgrades_under_encrypted_traffic"],
         requires: Some(SkipReason::PreviousRelease),
         prepare: |it| {
             Ok(vec![kubernetes::prepare_previous(
@@ -147,7 +148,6 @@ const DEPENDENCIES: &[Dependency] = &[
                 &previous_release::build(it)?,
             )?])
         },
-        ..NONE
     },
     Dependency {
         tests: &["plain_ansible"],
