@@ -1,4 +1,5 @@
-//! Follows `docs/from-wireguard.md` by running the commands that the page shows.
+//! Follows `docs/from-wireguard.md` by running the commands that the page shows, and comparing their
+//! output.
 //!
 //! User-mode Linux has no WireGuard driver, so `wg-quick` starts `wireguard-go` there. With
 //! `--qemu`, the mesh uses the kernel's driver.
@@ -21,9 +22,10 @@ use overlay_tests::{
         traffic::{Ping, Stream, UdpEcho, transfer},
         wire::FrameKind,
     },
+    manual::{Page, Step},
 };
 
-static PAGE: LazyLock<String> = LazyLock::new(|| overlay_tests::docs::read("from-wireguard.md"));
+static PAGE: LazyLock<Page> = LazyLock::new(|| Page::read("from-wireguard.md").ignoring_numbers());
 const MARKER: &[u8] = b"container payload";
 const NODES: [u32; 2] = [1, 2];
 const CONTAINERS: [&str; 3] = ["web", "db", "cache"];
@@ -32,31 +34,11 @@ const MESH: &str = "10.200.";
 /// The text with which the containers' addresses in the overlay start.
 const OVERLAY: &str = "10.0.9.";
 
-/// A command on the page.
-#[derive(Debug)]
-struct Step {
-    node: u32,
-    line: &'static str,
-    /// The error message that the page shows below the command.
-    error: Option<&'static str>,
-}
-
 /// Returns the commands in the section whose heading starts with `heading`.
 fn steps(heading: &str) -> Result<Vec<Step>> {
-    let section = PAGE.split("\n## ").find(|text| text.starts_with(heading));
-    let section = section.with_context(|| format!("the page has no section {heading}"))?;
-    let mut steps: Vec<Step> = Vec::new();
-    let blocks = section.split("```\n").skip(1).step_by(2);
-    for line in blocks.flat_map(str::lines) {
-        match line.split_once("# ") {
-            Some((host, line)) => steps.push(Step {
-                node: node_number(host)?,
-                line,
-                error: None,
-            }),
-            None => steps.last_mut().context("output without a command")?.error = Some(line),
-        }
-    }
+    let mut sections = PAGE.sections().into_iter();
+    let section = sections.find(|(title, _)| title.starts_with(heading));
+    let (_, steps) = section.with_context(|| format!("the page has no section {heading}"))?;
     ensure!(!steps.is_empty(), "section {heading} has no commands");
     Ok(steps)
 }
@@ -179,9 +161,6 @@ impl Site {
         let (program, arguments) = words.split_first().context("an empty command")?;
         match (*program, arguments) {
             ("docker", _) => self.hosts.docker(node, arguments),
-            ("overlay", ["status"]) => {
-                eventually(SETTLE_TIMEOUT, || self.cluster.overlay(node, arguments))
-            }
             ("overlay", _) => self.cluster.overlay(node, arguments),
             ("ping", _) => eventually(SETTLE_TIMEOUT, || {
                 let host = &self.cluster.lab.node(node)?.netns;
@@ -194,17 +173,15 @@ impl Site {
         }
     }
 
-    /// Runs the commands of a section, and checks the connectivity after each.
+    /// Runs the commands of a section, and checks the output and the connectivity after each.
     fn follow(&self, heading: &str) -> Result<()> {
-        for Step { node, line, error } in steps(heading)? {
-            let result = self.execute(node, line);
-            if let Some(expected) = error {
-                let found = result
-                    .err()
-                    .with_context(|| format!("`{line}` succeeded"))?;
-                ensure!(format!("{found:#}").contains(expected), "{found:#}");
+        for step in steps(heading)? {
+            let (node, line) = (step.host()?, step.line.as_str());
+            let run = || -> Result<()> { step.check(&self.execute(node, line)?) };
+            if line == "overlay status" {
+                eventually(SETTLE_TIMEOUT, run)?;
             } else {
-                result?;
+                run()?;
             }
             self.check_connectivity()
                 .with_context(|| format!("after `{line}`: {}", self.cluster.diagnostics()))?;
@@ -293,7 +270,7 @@ fn every_command_on_the_page_is_in_a_tested_section() -> Result<()> {
     for heading in ["1.", "2.", "3.", "4.", "5.", "6.", "Roll back"] {
         tested += steps(heading)?.len();
     }
-    let shown = PAGE.lines().filter(|line| line.starts_with("node-"));
+    let shown = PAGE.text().lines().filter(|line| line.starts_with("node-"));
     assert_eq!(tested, shown.count());
     Ok(())
 }
@@ -320,7 +297,7 @@ fn containers_stay_connected_and_encrypted_while_they_leave_the_mesh() -> Result
 
     // Roll back from the middle of step 5, when only `web` has left the mesh.
     let leave = &steps("5.")?[0];
-    site.execute(leave.node, leave.line)?;
+    site.execute(leave.host()?, &leave.line)?;
     site.check_connectivity()?;
     site.follow("Roll back")?;
     ensure!(site.members(MESH)?.len() == CONTAINERS.len());
