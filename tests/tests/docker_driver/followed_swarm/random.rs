@@ -13,11 +13,12 @@ const STEPS: u32 = 10;
 /// Lists the series of operations that leave the swarm with a working manager.
 fn choices(world: &World, unusable: &[u32]) -> Vec<Vec<Operation>> {
     use Operation::{
-        Destroy, ForceNewCluster, Join, Recreate, Reinstall, Remove, RestartAgent,
+        Destroy, ForceNewCluster, Join, Readopt, Recreate, Reinstall, Remove, RestartAgent,
         RotateSwarmToken, SetRole,
     };
     let managers = Vec::from_iter(world.managers());
     let mut choices = vec![vec![RotateSwarmToken]];
+    choices.extend(managers.iter().map(|it| vec![Readopt(*it)]));
     for node in (1..=HOSTS).filter(|it| !unusable.contains(it)) {
         let Some(role) = world.roles.get(&node) else {
             choices.extend([Role::Worker, Role::Manager].map(|it| vec![Join(node, it)]));

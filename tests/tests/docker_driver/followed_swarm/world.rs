@@ -46,6 +46,8 @@ pub enum Operation {
     Reinstall(u32),
     RestartAgent(u32),
     RotateSwarmToken,
+    /// Returns to manual membership on this manager, and lets the swarm adopt the cluster again.
+    Readopt(u32),
     /// Dissolves the swarm, and creates another one on this host.
     Recreate(u32),
 }
@@ -212,6 +214,10 @@ impl World {
                     ensure!(after.lines().all(|it| !before.contains(it)), "{after}");
                     Ok(())
                 })?;
+            }
+            Operation::Readopt(node) => {
+                self.cluster.overlay(node, &["leave", "--swarm"])?;
+                self.cluster.overlay(node, &["init", "--swarm"])?;
             }
             Operation::Recreate(first) => {
                 let mut nodes = Vec::from_iter(self.roles.keys().copied());

@@ -70,6 +70,10 @@ pub fn rotate_keys(world: &mut World) -> Result<()> {
     submit_on_manager(world, "keys rotate")
 }
 
+pub fn wait_for_rotation(world: &mut World) -> Result<()> {
+    submit_on_manager(world, "keys rotate --wait --timeout 20s")
+}
+
 pub fn rotate_ca(world: &mut World) -> Result<()> {
     // The previous release does not link a new root to the old one.
     if !world.outdated.is_empty() {

@@ -1,8 +1,12 @@
-//! Operations that change a running network.
+//! Operations that change a running network, or the cluster's settings for networks.
 
 use anyhow::{Result, bail};
+use overlay_tests::ensure_invariant;
 
-use super::{containers::attach_to, objects::pick_missing_network};
+use super::{
+    containers::attach_to,
+    objects::{gateway_option, pick_missing_network},
+};
 use crate::plain_random::world::{World, require};
 
 /// Changes a setting that no container may notice. The cluster file resets it.
@@ -19,8 +23,64 @@ pub fn change_settings(world: &mut World) -> Result<()> {
         "--encrypted --dry-run",
     ])?;
     require(world.variant.encrypted || !setting.contains("--encrypted"))?;
-    let line = format!("network update --timeout 20s {setting} {network}");
-    world.submit(manager, &line, "", Vec::new())
+    world.submit(manager, &update_command(setting, network), "", Vec::new())
+}
+
+fn update_command(setting: &str, network: &str) -> String {
+    format!("network update --timeout 20s {setting} {network}")
+}
+
+/// Turns a network's gateways or egress on or off. A network keeps the option with which it was
+/// created, because its published ports need that option.
+pub fn change_gateway(world: &mut World) -> Result<()> {
+    require(world.outdated.is_empty())?;
+    let (network, manager) = (world.pick(&world.networks())?, world.pick_manager()?);
+    let settings: &[&str] = match gateway_option(network) {
+        None => &["--opt gateway", "--opt gateway", "--opt gateway=false"],
+        Some("gateway") => &["--opt egress", "--opt egress", "--opt egress=false"],
+        Some(_) => &[],
+    };
+    let setting = world.pick(settings)?;
+    world.submit(manager, &update_command(setting, network), "", Vec::new())
+}
+
+/// Closes a network to new containers during one attach. Its containers must stay attached.
+pub fn suspend_attaching(world: &mut World) -> Result<()> {
+    require(world.outdated.is_empty())?;
+    let (network, manager) = (world.pick(&world.networks())?, world.pick_manager()?);
+    let [close, open] =
+        ["--attachable=false", "--attachable=true"].map(|it| update_command(it, network));
+    world.submit(manager, &close, "", Vec::new())?;
+    attach_to(world, network, None)?;
+    world.submit(manager, &open, "", Vec::new())
+}
+
+/// Changes the default egress of Docker containers, which the test's containers must not notice.
+pub fn change_egress_default(world: &mut World) -> Result<()> {
+    require(world.outdated.is_empty())?;
+    let line = world.pick(&["network egress-default on", "network egress-default off"])?;
+    let manager = world.pick_manager()?;
+    world.submit(manager, line, "", Vec::new())
+}
+
+/// Checks that a cluster that requires encryption refuses an unencrypted network. The requirement
+/// then ends, because [`encrypt`] needs such a network.
+pub fn refuse_cleartext(world: &mut World) -> Result<()> {
+    require(world.outdated.is_empty())?;
+    let ((name, subnet), manager) = (pick_missing_network(world)?, world.pick_manager()?);
+    let [on, off] = ["on", "off"].map(|it| format!("network require-encryption {it}"));
+    if world.run(manager, &on, "", Vec::new())?.is_some() {
+        let is_created = create_unencrypted(world, manager, name, &subnet)?;
+        ensure_invariant!(!is_created, "the unencrypted network {name} was created");
+    }
+    world.run(manager, &off, "", Vec::new()).map(drop)
+}
+
+/// Returns whether the manager has acknowledged the new network.
+fn create_unencrypted(world: &mut World, manager: u32, name: &str, subnet: &str) -> Result<bool> {
+    let (line, changes) = world.network_creation(name, subnet);
+    let line = line.replace("--opt encrypted", "");
+    Ok(world.run(manager, &line, "", changes)?.is_some())
 }
 
 /// Creates an unencrypted network with two containers, and starts to encrypt it. The following
@@ -28,9 +88,7 @@ pub fn change_settings(world: &mut World) -> Result<()> {
 pub fn encrypt(world: &mut World) -> Result<()> {
     require(world.outdated.is_empty())?;
     let ((name, subnet), manager) = (pick_missing_network(world)?, world.pick_manager()?);
-    let (line, changes) = world.network_creation(name, &subnet);
-    let line = line.replace("--opt encrypted", "");
-    if world.run(manager, &line, "", changes)?.is_none() {
+    if !create_unencrypted(world, manager, name, &subnet)? {
         return Ok(());
     }
     attach_to(world, name, None)?;
