@@ -1,16 +1,24 @@
 //! The stacks, and the results that both drivers must produce.
 
 use std::{
+    fs,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{cluster::SETTLE_TIMEOUT, lab::eventually};
+use overlay_tests::{
+    cluster::SETTLE_TIMEOUT,
+    lab::eventually,
+    manual::{Page, Step},
+};
 
 use super::swarm::{DOCKER, FAILS, OURS, Run, Task, with_drivers};
-use crate::docker_driver::one_cluster_swarm::{get, wait_for_problem};
+use crate::{
+    docker_driver::one_cluster_swarm::{get, wait_for_problem},
+    plain_manual::procedure,
+};
 
 const BOTH: [&str; 2] = [DOCKER, OURS];
 const API: &str = include_str!("stacks/api.yml");
@@ -265,7 +273,7 @@ fn failed_migration_to_our_driver_keeps_the_published_port() -> Result<()> {
     })
 }
 
-/// Follows the section "Migrate a running stack" of `docs/swarm.md`.
+/// Migrates a stack under load, and then two standalone containers, with the manual's commands.
 #[test]
 #[ignore = "needs the kernel `ipvs`: run with --long"]
 fn documented_migration_loses_no_request() -> Result<()> {
@@ -282,12 +290,19 @@ fn documented_migration_loses_no_request() -> Result<()> {
             })
         })?;
         wait_for_problem(run.cluster, 1, "shop_default (unencrypted)")?;
+        // The hosts cannot reach a registry.
+        let offline = [("-c stack.yml", "--resolve-image=never -c /run/stack.yml")];
+        let [deploy, list, remove] = procedure("swarm.md", "Migrate a running stack", &offline)?;
+        let execute = |step: &Step| step.check(&step.execute(run.cluster, Some(run.hosts))?);
         let migrate = || {
             for (networks, count) in [("default, secure", 2), ("secure", 1)] {
-                run.deploy("shop", &file(networks))?;
+                let path = run.hosts.path(1, "/run/stack.yml")?;
+                fs::write(path, run.stack_file(&file(networks)))?;
+                execute(&deploy)?;
                 wait_for_networks(run, count)?;
+                execute(&list)?;
             }
-            eventually(SETTLE_TIMEOUT, || run.docker(1, "network rm shop_default"))
+            eventually(SETTLE_TIMEOUT, || execute(&remove))
         };
         let is_done = AtomicBool::new(false);
         let pages = thread::scope(|scope| {
@@ -311,8 +326,32 @@ fn documented_migration_loses_no_request() -> Result<()> {
             "{lost:?} among {count} requests"
         );
         eventually(SETTLE_TIMEOUT, || run.cluster.check_healthy(1))?;
-        eventually(SETTLE_TIMEOUT, || run.hosts.remove_swarm_objects(1, OURS))
+        eventually(SETTLE_TIMEOUT, || run.hosts.remove_swarm_objects(1, OURS))?;
+        migrate_containers(run)
     })
+}
+
+/// Moves two running containers from a network of Docker's driver to an `ovl` network.
+fn migrate_containers(run: &Run<'_>) -> Result<()> {
+    let containers = [Task(1, "web".into()), Task(2, "db".into())];
+    run.docker(1, "network create -d overlay --attachable old-net")?;
+    for Task(node, name) in &containers {
+        run.docker(
+            *node,
+            &format!("run -d --name={name} --network=old-net box httpd -f"),
+        )?;
+    }
+    let heading = "Migrating from Docker's overlay driver";
+    Page::read("docker.md").follow(heading, run.cluster, Some(run.hosts))?;
+    for (from, to) in containers.iter().zip(["db", "web"]) {
+        eventually(SETTLE_TIMEOUT, || {
+            run.exec(from, &["ping", "-c1", "-W2", to])
+        })?;
+    }
+    for Task(node, name) in &containers {
+        run.docker(*node, &format!("rm -f {name}"))?;
+    }
+    Ok(())
 }
 
 /// Waits until all running tasks of the migrating stack have `count` networks besides `ingress`.

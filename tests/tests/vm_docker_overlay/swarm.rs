@@ -81,9 +81,13 @@ pub fn with_drivers(
 }
 
 impl Run<'_> {
-    /// Deploys a stack file with this run's driver. The anchor `server` is a web server whose page
-    /// names its service and its node.
     pub fn deploy(&self, stack: &str, file: &str) -> Result<()> {
+        self.hosts.deploy(1, stack, &self.stack_file(file))
+    }
+
+    /// Returns a stack file with this run's driver. The anchor `server` is a web server whose page
+    /// names its service and its node.
+    pub fn stack_file(&self, file: &str) -> String {
         let server = serde_json::json!({
             "image": "box", "stop_signal": "KILL", "hostname": "{{.Service.Name}}-{{.Node.Hostname}}",
             "command": ["sh", "-c", SERVER.replace('$', "$$")],
@@ -93,8 +97,7 @@ impl Run<'_> {
             true => (file.replace(ENCRYPTED, "")).replace("driver: overlay", &(driver + ENCRYPTED)),
             false => file.replace("driver: overlay", &driver),
         };
-        let file = format!("x-server: &server {server}\n{file}");
-        self.hosts.deploy(1, stack, &file)
+        format!("x-server: &server {server}\n{file}")
     }
 
     pub fn task(&self, node: u32, service: &str) -> Result<Task> {
