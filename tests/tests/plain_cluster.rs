@@ -23,6 +23,8 @@ use overlay_tests::{
 };
 use serde_json::Value;
 
+use crate::plain_manual::procedure;
+
 const PAYLOAD: &[u8] = b"said between containers";
 
 /// Attaches `containers` to the new unencrypted network `green`, and waits until they reach each
@@ -510,8 +512,10 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     ensure!(message.contains("autolock is on"), "{message}");
     let (_, message) = cluster.expect_failure(1, &["token", "show", "worker"])?;
     ensure!(message.contains("unlock"), "{message}");
+    let [step] = procedure("operation.md", "Unlock a manager", &[])?;
+    let arguments = Vec::from_iter(step.line.split(' ').skip(1));
     let unlock = |key: &str| -> Result<command::Output> {
-        let mut unlock = cluster.command(1, &["unlock"])?;
+        let mut unlock = cluster.command(step.host()?, &arguments)?;
         command::run_with_input(&mut unlock, Some(key), COMMAND_TIMEOUT)
     };
     let wrong = unlock(&corrupt_token(&key))?;
@@ -521,6 +525,7 @@ fn a_locked_manager_is_unlocked_and_a_backup_is_restored() -> Result<()> {
     );
     let right = unlock(&key)?;
     ensure!(right.status.success(), "{right:?}");
+    step.check(&right.stdout)?;
     eventually(SETTLE_TIMEOUT, || cluster.token(1, "worker"))?;
     cluster.overlay(1, &["autolock", "off"])?;
 
