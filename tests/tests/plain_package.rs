@@ -1,5 +1,5 @@
 //! Tests installing, upgrading, rolling back and removing the Debian package and the archive on two
-//! hosts of one cluster, with the commands of the manual.
+//! hosts of one cluster, with the commands of the manual. Also tests the installation with Cargo.
 //!
 //! `cargo xtask test` builds the packages of the current and the previous release, and a fresh
 //! Debian root in which to install them.
@@ -15,8 +15,10 @@ use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     container_hosts::power::clear_kernel_state,
     debian::DebianHost,
+    docs,
     lab::{Netns, WIRE, eventually},
     manual::Step,
+    packaging_path,
 };
 
 use crate::plain_manual::{check_promotion, procedure, renamed_first_node};
@@ -343,15 +345,51 @@ fn check_archive(hosts: &mut Hosts) -> Result<()> {
         .shell(&format!("grep '# edited' {configuration}"))?;
     hosts.cluster.wait_for_ping("a", "b", "green")?;
     hosts.reboot(2)?;
+    check_uninstall_without_package(hosts)
+}
 
+/// Installs and uninstalls node 2 as after `cargo install`. A build would take too long, so the
+/// binaries come from the package. `/tmp` is both the clone and the home directory.
+fn check_cargo(hosts: &mut Hosts) -> Result<()> {
+    let second = hosts.host(2);
+    second.shell(&format!(
+        "dpkg-deb --extract {} package && mkdir -p .cargo/bin docs overlay-agent/packaging/systemd &&
+         mv package/usr/bin/* package/usr/lib/cni/ovl .cargo/bin",
+        hosts.current
+    ))?;
+    let configuration = second.path("/tmp/docs/overlay-agent.toml");
+    fs::write(configuration, docs::read("overlay-agent.toml"))?;
+    let units = second.path("/tmp/overlay-agent/packaging/systemd");
+    for entry in fs::read_dir(packaging_path("systemd"))? {
+        let entry = entry?;
+        fs::copy(entry.path(), units.join(entry.file_name()))?;
+    }
+    // The page omits the prompts, so that a reader can paste the whole block.
+    let prompts = [
+        ("\ninstall ", "\nnode-2# install "),
+        ("\noverlay ", "\nnode-2# overlay "),
+    ];
+    let install: [_; 11] = procedure("install.md", "With Cargo", &prompts)?;
+    for step in &install {
+        second.shell(&format!("HOME=/tmp && set -o pipefail && {}", step.line))?;
+    }
+    let start: [_; 3] = procedure("install.md", "Start the agent", &[])?;
+    hosts.perform(&start)?;
+    hosts.cluster.join(2, 1, "worker")?;
+    eventually(SETTLE_TIMEOUT, || hosts.cluster.attach("b", "green", &[]))?;
+    hosts.cluster.wait_for_ping("a", "b", "green")?;
+    check_uninstall_without_package(hosts)
+}
+
+fn check_uninstall_without_package(hosts: &mut Hosts) -> Result<()> {
     let [uninstall @ .., _purge] = procedure::<4>("operation.md", "Uninstall", &[])?;
     let remove: [_; 4] = procedure("operation.md", "Uninstall without the package", &[])?;
     hosts.perform(&uninstall)?;
     hosts.perform(&remove)?;
-    // The archive has created directories that other software shares, such as `/etc/cni`.
+    // The installation has created directories that other software shares, such as `/etc/cni`.
     let mut left = hosts.changed_files(2)?;
     left.retain(|name| name.contains("overlay") || !hosts.host(2).path(name).is_dir());
-    ensure!(left.is_empty(), "the archive leaves {left:#?}");
+    ensure!(left.is_empty(), "the uninstallation leaves {left:#?}");
     Ok(())
 }
 
@@ -376,6 +414,7 @@ fn package_upgrade_is_lossless_and_purge_removes_everything() -> Result<()> {
     hosts.cluster.init(1, &[])?;
     hosts.cluster.create_network("green", &[])?;
     check_archive(hosts).context("archive")?;
+    check_cargo(hosts).context("Cargo")?;
     // A purge alone must also remove a running node.
     hosts.host(1).apt("purge overlay")?;
     hosts.check_purged(1)
