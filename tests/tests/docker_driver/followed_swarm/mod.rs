@@ -8,7 +8,7 @@ use overlay_tests::{
     cluster::SETTLE_TIMEOUT,
     container_hosts::DockerRelease::{Debian12, Newest},
     lab::{command, eventually},
-    manual::Page,
+    manual::{Page, Step},
 };
 
 use self::world::{
@@ -17,6 +17,7 @@ use self::world::{
     SWARM_TIMEOUT, World,
 };
 use super::one_cluster_swarm::{docker, wait_for_problem};
+use crate::plain_manual::procedure;
 
 const INIT: [&str; 2] = ["init", "--swarm"];
 
@@ -102,13 +103,15 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
     })?;
 
     // The swarm invites a worker that has left, and the uninstallation removes that invitation.
-    world.cluster.overlay(1, &["leave", "--yes"])?;
-    world.cluster.agent_mut(1)?.stop()?;
+    let prompt = [("node-2#", "node-1#")];
+    let [leave, stop, remove, _purge] = procedure("operation.md", "Uninstall", &prompt)?;
+    leave.perform(&mut world.cluster)?;
+    stop.perform(&mut world.cluster)?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(docker(&world.hosts, 1, "volume ls -q", &[])?.contains("ovl-message-"));
         Ok(())
     })?;
-    uninstall(&world, 1)?;
+    uninstall(&world, &remove)?;
     check_ignored_host_runs_docker(&mut world)?;
     world.cluster.overlay(2, &["leave", "--swarm"])?;
     let left = docker(&world.hosts, 1, "volume ls -q", &[])?;
@@ -129,7 +132,11 @@ fn check_ignored_host_runs_docker(world: &mut World) -> Result<()> {
     world.run(steps.last().context("no command")?)?;
     world.hosts.stop(1)?;
     world.hosts.start(1, &[])?;
-    docker(&world.hosts, 1, "run --rm box true", &[])?;
+    let plugins = docker(&world.hosts, 1, "plugin ls -q", &[])?;
+    ensure!(plugins.is_empty(), "{plugins}");
+    let host = world.cluster.address(1)?.to_string();
+    let ping = "run --rm --network=bridge box ping -c1 -W10";
+    docker(&world.hosts, 1, ping, &[&host])?;
     eventually(SETTLE_TIMEOUT, || {
         let invitations = world.manage("service ls -q")?;
         ensure!(invitations.is_empty(), "{invitations}");
@@ -137,16 +144,18 @@ fn check_ignored_host_runs_docker(world: &mut World) -> Result<()> {
     })
 }
 
-/// Runs `overlay uninstall` with a root directory that contains only the host's `/run`. The hosts
-/// share their other files with the test machine.
-fn uninstall(world: &World, node: u32) -> Result<()> {
-    let script = r#"mkdir -p "$1/proc/sys" "$1/run"; mount --rbind /run "$1/run"
-        exec "$0" uninstall --yes --root "$1""#;
+/// Runs the manual's `overlay uninstall` with a root directory that contains only the host's `/run`.
+/// The hosts share their other files with the test machine.
+fn uninstall(world: &World, step: &Step) -> Result<()> {
+    let node = step.host()?;
+    let script = r#"root=$1; shift; mkdir -p "$root/proc/sys" "$root/run"
+        mount --rbind /run "$root/run"; exec "$0" "$@" --yes --root "$root""#;
     let mut shell = world.hosts.command(node, "unshare")?;
     shell.args(["--mount", "sh", "-ec", script]);
     shell.arg(world.cluster.agent(node)?.release());
     shell.arg(world.cluster.lab.directory().join("root"));
-    command::capture(&mut shell, SETTLE_TIMEOUT).map(drop)
+    shell.args(step.line.split(' ').skip(1));
+    step.check(&command::capture(&mut shell, SETTLE_TIMEOUT)?)
 }
 
 /// Waits for a backup that has started after this call. The next backup may have started earlier.
