@@ -37,7 +37,7 @@ use super::{
 /// be changed in the meantime.
 const MAX_SLEEP: Duration = Duration::from_secs(600);
 
-/// Minimum interval between renewals. A lagging manager may issue a certificate that is already due
+/// Minimum interval between renewals for the same role. A lagging manager may issue a certificate that is already due
 /// for renewal.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -114,13 +114,17 @@ impl<R: RenewalContext> CertificateRenewer<R> {
         let mut failures = 0;
         while changed.has_changed().is_ok() {
             changed.mark_unchanged();
+            let role = self.context.role();
             let step = self.step().await;
             failures = if step.is_err() { failures + 1 } else { 0 };
             match step {
                 // The result is not needed: the next iteration handles a timeout, a change and a
                 // dropped sender alike.
                 Ok(RenewalStep::Idle(time)) => drop(timeout(time, changed.changed()).await),
-                Ok(RenewalStep::Renewed) => sleep(MIN_RENEWAL_INTERVAL).await,
+                Ok(RenewalStep::Renewed) => {
+                    let other_role = wait_for_other_role(&*self.context, role, &mut changed);
+                    drop(timeout(MIN_RENEWAL_INTERVAL, other_role).await);
+                }
                 Err(error) => {
                     log_failure(&error, failures);
                     sleep(retry_after(failures, self.rng.next_u32())).await;
@@ -203,6 +207,16 @@ impl<R: RenewalContext> CertificateRenewer<R> {
     }
 }
 
+/// Waits until this node's role differs from `role`, or the sender of `changed` is dropped. Other nodes
+/// judge the role by the certificate, so its renewal must not be delayed.
+async fn wait_for_other_role(
+    context: &impl RenewalContext,
+    role: Option<Role>,
+    changed: &mut watch::Receiver<u64>,
+) {
+    while context.role() == role && changed.changed().await.is_ok() {}
+}
+
 async fn renew_via_manager(
     client: &ControlClient,
     node: NodeId,
@@ -231,7 +245,7 @@ fn log_failure(error: &RenewalError, failures: u32) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
     use overlay_cluster::{
         identity::{
@@ -272,6 +286,8 @@ mod tests {
         n: u8,
         state: RwLock<LogState>,
         clock: Arc<Clock>,
+        /// Stands in for the managers, which issue a worker's certificate.
+        issues_for_worker: AtomicBool,
     }
 
     impl FakeRenewalContext {
@@ -318,7 +334,8 @@ mod tests {
         }
 
         fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>> {
-            (self.role()? == Role::Manager).then(|| self.issue_certificate(key, role))
+            (self.role()? == Role::Manager || self.issues_for_worker.load(Ordering::Relaxed))
+                .then(|| self.issue_certificate(key, role))
         }
     }
 
@@ -342,6 +359,7 @@ mod tests {
                 n,
                 state: RwLock::new(state),
                 clock: clock.clone(),
+                issues_for_worker: AtomicBool::new(false),
             });
             let role = context.role().unwrap();
             let first = context.issue_certificate(&key(n), role).unwrap();
@@ -452,6 +470,30 @@ mod tests {
         });
         fixture.assert_renews().await;
         assert_eq!(fixture.current_identity().role, Role::Manager);
+    }
+
+    #[tokio::test]
+    async fn change_of_role_does_not_wait_for_the_interval_between_renewals() {
+        let fixture = RenewalFixture::new(2);
+        let context = &fixture.context;
+        context.issues_for_worker.store(true, Ordering::Relaxed);
+        let (changes, changed) = watch::channel(0);
+        let renewer = tokio::spawn(fixture.renewer.run(changed));
+        for role in [Role::Manager, Role::Worker, Role::Manager] {
+            let before = fixture.identity.certificate();
+            let node = node(2);
+            context.apply(Command::SetRole { node, role });
+            changes.send_modify(|version| *version += 1);
+            let renewed = async {
+                while fixture.identity.certificate() == before {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            };
+            let renewed = timeout(MIN_RENEWAL_INTERVAL / 2, renewed).await;
+            assert!(renewed.is_ok(), "no certificate for the role {role}");
+        }
+        drop(changes);
+        renewer.await.unwrap();
     }
 
     #[tokio::test]
