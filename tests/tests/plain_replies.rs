@@ -235,7 +235,11 @@ fn container_in_several_networks_publishes_its_ports_once() -> Result<()> {
     netavark(&cluster, "teardown", "blue")?;
     ensure!(publishers(&cluster)?.is_empty());
     ensure!(observed_source(outside, "198.18.1.1:8080", a).is_err());
-    Ok(())
+    eventually(SETTLE_TIMEOUT, || {
+        let rules = a.ip("rule")? + &a.ip("-6 rule")?;
+        ensure!(!rules.contains("suppress_ifgroup"), "rules remain: {rules}");
+        Ok(())
+    })
 }
 
 #[test]

@@ -537,14 +537,18 @@ pub async fn detach(handle: &Handle, device: &str) -> Result<(), EndpointLinkErr
     let Ok(netns) = Netns::open(&netns) else {
         return Ok(());
     };
-    let clean = || async { container_side::remove_orphaned_routes(&Handle::open()?).await };
+    let clean = || async {
+        let handle = Handle::open()?;
+        replies::remove_orphaned_rules(&handle).await?;
+        container_side::remove_orphaned_routes(&handle).await
+    };
     if let Err(error) = netns
         .run(clean)
         .await
         .map_err(EndpointLinkError::from)
         .flatten()
     {
-        tracing::warn!(%error, device, "failed to remove the routes of a detached endpoint");
+        tracing::warn!(%error, device, "failed to remove the routes and rules of a detached endpoint");
     }
     Ok(())
 }

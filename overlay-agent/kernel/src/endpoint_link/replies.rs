@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 
 use overlay_dataplane::objects::{
     reply_route::{ReplyRoute, specific_routes_rule},
-    routing_rule::{DeviceRoute, MAIN_TABLE, RouteHop, RoutingRule, table_of},
+    routing_rule::{DeviceRoute, MAIN_TABLE, RouteHop, RoutingRule, TABLE_BASE, table_of},
 };
 use overlay_primitives::address::family::Family;
 
+use super::EndpointLinkError;
 use crate::{
-    device_routes, routing_rules,
+    device_routes, links, routing_rules,
     rtnl::{Handle, RtnlError},
 };
 
@@ -71,6 +72,29 @@ pub(super) async fn set(
         routing_rules::update(handle, rules, &chains.unwrap_or_default()).await?;
         if let (None, Some(route)) = (desired, own.first()) {
             device_routes::remove(handle, route).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the rules of the interfaces that no longer exist, which the kernel keeps.
+pub(super) async fn remove_orphaned_rules(handle: &Handle) -> Result<(), EndpointLinkError> {
+    for family in [Family::V4, Family::V6] {
+        let rules = routing_rules::list_own(handle, family).await?;
+        let tables = rules.iter().map(|rule| rule.table);
+        let tables = BTreeSet::from_iter(tables.filter(|table| *table >= TABLE_BASE));
+        let mut orphaned = Vec::new();
+        for &table in &tables {
+            let device = links::name_by_index(handle, table - TABLE_BASE).await?;
+            orphaned.extend(device.is_none().then_some(table));
+        }
+        let mut kept = rules.clone();
+        remove_rules_of(&orphaned, &mut kept);
+        if !orphaned.is_empty() && orphaned.len() == tables.len() {
+            kept.retain(|rule| *rule != specific_routes_rule(family));
+        }
+        for rule in rules.iter().filter(|rule| !kept.contains(rule)) {
+            routing_rules::remove(handle, rule).await?;
         }
     }
     Ok(())
