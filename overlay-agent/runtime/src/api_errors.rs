@@ -18,7 +18,8 @@ pub fn start_failed(reason: &Message) -> ApiError {
     with_advice(
         Code::Unavailable,
         &format_args!("this node failed to start: {reason}"),
-        "fix the cause and restart the agent, or leave the cluster with `overlay leave --force`",
+        "the agent starts the node automatically once the cause is fixed; if the cause is \
+         permanent, discard the node with `overlay leave --force`",
     )
 }
 
@@ -104,8 +105,10 @@ pub fn attach_error(error: &AttachError) -> ApiError {
         AttachError::Machine(node::NodeAttachError::Endpoint(error)) => return error.into(),
         AttachError::Lease { error, reason } => {
             let mut response = from_upstream(error);
+            // The remedy of `reason` is the lease that has just failed.
             response.message = format!(
-                "{reason}; failed to lease an address block from the managers: {}",
+                "{}; failed to lease an address block from the managers: {}",
+                Message::from_display(reason).description(),
                 response.message
             );
             return response;
@@ -144,7 +147,7 @@ mod tests {
             plain.message,
             "this node failed to start: cannot write: disk full"
         );
-        assert!(plain.remedy.starts_with("fix the cause"), "{plain:?}");
+        assert!(plain.remedy.starts_with("the agent starts"), "{plain:?}");
 
         let advised = start_failed(&cause.with_remedy("free some space"));
         assert_eq!(advised.message, plain.message);

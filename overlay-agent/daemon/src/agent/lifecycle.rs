@@ -146,10 +146,10 @@ impl NodeLifecycle {
         let private = self.files().private_address(control);
         let own = (private.map_err(|error| errors::internal(&error))?).unwrap_or(control);
         let address = stored_listen.unwrap_or_else(|| self.listen_address(own));
-        let error = match NodeSockets::bind(address).await {
-            Err(error) if error.is_address_unavailable() => error,
+        match NodeSockets::bind(address).await {
+            Err(error) if error.is_address_unavailable() => {}
             opened => return opened.map_err(|error| errors::from_listen(&error)),
-        };
+        }
         let routes = self.files().routes().routes;
         let host = host_addresses::read(view, &routes).await;
         let host = host.map_err(|error| errors::internal(&error))?;
@@ -158,7 +158,15 @@ impl NodeLifecycle {
             Some(present) => NodeSockets::bind(SocketAddr::new(present, address.port()))
                 .await
                 .map_err(|error| errors::from_listen(&error)),
-            None => Err(errors::from_listen(&error)),
+            None => Err(ApiError::new(
+                Code::Conflict,
+                format!(
+                    "this host has neither the node's address {} nor another address that reaches \
+                     the cluster",
+                    address.ip()
+                ),
+                "wait until the host's network is up, or assign the address",
+            )),
         }
     }
 

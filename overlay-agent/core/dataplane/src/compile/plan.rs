@@ -304,7 +304,8 @@ impl<'a> Plan<'a> {
                 "the network's MTU cannot be determined, because there is no path to a peer and \
                  no device has a VTEP address of this node"
                     .into(),
-                "set node.vteps to an address of an underlay device",
+                "assign this node's address to an underlay device; with a data-plane file, you \
+                 can also correct node.vteps",
             ),
             Err(error @ MtuError::ManualTooLarge { .. }) => close(
                 ProblemCode::NETWORK_MTU_INVALID,
@@ -396,7 +397,7 @@ pub fn report_node_problems(inputs: Inputs<'_>, problems: &mut Vec<Problem>) {
                 format!("VTEP address {vtep} is not assigned to any device"),
                 format!(
                     "assign the address to an underlay device (`ip address add {vtep}/… dev \
-                         …`), or correct node.vteps"
+                         …`); with a data-plane file, you can also correct node.vteps"
                 ),
             ));
         }
