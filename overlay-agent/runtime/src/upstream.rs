@@ -68,8 +68,8 @@ pub enum UpstreamError {
     NoManager,
     /// This node is the only manager, and its manager role is locked or failed to start.
     #[error(
-        "cannot open the manager state on this host{REMEDY}if it is locked, run `overlay \
-         unlock`; otherwise check the agent's log"
+        "cannot open the manager state on this host{REMEDY}run `overlay status` to see the \
+         cause, and `overlay unlock` if the manager is locked"
     )]
     ManagerNotRunning,
     /// No manager could serve the request. Holds each manager's address and error message.

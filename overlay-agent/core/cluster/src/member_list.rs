@@ -41,8 +41,8 @@ pub enum MemberListError {
     HasLeft { name: NodeName },
     /// Another node already uses the requested name.
     #[error(
-        "name {wanted} belongs to node {holder}{REMEDY}choose another name, or remove that node \
-         if it no longer exists"
+        "name {wanted} belongs to node {holder}{REMEDY}choose another name with `--name`, or \
+         remove that node if it no longer exists"
     )]
     NameTaken { wanted: NodeName, holder: NodeId },
     /// Another node already uses the VTEP address.

@@ -249,7 +249,8 @@ pub enum CommandProposalError {
     /// The managers have no leader. The cluster state is unchanged.
     #[error(
         "the managers have no leader ({0}){REMEDY}make sure that a quorum (more than half of the \
-         managers) is running and connected"
+         managers) is running and connected; `overlay status` on a manager shows how to recover \
+         from a permanent loss"
     )]
     NoLeader(String),
     /// The command is too large or would leave the managers without a quorum, or their state is
