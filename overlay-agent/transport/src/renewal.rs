@@ -286,7 +286,7 @@ mod tests {
         n: u8,
         state: RwLock<LogState>,
         clock: Arc<Clock>,
-        /// Stands in for the managers, which issue a worker's certificate.
+        /// Whether the context also issues certificates for a worker, as a remote manager would.
         issues_for_worker: AtomicBool,
     }
 
