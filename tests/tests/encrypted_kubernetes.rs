@@ -163,7 +163,6 @@ fn rotate_keys(cluster: &Kubernetes) -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes up to ten minutes: `cargo xtask test encrypted_kubernetes --long`"]
 fn recovery_repeats_no_nonce_and_sends_no_cleartext() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, recovery::HOSTS, |cluster| {
         let capture = cluster.lab.capture()?;

@@ -28,7 +28,6 @@ fn follower(cluster: &Cluster) -> Result<u32> {
 }
 
 #[test]
-#[ignore = "moves the state twice under traffic: run with --long"]
 fn move_to_etcd_and_back_loses_no_packet_and_no_change() -> Result<()> {
     let (cluster, etcd) = start_on_raft(Version::V3_5)?;
     let traffic = Traffic::start(&cluster, "a", "d")?;

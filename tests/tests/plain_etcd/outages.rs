@@ -77,7 +77,6 @@ fn check_outage_is_reported(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits for connection timeouts: run with --long"]
 fn traffic_continues_while_etcd_is_down_or_frozen() -> Result<()> {
     let (mut cluster, mut etcd, _) = start(&["a", "b"], 1, Version::V3_5)?;
     let traffic = Traffic::start(&cluster, "a", "b")?;

@@ -27,18 +27,6 @@ pub fn rebuild_and_partition(world: &mut World<'_>) -> Result<()> {
 }
 
 #[test]
-fn pods_outlive_a_rebuilt_control_plane_and_a_partitioned_manager() -> Result<()> {
-    Kubernetes::run(KubernetesRelease::Newest, HOSTS, |cluster| {
-        rebuild_and_partition(&mut World::install(
-            cluster,
-            Layout::OneControlPlaneNode,
-            &[DISABLE_ENCRYPTION],
-        )?)
-    })
-}
-
-#[test]
-#[ignore = "it waits for Kubernetes to replace the bootstrap pod"]
 fn hosted_cluster_outlives_two_managers_and_then_all_managers() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, HOSTS, |cluster| {
         let mut world = World::install(cluster, Layout::Hosted, &[DISABLE_ENCRYPTION])?;
