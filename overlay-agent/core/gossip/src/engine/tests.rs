@@ -288,6 +288,36 @@ fn manager_and_workers_that_have_never_exchanged_records_choose_each_other() {
 }
 
 #[test]
+fn isolated_nodes_find_each_other_without_an_exchange() {
+    // The third member is lost, and attracts some of the attempts.
+    let mut nodes = [1, 2, 3].map(|n| start_node(n, 1));
+    let [one, two, lost] = &mut nodes;
+    exchange(one, lost, at(0));
+    exchange(two, one, at(0));
+    for node in [&mut *one, &mut *two] {
+        run_until(node, at(100_000));
+        assert!(node.membership().up().is_empty());
+    }
+
+    for now in (100_100..=105_000).step_by(100).map(at) {
+        let mut sent = run_until(one, now);
+        sent.extend(run_until(two, now));
+        while let Some(action) = sent.pop() {
+            let GossipAction::Send { to, bytes } = action else {
+                continue;
+            };
+            if to == address(1) {
+                sent.extend(one.handle_datagram(now, address(2), &bytes));
+            } else if to == address(2) {
+                sent.extend(two.handle_datagram(now, address(1), &bytes));
+            }
+        }
+    }
+    assert!(one.membership().is_up(id(2)));
+    assert!(two.membership().is_up(id(1)));
+}
+
+#[test]
 fn republishing_an_unchanged_record_is_a_no_op() {
     let mut one = start_node(1, 1);
     one.publish(at(0), endpoint(1)).expect("valid");

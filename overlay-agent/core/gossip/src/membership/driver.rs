@@ -36,6 +36,9 @@ const ROUNDS_PER_LARGE_RECORD: usize = 4;
 /// does not apply to datagrams from the member itself.
 const MAX_REJOIN_ADVANCE: u32 = 4;
 
+/// The time between two announcements of a node that considers all other members down.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+
 /// A notification that the failure detector considers a member to have come up or gone down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LivenessHint {
@@ -69,6 +72,10 @@ pub struct GossipMembership {
     extra_rounds: usize,
     /// The member whose next list of live members overrides this node's own observations.
     authority: Option<NodeId>,
+    /// The time of the next [`Self::search`]. `None` unless all other members are down.
+    search_at: Option<Instant>,
+    /// The member that the last search tried.
+    searched: Option<NodeId>,
     pacing: Pacing,
 }
 
@@ -137,6 +144,8 @@ impl GossipMembership {
             reannounce_limit: TokenBucket::full(HINT_RATE, now),
             extra_rounds: 0,
             authority: None,
+            search_at: None,
+            searched: None,
             pacing: Pacing::default(),
         }
     }
@@ -167,6 +176,8 @@ impl GossipMembership {
         if self.backlog() > 0 {
             self.pacing.disturb(now);
         }
+        let is_isolated = self.up.is_empty() && !self.down.is_empty();
+        self.search_at = is_isolated.then(|| self.search_at.unwrap_or(now + SEARCH_INTERVAL));
         result.is_ok()
     }
 
@@ -431,7 +442,11 @@ impl GossipMembership {
     }
 
     pub fn next_timeout(&self) -> Option<Instant> {
-        let timeouts = [self.next_timer().map(|it| it.0), self.pacing.next_timeout()];
+        let timeouts = [
+            self.next_timer().map(|it| it.0),
+            self.pacing.next_timeout(),
+            self.search_at,
+        ];
         timeouts.into_iter().flatten().min()
     }
 
@@ -456,7 +471,24 @@ impl GossipMembership {
                 self.pacing.disturb(now);
             }
         }
+        if self.search_at.take_if(|at| *at <= now).is_some() {
+            self.search(now, &mut effects);
+        }
         effects
+    }
+
+    /// Announces this node to the next member that is down.
+    ///
+    /// Foca stops its own announcements while no member is up. Two isolated nodes would then find
+    /// each other only through anti-entropy, which can take minutes if other members are lost.
+    fn search(&mut self, now: Instant, effects: &mut MembershipEffects) {
+        let next = self.down.iter().find(|it| Some(**it) > self.searched);
+        self.searched = next.or(self.down.first()).copied();
+        if let Some(&identity) = self.searched.and_then(|it| self.identities.get(&it)) {
+            self.with_foca(now, effects, |foca, runtime| {
+                foca.announce(identity, runtime)
+            });
+        }
     }
 
     /// Probes a member whose heartbeat is overdue, or else the next member.
