@@ -74,7 +74,16 @@ fn count_directory_entries(path: &Path) -> Result<usize> {
 
 impl Agent {
     /// Returns the number of file descriptors that the agent has open.
+    ///
+    /// An idle agent also keeps each watched BPF map and its `fdinfo` file open. The count omits one
+    /// set of these, so that it does not depend on whether the agent is idle.
     pub fn open_fd_count(&self) -> Result<usize> {
-        count_directory_entries(Path::new(&format!("/proc/{}/fd", self.pid()?)))
+        const WATCHED_MAPS: usize = 22;
+        let path = format!("/proc/{}/fd", self.pid()?);
+        let entries = fs::read_dir(&path).with_context(|| format!("list {path}"))?;
+        let targets = Vec::from_iter(entries.filter_map(|it| fs::read_link(it.ok()?.path()).ok()));
+        let is_info = |target: &Path| target.parent().is_some_and(|it| it.ends_with("fdinfo"));
+        let watched = targets.iter().filter(|it| is_info(it)).count();
+        Ok(targets.len().saturating_sub(2 * watched.min(WATCHED_MAPS)))
     }
 }
