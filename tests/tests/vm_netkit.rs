@@ -92,6 +92,21 @@ fn replace_by_veth(lab: &Lab, container: &str) -> Result<()> {
 }
 
 #[test]
+fn kernel_logs_no_warning_about_netlink_attributes() -> Result<()> {
+    let warnings = || -> Result<usize> {
+        let log = std::process::Command::new("dmesg").output()?;
+        ensure!(log.status.success(), "{log:?}");
+        let log = String::from_utf8_lossy(&log.stdout);
+        Ok(log.matches("has an invalid length").count())
+    };
+    let before = warnings()?;
+    let fixture = AttackFixture::start(Family::V4)?;
+    ensure!(!endpoint_devices(fixture.lab.node(1)?, "netkit")?.is_empty());
+    ensure!(warnings()? == before, "`dmesg` shows a malformed attribute");
+    Ok(())
+}
+
+#[test]
 fn veth_endpoints_of_earlier_releases_coexist_with_netkit() -> Result<()> {
     let mut lab = Lab::new(
         Spec::new()

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 use overlay_dataplane::{desired::NetnsRef, objects::EndpointLink};
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec,
+    packet_core::DefaultNla,
     packet_route::link::{
         InfoData, InfoKind, InfoNetkit, InfoVeth, LinkMessage, NetkitMode, NetkitPolicy,
     },
@@ -91,11 +92,14 @@ pub(super) async fn add(
 /// Builds the netkit attributes. Traffic from the container is dropped while no BPF program is
 /// attached, and traffic to the container passes.
 fn netkit_info(peer: LinkMessage, headroom: u16) -> InfoData {
+    const IFLA_NETKIT_HEADROOM: u16 = 8;
+    // `InfoNetkit::Headroom` emits four bytes instead of two, which makes the kernel log a warning.
+    let headroom = DefaultNla::new(IFLA_NETKIT_HEADROOM, headroom.to_ne_bytes().into());
     InfoData::Netkit(vec![
         InfoNetkit::Mode(NetkitMode::L2),
         InfoNetkit::Policy(NetkitPolicy::Pass),
         InfoNetkit::PeerPolicy(NetkitPolicy::Drop),
-        InfoNetkit::Headroom(headroom),
+        InfoNetkit::Other(headroom),
         InfoNetkit::Peer(peer),
     ])
 }
