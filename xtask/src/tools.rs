@@ -513,8 +513,8 @@ mod tests {
 
     /// Names that need no entry in the tool lists:
     ///
-    /// - Programs that every Debian system has. coreutils, bash, dpkg, grep, tar and gzip are
-    ///   essential packages.
+    /// - Programs that every Debian system has. coreutils, util-linux, bash, dpkg, grep, tar and gzip
+    ///   are essential packages.
     /// - Subcommands of `overlay`, which tests pass to methods that also match [`CALL_PATTERNS`].
     /// - The programs of systemd, which are used only if they are installed.
     const IGNORED_PROGRAMS: &[&str] = &[
@@ -524,6 +524,7 @@ mod tests {
         "cat",
         "chroot",
         "chmod",
+        "dmesg",
         "find",
         "grep",
         "resolvectl",
