@@ -484,10 +484,10 @@ impl GossipMembership {
     fn search(&mut self, now: Instant, effects: &mut MembershipEffects) {
         let next = self.down.iter().find(|it| Some(**it) > self.searched);
         self.searched = next.or(self.down.first()).copied();
-        if let Some(&identity) = self.searched.and_then(|it| self.identities.get(&it)) {
-            self.with_foca(now, effects, |foca, runtime| {
-                foca.announce(identity, runtime)
-            });
+        if let Some(node) = self.searched {
+            let MembershipEffects { sends, hints } = self.announce_to(now, node);
+            effects.sends.extend(sends);
+            effects.hints.extend(hints);
         }
     }
 
