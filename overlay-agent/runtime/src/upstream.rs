@@ -50,7 +50,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for a request to the manager on this host.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A placeholder address that represents the manager on this host in error messages.
+/// A placeholder address that represents the manager on this host in a list of failed attempts.
 const LOCAL_MANAGER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// Backoff between attempts to reach the managers.
@@ -131,6 +131,8 @@ impl fmt::Display for FailedAttempts<'_> {
             let mut words = reason.split(' ').map(|it| it.trim_end_matches(':'));
             if words.any(|it| it.parse::<SocketAddr>().is_ok()) {
                 write!(f, "{comma}{reason}")?;
+            } else if *address == LOCAL_MANAGER_ADDRESS {
+                write!(f, "{comma}the manager on this host: {reason}")?;
             } else {
                 write!(f, "{comma}{address}: {reason}")?;
             }
@@ -633,6 +635,15 @@ mod message_tests {
         assert_eq!(
             FailedAttempts(&attempts).to_string(),
             format!("{refused}; 10.1.0.1:7790: no response")
+        );
+    }
+
+    #[test]
+    fn failed_attempts_name_the_local_manager_without_an_address() {
+        let attempts = [(LOCAL_MANAGER_ADDRESS, "no response".to_owned())];
+        assert_eq!(
+            FailedAttempts(&attempts).to_string(),
+            "the manager on this host: no response"
         );
     }
 }
