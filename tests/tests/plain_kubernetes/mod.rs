@@ -110,9 +110,12 @@ fn install_and_reconfigure(cluster: &Kubernetes) -> Result<()> {
         ("# mtu = 1400", "mtu = 1300"),
     ])?;
     wait_for_subnet("10.50.0.0/16")?;
+    // An empty list would accept the existing subnet.
+    let defaults = r#" subnets = ["10.244.0.0/16", "fd00:10:244::/64"]"#;
     // Replacing both agents together halves the time.
     cluster.apply_manifest(&[
         DISABLE_ENCRYPTION,
+        (" subnets = []", defaults),
         ("maxUnavailable: 1", "maxUnavailable: 2"),
     ])?;
     cluster.kubectl("-n overlay-system rollout restart daemonset/overlay")?;
