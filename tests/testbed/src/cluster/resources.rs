@@ -1,6 +1,11 @@
 //! Counts the kernel objects and process resources that a node holds, for tests that detect leaks.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use aya::maps::{MapInfo, MapType};
@@ -78,12 +83,17 @@ impl Agent {
     /// An idle agent also keeps each watched BPF map and its `fdinfo` file open. The count omits one
     /// set of these, so that it does not depend on whether the agent is idle.
     pub fn open_fd_count(&self) -> Result<usize> {
-        const WATCHED_MAPS: usize = 22;
-        let path = format!("/proc/{}/fd", self.pid()?);
-        let entries = fs::read_dir(&path).with_context(|| format!("list {path}"))?;
+        let process = format!("/proc/{}", self.pid()?);
+        let entries = fs::read_dir(format!("{process}/fd")).context("list the descriptors")?;
         let targets = Vec::from_iter(entries.filter_map(|it| fs::read_link(it.ok()?.path()).ok()));
-        let is_info = |target: &Path| target.parent().is_some_and(|it| it.ends_with("fdinfo"));
-        let watched = targets.iter().filter(|it| is_info(it)).count();
-        Ok(targets.len().saturating_sub(2 * watched.min(WATCHED_MAPS)))
+        let watched_map = |target: &PathBuf| {
+            let is_info = target.parent()?.ends_with("fdinfo");
+            let number = target.file_name().filter(|_| is_info)?.to_str()?;
+            let info = fs::read_to_string(format!("{process}/fdinfo/{number}")).ok()?;
+            let id = info.lines().find_map(|it| it.strip_prefix("map_id:"))?;
+            Some(id.to_owned())
+        };
+        let watched = BTreeSet::from_iter(targets.iter().filter_map(watched_map));
+        Ok(targets.len().saturating_sub(2 * watched.len()))
     }
 }
