@@ -23,7 +23,7 @@ use crate::{
         nodes::{label_as_control_plane, wait_for_members},
         recovery::{
             self,
-            world::{Layout, PAYLOAD, World},
+            world::{Layout, Operation, PAYLOAD, World},
         },
         routed,
     },
@@ -162,15 +162,22 @@ fn rotate_keys(cluster: &Kubernetes) -> Result<()> {
     })
 }
 
+/// Rebuilds the only control-plane Node from an old backup of etcd, and then cuts the new manager off.
 #[test]
 fn recovery_repeats_no_nonce_and_sends_no_cleartext() -> Result<()> {
+    use Operation::*;
+
     Kubernetes::run(KubernetesRelease::Newest, recovery::HOSTS, |cluster| {
         let capture = cluster.lab.capture()?;
-        recovery::rebuild_and_partition(&mut World::install(
-            cluster,
-            Layout::OneControlPlaneNode,
-            &[],
-        )?)?;
+        let mut world = World::install(cluster, Layout::OneControlPlaneNode, &[])?;
+        world.step(&[BackUpEtcd])?;
+        // Only the workers will remember this eviction. The evicted host returns with its old key.
+        world.step(&[EvictWhileOff(5)])?;
+        world.step(&[Destroy(2), RestoreEtcd, Reimage(2), Return(5)])?;
+        // The new Node has the address of a dead one, and needs a block while the former leader runs.
+        world.step(&[Partition(2), Destroy(5), MakeEligible(3), Add(5)])?;
+        world.step(&[Heal(2)])?;
+        drop(world);
         assert_capture_encrypted(capture, PAYLOAD)
     })
 }

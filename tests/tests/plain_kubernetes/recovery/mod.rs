@@ -13,19 +13,6 @@ use super::DISABLE_ENCRYPTION;
 /// The number of machines. They are the hosts 2 to 5.
 pub const HOSTS: u32 = 4;
 
-/// Rebuilds the only control-plane Node from an old backup of etcd, and then cuts the new manager off.
-pub fn rebuild_and_partition(world: &mut World<'_>) -> Result<()> {
-    use Operation::*;
-
-    world.step(&[BackUpEtcd])?;
-    // Only the workers will remember this eviction. The evicted host returns with its old key.
-    world.step(&[EvictWhileOff(5)])?;
-    world.step(&[Destroy(2), RestoreEtcd, Reimage(2), Return(5)])?;
-    // The new Node has the address of a dead one, and needs a block while the former leader runs.
-    world.step(&[Partition(2), Destroy(5), MakeEligible(3), Add(5)])?;
-    world.step(&[Heal(2)])
-}
-
 #[test]
 fn hosted_cluster_outlives_two_managers_and_then_all_managers() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, HOSTS, |cluster| {
