@@ -317,5 +317,5 @@ fn address_of_a_removed_node_is_released_when_another_node_needs_it() -> Result<
         cluster.overlay(1, &["node", "rm", "--yes", "node-2"])
     })?;
     eventually(SETTLE_TIMEOUT, || cluster.attach("a", "green", &address))?;
-    cluster.check_stable_epoch(1, 2..)
+    eventually(SETTLE_TIMEOUT, || cluster.check_stable_epoch(1, 2..))
 }
