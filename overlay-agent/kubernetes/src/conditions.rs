@@ -111,14 +111,15 @@ impl Context {
     }
 }
 
+/// Records the Event first. If this agent stops between the two writes, the next leader finds the
+/// old condition and repeats both.
 pub(super) async fn write_update(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
-    set_condition(writer, update).await?;
     if update.has_event
         && let Err(error) = record_event(writer, update).await
     {
         tracing::warn!(node = %update.node, "failed to record a Kubernetes Event: {error:#}");
     }
-    Ok(())
+    set_condition(writer, update).await
 }
 
 async fn set_condition(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
@@ -178,4 +179,48 @@ pub(super) fn parse_agent_pod(pod: Pod) -> Option<(String, AgentPod)> {
         failure: last_line.map(|it| it.chars().take(MAX_FAILURE_CHARS).collect()),
     };
     Some((pod.spec?.node_name?, status))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use axum::{
+        Router,
+        http::{StatusCode, Uri},
+    };
+    use kube::Client;
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::decisions::members::NetworkCondition;
+
+    #[tokio::test]
+    async fn event_precedes_its_condition_and_cannot_prevent_it() {
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let log = requests.clone();
+        let respond = move |uri: Uri| {
+            log.lock().push(uri.path().to_owned());
+            let status = match uri.path().contains("/events/") {
+                true => StatusCode::FORBIDDEN,
+                false => StatusCode::OK,
+            };
+            std::future::ready((status, json!({"metadata": {}}).to_string()))
+        };
+        let client = Client::new(Router::<()>::new().fallback(respond), "default");
+        let update = ConditionUpdate {
+            node: "worker".into(),
+            condition: NetworkCondition {
+                is_unavailable: false,
+                reason: "OverlayIsUp".into(),
+                message: String::new(),
+            },
+            is_transition: true,
+            has_event: true,
+        };
+        let written = write_update(&ManagerClient { client }, &update).await;
+        written.unwrap();
+        let event = "/api/v1/namespaces/default/events/worker.overlayisup";
+        assert_eq!(*requests.lock(), [event, "/api/v1/nodes/worker/status"]);
+    }
 }
