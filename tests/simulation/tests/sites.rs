@@ -272,3 +272,29 @@ fn worker_does_not_miss_a_worker_to_which_it_needs_no_path() {
     assert!(misses_host_5(0));
     assert!(!misses_host_5(6));
 }
+
+#[test]
+fn relayed_pair_exchanges_its_keys_as_soon_as_the_relay_returns() {
+    let relay = 4;
+    for outage in [10, 40, 70] {
+        let mut sim = start(0);
+        router(&mut sim, SITES[relay]).nat = Nat::OneToOne;
+        for site in [SITES[5], SITES[6]] {
+            router(&mut sim, site).nat = Nat::Symmetric;
+        }
+        sim.run(seconds(10));
+        sim.attach_everywhere();
+        allow_relays(&mut sim, &[relay]);
+        expect_paths(&mut sim, seconds(30), "before the outage");
+
+        router(&mut sim, SITES[relay]).is_online = false;
+        sim.rotate();
+        sim.run(seconds(outage));
+        router(&mut sim, SITES[relay]).is_online = true;
+        expect_paths(
+            &mut sim,
+            seconds(15),
+            &format!("{outage} s after a rotation"),
+        );
+    }
+}

@@ -94,6 +94,8 @@ pub fn relayed_address(node: NodeId) -> SocketAddr {
 pub(super) struct RelaySearch {
     pub selected: Option<NodeId>,
     pub next_round: Instant,
+    /// Whether no relay has responded in the recent rounds.
+    pub is_silent: bool,
     /// The number of rounds since the last reply that counted.
     misses: u32,
     /// When a relay first responded, while none is selected.
@@ -107,6 +109,7 @@ impl RelaySearch {
         Self {
             selected,
             next_round: now,
+            is_silent: false,
             misses: 0,
             first_reply: None,
             pending: Vec::new(),
@@ -120,7 +123,7 @@ impl RelaySearch {
         self.next_round = now + if is_quick { RETRY_DELAY } else { keepalive };
         self.misses = self.misses.saturating_add(1);
         if self.misses > MISSES_UNTIL_SWITCH {
-            self.first_reply = None;
+            (self.first_reply, self.is_silent) = (None, true);
         }
         self.selected.filter(|_| self.misses <= MISSES_UNTIL_SWITCH)
     }
@@ -142,7 +145,7 @@ impl RelaySearch {
         }
         // The first reply of a round decides, which prefers the relay with the lowest latency.
         self.pending.clear();
-        self.misses = 0;
+        (self.misses, self.is_silent) = (0, false);
         let first_reply = *self.first_reply.get_or_insert(now);
         if self.selected.is_none() && now.since(first_reply) < DIRECT_HEAD_START {
             return true;

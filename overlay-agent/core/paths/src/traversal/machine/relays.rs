@@ -208,8 +208,13 @@ impl Traversal {
     ) {
         if let Some(search) = self.relays.searches.get_mut(&node) {
             self.relays.timers.remove(&(search.next_round, node));
+            let was_silent = search.is_silent;
             change(search);
             self.relays.timers.insert((search.next_round, node));
+            // The route outlasts an outage of its relay, so only a reply shows the recovery.
+            if was_silent && !search.is_silent && self.relays.routes.contains_key(&node) {
+                self.recovered.push(node);
+            }
             self.refresh_relayed_route(node);
         }
     }
