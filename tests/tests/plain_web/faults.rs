@@ -13,7 +13,7 @@ use overlay_tests::{
 use super::WebProcess;
 use crate::plain_services::ServiceFixture;
 
-/// Path MTU discovery repeats every minute, and a search takes up to a minute.
+/// Path MTU discovery repeats every minute on a narrow path, and a search takes up to a minute.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(240);
 
 type Step = fn(&mut Cluster) -> Result<()>;
@@ -109,7 +109,14 @@ const FAULTS: [Fault; 12] = [
         marked: (".line.blocked, .card.bad", 3),
     },
     Fault {
-        inject: |cluster| set_mtu(cluster, 1300),
+        inject: |cluster| {
+            set_mtu(cluster, 1300)?;
+            // Without large packets, a path is measured only twice an hour.
+            ["client", "orders"].iter().try_for_each(|from| {
+                let ping = cluster.lab.ping(from, "billing", "blue")?;
+                ping.count(5).size(1300).run().map(drop)
+            })
+        },
         repair: |cluster| set_mtu(cluster, 1500),
         problem: "are lost on the path to",
         consequence: Some("IPv6 needs at least 1280"),
