@@ -8,7 +8,7 @@ use overlay_tests::{cluster::KernelObjects, lab::eventually};
 use crate::plain_random::{
     heal::heal,
     model::Key,
-    operations::dissolve_mesh,
+    operations::{disconnect_vpns, dissolve_mesh},
     remedies::working_manager,
     world::{BYSTANDER_NETWORK, World},
 };
@@ -61,6 +61,7 @@ pub fn baseline(world: &World) -> Result<KernelObjects> {
 /// Removes everything except the members and their bystanders.
 pub fn remove_workloads(world: &mut World) -> Result<()> {
     world.destroy_containers(|it| it.network != BYSTANDER_NETWORK);
+    disconnect_vpns(world)?;
     heal(world)?;
     let manager = working_manager(world)?;
     dissolve_mesh(world, manager)?;

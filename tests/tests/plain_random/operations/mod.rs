@@ -11,6 +11,7 @@ mod mesh;
 mod network_changes;
 mod objects;
 mod restores;
+mod vpn;
 
 use anyhow::Result;
 
@@ -20,6 +21,7 @@ pub use self::{
     network_changes::finish_encryption,
     objects::{EGRESS_NETWORK, PUBLISHED_PORTS, SERVICE_PORT},
     restores::Backup,
+    vpn::disconnect_vpns,
 };
 use super::{
     variant::Variant,
@@ -64,6 +66,7 @@ pub static OPERATIONS: &[Operation] = &[
     action("remove_network", 3, objects::remove_network),
     action("update_network", 3, network_changes::change_settings),
     action("encrypt_network", 3, network_changes::encrypt).only_if(|it| it.encrypted),
+    action("cut_off_node", 2, network_changes::encrypt_without_node).only_if(|it| it.encrypted),
     action("change_gateway", 1, network_changes::change_gateway),
     action("suspend_attaching", 1, network_changes::suspend_attaching),
     action("egress_default", 1, network_changes::change_egress_default),
@@ -77,6 +80,7 @@ pub static OPERATIONS: &[Operation] = &[
     action("move_address", 4, containers::move_address),
     action("attach_host", 3, mesh::change_host),
     action("relays", 2, mesh::change_relays),
+    action("vpn", 3, vpn::toggle_vpn),
     action("change_role", 6, membership::change_role),
     action("remove_node", 2, membership::remove_node),
     action("evict_node", 2, membership::evict_node),

@@ -83,17 +83,39 @@ fn create_unencrypted(world: &mut World, manager: u32, name: &str, subnet: &str)
     Ok(world.run(manager, &line, "", changes)?.is_some())
 }
 
-/// Creates an unencrypted network with two containers, and starts to encrypt it. The following
-/// steps overlap with the change.
-pub fn encrypt(world: &mut World) -> Result<()> {
+/// Creates an unencrypted network with two containers. Returns its name and the manager that was
+/// used, unless the creation has failed.
+fn populate_unencrypted(world: &mut World) -> Result<Option<(&'static str, u32)>> {
     require(world.outdated.is_empty())?;
     let ((name, subnet), manager) = (pick_missing_network(world)?, world.pick_manager()?);
     if !create_unencrypted(world, manager, name, &subnet)? {
-        return Ok(());
+        return Ok(None);
     }
     attach_to(world, name, None)?;
     attach_to(world, name, None)?;
+    Ok(Some((name, manager)))
+}
+
+/// Starts to encrypt a new network. The following steps overlap with the change.
+pub fn encrypt(world: &mut World) -> Result<()> {
+    let Some((name, manager)) = populate_unencrypted(world)? else {
+        return Ok(());
+    };
     world.submit(manager, &encryption_command(name), "", Vec::new())
+}
+
+/// Kills the agent of a host in a new network, and encrypts the network without that host. The host
+/// must catch up when its agent returns.
+pub fn encrypt_without_node(world: &mut World) -> Result<()> {
+    let Some((name, manager)) = populate_unencrypted(world)? else {
+        return Ok(());
+    };
+    let workloads = world.workloads().into_iter();
+    let hosts = workloads.filter(|it| it.network == name && it.host != manager);
+    let host = world.pick(&world.responsive(hosts.map(|it| it.host).collect()))?;
+    world.kill_agent(host)?;
+    let line = format!("{} --cut-off node-{host}", encryption_command(name));
+    world.submit(manager, &line, "", Vec::new())
 }
 
 fn encryption_command(network: &str) -> String {
