@@ -24,9 +24,6 @@ const UNUSED_GUEST_TIMEOUT: Duration = Duration::from_secs(90);
 /// time, so the guest occupies a host CPU even without a task.
 const UNUSED_ICOUNT_GUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A guest that produces no output for this long is killed. No single test takes this long.
-const GUEST_IDLE_TIMEOUT: Duration = Duration::from_secs(900);
-
 /// Guest memory for `--long` runs. These tests keep all captured packets in memory until they
 /// finish.
 const LONG_RUN_MEMORY_MIB: u32 = 6144;
@@ -214,12 +211,7 @@ fn guest_job(run: &RunContext, task: &Task) -> Job {
         .environment(task)
         .into_iter()
         .fold(Job::new(argv), |job, (name, value)| job.env(name, value));
-    let timeout = Duration::from_secs(run.arguments.timeout);
+    // The job has no idle timeout, because libtest prints nothing until a test ends.
     job.directory(&task.binary.directory)
-        .timeout(timeout)
-        .idle_timeout(if run.arguments.long {
-            timeout
-        } else {
-            GUEST_IDLE_TIMEOUT
-        })
+        .timeout(Duration::from_secs(run.arguments.timeout))
 }
