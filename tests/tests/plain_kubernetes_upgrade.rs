@@ -1,4 +1,5 @@
-//! Tests that a cluster which was installed from the previous release's manifest upgrades in place.
+//! Tests that a cluster which was installed from the previous release's manifest or chart upgrades
+//! in place.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -11,7 +12,9 @@ use crate::{
     plain_kubernetes::{
         DISABLE_ENCRYPTION,
         checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
-        manual, problems,
+        manual,
+        nodes::label_as_control_plane,
+        problems,
         rollout::check_rollout_is_lossless,
         routed,
     },
@@ -35,9 +38,26 @@ enum Mode {
 #[ignore = "builds the previous release's image: `cargo xtask test kubernetes_upgrade --long`"]
 fn previous_manifest_upgrades_with_kubectl_apply() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+        cluster.install_previous(&[DISABLE_ENCRYPTION])?;
         check_upgrade(cluster, Mode::Audit, || {
             cluster.install(&[DISABLE_ENCRYPTION])
         })
+    })
+}
+
+#[test]
+#[ignore = "builds the previous release's image: `cargo xtask test kubernetes_upgrade --long`"]
+fn previous_chart_upgrades_with_its_values() -> Result<()> {
+    Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
+        label_as_control_plane(cluster, 3)?;
+        cluster.install_previous_chart("encrypted=false")?;
+        let upgrade = procedure::<1>("upgrade.md", "Upgrading Kubernetes", &[])?;
+        check_upgrade(cluster, Mode::Enforce, || {
+            manual::run_all(cluster, &upgrade).map(drop)
+        })?;
+        let status = cluster.overlay(2, "status")?;
+        ensure!(status["version"] == env!("CARGO_PKG_VERSION"), "{status}");
+        Ok(())
     })
 }
 
@@ -51,6 +71,7 @@ fn previous_manifest_upgrades_by_adoption_into_helm() -> Result<()> {
         })?;
         (cluster.host(1)?).write("/tmp/values.yaml", "encrypted: false")?;
         let adopt = procedure::<2>("upgrade.md", "Switching from the manifest to Helm", &[])?;
+        cluster.install_previous(&[DISABLE_ENCRYPTION])?;
         check_upgrade(cluster, Mode::Enforce, || {
             manual::run_all(cluster, &adopt).map(drop)
         })?;
@@ -88,13 +109,12 @@ fn check_connectivity(cluster: &Kubernetes) -> Result<()> {
     })
 }
 
-/// Installs the previous release with pods, and runs `upgrade` under traffic.
+/// Starts pods on the previous release, and runs `upgrade` under traffic.
 fn check_upgrade(
     cluster: &Kubernetes,
     mode: Mode,
     upgrade: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    cluster.install_previous(&[DISABLE_ENCRYPTION])?;
     cluster.apply(PODS_MANIFEST)?;
     cluster.apply(DENY_CLIENT)?;
     check_connectivity(cluster)?;

@@ -37,4 +37,13 @@ impl Kubernetes {
     pub fn helm(&self, arguments: &str) -> Result<String> {
         self.host(1)?.shell(&format!("/opt/helm/helm {arguments}"))
     }
+
+    /// Installs the previous release's chart with `values`, and waits until its agents are ready.
+    pub fn install_previous_chart(&self, values: &str) -> Result<()> {
+        self.import_previous_image()?;
+        self.helm(&format!(
+            "install overlay /opt/previous/overlay-*.tgz -n overlay-system --create-namespace --set {values}"
+        ))?;
+        self.wait_for_rollout("-n overlay-system daemonset/overlay")
+    }
 }

@@ -346,11 +346,16 @@ impl Kubernetes {
     /// Like [`Self::install`], with the previous release's image and manifest.
     pub fn install_previous(&self, changes: &[(&str, &str)]) -> Result<()> {
         let manifest = fs::read_to_string(dir_from_env("PREVIOUS")?.join("overlay.yaml"))?;
+        self.import_previous_image()?;
+        self.apply(&replace_all(manifest, changes))?;
+        self.wait_for_rollout("-n overlay-system daemonset/overlay")
+    }
+
+    fn import_previous_image(&self) -> Result<()> {
         for node in self.machines.values().filter(|it| it.is_running("kubelet")) {
             node.shell("ctr -n k8s.io images import /opt/previous/image.tar")?;
         }
-        self.apply(&replace_all(manifest, changes))?;
-        self.wait_for_rollout("-n overlay-system daemonset/overlay")
+        Ok(())
     }
 
     /// Waits until every Node has a ready pod from the DaemonSet's newest template. `set` has the

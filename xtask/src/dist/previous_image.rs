@@ -1,4 +1,4 @@
-//! Builds the previous release's container image and manifest, for the Kubernetes upgrade tests.
+//! Builds the previous release's container image, chart and manifest, for the Kubernetes upgrade tests.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,8 @@ use crate::workspace::Workspace;
 
 const IMAGE_NAME: &str = "localhost/overlay:previous";
 
-/// Writes `image.tar` and `overlay.yaml` into `out`. `overlay` is the previous release's binary.
+/// Writes `image.tar`, the chart and `overlay.yaml` into `out`. `overlay` is the previous release's
+/// binary.
 ///
 /// The CNI plugin is the current one, because the cached previous release has none. The plugin only
 /// forwards the runtime's requests to the agent.
