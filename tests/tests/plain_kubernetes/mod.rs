@@ -266,10 +266,19 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
         wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "web", 3))?;
         helm::install(cluster)?;
         check_migration_connectivity(cluster, ["10.244.", "10.244."])?;
-        for (node, subnets) in [(2, ["10.42.", "10.244."]), (3, ["10.42.", "10.42."])] {
+        for (node, is_moved, subnets) in [
+            (2, true, ["10.42.", "10.244."]),
+            (3, true, ["10.42.", "10.42."]),
+            (3, false, ["10.42.", "10.244."]),
+            (3, true, ["10.42.", "10.42."]),
+        ] {
             let [_, label, drain, uncordon, _] = helm::migration_steps(node)?;
-            manual::run_all(cluster, &[label, drain])?;
-            move_remaining_pods(cluster, node)?;
+            match is_moved {
+                true => manual::run(cluster, &label).map(drop)?,
+                false => cluster.label(&format!("nodes/node-{node}"), "overlay/moved", None)?,
+            }
+            manual::run(cluster, &drain)?;
+            move_remaining_pods(cluster, node, is_moved)?;
             manual::run(cluster, &uncordon)?;
             check_migration_connectivity(cluster, subnets)?;
         }
@@ -334,11 +343,17 @@ fn check_migration_connectivity(cluster: &Kubernetes, subnets: [&str; 2]) -> Res
     Ok(())
 }
 
-/// Makes the pods of a drained Node's DaemonSets move to the overlay. Node 2 reboots, as the manual
-/// prescribes. The pods of Node 3 are deleted instead, which is faster.
-fn move_remaining_pods(cluster: &mut Kubernetes, node: u32) -> Result<()> {
-    let has_list = "test -e /etc/cni/net.d/00-ovl.conflist";
-    wait_until(|| cluster.host(node)?.shell(has_list))?;
+/// Makes the pods of a drained Node's DaemonSets move to the overlay, or back. Node 2 reboots, as the
+/// manual prescribes. The pods of Node 3 are deleted instead, which is faster.
+fn move_remaining_pods(cluster: &mut Kubernetes, node: u32, is_moved: bool) -> Result<()> {
+    let list = cluster.host(node)?.path("/etc/cni/net.d/00-ovl.conflist");
+    wait_until(|| {
+        ensure!(
+            list.exists() == is_moved,
+            "the CNI configuration is outdated"
+        );
+        Ok(())
+    })?;
     if node == 2 {
         cluster.reboot(node)?;
     } else {
