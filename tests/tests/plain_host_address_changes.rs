@@ -16,7 +16,9 @@ use overlay_tests::{
 };
 
 use crate::{
-    plain_etcd::wait_for_problem, plain_manual::procedure, plain_reverted_disks::clone_disk,
+    plain_etcd::wait_for_problem,
+    plain_manual::{check_promotion, procedure, run_inline},
+    plain_reverted_disks::clone_disk,
 };
 
 fn connected_cluster(containers: &[&str]) -> Result<Cluster> {
@@ -75,7 +77,9 @@ fn worker_and_only_manager_survive_an_address_change() -> Result<()> {
     let node = ["node", "update", "--advertise"];
     let (_, message) = cluster.expect_failure(1, &[&node[..], &["192.0.2.99", "self"]].concat())?;
     ensure!(message.contains("192.0.2.1, 192.0.2.51"), "{message}");
-    cluster.overlay(1, &[&node[..], &["192.0.2.1", "self"]].concat())?;
+    let update = "overlay node update --advertise 192.0.2.1 self";
+    let example = [("192.0.2.52 node-2", "192.0.2.1 self")];
+    run_inline("operation.md", update, &example, &cluster, 1)?;
     eventually(SETTLE_TIMEOUT, || {
         ensure!(cluster.vtep_of("node-1", 2)? == "192.0.2.1");
         Ok(())
@@ -258,6 +262,25 @@ fn large_clock_skew_is_reported() -> Result<()> {
         );
         Ok(())
     })
+}
+
+#[test]
+fn cluster_accepts_changes_after_a_long_outage_once_the_time_is_confirmed() -> Result<()> {
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+    (1..=2).try_for_each(|node| cluster.agent_mut(node)?.stop())?;
+    for node in 1..=2 {
+        cluster.agent_mut(node)?.set_clock_offset(20 * 24 * 3600);
+        cluster.agent_mut(node)?.start()?;
+    }
+    let confirm = "overlay confirm-time";
+    eventually(SETTLE_TIMEOUT, || {
+        let (_, message) = cluster.expect_failure(1, &["network", "create", "refused"])?;
+        ensure!(message.contains(confirm), "{message}");
+        Ok(())
+    })?;
+    run_inline("reference/operation.md", confirm, &[], &cluster, 1)?;
+    cluster.create_connected_network("green", &[], &["a", "b"])?;
+    check_promotion(&cluster, 1, 2)
 }
 
 #[test]

@@ -25,6 +25,8 @@ use overlay_tests::{
 };
 use serde_json::Value;
 
+use crate::plain_manual::run_inline;
+
 /// Returns the names of the networks that `node` lists.
 pub fn network_names(cluster: &Cluster, node: u32) -> Result<BTreeSet<String>> {
     let all = cluster.json(node, &["network", "ls"])?;
@@ -641,8 +643,10 @@ fn manager_with_missing_or_stale_log_does_not_vote_until_promoted_again() -> Res
         } else {
             // The remedy also works if the node never sees itself as a worker.
             cluster.agent_mut(3)?.stop()?;
-            cluster.overlay(1, &["node", "demote", "node-3"])?;
-            cluster.overlay(1, &["node", "promote", "node-3"])?;
+            for line in ["overlay node demote node-3", "overlay node promote node-3"] {
+                let page = "reference/operation.md";
+                run_inline(page, line, &[("NODE", "node-3")], &cluster, 1)?;
+            }
             cluster.agent_mut(3)?.start()?;
         }
         cluster.wait_for_voters(1, 3)?;

@@ -10,7 +10,13 @@ use overlay_tests::{
 };
 
 /// The pages whose commands the tests must run.
-const PAGES: [&str; 4] = ["etcd.md", "install.md", "operation.md", "upgrade.md"];
+const PAGES: [&str; 5] = [
+    "../CHANGELOG.md",
+    "etcd.md",
+    "install.md",
+    "operation.md",
+    "upgrade.md",
+];
 
 /// The sections that need no test, because they recover, upgrade and remove nothing.
 const EXCEPTIONS: [&str; 4] = [
@@ -40,6 +46,18 @@ pub fn perform(
     cluster: &mut Cluster,
 ) -> Result<()> {
     read(page, replacements)?.perform(heading, cluster)
+}
+
+/// Runs a command that a page prints inside a sentence or a table, on `node`.
+pub fn run_inline(
+    page: &str,
+    line: &str,
+    replacements: &[(&str, &str)],
+    cluster: &Cluster,
+    node: u32,
+) -> Result<String> {
+    let step = read(page, replacements)?.inline(node, line)?;
+    step.execute(cluster, None)
 }
 
 fn read(page: &str, replacements: &[(&str, &str)]) -> Result<Page> {

@@ -236,6 +236,7 @@ fn check_upgrade(hosts: &mut Hosts) -> Result<()> {
     hosts.wait_for_release(2, false)?;
     let backup: [_; 1] = procedure("operation.md", "Backup and restore", &[BACKUP_FILES])?;
     hosts.perform(&backup)?;
+    check_saved_firewall(hosts.host(1))?;
 
     let streams = [("a", "b"), ("b", "a")]
         .map(|(from, to)| hosts.cluster.start_stream(from, to, "green"))
@@ -259,6 +260,22 @@ fn check_upgrade(hosts: &mut Hosts) -> Result<()> {
             .with_context(|| hosts.cluster.diagnostics())?;
     }
     Ok(())
+}
+
+/// Saves the ruleset of the previous release beside an administrator's table, and removes the
+/// overlay's tables from that file as the changelog describes.
+fn check_saved_firewall(host: &DebianHost) -> Result<()> {
+    host.shell(
+        "mv /etc/nftables.conf . && nft add table inet site &&
+         nft list ruleset > /etc/nftables.conf && nft delete table inet site",
+    )?;
+    for step in procedure::<3>("../CHANGELOG.md", "Saved firewall", &[])? {
+        step.check(&host.shell(&step.line)?)?;
+    }
+    let loaded = host.shell("unshare --net sh -ec 'nft -f /etc/nftables.conf; nft list tables'")?;
+    ensure!(loaded.trim() == "table inet site", "{loaded}");
+    host.shell("mv nftables.conf /etc && rm /etc/nftables.conf.bak")
+        .map(drop)
 }
 
 /// Removes the package from node 2 without a purge, and checks that the node returns with it.
@@ -345,7 +362,8 @@ fn check_archive(hosts: &mut Hosts) -> Result<()> {
         .shell(&format!("grep '# edited' {configuration}"))?;
     hosts.cluster.wait_for_ping("a", "b", "green")?;
     hosts.reboot(2)?;
-    check_uninstall_without_package(hosts)
+    let [uninstall @ .., _purge] = procedure::<4>("operation.md", "Uninstall", &[])?;
+    check_uninstall_without_package(hosts, &uninstall)
 }
 
 /// Installs and uninstalls node 2 as after `cargo install`. A build would take too long, so the
@@ -378,13 +396,21 @@ fn check_cargo(hosts: &mut Hosts) -> Result<()> {
     hosts.cluster.join(2, 1, "worker")?;
     eventually(SETTLE_TIMEOUT, || hosts.cluster.attach("b", "green", &[]))?;
     hosts.cluster.wait_for_ping("a", "b", "green")?;
-    check_uninstall_without_package(hosts)
+
+    // The manual replaces `overlay leave` with an eviction if the agent cannot start.
+    hosts.cluster.agent_mut(2)?.kill()?;
+    let [_leave, uninstall @ .., _purge] = procedure::<4>("operation.md", "Uninstall", &[])?;
+    check_uninstall_without_package(hosts, &uninstall)?;
+    let evict: [_; 1] = procedure("operation.md", "Evicting a node", &[("node-3", "node-2")])?;
+    hosts.perform(&evict)?;
+    hosts.cluster.create_network_with_retry(1, "later", &[])?;
+    Ok(())
 }
 
-fn check_uninstall_without_package(hosts: &mut Hosts) -> Result<()> {
-    let [uninstall @ .., _purge] = procedure::<4>("operation.md", "Uninstall", &[])?;
+/// `uninstall` holds the commands that precede the removal of the files.
+fn check_uninstall_without_package(hosts: &mut Hosts, uninstall: &[Step]) -> Result<()> {
     let remove: [_; 4] = procedure("operation.md", "Uninstall without the package", &[])?;
-    hosts.perform(&uninstall)?;
+    hosts.perform(uninstall)?;
     hosts.perform(&remove)?;
     // The installation has created directories that other software shares, such as `/etc/cni`.
     let mut left = hosts.changed_files(2)?;

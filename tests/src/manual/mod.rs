@@ -66,6 +66,13 @@ impl Page {
         found.with_context(|| format!("the page lacks `{start}`"))
     }
 
+    /// Returns `line` as a command for `node`. Fails unless the page's prose prints it in backticks.
+    pub fn inline(&self, node: u32, line: &str) -> Result<Step> {
+        let quoted = format!("`{line}`");
+        ensure!(self.text.contains(&quoted), "the page lacks {quoted}");
+        Ok(Step::new(Some(node), line, iter::empty(), false))
+    }
+
     /// Returns the page's first YAML file.
     pub fn yaml(&self) -> Result<&str> {
         let (_, rest) = self.text.split_once("```yaml\n").context("no YAML block")?;

@@ -14,7 +14,7 @@ use super::{
     one_cluster_swarm::{SERVER, docker, wait_for_problem},
     run_container, two_hosts, wait_for_ping, wait_for_published_port,
 };
-use crate::plain_managers::network_names;
+use crate::{plain_managers::network_names, plain_manual::procedure};
 
 const CREATE: &str = "service create -d --no-resolve-image --stop-signal=KILL --mode=global";
 
@@ -119,6 +119,8 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
     ];
     let load = Load::start(&hosts, ("blue", "blue"), 1, 2)?;
     upgrade(&mut cluster, &hosts, 1)?;
+    let [inspect] = procedure("../CHANGELOG.md", "Docker plugin after an upgrade", &[])?;
+    inspect.check(&inspect.execute(&cluster, Some(&hosts))?)?;
     deploy("green", &[])?;
     ["blue", "green"].into_iter().try_for_each(check_names)?;
     upgrade(&mut cluster, &hosts, 2)?;
@@ -151,6 +153,35 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
     let plugins = docker(&hosts, 1, "plugin ls --format={{.Name}}={{.Enabled}}", &[])?;
     ensure!(plugins == "ovl:latest=true", "{plugins}");
     Ok(())
+}
+
+#[test]
+fn docker_is_repaired_after_the_previous_release_was_uninstalled() -> Result<()> {
+    let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
+    let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
+    let mut hosts = DockerHosts::new(&mut cluster, &[DockerRelease::Newest])?;
+    cluster.agent_mut(1)?.set_release(old);
+    hosts.start(1, &[])?;
+    hosts.form_swarm(&cluster, &[1])?;
+    cluster.form(1, &["--vxlan-port=4790"])?;
+    hosts.enable_swarm(&cluster, 1)?;
+
+    // The host reboots without an agent, so the directory that the plugin mounts is missing.
+    hosts.power_cycle(&mut cluster, 1)?;
+    ensure!(hosts.start(1, &[]).is_err(), "Docker needs no repair");
+    let [create, start, remove] = procedure(
+        "../CHANGELOG.md",
+        "Docker plugin after an uninstallation",
+        &[],
+    )?;
+    hosts.shell(1, &create.line)?;
+    ensure!(start.line == "systemctl start docker");
+    hosts.start(1, &[])?;
+    remove.check(&remove.execute(&cluster, Some(&hosts))?)?;
+
+    hosts.power_cycle(&mut cluster, 1)?;
+    hosts.start(1, &[])?;
+    run_container(&hosts, 1, "plain", &[])
 }
 
 /// Starts node 3's release on a node, and waits until its agent has replaced the plugin.

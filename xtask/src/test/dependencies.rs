@@ -78,6 +78,7 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         tests: &[
+            "docker_driver::swarm_setup::docker_is_repaired_after_the_previous_release_was_uninstalled",
             "docker_driver::swarm_setup::swarm_of_the_previous_release_is_upgraded_host_by_host",
             "encrypted_fallback::peer_of_the_previous_release_follows_when_udp_is_forced",
             "encrypted_releases",
