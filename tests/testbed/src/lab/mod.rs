@@ -30,6 +30,7 @@
 //! during a panic. The next lab removes the leftovers of a killed process.
 
 mod addressing;
+mod bpffs;
 mod bystander;
 pub mod checks;
 mod checksum;
@@ -132,6 +133,7 @@ impl Lab {
     /// Builds the lab without applying the overlay nodes' data planes. Call [`Lab::apply`]
     /// afterwards, or use [`Lab::up`].
     pub fn new(spec: Spec) -> Result<Self> {
+        bpffs::ensure_mounted()?;
         cleanup::remove_leftovers();
         let prefix = unique_prefix();
         let directory = LabDirectory(std::env::temp_dir().join(&prefix));
