@@ -169,6 +169,11 @@ fn docker_is_repaired_after_the_previous_release_was_uninstalled() -> Result<()>
     // The host reboots without an agent, so the directory that the plugin mounts is missing.
     hosts.power_cycle(&mut cluster, 1)?;
     ensure!(hosts.start(1, &[]).is_err(), "Docker needs no repair");
+    ensure!(
+        hosts.log_text(1)?.contains("panic: "),
+        "{}",
+        hosts.log_tail(1)?
+    );
     let [create, start, remove] = procedure(
         "../CHANGELOG.md",
         "Docker plugin after an uninstallation",
