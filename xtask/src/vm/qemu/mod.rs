@@ -27,9 +27,9 @@ use crate::workspace::Workspace;
 /// busy machine.
 const FAST_BOOT: &str = "mitigations=off norandmaps cryptomgr.notests no_timer_check";
 
-/// Kernel arguments that avoid the calibration of timers. With one instruction per nanosecond, each
-/// calibration loop emulates up to 200 million instructions.
-const ICOUNT_TIMERS: &str = "nolapic_timer tsc_early_khz=1000000";
+/// Kernel arguments for a guest that counts instructions. They avoid the calibration of timers, in
+/// which each loop emulates up to 200 million instructions. `guest.sh` reads `xtask.icount`.
+const ICOUNT_BOOT: &str = "nolapic_timer tsc_early_khz=1000000 xtask.icount";
 
 /// The inputs for QEMU's command line, in addition to the guest's [`Options`].
 struct BootConfig<'a> {
@@ -137,7 +137,7 @@ fn add_arguments(
         ))
         .args(["-m", &format!("{memory}M")])
         .args(config.accel.arguments(options));
-    let timers = if options.icount { ICOUNT_TIMERS } else { "" };
+    let icount = if options.icount { ICOUNT_BOOT } else { "" };
     qemu.arg("-kernel")
         .arg(&config.image.vmlinuz)
         .arg("-initrd")
@@ -145,7 +145,7 @@ fn add_arguments(
         .arg("-append")
         .arg(format!(
             // Panic on an oops, so that tests do not continue on a corrupted kernel.
-            "console=ttyS0 quiet panic=-1 oops=panic {FAST_BOOT} {timers} {}",
+            "console=ttyS0 quiet panic=-1 oops=panic {FAST_BOOT} {icount} {}",
             config.kernel_arguments
         ));
     qemu.arg("-chardev")
