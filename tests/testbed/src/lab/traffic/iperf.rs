@@ -67,27 +67,24 @@ impl<'a> Iperf<'a> {
 
     /// Starts the server, runs the client, and returns the client's results.
     pub fn run(&self) -> Result<IperfResult> {
-        let timeout = Duration::from_secs(self.seconds + 30);
-        let mut server = self.to.command("timeout");
+        let mut server = self.to.command("iperf3");
         // Bind to one address, so that the server is not reachable from the container's other
         // networks.
         server
-            .arg(timeout.as_secs().to_string())
-            .args(["iperf3", "--server", "--one-off", "--bind"])
+            .args(["--server", "--one-off", "--bind"])
             .arg(self.address.to_string());
         let _server = BackgroundProcess::spawn(&mut server)?;
         self.wait_for_server()?;
-        let mut client = self.from.command("timeout");
+        let mut client = self.from.command("iperf3");
         client
-            .arg(timeout.as_secs().to_string())
-            .args(["iperf3", "--json", "--client"])
+            .args(["--json", "--client"])
             .arg(self.address.to_string())
             .args(&self.options);
         match self.bytes {
             Some(bytes) => client.args(["--bytes", &bytes.to_string()]),
             None => client.args(["--time", &self.seconds.to_string()]),
         };
-        let output = command::run(&mut client, timeout)?;
+        let output = command::run(&mut client, Duration::from_secs(self.seconds + 30))?;
         let json: Value = serde_json::from_str(&output.stdout)
             .with_context(|| format!("iperf3 printed: {}{}", output.stdout, output.stderr))?;
         if let Some(error) = json["error"].as_str() {
