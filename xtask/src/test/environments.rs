@@ -144,11 +144,12 @@ const HOST_ONLY: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// The modules that need the newest kernel. Only that kernel has netkit, and system calls that are
-/// fast enough for Kubernetes, Ansible and Docker Swarm.
-pub const MODULES_FOR_NEWEST: [&str; 6] = [
+/// The modules that need the newest kernel. Only on that kernel does the agent use netkit and a
+/// flowtable, and only its system calls are fast enough for Kubernetes, Ansible and Docker Swarm.
+pub const MODULES_FOR_NEWEST: [&str; 7] = [
     "vm_netkit",
     "counted_bridge",
+    "counted_mesh",
     "encrypted_kubernetes",
     "encrypted_kubernetes_suite",
     "encrypted_ansible",
