@@ -25,6 +25,8 @@ use overlay_tests::{
 const CPUS: f64 = 8.0;
 const STREAMS: usize = 64;
 const STREAM_LEN: usize = 512 << 10;
+/// The number of transfers for each setup. Their streams fall into random lanes.
+const ROUNDS: usize = 5;
 const PATTERN: &[u8] = b"bulk";
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -91,6 +93,16 @@ impl Costs {
     }
 }
 
+/// Runs `measure`, which returns a cost and its details, [`ROUNDS`] times. Prints all costs, and
+/// returns the round with the median cost.
+fn median_round<T>(measure: impl Fn() -> Result<(f64, T)>) -> Result<(f64, T)> {
+    let mut rounds = (0..ROUNDS).map(|_| measure()).collect::<Result<Vec<_>>>()?;
+    let costs = Vec::from_iter(rounds.iter().map(|it| it.0));
+    writeln!(stdout(), "rounds: {costs:.2?}")?;
+    rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
+    Ok(rounds.swap_remove(ROUNDS / 2))
+}
+
 /// Returns the median and the p99 round trip of a small request beside eight bulk streams, on a link
 /// of 20 Mbit/s with `fq_codel`.
 fn round_trips(sender: &Netns, path: &LoadPath<'_>) -> Result<[Duration; 2]> {
@@ -144,7 +156,7 @@ fn measure_docker() -> Result<f64> {
     rig.wait_for_connectivity()?;
     let (hosts, path) = (rig.hosts()?, rig.load_path()?);
     let queues = thread_queues(hosts, WIRE)?;
-    let cost = Costs::measure(&path)?.busiest(&queues);
+    let (cost, ()) = median_round(|| Ok((Costs::measure(&path)?.busiest(&queues), ())))?;
     let details = format!("round trips {:?}", round_trips(hosts[0], &path)?);
     report("Docker", cost, cost, &details).map(|_| cost)
 }
@@ -156,8 +168,11 @@ fn measure_wireguard(docker: f64) -> Result<f64> {
     rig.wait_for_connectivity()?;
     let (hosts, path) = (rig.hosts()?, rig.load_path()?);
     let stages = [thread_queues(hosts, WIRE)?, thread_queues(hosts, "wg0")?].concat();
-    let costs = Costs::measure(&path)?;
-    let cost = costs.busiest(&stages) + costs.total("kworker/")? / 2.0 / CPUS;
+    let (cost, ()) = median_round(|| {
+        let costs = Costs::measure(&path)?;
+        let decryption = costs.total("kworker/")? / 2.0;
+        Ok((costs.busiest(&stages) + decryption / CPUS, ()))
+    })?;
     let details = format!("round trips {:?}", round_trips(hosts[0], &path)?);
     report("WireGuard", cost, docker, &details)
 }
@@ -176,10 +191,14 @@ fn measure_agents(docker: f64) -> Result<(f64, f64)> {
     streams.stop()?;
     model.lift_queue_limits()?;
     hosts[0].run("tc", &format!("qdisc del dev {WIRE} root"))?;
-    let (queues, mut cost) = (thread_queues(hosts, WIRE)?, 0.0);
-    let shares = shares_during(lab.node(2)?, || {
-        cost = Costs::measure(&path)?.busiest(&queues);
-        Ok(())
+    let queues = thread_queues(hosts, WIRE)?;
+    let (cost, shares) = median_round(|| {
+        let mut cost = 0.0;
+        let shares = shares_during(lab.node(2)?, || {
+            cost = Costs::measure(&path)?.busiest(&queues);
+            Ok(())
+        })?;
+        Ok((cost, shares))
     })?;
     let details = format!(
         "settled after {elapsed:.1?}, {shares:.2?}, round trips {:?}",
@@ -213,14 +232,16 @@ fn measure_steering(docker: f64) -> Result<f64> {
         address: lab.ip("b", NETWORK)?,
         service: None,
     };
-    let (mut xdp, mut decryption) = (0.0, 0.0);
-    let shares = shares_during(receiver, || {
-        let costs = Costs::measure(&path)?;
-        (xdp, decryption) = (costs.busiest(&queues), costs.total("cpumap/")?);
-        Ok(())
+    let (cost, details) = median_round(|| {
+        let (mut xdp, mut decryption) = (0.0, 0.0);
+        let shares = shares_during(receiver, || {
+            let costs = Costs::measure(&path)?;
+            (xdp, decryption) = (costs.busiest(&queues), costs.total("cpumap/")?);
+            Ok(())
+        })?;
+        let details = format!("XDP {xdp:.2}, decryption {decryption:.2}, {shares:.2?}");
+        Ok((xdp + decryption * shares.lane, details))
     })?;
-    let details = format!("XDP {xdp:.2}, decryption {decryption:.2}, {shares:.2?}");
-    let cost = xdp + decryption * shares.lane;
     report("ours, native XDP", cost, docker, &details)
 }
 
