@@ -27,6 +27,8 @@ pub(super) struct PortChoice {
 pub(super) struct PortSearch {
     rounds: u32,
     rounds_without_effect: u32,
+    /// Whether the previous sample had no surplus lane.
+    was_balanced: bool,
     receivers: BTreeMap<usize, Receiver>,
     /// The ports with which the busiest receiver had the smallest share, and that share.
     best: Option<(LanePorts, f64)>,
@@ -44,8 +46,10 @@ impl PortSearch {
         let groups = load.groups();
         let share = groups.first().map_or(0.0, |lanes| load.share_of(lanes));
         let surplus = surplus_lanes(&groups, queues);
+        // A sample omits a lane that waits for a retransmission, so a second sample must agree.
+        let was_balanced = std::mem::replace(&mut self.was_balanced, surplus.is_empty());
         if surplus.is_empty() {
-            return Some(share);
+            return was_balanced.then_some(share);
         }
         let best = self.best.filter(|(_, best)| *best <= share);
         let best = *self.best.insert(best.unwrap_or((ports.current, share)));

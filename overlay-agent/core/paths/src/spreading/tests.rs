@@ -33,6 +33,8 @@ struct Model {
     forced: Option<Transport>,
     /// False for a sender that runs release 0.6.
     changes_ports: bool,
+    /// Whether one lane carries nothing in a fifth of the steps, as in a retransmission timeout.
+    has_stalls: bool,
     /// The rate of each CPU in the latest step.
     rates: [f64; CPUS],
 }
@@ -61,6 +63,7 @@ impl Model {
             passes_udp: true,
             forced: None,
             changes_ports: true,
+            has_stalls: false,
             rates: [0.0; CPUS],
         }
     }
@@ -98,7 +101,13 @@ impl Model {
         let elapsed = self.spreading.interval();
         let lanes = if self.is_busy { 16 } else { 8 };
         let lane_of = |stream| u32::from(flow::lane(flow::mix(1, stream) | 1, lanes));
-        let lanes = Vec::from_iter((0..self.streams).map(lane_of));
+        let mut lanes = Vec::from_iter((0..self.streams).map(lane_of));
+        let time = self.now.since(Instant::default()).as_millis() as u64;
+        let random = flow::mix(self.key, time);
+        if self.has_stalls && random.is_multiple_of(5) {
+            let stalled = lanes[random as usize / 5 % lanes.len()];
+            lanes.retain(|lane| *lane != stalled);
+        }
         let queues = Vec::from_iter(lanes.iter().map(|lane| self.queue_of(*lane)));
         let capacity = match self.route().transport {
             Transport::Udp => CPU_RATE * UDP_EFFICIENCY,
@@ -161,6 +170,20 @@ fn limited_pair_uses_almost_all_queues_within_30_seconds_and_then_stays() {
         assert_eq!((model.used_cpus(), model.run(600)), (CPUS, vec![]), "{key}");
     }
     assert!(perfect >= 90, "{perfect}");
+}
+
+#[test]
+fn stalled_lane_rarely_ends_the_search_for_ports() {
+    let is_perfect = |key: &u64| {
+        let mut model = Model::new(*key);
+        model.has_stalls = true;
+        model.run(30);
+        model.has_stalls = false;
+        model.step();
+        model.used_cpus() == CPUS
+    };
+    let perfect = (0..200).filter(is_perfect).count();
+    assert!(perfect >= 180, "{perfect}");
 }
 
 #[test]
