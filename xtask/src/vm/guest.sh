@@ -51,10 +51,11 @@ else
 fi
 read -r cmdline < /proc/cmdline
 # A clock that counts instructions jumps ahead while the guest waits for the host's files. If the
-# kernel read these modules during an nftables request, the agent's timeout could expire.
+# kernel read these modules during a netlink request, the agent's timeout could expire.
 if [[ $cmdline == *xtask.icount* ]]; then
     modprobe -qa nf_tables nft_ct nft_fib_inet nft_nat nft_masq nft_chain_nat nft_objref \
-        nft_flow_offload nf_flow_table_inet
+        nft_flow_offload nf_flow_table_inet veth sch_ingress cls_bpf \
+        xfrm_user xfrm_interface esp4 esp6 gcm ctr ghash_generic seqiv authenc echainiv
 fi
 marker=${cmdline##*xtask.marker=}
 marker=${marker%% *}
