@@ -1,6 +1,7 @@
 //! Tests drift detection in a cluster that is so large that background audits read its tables.
 
 use std::{
+    iter,
     net::IpAddr,
     sync::mpsc::{self, Receiver},
     thread::sleep,
@@ -151,6 +152,37 @@ fn large_cluster_repairs_drift_under_constant_changes_and_runs_no_check_for_them
         let result = damage_and_wait(&mut fixture, node, router);
         fixture.thread.stop().await;
         result
+    })
+}
+
+/// The kernel destroys the previous agent's probe endpoints asynchronously, so they can disappear
+/// while the next agent starts.
+#[test]
+fn change_before_the_first_check_causes_no_alarm() -> Result<()> {
+    let spec = Spec::new()
+        .default_map_sizes()
+        .network(NetworkSpec::plain("net", VNI));
+    let spec = spec.node(NodeSpec::new().container("a", &["net"]));
+    let lab = Lab::up(spec.node(NodeSpec::new()))?;
+    let (node, desired) = (lab.node(1)?, initial_state::data_plane(&lab, 0, false)?);
+    node.netns.block_on(async || {
+        let fixture = Fixture::start(node, desired.clone()).await?;
+        lab.netns("a")?.ip("link del eth0")?;
+        fixture.thread.changes.apply(1, Box::new(desired));
+        let events = iter::from_fn(|| fixture.events.recv_timeout(TIMEOUT).ok());
+        let mut alarms = Vec::new();
+        for event in events {
+            match event {
+                ReconcilerEvent::Drift(DriftEvent::Alarm(alarm)) => alarms.push(alarm),
+                ReconcilerEvent::Outcome(outcome) if outcome.times.check.count() > 0 => {
+                    fixture.thread.stop().await;
+                    ensure!(alarms.is_empty(), "{alarms:#?}");
+                    return Ok(());
+                }
+                _ => {}
+            }
+        }
+        bail!("the first check did not complete")
     })
 }
 

@@ -665,13 +665,10 @@ impl Reconciler {
         let mut endpoints_before = SharedMap::new();
         let on_observed = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
             endpoints_before.clone_from(&found.objects.endpoints);
-            if let Some(known) = known {
-                emit_drift(
-                    known,
-                    cached_scope.is_some().then_some(&*desired),
-                    found,
-                    emit,
-                );
+            // The initial observation has no scope. It is not a state in which this agent has left
+            // the kernel, and can include the previous agent's probe endpoints, which disappear.
+            if let Some(known) = known.filter(|_| cached_scope.is_some()) {
+                emit_drift(known, &desired, found, emit);
             }
             *cached_scope = Some(UnderlayScope::from_desired(&desired));
             self.unrouted.clear();
@@ -843,28 +840,25 @@ impl Reconciler {
 }
 
 /// Emits an event for each change that other software made between `known` and `found`. `desired`
-/// is the data plane for which `found` was observed, or `None` if `known` has no underlay state to
-/// compare with.
+/// is the data plane for which `found` was observed.
 fn emit_drift(
     known: &KernelSnapshot,
-    desired: Option<&DataPlane>,
+    desired: &DataPlane,
     found: &KernelSnapshot,
     emit: &mut dyn FnMut(DriftEvent),
 ) {
-    if let Some(desired) = desired {
-        let mut vteps = BTreeSet::new();
-        if known.underlay.routes != found.underlay.routes {
-            vteps = desired.peers.values().map(|peer| peer.vtep).collect();
-        }
-        for change in drift::device_changes(&known.underlay, &found.underlay) {
-            emit(DriftEvent::Routine(format!("underlay: {change}")));
-        }
-        for change in drift::underlay_changes(&known.underlay, &found.underlay, &vteps) {
-            emit(DriftEvent::Underlay(change));
-        }
-        for conflict in drift::new_conflicts(&known.underlay, &found.underlay) {
-            emit(DriftEvent::Alarm(conflict));
-        }
+    let mut vteps = BTreeSet::new();
+    if known.underlay.routes != found.underlay.routes {
+        vteps = desired.peers.values().map(|peer| peer.vtep).collect();
+    }
+    for change in drift::device_changes(&known.underlay, &found.underlay) {
+        emit(DriftEvent::Routine(format!("underlay: {change}")));
+    }
+    for change in drift::underlay_changes(&known.underlay, &found.underlay, &vteps) {
+        emit(DriftEvent::Underlay(change));
+    }
+    for conflict in drift::new_conflicts(&known.underlay, &found.underlay) {
+        emit(DriftEvent::Alarm(conflict));
     }
     for alarm in drift::alarms(&known.objects, &found.objects, &found.underlay) {
         emit(DriftEvent::Alarm(alarm));
