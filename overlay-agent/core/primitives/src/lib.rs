@@ -4,6 +4,7 @@
 pub mod address;
 pub mod counts;
 pub mod diagnostic;
+pub mod ownership;
 pub mod secret;
 pub mod shared_map;
 pub mod text;
