@@ -19,7 +19,10 @@ use overlay_tests::{
     },
 };
 
-use crate::plain_gateways::{attach_both, cluster, datagram_arrives};
+use crate::{
+    plain_gateways::{attach_both, cluster, datagram_arrives},
+    plain_unreachable_routes::{RoutesUnit, wait_for_unreachable_routes},
+};
 
 const DB: &str = "10.0.9.202";
 
@@ -311,6 +314,66 @@ fn add_lan(cluster: &Cluster) -> Result<&Netns> {
         netns.ip("link set lan up")?;
     }
     Ok(machine)
+}
+
+#[test]
+fn learned_routes_are_not_stored_and_those_that_release_0_7_stored_are_removed() -> Result<()> {
+    const MACHINE: [&str; 2] = ["192.168.7.5", "fd00:7::5"];
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    add_lan(&cluster)?;
+    host(&cluster, 2)?.ip("link set lan mtu 1280")?;
+    attach_host(&cluster, 1, "")?;
+    let lans = "--owns=192.168.7.0/24 --owns=fd00:7::/64";
+    attach_host(&cluster, 2, &format!("--ip={DB} --ip=fd00:9::202 {lans}"))?;
+    let mut expected = vec![
+        "10.0.9.0/24",
+        "192.168.7.0/24",
+        "fd00:7::/64",
+        "fd00:9::/64",
+    ];
+    wait_for_unreachable_routes(&cluster, 1, &expected)?;
+    let reaches_machine = |cluster: &Cluster| {
+        let (one, machine) = (host(cluster, 1)?, cluster.lab.netns("d")?);
+        wait_for_source(one, "192.168.7.5:80", machine, "192.168.7.1")?;
+        wait_for_source(one, "[fd00:7::5]:80", machine, "fd00:7::1")
+    };
+    reaches_machine(&cluster)?;
+
+    // An IPv6 cache entry has the protocol of its route, so only that of an administrator's route
+    // looks foreign.
+    let one = host(&cluster, 1)?;
+    one.ip("route add fd00:7::/64 via fd00:9::202 metric 100")?;
+    for (family, address) in ["-4", "-6"].into_iter().zip(MACHINE) {
+        eventually(SETTLE_TIMEOUT, || {
+            one.enter(|| UdpSocket::bind("[::]:0")?.send_to(&[0; 1300], (address, 9)))??;
+            let cache = one.ip(&format!("{family} route show cache"))?;
+            ensure!(cache.contains(address), "no path MTU for {address}");
+            Ok(())
+        })?;
+    }
+    one.ip("route add fd00:7::6 via fd00:9::202 proto ra")?;
+    // The fallback for this route shows that the agent has read the routing table again.
+    one.ip(&format!("route add 192.168.7.77 via {DB}"))?;
+    expected.insert(2, "192.168.7.77/32");
+    wait_for_unreachable_routes(&cluster, 1, &expected)?;
+    reaches_machine(&cluster)?;
+
+    // Release 0.7 stored the first two lines for cache entries. The third guards a route of the
+    // administrator that has disappeared.
+    cluster.agent_mut(1)?.stop()?;
+    let one = host(&cluster, 1)?;
+    one.ip("route del fd00:7::/64 metric 100")?;
+    let file = cluster.agent(1)?.state_dir().join("unreachable-routes");
+    let lines = "192.168.7.5/32 10.0.9.0/24\nfd00:7::5/128 10.0.9.0/24\n10.20.0.7/32 10.0.9.0/24\n";
+    fs::write(&file, fs::read_to_string(&file)? + lines)?;
+    RoutesUnit::Packaged.run(&cluster, 1)?;
+    for address in MACHINE {
+        ensure!(one.ip(&format!("route get {address}")).is_err());
+    }
+    cluster.agent_mut(1)?.start()?;
+    expected.insert(1, "10.20.0.7/32");
+    wait_for_unreachable_routes(&cluster, 1, &expected)?;
+    reaches_machine(&cluster)
 }
 
 #[test]

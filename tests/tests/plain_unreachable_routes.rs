@@ -81,7 +81,12 @@ pub fn wait_for_unreachable_routes(cluster: &Cluster, node: u32, subnets: &[&str
     let file = cluster.agent(node)?.state_dir().join("unreachable-routes");
     eventually(SETTLE_TIMEOUT, || {
         let installed = unreachable_routes(&cluster.lab.node(node)?.netns)?;
-        ensure!(installed == subnets, "node {node} has {installed:?}");
+        // `ip` prints a host route without its prefix length.
+        let printed = subnets.iter().map(|it| it.trim_end_matches("/32"));
+        ensure!(
+            installed.iter().eq(printed),
+            "node {node} has {installed:?}"
+        );
         let text = fs::read_to_string(&file).unwrap_or_default();
         let stored = text.lines().filter_map(|line| line.split(' ').next());
         ensure!(

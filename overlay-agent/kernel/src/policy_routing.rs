@@ -10,7 +10,7 @@ use overlay_dataplane::objects::{
 };
 use overlay_primitives::address::family::address_from_u128;
 use rtnetlink::packet_route::{
-    route::{RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType},
+    route::{RouteAttribute, RouteMessage, RouteScope, RouteType},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 
@@ -173,10 +173,8 @@ fn parse_route(
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Option<(TableRoute, TableNextHop)> {
     let header = &message.header;
-    // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
     if !has_own_protocol(message)
         || header.kind != RouteType::Unicast
-        || header.flags.contains(RouteFlags::Cloned)
         || device_routes::parse(message).is_some()
     {
         return None;

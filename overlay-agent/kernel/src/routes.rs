@@ -13,7 +13,7 @@ use rtnetlink::packet_route::{
     AddressFamily,
     route::{
         RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
-        RouteNextHop, RouteNextHopFlags, RouteType, RouteVia,
+        RouteNextHop, RouteNextHopFlags, RouteProtocol, RouteType, RouteVia,
     },
     rule::{RuleAttribute, RuleMessage},
 };
@@ -268,8 +268,8 @@ pub async fn list_main_table(
 }
 
 /// Lists the routes of the main table that have a next hop on an overlay gateway, each with the
-/// gateway's interface. Default routes are omitted, as are the agent's routes, and routes that the
-/// overlay's `unreachable` routes would override.
+/// gateway's interface. Default routes are omitted, as are the agent's routes, the routes that the
+/// kernel has learned, and routes that the overlay's `unreachable` routes would override.
 pub(super) async fn list_via_gateways(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
@@ -284,6 +284,7 @@ pub(super) async fn list_via_gateways(
         let through_gateway = |route: RouteMessage| {
             if route.attributes.iter().any(is_overridden)
                 || route.header.protocol == route_ownership::PROTOCOL
+                || is_learned(&route)
             {
                 return None;
             }
@@ -295,6 +296,11 @@ pub(super) async fn list_via_gateways(
         found.extend(handle.dump_routes(family, through_gateway).await?);
     }
     Ok(found)
+}
+
+/// Whether the route comes from a router advertisement or a redirect, and thus from another machine.
+fn is_learned(route: &RouteMessage) -> bool {
+    [RouteProtocol::Ra, RouteProtocol::IcmpRedirect].contains(&route.header.protocol)
 }
 
 pub(super) const fn family(address: IpAddr) -> AddressFamily {

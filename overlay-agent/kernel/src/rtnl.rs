@@ -13,7 +13,7 @@ use rtnetlink::{
     packet_route::{
         AddressFamily, RouteNetlinkMessage,
         nsid::{NsidAttribute, NsidMessage},
-        route::RouteMessage,
+        route::{RouteFlags, RouteMessage},
     },
 };
 
@@ -80,6 +80,9 @@ impl Handle {
     }
 
     /// Dumps the routes of all tables. A kernel without `family` returns those of all families.
+    ///
+    /// The result omits the kernel's per-destination cache entries (`RTM_F_CLONED`). Any ICMP error
+    /// or redirect can create one, and it looks like a host route that an administrator has added.
     pub(super) async fn dump_routes<T>(
         &self,
         family: AddressFamily,
@@ -88,7 +91,11 @@ impl Handle {
         let mut request = RouteMessage::default();
         request.header.address_family = family;
         let route = |object| match object {
-            RouteNetlinkMessage::NewRoute(route) => filter_map(route),
+            RouteNetlinkMessage::NewRoute(route)
+                if !route.header.flags.contains(RouteFlags::Cloned) =>
+            {
+                filter_map(route)
+            }
             _ => None,
         };
         self.dump("routes", RouteNetlinkMessage::GetRoute(request), route)

@@ -46,10 +46,7 @@ pub(super) async fn run(handle: &Handle) -> Result<(), RtnlError> {
 
 fn convert(mut route: RouteMessage) -> Option<RouteMessage> {
     let header = &route.header;
-    if header.protocol != PROTOCOL
-        || header.flags.contains(RouteFlags::Cloned)
-        || routes::table(&route) == MAIN_TABLE
-    {
+    if header.protocol != PROTOCOL || routes::table(&route) == MAIN_TABLE {
         return None;
     }
     route.header.protocol = PERSISTENT_PROTOCOL;

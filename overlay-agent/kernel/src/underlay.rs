@@ -78,8 +78,8 @@ pub async fn gather_within(
     let devices = candidates.iter().map(|device| device.name.clone());
     let devices: BTreeSet<String> = devices.collect();
     let owned_subnet_conflicts = owned_subnets::find_conflicts(&host.rtnl, &all, desired).await?;
-    let mut fallbacks = unreachable::fallbacks(host, &all, desired).await?;
-    fallbacks.extend(lan_fallbacks(&desired.routing, &owned_subnet_conflicts));
+    let lans = lan_fallbacks(&desired.routing, &owned_subnet_conflicts);
+    let fallbacks = unreachable::fallbacks(host, &all, desired, lans).await?;
     let scan = &mut host.route_scan;
     let overlaps = route_conflicts::find(&host.rtnl, scan, &all, desired, &fallbacks).await;
     let mut underlay = UnderlayState {

@@ -65,11 +65,12 @@ pub(super) async fn observe(
 }
 
 /// Returns the subnets that need an `unreachable` fallback because the administrator routes, or
-/// previously routed, them through a gateway.
+/// previously routed, them through a gateway, and the fallbacks in `lans`.
 pub(super) async fn fallbacks(
     host: &Host,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
+    lans: Fallbacks,
 ) -> Result<Fallbacks, HostError> {
     let stored = host.route_file.read_for_plan(&host.directories.state).await;
     let stored: Fallbacks = stored
@@ -80,7 +81,9 @@ pub(super) async fn fallbacks(
         true => routes::list_via_gateways(&host.rtnl, devices).await?,
         false => Vec::new(),
     };
-    Ok(unreachable::update_fallbacks(desired, stored, &routes))
+    Ok(unreachable::update_fallbacks(
+        desired, stored, &routes, lans,
+    ))
 }
 
 fn route_message(subnet: IpNet, protocol: RouteProtocol) -> RouteMessage {

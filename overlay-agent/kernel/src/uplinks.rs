@@ -12,7 +12,7 @@ use overlay_dataplane::{
 };
 use overlay_primitives::address::family::{Family, address_from_u128, nets_overlap};
 use rtnetlink::packet_route::{
-    route::{RouteFlags, RouteMessage, RouteType},
+    route::{RouteMessage, RouteType},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 
@@ -84,10 +84,7 @@ pub(super) async fn gather(
             MAIN_TABLE => header.destination_prefix_length == 0,
             _ => tables.contains(&table),
         };
-        (is_relevant
-            && header.address_family == routing_rules::address_family(family)
-            && !header.flags.contains(RouteFlags::Cloned))
-        .then(|| {
+        (is_relevant && header.address_family == routing_rules::address_family(family)).then(|| {
             let subnet_route = subnet_route(&route, family, &subnets);
             let mut hops = routes::hops(&route);
             hops.retain(|_| header.kind == RouteType::Unicast);

@@ -32,8 +32,8 @@ pub fn fallbacks_depend_on_routes(desired: &DataPlane, stored: &Fallbacks) -> bo
     gateways.any(|gateway| !gateway.granted.is_empty() || !stored.is_empty())
 }
 
-/// Adds fallback routes for `routes` to the `stored` ones. `routes` holds the destination and the
-/// device of each host route through a gateway.
+/// Adds fallback routes for `routes`, and the [`lan_fallbacks`] in `lans`, to the `stored` ones.
+/// `routes` holds the destination and the device of each host route through a gateway.
 ///
 /// A fallback outlives the route, the gateway and the subnet's owner. All three disappear when a
 /// container stops, but processes on the host may keep sending.
@@ -41,6 +41,7 @@ pub fn update_fallbacks(
     desired: &DataPlane,
     mut stored: Fallbacks,
     routes: &[(IpNet, String)],
+    lans: Fallbacks,
 ) -> Fallbacks {
     let network_of = |(to, device): &(IpNet, String)| {
         let mut endpoints = desired.local_endpoints.iter();
@@ -53,9 +54,16 @@ pub fn update_fallbacks(
     let current: Fallbacks = routes.iter().filter_map(network_of).collect();
     stored.extend(&current);
     // A fallback with a longer prefix would take precedence over the administrator's current route.
+    let hides_route = |subnet: &IpNet| current.keys().any(|to| to.contains(subnet));
+    // Release 0.7 stored a fallback for each machine in a LAN whose path MTU the kernel had cached.
+    // The LAN's own fallback keeps such an address off the default route.
+    let hides_lan_machine = |subnet: &IpNet| {
+        subnet.prefix_len() == subnet.max_prefix_len() && lans.keys().any(|it| it.contains(subnet))
+    };
     stored.retain(|subnet, _| {
-        current.contains_key(subnet) || !current.keys().any(|to| to.contains(subnet))
+        current.contains_key(subnet) || !(hides_route(subnet) || hides_lan_machine(subnet))
     });
+    stored.extend(lans);
     stored
 }
 
@@ -202,7 +210,8 @@ mod tests {
         let stored = stored.iter().map(|it| (net(it), net(NETWORK))).collect();
         let routes = Vec::from_iter(routes.iter().map(|it| (net(it), "ovlg".to_owned())));
         let mut underlay = underlay_state(host);
-        underlay.fallbacks = update_fallbacks(host, stored, &routes);
+        underlay.fallbacks =
+            update_fallbacks(host, stored, &routes, host.routing.lan_subnets.clone());
         let all = desired_routes(host, &underlay).into_keys();
         Vec::from_iter(all.map(|it| it.0.to_string())).join(" ")
     }
@@ -259,6 +268,24 @@ mod tests {
         );
         host.routing.gateway_subnets.clear();
         assert_eq!(unreachable_destinations(&host, &stored, &[]), "");
+    }
+
+    #[test]
+    fn stored_fallback_for_a_machine_in_a_routed_lan_needs_a_route_of_the_administrator() {
+        let mut host = host(&["192.168.1.0/24", "10.20.0.0/24"]);
+        let stored = ["10.20.0.7/32", "192.168.1.9/32", "192.168.1.128/25"];
+        let all = format!("{NETWORK} {}", stored.join(" "));
+        assert_eq!(unreachable_destinations(&host, &stored, &[]), all);
+
+        host.routing.lan_subnets = [(net("192.168.1.0/24"), net(NETWORK))].into();
+        assert_eq!(
+            unreachable_destinations(&host, &stored, &[]),
+            "10.0.9.0/24 10.20.0.7/32 192.168.1.0/24 192.168.1.128/25"
+        );
+        assert_eq!(
+            unreachable_destinations(&host, &stored, &["192.168.1.9/32"]),
+            "10.0.9.0/24 10.20.0.7/32 192.168.1.0/24 192.168.1.9/32 192.168.1.128/25"
+        );
     }
 
     #[test]
