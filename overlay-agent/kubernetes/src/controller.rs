@@ -67,6 +67,7 @@ impl Controller {
                 context: context.clone(),
                 secret: secret(),
                 needs_encryption: OnceCell::new(),
+                network_creation: Default::default(),
                 recent_settings: Default::default(),
             },
             nodes: NodeController {

@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_api::status::{Problem, Severity};
+use overlay_api::{
+    network::NetworkCreate,
+    status::{Problem, Severity},
+};
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
 use overlay_config::Kubernetes;
@@ -39,8 +42,10 @@ type Published = Option<(JoinSecret, Instant)>;
 pub(super) struct LeaderTasks {
     pub(super) context: Arc<Context>,
     pub(super) secret: JoinSecretStore,
-    /// Set once this agent has seen an encrypted pod network, or has removed a network to get one.
+    /// Set once this agent has seen an encrypted pod network.
     pub(super) needs_encryption: OnceCell<()>,
+    /// Held while a task creates or replaces the pod network.
+    pub(super) network_creation: Mutex<()>,
     /// The settings in the ConfigMap, and when they were read.
     pub(super) recent_settings: Mutex<Option<(Instant, Option<Kubernetes>)>>,
 }
@@ -147,6 +152,10 @@ impl LeaderTasks {
     }
 
     async fn ensure_pod_network(&self) -> Result<()> {
+        // A replacement that waits for the API server must not delay the renewal of the Lease.
+        let Ok(_creation) = self.network_creation.try_lock() else {
+            return Ok(());
+        };
         let (None, Some(own)) = (self.context.pod_network(), self.context.local_node()) else {
             return Ok(());
         };
@@ -161,6 +170,10 @@ impl LeaderTasks {
         let proxy_subnets = self.context.read_proxy_subnets().await?;
         let families = self.pod_families(&own).await?;
         let request = pod_network::create_request(settings, &proxy_subnets, &families)?;
+        self.create_pod_network(request).await
+    }
+
+    pub(super) async fn create_pod_network(&self, request: NetworkCreate) -> Result<()> {
         // No selector matches the pods of the former network, so enforcement would cut them off.
         if !is_from_migration(&request.labels) {
             self.enforce_policies_by_default().await?;

@@ -23,7 +23,8 @@
 //! | [`manager_client`] | Writes with the managers' token, since the agents' token is read-only |
 //! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
 //! | [`leader_tasks`] | On the leader: publishes the join Secret, saves the cluster state and creates the pod network |
-//! | [`reconfigure`] | On the leader: removes an unused pod network whose settings have changed |
+//! | [`reconfigure`] | On the leader: applies changed settings to the pod network |
+//! | [`replace_network`] | On the leader: replaces an unused pod network once its new settings are validated |
 //! | [`node_sync`] | On the leader: keeps members, managers and labels consistent with the Nodes |
 //! | [`conditions`] | On the leader: writes each Node's `NetworkUnavailable` condition and Events |
 //! | [`events`] | Writes Events |
@@ -75,6 +76,7 @@ mod raw_object;
 pub mod readiness_probe;
 mod reconfigure;
 mod reflector;
+mod replace_network;
 mod services;
 mod settings;
 mod state_secrets;

@@ -41,7 +41,7 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
     if let Some((desired, actual)) = differing_subnets(&settings.subnets, network) {
         let cause = format!(
             "`subnets` is {desired}, but the pod network has {actual} and cannot be changed while \
-             pods use it"
+             pods use it, or if the leader refuses the new settings"
         );
         return Some(mismatch(cause, &format!("set `subnets` to {actual}")));
     }
@@ -54,11 +54,18 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
 
 /// Returns the change that gives a running pod network the encryption and the MTU of `settings`.
 pub fn change_request(settings: &Kubernetes, network: &Network) -> Option<NetworkChangeRequest> {
+    encryption_and_mtu(settings, network).filter(|_| of_network(settings, network).is_none())
+}
+
+/// Like [`change_request`], but also if other settings differ from the network's.
+pub fn encryption_and_mtu(
+    settings: &Kubernetes,
+    network: &Network,
+) -> Option<NetworkChangeRequest> {
     let mut request = NetworkChangeRequest::default();
     request.encrypted = (settings.encrypted && !network.encrypted).then_some(true);
     request.mtu = (settings.mtu != network.mtu).then(|| settings.mtu.unwrap_or(0));
-    let is_needed = request != NetworkChangeRequest::default();
-    (is_needed && of_network(settings, network).is_none()).then_some(request)
+    (request != NetworkChangeRequest::default()).then_some(request)
 }
 
 /// Whether `settings` can take effect only in a new pod network. Returns `false` for a network that
@@ -72,7 +79,12 @@ pub fn needs_new_network(settings: &Kubernetes, network: &Network) -> bool {
         && of_network(settings, network).is_some()
 }
 
-pub fn of_vxlan_port(settings: &Kubernetes, actual: u16) -> Option<Message> {
+/// `actual` holds the cluster's VXLAN port and this node's control port.
+pub fn of_ports(settings: &Kubernetes, control: Port, actual: (u16, u16)) -> Option<Message> {
+    of_vxlan_port(settings, actual.0).or_else(|| of_control_port(control, actual.1))
+}
+
+fn of_vxlan_port(settings: &Kubernetes, actual: u16) -> Option<Message> {
     let default = DataPlaneSettings::default().port;
     let desired = settings.vxlan_port.map_or(default, Port::get);
     (desired != actual).then(|| {
@@ -84,7 +96,7 @@ pub fn of_vxlan_port(settings: &Kubernetes, actual: u16) -> Option<Message> {
     })
 }
 
-pub fn of_control_port(desired: Port, actual: u16) -> Option<Message> {
+fn of_control_port(desired: Port, actual: u16) -> Option<Message> {
     let desired = desired.get();
     (desired != actual).then(|| {
         let cause = format!(

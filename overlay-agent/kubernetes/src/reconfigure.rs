@@ -1,6 +1,5 @@
-//! Applies changed settings to the pod network. While no pod uses the network, the leader removes it,
-//! and [its tasks](super::leader_tasks) create a new one. Otherwise only the encryption and the MTU
-//! can change, in place.
+//! Applies changed settings to the pod network. The encryption and the MTU change in place, after
+//! every Node has checked them. Other subnets need a [new network](super::replace_network).
 //!
 //! The leader reads the settings from the ConfigMap. Its own settings can be outdated, because a
 //! rollout stops at the first agent whose settings do not fit the network.
@@ -10,27 +9,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
-use kube::{Api, api::ListParams};
+use anyhow::Result;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
 use overlay_api::{
     Code,
     network::Network,
     network_change::{ChangePhase, NetworkChangeRequest},
     status::Severity,
 };
-use overlay_api_server::Backend as _;
 use overlay_config::{Config, Kubernetes};
 use overlay_daemon::agent::network_changes::NetworkChangeApi;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::sleep;
 
-use super::{
-    api_request,
-    leader_tasks::LeaderTasks,
-    problem_error,
-    raw_object::{RawObject, parse_pod},
-};
+use super::{api_request, leader_tasks::LeaderTasks, problem_error};
 use crate::mismatch;
 
 pub(super) const CONFIG_MAP: &str = "overlay";
@@ -39,7 +32,6 @@ const CONFIG_KEY: &str = "overlay-agent.toml";
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between two attempts at a change whose check has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
-const PODS_PER_PAGE: u32 = 500;
 
 /// This leader's last attempt to change the pod network.
 struct Attempt {
@@ -115,12 +107,12 @@ impl LeaderTasks {
             let api = NetworkChangeApi { runtime };
             api.cancel_encryption(&network.vni.to_string()).await?;
         }
-        let request = mismatch::change_request(&settings, &network);
-        let is_outdated = request.is_some() || mismatch::needs_new_network(&settings, &network);
-        if is_outdated && self.is_unused(&network).await? {
-            *last = None;
-            return self.remove_network(&settings, &network).await;
-        }
+        let is_replaceable = mismatch::needs_new_network(&settings, &network)
+            && self.context.agent.is_unused(network.vni);
+        let request = match is_replaceable {
+            true => self.replace_network(&network).await?,
+            false => mismatch::change_request(&settings, &network),
+        };
         match request {
             Some(request) => self.change_network(&network, request, last).await,
             None => {
@@ -177,26 +169,6 @@ impl LeaderTasks {
         }
     }
 
-    async fn is_unused(&self, network: &Network) -> Result<bool> {
-        Ok(self.context.agent.is_unused(network.vni) && !self.has_pod_in(network).await?)
-    }
-
-    async fn remove_network(&self, settings: &Kubernetes, network: &Network) -> Result<()> {
-        if settings.encrypted {
-            let _already_set = self.needs_encryption.set(());
-        }
-        // The removal fails if the network has gained an endpoint meanwhile.
-        let removed = self
-            .context
-            .agent
-            .api
-            .remove_network(network.vni.to_string())
-            .await;
-        removed.context("failed to remove the unused pod network, whose settings have changed")?;
-        tracing::info!("removed the unused pod network, because its settings have changed");
-        Ok(())
-    }
-
     /// Like [`Self::read_current_settings`], but shares one request between the periodic checks.
     pub(super) async fn read_recent_settings(&self) -> Result<Option<Kubernetes>> {
         let mut recent = self.recent_settings.lock().await;
@@ -208,9 +180,13 @@ impl LeaderTasks {
         Ok(settings.clone())
     }
 
-    /// Returns the settings that a new agent would get. Returns `None` if the ConfigMap is missing
-    /// or invalid, or if the agents have the permissions of release 0.5, which exclude it.
     pub(super) async fn read_current_settings(&self) -> Result<Option<Kubernetes>> {
+        Ok(self.read_current_config().await?.map(|it| it.kubernetes))
+    }
+
+    /// Returns the configuration that a new agent would get. Returns `None` if the ConfigMap is
+    /// missing or invalid, or if the agents have the permissions of release 0.5, which exclude it.
+    pub(super) async fn read_current_config(&self) -> Result<Option<Config>> {
         let maps = Api::<ConfigMap>::default_namespaced(self.context.client.clone());
         let read = async {
             match maps.get(CONFIG_MAP).await {
@@ -221,25 +197,6 @@ impl LeaderTasks {
         let map = api_request(read).await?.flatten();
         let text = map.and_then(|it| it.data?.remove(CONFIG_KEY));
         let config = text.and_then(|it| Config::parse(Path::new(CONFIG_KEY), &it).ok());
-        Ok(config.map(|it| it.kubernetes).filter(|it| it.enabled))
-    }
-
-    /// Returns whether a pod in etcd has an address in `network`. Gossip is insufficient, because
-    /// a leader that has just started does not know the endpoints of the other nodes yet.
-    async fn has_pod_in(&self, network: &Network) -> Result<bool> {
-        let pods = Api::<RawObject<Pod>>::all(self.context.client.clone());
-        let mut page = ListParams::default().limit(PODS_PER_PAGE);
-        loop {
-            let found = api_request(pods.list(&page)).await?;
-            let found = found.context("the Kubernetes API server did not list the pods")?;
-            let mut addresses = found.items.iter().flat_map(|it| parse_pod(it).addresses);
-            if addresses.any(|ip| network.subnets.iter().any(|it| it.subnet.contains(&ip))) {
-                return Ok(true);
-            }
-            match found.metadata.continue_.filter(|it| !it.is_empty()) {
-                Some(token) => page = page.continue_token(&token),
-                None => return Ok(false),
-            }
-        }
+        Ok(config.filter(|it| it.kubernetes.enabled))
     }
 }

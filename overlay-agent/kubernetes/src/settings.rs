@@ -22,7 +22,7 @@ pub(super) struct ClusterOrigin {
 impl PodSetup {
     /// Fails if a setting cannot take effect. Returns `false` if the check is not possible yet.
     pub(super) async fn check_settings(&self, network: &Network) -> Result<bool> {
-        let Some((vxlan_port, control_port)) = self.context.agent.ports() else {
+        let Some(ports) = self.context.agent.ports() else {
             return Ok(false);
         };
         if !network.encrypted {
@@ -32,8 +32,7 @@ impl PodSetup {
         let mut settings = self.context.settings.clone();
         settings.encrypted |= self.has_seen_cleartext.initialized();
         let mut found = mismatch::of_network(&settings, network)
-            .or_else(|| mismatch::of_vxlan_port(&self.context.settings, vxlan_port))
-            .or_else(|| mismatch::of_control_port(self.context.control_port, control_port));
+            .or_else(|| mismatch::of_ports(&settings, self.context.control_port, ports));
         if found.is_none() && self.context.settings.subnets.is_empty() {
             let Some(own) = self.context.local_node() else {
                 return Ok(false);

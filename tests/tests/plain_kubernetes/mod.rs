@@ -15,6 +15,7 @@ mod pod_repair;
 pub mod policies;
 mod policy_paths;
 pub mod recovery;
+mod refused_values;
 pub mod responder;
 pub mod rollout;
 pub mod routed;
@@ -110,6 +111,7 @@ fn install_and_reconfigure(cluster: &Kubernetes) -> Result<()> {
         ("# mtu = 1400", "mtu = 1300"),
     ])?;
     wait_for_subnet("10.50.0.0/16")?;
+    refused_values::check_network_is_kept(cluster, 3)?;
     // An empty list would accept the existing subnet.
     let defaults = r#" subnets = ["10.244.0.0/16", "fd00:10:244::/64"]"#;
     // Replacing both agents together halves the time.
