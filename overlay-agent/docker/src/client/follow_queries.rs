@@ -5,12 +5,15 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use bytes::Bytes;
 use hyper::Method;
 use overlay_api::{SecretText, secret::Blob};
+use overlay_primitives::ownership::Owned;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{
-    BodyMode, DockerClient, DockerClientError, JSON, Result, filter_query, parse_response,
+    BodyMode, DockerClient, DockerClientError, JSON, Result, filter_query,
+    ownership::{MESSAGE_LABEL, owned},
+    parse_response,
 };
 use crate::protocol::DRIVER;
 
@@ -86,10 +89,12 @@ impl SwarmSecurity {
     }
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Volume {
     pub name: String,
+    pub driver: String,
+    pub scope: String,
     pub labels: BTreeMap<String, SecretText>,
 }
 
@@ -125,14 +130,14 @@ impl DockerClient {
         Ok(found.into_iter().flatten().find(|it| it.id == id))
     }
 
-    /// Lists the volumes of the driver `local` that have `label`.
-    pub async fn volumes_with(&self, label: &str) -> Result<Vec<Volume>> {
+    /// Lists this host's volumes that carry messages.
+    pub async fn message_volumes(&self) -> Result<Vec<Owned<Volume>>> {
         #[derive(Deserialize)]
         struct Listing {
             #[serde(rename = "Volumes")]
             volumes: Option<Vec<Volume>>,
         }
-        let filters = filter_query(&json!({"driver": ["local"], "label": [label]}));
+        let filters = filter_query(&json!({"driver": ["local"], "label": [MESSAGE_LABEL]}));
         let path = format!("/volumes?{filters}");
         let content = (JSON, Bytes::new());
         let response = timeout(
@@ -141,7 +146,11 @@ impl DockerClient {
         );
         let listing: Listing =
             parse_response(response.await.map_err(|_| DockerClientError::Timeout)??)?;
-        Ok(listing.volumes.unwrap_or_default())
+        Ok(owned(listing.volumes.unwrap_or_default(), ()))
+    }
+
+    pub async fn remove_volume(&self, volume: &Owned<Volume>) -> Result<()> {
+        self.remove_object("volumes", &volume.name).await
     }
 
     pub async fn configs_with(&self, label: &str) -> Result<Vec<ConfigSpec>> {

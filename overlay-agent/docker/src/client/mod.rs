@@ -1,6 +1,7 @@
 //! A minimal client for the HTTP API of this host's Docker daemon.
 
 pub mod follow_queries;
+pub mod ownership;
 pub mod plugin;
 pub mod policy_queries;
 pub mod swarm_queries;

@@ -18,6 +18,7 @@ use overlay_cluster::{
     names::{Labels, NodeName},
 };
 use overlay_daemon::agent::{host_addresses, roster::MembershipState};
+use overlay_primitives::ownership::Owned;
 
 use super::{
     SwarmAdmission,
@@ -27,7 +28,10 @@ use super::{
     records::{self, Directory},
     rows::Announcement,
 };
-use crate::{Driver, client::swarm_queries::SwarmInfo};
+use crate::{
+    Driver,
+    client::{follow_queries::Volume, swarm_queries::SwarmInfo},
+};
 
 /// The delay before a host joins again after `overlay leave`. The agent stops within this time if
 /// the administrator is removing the package.
@@ -37,8 +41,8 @@ const MAX_REQUEST_AGE: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Default)]
 pub struct MemberSync {
-    /// The messages that this host has not finished with, and the names of their volumes.
-    messages: Vec<(String, Message)>,
+    /// The messages that this host has not finished with, and their volumes.
+    messages: Vec<(Owned<Volume>, Message)>,
     /// The secret of an invitation, until the managers have bound this member to its node.
     secret: Option<NodeSecret>,
     /// The host's cluster in the previous pass, and whether the host was its only manager.
@@ -129,9 +133,9 @@ impl MemberSync {
         result.map(|()| is_busy)
     }
 
-    async fn discard(&mut self, driver: &Driver, volume: &str) -> Result<()> {
-        messages::discard(&driver.docker, volume).await?;
-        self.messages.retain(|(name, _)| name != volume);
+    async fn discard(&mut self, driver: &Driver, volume: &Owned<Volume>) -> Result<()> {
+        driver.docker.remove_volume(volume).await?;
+        self.messages.retain(|(it, _)| it.name != volume.name);
         Ok(())
     }
 

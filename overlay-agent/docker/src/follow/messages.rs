@@ -10,17 +10,19 @@ use std::{net::SocketAddr, time::Duration};
 use anyhow::{Context as _, Result};
 use overlay_api::SecretText;
 use overlay_cluster::id::{ClusterId, NodeId};
-use overlay_primitives::time::Timestamp;
+use overlay_primitives::{ownership::Owned, time::Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use super::keys::{NodeSecret, fingerprint};
-use crate::client::DockerClient;
+use crate::client::{
+    DockerClient,
+    follow_queries::Volume,
+    ownership::{MESSAGE_LABEL, MESSAGE_PREFIX},
+};
 
-/// The label of the services and volumes that carry messages.
-const LABEL: &str = "overlay.swarm-message";
 /// The volume's label with the message. Docker's debug log masks the values of this name.
 const CONTENT_LABEL: &str = "secret";
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -73,19 +75,19 @@ impl Message {
             Content::Invitation(invitation) => to_json(invitation),
             Content::Promotion { .. } => to_json(self),
         };
-        format!("ovl-message-{}", fingerprint(&text))
+        format!("{MESSAGE_PREFIX}{}", fingerprint(&text))
     }
 
     fn service_spec(&self) -> Value {
         let (name, image) = (self.name(), format!("sha256:{:064}", 0));
         let volume = json!({
-            "Labels": {LABEL: "true", CONTENT_LABEL: *to_json(self)},
+            "Labels": {MESSAGE_LABEL: "true", CONTENT_LABEL: *to_json(self)},
             "DriverConfig": {"Name": "local"},
         });
         let mount = json!({"Type": "volume", "Source": name, "Target": "/message", "VolumeOptions": volume});
         json!({
             "Name": name,
-            "Labels": {LABEL: "true"},
+            "Labels": {MESSAGE_LABEL: "true"},
             "Mode": {"Replicated": {"Replicas": 1}},
             "TaskTemplate": {
                 "ContainerSpec": {"Image": image, "Mounts": [mount]},
@@ -115,41 +117,37 @@ fn to_json(value: &impl Serialize) -> Zeroizing<String> {
     Zeroizing::new(serde_json::to_string(value).expect("a message has only text keys"))
 }
 
-/// Returns the newest message of each kind for the swarm node `node`, with the name of its volume.
-/// Removes all other messages.
-pub async fn receive(docker: &DockerClient, node: &str) -> Result<Vec<(String, Message)>> {
-    let volumes = docker.volumes_with(LABEL).await?.into_iter();
+/// Returns the newest message of each kind for the swarm node `node`, with its volume. Removes all
+/// other messages.
+pub async fn receive(docker: &DockerClient, node: &str) -> Result<Vec<(Owned<Volume>, Message)>> {
+    let volumes = docker.message_volumes().await?.into_iter();
     let mut found = Vec::from_iter(volumes.map(|volume| {
         let text = volume.labels.get(CONTENT_LABEL);
         let message = text.and_then(|it| serde_json::from_str::<Message>(it.expose()).ok());
-        (volume.name, message.filter(|it| it.node == node))
+        (volume, message.filter(|it| it.node == node))
     }));
     found.sort_by_key(|(_, message)| message.as_ref().map(|it| it.sent));
-    let mut newest: Vec<(String, Message)> = Vec::new();
+    let mut newest: Vec<(Owned<Volume>, Message)> = Vec::new();
     let kind = |it: &Message| std::mem::discriminant(&it.content);
     for (volume, message) in found.into_iter().rev() {
         match message.filter(|new| newest.iter().all(|(_, it)| kind(it) != kind(new))) {
             Some(message) => newest.push((volume, message)),
-            None => discard(docker, &volume).await?,
+            None => docker.remove_volume(&volume).await?,
         }
     }
     Ok(newest)
 }
 
-pub async fn discard(docker: &DockerClient, volume: &str) -> Result<()> {
-    Ok(docker.remove_object("volumes", volume).await?)
-}
-
 pub async fn discard_all(docker: &DockerClient) -> Result<()> {
-    for volume in docker.volumes_with(LABEL).await? {
-        discard(docker, &volume.name).await?;
+    for volume in docker.message_volumes().await? {
+        docker.remove_volume(&volume).await?;
     }
     Ok(())
 }
 
 /// Removes the services that an interrupted sender has left.
 pub async fn remove_services(docker: &DockerClient) -> Result<()> {
-    for name in docker.services_with(LABEL).await? {
+    for name in docker.services_with(MESSAGE_LABEL).await? {
         docker.remove_object("services", &name).await?;
     }
     Ok(())
