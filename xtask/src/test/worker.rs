@@ -20,10 +20,6 @@ use crate::vm::{Flavour, Guest, Job, Kernel, Options, Stream};
 /// A guest that gets no task for this long is stopped, which frees its memory.
 const UNUSED_GUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Replaces [`UNUSED_GUEST_TIMEOUT`] for a guest that counts instructions. Its clock skips idle
-/// time, so the guest occupies a host CPU even without a task.
-const UNUSED_ICOUNT_GUEST_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Guest memory for `--long` runs. These tests keep all captured packets in memory until they
 /// finish.
 const LONG_RUN_MEMORY_MIB: u32 = 6144;
@@ -97,15 +93,9 @@ pub fn spawn(
     };
     let (sender, tasks) = mpsc::channel();
     thread::spawn(move || {
-        let mut timeout = UNUSED_GUEST_TIMEOUT;
         loop {
-            match tasks.recv_timeout(timeout) {
-                Ok(task) => {
-                    worker.run_task(&task);
-                    if counts_instructions(&task.binary.name) || worker.run.arguments.is_basic() {
-                        timeout = UNUSED_ICOUNT_GUEST_TIMEOUT;
-                    }
-                }
+            match tasks.recv_timeout(UNUSED_GUEST_TIMEOUT) {
+                Ok(task) => worker.run_task(&task),
                 Err(RecvTimeoutError::Timeout) => worker.guest = None,
                 Err(RecvTimeoutError::Disconnected) => return,
             }

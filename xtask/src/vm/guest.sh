@@ -49,15 +49,8 @@ else
     for number in 1 2 3; do stty -F /dev/tty$number raw -echo; done
     exec 10< /dev/tty1 11> >(exec cat > /dev/tty2) 12> >(exec cat > /dev/tty3)
 fi
-read -r cmdline < /proc/cmdline
-# A clock that counts instructions jumps ahead while the guest waits for the host's files. If the
-# kernel read these modules during a netlink request, the agent's timeout could expire.
-if [[ $cmdline == *xtask.icount* ]]; then
-    modprobe -qa nf_tables nft_ct nft_fib_inet nft_nat nft_masq nft_chain_nat nft_objref \
-        nft_flow_offload nf_flow_table_inet veth sch_ingress cls_bpf \
-        xfrm_user xfrm_interface esp4 esp6 gcm ctr ghash_generic seqiv authenc echainiv
-fi
-marker=${cmdline##*xtask.marker=}
+read -r marker < /proc/cmdline
+marker=${marker##*xtask.marker=}
 marker=${marker%% *}
 ended() {
     printf '\036%s:%d\n' "$marker" "$1" >&11

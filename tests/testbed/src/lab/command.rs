@@ -17,15 +17,6 @@ use super::{kill::kill, poll::wait_readable};
 /// emulated machines.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Extends `timeout` if the clock counts instructions, because that clock jumps ahead while the guest
-/// waits for the host's files. The test runner's own time limit still applies.
-pub(super) fn allow_clock_jumps(timeout: Duration) -> Duration {
-    match std::env::var_os("OVERLAY_COUNTED") {
-        Some(_) => timeout.max(Duration::from_secs(86_400)),
-        None => timeout,
-    }
-}
-
 /// Sends a signal to a process that the test has started.
 pub fn send_signal(pid: u32, signal: Signal) -> Result<()> {
     let pid = Pid::from_raw(pid.try_into()?).context("the process ID is 0")?;
@@ -142,7 +133,6 @@ impl BackgroundProcess {
 
     /// Waits for the process to exit. After `timeout`, kills the process and fails.
     pub fn wait(mut self, timeout: Duration) -> Result<Output> {
-        let timeout = allow_clock_jumps(timeout);
         let started = Instant::now();
         let status = loop {
             match self.child.try_wait() {

@@ -82,7 +82,9 @@ impl Accel {
                 "-accel",
                 "tcg,thread=single",
                 "-icount",
-                "shift=0,align=off,sleep=off",
+                // With `sleep=on`, the clock of an idle guest follows real time. Otherwise, it would
+                // jump to the next timeout whenever the guest waits for the host's files.
+                "shift=0,align=off,sleep=on",
                 "-cpu",
                 EMULATED_CPU,
                 "-smp",

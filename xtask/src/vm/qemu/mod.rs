@@ -28,8 +28,8 @@ use crate::workspace::Workspace;
 const FAST_BOOT: &str = "mitigations=off norandmaps cryptomgr.notests no_timer_check";
 
 /// Kernel arguments for a guest that counts instructions. They avoid the calibration of timers, in
-/// which each loop emulates up to 200 million instructions. `guest.sh` reads `xtask.icount`.
-const ICOUNT_BOOT: &str = "nolapic_timer tsc_early_khz=1000000 xtask.icount";
+/// which each loop emulates up to 200 million instructions.
+const ICOUNT_BOOT: &str = "nolapic_timer tsc_early_khz=1000000";
 
 /// The inputs for QEMU's command line, in addition to the guest's [`Options`].
 struct BootConfig<'a> {

@@ -106,7 +106,7 @@ impl<'a> Iperf<'a> {
     }
 
     fn wait_for_server(&self) -> Result<()> {
-        eventually(command::allow_clock_jumps(Duration::from_secs(10)), || {
+        eventually(Duration::from_secs(10), || {
             let listening = self.to.run("ss", "-Hltn sport = :5201")?;
             if listening.trim().is_empty() {
                 bail!("the iperf3 server does not listen");
