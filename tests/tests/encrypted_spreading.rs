@@ -105,7 +105,6 @@ fn sender_of_the_previous_release_uses_all_lanes_and_survives_a_trial() -> Resul
     let capture = cluster.lab.capture()?;
     let streams = BulkStreams::start(&model.path()?, STREAMS, PAYLOAD)?;
     model.wait_for_event("testing whether", TIMEOUT)?;
-    // Release 0.6 may test unsolicited UDP only after the trial has timed out.
     wait_for_route(cluster, (1, 2), "UDP on request", |route| {
         route.reason == RouteReason::PeerRequest
     })?;

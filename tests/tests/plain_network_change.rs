@@ -155,7 +155,7 @@ fn check_requirement(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn changes_wait_for_the_upgrade_and_reach_a_later_manager_of_the_previous_release() -> Result<()> {
+fn changes_reach_a_worker_and_a_later_manager_of_the_previous_release() -> Result<()> {
     let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
     let mut cluster = Cluster::new(spec_with_containers(&["a", "b"]))?;
     cluster.agent_mut(2)?.set_release(old);
@@ -163,14 +163,12 @@ fn changes_wait_for_the_upgrade_and_reach_a_later_manager_of_the_previous_releas
     cluster.init(1, &[])?;
     cluster.join(2, 1, "worker")?;
     cluster.create_network("blue", &[])?;
-    for line in [
-        "update --encrypted blue",
-        "update -o mtu=1300 blue",
-        "require-encryption on",
-    ] {
-        refusal(&cluster, 1, &format!("network {line}"), "runs on node-2")?;
-    }
-    cluster.overlay(1, &words("network update --description=shop blue"))?;
+    cluster.overlay(1, &words("network update -o mtu=1350 blue"))?;
+    eventually(SETTLE_TIMEOUT, || {
+        let network = inspect(&cluster, 2, "blue")?;
+        ensure!(network["mtu"] == 1350, "{network}");
+        Ok(())
+    })?;
 
     cluster.overlay(2, &["leave", "--yes"])?;
     cluster.overlay(1, &words("network update -o mtu=1300 blue"))?;

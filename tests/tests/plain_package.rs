@@ -314,7 +314,7 @@ fn check_rollback(hosts: &mut Hosts) -> Result<()> {
         hosts.check_purged(node)?;
     }
     let previous = hosts.previous.clone();
-    let mut changes = vec![("./overlay_0.6*.deb", &*previous), BACKUP_FILES];
+    let mut changes = vec![("./overlay_0.7*.deb", &*previous), BACKUP_FILES];
     let steps: [_; 6] = procedure("upgrade.md", "Rollback", &changes)?;
     hosts.perform(&steps[..3])?;
     let former_manager = renamed_first_node(&hosts.cluster, 1)?;

@@ -29,8 +29,8 @@ use serde_json::{Value, json};
 
 /// The releases that have fixtures. The files `fields.txt` and `names.txt` of each later release
 /// list only what that release added.
-const RELEASES: [&str; 5] = ["0.2.0", "0.3.0", "0.4.0", "0.5.0", LATEST_RELEASE];
-const LATEST_RELEASE: &str = "0.6.0";
+const RELEASES: [&str; 6] = ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", LATEST_RELEASE];
+const LATEST_RELEASE: &str = "0.7.0";
 
 /// The prefix of the containers' network namespace names when the fixtures were recorded.
 const NETNS_PREFIX: &str = "r97ed-";
@@ -292,14 +292,17 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
     if !RELEASES[..3].contains(&release) {
         check_network_policies_and_floating_addresses(&stored)?;
     }
-    // Only a cluster that release 0.6 created enforces policies on the host paths.
+    // Only a cluster that release 0.6 or later created enforces policies on the host paths.
     let host_paths = stored
         .cluster
         .json(1, &["policy", "mode", "--host-paths"])?;
     ensure!(
-        (host_paths["mode"] == "enforce") == (release == "0.6.0"),
+        (host_paths["mode"] == "enforce") != RELEASES[..4].contains(&release),
         "{host_paths}"
     );
+    if !RELEASES[..5].contains(&release) {
+        check_network_edits_and_attached_host(&stored.cluster)?;
+    }
     if release != LATEST_RELEASE {
         return Ok(());
     }
@@ -360,6 +363,17 @@ fn check_network_policies_and_floating_addresses(stored: &StoredCluster) -> Resu
         "the stored policy is not enforced"
     );
     Ok(())
+}
+
+/// Checks the stored state that release 0.7 introduced.
+fn check_network_edits_and_attached_host(cluster: &Cluster) -> Result<()> {
+    let red = &cluster.json(2, &["network", "inspect", "red"])?[0];
+    let edited = json!({ "mtu": 1280, "labels": { "stage": "edited" } });
+    ensure!(is_superset(red, &edited), "{red}");
+    let egress = cluster.agent(2)?.get("/v1/egress-default")?;
+    ensure!(egress.contains("true"), "{egress}");
+    let (host, a) = (&cluster.lab.node(3)?.netns, cluster.lab.netns("a")?);
+    wait_for_source(host, "10.20.0.5:80", a, "10.8.0.99")
 }
 
 #[test]

@@ -118,12 +118,11 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
         hosts.wait_for_task(2, "blue")?,
     ];
     let load = Load::start(&hosts, ("blue", "blue"), 1, 2)?;
-    upgrade(&mut cluster, &hosts, 1)?;
-    let [inspect] = procedure("../CHANGELOG.md", "Docker plugin after an upgrade", &[])?;
-    inspect.check(&inspect.execute(&cluster, Some(&hosts))?)?;
+    let new = cluster.agent(3)?.release().to_owned();
+    cluster.agent_mut(1)?.restart_with_release(new.clone())?;
     deploy("green", &[])?;
     ["blue", "green"].into_iter().try_for_each(check_names)?;
-    upgrade(&mut cluster, &hosts, 2)?;
+    cluster.agent_mut(2)?.restart_with_release(new)?;
     adopt(&cluster)?;
     load.finish(&hosts)?;
     wait_for_published_port(&cluster)?;
@@ -156,18 +155,38 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
 }
 
 #[test]
-fn docker_is_repaired_after_the_previous_release_was_uninstalled() -> Result<()> {
-    let old = previous_release().context("OVERLAY_PREVIOUS_BIN is not set")?;
+fn plugin_of_release_0_6_is_replaced_by_the_agent_or_removed_by_hand() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
+    use_stripped_binaries(&mut cluster)?;
     let mut hosts = DockerHosts::new(&mut cluster, &[DockerRelease::Newest])?;
-    cluster.agent_mut(1)?.set_release(old);
     hosts.start(1, &[])?;
     hosts.form_swarm(&cluster, &[1])?;
     cluster.form(1, &["--vxlan-port=4790"])?;
     hosts.enable_swarm(&cluster, 1)?;
 
+    cluster.agent_mut(1)?.stop()?;
+    hosts.stop(1)?;
+    imitate_plugin_of_release_0_6(&hosts)?;
+    hosts.start(1, &[])?;
+    let [inspect] = procedure("../CHANGELOG.md", "Docker plugin after an upgrade", &[])?;
+    let source = inspect.execute(&cluster, Some(&hosts))?;
+    ensure!(source.trim() == "/run/overlay/docker", "{source}");
+    cluster.agent_mut(1)?.start()?;
+    // Docker compresses and hashes the agent's binary, which is large in a debug build.
+    eventually(SETTLE_TIMEOUT * 4, || {
+        let plugin = hosts.api(1, "GET", "/plugins/ovl/json", None)?;
+        let source = &plugin["Settings"]["Mounts"][0]["Source"];
+        ensure!(
+            source == "/run/docker/plugins" && plugin["Enabled"] == true,
+            "{plugin}"
+        );
+        Ok(())
+    })?;
+    inspect.check(&inspect.execute(&cluster, Some(&hosts))?)?;
+
     // The host reboots without an agent, so the directory that the plugin mounts is missing.
     hosts.power_cycle(&mut cluster, 1)?;
+    imitate_plugin_of_release_0_6(&hosts)?;
     ensure!(hosts.start(1, &[]).is_err(), "Docker needs no repair");
     ensure!(
         hosts.log_text(1)?.contains("panic: "),
@@ -189,20 +208,11 @@ fn docker_is_repaired_after_the_previous_release_was_uninstalled() -> Result<()>
     run_container(&hosts, 1, "plain", &[])
 }
 
-/// Starts node 3's release on a node, and waits until its agent has replaced the plugin.
-fn upgrade(cluster: &mut Cluster, hosts: &DockerHosts, node: u32) -> Result<()> {
-    let new = cluster.agent(3)?.release().to_owned();
-    cluster.agent_mut(node)?.restart_with_release(new)?;
-    // Docker compresses and hashes the agent's binary, which is large in a debug build.
-    eventually(SETTLE_TIMEOUT * 4, || {
-        let plugin = hosts.api(node, "GET", "/plugins/ovl/json", None)?;
-        let source = &plugin["Settings"]["Mounts"][0]["Source"];
-        ensure!(
-            source == "/run/docker/plugins" && plugin["Enabled"] == true,
-            "{plugin}"
-        );
-        Ok(())
-    })
+/// Makes the plugin of node 1 mount the agent's directory. Docker must be stopped.
+fn imitate_plugin_of_release_0_6(hosts: &DockerHosts) -> Result<()> {
+    let edit = r#"s|"Source":"/run/docker/plugins"|"Source":"/run/overlay/docker"|g"#;
+    let line = format!("sed -i '{edit}' /var/lib/docker/plugins/*/config.json");
+    hosts.shell(1, &line).map(drop)
 }
 
 /// Makes the cluster follow the swarm, from a worker of the cluster. Node 3 runs no Docker daemon.

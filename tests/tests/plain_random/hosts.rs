@@ -43,30 +43,20 @@ impl World {
 
     pub fn freeze_agent(&mut self, host: u32) -> Result<()> {
         log(format_args!("  node-{host}: SIGSTOP"));
-        self.note_absent_agent(host);
         self.outages.frozen.insert(host);
         self.cluster.agent(host)?.set_paused(true)
     }
 
     pub fn stop_agent(&mut self, host: u32) -> Result<()> {
         log(format_args!("  node-{host}: SIGTERM"));
-        self.note_absent_agent(host);
         self.resume_agent(host)?;
         self.cluster.agent_mut(host)?.stop()
     }
 
     pub fn kill_agent(&mut self, host: u32) -> Result<()> {
         log(format_args!("  node-{host}: SIGKILL"));
-        self.note_absent_agent(host);
         self.outages.frozen.remove(&host);
         self.cluster.agent_mut(host)?.kill()
-    }
-
-    /// Peers of the previous release stop sending to a host whose agent misses a key rotation.
-    fn note_absent_agent(&mut self, host: u32) {
-        if self.variant.encrypted && !self.outdated.is_empty() {
-            self.disturb(host);
-        }
     }
 
     /// Cuts the power, which ends the host's containers. Writes that were not flushed survive.

@@ -119,9 +119,7 @@ pub fn follow(world: &mut World, host: u32, waited: Duration) -> Result<()> {
         }
         let text = world.cluster.overlay_allowing_problems(host, &["status"])?;
         let words: Vec<_> = text.split_whitespace().collect();
-        // A removed manager of the previous release only advises starting the other managers.
-        let lacks_advice = world.outdated.contains(&host) && may_be_removed(world, host);
-        if lacks_advice || words.join(" ").contains(remedy.advice) {
+        if words.join(" ").contains(remedy.advice) {
             log(format_args!("  node-{host} reports {}", remedy.symptom));
             return (remedy.follow)(world, host, &status);
         }
@@ -184,10 +182,6 @@ pub fn join(world: &mut World, host: u32, status: &Json) -> Result<()> {
     if listed.is_some() && own.is_none() {
         // An earlier identity of the host still has the name.
         world.run(manager, &format!("node rm --yes {name}"), "", Vec::new())?;
-    }
-    // A leader of the previous release does not give a removed node its addresses back.
-    if own.is_none() && status["state"] != "no_cluster" && !world.outdated.is_empty() {
-        return leave(world, host, status);
     }
     if status["state"] == "no_cluster" {
         world.leaving.remove(&host);

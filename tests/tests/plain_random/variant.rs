@@ -49,7 +49,6 @@ impl Variant {
             3 => Underlay::DualStack,
             _ => Underlay::Ipv4,
         };
-        let mixed_releases = one_in(4, "releases");
         Self {
             seed,
             encrypted,
@@ -58,9 +57,8 @@ impl Variant {
             ipv6_networks: underlay == Underlay::Ipv6 || one_in(2, "networks"),
             // The lab's etcd has only an IPv4 address.
             etcd: underlay != Underlay::Ipv6 && one_in(3, "store"),
-            mixed_releases,
-            // A restart of the previous release can deny allowed traffic for a moment.
-            bystander_policy: !mixed_releases && one_in(2, "policy"),
+            mixed_releases: one_in(4, "releases"),
+            bystander_policy: one_in(2, "policy"),
         }
     }
 

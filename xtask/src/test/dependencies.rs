@@ -78,12 +78,11 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         tests: &[
-            "docker_driver::swarm_setup::docker_is_repaired_after_the_previous_release_was_uninstalled",
             "docker_driver::swarm_setup::swarm_of_the_previous_release_is_upgraded_host_by_host",
             "encrypted_fallback::peer_of_the_previous_release_follows_when_udp_is_forced",
             "encrypted_releases",
             "encrypted_spreading::sender_of_the_previous_release_uses_all_lanes_and_survives_a_trial",
-            "plain_network_change::changes_wait_for_the_upgrade_and_reach_a_later_manager_of_the_previous_release",
+            "plain_network_change::changes_reach_a_worker_and_a_later_manager_of_the_previous_release",
             "plain_releases",
             "vm_netkit",
         ],

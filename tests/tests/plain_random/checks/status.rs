@@ -151,10 +151,7 @@ pub fn check_fails_where_broken(world: &mut World, timeout: Duration) -> Result<
         is_etcd_down: world.outages.is_etcd_down,
     };
     for (host, reason) in broken_nodes(&world.model, &faults) {
-        // The previous release reports some faults late or never.
-        if !world.outdated.contains(&host) {
-            wait_for_failure(world, host, reason, timeout)?;
-        }
+        wait_for_failure(world, host, reason, timeout)?;
     }
     Ok(())
 }

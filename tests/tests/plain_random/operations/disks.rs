@@ -5,10 +5,7 @@ use std::{thread, time::Duration};
 use anyhow::{Context as _, Result};
 use rand::RngExt as _;
 
-use super::{
-    membership::{finish_upgrade, rotate_keys, upgrade_host},
-    objects::change_policy,
-};
+use super::{membership::rotate_keys, objects::change_policy};
 use crate::plain_random::{
     checks::status,
     heal::heal,
@@ -34,7 +31,7 @@ fn move_on(world: &mut World) -> Result<()> {
 
 /// Runs a copy of a member on the spare host. The original must keep its traffic and its identity.
 pub fn clone_disk(world: &mut World) -> Result<()> {
-    finish_upgrade(world)?;
+    heal(world)?;
     let (original, clone) = (world.pick(&world.members())?, world.spare);
     log(format_args!(
         "  node-{clone} starts from a copy of node-{original}"
@@ -58,11 +55,6 @@ pub fn revert_disk(world: &mut World) -> Result<()> {
         _ => world.members(),
     };
     let host = world.pick(&hosts)?;
-    // A reverted leader of the previous release continues its term, and its state diverges.
-    if world.outdated.contains(&host) && world.with_role(&Value::Manager).contains(&host) {
-        upgrade_host(world, host)?;
-        heal(world)?;
-    }
     let snapshot = world.snapshot_disk(host)?;
     move_on(world)?;
     world.replace_disk(host, Some(&snapshot))?;
@@ -71,7 +63,7 @@ pub fn revert_disk(world: &mut World) -> Result<()> {
 
 /// Reverts all managers. The workers have seen the lost changes, so the cluster needs a restore.
 pub fn revert_managers(world: &mut World) -> Result<()> {
-    finish_upgrade(world)?;
+    heal(world)?;
     require(!world.with_role(&Value::Worker).is_empty())?;
     let (managers, before) = (world.with_role(&Value::Manager), world.model.clone());
     let mut snapshots = Vec::new();

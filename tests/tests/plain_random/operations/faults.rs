@@ -118,10 +118,7 @@ pub fn link_flap(world: &mut World) -> Result<()> {
 
 /// Deletes a host's routes to the overlay networks, as a network manager that cleans up would.
 pub fn flush_routes(world: &mut World) -> Result<()> {
-    let mut hosts = world.members();
-    // The previous release does not restore a gateway's routes.
-    hosts.retain(|host| !world.outdated.contains(host));
-    let host = world.pick(&hosts)?;
+    let host = world.pick(&world.members())?;
     log(format_args!("  node-{host}: routes flushed"));
     let netns = &world.cluster.lab.node(host)?.netns;
     netns.ip("-4 route flush root 10.7.0.0/16 type unicast")?;

@@ -75,10 +75,6 @@ pub fn wait_for_rotation(world: &mut World) -> Result<()> {
 }
 
 pub fn rotate_ca(world: &mut World) -> Result<()> {
-    // The previous release does not link a new root to the old one.
-    if !world.outdated.is_empty() {
-        world.allow_rejoins();
-    }
     submit_on_manager(world, "ca rotate")
 }
 
@@ -115,7 +111,8 @@ pub fn rolling_restart(world: &mut World) -> Result<()> {
     heal(world)
 }
 
-pub(super) fn upgrade_host(world: &mut World, host: u32) -> Result<()> {
+pub fn upgrade(world: &mut World) -> Result<()> {
+    let host = world.pick(&Vec::from_iter(world.outdated.clone()))?;
     if world.is_running(host) {
         world.stop_agent(host)?;
     }
@@ -125,18 +122,4 @@ pub(super) fn upgrade_host(world: &mut World, host: u32) -> Result<()> {
         .set_release(overlay_binary()?);
     world.outdated.remove(&host);
     world.start_agent(host)
-}
-
-pub fn upgrade(world: &mut World) -> Result<()> {
-    let host = world.pick(&Vec::from_iter(world.outdated.clone()))?;
-    upgrade_host(world, host)
-}
-
-/// Upgrades the remaining hosts and heals the cluster, for an operation that the previous release
-/// does not survive.
-pub(super) fn finish_upgrade(world: &mut World) -> Result<()> {
-    for host in world.outdated.clone() {
-        upgrade_host(world, host)?;
-    }
-    heal(world)
 }

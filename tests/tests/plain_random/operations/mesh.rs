@@ -4,7 +4,7 @@ use anyhow::Result;
 use rand::RngExt as _;
 
 use super::objects::gateway_option;
-use crate::plain_random::world::{World, require};
+use crate::plain_random::world::World;
 
 /// Attaches a host with options, or detaches it. The host's containers must not notice either.
 pub fn change_host(world: &mut World) -> Result<()> {
@@ -12,7 +12,6 @@ pub fn change_host(world: &mut World) -> Result<()> {
     networks.retain(|it| gateway_option(it).is_some());
     let network = world.pick(&networks)?;
     let host = world.pick(&world.responsive(world.members()))?;
-    require(!world.outdated.contains(&host))?;
     let line = match world.rng.random_bool(0.7) {
         true => format!("endpoint attach {network} --host --name h{host} --label app=host --dns"),
         false => format!("endpoint detach {network} h{host}"),
@@ -31,9 +30,7 @@ pub fn change_relays(world: &mut World) -> Result<()> {
 
 /// Detaches all hosts, and allows no relay.
 pub fn dissolve_mesh(world: &mut World, manager: u32) -> Result<()> {
-    if !world.outdated.contains(&manager) {
-        world.run(manager, "node allow-relay --none", "", Vec::new())?;
-    }
+    world.run(manager, "node allow-relay --none", "", Vec::new())?;
     for host in world.members() {
         for endpoint in world.list(host, "endpoints")? {
             let field = |name| endpoint[name].as_str().unwrap_or_default();

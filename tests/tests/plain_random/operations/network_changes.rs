@@ -11,7 +11,6 @@ use crate::plain_random::world::{World, require};
 
 /// Changes a setting that no container may notice. The cluster file resets it.
 pub fn change_settings(world: &mut World) -> Result<()> {
-    require(world.outdated.is_empty())?;
     let (network, manager) = (world.pick(&world.networks())?, world.pick_manager()?);
     let setting = world.pick(&[
         "--opt mtu=1300",
@@ -33,7 +32,6 @@ fn update_command(setting: &str, network: &str) -> String {
 /// Turns a network's gateways or egress on or off. A network keeps the option with which it was
 /// created, because its published ports need that option.
 pub fn change_gateway(world: &mut World) -> Result<()> {
-    require(world.outdated.is_empty())?;
     let (network, manager) = (world.pick(&world.networks())?, world.pick_manager()?);
     let settings: &[&str] = match gateway_option(network) {
         None => &["--opt gateway", "--opt gateway", "--opt gateway=false"],
@@ -46,7 +44,6 @@ pub fn change_gateway(world: &mut World) -> Result<()> {
 
 /// Closes a network to new containers during one attach. Its containers must stay attached.
 pub fn suspend_attaching(world: &mut World) -> Result<()> {
-    require(world.outdated.is_empty())?;
     let (network, manager) = (world.pick(&world.networks())?, world.pick_manager()?);
     let [close, open] =
         ["--attachable=false", "--attachable=true"].map(|it| update_command(it, network));
@@ -57,7 +54,6 @@ pub fn suspend_attaching(world: &mut World) -> Result<()> {
 
 /// Changes the default egress of Docker containers, which the test's containers must not notice.
 pub fn change_egress_default(world: &mut World) -> Result<()> {
-    require(world.outdated.is_empty())?;
     let line = world.pick(&["network egress-default on", "network egress-default off"])?;
     let manager = world.pick_manager()?;
     world.submit(manager, line, "", Vec::new())
@@ -66,7 +62,6 @@ pub fn change_egress_default(world: &mut World) -> Result<()> {
 /// Checks that a cluster that requires encryption refuses an unencrypted network. The requirement
 /// then ends, because [`encrypt`] needs such a network.
 pub fn refuse_cleartext(world: &mut World) -> Result<()> {
-    require(world.outdated.is_empty())?;
     let ((name, subnet), manager) = (pick_missing_network(world)?, world.pick_manager()?);
     let [on, off] = ["on", "off"].map(|it| format!("network require-encryption {it}"));
     if world.run(manager, &on, "", Vec::new())?.is_some() {
@@ -86,7 +81,6 @@ fn create_unencrypted(world: &mut World, manager: u32, name: &str, subnet: &str)
 /// Creates an unencrypted network with two containers. Returns its name and the manager that was
 /// used, unless the creation has failed.
 fn populate_unencrypted(world: &mut World) -> Result<Option<(&'static str, u32)>> {
-    require(world.outdated.is_empty())?;
     let ((name, subnet), manager) = (pick_missing_network(world)?, world.pick_manager()?);
     if !create_unencrypted(world, manager, name, &subnet)? {
         return Ok(None);

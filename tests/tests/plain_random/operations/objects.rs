@@ -101,9 +101,8 @@ pub fn remove_network(world: &mut World) -> Result<()> {
     let (name, manager) = (world.pick(&world.networks())?, world.pick_manager()?);
     for workload in world.workloads().iter().filter(|it| it.network == name) {
         let key = Key::Endpoint(workload.name.clone());
-        // The managers may not have learned of a new endpoint. The previous release also forgets
-        // the endpoints of a stopped agent.
-        if !world.model.settled().contains_key(&key) || !world.outdated.is_empty() {
+        // The managers may not have learned of a new endpoint.
+        if !world.model.settled().contains_key(&key) {
             world.model.permit(key, None, Instant::now());
         }
         containers::detach_workload(world, workload)?;

@@ -12,7 +12,6 @@ use overlay_tests::{
 };
 use serde_json::Value as Json;
 
-use super::membership::finish_upgrade;
 use crate::plain_random::{
     heal::heal,
     model::{Key, Model, Value},
@@ -57,7 +56,7 @@ pub fn back_up(world: &mut World) -> Result<()> {
 
 /// Heals the cluster, and returns the last backup or a new one. A backup is restored only once.
 fn take_backup(world: &mut World) -> Result<Backup> {
-    finish_upgrade(world)?;
+    heal(world)?;
     if world.backup.is_none() {
         back_up(world)?;
     }

@@ -25,8 +25,8 @@ fn change(world: &World, host: u32, verb: &str) -> Result<()> {
 
 pub fn toggle_vpn(world: &mut World) -> Result<()> {
     let mut hosts = world.members();
-    // The previous release follows the VPN's routes, and a site's own subnet is within them.
-    hosts.retain(|it| !world.outdated.contains(it) && world.variant.site_of(*it).is_none());
+    // A site's own subnet is within the VPN's routes.
+    hosts.retain(|it| world.variant.site_of(*it).is_none());
     let host = world.pick(&hosts)?;
     match is_connected(world, host)? {
         true => change(world, host, "del"),

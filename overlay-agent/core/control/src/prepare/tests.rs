@@ -321,6 +321,26 @@ fn replay_rejects_the_rows_that_release_0_4_rejected() {
 }
 
 #[test]
+fn network_edit_waits_until_every_manager_can_decode_it() {
+    let mut state = state(1, "10.0.0.0/16");
+    let log = state.cluster().expect("a cluster");
+    let edit = Command::EditNetwork(Box::new(edit::NetworkEditCommand {
+        vni: vni(),
+        created: log.networks().get(vni()).expect("a network").created,
+        edit: edit::NetworkEdit {
+            attachable: Some(false),
+            ..Default::default()
+        },
+        rows: Default::default(),
+    }));
+    set_release(&mut state, 1, "0.6.0");
+    let refusal = propose(&mut state, edit.clone(), &[]).expect_err("an old manager");
+    assert!(refusal.error.to_string().contains("needs release 0.7"));
+    set_release(&mut state, 1, "0.7.0");
+    propose(&mut state, edit, &[]).expect("no old manager");
+}
+
+#[test]
 fn member_cannot_claim_an_incompatible_release() {
     let mut state = state(2, "10.0.0.0/16");
     let (node, mut contact) = (node(2), contact(2));
