@@ -94,16 +94,14 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
         );
         Ok(())
     })?;
-    // With systemd-resolved, the agent does not need port 53.
-    if !fs::exists("/run/systemd/resolve/io.systemd.Resolve")? {
-        let _dns_server = host(&cluster, 2)?.enter(|| UdpSocket::bind("0.0.0.0:53"))??;
-        expect_refusal(
-            &cluster,
-            2,
-            "endpoint attach blue --host --dns",
-            "another process",
-        )?;
-    }
+    let dns_server = host(&cluster, 2)?.enter(|| UdpSocket::bind("127.0.0.11:53"))??;
+    expect_refusal(
+        &cluster,
+        2,
+        "endpoint attach blue --host --dns",
+        "another process",
+    )?;
+    drop(dns_server);
     attach_host(&cluster, 2, &format!("--ip={DB} --name=db --label=role=db"))?;
     for (options, reason) in [
         ("--ip=10.0.9.201", "10.0.9.201"),
@@ -132,13 +130,22 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
     let (one, two) = (host(&cluster, 1)?, host(&cluster, 2)?);
     wait_for_source(one, &format!("{DB}:80"), two, "10.0.9.201")?;
     wait_for_name(one, "db.blue", DB)?;
+    // The opt-in leaves port 53 to the host's own DNS server.
+    let dns_server = (
+        one.enter(|| UdpSocket::bind("0.0.0.0:53"))??,
+        one.enter(|| std::net::TcpListener::bind("0.0.0.0:53"))??,
+    );
+    for client in [one, cluster.lab.netns("a")?] {
+        wait_for_name(client, "db.blue.ovl.internal", DB)?;
+    }
+    drop(dns_server);
     wait_for_name(cluster.lab.netns("a")?, "db", DB)?;
     for other in ["db", "example.blue", "blue", "example.org"] {
         let code = query_dns(one, other)?.metadata.response_code;
         ensure_invariant!(code == ResponseCode::Refused, "{other} gets {code}");
     }
     ensure!(
-        two.run("ss", "-Huln sport = 53")?.trim().is_empty(),
+        two.run("ss", "-Huln sport = 653")?.trim().is_empty(),
         "node 2 has not opted in"
     );
 

@@ -527,7 +527,7 @@ mod tests {
         "dmesg",
         "find",
         "grep",
-        "resolvectl",
+        "busctl",
         "systemctl",
         "systemd-run",
         "dpkg",

@@ -60,7 +60,7 @@ struct AttachTarget {
 #[derive(Debug, clap::Args)]
 #[group(multiple = true, conflicts_with_all = ["netns", "pid", "path"])]
 struct HostFlags {
-    /// With --host: let the host resolve the network's names, such as db.blue
+    /// With --host: let the host resolve the network's names, such as db.blue.ovl.internal
     #[arg(long)]
     dns: bool,
     /// With --host: apply network policies to the host's traffic in this network

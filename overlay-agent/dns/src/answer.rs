@@ -52,7 +52,7 @@ pub enum ForwardTarget<'a> {
     /// networks' subnets.
     Host { search: &'a [Name] },
     /// Docker's embedded DNS server in the container. It also resolves single-label names and
-    /// reverse lookups, so every query that matches no endpoint is forwarded.
+    /// reverse lookups, so those queries are forwarded if they match no endpoint.
     Docker,
 }
 
@@ -224,9 +224,8 @@ pub fn handle_query(
     decide_query(query, names, scope, forward_to, seed)
 }
 
-/// Handles a DNS message from a process on the host. Only existing names of the form `NAME.NETWORK`
-/// and their reverse records resolve. Every other name gets REFUSED, so that the client asks its next
-/// server.
+/// Handles a DNS message from a process on the host. Only qualified names and the reverse records of
+/// existing names belong to the overlay. The caller forwards or refuses every other query.
 pub fn handle_host_query(
     bytes: &[u8],
     transport: Transport,
@@ -250,13 +249,21 @@ pub fn handle_host_query(
             seed,
         );
     }
-    let found = names.lookup_qualified(scope, &Vec::from_iter(name.iter()));
-    match found.filter(|_| query.question.query_class() == DNSClass::IN) {
+    if query.question.query_class() != DNSClass::IN {
+        return QueryVerdict::Forward(query);
+    }
+    let labels = Vec::from_iter(name.iter());
+    match names.lookup_qualified(scope, &labels) {
         Some(found) => query.authoritative_response(
             ResponseCode::NoError,
             address_records(&found, query_type, seed),
         ),
-        None => query.reject(ResponseCode::Refused),
+        None if names.is_local_name(scope, &labels) => Query {
+            names_incomplete: names.incomplete,
+            ..query
+        }
+        .name_not_found(),
+        None => QueryVerdict::Forward(query),
     }
 }
 
@@ -341,6 +348,11 @@ fn decide_query(
             QueryVerdict::Forward(query)
         }
         NameLookup::NotFound => query.name_not_found(),
+        NameLookup::NotAuthoritative
+            if names.is_local_name(scope, &Vec::from_iter(name.iter())) =>
+        {
+            query.name_not_found()
+        }
         // NXDOMAIN makes the client retry without the search domain, and that name resolves to the
         // endpoint.
         NameLookup::NotAuthoritative

@@ -97,6 +97,17 @@ impl Forwarder {
         self.with_limits(query, response).await
     }
 
+    /// Like [`Self::forward`], but always starts with the first resolver, as the C library does.
+    /// Returns `None` if a limit is reached or no resolver responds.
+    pub async fn try_in_order(&self, query: &Query) -> Option<Vec<u8>> {
+        let _permit = self.permits.try_acquire().ok()?;
+        let limit = self.limits.max_per_question;
+        let _guard = InFlightGuard::try_acquire(&self.in_flight, query.question(), limit)?;
+        let (resolvers, first) = (Arc::clone(&self.resolvers.lock()), AtomicUsize::new(0));
+        let open = |resolver| QuerySocket::in_host_netns(query.transport(), resolver);
+        self.query_in_turn(query, &resolvers, &first, open).await
+    }
+
     /// Like [`Self::forward`], but uses `servers`, which are among a container's own servers.
     pub async fn forward_to_own(
         &self,

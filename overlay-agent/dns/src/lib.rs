@@ -13,6 +13,7 @@
 //! - [`sockets`]: opens the sockets in a container's network namespace
 //! - [`serve`]: serves queries on those sockets
 //! - [`forward`] and [`exchange`]: query upstream servers
+//! - [`host`]: forwards the queries of the host's own processes
 //! - [`own_servers`]: reaches the upstream servers that are requested for one container
 //! - [`docker`]: cooperates with Docker's embedded DNS server
 //!
@@ -25,6 +26,7 @@ pub mod answer;
 pub mod docker;
 mod exchange;
 pub mod forward;
+pub mod host;
 mod own_servers;
 pub mod rate_limit;
 pub mod serve;
@@ -212,6 +214,10 @@ impl Dns {
             .set_resolvers(ResolvConf::read().resolvers(&self.configured));
     }
 
+    pub fn names(&self) -> Arc<DnsNames> {
+        Arc::clone(&self.shared.names.lock())
+    }
+
     /// Replaces the name table that all resolvers use, and returns the previous one.
     pub fn update(&self, names: DnsNames) -> Arc<DnsNames> {
         std::mem::replace(&mut *self.shared.names.lock(), Arc::new(names))
@@ -390,7 +396,7 @@ impl Dns {
     /// [`Resolver::set_scope`] is called with [`Scope::of_host`].
     pub fn start_host_resolver(&self, address: SocketAddr) -> Result<Resolver, SocketsError> {
         let sockets = sockets::open(address)?.into_async()?;
-        let (shared, scope) = (Arc::clone(&self.shared), Scope::of_host(Vec::new()));
+        let (shared, scope) = (Arc::clone(&self.shared), Scope::of_host(Vec::new(), None));
         Ok(Resolver::start(
             sockets,
             shared,

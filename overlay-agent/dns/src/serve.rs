@@ -32,6 +32,7 @@ use super::{
     docker::DockerDnsServer,
     exchange::write_message,
     forward::Forwarder,
+    host::HostForwarder,
     names::{DnsForwarding, DnsNames},
     own_servers::OwnServers,
     rate_limit::QueryRateLimiter,
@@ -40,6 +41,9 @@ use super::{
 
 /// Minimum time between two log messages about the denied queries of one container.
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Maximum number of queries that one of the host's resolvers forwards concurrently.
+const MAX_FORWARDED_FOR_HOST: usize = 512;
 
 /// Resource limits of one container's resolver.
 #[derive(Debug, Clone)]
@@ -95,12 +99,15 @@ pub struct Scope {
     name: String,
     /// Whether the clients are processes on the host.
     is_host: bool,
+    /// Without it, the host's queries for other names get REFUSED.
+    host_forwarder: Option<Arc<HostForwarder>>,
 }
 
 impl Scope {
-    pub fn of_host(networks: Vec<Vni>) -> Self {
+    pub fn of_host(networks: Vec<Vni>, host_forwarder: Option<Arc<HostForwarder>>) -> Self {
         Self {
             networks,
+            host_forwarder,
             is_host: true,
             ..Self::default()
         }
@@ -146,7 +153,10 @@ impl Resolver {
                 shared.limits.rate,
                 shared.limits.burst,
             )),
-            forward_permits: Arc::new(Semaphore::new(shared.limits.forwarded)),
+            forward_permits: Arc::new(Semaphore::new(match scope.is_host {
+                true => MAX_FORWARDED_FOR_HOST,
+                false => shared.limits.forwarded,
+            })),
             scope: Mutex::new(Arc::new(scope)),
             servers: servers.subscribe(),
             redirect: Mutex::new(redirect),
@@ -272,7 +282,7 @@ impl ResolverContext {
         }
     }
 
-    fn decide(&self, bytes: &[u8], transport: Transport) -> QueryDecision {
+    fn decide(&self, bytes: &[u8], transport: Transport, client: IpAddr) -> QueryDecision {
         let names = Arc::clone(&self.shared.names.lock());
         let scope = Arc::clone(&self.scope.lock());
         let search = Arc::clone(&self.shared.search.lock());
@@ -289,6 +299,13 @@ impl ResolverContext {
         match verdict {
             QueryVerdict::Drop => QueryDecision::Drop,
             QueryVerdict::Respond(response) => QueryDecision::Respond(response),
+            // With `route_localnet`, other machines can reach a loopback address.
+            QueryVerdict::Forward(query)
+                if scope.is_host && (scope.host_forwarder.is_none() || !client.is_loopback()) =>
+            {
+                let refusal = query.error_response(ResponseCode::Refused);
+                refusal.map_or(QueryDecision::Drop, QueryDecision::Respond)
+            }
             QueryVerdict::Forward(query) => {
                 match Arc::clone(&self.forward_permits).try_acquire_owned() {
                     Ok(permit) => QueryDecision::Forward(query, permit),
@@ -301,6 +318,10 @@ impl ResolverContext {
     }
 
     async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
+        let scope = Arc::clone(&self.scope.lock());
+        if scope.is_host {
+            return scope.host_forwarder.as_ref()?.forward(query).await;
+        }
         let forwarder = &self.shared.forwarder;
         if let Some(server) = &self.docker {
             if !self.may_forward(query) {
@@ -399,7 +420,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, address: IpAddr, context: Arc<Resolve
                 continue;
             }
         };
-        match context.decide(&buffer[..len], Transport::Udp) {
+        match context.decide(&buffer[..len], Transport::Udp, client.ip()) {
             QueryDecision::Drop => {}
             QueryDecision::Respond(response) => reply(&socket, address, &response, client),
             QueryDecision::Forward(query, permit) => {
@@ -440,20 +461,20 @@ async fn serve_tcp(listener: Arc<TcpListener>, context: Arc<ResolverContext>) {
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, _)) => {
-                connections.spawn(serve_connection(stream, Arc::clone(&context)));
+            Ok((stream, client)) => {
+                connections.spawn(serve_connection(stream, client.ip(), Arc::clone(&context)));
             }
             Err(error) => back_off("accept a DNS connection", &error).await,
         }
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, context: Arc<ResolverContext>) {
+async fn serve_connection(mut stream: TcpStream, client: IpAddr, context: Arc<ResolverContext>) {
     let idle = context.shared.limits.idle_timeout;
     let mut buffer = [0; MAX_QUERY_BYTES];
     while let Ok(Ok(len)) = timeout(idle, read_message(&mut stream, &mut buffer)).await {
         context.throttle().await;
-        let response = match context.decide(&buffer[..len], Transport::Tcp) {
+        let response = match context.decide(&buffer[..len], Transport::Tcp, client) {
             QueryDecision::Drop => return,
             QueryDecision::Respond(response) => response,
             QueryDecision::Forward(query, permit) => {

@@ -10,6 +10,8 @@ use resolv_conf::ScopedIp;
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Maximum number of resolvers that are taken from `resolv.conf`.
 pub const MAX_RESOLVERS: usize = 8;
+/// The number of resolvers that glibc and musl use (`MAXNS`).
+const MAX_LIBC_RESOLVERS: usize = 3;
 /// Maximum number of search domains that are taken from `resolv.conf`.
 const MAX_SEARCH_DOMAINS: usize = 32;
 
@@ -36,6 +38,19 @@ pub fn parse_resolvers(text: &[u8]) -> Vec<SocketAddr> {
         }
     }
     resolvers
+}
+
+/// Returns the servers that the C library queries besides the host's resolver. The list is empty
+/// unless the resolv.conf(5) file names that resolver.
+pub fn servers_beside_host_resolver(text: &[u8]) -> Vec<SocketAddr> {
+    let mut servers = parse_resolvers(text);
+    servers.truncate(MAX_LIBC_RESOLVERS);
+    let count = servers.len();
+    servers.retain(|it| it.ip().to_canonical() != *super::ADDRESS.ip());
+    if servers.len() == count {
+        servers.clear();
+    }
+    servers
 }
 
 /// Returns the search domains of a resolv.conf(5) file, which Docker copies into its containers. If
@@ -111,6 +126,21 @@ mod tests {
         let text = "# made by hand\nsearch example.com\nnameserver 192.0.2.2\nnameserver 2001:db8::1\n\
                     nameserver 192.0.2.2\noptions ndots:1\n";
         assert_eq!(resolvers(text), ["192.0.2.2:53", "[2001:db8::1]:53"]);
+    }
+
+    #[test]
+    fn host_resolver_forwards_only_if_it_is_listed_and_never_to_itself() {
+        for (listed, expected) in [
+            ("127.0.0.11 192.0.2.1", "192.0.2.1"),
+            ("127.0.0.11 ::ffff:127.0.0.11 ::1 192.0.2.4", "::1"),
+            ("127.0.0.11", ""),
+            ("127.0.0.1 192.0.2.1", ""),
+        ] {
+            let text = format!("nameserver {}", listed.replace(' ', "\nnameserver "));
+            let servers = servers_beside_host_resolver(text.as_bytes());
+            let servers = Vec::from_iter(servers.iter().map(|it| it.ip().to_string()));
+            assert_eq!(servers.join(" "), expected, "{listed}");
+        }
     }
 
     #[test]

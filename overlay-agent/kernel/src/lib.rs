@@ -67,6 +67,7 @@ mod stored_routes;
 mod sysctl_overrides;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod transient_link;
 pub mod underlay;
 pub mod unreachable;
 mod uplinks;

@@ -364,7 +364,11 @@ pub(super) async fn add(
 
 /// Disables IPv6 address generation, then sets the MTU and brings the device up. A device that came
 /// up first would already have a link-local address.
-async fn bring_up(handle: &Handle, name: &str, mtu: Option<u32>) -> Result<(), LinkError> {
+pub(super) async fn bring_up(
+    handle: &Handle,
+    name: &str,
+    mtu: Option<u32>,
+) -> Result<(), LinkError> {
     let index = index(handle, name).await?;
     disable_ipv6_addr_gen(handle, name, index).await?;
     let mut message = LinkUnspec::new_with_index(index).nocontroller().up();

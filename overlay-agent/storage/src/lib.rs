@@ -10,6 +10,7 @@ mod directories;
 mod docs;
 pub mod endpoints;
 pub mod filtered_subnets;
+pub mod former_names;
 pub mod gateways;
 pub mod key_file;
 pub mod last_desired;

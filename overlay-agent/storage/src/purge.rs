@@ -21,6 +21,7 @@ const MEMBERSHIP_MARKERS: [&str; 6] = [
 
 const STATE_ENTRIES: &[&str] = &[
     DELETED_MEMBERSHIP,
+    "dns-names.json",
     "engine-endpoints.json",
     "engine-images.json",
     "engine-networks.json",

@@ -90,6 +90,7 @@ macro_rules! each_target {
                 proc_socket = host_state::proc_socket, 1024;
                 published_port = cni::published_port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;
+                resolved_properties = dns::resolved_properties, 4096;
                 service_port = cni::service_port, 1024;
                 wire_packet = diagnostics::wire_packet, 1024;
             }

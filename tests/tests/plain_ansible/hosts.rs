@@ -9,8 +9,13 @@ use overlay_tests::{
 };
 use serde_json::json;
 
+use super::names;
+
 /// Makes systemd-resolved the resolver of a host.
 pub(crate) fn use_resolved(site: &Site, node: u32) -> Result<()> {
+    let settings = "[Resolve]\nFallbackDNS=\nCache=no\n";
+    site.host(node)?
+        .write("/etc/systemd/resolved.conf", settings)?;
     let script =
         "systemctl start systemd-resolved && echo nameserver 127.0.0.53 > /etc/resolv.conf";
     site.host(node)?.shell(script).map(drop)
@@ -67,10 +72,14 @@ fn hosts_of_an_inventory_reach_each_other_by_name_over_ssh() -> Result<()> {
     let mut domains = Vec::from_iter(settings[0].split(' '));
     domains.sort_unstable();
     ensure_invariant!(
-        domains == ["~db.com", "~web.com"] && settings[1] == "no",
+        domains == ["~db.com", "~ovl.internal", "~web.com"] && settings[1] == "no",
         "{link}"
     );
 
     check_reboot(&site, 1, "10.77.0.11")?;
-    wait_for_ssh(&site, 1, "db.com", "node-2")
+    wait_for_ssh(&site, 1, "db.com.ovl.internal", "node-2")?;
+
+    names::check_beside_dnsmasq(&site)?;
+    names::check_with_link_server(&site)?;
+    names::check_with_fallback_server(&site)
 }

@@ -6,6 +6,7 @@ pub(crate) mod hosts;
 mod install;
 mod lint;
 mod membership;
+mod names;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::ansible::{Inventory, Site, mounted_package};

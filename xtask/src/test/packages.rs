@@ -18,7 +18,7 @@ const SUITE: &str = "bookworm";
 const RECIPE_VERSION: &str = "1";
 
 /// The packages of the controller and the hosts in the Ansible tests.
-const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,sudo,ansible-core,python3-apt,nftables,iproute2,procps,kmod,ufw,firewalld,dnf,rpm,systemd-resolved";
+const ANSIBLE_PACKAGES: &str = "systemd,dbus,openssh-server,openssh-client,sudo,ansible-core,python3-apt,nftables,iproute2,procps,kmod,ufw,firewalld,dnf,rpm,systemd-resolved,dnsmasq-base,bind9-dnsutils";
 
 /// The simulated hosts mount this directory, so it has the packages of both releases.
 const PACKAGE_DIR: &str = "packages";

@@ -225,7 +225,16 @@ pub struct Gateway {
     pub ingress: Ingress,
     #[serde(default)]
     pub lans: Lans,
+    /// Whether the host has opted in to the network's names. Its queries to port 53 of
+    /// [`HOST_RESOLVER`]'s address are then redirected.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resolves_names: bool,
 }
+
+/// The socket of the host's resolver. The agent does not bind port 53, because a DNS server of the host
+/// could then not bind it on all addresses. Only root can bind this port while the agent is stopped.
+pub const HOST_RESOLVER: std::net::SocketAddrV4 =
+    std::net::SocketAddrV4::new(std::net::Ipv4Addr::new(127, 0, 0, 11), 653);
 
 /// The subnets that hosts own in a gateway's network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -192,6 +192,7 @@ mod tests {
         endpoint.addresses = vec![("10.0.9.254".parse().unwrap(), 24)];
         host.routing.gateways = vec![Gateway {
             lans: Default::default(),
+            resolves_names: false,
             vni: endpoint.vni,
             mac: endpoint.mac,
             addresses: Vec::new(),

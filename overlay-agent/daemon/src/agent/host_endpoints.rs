@@ -43,7 +43,7 @@ impl EndpointApi {
         let vni = lookup::vni_by_name(&runtime, &network)?;
         check_unassigned(&runtime, vni)?;
         if update.dns == Some(true) {
-            host_dns::check_port(&runtime).await?;
+            host_dns::check_port()?;
         }
         let stored = stored_options(&runtime, vni).unwrap_or_default();
         // A new label must not remove one by which a policy protects the host.

@@ -80,6 +80,7 @@ impl NodeLifecycle {
         let _guard = self.membership_lock.lock().await;
         if let HostState::Running(runtime) = self.current.state() {
             runtime.stop().await;
+            self.resolvers.save_dns_names().await;
         }
         self.current.set_state(HostState::Stopped);
         self.resolvers.stop().await;

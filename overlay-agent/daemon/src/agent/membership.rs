@@ -428,6 +428,7 @@ impl NodeLifecycle {
         // them, because their addresses belong to the cluster.
         endpoints::remove(&directories.run)
             .and_then(|()| overlay_storage::service_subnets::remove(&directories.state))
+            .and_then(|()| overlay_storage::former_names::remove(&directories.state))
             .and_then(|()| overlay_storage::provisional_address::set(&directories.state, false))
             .and_then(|()| self.files().clear())
             .and_then(|()| self.files().set_leaving(false))

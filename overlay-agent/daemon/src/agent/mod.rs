@@ -34,6 +34,7 @@ pub mod current_node;
 mod default_route;
 mod diagnostics;
 mod disconnected_endpoints;
+mod dns_name_store;
 mod drop_history;
 pub mod dry_run;
 mod empty_services;
@@ -51,7 +52,7 @@ pub mod gossip_unreachable;
 mod handlers;
 pub mod host_addresses;
 mod host_assignments;
-mod host_dns;
+pub mod host_dns;
 mod host_endpoints;
 mod host_ports;
 mod host_reader;
@@ -187,6 +188,7 @@ impl Agent {
             current.clone(),
             dns.map(Arc::new),
             integrations.clone(),
+            &options.directories.state,
         ));
         let gateways = Arc::new(Gateways::new(current.clone()));
         let grants = Arc::new(SubnetGrants::default());

@@ -14,15 +14,18 @@ use overlay_kernel::netns;
 use overlay_node::{NodeMachine, dns_names::DnsNames};
 use overlay_paths::probe::PathId;
 use overlay_primitives::shared_map::SharedSet;
-use overlay_program::ticks::until_tick;
+use overlay_program::{clock, ticks::until_tick};
 use overlay_runtime::NodeRuntime;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
-use super::current_node::CurrentNode;
+use super::{current_node::CurrentNode, dns_name_store::DnsNameStore, host_dns::sync_host_dns};
 use crate::integration::Integrations;
 
 /// Interval between checks for changes in the reachability of other nodes.
 const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// Interval at which changed DNS names are written to disk.
+const STORE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Maximum time for which a new container's forwarded queries wait for its DNS servers. It is below
 /// the five seconds after which clients retry.
@@ -56,6 +59,7 @@ pub struct Resolvers {
     integrations: Integrations,
     /// `None` if DNS is disabled in the configuration.
     dns: Option<Arc<Dns>>,
+    name_store: DnsNameStore,
     /// The data paths on which probes were failing at the last poll.
     failing_paths: watch::Sender<Arc<BTreeSet<PathId>>>,
 }
@@ -65,8 +69,10 @@ impl Resolvers {
         current: Arc<CurrentNode>,
         dns: Option<Arc<Dns>>,
         integrations: Integrations,
+        state_dir: &Path,
     ) -> Self {
         Self {
+            name_store: DnsNameStore::new(state_dir),
             integrations,
             current,
             dns,
@@ -78,8 +84,11 @@ impl Resolvers {
     /// in sync with gossip.
     pub(super) fn spawn_dns_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         if let Some(dns) = self.dns.clone() {
-            runtime.spawn(super::host_dns::sync_host_dns(runtime.clone(), dns));
+            self.name_store.restore(&dns);
+            let (resolvers, node) = (self.clone(), runtime.clone());
+            runtime.spawn(async move { resolvers.store_dns_names(&node, &dns).await });
         }
+        runtime.spawn(sync_host_dns(runtime.clone(), self.dns.clone()));
         let (resolvers, runtime) = (self.clone(), runtime.clone());
         runtime.clone().spawn(async move {
             for endpoint in runtime.endpoints() {
@@ -240,12 +249,25 @@ impl Resolvers {
         }
     }
 
+    /// Expires former names, and stores the names after each change.
+    async fn store_dns_names(&self, runtime: &NodeRuntime, dns: &Dns) {
+        loop {
+            tokio::time::sleep(until_tick(STORE_INTERVAL)).await;
+            if dns.names().is_expiry_due(clock::now().0) {
+                self.update_dns_names(runtime);
+            }
+            self.name_store.save(dns.names()).await;
+        }
+    }
+
     pub fn update_dns_names(&self, runtime: &NodeRuntime) {
         if let Some(dns) = &self.dns {
             let failing_paths = self.failing_paths.borrow().clone();
             // The state machine's lock prevents older names from replacing newer ones.
-            let previous =
-                runtime.read(|machine| dns.update(DnsNames::new(machine, failing_paths)));
+            let previous = runtime.read(|machine| {
+                let names = DnsNames::new(machine, failing_paths);
+                dns.update(names.succeeding(&dns.names(), clock::now().0))
+            });
             // Freeing the last reference to large tables is slow, so it happens without the lock.
             drop(previous);
         }
@@ -278,6 +300,13 @@ impl Resolvers {
     pub(super) fn reload(&self, config: &Config) {
         if let Some(dns) = &self.dns {
             dns.reload(&config.dns);
+        }
+    }
+
+    /// Stores the names for the next agent process.
+    pub(super) async fn save_dns_names(&self) {
+        if let Some(dns) = &self.dns {
+            self.name_store.save(dns.names()).await;
         }
     }
 

@@ -127,6 +127,43 @@ fn query_that_must_not_be_forwarded_is_refused_unless_the_overlay_owns_the_name(
 }
 
 #[test]
+fn overlay_answers_for_its_own_domain_and_former_names_only() {
+    let now = overlay_primitives::time::Timestamp::from_secs(1);
+    let previous = DnsNames::from_stored([("gone.my_net".to_owned(), None)].into(), now);
+    let (names, scope) = (build_names().succeeding(&previous, now), [vni()]);
+    for (name, expected) in [
+        ("web.my_net.OVL.internal.", Some(ResponseCode::NoError)),
+        ("web.my_net.", Some(ResponseCode::NoError)),
+        ("gone.my_net.", Some(ResponseCode::NXDomain)),
+        ("none.my_net.ovl.internal.", Some(ResponseCode::NXDomain)),
+        ("web.other.ovl.internal.", Some(ResponseCode::NXDomain)),
+        ("none.my_net.", None),
+        ("web.my_net.internal.", None),
+        ("metadata.google.internal.", None),
+        ("ip-10-0-0-1.ec2.internal.", None),
+        ("host.docker.internal.", None),
+    ] {
+        let labels = name.trim_end_matches('.').split('.').map(str::as_bytes);
+        let mut message = Message::new(1, MessageType::Query, OpCode::Query);
+        let question = Question::query(Name::from_labels(labels).unwrap(), RecordType::A);
+        message.add_query(question);
+        let (bytes, udp) = (message.to_vec().unwrap(), Transport::Udp);
+        for verdict in [
+            handle_query(&bytes, udp, &names, &scope, forward_to_host(), SEED),
+            handle_query(&bytes, udp, &names, &scope, ForwardTarget::Docker, SEED),
+            handle_host_query(&bytes, udp, &names, &scope, SEED),
+        ] {
+            let code = match verdict {
+                QueryVerdict::Respond(it) => Some(Message::from_vec(&it).unwrap().response_code),
+                QueryVerdict::Forward(_) => None,
+                QueryVerdict::Drop => panic!("{name} is dropped"),
+            };
+            assert_eq!(code, expected, "{name}");
+        }
+    }
+}
+
+#[test]
 fn response_has_addresses_of_the_queried_family() {
     let v4 = resolve("web.", RecordType::A);
     assert_eq!(record_data(&v4), set(["10.0.0.1", "10.0.0.2"]));

@@ -10,12 +10,12 @@ use overlay_dataplane::{
     endpoint_name::gateway_name,
     firewall::accept::REPLY_MARK,
     objects::GatewayTable,
-    routing::{ClusterIpRules, Gateway},
+    routing::{ClusterIpRules, Gateway, HOST_RESOLVER},
 };
 use overlay_nftables::{
     CtKey, Expression, Hook, MetaKey, RuleBuilder,
     Side::{self, Destination, Source},
-    TableContents, UDP, Verdict,
+    TCP, TableContents, UDP, Verdict,
 };
 use overlay_primitives::address::family::Family;
 
@@ -32,6 +32,7 @@ const PUBLISHED: &str = "published";
 const TRACKED_STATES: u32 = 0b1110;
 /// The priority of the DNAT chains of Docker, and of kube-proxy with iptables and with nftables.
 const DNAT_PRIORITY: i32 = -100;
+const DNS_PORT: u16 = 53;
 
 pub(super) fn contents(table: &GatewayTable) -> TableContents {
     let mut contents = TableContents::default();
@@ -57,6 +58,15 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
         let unmark = from_gateways().mark(REPLY_MARK).set_mark(0);
         contents.add_chain("unmark_replies", filter(Hook::FORWARD, 10000), [unmark]);
     }
+    let redirects = host_queries(table).map(|query| {
+        let address = (*HOST_RESOLVER.ip()).into();
+        (query.unless_restored()).dnat_to_port(address, HOST_RESOLVER.port())
+    });
+    let redirects = Vec::from_iter(redirects);
+    if !redirects.is_empty() {
+        // If the host is itself a Docker container, Docker's DNS server keeps this address.
+        contents.add_chain("host_dns", nat(Hook::OUTPUT, DNAT_PRIORITY + 2), redirects);
+    }
     published_rules::add_maps(&mut contents, table);
     if (table.gateways.iter()).any(|it| it.forwards() || it.ingress.is_exclusive) {
         contents.add_chain(PUBLISHED, None, published_rules::rules(table));
@@ -73,7 +83,10 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
         };
         contents.add_chain("from_others", nat(Hook::PREROUTING, priority), [local()]);
         let localhost = rule().address_is(Destination, Ipv6Addr::LOCALHOST.into());
-        let rules = [localhost.verdict(Verdict::Return), local()];
+        let exempt = host_queries(table).chain([localhost]);
+        let rules = exempt
+            .map(|it| it.verdict(Verdict::Return))
+            .chain([local()]);
         contents.add_chain("from_host", nat(Hook::OUTPUT, priority), rules);
         contents.add_chain(
             "postrouting",
@@ -82,6 +95,17 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
         );
     }
     contents
+}
+
+/// Matches the queries for the host's resolver, if the host has opted in to a network's names.
+fn host_queries(table: &GatewayTable) -> impl Iterator<Item = RuleBuilder> {
+    let is_enabled = table.gateways.iter().any(|it| it.resolves_names);
+    let protocols = [UDP, TCP].into_iter().filter(move |_| is_enabled);
+    protocols.map(|protocol| {
+        let to_resolver = rule().address_is(Destination, (*HOST_RESOLVER.ip()).into());
+        let port = to_resolver.port(protocol, Destination);
+        port.equals(DNS_PORT.to_be_bytes())
+    })
 }
 
 fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {

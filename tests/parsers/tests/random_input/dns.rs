@@ -1,4 +1,4 @@
-//! Fuzz targets for DNS messages and the host's `resolv.conf`.
+//! Fuzz targets for DNS messages, the host's `resolv.conf` and the settings of systemd-resolved.
 
 use std::{str::FromStr as _, sync::LazyLock};
 
@@ -6,6 +6,7 @@ use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query as Question},
     rr::{Name, RData, Record, RecordType, rdata},
 };
+use overlay_daemon::agent::host_dns::properties::{GlobalSettings, LinkSettings};
 use overlay_dns::{
     answer::{ForwardTarget, MAX_UDP_PAYLOAD, Query, QueryVerdict, Transport, handle_query},
     upstream::{self, parse_resolvers, search_domains},
@@ -107,6 +108,16 @@ pub fn resolv_conf(bytes: &[u8]) -> bool {
     !resolvers.is_empty()
 }
 
+/// Checks that no server has the port 0, which systemd-resolved reports for the default port.
+pub fn resolved_properties(bytes: &[u8]) -> bool {
+    let global = GlobalSettings::parse(bytes).map(|it| it.fallback_servers);
+    let servers = global.or_else(|_| LinkSettings::parse(bytes).map(|it| it.servers));
+    assert!(servers.iter().flatten().all(|it| it.address.port() != 0));
+    servers.is_ok()
+}
+
+const RESOLVED_PROPERTIES: &str = r#"{"type":"a{sv}","data":[{"DNSEx":{"data":[[7,2,[10,0,9,1],653,""]]},"FallbackDNSEx":{"data":[[0,2,[192,0,2,53],0,""]]},"Domains":{"data":[[0,"corp.example",false]]},"DNSSEC":{"data":"no"},"DNSOverTLS":{"data":"no"}}]}"#;
+
 /// The ID of the query that is forwarded upstream.
 const UPSTREAM_ID: u16 = 1;
 
@@ -159,6 +170,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
             "dns_query",
             encode(&query_message("example.com.", RecordType::HTTPS)),
         ),
+        ("resolved_properties", RESOLVED_PROPERTIES.into()),
         ("dns_response", encode(&upstream_response)),
         (
             "resolv_conf",

@@ -35,7 +35,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 36] = [
+const TARGETS: [Target; 37] = [
     ("announcement", host_state::announcement),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
@@ -64,6 +64,7 @@ const TARGETS: [Target; 36] = [
     ("policy_file", policy::file),
     ("published_port", cni::published_port),
     ("resolv_conf", dns::resolv_conf),
+    ("resolved_properties", dns::resolved_properties),
     ("service_port", cni::service_port),
     ("overview_message", overview::message),
     ("lookup_response", diagnostics::lookup_response),

@@ -102,6 +102,7 @@ pub fn compile(policies: PolicySet) -> PolicyEntries {
     });
     let gateway = Gateway {
         lans: Default::default(),
+        resolves_names: false,
         vni,
         mac: MacAddr(GATEWAY.mac),
         addresses: addresses(GATEWAY).into(),

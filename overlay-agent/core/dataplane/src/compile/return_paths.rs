@@ -165,6 +165,7 @@ mod tests {
         let routing = Routing {
             gateways: vec![Gateway {
                 lans: Default::default(),
+                resolves_names: false,
                 vni: testing::vni(4096),
                 mac: MacAddr([2; 6]),
                 addresses: vec![[10, 0, 9, 1].into()],

@@ -500,6 +500,7 @@ fn blocked_gateway_reports_why_the_kernel_rejected_its_table() {
     endpoint.interface = gateway_name(endpoint.vni);
     desired.routing.gateways = vec![Gateway {
         lans: Default::default(),
+        resolves_names: false,
         vni: endpoint.vni,
         mac: endpoint.mac,
         addresses: Vec::new(),

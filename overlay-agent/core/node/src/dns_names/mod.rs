@@ -14,9 +14,11 @@
 //! name has no other endpoints, because their host may be down or behind a firewall.
 //!
 //! An unknown name of the form `NAME.NETWORK` is forwarded, because a network may have the same
-//! name as a top-level domain, such as `dev`.
+//! name as a top-level domain, such as `dev`. The exception is a name that existed within the last day.
+//! Each name also exists below [`DOMAIN`], where nothing is forwarded.
 
 mod cluster;
+mod former;
 
 use std::{
     borrow::Cow,
@@ -33,16 +35,20 @@ use overlay_cluster::{
     replicated::view::ClusterView,
 };
 use overlay_dataplane::{desired::LocalEndpoint, path::PathKind};
-use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr, Vni};
 use overlay_endpoint::{aliases::Alias, attach::to_dns_label};
 use overlay_paths::probe::PathId;
 pub use overlay_policy::forwarding::DnsForwarding;
 use overlay_policy::{PolicySet, forwarding::DnsClient};
 use overlay_service::backends::SelectedBackends;
 
-use self::cluster::ClusterNames;
+pub use self::former::StoredNames;
+use self::{cluster::ClusterNames, former::FormerNames};
 use crate::NodeMachine;
 
+/// The domain of the names `NAME.NETWORK.ovl.internal`. `internal` is reserved for private use. The
+/// overlay takes only a subdomain, because clouds and Docker have names such as `ec2.internal`.
+pub const DOMAIN: &str = "ovl.internal";
 /// The alias that marks a container which is also in a multi-host network of the container engine's
 /// own driver. The top-level domain is reserved (RFC 6761 section 6.4).
 pub const MIGRATION_ALIAS: &str = "migrating.ovl.invalid";
@@ -63,6 +69,9 @@ pub struct DnsNames {
     /// Whether names from other nodes may still be missing. While this is set, the DNS server must
     /// not respond that a name does not exist.
     pub incomplete: bool,
+    former: FormerNames,
+    /// A number that [`Self::succeeding`] increments if a name has appeared, gone or expired.
+    pub revision: u64,
 }
 
 /// One network, and the names of its local endpoints in lower case.
@@ -79,6 +88,8 @@ struct NetworkZone {
     by_address: BTreeMap<IpAddr, String>,
     /// The endpoints that have the [`MIGRATION_ALIAS`].
     migrating: BTreeSet<MacAddr>,
+    /// The endpoints' own names, without their aliases.
+    endpoints: Vec<(MacAddr, String)>,
 }
 
 /// Collects networks and names for a [`DnsNames`].
@@ -173,6 +184,8 @@ impl DnsNames {
             },
             policies: machine.policy_set().clone(),
             incomplete: !machine.is_synced(),
+            former: FormerNames::default(),
+            revision: 0,
         }
     }
 
@@ -279,15 +292,48 @@ impl DnsNames {
         }
     }
 
-    /// Resolves a name of the form `NAME.NETWORK`.
+    /// Whether no other server may be asked for a name, even if the name does not resolve here.
+    pub fn is_local_name(&self, scope: &[Vni], labels: &[&[u8]]) -> bool {
+        let is_former = |name: String| {
+            let mut zones = scope.iter().filter_map(|vni| self.networks.get(vni));
+            let service = name.strip_prefix("tasks.").unwrap_or(&name);
+            (self.former.contains(&name) || self.former.contains(service))
+                && zones.any(|zone| strip_domain(labels, &zone.name).is_some())
+        };
+        strip_domain(labels, DOMAIN).is_some() || join_labels(labels).is_some_and(is_former)
+    }
+
+    /// Returns `NAME.NETWORK` for the hosts of a network, then for its services, and then for its
+    /// containers. The cost depends on the size of the cluster.
+    pub fn ranked_names(&self, vni: Vni) -> impl Iterator<Item = String> {
+        let zone = self.networks.get(&vni);
+        let local = zone.into_iter().flat_map(|it| &it.endpoints);
+        let remote = self.cluster.endpoints.iter().filter(|it| it.1.vni == vni);
+        let endpoints = (local.map(|(mac, name)| (*mac, name.as_str())))
+            .chain(remote.map(|(_, it)| (it.mac, it.name.as_str())))
+            .map(|(mac, name)| match mac.0.starts_with(&GATEWAY_MAC) {
+                true => (0, name),
+                false => (2, name),
+            });
+        let services = self.cluster.services.iter().map(|(it, _)| it);
+        let services = services.filter(|it| it.network == vni);
+        let ranked = BTreeSet::from_iter(endpoints.chain(services.map(|it| (1, it.name.as_str()))));
+        (ranked.into_iter()).filter_map(move |(_, name)| zone?.qualify(name))
+    }
+
+    /// Resolves a name of the form `NAME.NETWORK.ovl.internal` or `NAME.NETWORK`.
     pub fn lookup_qualified(&self, scope: &[Vni], labels: &[&[u8]]) -> Option<NameAddresses> {
+        let reserved = strip_domain(labels, DOMAIN);
+        let found = reserved.and_then(|labels| self.lookup_in_network(scope, labels));
+        found.or_else(|| self.lookup_in_network(scope, labels))
+    }
+
+    fn lookup_in_network(&self, scope: &[Vni], labels: &[&[u8]]) -> Option<NameAddresses> {
         let mut networks = scope
             .iter()
             .filter_map(|vni| self.networks.get_key_value(vni));
         networks.find_map(|(vni, zone)| {
-            let len = labels.len().checked_sub(zone.name.split('.').count())?;
-            let (name, suffix) = labels.split_at(len);
-            let name = name_equals_labels(&zone.name, suffix).then(|| join_labels(name))??;
+            let name = join_labels(strip_domain(labels, &zone.name)?)?;
             let found = self.find(*vni, zone, &name);
             found.or_else(|| self.cluster.alias_addresses(*vni, &name))
         })
@@ -364,8 +410,11 @@ fn local_zones<'a>(
     for endpoint in local {
         let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
         names.add_addresses(endpoint.vni, &endpoint.name, false, addresses);
-        if let Some(zone) = names.0.networks.get_mut(&endpoint.vni)
-            && let Some(marked) = zone.by_name.get(MIGRATION_ALIAS)
+        let Some(zone) = names.0.networks.get_mut(&endpoint.vni) else {
+            continue;
+        };
+        zone.endpoints.push((endpoint.mac, endpoint.name.clone()));
+        if let Some(marked) = zone.by_name.get(MIGRATION_ALIAS)
             && (endpoint.addresses.iter()).any(|(it, _)| marked.reachable.contains(it))
         {
             zone.migrating.insert(endpoint.mac);
@@ -418,6 +467,12 @@ fn join_labels(labels: &[&[u8]]) -> Option<String> {
     Some(name)
 }
 
+/// Returns the labels that precede `domain`, or `None` if the name is not in that domain.
+fn strip_domain<'a, 'b>(labels: &'a [&'b [u8]], domain: &str) -> Option<&'a [&'b [u8]]> {
+    let (name, suffix) = labels.split_at(labels.len().checked_sub(domain.split('.').count())?);
+    name_equals_labels(domain, suffix).then_some(name)
+}
+
 /// Compares a network name, which may contain dots, with a list of DNS labels, ignoring case.
 fn name_equals_labels(name: &str, labels: &[&[u8]]) -> bool {
     let mut parts = name.split('.').map(str::as_bytes);
@@ -448,7 +503,7 @@ mod tests {
 
     use super::*;
 
-    fn local(number: u32, name: &str, host: u8) -> LocalEndpoint {
+    pub(super) fn local(number: u32, name: &str, host: u8) -> LocalEndpoint {
         LocalEndpoint {
             vni: vni(number),
             name: name.into(),
@@ -462,7 +517,7 @@ mod tests {
         }
     }
 
-    fn remote(number: u32, name: &str, n: u8, host: u8) -> EndpointRecord {
+    pub(super) fn remote(number: u32, name: &str, n: u8, host: u8) -> EndpointRecord {
         EndpointRecord {
             vni: vni(number),
             mac: MacAddr([2, 0, 0, 0, n, host]),
@@ -487,7 +542,7 @@ mod tests {
         }
     }
 
-    fn names(local: &[LocalEndpoint], announced: &[(u8, EndpointRecord)]) -> DnsNames {
+    pub(super) fn names(local: &[LocalEndpoint], announced: &[(u8, EndpointRecord)]) -> DnsNames {
         let view = view();
         let announced = announced
             .iter()

@@ -186,6 +186,10 @@ impl NodeMachine {
         routing.services = self.services.backends.desired().clone();
         self.ports().add_kept_sockets(&mut routing.gateways);
         self.ports().add_service_ports(&mut routing.gateways);
+        for gateway in &mut routing.gateways {
+            let options = self.local.endpoints.host_options(gateway.vni);
+            gateway.resolves_names = options.is_some_and(|it| it.dns);
+        }
         routing.floating = self.floating.hosted(view, &self.local);
         let is_hosted =
             |it: &OrchestratorServices| self.hosted_networks().contains(&it.cluster_ip_rules.vni);

@@ -79,6 +79,8 @@ fn desired_gateway(
         granted: grants.iter().map(|(_, grant)| grant.subnet).collect(),
         // `NodeMachine` fills this in from the active subnets.
         lans: Default::default(),
+        // `NodeMachine` fills this in from the host's options.
+        resolves_names: false,
         // `NodeMachine` adds the published ports of services.
         ingress: Ingress {
             is_exclusive: own.is_ingress_only(),

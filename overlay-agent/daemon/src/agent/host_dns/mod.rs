@@ -1,209 +1,216 @@
 //! Lets the processes on this host resolve the names of the networks in which the host has opted in.
 
+mod plan;
+pub mod properties;
+mod registration;
 mod resolved;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, btree_map::Entry},
     fs,
-    io::ErrorKind,
-    net::{IpAddr, SocketAddr, TcpListener, UdpSocket},
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::network::connectivity::ConnectivityOptions;
-use overlay_dataplane::endpoint_name::gateway_name;
+use overlay_dataplane::routing::HOST_RESOLVER;
 use overlay_dns::{
     self as dns, Dns,
+    host::HostForwarder,
     serve::{Resolver, Scope},
+    upstream::{RESOLV_CONF, servers_beside_host_resolver},
 };
-use overlay_ebpf::abi::{GATEWAY_MAC, Vni};
-use overlay_gossip::record::is_dns_label;
-use overlay_kernel::{links, rtnl::Handle};
+use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_node::NodeMachine;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use overlay_program::ticks::until_tick;
 use overlay_runtime::NodeRuntime;
-use tokio::{task::spawn_blocking, time::sleep};
+use overlay_sockets::udp_sockets;
+use tokio::time::{Instant, sleep};
 
-use self::resolved::{MAX_NAMES, Registration};
+use self::{
+    plan::{LinkRecord, Mode},
+    registration::{Observed, Registration},
+};
 
-/// The port at which systemd-resolved queries a gateway. It is not 53, which a DNS server of the host
-/// may need on all addresses. Only root can bind it while the agent is stopped.
-const GATEWAY_PORT: u16 = 653;
+/// The resolver that systemd-resolved queries in [`Mode::Forwarding`].
+const FORWARDING_RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(*HOST_RESOLVER.ip()), 654);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of polls for a free port. They outlast the agent's own resolver after an opt-out.
-const MAX_PORT_POLLS: u32 = 3;
+/// Maximum time between two comparisons with systemd-resolved while no input changes.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A network whose names the host resolves.
-struct Zone {
+/// One of this host's gateways.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Gateway {
     vni: Vni,
-    /// The gateway address that all hosts share, which no other host can reach.
-    address: IpAddr,
-    /// The qualified names: those of hosts, then of services, and then of containers.
-    names: Vec<String>,
+    mac: MacAddr,
+    /// The resolver that systemd-resolved queries. No other host can reach its address.
+    server: SocketAddr,
+    resolves_names: bool,
 }
 
-fn zones(machine: &NodeMachine) -> Vec<Zone> {
+impl Gateway {
+    const fn record(&self) -> LinkRecord {
+        LinkRecord::Gateway {
+            mac: self.mac,
+            server: self.server,
+        }
+    }
+}
+
+fn list_gateways(machine: &NodeMachine, is_dns_enabled: bool) -> Vec<Gateway> {
     let local = machine.endpoints();
     let gateways = local.iter().filter(|it| it.is_gateway());
-    let zone = |vni: Vni| {
-        local.host_options(vni).filter(|it| it.dns)?;
-        let network = machine.view().networks.get(&vni)?;
-        if ConnectivityOptions::from_labels(&network.labels).without_dns {
-            return None;
-        }
-        let remote = machine.accepted_endpoints().endpoints();
-        let remote = remote.map(|(_, it)| (it.vni, it.mac, it.name.as_str()));
-        let endpoints = remote.chain(local.iter().map(|it| (it.vni, it.mac, it.name.as_str())));
-        let endpoints = endpoints.filter(|it| it.0 == vni);
-        let endpoints = endpoints.map(|(_, mac, name)| {
-            (
-                if mac.0.starts_with(&GATEWAY_MAC) {
-                    0
-                } else {
-                    2
-                },
-                name,
-            )
-        });
-        let services = machine.services().iter().map(|(it, _)| it);
-        let services = services.filter(|it| it.network == vni);
-        let ranked = BTreeSet::from_iter(endpoints.chain(services.map(|it| (1, it.name.as_str()))));
-        let names = ranked
-            .into_iter()
-            .filter(|(_, name)| is_dns_label(name, b"-_"));
-        Some(Zone {
-            vni,
-            address: network.subnets.values().next()?.gateway(),
-            names: names
-                .take(MAX_NAMES + 1)
-                .map(|(_, name)| format!("{name}.{}", network.name))
-                .collect(),
+    let gateways = gateways.filter_map(|it| {
+        let network = machine.view().networks.get(&it.vni)?;
+        let address = network.subnets.values().next()?.gateway();
+        Some(Gateway {
+            vni: it.vni,
+            mac: it.mac,
+            server: SocketAddr::new(address, HOST_RESOLVER.port()),
+            resolves_names: is_dns_enabled
+                && local.host_options(it.vni).is_some_and(|it| it.dns)
+                && !ConnectivityOptions::from_labels(&network.labels).without_dns,
         })
-    };
-    gateways.filter_map(|it| zone(it.vni)).collect()
+    });
+    gateways.collect()
 }
 
-/// Whether the C library queries the agent before any other name server.
-fn is_first_name_server() -> bool {
-    let text = fs::read(dns::upstream::RESOLV_CONF).unwrap_or_default();
-    dns::upstream::parse_resolvers(&text).first() == Some(&dns::ADDRESS.into())
-}
-
-/// Fails if the host could resolve no name, because it has no systemd-resolved and another process
-/// has the resolver's port.
-pub(super) async fn check_port(runtime: &NodeRuntime) -> Result<(), ApiError> {
-    for _ in 0..MAX_PORT_POLLS {
-        let has_own_resolver = !runtime.read(zones).is_empty()
-            && runtime
-                .problem_message(&ProblemCode::HOST_DNS_FAILED)
-                .is_none();
-        if resolved::instance().is_some() || has_own_resolver || !is_port_taken() {
-            return Ok(());
-        }
-        sleep(POLL_INTERVAL).await;
+/// Fails if another server has bound exactly the address whose queries the opt-in redirects.
+pub(super) fn check_port() -> Result<(), ApiError> {
+    let bound = udp_sockets::bound_to(dns::ADDRESS.port()).unwrap_or_default();
+    match bound.contains(&IpAddr::V4(*dns::ADDRESS.ip())) {
+        true => Err(ApiError::new(
+            Code::Conflict,
+            format!(
+                "the host cannot resolve the network's names, because another process is listening on {}",
+                dns::ADDRESS
+            ),
+            "move that DNS server to another address, or omit `--dns`",
+        )),
+        false => Ok(()),
     }
-    Err(ApiError::new(
-        Code::Conflict,
-        format!(
-            "the host cannot resolve the network's names, because another process is listening on {}",
-            dns::ADDRESS
-        ),
-        "bind that DNS server to specific addresses instead of all, or omit `--dns`",
-    ))
 }
 
-fn is_port_taken() -> bool {
-    let udp = UdpSocket::bind(dns::ADDRESS).err();
-    let tcp = TcpListener::bind(dns::ADDRESS).err();
-    let mut errors = udp.into_iter().chain(tcp);
-    errors.any(|it| it.kind() == ErrorKind::AddrInUse)
-}
-
-/// The host's resolvers, and their registrations with systemd-resolved.
+/// The host's resolvers, and their registration with systemd-resolved.
+#[derive(Default)]
 struct HostDns {
-    dns: Arc<Dns>,
+    /// `None` if DNS is disabled in the configuration. Earlier settings are then only removed.
+    dns: Option<Arc<Dns>>,
     resolvers: BTreeMap<SocketAddr, Resolver>,
-    resolved_instance: Option<(u64, i64)>,
-    registered: BTreeMap<Vni, Registration>,
+    resolv_conf_forwarder: Option<Arc<HostForwarder>>,
+    fallback_forwarder: Option<Arc<HostForwarder>>,
+    /// `None` if systemd-resolved is not running, or if the host resolves no names.
+    mode: Option<Mode>,
+    registration: Registration,
 }
 
-/// Follows the host's options and the networks' names until the node stops.
-pub(super) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Arc<Dns>) {
+/// Follows the host's options, the networks' names and systemd-resolved until the node stops.
+pub(super) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns>>) {
     let mut state = HostDns {
         dns,
-        resolvers: BTreeMap::new(),
-        resolved_instance: None,
-        registered: BTreeMap::new(),
+        ..HostDns::default()
     };
-    let (mut outcomes, mut current) = (runtime.outcomes(), Vec::new());
+    let (mut outcomes, mut gateways) = (runtime.outcomes(), Vec::new());
+    let (mut synced, mut resync_at, mut has_failed) = (None, Instant::now(), false);
     outcomes.mark_changed();
     loop {
         if outcomes.has_changed().unwrap_or(false) {
             outcomes.mark_unchanged();
-            current = runtime.read(zones);
+            gateways = runtime.read(|it| list_gateways(it, state.dns.is_some()));
         }
-        let problem = state.sync(&current).await.err();
-        let pause = problem.as_ref().map_or(POLL_INTERVAL, |_| RETRY_INTERVAL);
-        let is_idle = current.is_empty() && problem.is_none();
-        runtime.set_problem(ProblemCode::HOST_DNS_FAILED, problem);
-        if is_idle && outcomes.changed().await.is_ok() {
+        let is_opted_in = gateways.iter().any(|it| it.resolves_names);
+        let host = is_opted_in.then(|| {
+            let revision = state.dns.as_ref().map(|it| it.names().revision);
+            let resolv_conf = fs::read(RESOLV_CONF).unwrap_or_default();
+            (revision, resolved::change_stamp(), resolv_conf)
+        });
+        let resolv_conf = host.as_ref().map(|it| it.2.clone()).unwrap_or_default();
+        let inputs = Some((gateways.clone(), host));
+        if inputs != synced || (is_opted_in && Instant::now() >= resync_at) {
+            let problem = state.sync(&gateways, &resolv_conf).await.err();
+            // The first failure is retried without a report, because systemd-resolved learns of a new
+            // device only after a moment.
+            let is_first_failure = problem.is_some() && !has_failed;
+            has_failed = problem.is_some();
+            synced = inputs.filter(|_| !is_first_failure);
+            resync_at = Instant::now()
+                + if has_failed {
+                    RETRY_INTERVAL
+                } else {
+                    RESYNC_INTERVAL
+                };
+            if !is_first_failure {
+                let problem = problem.filter(|_| is_opted_in);
+                runtime.set_problem(ProblemCode::HOST_DNS_FAILED, problem);
+            }
+        }
+        if !is_opted_in && synced.is_some() && outcomes.changed().await.is_ok() {
             outcomes.mark_changed();
         } else {
-            sleep(until_tick(pause)).await;
+            sleep(until_tick(POLL_INTERVAL)).await;
         }
     }
 }
 
 impl HostDns {
-    async fn sync(&mut self, zones: &[Zone]) -> Result<(), Message> {
-        let instance = zones.first().and_then(|_| resolved::instance());
-        let opened = self.sync_resolvers(zones, instance.is_some()).await;
-        if instance.is_some()
-            && std::mem::replace(&mut self.resolved_instance, instance) != instance
+    async fn sync(&mut self, gateways: &[Gateway], resolv_conf: &[u8]) -> Result<(), Message> {
+        let servers = servers_beside_host_resolver(resolv_conf);
+        let create = HostForwarder::for_resolv_conf;
+        set_servers(&mut self.resolv_conf_forwarder, servers, create);
+
+        let is_opted_in = gateways.iter().any(|it| it.resolves_names);
+        let observed = match gateways.is_empty() {
+            true => Ok(None),
+            false => Observed::read().await,
+        };
+        // After a failed read, systemd-resolved may still depend on the running resolvers.
+        if observed.is_ok() || !is_opted_in {
+            let found = observed.as_ref().ok().and_then(Option::as_ref);
+            let found = found.filter(|_| is_opted_in);
+            self.mode = found.map(|it| self.registration.mode(it, gateways));
+            let found = found.filter(|_| self.mode == Some(Mode::Forwarding));
+            let servers = found.iter().flat_map(|it| &it.global.fallback_servers);
+            let servers = servers.map(|it| it.address).collect();
+            set_servers(
+                &mut self.fallback_forwarder,
+                servers,
+                HostForwarder::for_fallback,
+            );
+        }
+        let opened = self.sync_resolvers(gateways).await;
+        if self.mode == Some(Mode::Forwarding) && !self.resolvers.contains_key(&FORWARDING_RESOLVER)
         {
-            self.registered.clear();
+            self.mode = None;
         }
-        let former =
-            (self.registered).extract_if(.., |vni, _| zones.iter().all(|it| it.vni != *vni));
-        for (_, registration) in Vec::from_iter(former) {
-            // The gateway may have been removed, together with its settings.
-            let _removed = spawn_blocking(move || registration.remove()).await;
+        let registered = match observed {
+            Ok(Some(observed)) => {
+                let names = self.dns.as_ref().map(|it| it.names()).unwrap_or_default();
+                (self.registration)
+                    .sync(&observed, self.mode, gateways, &names)
+                    .await
+            }
+            other => other.map(drop),
+        };
+        if self.mode.is_none() {
+            self.registration = Registration::default();
         }
-        for zone in zones.iter().filter(|_| instance.is_some()) {
-            self.register(zone).await.map_err(|reason| {
-                Message::from(format!(
-                    "cannot register the overlay's names with systemd-resolved: {reason}"
-                ))
-                .with_remedy("check `systemctl status systemd-resolved`")
-            })?;
-        }
-        opened?;
-        let truncated = instance.and(zones.iter().find(|it| it.names.len() > MAX_NAMES));
-        match truncated.filter(|_| !is_first_name_server()) {
-            Some(zone) => Err(Message::from(format!(
-                "systemd-resolved accepts {MAX_NAMES} names for each network, so this host cannot \
-                 resolve {} and the names after it",
-                zone.names[MAX_NAMES]
-            ))
-            .with_remedy(format!(
-                "add `nameserver {}` at the top of /etc/resolv.conf",
-                dns::ADDRESS.ip()
-            ))),
-            None => Ok(()),
-        }
+        opened.and(registered)
     }
 
-    async fn sync_resolvers(&mut self, zones: &[Zone], has_resolved: bool) -> Result<(), Message> {
-        let loopback = SocketAddr::from(dns::ADDRESS);
+    async fn sync_resolvers(&mut self, gateways: &[Gateway]) -> Result<(), Message> {
         let mut desired = BTreeMap::<_, Vec<_>>::new();
-        for zone in zones {
-            let gateway = has_resolved.then_some(SocketAddr::new(zone.address, GATEWAY_PORT));
-            for address in gateway.into_iter().chain([loopback]) {
-                desired.entry(address).or_default().push(zone.vni);
+        for gateway in gateways.iter().filter(|it| it.resolves_names) {
+            let for_resolved = match self.mode {
+                Some(Mode::Split) => Some(gateway.server),
+                Some(Mode::Forwarding) => Some(FORWARDING_RESOLVER),
+                Some(Mode::Unavailable) | None => None,
+            };
+            for address in for_resolved.into_iter().chain([HOST_RESOLVER.into()]) {
+                desired.entry(address).or_default().push(gateway.vni);
             }
         }
         let former = self
@@ -212,18 +219,25 @@ impl HostDns {
         for (_, resolver) in Vec::from_iter(former) {
             resolver.stop().await;
         }
+        let Some(dns) = &self.dns else {
+            return Ok(());
+        };
         let mut result = Ok(());
         for (address, networks) in desired {
             let resolver = match self.resolvers.entry(address) {
                 Entry::Occupied(entry) => Ok(entry.into_mut()),
-                Entry::Vacant(entry) => self
-                    .dns
-                    .start_host_resolver(address)
-                    .map(|it| entry.insert(it)),
+                Entry::Vacant(entry) => dns.start_host_resolver(address).map(|it| entry.insert(it)),
+            };
+            // Containers can reach a gateway's resolver, so it never forwards.
+            let forwarder = if address == FORWARDING_RESOLVER {
+                self.fallback_forwarder.clone()
+            } else if address == SocketAddr::from(HOST_RESOLVER) {
+                self.resolv_conf_forwarder.clone()
+            } else {
+                None
             };
             match resolver {
-                Ok(resolver) => resolver.set_scope(Scope::of_host(networks)),
-                Err(_) if has_resolved && address == loopback => {}
+                Ok(resolver) => resolver.set_scope(Scope::of_host(networks, forwarder)),
                 Err(error) => {
                     let text = format_args!("cannot start the host's DNS resolver: {error}");
                     result = Err(Message::from_display(&text));
@@ -232,25 +246,15 @@ impl HostDns {
         }
         result
     }
+}
 
-    async fn register(&mut self, zone: &Zone) -> Result<(), String> {
-        let handle = Handle::open().map_err(|error| error.to_string())?;
-        let device = links::find(&handle, &gateway_name(zone.vni)).await;
-        let Some(device) = device.map_err(|error| error.to_string())? else {
-            return Ok(());
-        };
-        let desired = Registration {
-            ifindex: device.index,
-            server: SocketAddr::new(zone.address, GATEWAY_PORT),
-            names: zone.names.iter().take(MAX_NAMES).cloned().collect(),
-        };
-        if self.registered.get(&zone.vni) != Some(&desired) {
-            let installed = self.registered.remove(&zone.vni);
-            let task =
-                spawn_blocking(move || desired.install(installed.as_ref()).map(|()| desired));
-            let installed = task.await.map_err(|error| error.to_string())??;
-            self.registered.insert(zone.vni, installed);
-        }
-        Ok(())
+/// Replaces `forwarder` unless it already has these `servers`.
+fn set_servers(
+    forwarder: &mut Option<Arc<HostForwarder>>,
+    servers: Vec<SocketAddr>,
+    create: fn(Vec<SocketAddr>) -> HostForwarder,
+) {
+    if forwarder.as_ref().is_none_or(|it| it.servers() != servers) {
+        *forwarder = (!servers.is_empty()).then(|| Arc::new(create(servers)));
     }
 }
