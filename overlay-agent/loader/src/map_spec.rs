@@ -66,6 +66,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::GENERATION => (ARRAY, size_of::<u32>(), size_of::<u64>()),
         map::SENT_FLOWS => cache::<abi::SentFlow>(),
         map::RECEIVED_FLOWS => cache::<abi::ReceivedFlow>(),
+        map::GSO_PACKETS => (LRU_HASH, size_of::<[u32; 3]>(), size_of::<u64>()),
         map::QUEUED_DEVICES => (ARRAY, size_of::<u32>(), size_of::<abi::QueuedDevices>()),
         map::HOP_TAIL => cache::<u64>(),
         map::NEXT_HOPS => cache::<abi::NextHop>(),
@@ -322,6 +323,7 @@ mod tests {
                 map::POLICY_PACKET,
                 map::NEXT_HOPS,
                 map::FLOW_LEASE,
+                map::GSO_PACKETS,
                 // A device that does not fit is only slower.
                 map::QUEUED_DEVICES,
                 map::HOP_TAIL,

@@ -427,7 +427,7 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 68,
+    abi::map::ALL.len() == 69,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

@@ -137,6 +137,8 @@ reasons! {
     SequenceWrap = 49, "large (GSO) packet at a wrap of the ESP sequence number";
     /// Another node requested that this relay forward a packet, but the sender or the receiver is not a member that the relay reaches directly. A few such packets are normal while a node starts or changes its address.
     NotRelayed = 50, "relay has no direct path to one of the two nodes";
+    /// A firewall rule, such as nftables' `dup` or iptables' `TEE`, copied a large packet (GSO) before it was encrypted. Only the first copy was sent, because the second would have reused nonces. A running agent ends these drops by splitting packets earlier. If they continue, start the agent or remove the rule.
+    GsoCopied = 51, "second copy of a large (GSO) packet";
 }
 
 /// The point in a packet's path at which it was dropped.

@@ -88,6 +88,10 @@ pub const ABI_VERSION: u32 = 1;
 /// of one datagram.
 pub const HOST_FRAGMENTS: usize = 1 << 13;
 
+/// Number of entries in `gso_packets`. An entry is needed only until the copies of its packet have
+/// reached their devices.
+pub const GSO_PACKETS_LEN: usize = 1 << 12;
+
 /// Number of entries in `refusals`.
 pub const REFUSALS_LEN: usize = 1 << 12;
 
@@ -157,13 +161,14 @@ pub mod map {
     pub const POLICY_FRAGS: &str = "policy_frags";
     pub const POLICY_DENIALS: &str = "policy_denials";
     pub const POLICY_PACKET: &str = "policy_packet";
+    pub const GSO_PACKETS: &str = "gso_packets";
     pub const QUEUED_DEVICES: &str = "queued_devices";
     pub const HOP_TAIL: &str = "hop_tail";
     pub const HOST_FRAGMENTS: &str = "host_fragments";
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 68] = [
+    pub const ALL: [&str; 69] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -210,6 +215,7 @@ pub mod map {
         UDP_PATHS,
         LANE_PORTS,
         RELAY_LINKS,
+        GSO_PACKETS,
         QUEUED_DEVICES,
         HOP_TAIL,
         HOST_FRAGMENTS,

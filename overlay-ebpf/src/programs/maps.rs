@@ -18,9 +18,9 @@ use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, BridgePort, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
     Endpoint, EndpointKey, EvictedConnection, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease,
-    GATEWAY_MAC, HOST_FRAGMENTS, Ip, LanePorts, LaneStats, LocalPort, LocalPortKey,
-    MAX_POLICY_BLOCKS, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop,
-    OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey, PeerStats, PolicyBucket,
+    GATEWAY_MAC, GSO_PACKETS_LEN, HOST_FRAGMENTS, Ip, LanePorts, LaneStats, LocalPort,
+    LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey,
+    NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey, PeerStats, PolicyBucket,
     PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket, PolicyPeer, PolicyPorts,
     PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices,
     Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples, RelayLink, ReportUser, SecurityAssociation,
@@ -154,6 +154,8 @@ static UDP_PATHS: HashMap<VtepKey, UdpPath, 64, NO_PREALLOC> = HashMap::new();
 static LANE_PORTS: HashMap<VtepKey, LanePorts, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "relay_links")]
 static RELAY_LINKS: HashMap<PeerKey, RelayLink, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "gso_packets")]
+static GSO_PACKETS: LruHashMap<[u32; 3], u64, GSO_PACKETS_LEN> = LruHashMap::new();
 #[btf_map(name = "queued_devices")]
 static QUEUED_DEVICES: Array<QueuedDevices, 1> = Array::new();
 #[btf_map(name = "hop_tail")]
@@ -437,6 +439,20 @@ pub fn last_refusal(key: &AddressKey, may_add: bool) -> Option<&'static mut u64>
     };
     // SAFETY: other CPUs also write this entry, always with a single store.
     entry.map(|tick| unsafe { &mut *tick })
+}
+
+/// Records the time at which a GSO packet was sent. Returns `false` if the packet already has a
+/// record, or if the map has no free entry.
+#[inline(always)]
+pub fn add_gso_packet(key: &[u32; 3], now: u64) -> bool {
+    GSO_PACKETS.insert(key, now, BPF_NOEXIST.into()).is_ok()
+}
+
+/// Returns the time at which a GSO packet was sent.
+#[inline(always)]
+pub fn gso_packet(key: &[u32; 3]) -> Option<&'static mut u64> {
+    // SAFETY: other CPUs also write this entry, always with a single store.
+    (GSO_PACKETS.get_ptr_mut(key)).map(|time| unsafe { &mut *time })
 }
 
 macro_rules! lookup {

@@ -32,6 +32,7 @@ pub mod endpoint_tx;
 mod ethernet_header;
 pub mod flow_stats;
 pub mod frame;
+mod gso_copies;
 mod host_datagram;
 mod icmp_error;
 pub mod inner;

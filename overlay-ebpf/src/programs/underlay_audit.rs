@@ -25,7 +25,7 @@ use overlay_ebpf::{
 use super::{
     TC_CONTINUE, detour, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _},
-    host_datagram, maps, origin, outer,
+    gso_copies, host_datagram, maps, origin, outer,
     report::Drop,
     sequence_wrap, udp_tx,
     words::mapped,
@@ -50,14 +50,14 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         // Clear the tag once the packet is encrypted. The host's own tunnels may encapsulate it
         // again, and the next device must not drop the result.
         if is_esp::<L3>(ctx) {
-            sequence_wrap::check::<L3>(ctx, 0)?;
+            check_nonces::<L3>(ctx, 0)?;
             if detour::may_skip_encryption(ctx) {
                 return divert::<L3>(ctx, origin::CHECK_ENCRYPTED);
             }
             ctx.set_tc_index(0);
         } else if is_esp_in_udp::<L3>(ctx) {
             // XFRM has added the UDP header. It encrypts such packets before TC egress.
-            sequence_wrap::check::<L3>(ctx, 8)?;
+            check_nonces::<L3>(ctx, 8)?;
             ctx.set_tc_index(origin::ESP_IN_UDP);
         } else {
             return Err(Drop::new(
@@ -68,7 +68,7 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         return Ok(TC_CONTINUE);
     }
     if ctx.tc_index() == origin::ENCRYPT_FOR_UDP {
-        sequence_wrap::check::<L3>(ctx, 0)?;
+        check_nonces::<L3>(ctx, 0)?;
         let drop = |reason| Err(Drop::new(reason, Direction::ToUnderlay));
         return match maps::config() {
             _ if !is_esp::<L3>(ctx) => drop(DropReason::CleartextEncryptedVni),
@@ -145,6 +145,14 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         }
         _ => Ok(TC_CONTINUE),
     }
+}
+
+/// Drops a GSO packet whose segments would repeat nonces. `udp_len` is the length of the UDP header
+/// before the ESP header, or 0.
+#[inline(always)]
+fn check_nonces<const L3: usize>(ctx: &TcContext, udp_len: usize) -> Result<(), Drop> {
+    sequence_wrap::check::<L3>(ctx, udp_len)?;
+    gso_copies::check::<L3>(ctx, udp_len)
 }
 
 /// Sends an ESP packet on the [`detour`], with the origin tag `tag`.

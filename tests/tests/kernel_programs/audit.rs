@@ -3,13 +3,13 @@
 
 use overlay_ebpf::abi::{ConfigFlags, VtepRole, ids::mapped};
 use overlay_tests::testrun::{
-    MapFixture, Row,
+    Harness, MapFixture, Row,
     fixture::{
         A, C, ENCRYPTED, LOCAL4, LOCAL6, NON_PEER4, NON_PEER6, PLAIN, PORT, REMOTE4, REMOTE4_MAC,
         REMOTE6, UNDERLAY_MAC, UNKNOWN_VNI,
     },
     frames::{self, ARP, ESP, ICMP, IPV4, IPV6, IPV6_FRAGMENT, Ip4, Ip6, Ipv4Fields, TCP, UDP},
-    row,
+    row, sandbox,
 };
 
 use super::common::*;
@@ -82,6 +82,41 @@ fn sequence_wrap_rows() -> Vec<Row> {
     wrapping
         .map(|it| gso(it).drops(Reason::SequenceWrap))
         .into()
+}
+
+#[test]
+fn only_the_first_copy_of_a_gso_packet_passes() {
+    let packet = |destination, spi: u32, sequence: u32| {
+        let esp = [&spi.to_be_bytes()[..], &sequence.to_be_bytes(), &[0; 400]].concat();
+        let packet = out4(LOCAL4, destination, &Ipv4Fields::default(), ESP, &esp);
+        let name = format!("ESP to {destination:?} with SPI {spi:#x} and sequence {sequence}");
+        audit(name, packet).marked(0, ORIGIN_ENCRYPT)
+    };
+    let passing = |row: Row| row.passes().leaves_marked(0, 0);
+    let first = packet(REMOTE4, 0x1010, 1).gso(100, 4);
+    let copy = first.clone().drops(Reason::GsoCopied);
+    let rows = [
+        passing(first),
+        copy.clone(),
+        passing(packet(REMOTE4, 0x1010, 5).gso(100, 4)),
+        passing(packet(REMOTE4, 0x1011, 1).gso(100, 4)),
+        passing(packet(OTHER4, 0x1010, 1).gso(100, 4)),
+        // A late copy on another kind of device.
+        without_ethernet(&copy).unwrap(),
+        // The copies of a small packet get the same nonce and the same content.
+        passing(packet(REMOTE4, 0x1010, 9)),
+        passing(packet(REMOTE4, 0x1010, 9)),
+    ];
+    sandbox::run(|| {
+        let Some(mut harness) = Harness::shared() else {
+            return;
+        };
+        harness.fill(&copy.fixture).unwrap();
+        for row in &rows {
+            let checked = harness.check_with_current_maps(row);
+            checked.unwrap_or_else(|mismatches| panic!("{}:\n{mismatches}", row.name));
+        }
+    });
 }
 
 fn ethernet_rows() -> Vec<Row> {

@@ -19,7 +19,12 @@ const SERVICES_SOURCE: &str = concat!(
 
 /// Drop reasons that no test case in the tables can produce. Each entry has an explanation and, if
 /// another test covers the reason, that test's source code.
-const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 13] = [
+const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 14] = [
+    (
+        DropReason::GsoCopied,
+        "needs an earlier packet",
+        Some(include_str!("audit.rs")),
+    ),
     (
         DropReason::NotRelayed,
         "needs a relay and two members",
