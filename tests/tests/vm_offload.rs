@@ -3,7 +3,7 @@
 //! The user-mode 6.12 kernel has a switch that reverts commit 0aae2867aa60. Without that commit,
 //! segments that wait in a transmit queue share one nonce.
 
-use std::{collections::BTreeSet, fs, net::SocketAddr};
+use std::{collections::BTreeSet, fs, net::SocketAddr, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -85,6 +85,48 @@ fn check_no_repeats(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// Sends GSO packets, and returns whether different packets on `devices` have the same nonce.
+/// Identical copies are harmless.
+fn has_reuse(lab: &Lab, devices: &[&str]) -> Result<bool> {
+    lab.ping("a", "b", "blue")?.count(1).run()?;
+    let capture = start_capture(lab, devices)?;
+    let to = SocketAddr::new(lab.ip("b", "blue")?, 9);
+    let socket = segmenting_udp(lab.netns("a")?, to, 100)?;
+    for segments in (2..10).rev() {
+        // The receiver has no socket, so a send can report an earlier ICMP error.
+        let payload = vec![segments; 100 * usize::from(segments)];
+        socket
+            .send(&payload)
+            .or_else(|_| socket.send(&payload))
+            .ok();
+    }
+    lab.ping("a", "b", "blue")?.count(1).run()?;
+    captured_reuse(capture)
+}
+
+fn start_capture(lab: &Lab, devices: &[&str]) -> Result<Capture> {
+    let devices = Vec::from_iter(devices.iter().map(|it| it.to_string()));
+    Capture::start(&lab.node(1)?.netns, &devices, Direction::Both)
+}
+
+fn captured_reuse(capture: Capture) -> Result<bool> {
+    let wire = capture.stop()?;
+    let esp = wire
+        .frames()
+        .filter(|it| matches!(it.kind(), FrameKind::Esp(_)));
+    let packets: BTreeSet<_> = esp.map(|it| &it.bytes[34..]).collect();
+    let nonces: BTreeSet<_> = wire.esp_headers().map(|it| (it.spi, it.iv)).collect();
+    ensure!(packets.len() > 20, "{}", wire.summary());
+    Ok(nonces.len() < packets.len())
+}
+
+/// Copies all packets that node 1 sends to the device `tap`.
+fn add_dup_rule(lab: &Lab) -> Result<()> {
+    let chain = format!("type filter hook egress device {WIRE} priority 0; dup to tap;");
+    let table = format!("table netdev ids {{ chain out {{ {chain} }}; }}");
+    lab.node(1)?.netns.run("nft", &table).map(drop)
+}
+
 /// Waits until the status has the verdict, and checks that `status` and `doctor` explain it.
 fn check_reported(cluster: &Cluster, verdict: &str, text: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
@@ -141,32 +183,9 @@ fn no_nonce_repeats_while_tc_copies_packets() -> Result<()> {
         return Ok(());
     }
     let lab = lab(Spec::new(), Family::V4)?;
-    let (node, a) = (lab.node(1)?, lab.netns("a")?);
-    let to = SocketAddr::new(lab.ip("b", "blue")?, 9);
+    let node = lab.node(1)?;
     node.netns.ip("link add tap up type dummy")?;
-    // Identical copies are harmless, so only different packets with one nonce count.
-    let has_reuse = || -> Result<bool> {
-        lab.ping("a", "b", "blue")?.count(1).run()?;
-        let capture = Capture::start(&node.netns, &[WIRE.to_owned()], Direction::Both)?;
-        let socket = segmenting_udp(a, to, 100)?;
-        for segments in (2..10).rev() {
-            // The receiver has no socket, so a send can report an earlier ICMP error.
-            let payload = vec![segments; 100 * usize::from(segments)];
-            socket
-                .send(&payload)
-                .or_else(|_| socket.send(&payload))
-                .ok();
-        }
-        lab.ping("a", "b", "blue")?.count(1).run()?;
-        let wire = capture.stop()?;
-        let esp = wire
-            .frames()
-            .filter(|it| matches!(it.kind(), FrameKind::Esp(_)));
-        let packets: BTreeSet<_> = esp.map(|it| &it.bytes[34..]).collect();
-        let nonces: BTreeSet<_> = wire.esp_headers().map(|it| (it.spi, it.iv)).collect();
-        ensure!(packets.len() > 20, "{}", wire.summary());
-        Ok(nonces.len() < packets.len())
-    };
+    let has_reuse = || has_reuse(&lab, &[WIRE]);
     let mirror = "matchall action mirred egress mirror dev tap";
     for (add, remove) in [
         (
@@ -188,6 +207,83 @@ fn no_nonce_repeats_while_tc_copies_packets() -> Result<()> {
         node.apply(&lab.keyring)?;
     }
     Ok(())
+}
+
+#[test]
+fn no_nonce_repeats_if_nftables_copies_packets_while_no_agent_runs() -> Result<()> {
+    if !NonceBug::is_available()? {
+        return Ok(());
+    }
+    let lab = lab(Spec::new(), Family::V4)?;
+    let node = lab.node(1)?;
+    let has_reuse = || has_reuse(&lab, &[WIRE, "tap"]);
+    // The new device has no egress filter yet, so this shows the kernel's own behaviour.
+    node.netns.ip("link add tap up type dummy")?;
+    add_dup_rule(&lab)?;
+    ensure!(has_reuse()?, "the kernel is safe with `dup`");
+    node.netns.run("nft", "delete table netdev ids")?;
+    node.apply(&lab.keyring)?;
+
+    add_dup_rule(&lab)?;
+    ensure_invariant!(!has_reuse()?, "nonces repeated before the rule was found");
+    let dropped = node.drops("GsoCopied")?;
+    ensure!(dropped > 0, "{}", node.drop_summary());
+
+    node.apply(&lab.keyring)?;
+    ensure_invariant!(!has_reuse()?, "nonces repeated after the rule was found");
+    ensure!(node.drops("GsoCopied")? == dropped, "GSO is still on");
+    Ok(())
+}
+
+#[test]
+fn no_nonce_repeats_when_a_dup_rule_comes_and_goes_under_traffic() -> Result<()> {
+    if !NonceBug::is_available()? {
+        return Ok(());
+    }
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]))?;
+    cluster
+        .lab
+        .node(1)?
+        .netns
+        .ip("link add tap up type dummy")?;
+    let options = ["--opt=encrypted", "--subnet=10.8.0.0/24"];
+    cluster.create_connected_network("blue", &options, &["a", "b"])?;
+    check_reported(&cluster, "enabled", "passed the offload test")?;
+
+    let (lab, host) = (&cluster.lab, &cluster.lab.node(1)?.netns);
+    let (a, b, to) = (lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
+    let await_gso = |state: &str| {
+        eventually(SETTLE_TIMEOUT, || {
+            let features = host.run("ethtool", "-k ovl-hop")?;
+            let expected = format!("tx-udp_tnl-segmentation: {state}");
+            ensure!(features.contains(&expected), "{features}");
+            Ok(())
+        })
+    };
+    let change_rules = || -> Result<()> {
+        add_dup_rule(lab)?;
+        await_gso("off")?;
+        check_reported(&cluster, "packets_copied", "may copy packets")?;
+        let status = cluster.overlay_allowing_problems(1, &["status"])?;
+        ensure!(status.contains("chain out of table netdev ids"), "{status}");
+        host.run("nft", "delete table netdev ids")?;
+        await_gso("on")
+    };
+    await_gso("on")?;
+    let capture = start_capture(lab, &[WIRE, "tap"])?;
+    let socket = segmenting_udp(a, SocketAddr::new(to, 9), 100)?;
+    thread::scope(|scope| {
+        let changes = scope.spawn(change_rules);
+        while !changes.is_finished() {
+            // The receiver has no socket, so a send can report an earlier ICMP error.
+            socket.send(&[7; 400]).ok();
+            thread::sleep(Duration::from_millis(2));
+        }
+        changes.join().expect("the thread does not panic")
+    })?;
+    transfer(a, b, to, 1 << 18, b"after the rule ")?;
+    ensure_invariant!(!captured_reuse(capture)?, "nonces repeated");
+    check_reported(&cluster, "enabled", "passed the offload test")
 }
 
 #[test]

@@ -129,11 +129,18 @@ pub struct DetailedEncryption {
     /// Whether this node passes GSO packets to ESP. `None` if the node encrypts no traffic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offload: Option<EspOffload>,
+    /// Describes the setting or rule that causes [`EspOffload::PacketsCopied`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_source: Option<String>,
 }
 
 impl DetailedEncryption {
     pub const fn new(summary: Encryption, offload: Option<EspOffload>) -> Self {
-        Self { summary, offload }
+        Self {
+            summary,
+            offload,
+            copy_source: None,
+        }
     }
 }
 

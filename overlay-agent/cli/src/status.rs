@@ -74,7 +74,9 @@ fn render(status: &DetailedStatus, now: Time) -> String {
         row("Encryption", &describe_encryption(&status.encryption));
     }
     if let Some(offload) = status.encryption.offload {
-        row("Offload", &offload.describe());
+        let source = status.encryption.copy_source.as_ref();
+        let source = source.map(|it| format!(" ({it})")).unwrap_or_default();
+        row("Offload", &(offload.describe() + &source));
     }
     if let Some(current) = &status.epoch {
         row("Epoch", &describe_epoch(current, now));

@@ -205,6 +205,11 @@ impl Host {
         self.firewall.foreign.stop_waiting();
     }
 
+    /// Returns whether a firewall rule that copies packets has appeared since the last observation.
+    pub fn has_new_copying_rule(&self) -> bool {
+        self.firewall.foreign.has_new_copy_source()
+    }
+
     /// See [`firewall::FirewallView::changed`].
     pub async fn firewall_changed(&self) {
         self.firewall.changed().await;

@@ -43,7 +43,7 @@ pub mod observe;
 pub mod offload_probe;
 pub mod option_probe;
 mod owned_subnets;
-mod packet_copies;
+pub mod packet_copies;
 mod policy_routing;
 pub mod polled_state;
 mod probe_sa;

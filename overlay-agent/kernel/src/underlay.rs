@@ -56,7 +56,10 @@ pub async fn gather_within(
     };
     let support = host.module_support.get(desired, host.may_change_host).await;
     features.ipsec = support.ipsec;
-    features.esp_gso = support.esp_gso && !packet_copies::are_possible();
+    features.esp_gso = support.esp_gso
+        && packet_copies::find(&host.firewall, features.nft)
+            .await
+            .is_none();
     if features.nft && features.ipsec && desired.needs_ipsec() {
         host.flow_lease.probe().await;
     }

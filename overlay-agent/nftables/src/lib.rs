@@ -24,6 +24,7 @@ mod batch;
 mod builder;
 mod component;
 mod contents;
+mod copying;
 mod expression;
 pub mod listing;
 mod message;
@@ -39,6 +40,7 @@ pub use self::{
     builder::{RuleBuilder, Side, TCP, UDP, octets},
     component::Component,
     contents::TableContents,
+    copying::{COPYING_TARGETS, RuleKind, has_copying_entry},
     expression::{
         Comparison, CtKey, Expression, Extension, Header, MetaKey, Register, SetReference, Verdict,
     },

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use super::{
     attribute::Attributes,
+    copying::is_copying_rule,
     message::{Malformed, kind, objects},
     object::{Chain, Family},
     query::Decode as _,
@@ -16,6 +17,8 @@ pub struct Notification<'a> {
     pub family: Family,
     pub table: Cow<'a, str>,
     pub subject: Subject<'a>,
+    /// Whether the change is a new rule that copies packets.
+    pub adds_copying_rule: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,5 +59,6 @@ fn decode(message: u16, family: Family, attributes: Attributes<'_>) -> Option<No
         family,
         table: name(1)?,
         subject,
+        adds_copying_rule: message == kind::NEW_RULE && is_copying_rule(attributes),
     })
 }

@@ -19,6 +19,7 @@ impl Family {
     pub const ANY: Self = Self(0);
     pub const INET: Self = Self(1);
     pub const IPV4: Self = Self(2);
+    pub const NETDEV: Self = Self(5);
     pub const IPV6: Self = Self(10);
 }
 
@@ -48,6 +49,7 @@ impl fmt::Display for TableId {
             Family::INET => write!(f, "inet {name}"),
             Family::IPV4 => write!(f, "ip {name}"),
             Family::IPV6 => write!(f, "ip6 {name}"),
+            Family::NETDEV => write!(f, "netdev {name}"),
             Family(number) => write!(f, "{name} (family {number})"),
         }
     }

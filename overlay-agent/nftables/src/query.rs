@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 
 use super::{
     attribute::{Attributes, Writer},
+    copying::RuleKind,
     message::{RequestHeader, flag, kind, split_body},
     object::{Chain, Family, Flowtable, NamedObject, Rule, Table, TableId},
     set::{Elements, Set},
@@ -98,6 +99,17 @@ impl Query<Rule> {
     /// Requests the rules of one chain in their order, or those of all chains.
     pub fn rules(table: &TableId, chain: Option<&str>) -> Self {
         Self::in_table(kind::GET_RULE, flag::DUMP, table, chain.map(|it| (2, it)))
+    }
+}
+
+impl Query<RuleKind> {
+    /// Requests the rules of all tables in all families.
+    pub fn all_rule_kinds() -> Self {
+        Self::new(kind::GET_RULE, flag::DUMP, Family::ANY, |_| {})
+    }
+
+    pub fn rule_kinds(table: &TableId, chain: &str) -> Self {
+        Self::in_table(kind::GET_RULE, flag::DUMP, table, Some((2, chain)))
     }
 }
 

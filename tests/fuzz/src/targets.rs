@@ -72,6 +72,7 @@ macro_rules! each_target {
                 docker_object = docker::object, 16_384;
                 grpc_stream = grpc::stream, 65_536;
                 history_report = diagnostics::history_report, 65_536;
+                iptables_entries = nftables::legacy_entries, 65_536;
                 iptables_listing = host_rules::iptables_listing, 65_536;
                 kubernetes_list = kubernetes::list, 65_536;
                 kubernetes_object = kubernetes::object, 65_536;

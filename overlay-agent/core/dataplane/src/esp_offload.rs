@@ -18,7 +18,7 @@ pub enum EspOffload {
     ProbeFailed,
     /// The node has no IPv4 VTEP, and ESP over IPv6 never gets GSO packets.
     Ipv6Only,
-    /// The host mirrors or duplicates packets, and a copy of a GSO packet would repeat nonces.
+    /// Traffic control or a firewall rule may copy packets, and a copy of a GSO packet would repeat nonces.
     PacketsCopied,
     #[serde(other)]
     Unknown,
@@ -40,7 +40,7 @@ impl EspOffload {
             Self::RepeatsNonces => "with GSO, this kernel's ESP offload repeats AES-GCM nonces",
             Self::DropsPackets => "this kernel's ESP offload drops GSO packets",
             Self::ProbeFailed => "the test of the kernel's ESP offload could not run",
-            Self::PacketsCopied => "GSO is not safe while tc mirrors or duplicates packets",
+            Self::PacketsCopied => "GSO is not safe while the host may copy packets",
             Self::Ipv6Only => "GSO is not safe for ESP over IPv6",
             Self::Unknown => "the agent gave a reason that this release does not know",
         };

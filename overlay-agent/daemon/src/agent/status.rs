@@ -453,7 +453,10 @@ fn encryption_status(
         closed,
         cleartext_stopped: drops.iter().filter(barrier).map(|drop| drop.packets).sum(),
     };
-    DetailedEncryption::new(summary, offload::status().filter(|_| !encrypted.is_empty()))
+    let (offload, copy_source) = offload::status().filter(|_| !encrypted.is_empty()).unzip();
+    let mut encryption = DetailedEncryption::new(summary, offload);
+    encryption.copy_source = copy_source.flatten().map(|it| it.to_string());
+    encryption
 }
 
 fn managers_status(

@@ -40,9 +40,9 @@ const NAMES: &str = "\
     severity shared_with socket software spi state status subnets target to transport type \
     upstream verdict version xdp";
 const MESSAGES: &str = "\
-    altered bottleneck closed destination device differences endpoints error explanation fault \
-    kept_by_host lag last_error location message name problem problems protocol reason refused \
-    remedy source step text total why";
+    altered bottleneck closed copy_source destination device differences endpoints error \
+    explanation fault kept_by_host lag last_error location message name problem problems \
+    protocol reason refused remedy source step text total why";
 const LABELS: &str = "annotations labels matchLabels publish_on selector";
 
 /// The labels whose values are the overlay's own options, or names that the bundle shows anyway.

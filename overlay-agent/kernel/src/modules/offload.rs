@@ -16,7 +16,10 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::{Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular, modprobe};
-use crate::{offload_probe, packet_copies};
+use crate::{
+    offload_probe,
+    packet_copies::{self, CopySource},
+};
 
 /// The probe's SA holds its module until the kernel has destroyed the probe's namespace.
 const UNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,12 +38,13 @@ pub fn verdict() -> Option<EspOffload> {
     *VERDICT.lock()
 }
 
-/// Like [`verdict`], but also considers the current traffic control settings.
-pub fn status() -> Option<EspOffload> {
-    match verdict()? {
-        EspOffload::Enabled if packet_copies::are_possible() => Some(EspOffload::PacketsCopied),
-        verdict => Some(verdict),
-    }
+/// Like [`verdict`], but also considers whether the host copies packets, and returns the source of
+/// those copies.
+pub fn status() -> Option<(EspOffload, Option<CopySource>)> {
+    Some(match (verdict()?, packet_copies::latest()) {
+        (EspOffload::Enabled, source @ Some(_)) => (EspOffload::PacketsCopied, source),
+        (verdict, _) => (verdict, None),
+    })
 }
 
 /// Loads the offload modules for `families` if `may_load` is set, and tests them. ESP for these

@@ -128,6 +128,10 @@ impl HostDataPath {
                 notification = monitor => Some(notification),
             };
             match notification {
+                // GSO packets are dropped until a check has turned GSO off.
+                None if host.has_new_copying_rule() => {
+                    self.scheduler.on_drift_found(self.start.elapsed());
+                }
                 None => self.scheduler.notified(self.start.elapsed()),
                 Some(Ok(origin)) => self.on_notification(origin),
                 Some(Err(error)) => {

@@ -52,6 +52,7 @@ const TARGETS: [Target; 37] = [
     ("docker_message", docker::message),
     ("docker_object", docker::object),
     ("grpc_stream", grpc::stream),
+    ("iptables_entries", nftables::legacy_entries),
     ("iptables_listing", host_rules::iptables_listing),
     ("kubernetes_list", kubernetes::list),
     ("kubernetes_object", kubernetes::object),

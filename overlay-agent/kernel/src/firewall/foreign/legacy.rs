@@ -1,7 +1,7 @@
 //! The [`Backend`] for the legacy iptables tables that are active on the host.
 //!
 //! The tables are listed with `iptables-legacy-save`, which does not take the lock that kube-proxy
-//! holds while it replaces its rules. The large `nat` table is never listed.
+//! holds while it replaces its rules. The large `nat` table is never listed that way.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,10 +21,11 @@ use overlay_process::{Limits, RunError};
 use tokio::sync::Notify;
 
 use super::{
+    copying_tables::CopyingTables,
     legacy_size::{self, FAMILIES, TableSize},
     state::{Backend, Overview},
 };
-use crate::firewall::FirewallError;
+use crate::{firewall::FirewallError, packet_copies::CopySource};
 
 /// The kernel sends no notifications for legacy iptables, so the table sizes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -50,6 +51,7 @@ type TableKey = (ChainFamily, String);
 #[derive(Default)]
 pub(super) struct LegacyIptables {
     listings: BTreeMap<TableKey, Listing>,
+    copying: CopyingTables,
 }
 
 struct Listing {
@@ -108,13 +110,13 @@ impl Backend for LegacyIptables {
     }
 
     async fn changed(&mut self) {
-        if self.listings.is_empty() {
+        if self.listings.is_empty() && !self.copying.needs_polling() {
             // The reconciler's polls notice the first table.
             return std::future::pending().await;
         }
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if self.poll(&chains().unwrap_or_default()) {
+            if self.poll(&chains().unwrap_or_default()) || self.copying.has_changed() {
                 return;
             }
         }
@@ -134,6 +136,10 @@ impl Backend for LegacyIptables {
             writable,
             ..Overview::default()
         })
+    }
+
+    fn copy_source(&mut self) -> Option<CopySource> {
+        self.copying.find()
     }
 
     fn evaluate<T>(

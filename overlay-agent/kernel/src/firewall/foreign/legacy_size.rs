@@ -1,7 +1,7 @@
-//! Detects changes to legacy iptables rules by polling the table sizes, because the kernel sends no
-//! notifications for them.
+//! Reads the sizes and the entries of legacy iptables tables. Polling the sizes detects changes, for
+//! which the kernel sends no notifications.
 
-use std::os::fd::AsRawFd as _;
+use std::{io, os::fd::AsRawFd as _};
 
 use overlay_dataplane::objects::ChainFamily;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
@@ -21,6 +21,13 @@ pub(super) const FAMILIES: [(ChainFamily, &str); 2] = [
 
 /// `IPT_SO_GET_INFO` and `IP6T_SO_GET_INFO` (include/uapi/linux/netfilter_ipv4/ip_tables.h).
 const GET_INFO: libc::c_int = 64;
+/// `IPT_SO_GET_ENTRIES` and `IP6T_SO_GET_ENTRIES`.
+const GET_ENTRIES: libc::c_int = 65;
+/// The length of a table's name, and the size of `struct ipt_get_entries`, in bytes.
+const NAME_LEN: usize = 32;
+const ENTRIES_HEADER_LEN: usize = 40;
+/// Maximum number of attempts at reading a table that another program keeps replacing.
+const MAX_ATTEMPTS: usize = 3;
 
 /// A raw `struct ipt_getinfo`: a table's name, the offsets of its built-in chains, its number of
 /// rules and its size. The value changes when a rule is added or deleted, but does not depend on
@@ -42,23 +49,58 @@ pub fn has_prerouting_rules() -> bool {
 }
 
 pub(super) fn table_size(family: ChainFamily, table: &str) -> Option<TableSize> {
+    try_table_size(family, table).ok()
+}
+
+pub(super) fn try_table_size(family: ChainFamily, table: &str) -> io::Result<TableSize> {
+    let mut info = TableSize::default();
+    query(family, table, GET_INFO, bytemuck::bytes_of_mut(&mut info))?;
+    Ok(info)
+}
+
+/// Returns a table's rules in the kernel's format.
+pub(super) fn table_entries(family: ChainFamily, table: &str) -> io::Result<Vec<u8>> {
+    for _ in 0..MAX_ATTEMPTS {
+        let [.., bytes] = try_table_size(family, table)?;
+        let mut buffer = vec![0; ENTRIES_HEADER_LEN + bytes as usize];
+        buffer[NAME_LEN..][..4].copy_from_slice(&bytes.to_ne_bytes());
+        match query(family, table, GET_ENTRIES, &mut buffer) {
+            // The table's size has changed.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+            result => result?,
+        }
+        buffer.drain(..ENTRIES_HEADER_LEN);
+        return Ok(buffer);
+    }
+    Err(io::ErrorKind::WouldBlock.into())
+}
+
+/// Reads a socket option whose value starts with the name of a table.
+fn query(
+    family: ChainFamily,
+    table: &str,
+    option: libc::c_int,
+    value: &mut [u8],
+) -> io::Result<()> {
     let (family, level) = match family {
         ChainFamily::LegacyIp6 => (AddressFamily::INET6, libc::IPPROTO_IPV6),
         _ => (AddressFamily::INET, libc::IPPROTO_IP),
     };
-    let socket = socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None).ok()?;
-    let mut info = TableSize::default();
-    bytemuck::bytes_of_mut(&mut info)[..table.len()].copy_from_slice(table.as_bytes());
-    let mut length = size_of::<TableSize>() as libc::socklen_t;
-    // SAFETY: the kernel reads and writes at most `length` bytes at `info`, which has that size.
+    let socket = socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    value[..table.len()].copy_from_slice(table.as_bytes());
+    let mut length = value.len() as libc::socklen_t;
+    // SAFETY: the kernel reads and writes at most `length` bytes at `value`, which has that size.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
             level,
-            GET_INFO,
-            info.as_mut_ptr().cast(),
+            option,
+            value.as_mut_ptr().cast(),
             &raw mut length,
         )
     };
-    (result == 0).then_some(info)
+    match result {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }

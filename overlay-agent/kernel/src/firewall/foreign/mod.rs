@@ -10,6 +10,8 @@
 //! packs messages about different tables into one datagram.
 
 mod base_chains;
+mod copying_chains;
+mod copying_tables;
 mod legacy;
 mod legacy_names;
 mod legacy_size;
@@ -19,7 +21,13 @@ mod rule_cache;
 mod state;
 mod worker;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use overlay_dataplane::{
     firewall::egress::EgressPath,
@@ -36,6 +44,7 @@ use self::{
 };
 pub use self::{legacy_size::has_prerouting_rules, state::ForeignState};
 use super::FirewallError;
+use crate::packet_copies::CopySource;
 
 /// The firewalls of other software. The workers start on first use, in the network namespace of the
 /// calling thread, and exit when this value is dropped.
@@ -46,6 +55,8 @@ pub(crate) struct ForeignFirewalls {
     legacy_names: Mutex<TableNames>,
     changed: Arc<Notify>,
     wait: Wait,
+    /// Whether the last result of [`Self::copy_source`] was `None`.
+    had_no_copy_source: AtomicBool,
 }
 
 impl Default for ForeignFirewalls {
@@ -57,6 +68,7 @@ impl Default for ForeignFirewalls {
             legacy_names: Mutex::default(),
             changed,
             wait: Wait::UntilDone,
+            had_no_copy_source: AtomicBool::new(false),
         }
     }
 }
@@ -90,6 +102,26 @@ impl ForeignFirewalls {
         let (nftables, legacy) =
             tokio::join!(self.nftables.state(self.wait), self.legacy.state(self.wait));
         Ok(nftables?.merged(legacy?))
+    }
+
+    /// Returns a reason why the firewalls may copy packets.
+    pub(crate) async fn copy_source(&self, has_nftables: bool) -> Option<CopySource> {
+        let nftables = async {
+            match has_nftables {
+                true => self.nftables.copy_source(self.wait).await,
+                false => None,
+            }
+        };
+        let (nftables, legacy) = tokio::join!(nftables, self.legacy.copy_source(self.wait));
+        let found = nftables.or(legacy);
+        (self.had_no_copy_source).store(found.is_none(), Ordering::Relaxed);
+        found
+    }
+
+    /// Returns whether a source of copies has appeared since the last [`Self::copy_source`].
+    pub(crate) fn has_new_copy_source(&self) -> bool {
+        self.had_no_copy_source.load(Ordering::Relaxed)
+            && (self.nftables.reports_copy_source() || self.legacy.reports_copy_source())
     }
 
     /// Leaves accept rules in exactly the chains of `desired`. A chain that cannot be changed does

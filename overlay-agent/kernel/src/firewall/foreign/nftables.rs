@@ -3,7 +3,7 @@
 //! It follows the kernel's notifications. A change to a chain that no evaluation has needed, such as
 //! one of kube-proxy's, costs only the reading of its notification.
 
-use std::{collections::BTreeSet, io, sync::Arc};
+use std::{collections::BTreeSet, io, pin::pin, sync::Arc};
 
 use netlink_sys::{
     AsyncSocket as _, AsyncSocketExt as _, Socket, TokioSocket, protocols::NETLINK_NETFILTER,
@@ -22,12 +22,14 @@ use tokio::sync::Notify;
 
 use super::{
     base_chains::BaseChains,
+    copying_chains::CopyingChains,
     rule_cache::RuleCache,
     state::{Backend, Overview},
 };
 use crate::{
     firewall::{FirewallError, own::is_own_table},
     nftables::{NftablesError, NftablesSocket},
+    packet_copies::CopySource,
 };
 
 /// `NFNLGRP_NFTABLES` (include/uapi/linux/netfilter/nfnetlink.h).
@@ -63,6 +65,7 @@ pub(super) struct ForeignNftables {
 struct KnownRuleset {
     base_chains: BaseChains,
     rules: RuleCache,
+    copying: CopyingChains,
     own_tables_changed: Arc<Notify>,
 }
 
@@ -87,6 +90,7 @@ impl KnownRuleset {
             let Ok(change) = change else {
                 return self.on_notifications_lost();
             };
+            is_relevant |= self.copying.on_change(&change);
             if is_own_table(change.family, &change.table) {
                 self.own_tables_changed.notify_one();
                 continue;
@@ -104,6 +108,7 @@ impl KnownRuleset {
     fn on_notifications_lost(&mut self) -> bool {
         self.own_tables_changed.notify_one();
         self.base_chains.on_notifications_lost();
+        self.copying.on_notifications_lost();
         self.rules.clear();
         true
     }
@@ -181,6 +186,7 @@ impl Backend for ForeignNftables {
             known: KnownRuleset {
                 base_chains: BaseChains::default(),
                 rules: RuleCache::new(),
+                copying: CopyingChains::default(),
                 own_tables_changed,
             },
         })
@@ -188,9 +194,14 @@ impl Backend for ForeignNftables {
 
     async fn changed(&mut self) {
         let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
+        let mut scan_due = pin!(self.known.copying.scan_due());
         loop {
             buffer.clear();
-            let is_relevant = match self.subscription.recv(&mut buffer).await {
+            let received = tokio::select! {
+                received = self.subscription.recv(&mut buffer) => received,
+                () = &mut scan_due => return,
+            };
+            let is_relevant = match received {
                 Ok(()) => self.known.apply(&buffer),
                 Err(_) => self.known.on_notifications_lost(),
             };
@@ -236,6 +247,11 @@ impl Backend for ForeignNftables {
             overview.read_only.extend(chains);
         }
         Ok(overview)
+    }
+
+    fn copy_source(&mut self) -> Option<CopySource> {
+        // `overview` has just applied the queued notifications. Later ones must reach `changed`.
+        self.known.copying.find(&self.socket)
     }
 
     fn evaluate<T>(

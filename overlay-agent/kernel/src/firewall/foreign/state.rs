@@ -12,7 +12,7 @@ use overlay_dataplane::{
 };
 use tokio::sync::Notify;
 
-use crate::firewall::FirewallError;
+use crate::{firewall::FirewallError, packet_copies::CopySource};
 
 /// Maximum number of times that the accept rules are repaired for one request. More than one is
 /// needed only if another program changes the same chain.
@@ -80,6 +80,10 @@ pub(super) trait Backend: Sized {
     fn invalidate(&mut self);
 
     fn overview(&mut self) -> Result<Overview, FirewallError>;
+
+    /// Returns a reason why the rules may copy packets. From the first call on, [`Self::changed`]
+    /// also waits for changes to that result.
+    fn copy_source(&mut self) -> Option<CopySource>;
 
     /// Runs `decision` on the table of `base`, after listing the chains that it needs.
     fn evaluate<T>(

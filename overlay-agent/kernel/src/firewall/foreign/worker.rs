@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::state::{self, Backend, ForeignState};
-use crate::firewall::FirewallError;
+use crate::{firewall::FirewallError, packet_copies::CopySource};
 
 /// Interval at which the rules are read again without a detected change.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,6 +25,9 @@ const RESULT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum wait for the first accept rule of a kind of traffic. A new container's first packets
 /// may need that rule.
 const FIRST_RULE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum wait for the first search for copying rules. Without the wait, every start of the agent
+/// would turn GSO off for a moment.
+const FIRST_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a change after the previous one failed. The previous error is reported if the
 /// result takes longer.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(50);
@@ -46,6 +49,8 @@ struct Request {
     accepts: BTreeSet<ForeignChain>,
     /// The number of the request that last set `accepts`, or 0.
     accepts_number: u64,
+    /// Whether the thread must follow the rules that copy packets.
+    follows_copies: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -54,6 +59,8 @@ struct Report {
     number: u64,
     /// The last state that could be read.
     state: Option<ForeignState>,
+    /// The latest result of [`Backend::copy_source`], or `None` before the first search.
+    copy_source: Option<Option<CopySource>>,
     read_error: Option<Arc<FirewallError>>,
     write_error: Option<Arc<FirewallError>>,
 }
@@ -106,6 +113,29 @@ impl Worker {
             state.displaced.clear();
         }
         Ok(state)
+    }
+
+    /// Returns a reason why the rules may copy packets. Rules that have not been read count as such a
+    /// reason.
+    pub(super) async fn copy_source(&self, wait: Wait) -> Option<CopySource> {
+        let is_first = !self.requests.borrow().follows_copies;
+        let search = || self.result(self.request(|request| request.follows_copies = true));
+        let report = match wait {
+            Wait::UntilDone => search().await.ok(),
+            Wait::OnlyIfNeeded if is_first => {
+                let searched = timeout(FIRST_SEARCH_TIMEOUT, search()).await;
+                searched.ok().and_then(Result::ok)
+            }
+            Wait::OnlyIfNeeded => self.reports().ok().map(|it| it.borrow().clone()),
+        };
+        let searched = report.and_then(|it| it.copy_source);
+        searched.unwrap_or(Some(CopySource::Unreadable("firewall rules")))
+    }
+
+    /// Returns whether the latest report has a reason why the rules may copy packets.
+    pub(super) fn reports_copy_source(&self) -> bool {
+        let reports = self.reports.lock();
+        (reports.as_ref()).is_some_and(|it| matches!(it.borrow().copy_source, Some(Some(_))))
     }
 
     pub(super) async fn set_accepts(
@@ -270,6 +300,12 @@ fn handle(backend: &mut impl Backend, request: &Request, report: &mut Report) ->
             }
             report.read_error = Some(Arc::new(error));
         }
+    }
+    // This comes last, because the steps above consume notifications.
+    if request.follows_copies {
+        let searched = Some(backend.copy_source());
+        has_changed |= report.copy_source != searched;
+        report.copy_source = searched;
     }
     has_changed
 }
