@@ -169,6 +169,19 @@ fn pods_and_docker_containers_share_a_host_and_its_gateway() -> Result<()> {
         })?;
         let links = hosts.exec(node, &db, &["ip", "link"])?;
         ensure!(!links.contains("eth1"), "{links}");
+        // A second default route would stay behind when a VPN client deletes Docker's.
+        eventually(SETTLE_TIMEOUT, || {
+            let records = cluster.agent(node)?.run_dir().join("interfaces");
+            let mut records = fs::read_dir(records)?.flatten();
+            let is_adopted = |it: fs::DirEntry| {
+                let text = fs::read_to_string(it.path()).unwrap_or_default();
+                text.contains("/docker/netns/") && text.contains(r#""is_updating":false"#)
+            };
+            ensure!(records.any(is_adopted), "the interface is not adopted yet");
+            Ok(())
+        })?;
+        let routes = hosts.exec(node, &db, &["ip", "route"])?;
+        ensure!(routes.matches("default").count() == 1, "{routes}");
         hosts.shell(
             node,
             &format!("docker run -d --network blue -p 8090:80 box {HTTPD_COMMAND}"),

@@ -127,6 +127,7 @@ mod plain_traffic;
 mod plain_unreachable_routes;
 mod plain_untrusted_peers;
 mod plain_web;
+mod plain_workloads;
 mod vm_cpu_steering;
 mod vm_docker_overlay;
 mod vm_kernel_options;

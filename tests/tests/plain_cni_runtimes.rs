@@ -128,7 +128,6 @@ fn connect_guest(pod: &Netns, guest: &Netns, result: &Value) -> Result<()> {
 fn sandbox_keeps_the_addresses_that_it_has_taken() -> Result<()> {
     let mut cluster = cluster(&["--opt=egress", "--opt=dns=false"])?;
     let (a, result, service) = start_containers(&mut cluster)?;
-    cluster.attach("c", "blue", &[])?;
     let device = result["interfaces"][0]["name"]
         .as_str()
         .context("no device")?;
@@ -150,17 +149,23 @@ fn sandbox_keeps_the_addresses_that_it_has_taken() -> Result<()> {
     pod.ip("address flush dev eth0")?;
     pod.ip("link set eth0 address 02:00:00:00:00:99")?;
     a.assert_fails("CHECK", &previous, 100, "lost an address")?;
-    // The repair of a container that no runtime manages shows that the agent has checked both.
-    let ordinary = cluster.lab.netns("c")?;
-    ordinary.ip("address flush scope global")?;
-    host.ip("link add trigger type veth peer name trigger-peer")?;
-    eventually(SETTLE_TIMEOUT, || {
-        ensure!(ordinary.ip("address")?.contains("10.0.9."));
-        Ok(())
-    })?;
+    let wait_for_warning = |is_expected: bool| {
+        let trigger = format!("route add blackhole 10.250.{}.0/24", u8::from(is_expected));
+        host.ip(&trigger)?;
+        eventually(SETTLE_TIMEOUT, || {
+            let status = cluster.overlay(1, &["status"])?;
+            ensure!(
+                status.contains("lacks the address") == is_expected,
+                "{status}"
+            );
+            Ok(())
+        })
+    };
+    wait_for_warning(true)?;
     let alarms = cluster.overlay(1, &["events", "--filter=type=alarm"])?;
     ensure!(!alarms.contains(device), "{alarms}");
     let _socket = RawSocket::open_receiver(pod, "eth0")?;
+    wait_for_warning(false)?;
     check_traffic(&cluster)?;
 
     cluster.agent_mut(1)?.stop()?;

@@ -252,7 +252,8 @@ fn settled_node_skips_periodic_checks_and_still_inspects_its_containers() -> Res
     let container = cluster.lab.netns("a")?;
     container.ip("-4 address flush scope global")?;
     eventually(Duration::from_secs(15), || {
-        ensure!(container.ip("-4 address show")?.contains("10.0.9.2/"));
+        let status = cluster.overlay(1, &["status"])?;
+        ensure!(status.contains("lacks the address 10.0.9.2"), "{status}");
         Ok(())
     })?;
 

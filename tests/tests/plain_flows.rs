@@ -493,10 +493,9 @@ fn check_worker_cannot_see_hidden_repairs(cluster: &Cluster) -> Result<()> {
             .events)
     };
     let is_repair = |event: &Event| event.code == EventCode::KERNEL_STATE_REPAIRED;
-    cluster
-        .lab
-        .netns("vault")?
-        .ip("address flush scope global")?;
+    let device = overlay_tests::lab::checks::host_device(&cluster.lab, "vault", "guarded")?;
+    let node = cluster.lab.node(cluster.lab.container("vault")?.node)?;
+    node.netns.ip(&format!("link set {device} down"))?;
     let manager_events = eventually(Duration::from_secs(60), || {
         let events = events(1)?;
         ensure!(events.iter().any(is_repair), "{events:#?}");

@@ -125,7 +125,7 @@ fn arp_and_neighbour_discovery_are_answered_locally() -> Result<()> {
 }
 
 #[test]
-fn big_tcp_passes_and_apply_restores_gso_max_size() -> Result<()> {
+fn big_tcp_passes_and_apply_keeps_gso_max_size() -> Result<()> {
     for family in Family::BOTH {
         let node = || NodeSpec::new().family(family);
         let lab = Lab::up(
@@ -139,12 +139,10 @@ fn big_tcp_passes_and_apply_restores_gso_max_size() -> Result<()> {
             checks::big_tcp_passes(&lab, from, to, "green")
                 .with_context(|| format!("{from} to {to}, {family:?} outside"))?;
         }
-        for changes in [2, 0] {
-            let applied = lab.node(1)?.apply(&lab.keyring)?;
-            ensure!(applied.changes()? == changes, "{applied:?}");
-        }
+        let applied = lab.node(1)?.apply(&lab.keyring)?;
+        ensure!(applied.changes()? == 0, "{applied:?}");
         let shown = lab.netns("a")?.ip("-details link show eth0")?;
-        ensure!(shown.contains("gso_max_size 65536 "), "{shown}");
+        ensure!(!shown.contains("gso_max_size 65536 "), "{shown}");
     }
     Ok(())
 }

@@ -194,7 +194,6 @@ fn container_in_several_networks_publishes_its_ports_once() -> Result<()> {
     cluster.agent_mut(1)?.kill()?;
     let [a, _, _, outside] = namespaces(&cluster)?;
     check_ports(outside, HOST[0], a)?;
-    a.ip("rule delete priority 32765")?;
     cluster.agent_mut(1)?.start()?;
     let [a, _, host, _] = namespaces(&cluster)?;
     check_udp(host, "198.19.1.2:5353", a, 100)?;
@@ -274,11 +273,11 @@ fn podman_routes_that_reject_traffic_last_as_long_as_their_network() -> Result<(
     );
     check_no_drift(&cluster)?;
     cluster.agent_mut(1)?.kill()?;
-    cluster.lab.netns("a")?.ip("route flush type blackhole")?;
     cluster.lab.netns("a")?.ip("link delete red")?;
     cluster.agent_mut(1)?.start()?;
     eventually(SETTLE_TIMEOUT, || {
-        cluster.lab.netns("a")?.ip("link show red")
+        ensure!(cluster.overlay(1, &["status"])?.contains("red was deleted"));
+        Ok(())
     })?;
     expect(&cluster, 2)?;
     for (network, remaining) in [("red", 1), ("blue", 0)] {

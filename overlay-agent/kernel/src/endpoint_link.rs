@@ -1,7 +1,8 @@
 //! Creates, inspects and repairs the veth or netkit pair of a local endpoint.
 //!
 //! The container side has the endpoint's interface name and addresses. The host side has no
-//! addresses, and the `endpoint_tx` BPF program is attached to it.
+//! addresses, and the `endpoint_tx` BPF program is attached to it. The agent repairs the host side and
+//! both sides of a gateway, but leaves the inside of a container to [its workload](overlay_dataplane::workload).
 
 use std::{collections::BTreeMap, io};
 
@@ -11,12 +12,18 @@ use overlay_dataplane::{
     desired::{NetnsRef, Route},
     endpoint_name,
     objects::{Change, EndpointLink},
+    workload::InterfaceRecord,
 };
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::diagnostic::REMEDY;
+use overlay_storage::{StateError, interfaces::InterfaceRecords};
 use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
 
-use self::{alias::Alias, container_side::ContainerSide};
+use self::{
+    alias::Alias,
+    container_side::{Inspection, Origin},
+    gateway_side::GatewaySide,
+};
 use super::{
     links::{self, LinkDevice},
     netns::{self, Netns},
@@ -26,8 +33,12 @@ use super::{
 
 mod alias;
 mod container_side;
+pub(crate) mod deleted;
+mod gateway_side;
 mod leak_guard;
+mod offloads;
 mod pair;
+mod peer;
 mod replies;
 mod reply_mtu;
 mod routes;
@@ -48,6 +59,16 @@ pub enum EndpointLinkError {
     Netns(#[from] netns::NetnsError),
     #[error(transparent)]
     Sysctl(#[from] sysctl::SysctlError),
+    #[error(transparent)]
+    Record(#[from] StateError),
+    #[error("cannot identify a container's network namespace (SO_NETNS_COOKIE): {0}")]
+    Cookie(io::Error),
+    /// The pair was deleted after the reconciler had last observed the host.
+    #[error(
+        "the interface of endpoint {device} was deleted while its container runs{REMEDY}restart \
+         the container, or detach the endpoint and attach it again"
+    )]
+    Deleted { device: String },
     /// The requested namespace is the host's own network namespace.
     #[error("endpoint {device} cannot be placed in the host's own network namespace ({netns})")]
     HostNetns { device: String, netns: String },
@@ -82,18 +103,29 @@ pub enum EndpointLinkError {
 /// Returns this host's endpoint pairs, keyed by host-side device name.
 ///
 /// If a pair has drifted or cannot be inspected, [`EndpointLink::altered`] gives the reason.
-pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
-    observe_with_scan(&links::list(handle).await?, &mut NamespaceScan::default()).await
+pub async fn observe(
+    handle: &Handle,
+    records: &InterfaceRecords,
+) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
+    observe_with_scan(
+        &links::list(handle).await?,
+        records,
+        &mut NamespaceScan::default(),
+    )
+    .await
 }
 
 /// Returns the endpoint pair whose host side is named `device`, if it exists.
-pub async fn observe_one(device: &str) -> Result<Option<EndpointLink>, EndpointLinkError> {
+pub async fn observe_one(
+    records: &InterfaceRecords,
+    device: &str,
+) -> Result<Option<EndpointLink>, EndpointLinkError> {
     let handle = Handle::open()?;
     let Some(device) = find_host_side(&handle, device).await? else {
         return Ok(None);
     };
     let upper = links::find(&handle, &endpoint_name::upper_device_name(&device.name)).await?;
-    let link = build_endpoint_link(&device, inspect_peer(&device).await?)?;
+    let link = build_endpoint_link(&device, inspect_peer(records, &device).await?)?;
     with_upper_device(link, upper.as_ref()).map(Some)
 }
 
@@ -101,12 +133,13 @@ pub async fn observe_one(device: &str) -> Result<Option<EndpointLink>, EndpointL
 /// entering those namespaces again. The new results are added to `scan`.
 pub async fn observe_with_scan(
     devices: &BTreeMap<String, LinkDevice>,
+    records: &InterfaceRecords,
     scan: &mut NamespaceScan,
 ) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
     let mut endpoints = BTreeMap::new();
     for (name, device) in devices {
         if is_endpoint(device) {
-            let inside = scan.inspect(device).await?;
+            let inside = scan.inspect(records, device).await?;
             let upper = devices.get(&endpoint_name::upper_device_name(name));
             let link = with_upper_device(build_endpoint_link(device, inside)?, upper)?;
             endpoints.insert(name.clone(), link);
@@ -131,14 +164,18 @@ pub struct NamespaceScan {
 
 impl NamespaceScan {
     /// Returns the cached result for the peer of `device`, or inspects the peer.
-    async fn inspect(&mut self, device: &LinkDevice) -> Result<PeerInspection, EndpointLinkError> {
+    async fn inspect(
+        &mut self,
+        records: &InterfaceRecords,
+        device: &LinkDevice,
+    ) -> Result<PeerInspection, EndpointLinkError> {
         if let Some((previous, inside)) = self.results.get(&device.name)
             && is_same_device(previous, device)
         {
             return Ok(inside.clone());
         }
         self.invalidate(&device.name);
-        let inside = inspect_peer(device).await?;
+        let inside = inspect_peer(records, device).await?;
         if inside.is_healthy() {
             (self.results).insert(device.name.clone(), (device.clone(), inside.clone()));
         }
@@ -173,6 +210,7 @@ fn is_same_device(previous: &LinkDevice, now: &LinkDevice) -> bool {
 /// the next call resumes where this call stopped.
 pub async fn scan_namespaces(
     handle: &Handle,
+    records: &InterfaceRecords,
     scan: &mut NamespaceScan,
     limit: usize,
 ) -> Result<bool, EndpointLinkError> {
@@ -188,7 +226,7 @@ pub async fn scan_namespaces(
         let Some(device) = pending.last() else {
             break;
         };
-        let inside = inspect_peer(device).await?;
+        let inside = inspect_peer(records, device).await?;
         let Some(device) = pending.pop() else {
             break;
         };
@@ -215,7 +253,7 @@ pub async fn find_namespace_process(
         }
         // Skip processes that have exited since they were listed.
         if let Ok(netns) = Netns::open(&NetnsRef::Pid(pid))
-            && container_side::inspect(&netns, &device).await?.is_some()
+            && peer::find_in(&netns, &device).await?.is_some()
         {
             return Ok(Some(pid));
         }
@@ -256,88 +294,126 @@ enum PeerInspection {
     Incomplete,
     /// A container runtime moves and configures the container side, so it is not inspected.
     RuntimeManaged(Alias, MacAddr),
-    Unreachable(Alias, String),
-    Present(Alias, ContainerSide),
+    /// The container side cannot be compared with a record, for the given reason.
+    Unknown(Alias, String),
+    Gateway(GatewaySide),
+    Container(Alias, Box<InterfaceRecord>, Inspection),
 }
 
 impl PeerInspection {
     /// Only healthy results are cached, so that drift is checked again before it is reported.
-    const fn is_healthy(&self) -> bool {
-        matches!(self, Self::Present(_, inside) if inside.altered.is_none())
+    fn is_healthy(&self) -> bool {
+        match self {
+            Self::Gateway(inside) => inside.altered.is_none(),
+            Self::Container(_, record, found) => !record.is_updating && found.unguarded.is_empty(),
+            _ => false,
+        }
     }
 }
 
-async fn inspect_peer(device: &LinkDevice) -> Result<PeerInspection, EndpointLinkError> {
+async fn inspect_peer(
+    records: &InterfaceRecords,
+    device: &LinkDevice,
+) -> Result<PeerInspection, EndpointLinkError> {
     let Some(alias) = device.alias.as_deref().and_then(Alias::parse) else {
         return Ok(PeerInspection::Incomplete);
     };
-    if let NetnsRef::Runtime(mac) = alias.netns {
-        return Ok(PeerInspection::RuntimeManaged(alias, mac));
-    }
-    let inside = match Netns::open(&alias.netns) {
-        Ok(open) => container_side::inspect(&open, device).await?,
-        Err(error) => return Ok(PeerInspection::Unreachable(alias, error.to_string())),
+    let unknown = |reason: &str| PeerInspection::Unknown(alias.clone(), reason.to_owned());
+    let elsewhere = || unknown("the interface is not in the endpoint's network namespace");
+    let netns = match alias.netns {
+        NetnsRef::Runtime(mac) => return Ok(PeerInspection::RuntimeManaged(alias, mac)),
+        NetnsRef::Host => {
+            let inside = gateway_side::inspect(device).await?;
+            return Ok(inside.map_or_else(elsewhere, PeerInspection::Gateway));
+        }
+        _ => match Netns::open(&alias.netns) {
+            Ok(netns) => netns,
+            Err(error) => return Ok(unknown(&error.to_string())),
+        },
     };
-    Ok(match inside {
-        Some(inside) => PeerInspection::Present(alias, inside),
-        None => PeerInspection::Unreachable(
-            alias,
-            "the container interface is not in the endpoint's network namespace".to_owned(),
-        ),
+    let Some(record) = read_record(records, device)? else {
+        return Ok(unknown(
+            "the agent has no record of the container's interface yet",
+        ));
+    };
+    let may_be_sandboxed = ChainedPlugins::from_device_group(device.group).sandbox;
+    let found = container_side::inspect(&netns, device, &record, may_be_sandboxed).await?;
+    Ok(match found {
+        Some(found) => PeerInspection::Container(alias, record, found),
+        None => elsewhere(),
     })
 }
 
-/// Combines the host side's current state with the inspection of the container side.
+/// Returns the record of this pair. After a rollback, an earlier release may have recreated the pair.
+fn read_record(
+    records: &InterfaceRecords,
+    device: &LinkDevice,
+) -> Result<Option<Box<InterfaceRecord>>, StateError> {
+    let record = records.read(&device.name)?;
+    Ok((record.filter(|it| it.pair.host_index == device.index)).map(Box::new))
+}
+
+/// Combines the host side's current state with the inspection of the other side.
 fn build_endpoint_link(
     device: &LinkDevice,
     inspection: PeerInspection,
 ) -> Result<EndpointLink, EndpointLinkError> {
-    let (Alias { netns, .. }, inside) = match inspection {
+    let mut link = match inspection {
         PeerInspection::Incomplete => {
             let reason = "the endpoint was only partially created".to_owned();
             return Ok(unknown_endpoint_link(device, Some(reason)));
         }
-        PeerInspection::RuntimeManaged(Alias { netns, interface }, mac) => {
-            return Ok(EndpointLink {
-                netns,
-                interface,
-                mac,
-                has_overwritten_sysctls: sysctls::differ(sysctls::HOST_SIDE, &device.name)?,
-                ..unknown_endpoint_link(device, host_side_drift(device, device.mtu))
-            });
-        }
-        PeerInspection::Unreachable(Alias { netns, interface }, reason) => {
+        PeerInspection::Unknown(Alias { netns, interface }, reason) => {
             return Ok(EndpointLink {
                 netns,
                 interface,
                 ..unknown_endpoint_link(device, Some(reason))
             });
         }
-        PeerInspection::Present(alias, inside) => (alias, inside),
+        PeerInspection::RuntimeManaged(Alias { netns, interface }, mac) => EndpointLink {
+            netns,
+            interface,
+            mac,
+            ..unknown_endpoint_link(device, None)
+        },
+        PeerInspection::Gateway(inside) => EndpointLink {
+            netns: NetnsRef::Host,
+            has_overwritten_sysctls: sysctls::differ(sysctls::GATEWAY, &inside.interface)?,
+            interface: inside.interface,
+            mac: inside.mac,
+            addresses: inside.addresses,
+            routes: inside.routes,
+            mtu: inside.mtu,
+            ..unknown_endpoint_link(device, inside.altered)
+        },
+        PeerInspection::Container(Alias { netns, .. }, record, found) => {
+            let altered = match found.unguarded.first() {
+                Some(subnet) => Some(format!(
+                    "the container lacks the routing rules that keep traffic for {subnet} off its \
+                     other interfaces"
+                )),
+                None => (record.is_updating).then(|| "its last update was interrupted".to_owned()),
+            };
+            let applied = record.applied;
+            EndpointLink {
+                netns,
+                interface: applied.interface,
+                mac: applied.mac,
+                addresses: applied.addresses,
+                routes: applied.routes,
+                implied_routes: applied.implied_routes,
+                reply_routes: applied.reply_routes,
+                mtu: applied.mtu,
+                workload_changes: found.changes,
+                ..unknown_endpoint_link(device, altered)
+            }
+        }
     };
-    let chained = ChainedPlugins::from_device_group(device.group);
-    // A lower MTU on the container side alone is a setting of the `tuning` plugin, and not drift.
-    let mtu = match chained.tuning {
-        true => inside.mtu.max(device.mtu),
-        false => inside.mtu,
-    };
-    let altered = inside.altered.or_else(|| host_side_drift(device, mtu));
-    let has_overwritten_sysctls = sysctls::differ(sysctls::HOST_SIDE, &device.name)?
-        || (netns == NetnsRef::Host && sysctls::differ(sysctls::GATEWAY, &inside.interface)?);
-    Ok(EndpointLink {
-        netns,
-        interface: inside.interface,
-        mac: inside.mac,
-        addresses: inside.addresses,
-        routes: inside.routes,
-        implied_routes: inside.implied_routes,
-        reply_routes: inside.reply_routes,
-        mtu,
-        chained,
-        has_upper_device: false,
-        has_overwritten_sysctls,
-        altered,
-    })
+    if link.altered.is_none() {
+        link.altered = host_side_drift(device, link.mtu);
+    }
+    link.has_overwritten_sysctls |= sysctls::differ(sysctls::HOST_SIDE, &device.name)?;
+    Ok(link)
 }
 
 /// Adds the state of the upper device, if there is one, to an observed pair.
@@ -368,6 +444,7 @@ fn unknown_endpoint_link(device: &LinkDevice, altered: Option<String>) -> Endpoi
         has_upper_device: false,
         has_overwritten_sysctls: false,
         altered,
+        workload_changes: Vec::new(),
         implied_routes: Default::default(),
         reply_routes: Default::default(),
     }
@@ -386,21 +463,23 @@ fn host_side_drift(device: &LinkDevice, mtu: u32) -> Option<String> {
 
 pub(super) async fn apply_change(
     handle: &Handle,
+    records: &InterfaceRecords,
     scan: &mut NamespaceScan,
     change: &Change<String, EndpointLink>,
     veth_only: bool,
 ) -> Result<(), EndpointLinkError> {
     scan.invalidate(change.key());
     match change {
-        Change::Set(name, link) => create(handle, name, link, veth_only).await,
-        Change::Remove(name) => detach(handle, name).await,
+        Change::Set(name, link) => create(handle, records, name, link, veth_only).await,
+        Change::Remove(name) => detach(handle, records, name).await,
     }
 }
 
-/// Creates the pair, or repairs an existing pair in place so that it matches `desired`. A new pair
-/// is deleted again if configuring it fails. `veth_only` applies only to a new pair.
+/// Creates the pair, or updates an existing pair in place. A new pair is deleted again if
+/// configuring it fails. `veth_only` applies only to a new pair.
 pub async fn create(
     handle: &Handle,
+    records: &InterfaceRecords,
     device: &str,
     desired: &EndpointLink,
     veth_only: bool,
@@ -411,6 +490,7 @@ pub async fn create(
     };
     let alias = alias.to_string();
     if matches!(desired.netns, NetnsRef::Runtime(_)) {
+        records.remove(device)?;
         return create_for_runtime(handle, device, &alias, desired, veth_only).await;
     }
     let netns = Netns::open(&desired.netns)?;
@@ -425,24 +505,87 @@ pub async fn create(
             length: alias.len(),
         });
     }
-    if let Some(existing) = find_host_side(handle, device).await? {
-        let peer = container_side::inspect(&netns, &existing).await?;
-        if peer.is_some_and(|inside| inside.interface == desired.interface) {
-            return configure_pair(handle, &existing, &alias, &netns, desired).await;
+    let configure = async |host_side: &LinkDevice, origin| -> Result<bool, EndpointLinkError> {
+        if desired.netns == NetnsRef::Host {
+            gateway_side::configure(handle, host_side, desired).await?;
+        } else if !container_side::configure(&netns, host_side, desired, origin, records).await? {
+            return Ok(false);
         }
-        detach(handle, device).await?;
+        // The host side gets its alias and comes up last. Until then, the container cannot send, and
+        // the next agent recognizes an interrupted attach.
+        configure_host_side(handle, host_side, &alias, desired).await?;
+        activate(handle, host_side, desired).await?;
+        Ok(true)
+    };
+    if let Some(existing) = find_host_side(handle, device).await? {
+        if let Some(origin) = origin(records, &existing, &netns, desired).await?
+            && configure(&existing, origin).await?
+        {
+            return Ok(());
+        }
+        detach(handle, records, device).await?;
+    } else if let Some(record) = records.read(device)?
+        && deleted::is_still_running(&desired.netns, record, false).await?
+    {
+        let device = device.to_owned();
+        return Err(EndpointLinkError::Deleted { device });
     }
     pair::add(handle, device, Some(&netns), desired, veth_only).await?;
     let result = match links::get(handle, device).await {
-        Ok(created) => configure_pair(handle, &created, &alias, &netns, desired).await,
+        Ok(created) => configure(&created, Origin::New).await,
         Err(error) => Err(error.into()),
     };
-    if result.is_err() {
-        // Report the original error. If the deletion also fails, the next observation finds the
-        // leftover device.
-        let _ = detach(handle, device).await;
+    if matches!(result, Ok(true)) {
+        return Ok(());
     }
-    result
+    // Report the original error. If the deletion also fails, the next observation finds the leftover
+    // device.
+    let _ = detach(handle, records, device).await;
+    remove_orphans(&netns, device).await;
+    result?;
+    Err(links::LinkError::Missing(desired.interface.clone()).into())
+}
+
+/// Returns who has last configured the other side of `existing`, or `None` if the pair must be
+/// replaced.
+async fn origin(
+    records: &InterfaceRecords,
+    existing: &LinkDevice,
+    netns: &Netns,
+    desired: &EndpointLink,
+) -> Result<Option<Origin>, EndpointLinkError> {
+    if desired.netns == NetnsRef::Host {
+        let peer = peer::find_in(netns, existing).await?;
+        return Ok((peer.filter(|it| it.name == desired.interface)).map(|_| Origin::New));
+    }
+    let Some(alias) = existing.alias.as_deref().and_then(Alias::parse) else {
+        return Ok(None);
+    };
+    let is_from_runtime = matches!(alias.netns, NetnsRef::Runtime(_));
+    if !is_from_runtime && alias.interface != desired.interface {
+        return Ok(None);
+    }
+    Ok(Some(match read_record(records, existing)? {
+        Some(record) => Origin::Recorded(record),
+        None if is_from_runtime => Origin::Runtime,
+        None if existing.up => Origin::EarlierRelease,
+        // Earlier releases set the alias first, and brought the host side up last.
+        None => Origin::New,
+    }))
+}
+
+/// Brings `device` and the loopback device up. `netns` names their namespace in errors.
+async fn bring_up_with_loopback(
+    handle: &Handle,
+    device: &LinkDevice,
+    netns: &str,
+) -> Result<(), EndpointLinkError> {
+    let loopback = links::index(handle, "lo").await?;
+    for (name, index) in [("lo", loopback), (device.name.as_str(), device.index)] {
+        let up = LinkUnspec::new_with_index(index).up().build();
+        links::change(handle, format!("bring {name} up in {netns}"), up).await?;
+    }
+    Ok(())
 }
 
 /// Returns the host-side device with this name, if it exists. Fails if a device that is not an
@@ -480,20 +623,6 @@ async fn create_for_runtime(
     activate(handle, &existing, desired).await
 }
 
-/// Configures both sides of a pair. The host side comes up last, so the container cannot send
-/// before the configuration is complete.
-async fn configure_pair(
-    handle: &Handle,
-    device: &LinkDevice,
-    alias: &str,
-    netns: &Netns,
-    desired: &EndpointLink,
-) -> Result<(), EndpointLinkError> {
-    configure_host_side(handle, device, alias, desired).await?;
-    container_side::configure(netns, device, desired).await?;
-    activate(handle, device, desired).await
-}
-
 async fn configure_host_side(
     handle: &Handle,
     device: &LinkDevice,
@@ -526,21 +655,34 @@ async fn activate(
 
 /// Deletes the pair, including the container's interface with its addresses and routes. Succeeds if
 /// the pair does not exist.
-pub async fn detach(handle: &Handle, device: &str) -> Result<(), EndpointLinkError> {
-    let alias = links::find(handle, device).await?.and_then(|it| it.alias);
+pub async fn detach(
+    handle: &Handle,
+    records: &InterfaceRecords,
+    device: &str,
+) -> Result<(), EndpointLinkError> {
+    let Some(found) = links::find(handle, device).await? else {
+        return deleted::forget(records, device).await;
+    };
+    let alias = found.alias;
+    records.remove(device)?;
     links::delete(handle, device).await?;
     let netns = match alias.as_deref().and_then(Alias::parse).map(|it| it.netns) {
         None | Some(NetnsRef::Host | NetnsRef::Runtime(_)) => return Ok(()),
         Some(netns) => netns,
     };
     // The namespace has usually ended together with its container.
-    let Ok(netns) = Netns::open(&netns) else {
-        return Ok(());
-    };
+    if let Ok(netns) = Netns::open(&netns) {
+        remove_orphans(&netns, device).await;
+    }
+    Ok(())
+}
+
+/// Removes the agent's routes and rules that the kernel keeps after it has deleted the pair `device`.
+async fn remove_orphans(netns: &Netns, device: &str) {
     let clean = || async {
         let handle = Handle::open()?;
         replies::remove_orphaned_rules(&handle).await?;
-        container_side::remove_orphaned_routes(&handle).await
+        routes::remove_orphaned(&handle).await
     };
     if let Err(error) = netns
         .run(clean)
@@ -550,5 +692,4 @@ pub async fn detach(handle: &Handle, device: &str) -> Result<(), EndpointLinkErr
     {
         tracing::warn!(%error, device, "failed to remove the routes and rules of a detached endpoint");
     }
-    Ok(())
 }

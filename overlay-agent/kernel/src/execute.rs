@@ -56,8 +56,8 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::Neighbour(Change::Set(it, ())) => neighbours::add(&host.rtnl, it).await?,
         Step::Neighbour(Change::Remove(it)) => neighbours::remove(&host.rtnl, it).await?,
         Step::EndpointLink(change) => {
-            let scan = &mut host.namespace_scan;
-            endpoint_link::apply_change(&host.rtnl, scan, change, host.veth_only).await?
+            let (records, scan) = (&host.interfaces, &mut host.namespace_scan);
+            endpoint_link::apply_change(&host.rtnl, records, scan, change, host.veth_only).await?
         }
         Step::Attachment(change) => attachments::apply_change(host, change).await?,
         Step::Config(change) => map_entries::apply_config(host, change).await?,

@@ -9,7 +9,8 @@ use overlay_dataplane::{
 };
 use overlay_primitives::diagnostic::Message;
 use overlay_storage::{
-    Directories, StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys,
+    Directories, StateError, interfaces::InterfaceRecords, original_sysctls::OriginalSysctls,
+    used_keys::UsedKeys,
 };
 
 use super::{
@@ -117,6 +118,7 @@ pub struct Host {
     preload: Option<thread::JoinHandle<Result<bpf::PreloadedPrograms, BpfError>>>,
     pub(super) ledger: UsedKeys,
     pub(super) original_sysctls: OriginalSysctls,
+    pub(super) interfaces: InterfaceRecords,
     pub(super) features: Option<KernelFeatures>,
     pub(super) module_support: SupportCache,
     /// Whether an observation may change the host, for example by loading kernel modules. Set by
@@ -170,6 +172,7 @@ impl Host {
             preload: None,
             ledger: UsedKeys::new(&directories.state),
             original_sysctls: OriginalSysctls::new(&directories.run),
+            interfaces: InterfaceRecords::new(&directories.run),
             features: None,
             module_support: SupportCache::default(),
             may_change_host: false,
@@ -259,6 +262,8 @@ impl Host {
 
     /// Detaches all BPF programs and removes the programs and maps.
     pub(super) fn unload_programs(&mut self) -> Result<(), HostError> {
+        // This is the last step of a removal. Only the records of deleted pairs are left.
+        self.interfaces.clear()?;
         match std::mem::replace(&mut self.programs, BpfAccess::None) {
             BpfAccess::Owned(bpf) => Ok(bpf.clear()?),
             _ => self.remove_pins(),
@@ -324,7 +329,8 @@ impl Host {
     /// Inspects the namespaces of up to `limit` endpoints and caches the results for the next
     /// observation. Returns whether all namespaces have been inspected.
     pub async fn scan_namespaces(&mut self, limit: usize) -> Result<bool, HostError> {
-        Ok(endpoint_link::scan_namespaces(&self.rtnl, &mut self.namespace_scan, limit).await?)
+        let scan = &mut self.namespace_scan;
+        Ok(endpoint_link::scan_namespaces(&self.rtnl, &self.interfaces, scan, limit).await?)
     }
 
     /// Makes the next observation inspect `count` of the cached namespaces again.

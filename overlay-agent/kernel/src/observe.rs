@@ -37,7 +37,8 @@ pub async fn observe(
         rules = routing_rules::list_all(&host.rtnl).await?;
     }
     let mark_rules = policy_routing::observe_rules(&rules);
-    let endpoints = endpoint_link::observe_with_scan(&devices, &mut host.namespace_scan).await?;
+    let (records, scan) = (&host.interfaces, &mut host.namespace_scan);
+    let endpoints = endpoint_link::observe_with_scan(&devices, records, scan).await?;
     if scope.containers {
         host.namespace_scan = Default::default();
     }
@@ -76,6 +77,7 @@ pub async fn observe(
 /// Inspects both ends of all endpoint devices, and returns whether any differs from `known`.
 pub async fn endpoints_differ(host: &Host, known: &Objects) -> Result<bool, HostError> {
     let devices = links::list(&host.rtnl).await?;
-    let found = endpoint_link::observe_with_scan(&devices, &mut Default::default()).await?;
+    let scan = &mut Default::default();
+    let found = endpoint_link::observe_with_scan(&devices, &host.interfaces, scan).await?;
     Ok(!found.iter().eq(&known.endpoints))
 }

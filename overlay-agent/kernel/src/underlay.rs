@@ -24,7 +24,9 @@ use overlay_sockets::udp_sockets;
 
 pub use self::new_peers::add_routes;
 use super::{
-    addresses, bpf, cpu_load, egress, features,
+    addresses, bpf, cpu_load, egress,
+    endpoint_link::deleted,
+    features,
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
     netns::Netns,
@@ -110,6 +112,8 @@ pub async fn gather_within(
         shared_port,
         vteps: addresses::vtep_devices(&host.rtnl, &all, &desired.node.vteps).await?,
         missing_endpoints: endpoints_without_netns(&all, desired),
+        deleted_endpoints: deleted::find(&host.interfaces, &all, desired, host.may_change_host)
+            .await?,
         engine_bridge: engine_bridge::read(&host.rtnl, &all).await?,
         ..UnderlayState::default()
     };

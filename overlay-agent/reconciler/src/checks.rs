@@ -32,6 +32,7 @@ use overlay_dataplane::{
     steering_state::SteeringDecision,
     step::Step,
     underlay::UnderlayState,
+    workload,
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_primitives::{
@@ -395,12 +396,27 @@ impl Reconciler {
     pub fn set_desired(&mut self, desired: DataPlane) {
         if desired.local_endpoints != self.desired.local_endpoints {
             self.track_namespaces(&desired);
+            // Only a check discards the record of a deleted pair, whose name a new endpoint may reuse.
+            self.consistent &= !self.changes_deleted_endpoint(&desired);
         }
         self.consistent &= desired.node == self.desired.node;
         self.desired_changed = true;
         self.replace_desired(desired);
         self.prune_missing_netns();
         self.prune_shaping();
+    }
+
+    /// Whether `desired` detaches or moves an endpoint whose pair was deleted.
+    fn changes_deleted_endpoint(&self, desired: &DataPlane) -> bool {
+        let deleted = self.known.as_ref().map(|it| &it.underlay.deleted_endpoints);
+        deleted.into_iter().flatten().any(|device| {
+            let [old, new] = [&self.desired, desired].map(|it| {
+                let mut endpoints = it.local_endpoints.iter();
+                let endpoint = endpoints.find(|it| endpoint_device(it) == *device);
+                endpoint.map(|it| &it.netns)
+            });
+            old != new
+        })
     }
 
     fn replace_desired(&mut self, desired: DataPlane) {
@@ -809,6 +825,10 @@ impl Reconciler {
     /// Updates the set of problems, and emits an event for each new or resolved problem.
     fn emit_problem_changes(&mut self, report: &ReconcileReport, emit: &mut dyn FnMut(DriftEvent)) {
         let mut now: BTreeSet<Finding> = report.problems.iter().map(Finding::from).collect();
+        if let Some(objects) = self.known_objects() {
+            let changed = workload::problems(&self.desired, objects);
+            now.extend(changed.iter().map(Finding::from));
+        }
         let to_finding = |endpoint: &LocalEndpoint| {
             let subject = ProblemSubject::endpoint(&self.desired, endpoint);
             let text = format_args!(

@@ -11,6 +11,7 @@ use overlay_dataplane::{
     probes,
     reconcile::{self, Kernel as _},
     step::from_mapped_bytes,
+    workload,
 };
 use overlay_ebpf::abi::{MacAddr, NetworkFlags, SaDirection};
 use overlay_kernel::{
@@ -338,7 +339,9 @@ fn collect_endpoints(observed: &Objects) -> Vec<EndpointInfo> {
             altered: match entry {
                 EndpointEntry::Local { device } | EndpointEntry::Gateway { device } => {
                     match link(device) {
-                        Some(link) => link.altered.clone(),
+                        Some(link) => (link.altered.clone()).or_else(|| {
+                            workload::describe(&link.interface, &link.workload_changes)
+                        }),
                         None => Some("the endpoint's device no longer exists".into()),
                     }
                 }

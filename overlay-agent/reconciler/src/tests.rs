@@ -306,10 +306,10 @@ fn reconciler_applies_repairs_takes_over_and_clears() {
         fixture.apply_ok();
         ip(&format!("link show {}", device(&second)));
 
-        ip(&format!("link del {}", device(&second)));
+        ip(&format!("link set {} down", device(&second)));
         fixture.wait_for_drift("alarm: ");
         fixture.wait_for_drift("repaired: ");
-        ip(&format!("link show {}", device(&second)));
+        assert!(ip(&format!("link show {}", device(&second))).contains(",UP"));
 
         // An endpoint that cannot be created is reported and does not affect the other endpoints.
         let missing = LocalEndpoint {

@@ -5,6 +5,7 @@ pub mod ethtool;
 pub mod host_sockets;
 pub mod modprobe;
 pub mod netlink_filter;
+pub mod netns_cookie;
 pub mod packet_socket;
 pub mod proc_net;
 pub mod socket_drops;

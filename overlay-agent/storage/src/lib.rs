@@ -12,6 +12,7 @@ pub mod endpoints;
 pub mod filtered_subnets;
 pub mod former_names;
 pub mod gateways;
+pub mod interfaces;
 pub mod key_file;
 pub mod last_desired;
 pub mod log_watermark;

@@ -46,6 +46,7 @@ const RUN_ENTRIES: &[&str] = &[
     "endpoints.json",
     "gateway-table.json",
     "gone",
+    "interfaces",
     "kubernetes/manager-token",
     "no-network-policies",
     "policies.json",

@@ -7,6 +7,7 @@ use std::{thread, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use overlay_dataplane::{desired::NetnsRef, endpoint_name};
 use overlay_kernel::endpoint_link;
+use overlay_storage::interfaces::InterfaceRecords;
 use overlay_tests::{
     cluster::SETTLE_TIMEOUT,
     lab::{Netns, eventually},
@@ -101,7 +102,8 @@ impl Container {
             endpoint_name::ENDPOINT_PREFIX,
             1,
         );
-        let observe = async || Ok(endpoint_link::observe_one(&device).await?);
+        let records = InterfaceRecords::new(&self.host.cluster.agent(1)?.run_dir());
+        let observe = async || Ok(endpoint_link::observe_one(&records, &device).await?);
         let link = self
             .host_netns()?
             .block_on(observe)?

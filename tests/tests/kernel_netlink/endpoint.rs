@@ -3,19 +3,23 @@
 use std::{
     collections::BTreeSet,
     net::IpAddr,
+    path::PathBuf,
     process::{Child, Command},
 };
 
 use overlay_dataplane::{
     desired::{NetnsRef, Route},
     endpoint_name::host_device_name,
-    objects::EndpointLink,
+    objects::{EndpointLink, reply_route::ReplyRoute},
+    workload::WorkloadChange,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_kernel::{
     endpoint_link::{self, EndpointLinkError},
     rtnl::Handle,
 };
+use overlay_primitives::address::port::Protocol;
+use overlay_storage::interfaces::InterfaceRecords;
 
 use super::namespace::{Namespace, command, in_new_netns, is_up, json, try_command};
 
@@ -23,6 +27,26 @@ const MAC: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 2]);
 
 fn device_name() -> String {
     host_device_name(Vni::new(4097).unwrap(), MAC)
+}
+
+/// A run directory that is deleted on drop.
+struct RunDirectory(PathBuf);
+
+impl Drop for RunDirectory {
+    fn drop(&mut self) {
+        let _absent = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Returns the records of the calling test, which has its own thread.
+fn records() -> InterfaceRecords {
+    thread_local! {
+        static RUN: RunDirectory = {
+            let (process, thread) = (std::process::id(), std::thread::current().id());
+            RunDirectory(std::env::temp_dir().join(format!("overlay-records-{process}-{thread:?}")))
+        };
+    }
+    RUN.with(|it| InterfaceRecords::new(&it.0))
 }
 
 fn endpoint(netns: NetnsRef) -> EndpointLink {
@@ -38,25 +62,26 @@ fn endpoint(netns: NetnsRef) -> EndpointLink {
         has_upper_device: false,
         has_overwritten_sysctls: false,
         altered: None,
+        workload_changes: Vec::new(),
         implied_routes: Default::default(),
         reply_routes: Default::default(),
     }
 }
 
 async fn create(handle: &Handle, desired: &EndpointLink) {
-    endpoint_link::create(handle, &device_name(), desired, false)
+    endpoint_link::create(handle, &records(), &device_name(), desired, false)
         .await
         .unwrap();
 }
 
 async fn create_error(handle: &Handle, desired: &EndpointLink) -> EndpointLinkError {
-    endpoint_link::create(handle, &device_name(), desired, false)
+    endpoint_link::create(handle, &records(), &device_name(), desired, false)
         .await
         .unwrap_err()
 }
 
 async fn observed(handle: &Handle) -> EndpointLink {
-    endpoint_link::observe(handle).await.unwrap()[&device_name()].clone()
+    endpoint_link::observe(handle, &records()).await.unwrap()[&device_name()].clone()
 }
 
 #[test]
@@ -114,7 +139,7 @@ fn veth_pair_is_created_observed_and_detached() {
         let device = device_name();
         for _ in 0..2 {
             create(&handle, &desired).await;
-            let observed = endpoint_link::observe(&handle).await.unwrap();
+            let observed = endpoint_link::observe(&handle, &records()).await.unwrap();
             assert_eq!(observed, [(device.clone(), desired.clone())].into());
         }
         let eth0 = &container.json("ip -j -d addr show eth0")[0];
@@ -165,9 +190,16 @@ fn veth_pair_is_created_observed_and_detached() {
         }
 
         for _ in 0..2 {
-            endpoint_link::detach(&handle, &device).await.unwrap();
+            endpoint_link::detach(&handle, &records(), &device)
+                .await
+                .unwrap();
         }
-        assert!(endpoint_link::observe(&handle).await.unwrap().is_empty());
+        assert!(
+            endpoint_link::observe(&handle, &records())
+                .await
+                .unwrap()
+                .is_empty()
+        );
         assert!(!container.command("ip -o link").contains("eth0"));
     });
 }
@@ -207,7 +239,7 @@ fn container_cannot_reach_the_host_without_a_bpf_program() {
 }
 
 #[test]
-fn drift_on_either_veth_end_is_detected_and_repaired() {
+fn drift_of_the_host_side_is_detected_and_repaired() {
     in_new_netns(|| async {
         let handle = Handle::open().unwrap();
         let container = Namespace::new();
@@ -218,22 +250,7 @@ fn drift_on_either_veth_end_is_detected_and_repaired() {
         let run_inside = |line: &str| {
             container.command(line);
         };
-        let changes: [(&str, &dyn Fn()); 9] = [
-            ("down inside", &|| run_inside("ip link set eth0 down")),
-            ("MTU inside", &|| run_inside("ip link set eth0 mtu 1300")),
-            ("MAC inside", &|| {
-                run_inside("ip link set eth0 address 02:00:00:00:00:01")
-            }),
-            ("address deleted", &|| {
-                run_inside("ip addr del 10.0.9.2/24 dev eth0")
-            }),
-            ("addresses flushed", &|| {
-                run_inside("ip addr flush dev eth0")
-            }),
-            ("replaced by an equal address", &|| {
-                run_inside("ip addr flush dev eth0");
-                run_inside("ip addr add 10.0.9.2/24 dev eth0");
-            }),
+        let changes: [(&str, &dyn Fn()); 3] = [
             ("down outside", &|| {
                 command(&format!("ip link set {device} down"));
             }),
@@ -305,9 +322,9 @@ fn routes_are_reconciled_and_foreign_routes_are_preserved() {
         };
         let (create, observe) = (
             async |desired: &EndpointLink| {
-                endpoint_link::create(&handle, &device, desired, false).await
+                endpoint_link::create(&handle, &records(), &device, desired, false).await
             },
-            async || endpoint_link::observe(&handle).await.unwrap()[&device].clone(),
+            async || endpoint_link::observe(&handle, &records()).await.unwrap()[&device].clone(),
         );
         create(&desired).await.unwrap();
         assert_eq!(observe().await, desired);
@@ -322,19 +339,6 @@ fn routes_are_reconciled_and_foreign_routes_are_preserved() {
                 "default via fd00:9::fe proto 111 metric 1024 pref medium",
             ]
         );
-
-        for change in [
-            "ip route del 10.9.0.0/16",
-            "ip -6 route del default",
-            "ip route flush dev eth0 proto 111",
-            "ip addr flush dev eth0",
-            "ip link set eth0 down",
-        ] {
-            container.command(change);
-            assert_ne!(observe().await, desired, "{change}");
-            create(&desired).await.unwrap();
-            assert_eq!(observe().await, desired, "{change}");
-        }
 
         let foreign = [
             "10.7.0.0/16 via 10.0.9.253",
@@ -386,28 +390,160 @@ fn routes_are_reconciled_and_foreign_routes_are_preserved() {
     });
 }
 
+/// Returns everything in a namespace that the agent could change.
+fn contents(container: &Namespace) -> String {
+    let lines = [
+        "ip -d address show scope global",
+        "ip -d link",
+        "ip route show table all",
+        "ip rule",
+        "ip -6 rule",
+        "ip neighbour show nud permanent",
+        "sysctl -a -r disable_ipv6",
+    ];
+    let all = lines.map(|line| container.command(line)).concat();
+    // The kernel updates the carrier and the link-local addresses in the background.
+    let lines = all
+        .lines()
+        .filter(|it| !it.contains("fe80:") && !it.contains("ff00:"));
+    let words = lines.flat_map(str::split_whitespace);
+    let is_stable =
+        |it: &&str| !["linkdown", "UP", "DOWN", "UNKNOWN", "LOWERLAYERDOWN"].contains(it);
+    let words = words
+        .filter(is_stable)
+        .map(|it| it.replace("NO-CARRIER,", ""));
+    Vec::from_iter(words).join(" ")
+}
+
 #[test]
-fn renamed_or_moved_container_interface_is_replaced() {
+fn no_change_inside_a_container_is_undone() {
+    use WorkloadChange as C;
+    let default = route("0.0.0.0", 0, Some("10.0.9.1"));
+    let requested = route("10.9.0.0", 16, Some("10.0.9.254"));
+    let [v4, v6] = ["10.0.9.2", "fd00:9::2"].map(|it| C::AddressDeleted(it.parse().unwrap()));
+    let cases: [(&str, Option<WorkloadChange>); 15] = [
+        ("ip route del default", Some(C::RouteDeleted(default))),
+        ("ip route del 10.9.0.0/16", Some(C::RouteDeleted(requested))),
+        (
+            "ip route del 10.0.9.0/24",
+            Some(C::SubnetRouteDeleted("10.0.9.0/24".parse().unwrap())),
+        ),
+        ("ip rule del pref 32762", Some(C::ReplyRouting)),
+        ("ip addr del 10.0.9.2/24 dev eth0", Some(v4)),
+        ("sysctl -w net.ipv6.conf.eth0.disable_ipv6=1", Some(v6)),
+        ("ip link set eth0 down", Some(C::Down)),
+        ("ip link set eth0 mtu 1300", Some(C::Mtu(1300))),
+        (
+            "ip link set eth0 address 02:02:02:02:02:02",
+            Some(C::Mac(MacAddr([2; 6]))),
+        ),
+        (
+            "ip link set eth0 down; ip link set eth0 name eth7",
+            Some(C::Renamed("eth7".into())),
+        ),
+        (
+            "ip link add br0 type bridge; ip link set eth0 master br0",
+            Some(C::Enslaved),
+        ),
+        ("ip link set eth0 netns NESTED", Some(C::Moved)),
+        ("ip link set lo down", None),
+        ("ip rule add to 10.5.0.0/16 prohibit pref 100", None),
+        (
+            "ip neigh add 10.0.9.7 lladdr 02:00:00:00:00:07 dev eth0",
+            None,
+        ),
+    ];
+    for (lines, expected) in cases {
+        in_new_netns(move || async move {
+            let handle = Handle::open().unwrap();
+            let (container, nested) = (Namespace::new(), Namespace::new());
+            let mut desired = endpoint(container.netns_ref());
+            (desired.implied_routes, desired.routes) = ([default].into(), [requested].into());
+            desired.reply_routes.insert(ReplyRoute {
+                source: [10, 0, 9, 2].into(),
+                via: [10, 0, 9, 1].into(),
+                ports: [(Protocol::Tcp, (80, 80))].into(),
+                internal: BTreeSet::new(),
+            });
+            create(&handle, &desired).await;
+            for line in lines.replace("NESTED", &nested.path()).split(';') {
+                container.command(line);
+            }
+            let found = observed(&handle).await;
+            assert_eq!(found.workload_changes.first(), expected.as_ref(), "{lines}");
+            assert!(desired.is_applied_in(&found), "{lines}: {found:?}");
+            let before = contents(&container);
+            // A repair of the host side and an update of the interface both set the pair.
+            create(&handle, &desired).await;
+            desired.chained.tuning = true;
+            create(&handle, &desired).await;
+            assert_eq!(contents(&container), before, "{lines}");
+
+            // A new route fails on some of these interfaces, which is no error.
+            desired
+                .implied_routes
+                .insert(route("10.20.0.0", 24, Some("10.0.9.3")));
+            create(&handle, &desired).await;
+            assert!(desired.is_applied_in(&observed(&handle).await), "{lines}");
+        });
+    }
+}
+
+#[test]
+fn leak_guards_are_added_for_a_deleted_route_and_restored() {
     in_new_netns(|| async {
-        let handle = Handle::open().unwrap();
-        let (container, elsewhere) = (Namespace::new(), Namespace::new());
+        let (handle, container) = (Handle::open().unwrap(), Namespace::new());
         let desired = endpoint(container.netns_ref());
         create(&handle, &desired).await;
-        container.command("ip link set eth0 down");
-        container.command("ip link set eth0 name eth7");
-        assert_ne!(observed(&handle).await, desired);
-        create(&handle, &desired).await;
-        assert_eq!(observed(&handle).await, desired);
+        container.command("ip route del 10.0.9.0/24");
+        container.command("ip link add vpn up type veth peer name tunnel");
+        container.command("ip route add default dev vpn");
+        assert_eq!(observed(&handle).await.altered, None);
 
-        let NetnsRef::Path(path) = elsewhere.netns_ref() else {
-            unreachable!()
-        };
-        container.command(&format!("ip link set eth0 netns {}", path.display()));
-        assert!(observed(&handle).await.altered.is_some());
-        create(&handle, &desired).await;
-        assert_eq!(observed(&handle).await, desired);
-        assert!(!elsewhere.command("ip -o link").contains("eth0"));
+        command(&format!(
+            "ip link add bridged up type veth peer name eth1 netns {}",
+            container.path()
+        ));
+        container.command("ip link set eth1 up");
+        for change in [
+            "ip route replace default dev eth1",
+            "ip rule del to 10.0.9.0/24 pref 32764",
+            "ip rule del to 10.0.9.0/24 pref 32763",
+        ] {
+            container.command(change);
+            assert!(observed(&handle).await.altered.is_some(), "{change}");
+            create(&handle, &desired).await;
+            assert_eq!(observed(&handle).await.altered, None, "{change}");
+            let lookup = format!("nsenter --net={} ip route get 10.0.9.3", container.path());
+            assert!(!try_command(&lookup).status.success(), "{change}");
+        }
     });
+}
+
+/// The agent can be killed after any of its requests to the kernel.
+#[test]
+fn interrupted_attach_is_completed() {
+    // Release 0.7 and earlier set the alias first.
+    for has_alias in [false, true] {
+        in_new_netns(move || async move {
+            let (handle, container) = (Handle::open().unwrap(), Namespace::new());
+            let (mut desired, device) = (endpoint(container.netns_ref()), device_name());
+            desired
+                .implied_routes
+                .insert(route("0.0.0.0", 0, Some("10.0.9.1")));
+            create(&handle, &desired).await;
+            records().remove(&device).unwrap();
+            command(&format!("ip link set {device} down"));
+            container.command("ip address flush dev eth0");
+            if !has_alias {
+                let clear = ["link", "set", &device, "alias", ""];
+                assert!(Command::new("ip").args(clear).status().unwrap().success());
+            }
+            assert!(observed(&handle).await.altered.is_some());
+            create(&handle, &desired).await;
+            assert_eq!(observed(&handle).await, desired);
+        });
+    }
 }
 
 /// A host can itself run in a container. Interface indexes are per namespace, so an unrelated veth
@@ -444,7 +580,11 @@ fn deleting_the_namespace_removes_the_veth_pair() {
         create(&handle, &desired).await;
         drop(container);
         for attempt in 0.. {
-            if endpoint_link::observe(&handle).await.unwrap().is_empty() {
+            if endpoint_link::observe(&handle, &records())
+                .await
+                .unwrap()
+                .is_empty()
+            {
                 break;
             }
             // This can take long, because the kernel destroys the namespaces of all concurrent
@@ -549,7 +689,7 @@ fn namespaces_are_found_by_pid_and_by_name() {
             let desired = endpoint(netns);
             create(&handle, &desired).await;
             assert_eq!(observed(&handle).await, desired);
-            endpoint_link::detach(&handle, &device_name())
+            endpoint_link::detach(&handle, &records(), &device_name())
                 .await
                 .unwrap();
         }

@@ -54,8 +54,6 @@ pub fn check_lost_interfaces(cluster: &Kubernetes, worker: u32, other: u32) -> R
 
     // The agent must not undo an administrator's command.
     wait_until(|| run_overlay(cluster, worker, "endpoint detach pods detached"))?;
-    web.netns(cluster)?.ip("link delete eth0")?;
-    wait_for_repair()?;
     wait_until(|| {
         let selector = "reason=PodDisconnected,type=Warning,involvedObject.name=detached";
         let events = cluster.api_get(&format!("/api/v1/events?fieldSelector={selector}"))?;

@@ -15,6 +15,8 @@ use rustix::net::{Shutdown, shutdown};
 pub const SERVER_PORT: u16 = 80;
 /// All traffic between containers contains these bytes.
 pub const MARKER: &[u8] = b"container-payload";
+/// An MTU that no network has.
+pub const OWN_MTU: u64 = 1291;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The properties of a container that determine its connectivity.
@@ -35,6 +37,8 @@ pub struct Workload {
 pub struct Container {
     pub workload: Workload,
     pub netns: Netns,
+    /// The ifindex of the interface on which the container has set [`OWN_MTU`].
+    pub changed_interface: Option<u64>,
     listener: Arc<TcpListener>,
 }
 
@@ -55,8 +59,16 @@ impl Container {
         Ok(Self {
             workload,
             netns,
+            changed_interface: None,
             listener,
         })
+    }
+
+    /// Returns the ifindex and the MTU of the container's interface, if it has one.
+    pub fn interface(&self) -> Option<(u64, u64)> {
+        let listed = self.netns.ip("-json link show eth0").ok()?;
+        let link = &serde_json::from_str::<serde_json::Value>(&listed).ok()?[0];
+        link["ifindex"].as_u64().zip(link["mtu"].as_u64())
     }
 }
 

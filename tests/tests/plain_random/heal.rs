@@ -107,6 +107,7 @@ fn compare(world: &mut World) -> Result<View> {
     }
     checks::status::check_succeeds(world, &view)?;
     checks::reachability::check(world, &view)?;
+    checks::interfaces::check(world)?;
     // An interrupted command that is still in the log takes effect before this change does.
     let label = format!("--label-add=change={}", world.next_number());
     world

@@ -84,6 +84,7 @@ const DEPENDENCIES: &[Dependency] = &[
             "encrypted_spreading::sender_of_the_previous_release_uses_all_lanes_and_survives_a_trial",
             "plain_network_change::changes_reach_a_worker_and_a_later_manager_of_the_previous_release",
             "plain_releases",
+            "plain_workloads::upgrade_keeps_the_changes_made_while_no_agent_ran",
             "vm_netkit",
         ],
         long_tests: &[

@@ -15,8 +15,7 @@ pub struct ChainedPlugins {
     pub portmap: bool,
     /// `tuning` may lower the MTU of the container's interface.
     pub tuning: bool,
-    /// A sandbox runtime may [take over](super::objects::EndpointLink::is_taken_over) the
-    /// container's interface.
+    /// A sandbox runtime may move the container's addresses into its own network stack.
     pub sandbox: bool,
 }
 

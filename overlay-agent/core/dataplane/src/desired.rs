@@ -415,7 +415,7 @@ impl LocalEndpoint {
 }
 
 /// A route in a container's network namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Route {
     /// The destination's network address and prefix length. The host bits must be zero.
     pub to: (IpAddr, u8),

@@ -27,7 +27,6 @@ use overlay_primitives::shared_map::SharedMap;
 
 use super::{
     compile::{TX_CLOSED, routing::is_foreign_forwarding_sysctl},
-    desired::NetnsRef,
     endpoint_name, guard,
     objects::{
         Attachment, Change, EndpointLink, GRO_DEVICE, Link, ObjectTable, Objects, PeerEntry,
@@ -261,19 +260,10 @@ impl Diff<'_> {
             .entries_to_set(&self.current.endpoints)
         {
             let current = self.current.endpoints.get(&name);
-            if current.is_some_and(|current| link.differs_only_by_takeover(current)) {
+            if current.is_some_and(|current| link.is_applied_in(current)) {
                 continue;
             }
-            // A container runtime moves and renames the existing device, so the pair must not be
-            // recreated.
-            let is_runtime_managed =
-                |link: &EndpointLink| matches!(link.netns, NetnsRef::Runtime(_));
-            let moved = current.is_some_and(|current| {
-                (current.netns != link.netns || current.interface != link.interface)
-                    && !is_runtime_managed(current)
-                    && !is_runtime_managed(&link)
-            });
-            if moved {
+            if current.is_some_and(|current| link.replaces(current)) {
                 self.emit(endpoint_link_step(Change::Remove(name.clone())));
             }
             self.emit(endpoint_link_step(Change::Set(name, link)));

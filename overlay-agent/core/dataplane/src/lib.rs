@@ -61,3 +61,4 @@ pub mod underlay;
 pub mod unreachable;
 pub mod uplinks;
 pub mod validate;
+pub mod workload;

@@ -58,6 +58,7 @@ impl PathKind {
             has_upper_device: false,
             has_overwritten_sysctls: false,
             altered: None,
+            workload_changes: Vec::new(),
             implied_routes: Default::default(),
             reply_routes: Default::default(),
         }

@@ -124,8 +124,21 @@ impl Objects {
             }
             _ => {}
         }
+        let workload_changes = match step {
+            Step::EndpointLink(change) => (self.endpoints.get(change.key()))
+                .filter(|link| !link.workload_changes.is_empty())
+                .map(|link| (change.key(), link.workload_changes.clone())),
+            _ => None,
+        };
         self.update_revision(step);
         self.change(step);
+        // Setting a pair does not undo the workload's changes.
+        if let Some((device, changes)) = workload_changes
+            && let Some(mut link) = self.endpoints.get(device).cloned()
+        {
+            link.workload_changes = changes;
+            self.endpoints.insert(device.clone(), link);
+        }
     }
 
     /// Marks the revision as stale if `step` changes a map of the network policies.

@@ -111,6 +111,9 @@ pub struct UnderlayState {
     /// The host-side device names of desired endpoints that cannot be created, because neither the
     /// device nor its network namespace exists.
     pub missing_endpoints: BTreeSet<String>,
+    /// The host-side device names of desired endpoints whose pair was deleted while their container
+    /// runs. The agent does not recreate these pairs.
+    pub deleted_endpoints: BTreeSet<String>,
     /// The traffic control on the host-side devices of endpoints. A device without any has no entry.
     pub shaping: BTreeMap<String, Shaping>,
     /// Whether a shaped endpoint needs a macvlan device and the kernel cannot create one.

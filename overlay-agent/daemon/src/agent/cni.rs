@@ -10,11 +10,14 @@ use overlay_api::{
 };
 use overlay_cluster::network::connectivity::ConnectivityOptions;
 use overlay_cni_host::{AddRequest, AddResult, Attachment, CniOperation, dns::with_servers};
-use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
+use overlay_dataplane::{
+    desired::LocalEndpoint, endpoint_name::host_device_name, workload::WorkloadChange,
+};
 use overlay_dns as dns;
-use overlay_kernel::{endpoint_link, interception, links, netns::Netns, rtnl};
+use overlay_kernel::{endpoint_link, links, rtnl};
 use overlay_primitives::address::family::Family;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_storage::interfaces::InterfaceRecords;
 
 use super::{
     current_node::{CurrentNode, HostState},
@@ -87,7 +90,8 @@ impl CniHandler {
                 self.cni_remove(&runtime, |it| *it == attachment).await?
             }
             CniOperation::Check(attachment, expected) => {
-                cni_check(&runtime, &attachment, &expected).await?
+                let records = InterfaceRecords::new(&self.run_directory);
+                cni_check(&runtime, &records, &attachment, &expected).await?
             }
             CniOperation::GarbageCollect {
                 configuration,
@@ -307,8 +311,11 @@ fn find_attached(
     })
 }
 
+/// A runtime may tear down the network of a container that fails this check. An interface that the
+/// workload has handed to a virtual machine or a nested container therefore passes.
 async fn cni_check(
     runtime: &NodeRuntime,
+    records: &InterfaceRecords,
     attachment: &Attachment,
     expected: &[IpNet],
 ) -> Result<(), ApiError> {
@@ -334,31 +341,20 @@ async fn cni_check(
         ));
     }
     let device = host_device_name(endpoint.vni, endpoint.mac);
-    let link = endpoint_link::observe_one(&device)
+    let link = endpoint_link::observe_one(records, &device)
         .await
         .map_err(|error| errors::internal(&error))?;
     let Some(link) = link else {
         return refuse("was deleted");
     };
-    let has_addresses = (endpoint.addresses.iter()).all(|it| link.addresses.contains(it));
-    if !has_addresses && !is_sandboxed(&endpoint).await {
-        return refuse("has lost an address");
+    for change in &link.workload_changes {
+        match change {
+            WorkloadChange::Down => return refuse("is down"),
+            WorkloadChange::AddressDeleted(_) => return refuse("has lost an address"),
+            _ => {}
+        }
     }
     link.altered
         .or_else(|| Some(runtime.endpoint_problem(endpoint.vni, &device)?.to_string()))
         .map_or(Ok(()), |reason| refuse(&format!("has a problem: {reason}")))
-}
-
-/// Returns whether the container runs in a sandbox such as gVisor, which has its own network stack.
-async fn is_sandboxed(endpoint: &LocalEndpoint) -> bool {
-    let Ok(netns) = Netns::open(&endpoint.netns) else {
-        return false;
-    };
-    let interface = endpoint.interface.clone();
-    let addresses: Vec<_> = endpoint.addresses.iter().map(|(it, _)| *it).collect();
-    let detect = netns.run(move || async move {
-        let index = nix::net::if_::if_nametoindex(interface.as_str());
-        index.is_ok_and(|index| interception::has_sandbox(index, &addresses))
-    });
-    detect.await.unwrap_or(false)
 }

@@ -1,119 +1,131 @@
 //! Inspects and configures the container side of an endpoint from inside its network namespace.
-//!
-//! A container may raise `gso_max_size` or `gso_ipv4_max_size` on its interface (BIG TCP). No
-//! device type allows the agent to lower the maximum for these settings. Instead, the next check
-//! resets them and reports why. A connection that was opened in the meantime keeps the larger size.
+//! [`overlay_dataplane::workload`] decides what the agent may change there.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_dataplane::{
-    chained::ChainedPlugins,
-    desired::{NetnsRef, Route},
-    endpoint_name::GATEWAY_PREFIX,
-    objects::{EndpointLink, reply_route::ReplyRoute},
+    desired::NetnsRef,
+    objects::EndpointLink,
+    workload::{
+        FoundInterface, FoundMtu, InterfaceConfig, InterfaceRecord, PairIdentity, WorkloadChange,
+    },
 };
-use overlay_ebpf::{abi::MacAddr, packet::mtu::MIN_INNER_MTU_IPV6};
-use rtnetlink::{
-    LinkUnspec,
-    packet_route::{address::AddressScope, link::LinkAttribute},
-};
+use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::ownership::Owned;
+use overlay_sockets::netns_cookie;
+use overlay_storage::interfaces::InterfaceRecords;
+use rtnetlink::{LinkUnspec, packet_route::address::AddressScope};
 
-use super::{EndpointLinkError, leak_guard, replies, reply_mtu, routes, sysctls};
+use super::{
+    EndpointLinkError,
+    alias::Alias,
+    leak_guard, offloads,
+    peer::HostSide,
+    replies, reply_mtu,
+    routes::{self, FoundRoutes, RouteTarget},
+    sysctls,
+};
 use crate::{
-    addresses, ethtool,
+    addresses, interception,
     links::{self, LinkDevice},
     netns::Netns,
-    rtnl::{self, Handle},
-    sysctl,
+    rtnl::Handle,
 };
 
-/// Maximum GSO packet size in bytes. The outer header's length field cannot describe a larger
-/// packet, so it would be segmented before ESP, which reduces TCP throughput by a third.
-const GSO_LIMIT: u32 = 65_536;
-
+/// How a container differs from the agent's record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ContainerSide {
-    pub(super) interface: String,
-    pub(super) mac: MacAddr,
-    pub(super) mtu: u32,
-    /// The addresses that the agent added.
-    pub(super) addresses: BTreeSet<(IpAddr, u8)>,
-    /// The explicitly requested routes that the agent added.
-    pub(super) routes: BTreeSet<Route>,
-    pub(super) implied_routes: BTreeSet<Route>,
-    pub(super) reply_routes: BTreeSet<ReplyRoute>,
-    pub(super) altered: Option<String>,
+pub(super) struct Inspection {
+    pub(super) changes: Vec<WorkloadChange>,
+    /// The subnets that lack their leak guards.
+    pub(super) unguarded: BTreeSet<IpNet>,
 }
 
-/// Inspects the peer of `host_side`. Returns `None` if the peer is not in `netns`.
+/// Who has last configured an interface.
+#[derive(Debug)]
+pub(super) enum Origin {
+    /// Nobody has: the pair is new, or an earlier release did not finish its attach.
+    New,
+    /// A container runtime has moved the interface into the container.
+    Runtime,
+    EarlierRelease,
+    Recorded(Box<InterfaceRecord>),
+}
+
+/// An endpoint's interface and the routes of its namespace.
+struct Contents {
+    /// `None` if the interface has left the namespace.
+    interface: Option<(LinkDevice, FoundInterface)>,
+    routes: FoundRoutes,
+}
+
+impl Contents {
+    /// `may_be_sandboxed` is the flag of the endpoint's chained plugins, and `expected` the
+    /// configuration whose addresses a sandbox would have taken.
+    async fn read(
+        handle: &Handle,
+        host_side: &HostSide,
+        expected: &InterfaceConfig,
+        may_be_sandboxed: bool,
+    ) -> Result<Self, EndpointLinkError> {
+        let Some(device) = host_side.find_peer(handle).await? else {
+            let (interface, routes) = (None, routes::list(handle, routes::NO_DEVICE).await?);
+            return Ok(Self { interface, routes });
+        };
+        let routes = routes::list(handle, device.index).await?;
+        let addresses = addresses::on_devices(handle, |it| it == device.index).await?;
+        let expected = Vec::from_iter(expected.addresses.iter().map(|(it, _)| *it));
+        let found = FoundInterface {
+            name: device.name.clone(),
+            is_up: device.up,
+            is_enslaved: device.master.is_some(),
+            mac: device.mac.unwrap_or(MacAddr([0; 6])),
+            mtu: device.mtu,
+            has_own_offloads: offloads::are_set(&device),
+            is_sandboxed: may_be_sandboxed
+                && expected.iter().any(|it| !addresses.contains(it))
+                && interception::has_sandbox(device.index, &expected),
+            addresses,
+            connected: routes.connected.clone(),
+            routes: routes.own.iter().map(|it| it.route).collect(),
+            reply_routes: replies::observe(handle, device.index, &routes.tables).await?,
+        };
+        let interface = Some((device, found));
+        Ok(Self { interface, routes })
+    }
+
+    fn found(&self) -> Option<&FoundInterface> {
+        self.interface.as_ref().map(|(_, found)| found)
+    }
+}
+
+/// Returns the cookie of the calling thread's namespace.
+pub(super) fn current_cookie() -> Result<u64, EndpointLinkError> {
+    netns_cookie::current().map_err(EndpointLinkError::Cookie)
+}
+
+/// Compares the container with `record`. Returns `None` if `netns` is not the record's namespace.
 pub(super) async fn inspect(
     netns: &Netns,
     host_side: &LinkDevice,
-) -> Result<Option<ContainerSide>, EndpointLinkError> {
-    let host_side = HostSide::new(host_side)?;
-    netns
-        .run(move || async move {
-            let handle = Handle::open()?;
-            let Some(device) = find_peer(&handle, &host_side).await? else {
-                return Ok(None);
-            };
-            let found = routes::list(&handle, device.index).await?;
-            let reply_routes = replies::observe(&handle, device.index, &found.tables).await?;
-            let addresses = addresses::list_owned(&handle, device.index).await?;
-            let altered = if !device.up {
-                Some(format!("{} is down in its namespace", device.name))
-            } else if !matches!(ethtool::is_gro_enabled(&device.name), Ok(true)) {
-                Some(format!(
-                    "GRO is disabled on {} in its namespace",
-                    device.name
-                ))
-            } else if exceeds_gso_limit(&device) {
-                Some(format!(
-                    "{} allows GSO packets larger than 64 KiB, which are slower on an overlay \
-                     network",
-                    device.name
-                ))
-            } else if reply_routes.is_none() {
-                Some(format!(
-                    "the routing rules for the published ports of {} were changed",
-                    device.name
-                ))
-            } else if device.name.starts_with(GATEWAY_PREFIX)
-                && addresses.iter().any(|it| lacks_route(it, &found.connected))
-            {
-                Some(format!(
-                    "the route to a subnet of {} was deleted",
-                    device.name
-                ))
-            } else {
-                None
-            };
-            Ok(Some(ContainerSide {
-                mac: device.mac.unwrap_or(MacAddr([0; 6])),
-                mtu: device.mtu,
-                addresses,
-                routes: found.explicit,
-                implied_routes: found.implied,
-                reply_routes: reply_routes.unwrap_or_default(),
-                interface: device.name,
-                altered,
-            }))
-        })
-        .await?
-}
-
-/// Removes the rejecting routes of the interfaces that no longer exist. Such a route has no device,
-/// so the kernel keeps it.
-pub(super) async fn remove_orphaned_routes(handle: &Handle) -> Result<(), EndpointLinkError> {
-    for (index, route) in routes::list_rejecting(handle).await? {
-        if links::name_by_index(handle, index).await?.is_none() {
-            let implied = false;
-            let target = routes::RouteTarget { index, implied };
-            routes::remove(handle, target, "the container", &route).await?;
+    record: &InterfaceRecord,
+    may_be_sandboxed: bool,
+) -> Result<Option<Inspection>, EndpointLinkError> {
+    let (host_side, record) = (HostSide::new(host_side)?, record.clone());
+    let inspect = move || async move {
+        if current_cookie()? != record.pair.netns_cookie {
+            return Ok(None);
         }
-    }
-    Ok(())
+        let handle = Handle::open()?;
+        let contents = Contents::read(&handle, &host_side, &record.applied, may_be_sandboxed);
+        let contents = contents.await?;
+        let (found, host) = (contents.found(), &host_side.netns);
+        Ok(Some(Inspection {
+            changes: record.changes(found),
+            unguarded: leak_guard::missing(&handle, host, &record, found, &contents.routes).await?,
+        }))
+    };
+    netns.run(inspect).await?
 }
 
 /// Adds routing rules that keep traffic for `subnets` off the container's default route, even if
@@ -128,7 +140,7 @@ pub(super) async fn secure_moved_interface(
     netns
         .run(move || async move {
             let handle = Handle::open()?;
-            let device = find_peer(&handle, &host_side).await?;
+            let device = host_side.find_peer(&handle).await?;
             // The container runtime brings the interface up after it has set the name and
             // addresses.
             let Some(device) = device.filter(|device| device.up) else {
@@ -142,274 +154,245 @@ pub(super) async fn secure_moved_interface(
         .await?
 }
 
-/// The host-side device and its namespace, which together identify the container-side peer.
-struct HostSide {
-    device: LinkDevice,
-    netns: Netns,
-}
-
-impl HostSide {
-    /// The device must be in the calling thread's namespace.
-    fn new(device: &LinkDevice) -> Result<Self, EndpointLinkError> {
-        Ok(Self {
-            device: device.clone(),
-            netns: Netns::current()?,
-        })
-    }
-}
-
-async fn find_peer(
-    handle: &Handle,
-    host_side: &HostSide,
-) -> Result<Option<LinkDevice>, EndpointLinkError> {
-    let HostSide { device, netns } = host_side;
-    let Some(index) = device.kind.peer_index() else {
-        return Ok(None);
-    };
-    let Some(name) = links::name_by_index(handle, index).await? else {
-        return Ok(None);
-    };
-    let found = links::find(handle, &name)
-        .await?
-        .filter(|found| found.index == index && found.kind.peer_index() == Some(device.index));
-    // An ifindex is unique only within one namespace. With nested hosts, an unrelated pair may have
-    // the same two ifindexes, so also compare the peer's namespace.
-    match &found {
-        // Both ends of a gateway are on the host.
-        Some(other) if other.peer_netns_id.is_none() && Netns::current()?.id() == netns.id() => {
-            Ok(found)
-        }
-        Some(other) if other.peer_netns_id != rtnl::netns_id(handle, netns).await? => Ok(None),
-        _ => Ok(found),
-    }
-}
-
-/// Configures the container side to match `desired`, and brings it and the loopback device up.
-/// The addresses and routes are left alone if a sandbox runtime has taken over the interface.
+/// Restores the leak guards, applies the overlay's own changes since the last record, and stores the
+/// new record. Returns `false` without a change if the pair does not belong to `netns`.
 pub(super) async fn configure(
     netns: &Netns,
     host_side: &LinkDevice,
     desired: &EndpointLink,
-) -> Result<(), EndpointLinkError> {
-    let (host_side, desired, name) = (
-        HostSide::new(host_side)?,
-        desired.clone(),
-        netns.to_string(),
-    );
-    netns
-        .run(move || async move {
-            let handle = Handle::open()?;
-            let interface = &desired.interface;
-            let device = links::get(&handle, interface).await?;
-            if find_peer(&handle, &host_side).await?.as_ref() != Some(&device) {
-                return Err(EndpointLinkError::InterfaceExists {
-                    interface: interface.clone(),
-                    netns: name,
-                });
-            }
-            let index = device.index;
-            let mtu = container_mtu(&device, &host_side.device, &desired);
-            let is_taken_over = is_taken_over(&handle, &device, &host_side, &desired).await?;
-            let mac = device.mac.filter(|_| is_taken_over).unwrap_or(desired.mac);
-            if device.mac != Some(mac) || device.mtu != mtu {
-                let message = LinkUnspec::new_with_index(index)
-                    .address(mac.0.to_vec())
-                    .mtu(mtu)
-                    .build();
-                let action = format!("set the MAC address and MTU of {interface} in {name}");
-                links::change(&handle, action, message).await?;
-            }
-            if exceeds_gso_limit(&device) {
-                limit_gso(&handle, &device).await?;
-            }
-            if desired.netns == NetnsRef::Host {
-                sysctls::apply(sysctls::GATEWAY, interface)?;
-            }
-            // The kernel cannot segment a tunnelled GSO packet once it is inside a second tunnel.
-            let offloads = ethtool::set_gro(interface, true)
-                .and_then(|()| ethtool::set_tunnel_offloads(interface, false));
-            offloads.map_err(|error| EndpointLinkError::Offloads {
-                interface: interface.clone(),
-                netns: name.clone(),
-                error,
-            })?;
-            for device in ["lo", interface] {
-                let index = links::index(&handle, device).await?;
-                let up = LinkUnspec::new_with_index(index).up().build();
-                links::change(&handle, format!("bring {device} up in {name}"), up).await?;
-            }
-            if is_taken_over {
-                return Ok(());
-            }
-            if interface.starts_with(GATEWAY_PREFIX) {
-                remove_unrouted_addresses(&handle, index, interface).await?;
-            }
-            set_addresses(&handle, index, &desired).await?;
-            set_routes(&handle, index, &name, &desired).await
-        })
-        .await?
-}
-
-/// Applies [`EndpointLink::is_taken_over`] to the current addresses, because the takeover may be
-/// newer than the reconciler's last observation.
-async fn is_taken_over(
-    handle: &Handle,
-    device: &LinkDevice,
-    host_side: &HostSide,
-    desired: &EndpointLink,
+    origin: Origin,
+    records: &InterfaceRecords,
 ) -> Result<bool, EndpointLinkError> {
-    // The flag is set only after the addresses have been added for the first time.
-    let was_configured = ChainedPlugins::from_device_group(host_side.device.group).sandbox;
-    let keeps_addresses = device.up || desired.addresses.iter().any(|(it, _)| it.is_ipv4());
-    Ok(was_configured
-        && keeps_addresses
-        && desired.is_taken_over(&addresses::list_owned(handle, device.index).await?))
+    let (host_side, records) = (HostSide::new(host_side)?, records.clone());
+    let (link, name) = (desired.clone(), netns.to_string());
+    let configure = move || async move {
+        let container = Container {
+            handle: Handle::open()?,
+            host_side,
+            desired: InterfaceConfig::from(&link),
+            may_be_sandboxed: link.chained.sandbox,
+            netns: link.netns,
+            name,
+            records,
+        };
+        container.configure(origin).await
+    };
+    netns.run(configure).await?
 }
 
-/// Returns the MTU for the container side `device`. A lower MTU that the `tuning` plugin has set is
-/// kept, unless it disables IPv6 on an interface that needs it.
-fn container_mtu(device: &LinkDevice, host_side: &LinkDevice, desired: &EndpointLink) -> u32 {
-    let is_lowered = desired.chained.tuning && device.mtu < host_side.mtu.min(desired.mtu);
-    let has_ipv6 = desired.addresses.iter().any(|(it, _)| it.is_ipv6());
-    match is_lowered && (!has_ipv6 || device.mtu >= MIN_INNER_MTU_IPV6) {
-        true => device.mtu,
-        false => desired.mtu,
-    }
+/// The state of one call to [`configure`], on a thread in the container's namespace.
+struct Container {
+    handle: Handle,
+    host_side: HostSide,
+    desired: InterfaceConfig,
+    may_be_sandboxed: bool,
+    netns: NetnsRef,
+    /// The name of the namespace in errors.
+    name: String,
+    records: InterfaceRecords,
 }
 
-fn exceeds_gso_limit(device: &LinkDevice) -> bool {
-    device.gso_max_size.max(device.gso_ipv4_max_size) > Some(GSO_LIMIT)
-}
-
-async fn limit_gso(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointLinkError> {
-    let limited = |size: Option<u32>| size.map_or(GSO_LIMIT, |size| size.min(GSO_LIMIT));
-    let message = LinkUnspec::new_with_index(device.index)
-        .append_extra_attribute(LinkAttribute::GsoMaxSize(limited(device.gso_max_size)))
-        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(limited(
-            device.gso_ipv4_max_size,
-        )))
-        .build();
-    let action = format!("limit the GSO size of {}", device.name);
-    Ok(links::change(handle, action, message).await?)
-}
-
-/// Whether `connected` lacks the route that the kernel adds for the subnet of an address.
-fn lacks_route(&(address, length): &(IpAddr, u8), connected: &BTreeSet<(IpAddr, u8)>) -> bool {
-    IpNet::new(address, length).is_ok_and(|it| {
-        length < it.max_prefix_len() && !connected.contains(&(it.network(), length))
-    })
-}
-
-/// Removes a gateway's addresses whose routes other software has deleted. The kernel restores those
-/// routes when [`set_addresses`] adds the addresses again.
-async fn remove_unrouted_addresses(
-    handle: &Handle,
-    index: u32,
-    interface: &str,
-) -> Result<(), EndpointLinkError> {
-    let connected = routes::list(handle, index).await?.connected;
-    for address in addresses::list_owned(handle, index).await? {
-        if lacks_route(&address, &connected) {
-            addresses::remove_by_index(handle, index, interface, address).await?;
+impl Container {
+    async fn configure(&self, origin: Origin) -> Result<bool, EndpointLinkError> {
+        let (handle, desired, host) = (&self.handle, &self.desired, &self.host_side.device);
+        let pair = PairIdentity {
+            host_index: host.index,
+            netns_cookie: current_cookie()?,
+        };
+        let is_new = matches!(origin, Origin::New);
+        let may_be_sandboxed = self.may_be_sandboxed && !is_new;
+        let contents = Contents::read(handle, &self.host_side, desired, may_be_sandboxed).await?;
+        let (mut record, is_stored) = match (origin, &contents.interface) {
+            (Origin::Recorded(record), _) if record.pair == pair => (*record, true),
+            (_, None) => return Ok(false),
+            (Origin::New, Some((device, found))) => {
+                offloads::set(handle, device, &self.name).await?;
+                super::bring_up_with_loopback(handle, device, &self.name).await?;
+                (InterfaceRecord::new(pair, desired, found), false)
+            }
+            (Origin::Runtime, Some((device, found))) => {
+                offloads::set(handle, device, &self.name).await?;
+                (InterfaceRecord::from_runtime(pair, desired, found), false)
+            }
+            (Origin::EarlierRelease | Origin::Recorded(_), Some((_, found))) => {
+                let record = InterfaceRecord::from_earlier_release(pair, desired, found, host.mtu);
+                (record, false)
+            }
+        };
+        let (interface, netns) = (desired.interface.clone(), self.netns.clone());
+        record.alias = Alias { interface, netns }.to_string();
+        if !is_stored && !is_new {
+            record.adopt_guards(desired, &leak_guard::list(handle).await?);
         }
-    }
-    Ok(())
-}
-
-/// Updates the interface's addresses to match `desired`. Call this after the interface is up,
-/// because an interface loses its IPv6 addresses when it goes down.
-async fn set_addresses(
-    handle: &Handle,
-    index: u32,
-    desired: &EndpointLink,
-) -> Result<(), EndpointLinkError> {
-    let interface = &desired.interface;
-    if desired
-        .addresses
-        .iter()
-        .any(|(address, _)| address.is_ipv6())
-    {
-        // Container runtimes disable IPv6 in containers to which they assigned no IPv6 address.
-        let path = format!("net/ipv6/conf/{interface}/disable_ipv6");
-        if sysctl::read(&path)?.is_some() {
-            sysctl::write(&path, "0")?;
-        }
-    }
-    let found = addresses::list_owned(handle, index).await?;
-    for address in found.difference(&desired.addresses) {
-        addresses::remove_by_index(handle, index, interface, *address).await?;
-    }
-    let missing: Vec<_> = desired.addresses.difference(&found).collect();
-    for address in &missing {
-        addresses::add_by_index(handle, index, interface, **address, AddressScope::Universe)
-            .await?;
-    }
-    if missing.is_empty() {
-        return Ok(());
-    }
-    // On older kernels, replacing an address that other software added keeps its old `IFA_PROTO`
-    // value. Remove and re-add such an address to mark it as the agent's.
-    let found = addresses::list_owned(handle, index).await?;
-    for address in missing {
-        if !found.contains(address) {
-            addresses::remove_by_index(handle, index, interface, *address).await?;
-            addresses::add_by_index(handle, index, interface, *address, AddressScope::Universe)
-                .await?;
-        }
-    }
-    Ok(())
-}
-
-/// Updates the interface's routes to match `desired`. Call this after [`set_addresses`], because a
-/// next hop must be in one of the interface's subnets.
-async fn set_routes(
-    handle: &Handle,
-    index: u32,
-    netns: &str,
-    desired: &EndpointLink,
-) -> Result<(), EndpointLinkError> {
-    let interface = &desired.interface;
-    let routes::FoundRoutes {
-        explicit,
-        implied,
-        tables,
-        has_foreign_default,
-        ..
-    } = routes::list(handle, index).await?;
-    // The route to a subnet behind another endpoint is removed together with that endpoint. Unless
-    // the overlay has the only default route, the subnet's traffic would then leave through
-    // another interface. Add routing rules that prevent this.
-    let has_own_default = desired.implied_routes.iter().any(|route| route.to.1 == 0);
-    let destinations = desired.implied_routes.union(&implied).map(|route| route.to);
-    let subnets = Vec::from_iter(destinations.filter(|(_, length)| *length > 0));
-    if !subnets.is_empty() && (!has_own_default || has_foreign_default) {
-        for (address, length) in subnets {
-            leak_guard::add_rules(handle, &IpNet::new_assert(address, length)).await?;
-        }
-    }
-    replies::set(handle, index, &tables, &desired.reply_routes).await?;
-    for (implied, found, desired) in [
-        (false, explicit, &desired.routes),
-        (true, implied, &desired.implied_routes),
-    ] {
-        let target = routes::RouteTarget { index, implied };
-        for route in found.difference(desired) {
-            routes::remove(handle, target, interface, route).await?;
-        }
-        for &route in desired.difference(&found) {
-            if !routes::add(handle, target, interface, &route).await? {
-                return Err(EndpointLinkError::RouteExists {
-                    route,
-                    netns: netns.to_owned(),
-                });
+        self.guard(&mut record, &contents).await?;
+        if let Some((device, found)) = &contents.interface
+            && (!is_stored || record.is_updating || record.applied != *desired)
+        {
+            // The kernel rejects a route on an interface that is down, for example. The next
+            // inspection reports what is missing.
+            let is_changed = !is_new && !record.changes(Some(found)).is_empty();
+            let allowed = record.start_update(desired, found);
+            // The host side of a new pair has no alias yet, which also marks it as unfinished.
+            if !is_new {
+                self.records.write(&host.name, &record)?;
+            }
+            if let Some((owned, mtu)) = record.next_mtu(desired, found) {
+                self.set_mtu(device, owned, mtu).await?;
+            }
+            let update = Update {
+                container: self,
+                device,
+                tolerates_errors: is_changed || found.is_sandboxed,
+            };
+            if !found.is_enslaved {
+                let may_set_replies = record.may_set_replies(desired);
+                (update.run(found, contents.routes, &allowed, may_set_replies)).await?;
             }
         }
+        record.finish_update(desired.clone());
+        self.records.write(&host.name, &record)?;
+        Ok(true)
     }
-    if desired.routes.iter().any(|it| !it.kind.is_unicast()) {
-        remove_orphaned_routes(handle).await?;
+
+    /// Installs the leak guards that are missing or that the update needs.
+    async fn guard(
+        &self,
+        record: &mut InterfaceRecord,
+        contents: &Contents,
+    ) -> Result<(), EndpointLinkError> {
+        let (handle, routes) = (&self.handle, &contents.routes);
+        let needed = record.subnets_to_guard(&self.desired, routes.has_foreign_default);
+        record.guards.extend(needed);
+        let host = &self.host_side.netns;
+        for subnet in leak_guard::missing(handle, host, record, contents.found(), routes).await? {
+            leak_guard::add_rules(handle, &subnet).await?;
+            record.guards.insert(subnet);
+        }
+        Ok(())
     }
-    if !tables.is_empty() || !desired.reply_routes.is_empty() {
-        reply_mtu::update(handle, &desired.netns).await?;
+
+    async fn set_mtu(
+        &self,
+        device: &LinkDevice,
+        _current: Owned<FoundMtu>,
+        mtu: u32,
+    ) -> Result<(), EndpointLinkError> {
+        let message = LinkUnspec::new_with_index(device.index).mtu(mtu).build();
+        let action = format!("set the MTU of {} in {}", device.name, self.name);
+        Ok(links::change(&self.handle, action, message).await?)
     }
-    Ok(())
+}
+
+/// Changes the addresses and routes of one interface.
+struct Update<'a> {
+    container: &'a Container,
+    device: &'a LinkDevice,
+    /// Whether the workload's changes explain why the kernel rejects an addition.
+    tolerates_errors: bool,
+}
+
+impl Update<'_> {
+    /// Removes the agent's objects that are no longer desired, and adds those of `allowed`.
+    async fn run(
+        &self,
+        found: &FoundInterface,
+        mut routes: FoundRoutes,
+        allowed: &InterfaceConfig,
+        may_set_replies: bool,
+    ) -> Result<(), EndpointLinkError> {
+        let Container {
+            handle,
+            desired,
+            netns,
+            ..
+        } = self.container;
+        let index = self.device.index;
+        // The kernel deletes routes together with an address, and IPv6 routes at a low MTU.
+        if self.set_addresses(found, allowed).await? || found.mtu != desired.mtu {
+            routes = routes::list(handle, index).await?;
+        }
+        if may_set_replies {
+            let result = replies::set(handle, index, &routes.tables, &desired.reply_routes).await;
+            self.tolerate(result.map_err(Into::into))?;
+        }
+        self.set_routes(&routes, allowed).await?;
+        if !routes.tables.is_empty() || !desired.reply_routes.is_empty() {
+            self.tolerate(reply_mtu::update(handle, netns).await)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether an address was removed. An address that the container runtime has assigned
+    /// stays as it is.
+    async fn set_addresses(
+        &self,
+        found: &FoundInterface,
+        allowed: &InterfaceConfig,
+    ) -> Result<bool, EndpointLinkError> {
+        let (handle, desired) = (&self.container.handle, &self.container.desired);
+        let (index, interface) = (self.device.index, &self.device.name);
+        let mut present = found.addresses.clone();
+        let own = addresses::list_owned(handle, index).await?;
+        for address in own.difference(&desired.addresses) {
+            addresses::remove_by_index(handle, index, interface, *address).await?;
+            present.remove(&address.0);
+        }
+        let has_removed = present != found.addresses;
+        if has_removed {
+            // Secondary IPv4 addresses disappear together with the primary one.
+            present = addresses::on_devices(handle, |it| it == index).await?;
+        }
+        let mut missing = allowed.addresses.clone();
+        missing.retain(|(address, _)| !present.contains(address));
+        sysctls::enable_ipv6(interface, &missing)?;
+        for address in missing {
+            let scope = AddressScope::Universe;
+            let added = addresses::add_by_index(handle, index, interface, address, scope).await;
+            self.tolerate(added.map_err(Into::into))?;
+        }
+        Ok(has_removed)
+    }
+
+    /// Call this after [`Self::set_addresses`], because a next hop must be in one of the interface's
+    /// subnets.
+    async fn set_routes(
+        &self,
+        found: &FoundRoutes,
+        allowed: &InterfaceConfig,
+    ) -> Result<(), EndpointLinkError> {
+        let Container {
+            handle,
+            desired,
+            name,
+            ..
+        } = self.container;
+        let (index, interface) = (self.device.index, &self.device.name);
+        for (implied, desired, allowed) in [
+            (false, &desired.routes, &allowed.routes),
+            (true, &desired.implied_routes, &allowed.implied_routes),
+        ] {
+            let target = RouteTarget { index, implied };
+            let own = found.own.iter().filter(|it| it.target == target);
+            for route in own.filter(|it| !desired.contains(&it.route)) {
+                routes::remove(handle, interface, route).await?;
+            }
+            for route in allowed.iter().filter(|it| !found.contains(target, it)) {
+                self.tolerate(routes::add(handle, target, interface, name, route).await)?;
+            }
+        }
+        if desired.routes.iter().any(|it| !it.kind.is_unicast()) {
+            routes::remove_orphaned(handle).await?;
+        }
+        Ok(())
+    }
+
+    fn tolerate(&self, result: Result<(), EndpointLinkError>) -> Result<(), EndpointLinkError> {
+        match result {
+            Err(error) if self.tolerates_errors => {
+                tracing::debug!(%error, "skipping an update of an interface that its container has changed");
+                Ok(())
+            }
+            result => result,
+        }
+    }
 }

@@ -6,7 +6,10 @@ use overlay_dataplane::{
     desired::{Route, RouteKind},
     objects::routing_rule::DeviceRoute,
 };
-use overlay_primitives::address::family::address_from_u128;
+use overlay_primitives::{
+    address::family::address_from_u128,
+    ownership::{Owned, Ownership},
+};
 use rtnetlink::packet_route::{
     AddressFamily,
     route::{
@@ -14,10 +17,11 @@ use rtnetlink::packet_route::{
     },
 };
 
+use super::EndpointLinkError;
 use crate::{
-    device_routes,
+    device_routes, links,
     route_ownership::PROTOCOL,
-    routes::{family, to_ip_addr},
+    routes::{family, hops, to_ip_addr},
     routing_rules::ip_family,
     rtnl::{self, Handle, Tolerate as _},
 };
@@ -38,27 +42,56 @@ const REJECTING_TYPES: [(RouteKind, RouteType); 3] = [
 /// The tables into which the CNI plugin `sbr` moves an interface's routes, including the agent's.
 const SBR_TABLES: Range<u8> = 100..252;
 
+/// The ifindex with which [`list`] returns only the routes that concern the whole namespace.
+pub(super) const NO_DEVICE: u32 = 0;
+
 /// The interface that a route uses, and the kind of the route.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RouteTarget {
     pub(super) index: u32,
     /// Whether the route is derived from the endpoint's network rather than explicitly requested.
     pub(super) implied: bool,
 }
 
+/// A route that the kernel has listed.
+#[derive(Debug)]
+pub(super) struct ListedRoute {
+    pub(super) route: Route,
+    pub(super) target: RouteTarget,
+    header: RouteHeader,
+}
+
+impl Ownership for ListedRoute {
+    type Evidence<'a> = ();
+
+    fn is_ours(&self, (): ()) -> bool {
+        let header = &self.header;
+        // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
+        header.protocol == PROTOCOL
+            && is_interface_table(header)
+            && !header.flags.contains(RouteFlags::Cloned)
+    }
+}
+
 /// The routes of a network namespace, as far as they concern one device.
 #[derive(Debug, Default)]
 pub(super) struct FoundRoutes {
-    /// The requested routes that the agent added on the device.
-    pub(super) explicit: BTreeSet<Route>,
-    /// The routes that the agent derived from the endpoint's network.
-    pub(super) implied: BTreeSet<Route>,
+    /// The routes that the agent added for the device.
+    pub(super) own: Vec<Owned<ListedRoute>>,
     /// The routes in the overlay's own tables, for all devices.
     pub(super) tables: Vec<DeviceRoute>,
     /// Whether the main table has a default route that the agent did not add.
     pub(super) has_foreign_default: bool,
+    /// The ifindexes of the other devices that those default routes use.
+    pub(super) other_default_devices: BTreeSet<u32>,
     /// The destinations of the routes that the kernel added for the device's addresses.
     pub(super) connected: BTreeSet<(IpAddr, u8)>,
+}
+
+impl FoundRoutes {
+    pub(super) fn contains(&self, target: RouteTarget, route: &Route) -> bool {
+        (self.own.iter()).any(|it| it.target == target && it.route == *route)
+    }
 }
 
 pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtnl::RtnlError> {
@@ -82,13 +115,11 @@ pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtn
             }
             if message.header.protocol != PROTOCOL {
                 found.has_foreign_default = true;
+                let devices = hops(&message).into_iter().map(|it| it.ifindex);
+                (found.other_default_devices).extend(devices.filter(|it| *it != index));
                 continue;
             }
-            match parse_owned_route(&message, index) {
-                Some((route, true)) => found.implied.insert(route),
-                Some((route, false)) => found.explicit.insert(route),
-                None => continue,
-            };
+            found.own.extend(parse_owned_route(&message, index));
         }
     }
     Ok(found)
@@ -96,8 +127,12 @@ pub(super) async fn list(handle: &Handle, index: u32) -> Result<FoundRoutes, rtn
 
 fn is_connected(header: &RouteHeader) -> bool {
     header.protocol == RouteProtocol::Kernel
-        && header.table == RouteHeader::RT_TABLE_MAIN
+        && is_interface_table(header)
         && header.destination_prefix_length > 0
+}
+
+fn is_interface_table(header: &RouteHeader) -> bool {
+    header.table == RouteHeader::RT_TABLE_MAIN || SBR_TABLES.contains(&header.table)
 }
 
 fn is_main_default(header: &RouteHeader) -> bool {
@@ -106,13 +141,14 @@ fn is_main_default(header: &RouteHeader) -> bool {
         && header.kind == RouteType::Unicast
 }
 
-/// Adds a route. Returns `false` if a route to the same destination already exists.
+/// Adds a route. Fails if it would replace another one. `device` and `netns` are names for errors.
 pub(super) async fn add(
     handle: &Handle,
     target: RouteTarget,
     device: &str,
+    netns: &str,
     route: &Route,
-) -> Result<bool, rtnl::RtnlError> {
+) -> Result<(), EndpointLinkError> {
     let add = |message| handle.inner().route().add(message).execute();
     let mut message = route_message(target, route);
     let mut added = add(message.clone()).await;
@@ -124,45 +160,47 @@ pub(super) async fn add(
         added = add(message).await;
     }
     let added = added.tolerate(|| format!("add route {route} on {device}"), &[libc::EEXIST])?;
-    Ok(added.is_some())
+    added.ok_or_else(|| EndpointLinkError::RouteExists {
+        route: *route,
+        netns: netns.to_owned(),
+    })
 }
 
 /// Removes a route that the agent added. Succeeds if the route does not exist.
 pub(super) async fn remove(
     handle: &Handle,
-    target: RouteTarget,
     device: &str,
-    route: &Route,
+    listed: &Owned<ListedRoute>,
 ) -> Result<(), rtnl::RtnlError> {
-    let remove = |message| handle.inner().route().del(message).execute();
-    let mut message = route_message(target, route);
-    let mut removed = remove(message.clone()).await;
-    if removed.is_err()
-        && let Some(table) = find_sbr_table(handle, target, route).await?
-    {
-        message.header.table = table;
-        removed = remove(message).await;
-    }
+    let mut message = route_message(listed.target, &listed.route);
+    message.header.table = listed.header.table;
+    let removed = handle.inner().route().del(message).execute().await;
     removed.tolerate(
-        || format!("remove route {route} from {device}"),
+        || format!("remove route {} from {device}", listed.route),
         &[libc::ESRCH],
     )?;
     Ok(())
 }
 
-/// Returns the agent's rejecting routes on all interfaces, each with its interface's ifindex.
-pub(super) async fn list_rejecting(handle: &Handle) -> Result<Vec<(u32, Route)>, rtnl::RtnlError> {
+/// Removes the agent's rejecting routes of the interfaces that no longer exist. Such a route has no
+/// device, so the kernel keeps it.
+pub(super) async fn remove_orphaned(handle: &Handle) -> Result<(), EndpointLinkError> {
     let parse = |message: RouteMessage| {
         let index = message.attributes.iter().find_map(|it| match it {
             RouteAttribute::Priority(index) => Some(*index),
             _ => None,
         })?;
-        let (route, _) = parse_owned_route(&message, index)?;
-        (!route.kind.is_unicast()).then_some((index, route))
+        parse_owned_route(&message, index).filter(|it| !it.route.kind.is_unicast())
     };
-    let mut found = handle.dump_routes(AddressFamily::Inet, parse).await?;
-    found.extend(handle.dump_routes(AddressFamily::Inet6, parse).await?);
-    Ok(found)
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        for route in handle.dump_routes(family, parse).await? {
+            let device = links::name_by_index(handle, route.target.index).await?;
+            if device.is_none() {
+                remove(handle, "the container", &route).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns the table in which `sbr` keeps the interface's routes of the same IP family as `route`.
@@ -216,20 +254,18 @@ fn route_message(RouteTarget { index, implied }: RouteTarget, route: &Route) -> 
     message
 }
 
-/// Parses a route that the agent added on the device `index`, and returns it with a flag for
-/// implied routes. Returns `None` for any other route.
-fn parse_owned_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
-    let header = &message.header;
-    // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
-    if header.protocol != PROTOCOL
-        || !(header.table == RouteHeader::RT_TABLE_MAIN || SBR_TABLES.contains(&header.table))
-        || header.flags.contains(RouteFlags::Cloned)
-    {
-        return None;
-    }
-    parse_route(message, index)
+/// Parses a route that the agent added on the device `index`. Returns `None` for any other route.
+fn parse_owned_route(message: &RouteMessage, index: u32) -> Option<Owned<ListedRoute>> {
+    let (route, implied) = parse_route(message, index)?;
+    let listed = ListedRoute {
+        route,
+        target: RouteTarget { index, implied },
+        header: message.header.clone(),
+    };
+    Owned::check(listed, ()).ok()
 }
 
+/// Parses a route of the device `index`, and returns it with a flag for implied routes.
 fn parse_route(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
     let header = &message.header;
     let mut address = address_from_u128(ip_family(header.address_family)?, 0);
@@ -278,11 +314,11 @@ mod tests {
             for implied in [false, true] {
                 let message = route_message(RouteTarget { index: 7, implied }, &route);
                 assert_eq!(
-                    parse_owned_route(&message, 7),
+                    parse_owned_route(&message, 7).map(|it| (it.route, it.target.implied)),
                     Some((route, implied)),
                     "{route}"
                 );
-                assert_eq!(parse_owned_route(&message, 8), None, "{route}");
+                assert!(parse_owned_route(&message, 8).is_none(), "{route}");
             }
         }
     }
@@ -301,7 +337,7 @@ mod tests {
             };
             let mut message = route_message(target, &route("10.9.0.0", 16, Some("10.1.0.254")));
             mutate(&mut message.header);
-            assert_eq!(parse_owned_route(&message, 7), None);
+            assert!(parse_owned_route(&message, 7).is_none());
         }
     }
 }

@@ -3,6 +3,8 @@
 //! The host overwrites these values routinely: udev applies the wildcard settings of `sysctl.d` to
 //! every new device, and writing `all/forwarding` or `all/disable_ipv6` changes every device.
 
+use std::{collections::BTreeSet, net::IpAddr};
+
 use crate::sysctl::{self, SysctlError};
 
 /// An IP family, a name and a value under `net/FAMILY/conf/DEVICE`.
@@ -36,6 +38,18 @@ pub(super) fn apply(settings: &[Setting], device: &str) -> Result<(), SysctlErro
         }
     }
     Ok(())
+}
+
+/// Enables IPv6 on `interface` if one of the `addresses` that it is about to get needs that. Container
+/// runtimes disable IPv6 in containers to which they assigned no IPv6 address.
+pub(super) fn enable_ipv6(
+    interface: &str,
+    addresses: &BTreeSet<(IpAddr, u8)>,
+) -> Result<(), SysctlError> {
+    match addresses.iter().any(|(address, _)| address.is_ipv6()) {
+        true => apply(&[("ipv6", "disable_ipv6", "0")], interface),
+        false => Ok(()),
+    }
 }
 
 /// Returns whether one of the settings has another value on `device`.

@@ -2,6 +2,7 @@
 
 use overlay_dataplane::reconcile::ReconcileReport;
 use overlay_kernel::{observe, polled_state::MapCopies, underlay};
+use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{Reconciler, endpoint_device};
 
@@ -22,8 +23,10 @@ impl Reconciler {
     /// Does the parts of a periodic check that no notification or poll covers. Returns whether the
     /// rest of that check is unnecessary. Cancel-safe.
     pub async fn is_undisturbed(&mut self) -> bool {
-        // Only a check notices that the cause of a problem is gone.
-        let is_healthy = self.consistent && self.polled.is_some() && self.problems.is_empty();
+        // Only a check notices that the cause of a problem is gone, unless a container is the cause.
+        let is_healthy = self.consistent
+            && self.polled.is_some()
+            && (self.problems.iter()).all(|it| it.code == ProblemCode::ENDPOINT_INTERFACE_CHANGED);
         let Some(known) = self.known.as_ref().filter(|_| is_healthy) else {
             return false;
         };

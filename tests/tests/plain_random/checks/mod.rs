@@ -2,6 +2,7 @@
 
 pub mod bystanders;
 pub mod cleartext;
+pub mod interfaces;
 pub mod leaks;
 pub mod reachability;
 pub mod state;

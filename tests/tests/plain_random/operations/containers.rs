@@ -8,9 +8,9 @@ use rand::RngExt as _;
 
 use super::objects::{APPS, gateway_option};
 use crate::plain_random::{
-    container::{Container, SERVER_PORT, Workload},
+    container::{Container, OWN_MTU, SERVER_PORT, Workload},
     model::{Changes, Key, Value},
-    world::{BYSTANDER_APP, BYSTANDER_NETWORK, World, log},
+    world::{BYSTANDER_APP, BYSTANDER_NETWORK, NotApplicable, World, log},
 };
 
 /// A container's published port is this number plus the container's number.
@@ -99,6 +99,18 @@ pub fn exit(world: &mut World) -> Result<()> {
     let name = pick_workload(world)?.name;
     log(format_args!("  {name} exits"));
     world.destroy_containers(|it| it.name == name);
+    Ok(())
+}
+
+/// Lets a container change its interface, which no later operation may undo.
+pub fn change_interface(world: &mut World) -> Result<()> {
+    let name = pick_workload(world)?.name;
+    let container = world.containers.get_mut(&name).ok_or(NotApplicable)?;
+    let (index, _) = container.interface().ok_or(NotApplicable)?;
+    log(format_args!("  {name} sets its own MTU"));
+    // A pending detach may have removed the interface.
+    let changed = container.netns.ip(&format!("link set eth0 mtu {OWN_MTU}"));
+    container.changed_interface = changed.is_ok().then_some(index);
     Ok(())
 }
 

@@ -111,6 +111,8 @@ pub static OPERATIONS: &[Operation] = &[
     fault("packet_loss", 2, faults::packet_loss),
     fault("link_flap", 2, faults::link_flap),
     fault("flush_routes", 1, faults::flush_routes),
+    // The previous release undoes the change.
+    fault("change_interface", 2, containers::change_interface).only_if(|it| !it.mixed_releases),
     fault("stop_etcd", 3, faults::stop_etcd).only_if(|it| it.etcd),
 ];
 

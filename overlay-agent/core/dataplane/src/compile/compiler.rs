@@ -318,6 +318,7 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         overlapping_routes: old.overlapping_routes.clone(),
         unrelated_xfrm_destinations: old.unrelated_xfrm_destinations.clone(),
         missing_endpoints: old.missing_endpoints.clone(),
+        deleted_endpoints: old.deleted_endpoints.clone(),
         shaping: old.shaping.clone(),
         engine_bridge: old.engine_bridge.clone(),
         first_rule_priority: old.first_rule_priority.clone(),

@@ -246,6 +246,7 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                 has_upper_device: shaping::has_upper_device(plan, endpoint),
                 has_overwritten_sysctls: false,
                 altered: None,
+                workload_changes: Vec::new(),
             },
         );
         problems.extend(shaping::problem(plan, endpoint));

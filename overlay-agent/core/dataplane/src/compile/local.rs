@@ -23,6 +23,7 @@ use crate::{
     routing::Routing,
     underlay::UnderlayState,
     validate::{self, Claim},
+    workload,
 };
 
 #[derive(Debug, Default)]
@@ -124,21 +125,24 @@ fn native_xdp(objects: &Objects) -> impl Iterator<Item = &Attachment> {
     (objects.attachments).group(Program::UnderlayRxXdpNative, |it| it.program)
 }
 
-/// Returns the data plane without the endpoints whose network namespace has been deleted, so that
-/// their kernel objects are removed. Reports a problem for each such endpoint.
+/// Returns the data plane without the endpoints whose network namespace or pair has been deleted, so
+/// that their kernel objects are removed. Reports a problem for each such endpoint.
 fn without_missing_endpoints<'a>(
     desired: &'a DataPlane,
     underlay: &UnderlayState,
     problems: &mut Vec<Problem>,
 ) -> Cow<'a, DataPlane> {
-    if underlay.missing_endpoints.is_empty() {
+    if underlay.missing_endpoints.is_empty() && underlay.deleted_endpoints.is_empty() {
         return Cow::Borrowed(desired);
     }
     let mut present = desired.clone();
     present.local_endpoints.retain(|endpoint| {
-        let is_missing = underlay
-            .missing_endpoints
-            .contains(&host_device_name(endpoint.vni, endpoint.mac));
+        let device = host_device_name(endpoint.vni, endpoint.mac);
+        if underlay.deleted_endpoints.contains(&device) {
+            problems.push(workload::deletion_problem(desired, endpoint));
+            return false;
+        }
+        let is_missing = underlay.missing_endpoints.contains(&device);
         if is_missing {
             problems.push(Problem::closing(
                 ProblemCode::ENDPOINT_NETNS_MISSING,

@@ -8,10 +8,14 @@ use super::{Change, Drift, reply_route::ReplyRoute};
 use crate::{
     chained::ChainedPlugins,
     desired::{NetnsRef, Route},
+    workload::WorkloadChange,
 };
 
 /// The netkit or veth pair of a local endpoint. The name of its host-side device is its key in
 /// [`Objects`](super::Objects).
+///
+/// An observed pair describes the inside of a container as the agent [last configured](crate::workload)
+/// it, so the workload's changes cause no step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointLink {
     pub netns: NetnsRef,
@@ -35,45 +39,40 @@ pub struct EndpointLink {
     /// A description of how other software has changed the pair, or `None` if it is intact. Always
     /// `None` in desired objects. Setting the pair again repairs it.
     pub altered: Option<String>,
+    /// What the container has changed since the attach. Always empty in desired objects.
+    pub workload_changes: Vec<WorkloadChange>,
 }
 
 impl EndpointLink {
     /// Whether the observed pair `other` equals this pair, apart from the changes that are expected:
-    /// [overwritten sysctls](Self::has_overwritten_sysctls) and a [takeover](Self::is_taken_over).
+    /// [overwritten sysctls](Self::has_overwritten_sysctls) and those of the workload.
     pub fn is_intact_in(&self, other: &Self) -> bool {
         let with_same_sysctls = Self {
             has_overwritten_sysctls: other.has_overwritten_sysctls,
             ..self.clone()
         };
-        with_same_sysctls == *other || with_same_sysctls.differs_only_by_takeover(other)
+        with_same_sysctls.is_applied_in(other)
     }
 
-    /// Returns whether a sandbox runtime has taken over the interface, which now has the addresses
-    /// `found`.
-    ///
-    /// gVisor, and Kata Containers with macvtap, move the addresses into their own network stack.
-    /// If the interface got them back, the host's kernel would reset the sandbox's connections. The
-    /// missing address is the only sign that is present from the start. Only the first address
-    /// counts, which is the IPv4 address if there is one, because the kernel itself removes IPv6
-    /// addresses when an interface goes down.
-    pub fn is_taken_over(&self, found: &BTreeSet<(IpAddr, u8)>) -> bool {
-        let first = self.addresses.first();
-        self.chained.sandbox && first.is_none_or(|address| !found.contains(address))
+    /// Whether the observed pair `found` differs from this pair only by the workload's changes.
+    pub fn is_applied_in(&self, found: &Self) -> bool {
+        let with_same_changes = Self {
+            workload_changes: found.workload_changes.clone(),
+            ..self.clone()
+        };
+        with_same_changes == *found
     }
 
-    /// Returns whether `found` differs from this pair only by what a sandbox runtime controls: the
-    /// interface's MAC address, IP addresses and routes.
-    pub fn differs_only_by_takeover(&self, found: &Self) -> bool {
-        self.is_taken_over(&found.addresses)
-            && *found
-                == Self {
-                    mac: found.mac,
-                    addresses: found.addresses.clone(),
-                    routes: found.routes.clone(),
-                    implied_routes: found.implied_routes.clone(),
-                    reply_routes: found.reply_routes.clone(),
-                    ..self.clone()
-                }
+    /// Whether the observed pair `current` must be deleted before this pair can be set.
+    pub fn replaces(&self, current: &Self) -> bool {
+        let is_same_interface = current.interface == self.interface;
+        match (&current.netns, &self.netns) {
+            // A container runtime moves and renames the existing device.
+            (NetnsRef::Runtime(_), _) | (_, NetnsRef::Runtime(_)) => false,
+            // The first process has exited, and the agent has found another one in its namespace.
+            (NetnsRef::Pid(_), NetnsRef::Pid(_)) if current.altered.is_some() => !is_same_interface,
+            (old, new) => old != new || !is_same_interface,
+        }
     }
 
     /// Describes the most important difference of the observed pair `now`.

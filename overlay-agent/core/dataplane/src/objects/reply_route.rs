@@ -14,6 +14,7 @@ use overlay_primitives::address::{
     family::{self, Family},
     port::Protocol,
 };
+use serde::{Deserialize, Serialize};
 
 use super::routing_rule::{MAIN_PRIORITY, MAIN_TABLE, RoutingRule, RulePorts};
 
@@ -33,7 +34,7 @@ const EPHEMERAL_PORTS: RulePorts = (32_768, 60_999);
 const MAX_SINGLE_PORTS: u16 = 4;
 
 /// The route for the replies from one address of an endpoint to external clients.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplyRoute {
     pub source: IpAddr,
     pub via: IpAddr,

@@ -16,7 +16,7 @@ use crate::diagnostic::REMEDY;
 /// Maximum number of published ports per endpoint. A range counts as one.
 pub const MAX_PORTS: usize = 1024;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
     Tcp,
     Udp,
