@@ -78,6 +78,7 @@ fn install_files(cluster: &Cluster, root: &Root) -> Result<BTreeSet<String>> {
         root.0.join(K3S_DATA).join("current"),
     )?;
     symlink("cni", root.0.join(K3S_DATA).join("0a1b/bin/loopback"))?;
+    root.write(&format!("{K3S_DATA}/cni/ovl"), "another program's plugin")?;
     root.write("usr/lib/cni/ovl", "")?;
     root.write("var/lib/dpkg/info/overlay.list", "/.\n/usr/lib/cni/ovl\n")?;
     let foreign = root.files()?;
@@ -96,7 +97,8 @@ fn install_files(cluster: &Cluster, root: &Root) -> Result<BTreeSet<String>> {
     root.write("custom/loopback", plugin)?;
     root.write("custom/ovl", "")?;
     root.write(&format!("{K3S_DATA}/0a1b/bin/ovl"), "")?;
-    root.write(&format!("{K3S_LISTS}/00-ovl.conflist"), "{")?;
+    let damaged_list = r#"{"plugins": [{"type": "ovl""#;
+    root.write(&format!("{K3S_LISTS}/00-ovl.conflist"), damaged_list)?;
     Ok(foreign)
 }
 

@@ -10,7 +10,10 @@ use anyhow::anyhow;
 use clap::Subcommand;
 use overlay_api::SOCKET_NAME;
 use overlay_cluster::names::NetworkName;
-use overlay_cni_host::plugin;
+use overlay_cni_host::plugin::{
+    self,
+    runtime_file::{self, Claim, FileKind},
+};
 use overlay_storage::DEFAULT_RUN_DIR;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -38,7 +41,8 @@ pub struct InstallArguments {
     /// Root directory under which the plugin and its configuration are installed
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
-    /// Overwrite existing configuration files for this network if their content differs
+    /// Overwrite existing configuration files for this network if their content differs, and another
+    /// program's plugin named `ovl`
     #[arg(short, long)]
     force: bool,
 }
@@ -57,9 +61,9 @@ pub fn run(
     let program = plugin::read_binary()?;
     let mut files: Vec<_> = PLUGIN_PATHS
         .iter()
-        .map(|path| (root.join(path), program.clone(), 0o755))
+        .map(|path| (root.join(path), FileKind::Plugin, program.clone()))
         .collect();
-    for (path, desired) in build_configs(&network, &std::path::absolute(socket)?)? {
+    for (path, kind, desired) in build_configs(&network, &std::path::absolute(socket)?)? {
         let path = root.join(path);
         let text = match fs::read(&path) {
             Ok(text)
@@ -77,14 +81,15 @@ pub fn run(
             }
             _ => format!("{desired:#}\n").into_bytes(),
         };
-        files.push((path, text, 0o644));
+        files.push((path, kind, text));
     }
-    for (path, content, mode) in files {
-        plugin::write_atomically(&path, &content, mode).map_err(|error| {
-            let remedy = if error.kind() == io::ErrorKind::PermissionDenied {
-                ": run the command as root"
-            } else {
-                ""
+    let claim = if force { Claim::Forced } else { Claim::None };
+    for (path, kind, content) in files {
+        runtime_file::write(&path, kind, &content, claim).map_err(|error| {
+            let remedy = match error.kind() {
+                io::ErrorKind::PermissionDenied => ": run the command as root",
+                io::ErrorKind::AlreadyExists => ", or overwrite it with `--force`",
+                _ => "",
             };
             anyhow!("cannot write {}: {error}{remedy}", path.display())
         })?;
@@ -93,7 +98,10 @@ pub fn run(
     Ok(Outcome::Success)
 }
 
-fn build_configs(network: &NetworkName, socket: &Path) -> anyhow::Result<[(String, Value); 2]> {
+fn build_configs(
+    network: &NetworkName,
+    socket: &Path,
+) -> anyhow::Result<[(String, FileKind, Value); 2]> {
     let mut list: Value = serde_json::from_str(CONFLIST_TEMPLATE)?;
     let mut podman: Value = serde_json::from_str(PODMAN_NETWORK_TEMPLATE)?;
     list["name"] = json!(network);
@@ -107,7 +115,15 @@ fn build_configs(network: &NetworkName, socket: &Path) -> anyhow::Result<[(Strin
         podman["options"]["socket"] = serde_json::to_value(socket)?;
     }
     Ok([
-        (format!("etc/cni/net.d/99-{network}.conflist"), list),
-        (format!("etc/containers/networks/{network}.json"), podman),
+        (
+            format!("etc/cni/net.d/99-{network}.conflist"),
+            FileKind::List,
+            list,
+        ),
+        (
+            format!("etc/containers/networks/{network}.json"),
+            FileKind::PodmanNetwork,
+            podman,
+        ),
     ])
 }

@@ -3,3 +3,4 @@
 pub mod caller;
 pub mod http_server;
 pub mod socket;
+pub mod socket_file;

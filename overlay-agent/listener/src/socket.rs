@@ -7,16 +7,22 @@ use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
     io,
     os::unix::fs::{
-        DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _,
-        PermissionsExt as _,
+        DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
     },
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FlockOperation, flock};
+use overlay_primitives::ownership::Owned;
+use rustix::{
+    fs::{FlockOperation, flock},
+    process::{getegid, geteuid},
+};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::caller::AccessPolicy;
+use crate::{
+    caller::AccessPolicy,
+    socket_file::{self, SocketFile},
+};
 
 const LOCK_SUFFIX: &str = ".lock";
 
@@ -45,6 +51,8 @@ pub enum SocketError {
 pub struct Socket {
     pub listener: UnixListener,
     path: PathBuf,
+    /// The file that this process has created. Another process may replace it at `path`.
+    created: Option<SocketFile>,
     /// An exclusive `flock` that is held for the socket's lifetime. Only its holder may replace a
     /// stale socket.
     _lock: File,
@@ -85,21 +93,18 @@ impl Socket {
         if UnixStream::connect(path).await.is_ok() {
             return Err(SocketError::InUse(path.to_owned()));
         }
-        match fs::symlink_metadata(path) {
-            Ok(found) if !found.file_type().is_socket() => {
-                return Err(SocketError::NotASocket(path.to_owned()));
-            }
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(io("inspect", path)(error)),
-        }
         // Bind under a temporary name, and rename the socket once its group and mode are set.
         let new = sibling(".new");
-        match fs::remove_file(&new) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(io("remove", &new)(error));
+        for stale in [path, &new] {
+            let found = SocketFile::find(stale).map_err(io("inspect", stale))?;
+            match found.map(|it| Owned::check(it, None)) {
+                Some(Ok(file)) => socket_file::remove(&file).map_err(io("remove", stale))?,
+                Some(Err(file)) if file.is_socket() => {
+                    return Err(SocketError::InUse(stale.to_owned()));
+                }
+                Some(Err(_)) => return Err(SocketError::NotASocket(stale.to_owned())),
+                None => {}
             }
-            _ => {}
         }
         let listener = UnixListener::bind(&new).map_err(io("bind", &new))?;
         let mode = match access.group {
@@ -116,6 +121,7 @@ impl Socket {
         Ok(Self {
             listener,
             path: path.to_owned(),
+            created: SocketFile::find(path).map_err(io("inspect", path))?,
             _lock: lock,
         })
     }
@@ -143,19 +149,31 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         // A failure is harmless, because the next agent replaces a stale socket.
-        if let Err(error) = fs::remove_file(&self.path) {
+        let found = SocketFile::find(&self.path).ok().flatten();
+        if let Some(Ok(file)) = found.map(|it| Owned::check(it, self.created.as_ref()))
+            && let Err(error) = socket_file::remove(&file)
+        {
             tracing::debug!(path = %self.path.display(), %error, "failed to remove the API socket");
         }
     }
 }
 
 /// Lets `group` traverse `directory`. The directory may be restricted to root, because it also
-/// holds other files.
+/// holds other files. The directory of another user or group stays unchanged.
 fn allow_group_traversal(directory: &Path, group: u32) -> io::Result<()> {
     let found = fs::metadata(directory)?;
     let mode = found.mode() & 0o7777;
     let can_traverse = mode & 0o001 != 0 || (found.gid() == group && mode & 0o010 != 0);
     if can_traverse {
+        return Ok(());
+    }
+    let (user, own_group) = (geteuid().as_raw(), getegid().as_raw());
+    if found.uid() != user || ![own_group, group].contains(&found.gid()) {
+        tracing::warn!(
+            directory = %directory.display(),
+            "the API group cannot reach the socket, because its directory belongs to another user \
+             or group: give the API group access, or set `api.socket` to another path"
+        );
         return Ok(());
     }
     // Clear the group bits before changing the group, so that no group temporarily gains extra
@@ -185,5 +203,40 @@ fn acquire_lock(path: &Path, socket: &Path) -> Result<File, SocketError> {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(SocketError::InUse(socket.to_owned())),
         Err(error) => Err(io("lock")(error.into())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn socket_that_another_program_has_replaced_survives_the_drop() {
+        let directory = tempfile::tempdir().unwrap();
+        let [path, other] = ["ovl.sock", "other.sock"].map(|it| directory.path().join(it));
+        let access = AccessPolicy {
+            owner: 0,
+            group: None,
+        };
+        drop(Socket::bind(&path, &access).await.unwrap());
+        assert!(!path.exists());
+        let socket = Socket::bind(&path, &access).await.unwrap();
+        let _listener = UnixListener::bind(&other).unwrap();
+        fs::rename(&other, &path).unwrap();
+        drop(socket);
+        assert!(path.exists());
+    }
+
+    #[test]
+    fn directory_of_another_group_keeps_its_group_and_mode() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        fs::set_permissions(path, Permissions::from_mode(0o770)).unwrap();
+        // Only root can give a directory away.
+        if std::os::unix::fs::chown(path, None, Some(4001)).is_ok() {
+            allow_group_traversal(path, 4002).unwrap();
+            let found = path.metadata().unwrap();
+            assert_eq!((found.gid(), found.mode() & 0o777), (4001, 0o770));
+        }
     }
 }

@@ -14,14 +14,19 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use overlay_api::SOCKET_NAME;
 use overlay_cni_host::{
     Attachment,
-    plugin::{self, installed},
+    plugin::{
+        self, installed,
+        runtime_file::{self, RuntimeFile},
+    },
 };
 use overlay_config::Config;
 use overlay_kernel::removal;
 use overlay_listener::{
     caller::AccessPolicy,
     socket::{Socket, SocketError},
+    socket_file::{self, SocketFile},
 };
+use overlay_primitives::ownership::Owned;
 use overlay_storage::{
     DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories, endpoints, purge,
 };
@@ -131,7 +136,7 @@ pub async fn run(
     let [driver, relay] = docker.sockets(&config.docker.plugins);
     for socket in [&driver, &relay] {
         for extension in ["sock", "sock.lock"] {
-            files.remove(&root.locate(&socket.with_extension(extension))?)?;
+            files.remove_socket(&root.locate(&socket.with_extension(extension))?)?;
         }
     }
     relay
@@ -275,7 +280,7 @@ impl<'a> FileRemover<'a> {
         let podman = self.root.find(PODMAN_NETWORKS_DIR)?;
         let found = installed::configurations(&directories, podman.as_deref())
             .context("cannot list the CNI configuration")?;
-        found.own.iter().try_for_each(|path| self.remove(path))?;
+        found.own.iter().try_for_each(|file| self.remove(file))?;
         Ok(found.foreign)
     }
 
@@ -285,13 +290,13 @@ impl<'a> FileRemover<'a> {
             .root
             .find_all(directories.chain(arguments.cni_bin_dir.clone()))?
         {
-            for path in installed::binaries(&directory) {
-                self.remove(&path)?;
+            for file in installed::binaries(&directory) {
+                self.remove(&file)?;
             }
             match (installed::own_loopback(&directory), foreign) {
                 (Some(loopback), Some(foreign)) => self.terminal.print_line(format_args!(
                     "kept {}, because the pods of {} cannot start without it",
-                    loopback.display(),
+                    loopback.path().display(),
                     foreign.display()
                 ))?,
                 (Some(loopback), None) => self.remove(&loopback)?,
@@ -301,14 +306,30 @@ impl<'a> FileRemover<'a> {
         Ok(())
     }
 
-    fn remove(&mut self, path: &Path) -> Result<()> {
-        let is_removed = !self.packaged.iter().any(|it| it == path)
-            && plugin::remove_if_present(path)
-                .with_context(|| format!("cannot remove {}", path.display()))?;
-        if is_removed {
-            self.print_removed(path.display())?;
+    fn remove(&mut self, file: &Owned<RuntimeFile>) -> Result<()> {
+        let path = file.path();
+        if self.packaged.iter().any(|it| it == path) {
+            return Ok(());
         }
-        Ok(())
+        runtime_file::remove(file).with_context(|| format!("cannot remove {}", path.display()))?;
+        self.print_removed(path.display())
+    }
+
+    /// Removes a socket or its lock file, unless a program uses it.
+    fn remove_socket(&mut self, path: &Path) -> Result<()> {
+        let failure = || format!("cannot remove {}", path.display());
+        let found = SocketFile::find(path).with_context(failure)?;
+        match found.map(|it| Owned::check(it, None)) {
+            Some(Ok(file)) => {
+                socket_file::remove(&file).with_context(failure)?;
+                self.print_removed(path.display())
+            }
+            Some(Err(_)) => Ok(self.terminal.print_line(format_args!(
+                "kept {}, because another program uses it",
+                path.display()
+            ))?),
+            None => Ok(()),
+        }
     }
 
     /// Removes a directory of the host if it is empty. A link or a mount point stays.

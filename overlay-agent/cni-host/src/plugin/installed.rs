@@ -6,9 +6,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use serde_json::Value;
+use overlay_primitives::ownership::Owned;
 
-use super::{LOOPBACK, PLUGIN, POD_LIST, is_own_loopback, read_if_present, staging_path};
+use super::{
+    LOOPBACK, PLUGIN, POD_LIST, read_if_present,
+    runtime_file::{FileKind, RuntimeFile, find_staged},
+};
 use crate::pod_list::starts_with_own_entry;
 
 /// The extensions of the files that container runtimes read as CNI configuration.
@@ -17,8 +20,7 @@ const CNI_EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
 /// The CNI configuration files in a set of directories.
 #[derive(Debug, Default)]
 pub struct Configurations {
-    /// The overlay's files. The list may include files that do not exist.
-    pub own: Vec<PathBuf>,
+    pub own: Vec<Owned<RuntimeFile>>,
     /// A file that configures another network plugin.
     pub foreign: Option<PathBuf>,
 }
@@ -31,10 +33,13 @@ pub fn configurations(
     let mut found = Configurations::default();
     for directory in conf_dirs {
         let pod_list = directory.join(POD_LIST);
+        let own_pod_list = RuntimeFile::find_own(&pod_list, FileKind::List);
         for entry in fs::read_dir(directory)? {
             let path = entry?.path();
             let extension = path.extension().and_then(|it| it.to_str());
-            if path == pod_list || !extension.is_some_and(|it| CNI_EXTENSIONS.contains(&it)) {
+            if (path == pod_list && own_pod_list.is_some())
+                || !extension.is_some_and(|it| CNI_EXTENSIONS.contains(&it))
+            {
                 continue;
             }
             let content = read_if_present(&path).ok().flatten().unwrap_or_default();
@@ -42,13 +47,16 @@ pub fn configurations(
                 found.foreign = Some(path);
             } else if let Some(network) = installed_network(&path) {
                 let podman = podman_dir.map(|it| it.join(format!("{network}.json")));
+                let podman =
+                    podman.and_then(|it| RuntimeFile::find_own(&it, FileKind::PodmanNetwork));
+                found.own.extend(podman);
                 found
                     .own
-                    .extend(podman.filter(|it| is_own_podman_network(it)));
-                found.own.push(path);
+                    .extend(RuntimeFile::find_own(&path, FileKind::List));
             }
         }
-        found.own.extend([staging_path(&pod_list), pod_list]);
+        found.own.extend(find_staged(&pod_list));
+        found.own.extend(own_pod_list);
     }
     Ok(found)
 }
@@ -59,18 +67,15 @@ fn installed_network(path: &Path) -> Option<&str> {
     name.strip_prefix("99-")?.strip_suffix(".conflist")
 }
 
-fn is_own_podman_network(path: &Path) -> bool {
-    let content = read_if_present(path).ok().flatten().unwrap_or_default();
-    serde_json::from_slice::<Value>(&content).is_ok_and(|network| network["driver"] == PLUGIN)
-}
-
-/// Returns the paths of the plugin and of leftover temporary files, which may not exist.
-pub fn binaries(bin_dir: &Path) -> [PathBuf; 3] {
+/// Returns the plugin and leftover temporary files.
+pub fn binaries(bin_dir: &Path) -> Vec<Owned<RuntimeFile>> {
     let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| bin_dir.join(name));
-    [staging_path(&plugin), staging_path(&loopback), plugin]
+    let staged = [find_staged(&plugin), find_staged(&loopback)];
+    let plugin = RuntimeFile::find_own(&plugin, FileKind::Plugin);
+    staged.into_iter().flatten().chain(plugin).collect()
 }
 
-/// Returns the path of the plugin `loopback` if the agent installed it.
-pub fn own_loopback(bin_dir: &Path) -> Option<PathBuf> {
-    Some(bin_dir.join(LOOPBACK)).filter(|path| is_own_loopback(path))
+/// Returns the plugin `loopback` if the agent installed it.
+pub fn own_loopback(bin_dir: &Path) -> Option<Owned<RuntimeFile>> {
+    RuntimeFile::find_own(&bin_dir.join(LOOPBACK), FileKind::Loopback)
 }

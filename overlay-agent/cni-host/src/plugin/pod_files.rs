@@ -11,12 +11,13 @@ use std::{
 use anyhow::{Context as _, Result};
 
 use super::{
-    DEFAULT_BIN_DIR, DEFAULT_CONF_DIR, LOOPBACK, PLUGIN, POD_LIST, StagedFile, is_own_loopback,
-    read_if_present, write_atomically,
+    DEFAULT_BIN_DIR, DEFAULT_CONF_DIR, LOOPBACK, PLUGIN, POD_LIST,
+    installed::own_loopback,
+    read_if_present,
+    runtime_file::{self, Claim, FileKind, RuntimeFile, StagedFile},
 };
 use crate::pod_list::PodList;
 
-const PROGRAM_MODE: u32 = 0o755;
 const LIST_MODE: u32 = 0o644;
 
 /// Installs the files, and repairs them when it is called again.
@@ -25,6 +26,8 @@ pub struct PodFiles {
     bin_dir: PathBuf,
     list_path: PathBuf,
     list: PodList,
+    /// Lets this process restore a list in which another program has destroyed the mark.
+    list_claim: Claim,
     start: Instant,
     /// Whether this process has installed its release of the binaries.
     is_upgraded: bool,
@@ -37,6 +40,7 @@ impl PodFiles {
             bin_dir: DEFAULT_BIN_DIR.into(),
             list_path: Path::new(DEFAULT_CONF_DIR).join(POD_LIST),
             list: PodList::new(socket.to_string_lossy().into_owned()),
+            list_claim: Claim::None,
             start: Instant::now(),
             is_upgraded: false,
         }
@@ -47,7 +51,9 @@ impl PodFiles {
         self.install_binaries(super::read_binary)?;
         let result = match is_enabled {
             true => self.update_list(),
-            false => super::remove_if_present(&self.list_path).map(drop),
+            false => RuntimeFile::find_own(&self.list_path, FileKind::List)
+                .iter()
+                .try_for_each(runtime_file::remove),
         };
         result.with_context(|| format!("cannot write {}", self.list_path.display()))
     }
@@ -61,41 +67,36 @@ impl PodFiles {
             return Ok(());
         }
         let binary = read_binary()?;
-        write_atomically(&plugin, &binary, PROGRAM_MODE)
+        runtime_file::write(&plugin, FileKind::Plugin, &binary, Claim::None)
             .with_context(|| format!("cannot write {}", plugin.display()))?;
         // `loopback` is a copy, because `cp` would overwrite `ovl` through a link when an administrator
         // installs the standard plugins.
-        let result = if !has_loopback {
-            StagedFile::write(&loopback, &binary, PROGRAM_MODE).and_then(StagedFile::create)
-        } else if is_own_loopback(&loopback) {
-            write_atomically(&loopback, &binary, PROGRAM_MODE)
-        } else {
-            Ok(())
-        };
-        result.with_context(|| format!("cannot write {}", loopback.display()))?;
+        if !has_loopback || own_loopback(&self.bin_dir).is_some() {
+            runtime_file::write(&loopback, FileKind::Loopback, &binary, Claim::None)
+                .with_context(|| format!("cannot write {}", loopback.display()))?;
+        }
         self.is_upgraded = true;
         Ok(())
     }
 
     fn update_list(&mut self) -> io::Result<()> {
         let path = &self.list_path;
-        let found = read_if_present(path)?;
+        let old = RuntimeFile::replaceable(path, FileKind::List, self.list_claim)?;
+        self.list_claim = Claim::Recorded;
+        let found = old.as_ref().map(|it| it.content());
         let is_installed = |name: &str| self.bin_dir.join(name).symlink_metadata().is_ok();
         let now = self.start.elapsed();
-        let Some(text) = self.list.update(found.as_deref(), now, is_installed) else {
+        let Some(text) = self.list.update(found, now, is_installed) else {
             return Ok(());
         };
         let mode = fs::metadata(path).map_or(LIST_MODE, |it| it.permissions().mode());
         let staged = StagedFile::write(path, text.as_bytes(), mode)?;
         // The list has no lock. If another program has written it meanwhile, the next call starts
         // from that program's content.
-        if read_if_present(path)? != found {
+        if read_if_present(path)?.as_deref() != found {
             return Ok(());
         }
-        match path.symlink_metadata() {
-            Ok(_) => staged.replace()?,
-            Err(_) => staged.create()?,
-        }
+        staged.commit(old.as_ref())?;
         tracing::info!("wrote the CNI configuration {}", path.display());
         Ok(())
     }
@@ -106,7 +107,9 @@ mod tests {
     use std::os::unix::fs::{MetadataExt as _, symlink};
 
     use super::*;
-    use crate::plugin::LOOPBACK_MARKER;
+    use crate::plugin::runtime_file::{LOOPBACK_MARKER, PLUGIN_MARKER};
+
+    const PROGRAM_MODE: u32 = 0o755;
 
     fn start(directory: &Path) -> PodFiles {
         PodFiles {
@@ -117,7 +120,7 @@ mod tests {
     }
 
     fn binary(release: u32) -> Vec<u8> {
-        format!("{release} {LOOPBACK_MARKER}").into_bytes()
+        format!("{release} {PLUGIN_MARKER} {LOOPBACK_MARKER}").into_bytes()
     }
 
     #[test]
@@ -153,16 +156,31 @@ mod tests {
             files.install_binaries(|| Ok(binary(1))).unwrap();
             // The host's file may also appear after the agent has looked for it.
             let staged = StagedFile::write(&loopback, &binary(1), PROGRAM_MODE);
-            staged.unwrap().create().unwrap();
+            staged.unwrap().commit(None).unwrap();
             assert_eq!(inode(), before);
         }
+    }
+
+    #[test]
+    fn list_without_the_mark_is_repaired_only_by_the_process_that_wrote_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(POD_LIST);
+        let mut writer = start(directory.path());
+        writer.update_list().unwrap();
+        let other = r#"{"plugins": [{"type": "bridge"}]}"#;
+        fs::write(&path, other).unwrap();
+        start(directory.path()).update_list().unwrap_err();
+        assert_eq!(fs::read_to_string(&path).unwrap(), other);
+        writer.update_list().unwrap();
+        assert!(RuntimeFile::find_own(&path, FileKind::List).is_some());
     }
 
     #[test]
     fn list_is_rewritten_only_when_needed_and_keeps_its_mode() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(POD_LIST);
-        fs::write(&path, r#"{"plugins": [{"type": "istio-cni"}]}"#).unwrap();
+        let list = r#"{"plugins": [{"type": "ovl"}, {"type": "istio-cni"}]}"#;
+        fs::write(&path, list).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         start(directory.path()).update_list().unwrap();
         let (text, written) = (fs::read_to_string(&path).unwrap(), path.metadata().unwrap());
