@@ -1,6 +1,6 @@
 //! Removes a data plane's BPF programs, links and maps from the kernel.
 
-use std::{fs, io, os::fd::AsFd as _, path::Path, time::Duration};
+use std::{os::fd::AsFd as _, path::Path, time::Duration};
 
 use super::{
     attach::{removal_order, remove_link},
@@ -33,7 +33,7 @@ pub(super) fn clear_locked(root: &Path, lock: PinLock) -> Result<(), BpfError> {
     let versions = pin_root::version_dirs(root)?;
     let mut links = Vec::new();
     for version in &versions {
-        links.extend(pin_root::list_dir(&version.join("links"))?);
+        links.extend(pin_root::list_dir(&version.path().join("links"))?);
     }
     links.sort_by_key(|path| removal_order(program_name_from_pin(path)));
     for path in links {
@@ -50,15 +50,9 @@ pub(super) fn clear_locked(root: &Path, lock: PinLock) -> Result<(), BpfError> {
         clsact::detach(&mut netlink, attached.program, attached.ifindex, &device)?;
     }
 
-    for version in versions {
-        fs::remove_dir_all(&version).map_err(BpfError::io("remove", &version))?;
-    }
-    match fs::remove_dir(root) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(BpfError::io("remove", root)(error))
-        }
-        _ => lock.remove(),
-    }
+    versions.iter().try_for_each(pin_root::remove_version)?;
+    pin_root::remove_if_empty(root)?;
+    lock.remove()
 }
 
 /// Extracts the program name from a link's pin path: `underlay_audit-17` gives `underlay_audit`.

@@ -10,6 +10,7 @@ use std::{
 
 use aya::maps::MapData;
 use overlay_ebpf::abi::ABI_VERSION;
+use overlay_primitives::ownership::{Owned, Ownership};
 use rustix::mount::MountFlags;
 
 use super::error::BpfError;
@@ -178,7 +179,15 @@ impl PinRoot {
     pub(super) fn check_version(&self) -> Result<(), BpfError> {
         let others: Vec<_> = version_dirs(&self.root)?
             .into_iter()
-            .filter_map(|path| Some(path.file_name()?.to_str()?.strip_prefix('v')?.to_owned()))
+            .filter_map(|it| {
+                Some(
+                    it.path()
+                        .file_name()?
+                        .to_str()?
+                        .strip_prefix('v')?
+                        .to_owned(),
+                )
+            })
             .filter(|version| *version != ABI_VERSION.to_string())
             .collect();
         if others.is_empty() {
@@ -192,19 +201,70 @@ impl PinRoot {
     }
 }
 
-/// Lists the data plane directories under `root`, one per ABI version. To protect unrelated files
-/// from removal, other entries are skipped and a `root` outside a BPF file system is an error.
-pub(super) fn version_dirs(root: &Path) -> Result<Vec<PathBuf>, BpfError> {
+/// A directory `v{ABI}` in the pin directory, which an option can place among other programs' pins.
+#[derive(Debug)]
+pub(super) struct VersionDir(PathBuf);
+
+impl VersionDir {
+    const SUBDIRECTORIES: [&str; 3] = ["maps", "progs", "links"];
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Ownership for VersionDir {
+    type Evidence<'a> = ();
+
+    /// A finished load leaves the link `object`. An unfinished load has created all subdirectories
+    /// before its first pin.
+    fn is_ours(&self, (): ()) -> bool {
+        let name = self.0.file_name().and_then(|it| it.to_str());
+        let version = name.and_then(|it| it.strip_prefix('v'));
+        let subdirectories = Self::SUBDIRECTORIES.map(|it| self.0.join(it));
+        let is_empty = |it: &PathBuf| list_dir(it).is_ok_and(|pins| pins.is_empty());
+        version.is_some_and(|it| it.parse::<u32>().is_ok())
+            && (self.0.join("object").is_symlink()
+                || subdirectories.iter().all(|it| it.is_dir())
+                || list_dir(&self.0).is_ok_and(|entries| {
+                    entries
+                        .iter()
+                        .all(|it| subdirectories.contains(it) && is_empty(it))
+                }))
+    }
+}
+
+/// Lists the overlay's directories under `root`, one per ABI version. To protect unrelated files
+/// from removal, a `root` outside a BPF file system is an error.
+pub(super) fn version_dirs(root: &Path) -> Result<Vec<Owned<VersionDir>>, BpfError> {
     if root.exists() && !is_bpffs(root)? {
         return Err(BpfError::NotBpffs(root.to_path_buf()));
     }
-    let is_version = |path: &PathBuf| {
-        path.file_name()
-            .and_then(|name| name.to_str())
-            .and_then(|name| name.strip_prefix('v'))
-            .is_some_and(|number| number.parse::<u32>().is_ok())
-    };
-    Ok(list_dir(root)?.into_iter().filter(is_version).collect())
+    let own = |path| Owned::check(VersionDir(path), ()).ok();
+    Ok(list_dir(root)?.into_iter().filter_map(own).collect())
+}
+
+/// Removes the pins of one ABI version. Entries that the overlay never creates stay.
+pub(super) fn remove_version(version: &Owned<VersionDir>) -> Result<(), BpfError> {
+    let subdirectories = VersionDir::SUBDIRECTORIES.map(|it| version.0.join(it));
+    // The subdirectories go last, so that an interrupted removal is still recognized.
+    for directory in &subdirectories {
+        list_dir(directory)?.iter().try_for_each(|pin| unpin(pin))?;
+    }
+    unpin(&version.0.join("object"))?;
+    let mut directories = subdirectories.iter().chain([&version.0]);
+    directories.try_for_each(|it| remove_if_empty(it))
+}
+
+/// Removes a directory, unless it has entries or is a mount point.
+pub(super) fn remove_if_empty(directory: &Path) -> Result<(), BpfError> {
+    use io::ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy};
+    match fs::remove_dir(directory) {
+        Err(error) if !matches!(error.kind(), NotFound | DirectoryNotEmpty | ResourceBusy) => {
+            Err(BpfError::io("remove", directory)(error))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn is_bpffs(path: &Path) -> Result<bool, BpfError> {
@@ -254,6 +314,25 @@ mod tests {
     fn version_listing_rejects_bpf_pin_root_outside_bpffs() {
         let root = std::env::temp_dir();
         assert!(matches!(version_dirs(&root), Err(BpfError::NotBpffs(_))));
+    }
+
+    #[test]
+    fn version_directory_of_another_program_is_not_ours() {
+        let root = std::env::temp_dir().join(format!("overlay-pins-{}", std::process::id()));
+        for (entries, is_ours) in [
+            (&["maps/drops", "progs", "links"][..], true),
+            (&["maps"], true),
+            (&["maps/drops"], false),
+            (&["globals"], false),
+        ] {
+            let version = root.join("v2");
+            for entry in entries {
+                fs::create_dir_all(version.join(entry)).unwrap();
+            }
+            let found = VersionDir(version).is_ours(());
+            fs::remove_dir_all(&root).unwrap();
+            assert_eq!(found, is_ours, "{entries:?}");
+        }
     }
 
     #[test]
