@@ -1,24 +1,32 @@
 //! Deletes the agent's files from its state and run directories.
 //!
-//! Only known names are deleted, because a mistyped option could select any directory.
+//! An option can select any directory, so a known name is not enough to delete an entry.
 
-use std::{fs, io, path::Path};
+use std::{
+    ffi::OsStr,
+    fs::{self, Metadata},
+    io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
 
-use super::{StateError, atomic_file};
+use overlay_dataplane::endpoint_name::ENDPOINT_PREFIX;
+use overlay_primitives::ownership::{Owned, Ownership};
+use rustix::process::geteuid;
+
+use super::{StateError, atomic_file, membership::MembershipFiles};
 
 /// The directory with the node's identity and keys, and its name during the deletion.
 const MEMBERSHIP: &str = "cluster";
 const DELETED_MEMBERSHIP: &str = "cluster.deleted";
-/// The entries by which that directory is recognized, because other software also uses its name.
-const MEMBERSHIP_MARKERS: [&str; 6] = [
-    "copies",
-    "generation",
-    "manager",
-    "node.crt",
-    "node.key",
-    "node.new",
-];
+/// The entries by which that directory is recognized if it has no valid key.
+const MEMBERSHIP_MARKERS: [&str; 4] = ["copies", "generation", "manager/data.key", "node.new"];
+/// The directory in which the CNI plugin saves its calls while the agent is down.
+const SPOOL: &str = "gone";
+/// The directory with one file for each endpoint, named after its device.
+const INTERFACE_RECORDS: &str = "interfaces";
 
+// The Debian package's `postrm` repeats both lists.
 const STATE_ENTRIES: &[&str] = &[
     DELETED_MEMBERSHIP,
     "dns-names.json",
@@ -45,8 +53,8 @@ const RUN_ENTRIES: &[&str] = &[
     "docker/swarm.sock.lock",
     "endpoints.json",
     "gateway-table.json",
-    "gone",
-    "interfaces",
+    SPOOL,
+    INTERFACE_RECORDS,
     "kubernetes/manager-token",
     "no-network-policies",
     "policies.json",
@@ -56,20 +64,68 @@ const RUN_ENTRIES: &[&str] = &[
     "unreachable-routes",
 ];
 
+/// An existing file or directory with one of the agent's names.
+struct Entry {
+    path: PathBuf,
+    metadata: Metadata,
+}
+
+impl Ownership for Entry {
+    /// The state or run directory.
+    type Evidence<'a> = &'a Path;
+
+    fn is_ours(&self, directory: &Path) -> bool {
+        let metadata = &self.metadata;
+        // The agent creates every entry for its own user only.
+        let is_private = metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o077 == 0;
+        match self.path.file_name().and_then(|it| it.to_str()) {
+            Some(MEMBERSHIP) => {
+                let has_marker = MEMBERSHIP_MARKERS
+                    .iter()
+                    .any(|it| self.path.join(it).exists());
+                matches!(MembershipFiles::new(directory).key(), Ok(Some(_)))
+                    || (is_private && has_marker)
+            }
+            // Only `purge_state` gives a directory this name, after it has checked the directory.
+            Some(DELETED_MEMBERSHIP) => metadata.is_dir() || metadata.is_symlink(),
+            Some(SPOOL) => has_only(&self.path, is_spooled_call),
+            Some(INTERFACE_RECORDS) => has_only(&self.path, |it| it.starts_with(ENDPOINT_PREFIX)),
+            _ => is_private && !metadata.is_dir(),
+        }
+    }
+}
+
+/// Whether `is_own` accepts the name of every entry in `directory`, without its extension.
+fn has_only(directory: &Path, is_own: fn(&str) -> bool) -> bool {
+    let is_own = |path: PathBuf| path.file_stem().and_then(OsStr::to_str).is_some_and(is_own);
+    fs::read_dir(directory)
+        .is_ok_and(|mut entries| entries.all(|it| it.is_ok_and(|it| is_own(it.path()))))
+}
+
+/// Whether `name` has the form `NANOSECONDS-PID`, as the CNI plugin names a call.
+fn is_spooled_call(name: &str) -> bool {
+    let numbers = name.split_once('-');
+    numbers.is_some_and(|(time, pid)| time.parse::<u128>().is_ok() && pid.parse::<u32>().is_ok())
+}
+
+fn find_own(directory: &Path, path: PathBuf) -> Result<Option<Owned<Entry>>, StateError> {
+    match path.symlink_metadata() {
+        Ok(metadata) => Ok(Owned::check(Entry { path, metadata }, directory).ok()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(StateError::io("read the metadata of", &path)(error)),
+    }
+}
+
 pub fn purge_state(state_dir: &Path) -> Result<(), StateError> {
     // The identity disappears first and atomically. An agent that found it without the record of
     // used keys could install a key a second time.
-    let membership = state_dir.join(MEMBERSHIP);
-    if MEMBERSHIP_MARKERS
-        .iter()
-        .any(|name| membership.join(name).exists())
-    {
-        let deleted = state_dir.join(DELETED_MEMBERSHIP);
-        remove(&deleted)?;
-        fs::rename(&membership, &deleted).map_err(StateError::io("rename", &membership))?;
+    if let Some(membership) = find_own(state_dir, state_dir.join(MEMBERSHIP))? {
+        remove_entries(state_dir, &[DELETED_MEMBERSHIP])?;
+        let (path, deleted) = (&membership.path, state_dir.join(DELETED_MEMBERSHIP));
+        fs::rename(path, &deleted).map_err(StateError::io("rename", path))?;
         atomic_file::sync_parent_dir(&deleted)?;
     } else {
-        let _absent_or_not_empty = fs::remove_dir(&membership);
+        let _absent_or_not_empty = fs::remove_dir(state_dir.join(MEMBERSHIP));
     }
     remove_entries(state_dir, STATE_ENTRIES)
 }
@@ -82,8 +138,10 @@ fn remove_entries(directory: &Path, names: &[&str]) -> Result<(), StateError> {
     for name in names {
         let path = directory.join(name);
         // An agent that was killed during a write leaves this temporary file.
-        remove(&path.with_extension("new"))?;
-        remove(&path)?;
+        let temporary = path.with_extension("new");
+        for path in [temporary, path.clone()] {
+            find_own(directory, path)?.iter().try_for_each(remove)?;
+        }
         if let Some(subdirectory) = path.parent().filter(|it| *it != directory) {
             let _absent_or_not_empty = fs::remove_dir(subdirectory);
         }
@@ -92,11 +150,12 @@ fn remove_entries(directory: &Path, names: &[&str]) -> Result<(), StateError> {
 }
 
 /// Removes a file, or a directory with its contents.
-fn remove(path: &Path) -> Result<(), StateError> {
-    let removed = path.symlink_metadata().and_then(|it| match it.is_dir() {
+fn remove(entry: &Owned<Entry>) -> Result<(), StateError> {
+    let path = &entry.path;
+    let removed = match entry.metadata.is_dir() {
         true => fs::remove_dir_all(path),
         false => fs::remove_file(path),
-    });
+    };
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(StateError::io("remove", path)),
@@ -105,16 +164,42 @@ fn remove(path: &Path) -> Result<(), StateError> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     #[test]
-    fn cluster_directory_of_other_software_is_kept() {
-        let directory = tempfile::tempdir().unwrap();
-        let membership = directory.path().join(MEMBERSHIP);
-        for (name, is_kept) in [("cluster.conf", true), ("node.key", false)] {
-            atomic_file::replace(&membership.join(name), b"").unwrap();
+    fn entries_of_other_software_with_the_agents_names_are_kept() {
+        for (name, mode, is_kept) in [
+            ("cluster/cluster.conf", 0o600, true),
+            ("cluster/node.key", 0o600, true),
+            ("cluster/manager/config", 0o600, true),
+            ("cluster/generation", 0o600, false),
+            ("policies.json", 0o644, true),
+            ("policies.json", 0o600, false),
+            ("policies.new", 0o644, true),
+            ("shared-ports/80", 0o600, true),
+            ("interfaces/eth0.json", 0o600, true),
+            ("interfaces/ovle0123456789.json", 0o600, false),
+            ("gone/letter", 0o600, true),
+            ("gone/1799000000-42.json", 0o644, false),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path().join(name);
+            atomic_file::replace(&path, b"text").unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
             purge_state(directory.path()).unwrap();
-            assert_eq!(membership.exists(), is_kept, "{name}");
+            purge_run(directory.path()).unwrap();
+            assert_eq!(path.exists(), is_kept, "{name} {mode:o}");
+        }
+    }
+
+    #[test]
+    fn package_removes_the_same_entries() {
+        let directory = std::env::var("CARGO_MANIFEST_DIR").unwrap();
+        let script = fs::read_to_string(format!("{directory}/../packaging/debian/postrm")).unwrap();
+        for name in STATE_ENTRIES.iter().chain(RUN_ENTRIES) {
+            assert!(script.split_whitespace().any(|it| it == *name), "{name}");
         }
     }
 }
