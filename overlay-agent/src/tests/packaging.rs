@@ -5,7 +5,7 @@ use std::{fs, io, path::Path, process::Command, sync::LazyLock};
 use overlay_config::{Config, DEFAULT_PATH};
 use overlay_dataplane::{
     compile::host::{REENTRY_IPV4_SYSCTLS, REENTRY_IPV6_SYSCTLS},
-    endpoint_name::host_device_name,
+    endpoint_name::{gateway_name, host_device_name, pending_device_name, upper_device_name},
     objects::REENTRY_DEVICE,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
@@ -103,22 +103,35 @@ fn sysctl_file_matches_reentry_device_settings() {
 }
 
 #[test]
-fn networkd_ignores_all_overlay_devices() {
+fn networkd_ignores_all_overlay_devices_and_no_others() {
     let (matches, link) = (
         config_lines(&NETWORK).nth(1),
         config_lines(&NETWORK).skip(2),
     );
     assert!(link.eq(["[Link]", "Unmanaged=yes"]));
     let patterns = matches.and_then(|line| line.strip_prefix("Name="));
-    let prefixes: Vec<_> = patterns
-        .unwrap()
-        .split(' ')
-        .map(|pattern| pattern.strip_suffix('*').unwrap())
-        .collect();
-    let endpoint = host_device_name(Vni::new(Vni::MIN).unwrap(), MacAddr([2; 6]));
-    for device in links::OWN_DEVICES.into_iter().chain([endpoint.as_str()]) {
-        let covered = prefixes.iter().any(|prefix| device.starts_with(prefix));
-        assert!(covered, "{device}");
+    let script = format!(
+        "case $0 in {}) ;; *) false ;; esac",
+        patterns.unwrap().replace(' ', "|")
+    );
+    let is_matched = |device: &str| {
+        let status = Command::new("sh").args(["-c", &script, device]).status();
+        status.unwrap().success()
+    };
+    let (vni, mac) = (Vni::new(Vni::MIN).unwrap(), MacAddr([2; 6]));
+    let endpoint = host_device_name(vni, mac);
+    let derived = [
+        upper_device_name(&endpoint),
+        pending_device_name(vni, mac),
+        gateway_name(vni),
+        endpoint,
+    ];
+    let derived = derived.iter().map(String::as_str);
+    for device in derived.chain(links::OWN_DEVICES) {
+        assert!(is_matched(device), "{device}");
+    }
+    for device in ["ovl-backup", "ovlearn0", "ovlgate", "ovlwan"] {
+        assert!(!is_matched(device), "{device}");
     }
 }
 
