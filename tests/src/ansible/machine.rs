@@ -93,7 +93,7 @@ impl Machine {
     }
 
     /// Returns the PID of a process in the machine's mount, UTS and network namespaces.
-    pub(super) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.parent.0.id()
     }
 

@@ -11,7 +11,7 @@ mod tokens;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     thread,
     time::Duration,
 };
@@ -315,8 +315,6 @@ impl Site {
 }
 
 fn boot_machine(cluster: &Cluster, node: u32, name: &str) -> Result<Machine> {
-    let package = path_from_env("OVERLAY_PACKAGE")?;
-    let packages = package.parent().context("a package without a directory")?;
     let source = source_dir();
     let containers: Vec<&str> = cluster
         .lab
@@ -325,14 +323,28 @@ fn boot_machine(cluster: &Cluster, node: u32, name: &str) -> Result<Machine> {
         .map(|(_, container)| container.netns.name())
         .collect();
     let newest = path_from_env(NEWEST_VARIABLE).ok();
-    let mut shared = vec![(packages, PACKAGES_MOUNT), (source.as_path(), SOURCE_MOUNT)];
+    let mut shared = vec![(source.as_path(), SOURCE_MOUNT)];
     shared.extend(newest.as_deref().map(|it| (it, NEWEST_MOUNT)));
+    boot_debian(cluster, node, name, &containers, &shared)
+}
+
+/// Boots a machine on a lab node. The machine sees the packages, the network namespaces in
+/// `namespaces`, and each directory in `shared` at its mount point.
+pub fn boot_debian(
+    cluster: &Cluster,
+    node: u32,
+    name: &str,
+    namespaces: &[&str],
+    shared: &[(&Path, &str)],
+) -> Result<Machine> {
+    let package = path_from_env("OVERLAY_PACKAGE")?;
+    let packages = package.parent().context("a package without a directory")?;
     Machine::boot(
         name,
         &cluster.lab.node(node)?.netns,
-        &containers,
+        namespaces,
         &path_from_env("OVERLAY_ANSIBLE_DEBIAN")?,
         &cluster.lab.directory().join(format!("machine{node}")),
-        &shared,
+        &[&[(packages, PACKAGES_MOUNT)], shared].concat(),
     )
 }

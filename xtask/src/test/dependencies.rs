@@ -40,6 +40,7 @@ const PLAYBOOK_TEST: &str =
     "plain_ansible::oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host";
 const MESH_TEST: &str =
     "plain_ansible::hosts::hosts_of_an_inventory_reach_each_other_by_name_over_ssh";
+const HARM_UPGRADE_TEST: &str = "plain_harm::upgrade_ends_the_known_harm_of_the_previous_release";
 
 const DEPENDENCIES: &[Dependency] = &[
     // Without root, the tests report a skip if a tool is missing.
@@ -69,10 +70,11 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_port_ranges",
             "plain_replies",
             "plain_sysctls",
+            "plain_harm",
             PLAYBOOK_TEST,
             MESH_TEST,
         ],
-        long_tests: &["*ansible"],
+        long_tests: &["*ansible", "encrypted_harm"],
         prepare: |it| build::plugin(it, false).map(|()| Vec::new()),
         ..NONE
     },
@@ -86,6 +88,7 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_releases",
             "plain_workloads::upgrade_keeps_the_changes_made_while_no_agent_ran",
             "vm_netkit",
+            HARM_UPGRADE_TEST,
         ],
         long_tests: &[
             "encrypted_docker_swarm::stack_stays_encrypted_through_an_upgrade_and_the_adoption",
@@ -156,8 +159,8 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &[PLAYBOOK_TEST, MESH_TEST],
-        long_tests: &["*ansible"],
+        tests: &["plain_harm", PLAYBOOK_TEST, MESH_TEST],
+        long_tests: &["*ansible", "encrypted_harm"],
         prepare: |it| {
             Ok(vec![(
                 "OVERLAY_ANSIBLE_DEBIAN",
@@ -167,13 +170,13 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["plain_package", PLAYBOOK_TEST, MESH_TEST],
-        long_tests: &["*ansible"],
+        tests: &["plain_harm", "plain_package", PLAYBOOK_TEST, MESH_TEST],
+        long_tests: &["*ansible", "encrypted_harm"],
         prepare: packages::pack_current,
         ..NONE
     },
     Dependency {
-        tests: &["plain_ansible_upgrade", "plain_package"],
+        tests: &["plain_ansible_upgrade", "plain_package", HARM_UPGRADE_TEST],
         requires: Some(SkipReason::PreviousRelease),
         prepare: |it| {
             Ok(vec![(

@@ -146,7 +146,7 @@ const HOST_ONLY: [(&str, &[&str]); 2] = [
 
 /// The modules that need the newest kernel. Only on that kernel does the agent use netkit and a
 /// flowtable, and only its system calls are fast enough for Kubernetes, Ansible and Docker Swarm.
-pub const MODULES_FOR_NEWEST: [&str; 7] = [
+pub const MODULES_FOR_NEWEST: [&str; 8] = [
     "vm_netkit",
     "counted_bridge",
     "counted_mesh",
@@ -154,6 +154,7 @@ pub const MODULES_FOR_NEWEST: [&str; 7] = [
     "encrypted_kubernetes_suite",
     "encrypted_ansible",
     "encrypted_docker_swarm",
+    "encrypted_harm",
 ];
 
 /// The modules that need the additions in the recipe of user-mode Linux 6.12.

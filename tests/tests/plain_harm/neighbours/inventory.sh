@@ -1,0 +1,24 @@
+# Lists every object of the kinds that the overlay reads or writes, without counters, indices and timers.
+
+# The objects that the previous release is known to delete have neighbours of their own.
+observe() {
+    list | grep -vE 'ovlearn0|proto ra|^198.18.2.254 .*PERMANENT'
+}
+
+list() {
+    ip -oneline -batch - <<END | sed -E 's/^[0-9]+: //; s/@if[0-9]+//; s/ link-netns(id)? [^ ]+//'
+link show
+address show scope global
+route show table all
+rule show
+neighbour show nud permanent
+neighbour show proxy
+xfrm policy list
+xfrm state list nokeys
+END
+    ip -6 rule
+    ip neighbour | grep managed || true
+    nft --stateless list ruleset 2> /dev/null
+    sysctl -a -r '^net\.(ipv[46]|core|bridge)\.' 2> /dev/null | grep -vE "\.($borrowed_sysctls) = "
+    describe_files /etc /opt /run/docker /usr/lib/cni /usr/lib/netavark /usr/lib/sysctl.d /usr/lib/systemd/network
+}
