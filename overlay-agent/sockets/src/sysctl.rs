@@ -110,11 +110,45 @@ pub fn write(name: &str, value: &str) -> Result<(), SysctlError> {
     if read(name)?.as_deref() == Some(value) {
         return Ok(());
     }
+    if !(name.starts_with("net/ipv6/conf/") && name.ends_with("/forwarding")) || value == "0" {
+        return write_value(name, value);
+    }
+    // Enabling IPv6 forwarding on any device deletes the advertised default routes of all devices,
+    // except where `accept_ra` is 2 (`rt6_purge_dflt_routers`, net/ipv6/route.c).
+    let protected = accept_ra_of_listening_devices()?;
+    let set_all = |value| {
+        // A device can disappear at any time.
+        for accept_ra in &protected {
+            let _gone = write_value(accept_ra, value);
+        }
+    };
+    set_all("2");
+    let result = write_value(name, value);
+    set_all("1");
+    result
+}
+
+fn write_value(name: &str, value: &str) -> Result<(), SysctlError> {
     fs::write(path(name)?, value).map_err(|error| SysctlError::Write {
         name: name.to_owned(),
         value: value.to_owned(),
         error,
     })
+}
+
+/// Returns the `accept_ra` sysctls that are 1, for the devices that do not forward. On such a
+/// device, the value 2 has the same meaning.
+fn accept_ra_of_listening_devices() -> Result<Vec<String>, SysctlError> {
+    let mut names = Vec::new();
+    for (forwarding, value) in overwritten_by(IPV6_FORWARDING)? {
+        let accept_ra = format!("{}accept_ra", forwarding.trim_end_matches("forwarding"));
+        // A new device would inherit the temporary value from `default`.
+        let is_device = accept_ra != "net/ipv6/conf/default/accept_ra";
+        if is_device && value == "0" && read(&accept_ra)?.as_deref() == Some("1") {
+            names.push(accept_ra);
+        }
+    }
+    Ok(names)
 }
 
 /// Reads the sysctls in `names`, omitting those that do not exist.

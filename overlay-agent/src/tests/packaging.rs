@@ -99,6 +99,12 @@ fn sysctl_file_matches_reentry_device_settings() {
         sysctl_lines("ipv6", &REENTRY_IPV6_SYSCTLS),
     ]
     .concat();
+    // The file only excludes this sysctl from wildcards.
+    let ipv6_forwarding = format!("-net.ipv6.conf.{REENTRY_DEVICE}.forwarding");
+    let assignment = format!("{ipv6_forwarding} = 1");
+    let all = all
+        .iter()
+        .map(|it| it.replace(&assignment, &ipv6_forwarding));
     assert!(config_lines(&SYSCTLS).eq(all));
 }
 
