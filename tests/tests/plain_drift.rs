@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Result, ensure};
 use overlay_ebpf::abi::map;
 use overlay_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, SETTLE_TIMEOUT},
     hostile::{faults, maps},
     lab::{Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE, Watcher, eventually, in_test_vm},
 };
@@ -159,6 +159,35 @@ fn kernel_drift_is_reported_and_repaired_and_traffic_outlives_dataplane_watch() 
     // The data plane keeps working after the watcher exits.
     watch.stop()?;
     lab.ping("a", "b", "green")?.expect_no_loss()?;
+    Ok(())
+}
+
+#[test]
+fn static_neighbour_entry_of_the_next_hop_is_not_drift() -> Result<()> {
+    let mut cluster = cluster(&[])?;
+    attach_both(&mut cluster, &[])?;
+    let show = |cluster: &Cluster| cluster.lab.node(1)?.netns.ip("neigh show 198.18.1.254");
+    let mac = eventually(SETTLE_TIMEOUT, || {
+        let entry = show(&cluster)?;
+        let mac = entry.split(' ').skip_while(|it| *it != "lladdr").nth(1);
+        ensure!(entry.contains("managed") && mac.is_some(), "{entry}");
+        Ok(mac.unwrap_or_default().to_owned())
+    })?;
+    cluster.agent_mut(1)?.stop()?;
+    let replace = format!("neigh replace 198.18.1.254 lladdr {mac} dev {WIRE} nud permanent");
+    cluster.lab.node(1)?.netns.ip(&replace)?;
+    let configured = show(&cluster)?;
+
+    cluster.agent_mut(1)?.start()?;
+    cluster.wait_until_healthy()?;
+    cluster.attach("c", "blue", &[])?;
+    cluster.wait_for_ping("c", "b", "blue")?;
+    let alarms = cluster.overlay(1, &["events", "--filter=type=alarm"])?;
+    ensure!(!alarms.contains("neighbour"), "{alarms}");
+    cluster.agent_mut(1)?.stop()?;
+    cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
+    let left = show(&cluster)?;
+    ensure!(left == configured, "{left}");
     Ok(())
 }
 

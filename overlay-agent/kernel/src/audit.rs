@@ -76,7 +76,10 @@ pub async fn read_routes(desired: &DataPlane, state: &mut KernelSnapshot) -> Res
     let found = neighbours::observe(&handle, &devices).await?;
     state.objects.neighbours = found.into_iter().collect();
     let resolver = RouteResolver::new(&handle, &devices);
-    underlay::update_peer_routes(&handle, &resolver, desired, &mut state.underlay, true).await
+    let underlay = &mut state.underlay;
+    underlay::update_peer_routes(&handle, &resolver, desired, underlay, true).await?;
+    underlay.static_next_hops = neighbours::static_next_hops(&handle, &devices, underlay).await?;
+    Ok(())
 }
 
 impl Host {

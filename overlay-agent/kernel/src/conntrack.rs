@@ -6,13 +6,18 @@
 //! would otherwise be evaluated for the first packet.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use overlay_dataplane::compile::owned_egress;
 use overlay_netlink::wire::{Request, append_attribute, attribute};
-use overlay_primitives::address::port::PublishedPort;
+use overlay_primitives::{
+    address::port::PublishedPort,
+    ownership::{Owned, Ownership},
+};
 
 use super::{
     firewall::flows::ZONE,
@@ -39,6 +44,7 @@ const TUPLE_ORIGINAL: u16 = 1 | NESTED;
 const TUPLE_REPLY: u16 = 2 | NESTED;
 const ATTRIBUTE_STATUS: u16 = 3;
 const ATTRIBUTE_TIMEOUT: u16 = 7;
+const ATTRIBUTE_MARK: u16 = 8;
 const ATTRIBUTE_ZONE: u16 = 18;
 const TUPLE_IP: u16 = 1 | NESTED;
 const TUPLE_PROTOCOL: u16 = 2 | NESTED;
@@ -101,48 +107,53 @@ fn create_request(flow: Flow) -> Request {
 
 /// Deletes the conntrack entries of the UDP flows for which `is_stale` returns `true`. It gets the
 /// original destination, and whether DNAT has replaced it. Without this, a client that never pauses
-/// would keep reaching the port's previous target.
+/// would keep reaching the port's previous target. A flow that DNAT has sent elsewhere than to one of
+/// `targets` belongs to other software.
 pub(super) async fn flush_udp_flows(
+    targets: &BTreeSet<IpAddr>,
     is_stale: impl Fn(SocketAddr, bool) -> bool + Sync + Send,
 ) -> io::Result<()> {
-    flush_entries(|entry| delete_request_for_entry(entry, &is_stale)).await
+    flush_entries(Claim::PublishedPorts(targets), |entry| {
+        entry.protocol == libc::IPPROTO_UDP as u8
+            && (entry.destination).is_some_and(|it| is_stale(it, entry.forwarded_to.is_some()))
+    })
+    .await
 }
 
 /// Deletes the conntrack entries of the TCP connections that these published ports have forwarded
 /// to their destination addresses. The host then resets those connections.
 pub(super) async fn flush_forwarded(ports: &[(PublishedPort, IpAddr)]) -> io::Result<()> {
-    flush_entries(|entry| {
-        let (header, entry) = entry.split_at_checked(4)?;
-        let original = find(entry, TUPLE_ORIGINAL)?;
-        let protocol = find(original, TUPLE_PROTOCOL)?;
-        let number = u16::from_be_bytes(find(protocol, 3)?.try_into().ok()?);
-        let status = u32::from_be_bytes(find(entry, ATTRIBUTE_STATUS)?.try_into().ok()?);
-        let reply = find(find(entry, TUPLE_REPLY)?, TUPLE_IP)?;
-        let server: IpAddr = match find(reply, 1) {
-            Some(v4) => <[u8; 4]>::try_from(v4).ok()?.into(),
-            None => <[u8; 16]>::try_from(find(reply, 3)?).ok()?.into(),
+    let targets = ports.iter().map(|(_, to)| *to).collect();
+    flush_entries(Claim::PublishedPorts(&targets), |entry| {
+        let is_match = |(port, to): &(PublishedPort, IpAddr)| {
+            entry.forwarded_to == Some(*to) && entry.destination.is_some_and(|it| port.matches(it))
         };
-        let destination = SocketAddr::new(destination_address(original)?, number);
-        let mut ports = ports.iter();
-        let is_match = find(protocol, 1)? == [libc::IPPROTO_TCP as u8]
-            && status & DESTINATION_NAT != 0
-            && ports.any(|(port, to)| *to == server && port.matches(destination));
-        is_match.then(|| {
-            Request::with_body(CT_DELETE, ACKNOWLEDGE, header)
-                .attribute(TUPLE_ORIGINAL, &[original])
-        })
+        entry.protocol == libc::IPPROTO_TCP as u8 && ports.iter().any(is_match)
+    })
+    .await
+}
+
+/// Deletes the conntrack entries of the connections that machines in these owned subnets have opened
+/// through a gateway.
+pub(super) async fn flush_owned_egress(subnets: &[ipnet::IpNet]) -> io::Result<()> {
+    let is_stale = |entry: &Entry<'_>| subnets.iter().any(|it| it.contains(&entry.source));
+    flush_entries(Claim::OwnedEgress, is_stale).await
+}
+
+/// Deletes the entries that pass both `claim` and `is_stale`.
+async fn flush_entries(
+    claim: Claim<'_>,
+    is_stale: impl Fn(&Entry<'_>) -> bool + Sync + Send,
+) -> io::Result<()> {
+    let socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+    flush_entries_through(socket, |message| {
+        let entry = Owned::check(Entry::parse(message)?, claim).ok()?;
+        is_stale(&entry).then(|| delete_request(&entry))
     })
     .await
 }
 
 /// Dumps the conntrack table, and sends the requests that `delete_request` returns for its entries.
-async fn flush_entries(
-    delete_request: impl Fn(&[u8]) -> Option<Request> + Sync + Send,
-) -> io::Result<()> {
-    let socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
-    flush_entries_through(socket, delete_request).await
-}
-
 async fn flush_entries_through(
     mut socket: NetlinkSocket,
     delete_request: impl Fn(&[u8]) -> Option<Request> + Sync + Send,
@@ -170,55 +181,83 @@ fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
     attribute(Some(bytes), attribute_type & !NESTED)
 }
 
-fn destination_address(tuple: &[u8]) -> Option<IpAddr> {
+/// Returns the source (`side` 0) or the destination (`side` 1) of a tuple.
+fn address(tuple: &[u8], side: u16) -> Option<IpAddr> {
     let addresses = find(tuple, TUPLE_IP)?;
-    // `CTA_IP_V4_DST` is 2, and `CTA_IP_V6_DST` is 4.
-    Some(match find(addresses, 2) {
+    // `CTA_IP_V4_SRC` is 1, and `CTA_IP_V6_SRC` is 3.
+    Some(match find(addresses, 1 + side) {
         Some(octets) => IpAddr::from(<[u8; 4]>::try_from(octets).ok()?),
-        None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, 4)?).ok()?),
+        None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, 3 + side)?).ok()?),
     })
 }
 
-fn delete_request_for_entry(
-    entry: &[u8],
-    is_stale: impl Fn(SocketAddr, bool) -> bool,
-) -> Option<Request> {
-    let (header, entry) = entry.split_at_checked(4)?;
-    let original = find(entry, TUPLE_ORIGINAL)?;
-    let protocol = find(original, TUPLE_PROTOCOL)?;
-    let port = u16::from_be_bytes(find(protocol, 3)?.try_into().ok()?);
-    let status = u32::from_be_bytes(find(entry, ATTRIBUTE_STATUS)?.try_into().ok()?);
-    let address = destination_address(original)?;
-    let is_match = find(protocol, 1)? == [libc::IPPROTO_UDP as u8]
-        && is_stale(
-            SocketAddr::new(address, port),
-            status & DESTINATION_NAT != 0,
-        );
-    is_match.then(|| {
-        Request::with_body(CT_DELETE, ACKNOWLEDGE, header).attribute(TUPLE_ORIGINAL, &[original])
-    })
+/// A dumped conntrack entry.
+struct Entry<'a> {
+    /// The `struct nfgenmsg`, the original tuple and the zone, which identify the entry.
+    header: &'a [u8],
+    original: &'a [u8],
+    zone: Option<&'a [u8]>,
+    protocol: u8,
+    source: IpAddr,
+    /// The original destination, or `None` if the protocol has no ports.
+    destination: Option<SocketAddr>,
+    /// The address to which DNAT has changed the destination.
+    forwarded_to: Option<IpAddr>,
+    mark: u32,
 }
 
-/// Deletes the conntrack entries of the connections that machines in these owned subnets have opened
-/// through a gateway.
-pub(super) async fn flush_owned_egress(subnets: &[ipnet::IpNet]) -> io::Result<()> {
-    use overlay_dataplane::compile::owned_egress::{MARK, MARK_MASK};
-    const ATTRIBUTE_MARK: u16 = 8;
-    let delete_request = |entry: &[u8]| {
-        let (header, entry) = entry.split_at_checked(4)?;
-        let mark = u32::from_be_bytes(find(entry, ATTRIBUTE_MARK)?.try_into().ok()?);
-        let original = find(entry, TUPLE_ORIGINAL)?;
-        let addresses = find(original, TUPLE_IP)?;
-        let source = match find(addresses, 1) {
-            Some(v4) => IpAddr::from(<[u8; 4]>::try_from(v4).ok()?),
-            None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, 3)?).ok()?),
-        };
-        (mark & MARK_MASK == MARK && subnets.iter().any(|it| it.contains(&source))).then(|| {
-            Request::with_body(CT_DELETE, ACKNOWLEDGE, header)
-                .attribute(TUPLE_ORIGINAL, &[original])
+impl<'a> Entry<'a> {
+    fn parse(message: &'a [u8]) -> Option<Self> {
+        let (header, attributes) = message.split_at_checked(4)?;
+        let number = |kind| Some(u32::from_be_bytes(find(attributes, kind)?.try_into().ok()?));
+        let original = find(attributes, TUPLE_ORIGINAL)?;
+        let protocol = find(original, TUPLE_PROTOCOL)?;
+        let port = find(protocol, 3).and_then(|it| Some(u16::from_be_bytes(it.try_into().ok()?)));
+        Some(Self {
+            header,
+            original,
+            zone: find(attributes, ATTRIBUTE_ZONE),
+            protocol: *find(protocol, 1)?.first()?,
+            source: address(original, 0)?,
+            destination: address(original, 1).zip(port).map(SocketAddr::from),
+            forwarded_to: match number(ATTRIBUTE_STATUS)? & DESTINATION_NAT {
+                0 => None,
+                _ => Some(address(find(attributes, TUPLE_REPLY)?, 0)?),
+            },
+            mark: number(ATTRIBUTE_MARK).unwrap_or(0),
         })
-    };
-    flush_entries(delete_request).await
+    }
+}
+
+/// The reason why the overlay may delete an entry.
+#[derive(Clone, Copy)]
+enum Claim<'a> {
+    /// The gateway table forwards, or has forwarded, ports to these addresses.
+    PublishedPorts(&'a BTreeSet<IpAddr>),
+    /// The gateway table marks the connections from owned subnets.
+    OwnedEgress,
+}
+
+impl Ownership for Entry<'_> {
+    type Evidence<'a> = Claim<'a>;
+
+    /// An entry without DNAT holds no decision of other software, and the next packet recreates it.
+    fn is_ours(&self, claim: Claim<'_>) -> bool {
+        match claim {
+            Claim::PublishedPorts(to) => self.forwarded_to.is_none_or(|it| to.contains(&it)),
+            Claim::OwnedEgress => self.mark & owned_egress::MARK_MASK == owned_egress::MARK,
+        }
+    }
+}
+
+fn delete_request(entry: &Owned<Entry<'_>>) -> Request {
+    let request = Request::with_body(CT_DELETE, ACKNOWLEDGE, entry.header);
+    let request = request.attribute(TUPLE_ORIGINAL, &[entry.original]);
+    // Without the zone, the kernel would delete the default zone's entry with the same tuple.
+    match entry.zone {
+        Some(zone) => request.attribute(ATTRIBUTE_ZONE, &[zone]),
+        None => request,
+    }
 }
 
 fn tuple(source: (IpAddr, u16), destination: (IpAddr, u16)) -> Vec<u8> {
@@ -289,6 +328,36 @@ mod tests {
             result.expect("the mock has no response to a request"),
             deleted,
         )
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn entry_that_other_software_has_translated_is_foreign(
+            server in proptest::prelude::any::<[u8; 4]>(),
+            status in proptest::prelude::any::<u32>(),
+            length in 0..120_usize,
+        ) {
+            let [client, host, own] = [1, 2, 3].map(|it| IpAddr::from([192, 0, 2, it]));
+            let targets = BTreeSet::from([own]);
+            for server in [own, server.into()] {
+                let mut message = vec![0; 4];
+                for (kind, value) in [
+                    (TUPLE_ORIGINAL, tuple((client, 5000), (host, 53))),
+                    (TUPLE_REPLY, tuple((server, 53), (client, 5000))),
+                    (ATTRIBUTE_STATUS, status.to_be_bytes().to_vec()),
+                ] {
+                    append_attribute(&mut message, kind, &[&value]);
+                }
+                let entry = Entry::parse(&message).unwrap();
+                assert_eq!(entry.destination, Some((host, 53).into()));
+                assert_eq!(
+                    entry.is_ours(Claim::PublishedPorts(&targets)),
+                    server == own || status & DESTINATION_NAT == 0
+                );
+                assert!(!entry.is_ours(Claim::OwnedEgress));
+                assert!(Entry::parse(&message[..length.min(message.len() - 1)]).is_none());
+            }
+        }
     }
 
     #[tokio::test]

@@ -9,10 +9,11 @@ use rtnetlink::packet_route::route::{
 };
 
 use super::{
-    route_ownership::{PERSISTENT_PROTOCOL, has_own_protocol},
+    route_ownership::is_own_route,
+    route_writer::{self, RouteWriter},
     routes,
     routing_rules::{address_family, ip_family},
-    rtnl::{Handle, RtnlError, Tolerate as _},
+    rtnl::{Handle, RtnlError},
 };
 
 /// Returns the routes of one IP family, for all devices.
@@ -28,7 +29,7 @@ pub(super) async fn list(
 /// Returns `None` for any route that [`set`] did not add.
 pub(super) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
     let header = &message.header;
-    if !has_own_protocol(message) || header.destination_prefix_length != 0 {
+    if !is_own_route(message) || header.destination_prefix_length != 0 {
         return None;
     }
     let family = ip_family(header.address_family)?;
@@ -36,25 +37,19 @@ pub(super) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
     (routes::table(message) == table_of(hop.ifindex)).then_some(DeviceRoute { family, hop })
 }
 
-/// Adds the route, or replaces the route that its device's table has.
+/// Adds the route, or replaces the overlay's route in its device's table.
 pub(super) async fn set(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
     let mut message = message(route);
-    message.header.protocol = PERSISTENT_PROTOCOL;
     if let Some(via) = route.hop.via {
         set_router(&mut message, via);
     }
-    let request = handle.inner().route().add(message).replace();
     let action = || format!("add a route to table {}", table_of(route.hop.ifindex));
-    request.execute().await.tolerate(action, &[])?;
-    Ok(())
+    RouteWriter::new(handle).set(message, action).await
 }
 
 pub(super) async fn remove(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
-    let request = handle.inner().route().del(message(route));
     let action = || format!("remove the route of table {}", table_of(route.hop.ifindex));
-    let absent = [libc::ESRCH, libc::ENODEV];
-    request.execute().await.tolerate(action, &absent)?;
-    Ok(())
+    route_writer::remove(handle, message(route), action).await
 }
 
 fn message(&DeviceRoute { family, hop }: &DeviceRoute) -> RouteMessage {

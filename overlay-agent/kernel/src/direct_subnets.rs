@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use overlay_dataplane::endpoint_name::GATEWAY_PREFIX;
+use overlay_dataplane::endpoint_name::is_gateway_name;
 use rtnetlink::packet_route::{
     AddressFamily,
     route::{RouteAttribute, RouteMessage, RouteType},
@@ -17,9 +17,8 @@ use crate::links::LinkError;
 pub async fn list() -> Result<Vec<IpNet>, LinkError> {
     let handle = Handle::open()?;
     let mut devices = links::list(&handle).await?;
-    devices.retain(|name, _| {
-        !name.starts_with(GATEWAY_PREFIX) && !links::OWN_DEVICES.contains(&name.as_str())
-    });
+    devices
+        .retain(|name, _| !is_gateway_name(name) && !links::OWN_DEVICES.contains(&name.as_str()));
     let devices: BTreeSet<u32> = devices.values().map(|it| it.index).collect();
     let mut subnets = BTreeSet::new();
     for (address, assigned) in addresses::host_addresses(&handle).await? {

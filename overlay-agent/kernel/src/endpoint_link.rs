@@ -280,12 +280,8 @@ pub fn interface_exists(interface: &str) -> bool {
 }
 
 fn is_endpoint(device: &LinkDevice) -> bool {
-    device.name.starts_with(endpoint_name::ENDPOINT_PREFIX)
-        && device.kind.is_pair()
-        && device
-            .alias
-            .as_ref()
-            .is_none_or(|alias| Alias::parse(alias).is_some())
+    let mut alias = device.alias.iter();
+    device.is_endpoint() && alias.all(|it| Alias::parse(it).is_some())
 }
 
 /// The result of inspecting the container side of a pair.
@@ -594,11 +590,16 @@ async fn find_host_side(
     handle: &Handle,
     device: &str,
 ) -> Result<Option<LinkDevice>, EndpointLinkError> {
+    // An agent before 0.8 that was killed during an attach has left a pair without a mark. Its name
+    // is a hash of this endpoint's record.
+    let is_unfinished = |it: &LinkDevice| it.kind.is_pair() && it.alias.is_none() && !it.up;
     match links::find(handle, device).await? {
-        Some(found) if !is_endpoint(&found) => Err(EndpointLinkError::DeviceNameInUse {
-            device: device.to_owned(),
-            found: found.kind.to_string(),
-        }),
+        Some(found) if !is_endpoint(&found) && !is_unfinished(&found) => {
+            Err(EndpointLinkError::DeviceNameInUse {
+                device: device.to_owned(),
+                found: found.kind.to_string(),
+            })
+        }
         found => Ok(found),
     }
 }

@@ -35,7 +35,9 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
             filtered_subnets::write(&host.directories.state, change.value())?;
         }
         Step::MarkRule(change) => policy_routing::apply_rule(&host.rtnl, change).await?,
-        Step::TableRoute(change) => policy_routing::apply_route(&host.rtnl, change).await?,
+        Step::TableRoute(change) => {
+            single_result(policy_routing::apply_routes(&host.rtnl, &[&**change]).await)?
+        }
         Step::ReturnPaths(change) => return_paths::apply(&host.rtnl, change.value()).await?,
         Step::Link(Change::Set(name, link)) => links::create(&host.rtnl, name, link).await?,
         Step::Link(Change::Remove(name)) => links::delete(&host.rtnl, name).await?,
@@ -142,6 +144,9 @@ pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), Ho
         }
         if let Some(batch) = all!(steps, Step::Backend(change) => change) {
             return map_entries::apply_backends(host, batch);
+        }
+        if let Some(batch) = all!(steps, Step::TableRoute(change) => &**change) {
+            return policy_routing::apply_routes(&host.rtnl, &batch).await;
         }
         if let Some(batch) = all!(steps, Step::Unreachable(change) => change) {
             return unreachable::apply_changes(host, &batch).await;

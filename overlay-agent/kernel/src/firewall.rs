@@ -22,8 +22,9 @@ pub use self::foreign::has_prerouting_rules as has_legacy_prerouting_rules;
 use self::{
     foreign::{ForeignFirewalls, ForeignState, port_drops},
     own::{OwnSnapshot, OwnTables},
+    table_changes::TableChanges,
 };
-use super::nftables::{Nftables, NftablesError, replace_tables};
+use super::nftables::{Nftables, NftablesError, NftablesSocket, TableSnapshot};
 
 mod address_sets;
 mod conditions;
@@ -39,6 +40,7 @@ mod published_rules;
 mod routed_rules;
 pub mod subnets;
 mod table;
+mod table_changes;
 mod uplink_rules;
 
 #[derive(Debug, thiserror::Error)]
@@ -242,7 +244,7 @@ pub async fn is_nft_available() -> bool {
     Nftables::default().is_available().await
 }
 
-/// Installs the table `inet overlay_flows` with its flowtable, replacing any table of that name.
+/// Installs the table `inet overlay_flows` with its flowtable, replacing an earlier version.
 pub async fn set_flow_table() -> Result<(), FirewallError> {
     replace_flow_table(Some(REENTRY_DEVICE)).await
 }
@@ -267,8 +269,16 @@ pub async fn remove_flow_table() -> Result<(), FirewallError> {
 
 /// Replaces the whole table, which also discards the flows that altered rules may have cached.
 async fn replace_flow_table(device: Option<&str>) -> Result<(), FirewallError> {
-    let batch = replace_tables(&[(flows::NAME, device.map(flows::contents))]);
-    Ok(Nftables::default().commit(batch).await?)
+    let desired = [(flows::NAME, device.map(flows::contents))];
+    let replace = move |socket: &NftablesSocket| {
+        let snapshot = TableSnapshot::read(socket, &[flows::NAME], None)?;
+        let batch = TableChanges::new(&snapshot, &desired)?.replace();
+        match batch.is_empty() {
+            true => Ok(()),
+            false => socket.commit(&batch),
+        }
+    };
+    Ok(Nftables::default().run(replace).await?)
 }
 
 /// Returns the drop counters of `inet overlay`, or `None` if the table does not exist.

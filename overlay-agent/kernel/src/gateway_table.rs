@@ -87,7 +87,8 @@ async fn flush_redirected_flows(
     }
     let local = addresses::on_devices(&host.rtnl, |_| true).await;
     let local = local.map_err(io::Error::other)?;
-    conntrack::flush_udp_flows(|to, is_forwarded| {
+    let targets = before.union(&now).map(|(_, to)| *to).collect();
+    conntrack::flush_udp_flows(&targets, |to, is_forwarded| {
         (to.ip().is_loopback() || local.contains(&to.ip()))
             && (changed.iter().any(|(port, _)| port.matches(to))
                 || changed_sockets.iter().any(|socket| socket.receives(to)))

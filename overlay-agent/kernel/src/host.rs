@@ -157,15 +157,16 @@ impl Host {
             None => BpfAccess::None,
         };
         let ownership = xfrm::Ownership::from_settings(settings);
-        let previous_xfrm = previous
+        let earlier = previous.iter().map(xfrm::Ownership::from_settings);
+        let earlier: Vec<_> = earlier.filter(|it| *it != ownership).collect();
+        let previous_xfrm = earlier
             .iter()
-            .map(xfrm::Ownership::from_settings)
-            .filter(|previous| *previous != ownership)
+            .copied()
             .map(xfrm::Handle::open)
             .collect::<Result<_, _>>()?;
         Ok(Self {
             rtnl: rtnl::Handle::open()?,
-            xfrm: xfrm::Handle::open(ownership)?,
+            xfrm: xfrm::Handle::open(ownership)?.inheriting(earlier),
             previous_xfrm,
             firewall: firewall::FirewallView::default(),
             programs,

@@ -56,6 +56,7 @@ pub mod removal;
 mod return_paths;
 mod route_conflicts;
 mod route_ownership;
+mod route_writer;
 pub mod routes;
 mod routing_rules;
 pub mod routing_watch;

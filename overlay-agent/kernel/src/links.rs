@@ -1,6 +1,6 @@
 //! Creates, repairs and deletes the overlay's own network devices, and looks up the host's devices.
 
-use std::collections::BTreeMap;
+use std::{borrow::Borrow, collections::BTreeMap};
 
 use futures_util::TryStreamExt as _;
 use overlay_dataplane::{
@@ -11,7 +11,10 @@ use overlay_dataplane::{
     },
 };
 use overlay_ebpf::abi::MacAddr;
-use overlay_primitives::diagnostic::REMEDY;
+use overlay_primitives::{
+    diagnostic::REMEDY,
+    ownership::{Owned, Ownership as _},
+};
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, LinkXfrm,
     packet_route::{
@@ -24,12 +27,14 @@ use rtnetlink::{
 };
 
 pub use self::device::{LinkDevice, LinkKind, LinkLayer};
+pub(crate) use self::ownership::{BandwidthQueue, ENDPOINT_ALIAS_PREFIX, endpoint_mac};
 use super::{
     ethtool,
     rtnl::{self, Handle, Tolerate as _},
 };
 
 mod device;
+mod ownership;
 
 /// Names of the overlay's devices in the host's namespace, excluding endpoint devices.
 pub const OWN_DEVICES: [&str; 6] = [
@@ -96,79 +101,74 @@ pub enum LinkError {
 /// Returns the state of the overlay's devices. A device that other software has modified is
 /// reported as [`Link::Altered`]. An unrelated device with one of the overlay's names is an error.
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, Link>, LinkError> {
-    own_links(&list(handle).await?)
+    let devices = list(handle).await?;
+    check_reserved_names(&devices)?;
+    Ok(own_links(&devices))
 }
 
-/// Like [`observe`], but uses an existing device list.
-pub fn own_links(
+/// Fails if a device of other software has one of the names in [`OWN_DEVICES`]. The agent configures
+/// those devices by name, so it must not apply a data plane then.
+pub(super) fn check_reserved_names(
     devices: &BTreeMap<String, LinkDevice>,
-) -> Result<BTreeMap<String, Link>, LinkError> {
-    let mut links = BTreeMap::new();
-    for device in devices.values() {
-        let name = device.name.as_str();
-        if !OWN_DEVICES.contains(&name) {
-            continue;
-        }
-        let link = match (&device.kind, name) {
-            (LinkKind::Veth { peer }, HOP_DEVICE) => {
-                let reentry = devices
-                    .values()
-                    .find(|other| Some(other.index) == *peer)
-                    .filter(|other| other.name == REENTRY_DEVICE)
-                    .ok_or_else(|| foreign_device_error(device))?;
-                describe_drift(device)
-                    .or_else(|| describe_drift(reentry))
-                    .map_or(
-                        Link::Veth {
-                            peer: REENTRY_DEVICE.to_owned(),
-                            mtu: device.mtu.min(reentry.mtu),
-                            segments_ipv6: device
-                                .gso_max_size
-                                .is_some_and(|size| size <= SEGMENTING_GSO_SIZE),
-                            segments_all: ethtool::has_udp_tunnel_offload(name)
-                                .is_ok_and(|is_on| !is_on),
-                        },
-                        Link::Altered,
-                    )
-            }
-            (LinkKind::Veth { peer }, REENTRY_DEVICE) => {
-                if !devices
-                    .values()
-                    .any(|other| Some(other.index) == *peer && other.name == HOP_DEVICE)
-                {
-                    return Err(foreign_device_error(device));
-                }
-                continue;
-            }
-            (LinkKind::Xfrm { if_id }, XFRM_DEVICE | DATAGRAM_DEVICE) => describe_drift(device)
-                .map_or(
-                    Link::Xfrm {
-                        if_id: *if_id,
-                        mtu: device.mtu,
-                    },
-                    Link::Altered,
-                ),
-            (LinkKind::Vxlan(vxlan), GRO_DEVICE) if vxlan.external => describe_drift(device)
-                .or_else(|| {
-                    (!vxlan.zero_checksum6_rx)
-                        .then(|| format!("{GRO_DEVICE} rejects zero UDP checksums"))
-                })
-                .map_or(Link::VxlanExternal { port: vxlan.port }, Link::Altered),
-            (LinkKind::Vxlan(vxlan), SHARED_GRO_DEVICE) if !vxlan.external => {
-                describe_drift(device).map_or(Link::VxlanShared { port: vxlan.port }, Link::Altered)
-            }
-            _ => return Err(foreign_device_error(device)),
-        };
-        links.insert(device.name.clone(), link);
+) -> Result<(), LinkError> {
+    let mut reserved = OWN_DEVICES.iter().filter_map(|name| devices.get(*name));
+    match reserved.find(|it| !it.is_ours(linked_device(devices, it))) {
+        Some(foreign) => Err(LinkError::Foreign {
+            name: foreign.name.clone(),
+            found: foreign.kind.to_string(),
+        }),
+        None => Ok(()),
     }
-    Ok(links)
 }
 
-fn foreign_device_error(device: &LinkDevice) -> LinkError {
-    LinkError::Foreign {
-        name: device.name.clone(),
-        found: device.kind.to_string(),
-    }
+/// Returns the ifindex of a device's peer or lower device, if that is in the same namespace. An XFRM
+/// interface without a lower device reports 0.
+fn linked_index(device: &LinkDevice) -> Option<u32> {
+    (device.link).filter(|index| *index != 0 && device.peer_netns_id.is_none())
+}
+
+fn linked_device<'a>(
+    devices: &'a BTreeMap<String, LinkDevice>,
+    device: &LinkDevice,
+) -> Option<&'a LinkDevice> {
+    let index = linked_index(device)?;
+    devices.values().find(|it| it.index == index)
+}
+
+/// Like [`observe`], but uses an existing device list, and skips the devices of other software.
+pub(super) fn own_links(devices: &BTreeMap<String, LinkDevice>) -> BTreeMap<String, Link> {
+    let observe = |name: &str| {
+        let device = devices.get(name)?;
+        let linked = linked_device(devices, device);
+        if name == REENTRY_DEVICE || !device.is_ours(linked) {
+            return None;
+        }
+        let (link, drift) = match &device.kind {
+            LinkKind::Veth { .. } => {
+                let link = Link::Veth {
+                    peer: REENTRY_DEVICE.to_owned(),
+                    mtu: device.mtu.min(linked?.mtu),
+                    segments_ipv6: (device.gso_max_size)
+                        .is_some_and(|size| size <= SEGMENTING_GSO_SIZE),
+                    segments_all: ethtool::has_udp_tunnel_offload(name).is_ok_and(|is_on| !is_on),
+                };
+                (link, describe_drift(linked?))
+            }
+            &LinkKind::Xfrm { if_id } => {
+                let mtu = device.mtu;
+                (Link::Xfrm { if_id, mtu }, None)
+            }
+            LinkKind::Vxlan(vxlan) if vxlan.external => (
+                Link::VxlanExternal { port: vxlan.port },
+                (!vxlan.zero_checksum6_rx).then(|| format!("{name} rejects zero UDP checksums")),
+            ),
+            LinkKind::Vxlan(vxlan) => (Link::VxlanShared { port: vxlan.port }, None),
+            _ => return None,
+        };
+        let drift = describe_drift(device).or(drift);
+        Some((name.to_owned(), drift.map_or(link, Link::Altered)))
+    };
+    OWN_DEVICES.into_iter().filter_map(observe).collect()
 }
 
 /// Describes how a device deviates from the settings that [`create`] applies. Settings that
@@ -241,11 +241,9 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             bring_up(handle, name, Some(*mtu)).await?;
         }
         Link::VxlanExternal { port } => {
-            // An `external` VXLAN device needs exclusive use of the port.
-            delete(handle, SHARED_GRO_DEVICE).await?;
             let devices = list(handle).await?;
             if let Some(other) = devices.values().find(|other| {
-                other.name != name
+                ![name, SHARED_GRO_DEVICE].contains(&other.name.as_str())
                     && matches!(&other.kind, LinkKind::Vxlan(vxlan) if vxlan.port == *port)
             }) {
                 return Err(LinkError::PortUsedByDevice {
@@ -253,6 +251,8 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                     port: *port,
                 });
             }
+            // An `external` VXLAN device needs exclusive use of the port.
+            delete(handle, SHARED_GRO_DEVICE).await?;
             if !matches!(devices.get(name), Some(LinkDevice { kind: LinkKind::Vxlan(vxlan), .. })
                 if vxlan.external && vxlan.zero_checksum6_rx && vxlan.port == *port)
             {
@@ -416,18 +416,44 @@ pub(super) async fn change(
         .map_err(|error| rtnl::RtnlError::new(action, error).into())
 }
 
-/// Deletes a device. Succeeds if the device does not exist.
+/// Deletes the overlay's device `name`. Does nothing if no device has that name, or if the device
+/// belongs to other software.
 pub async fn delete(handle: &Handle, name: &str) -> Result<(), LinkError> {
     let Some(device) = find(handle, name).await? else {
         return Ok(());
     };
-    handle
-        .inner()
-        .link()
-        .del(device.index)
-        .execute()
-        .await
-        .tolerate(|| format!("delete device {name}"), &[libc::ENODEV])?;
+    let linked = match linked_index(&device) {
+        Some(index) => find_by_index(handle, index).await?,
+        None => None,
+    };
+    match Owned::check(device, linked.as_ref()) {
+        Ok(device) => delete_owned(handle, &device).await,
+        Err(_foreign) => Ok(()),
+    }
+}
+
+/// Deletes the ifb device of the container in a stored endpoint, if it has one.
+pub(super) async fn delete_bandwidth_queue(
+    handle: &Handle,
+    network: &str,
+    container: &str,
+) -> Result<(), LinkError> {
+    let Some(device) = find(handle, &BandwidthQueue::name(network, container)).await? else {
+        return Ok(());
+    };
+    match Owned::check(BandwidthQueue(device), (network, container)) {
+        Ok(queue) => delete_owned(handle, &queue).await,
+        Err(_foreign) => Ok(()),
+    }
+}
+
+async fn delete_owned(
+    handle: &Handle,
+    device: &Owned<impl Borrow<LinkDevice>>,
+) -> Result<(), LinkError> {
+    let LinkDevice { index, name, .. } = Borrow::<LinkDevice>::borrow(&**device);
+    let deleted = handle.inner().link().del(*index).execute().await;
+    deleted.tolerate(|| format!("delete device {name}"), &[libc::ENODEV])?;
     Ok(())
 }
 
@@ -451,13 +477,17 @@ pub async fn mac(handle: &Handle, name: &str) -> Result<MacAddr, LinkError> {
 
 /// Returns the name of the device with this ifindex, if it exists.
 pub async fn name_by_index(handle: &Handle, index: u32) -> Result<Option<String>, LinkError> {
+    Ok(find_by_index(handle, index).await?.map(|it| it.name))
+}
+
+async fn find_by_index(handle: &Handle, index: u32) -> Result<Option<LinkDevice>, LinkError> {
     let mut found = handle.inner().link().get().match_index(index).execute();
     let message = found
         .try_next()
         .await
         .tolerate(|| format!("look up device {index}"), &[libc::ENODEV])?
         .flatten();
-    Ok(message.map(|message| LinkDevice::from_message(&message).name))
+    Ok(message.as_ref().map(LinkDevice::from_message))
 }
 
 pub async fn get(handle: &Handle, name: &str) -> Result<LinkDevice, LinkError> {
@@ -497,13 +527,10 @@ pub fn underlay_candidates(
 ) -> impl Iterator<Item = &LinkDevice> {
     devices.values().filter(|device| {
         let name = device.name.as_str();
-        let prefixes = [
-            endpoint_name::ENDPOINT_PREFIX,
-            endpoint_name::PENDING_PREFIX,
-            endpoint_name::GATEWAY_PREFIX,
-        ];
-        let has_own_prefix = prefixes.iter().any(|prefix| name.starts_with(prefix));
-        let endpoint = (has_own_prefix && device.kind.is_pair())
+        let has_generated_name =
+            endpoint_name::is_endpoint_name(name) || endpoint_name::is_gateway_name(name);
+        let endpoint = (has_generated_name && device.kind.is_pair())
+            || device.is_endpoint()
             || device.is_upper_device()
             || device.is_bandwidth_queue();
         !device.loopback && !OWN_DEVICES.contains(&name) && !endpoint

@@ -13,8 +13,12 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_dataplane::objects::{Neighbour, REENTRY_DEVICE};
+use overlay_dataplane::{
+    objects::{Neighbour, REENTRY_DEVICE},
+    underlay::UnderlayState,
+};
 use overlay_ebpf::abi::MacAddr;
+use overlay_primitives::ownership::{Owned, Ownership};
 use rtnetlink::{
     packet_core::{NetlinkMessage, NetlinkPayload},
     packet_route::{
@@ -62,24 +66,71 @@ pub async fn resolutions(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Result<Vec<ResolvedNeighbour>, LinkError> {
+    list(handle, devices, |entry, device| entry.is_ours(device)).await
+}
+
+/// Computes [`UnderlayState::static_next_hops`].
+pub(super) async fn static_next_hops(
+    handle: &Handle,
+    devices: &BTreeMap<String, LinkDevice>,
+    underlay: &UnderlayState,
+) -> Result<BTreeSet<Neighbour>, LinkError> {
+    let foreign = list(handle, devices, NeighbourEntry::is_foreign).await?;
+    let foreign = BTreeSet::from_iter(foreign.into_iter().map(|it| it.neighbour));
+    let hops = underlay.routes.values().flat_map(|it| it.next_hops.iter());
+    Ok(hops.filter(|it| foreign.contains(*it)).cloned().collect())
+}
+
+/// Lists the entries that pass `filter`, which also gets the name of the entry's device.
+async fn list(
+    handle: &Handle,
+    devices: &BTreeMap<String, LinkDevice>,
+    filter: impl Fn(&NeighbourEntry, &str) -> bool,
+) -> Result<Vec<ResolvedNeighbour>, LinkError> {
     let devices = devices.values();
-    let names: BTreeMap<u32, &String> =
-        devices.map(|device| (device.index, &device.name)).collect();
+    let names: BTreeMap<u32, &str> = devices.map(|it| (it.index, it.name.as_str())).collect();
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
     let resolution = |object| {
         let RouteNetlinkMessage::NewNeighbour(message) = object else {
             return None;
         };
         let entry = NeighbourEntry::from_message(&message)?;
-        Some(ResolvedNeighbour {
+        let device = *names.get(&entry.index)?;
+        filter(&entry, device).then(|| ResolvedNeighbour {
             neighbour: Neighbour {
-                device: (*names.get(&message.header.ifindex)?).clone(),
+                device: device.to_owned(),
                 address: entry.address,
             },
             mac: entry.mac,
         })
     };
     Ok(handle.dump("neighbours", request, resolution).await?)
+}
+
+/// Looks up one entry. `index` is the ifindex of the neighbour's device.
+async fn find(
+    handle: &Handle,
+    index: u32,
+    Neighbour { device, address }: &Neighbour,
+) -> Result<Option<NeighbourEntry>, LinkError> {
+    let query = RouteNetlinkMessage::GetNeighbour(selector(index, *address));
+    let action = || format!("look up the neighbour entry for {address} on {device}");
+    let absent = [libc::ENOENT, libc::ENODEV];
+    Ok(match handle.get(query, action, &absent).await? {
+        Some(RouteNetlinkMessage::NewNeighbour(found)) => NeighbourEntry::from_message(&found),
+        _ => None,
+    })
+}
+
+fn selector(index: u32, address: IpAddr) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = routes::family(address);
+    message.header.ifindex = index;
+    message.attributes = vec![NeighbourAttribute::Destination(match address {
+        IpAddr::V4(address) => NeighbourAddress::Inet(address),
+        IpAddr::V6(address) => NeighbourAddress::Inet6(address),
+    })];
+    message
 }
 
 /// Returns whether a netlink notification reports the deletion of one of the agent's neighbour
@@ -89,15 +140,22 @@ pub(super) fn is_own_entry_deleted(message: &[u8]) -> bool {
         Ok(NetlinkMessage {
             payload: NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNeighbour(message)),
             ..
-        }) => NeighbourEntry::from_message(&message).is_some(),
+        }) => NeighbourEntry::from_message(&message).is_some_and(|it| it.is_marked()),
         _ => false,
     }
 }
 
 /// Adds a managed neighbour entry, which the kernel resolves immediately and keeps resolved. An
-/// already resolved MAC address is preserved.
+/// already resolved MAC address is preserved. Does nothing if an administrator or other software has
+/// configured an entry for the address.
 pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), LinkError> {
     let index = links::index(handle, &neighbour.device).await?;
+    let existing = find(handle, index, neighbour).await?;
+    if neighbour.device != REENTRY_DEVICE
+        && existing.is_some_and(|it| it.is_foreign(&neighbour.device))
+    {
+        return Ok(());
+    }
     let mut request = handle.inner().neighbours().add(index, neighbour.address);
     request = if neighbour.device == REENTRY_DEVICE {
         if let IpAddr::V6(vtep) = neighbour.address {
@@ -119,7 +177,7 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), LinkError
     let protocol = NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL));
     request.message_mut().attributes.push(protocol);
     // Without the replace flag, the request fails if traffic has already created the entry.
-    // Replacing does not change the entry's state (`__neigh_update` in net/core/neighbour.c).
+    // Replacing keeps the state of such an entry (`__neigh_update` in net/core/neighbour.c).
     let Neighbour { device, address } = neighbour;
     let action = || format!("add a managed neighbour entry for {address} on {device}");
     request.replace().execute().await.tolerate(action, &[])?;
@@ -135,7 +193,7 @@ pub async fn update_inherited(handle: &Handle) -> Result<(), LinkError> {
             return None;
         };
         let header = &message.header;
-        let entry = NeighbourEntry::from_message(&message)?;
+        let entry = NeighbourEntry::from_message(&message).filter(NeighbourEntry::is_marked)?;
         let is_current = match header.state {
             NeighbourState::Permanent => entry.address.is_ipv4(),
             _ => header.flags.contains(NeighbourFlags::ExtLearned),
@@ -160,7 +218,7 @@ pub async fn update_inherited(handle: &Handle) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// Removes a neighbour entry. Succeeds if the entry or its device does not exist.
+/// Removes the agent's neighbour entry. Succeeds if there is none.
 pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), LinkError> {
     let device = links::find(handle, &neighbour.device).await?;
     if let (REENTRY_DEVICE, IpAddr::V6(vtep)) = (neighbour.device.as_str(), neighbour.address) {
@@ -169,36 +227,46 @@ pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), LinkEr
     let Some(device) = device else {
         return Ok(());
     };
-    let mut message = NeighbourMessage::default();
-    message.header.family = routes::family(neighbour.address);
-    message.header.ifindex = device.index;
-    message
-        .attributes
-        .push(NeighbourAttribute::Destination(match neighbour.address {
-            IpAddr::V4(address) => NeighbourAddress::Inet(address),
-            IpAddr::V6(address) => NeighbourAddress::Inet6(address),
-        }));
-    let Neighbour { device, address } = neighbour;
-    let action = || format!("remove the neighbour entry for {address} on {device}");
+    let found = find(handle, device.index, neighbour).await?;
+    match found.map(|it| Owned::check(it, device.name.as_str())) {
+        Some(Ok(entry)) => delete(handle, &entry, &device.name).await,
+        _ => Ok(()),
+    }
+}
+
+async fn delete(
+    handle: &Handle,
+    entry: &Owned<NeighbourEntry>,
+    device: &str,
+) -> Result<(), LinkError> {
+    let action = || {
+        format!(
+            "remove the neighbour entry for {} on {device}",
+            entry.address
+        )
+    };
+    let message = selector(entry.index, entry.address);
     let removed = handle.inner().neighbours().del(message).execute().await;
     removed.tolerate(action, &[libc::ENOENT, libc::ENODEV])?;
     Ok(())
 }
 
-#[derive(Debug, PartialEq, Eq)]
+/// A neighbour entry of any software, or one that the kernel has learned.
+#[derive(Debug)]
 struct NeighbourEntry {
+    index: u32,
     address: IpAddr,
     mac: Option<MacAddr>,
+    protocol: u8,
+    is_managed: bool,
+    is_permanent: bool,
+    /// Whether a control plane has added the entry (`NTF_EXT_LEARNED`).
+    is_external: bool,
 }
 
 impl NeighbourEntry {
-    /// Parses a neighbour message. Returns `None` unless the entry belongs to the agent and is
-    /// managed or permanent.
     fn from_message(message: &NeighbourMessage) -> Option<Self> {
-        let mut address = None;
-        let mut mac = None;
-        let mut managed = message.header.state == NeighbourState::Permanent;
-        let mut is_owned = false;
+        let (mut address, mut mac, mut protocol, mut is_managed) = (None, None, 0, false);
         for attribute in &message.attributes {
             match attribute {
                 NeighbourAttribute::Destination(NeighbourAddress::Inet(found)) => {
@@ -211,19 +279,42 @@ impl NeighbourEntry {
                     mac = found.as_slice().try_into().ok().map(MacAddr);
                 }
                 NeighbourAttribute::ExtFlags(flags) => {
-                    managed = flags.contains(NeighbourExtFlags::Managed);
+                    is_managed = flags.contains(NeighbourExtFlags::Managed);
                 }
-                NeighbourAttribute::Protocol(protocol) => {
-                    is_owned = u8::from(*protocol) == PROTOCOL;
-                }
+                NeighbourAttribute::Protocol(found) => protocol = u8::from(*found),
                 _ => {}
             }
         }
-        (managed && is_owned).then_some(())?;
         Some(Self {
+            index: message.header.ifindex,
             address: address?,
             mac,
+            protocol,
+            is_managed,
+            is_permanent: message.header.state == NeighbourState::Permanent,
+            is_external: message.header.flags.contains(NeighbourFlags::ExtLearned),
         })
+    }
+
+    fn is_marked(&self) -> bool {
+        self.protocol == PROTOCOL && (self.is_managed || self.is_permanent)
+    }
+
+    /// Whether somebody else has configured the entry. An entry that the kernel has learned belongs
+    /// to nobody.
+    fn is_foreign(&self, device: &str) -> bool {
+        let is_external = self.is_external && self.protocol != PROTOCOL;
+        (self.is_managed || self.is_permanent || is_external) && !self.is_ours(device)
+    }
+}
+
+impl Ownership for NeighbourEntry {
+    /// The name of the entry's device.
+    type Evidence<'a> = &'a str;
+
+    /// An entry keeps its protocol when an administrator replaces it with a permanent one.
+    fn is_ours(&self, device: &str) -> bool {
+        self.is_marked() && (self.is_managed || device == REENTRY_DEVICE)
     }
 }
 
@@ -241,17 +332,13 @@ mod tests {
             NeighbourAttribute::Destination(NeighbourAddress::Inet([10, 0, 0, 1].into())),
             NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed),
         ];
-        assert_eq!(NeighbourEntry::from_message(&message), None);
+        let entry = NeighbourEntry::from_message(&message).unwrap();
+        assert!(entry.is_foreign("eth0") && !entry.is_ours("eth0"));
         message
             .attributes
             .push(NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL)));
-        assert_eq!(
-            NeighbourEntry::from_message(&message),
-            Some(NeighbourEntry {
-                address: [10, 0, 0, 1].into(),
-                mac: None
-            })
-        );
+        let entry = NeighbourEntry::from_message(&message).unwrap();
+        assert!(!entry.is_foreign("eth0") && entry.is_ours("eth0"));
         let notification = |message| {
             let mut notification = NetlinkMessage::from(message);
             notification.finalize();

@@ -64,7 +64,7 @@ pub async fn observe(
         mark_rules,
         return_paths: return_paths::observe(&host.rtnl, &rules).await?,
         sysctls: sysctl::observe(host.original_sysctls.read()?.keys().map(String::as_str))?,
-        links: links::own_links(&devices)?,
+        links: links::own_links(&devices),
         addresses: addresses::observe(&host.rtnl, &devices).await?,
         neighbours,
         endpoints: endpoints.into_iter().collect(),

@@ -65,7 +65,9 @@ impl Probe {
                 routing_rules::update(&Handle::open()?, Vec::new(), &chains).await?;
             }
             Self::Nft(feature) => feature.probe()?,
-            Self::ConntrackSocket => conntrack::flush_udp_flows(|_, _| false).await?,
+            Self::ConntrackSocket => {
+                conntrack::flush_udp_flows(&Default::default(), |_, _| false).await?
+            }
             Self::PacketSocket => drop(packet_socket::open()?),
             Self::SocketDiagnostics(protocol) => {
                 Listeners::open(LOOPBACK)?.accepts(Ipv4Addr::LOCALHOST.into(), protocol, 1)?;

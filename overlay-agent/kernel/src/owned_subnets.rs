@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_dataplane::{
-    compile::owned_egress, desired::DataPlane, endpoint_name::GATEWAY_PREFIX,
+    compile::owned_egress, desired::DataPlane, endpoint_name::is_gateway_name,
     objects::routing_rule::MAIN_TABLE,
 };
 use overlay_primitives::address::family::nets_overlap;
@@ -17,7 +17,7 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
 use super::{
     links::LinkDevice,
-    route_ownership::{PROTOCOL, has_own_protocol},
+    route_ownership::{PROTOCOL, is_own_route},
     routes,
     rtnl::{Handle, RtnlError},
 };
@@ -32,9 +32,7 @@ pub(super) async fn find_conflicts(
     let lans = &desired.routing.lan_subnets;
     let subnets = owned_egress::candidates(desired).map(|it| it.subnet);
     let subnets: Vec<_> = subnets.chain(lans.keys().copied()).collect();
-    let gateways = devices
-        .values()
-        .filter(|it| it.name.starts_with(GATEWAY_PREFIX));
+    let gateways = devices.values().filter(|it| is_gateway_name(&it.name));
     let gateways: BTreeSet<_> = gateways.map(|it| it.index).collect();
     let is_gateway =
         |it: &RouteAttribute| matches!(it, RouteAttribute::Oif(index) if gateways.contains(index));
@@ -49,7 +47,7 @@ pub(super) async fn find_conflicts(
             let to = routes::prefix(&route).filter(|to| to.prefix_len() > 1)?;
             if routes::table(&route) != MAIN_TABLE {
                 let is_conflict = route.header.kind == RouteType::Unicast
-                    && !has_own_protocol(&route)
+                    && !is_own_route(&route)
                     && lans.keys().any(|lan| nets_overlap(lan, &to));
                 return is_conflict.then_some((to, false));
             }

@@ -18,10 +18,11 @@ use super::{
     device_routes,
     host::HostError,
     links::{self, LinkDevice},
-    route_ownership::{PERSISTENT_PROTOCOL, has_own_protocol},
+    route_ownership::{is_own_route, is_own_rule},
+    route_writer::{self, RouteWriter},
     routes,
-    routing_rules::{self, address_family, ip_family, is_own},
-    rtnl::{Handle, RtnlError, Tolerate as _},
+    routing_rules::{self, address_family, ip_family},
+    rtnl::{Handle, RtnlError},
 };
 
 /// Returns the rules in `listed` that [`apply_rule`] added.
@@ -69,8 +70,21 @@ pub(super) async fn apply_rule(
     }
 }
 
-pub(super) async fn apply_route(
+/// Returns one result per change, in order. The changes must concern different routes.
+pub(super) async fn apply_routes(
     handle: &Handle,
+    changes: &[&Change<TableRoute, TableNextHop>],
+) -> Vec<Result<(), HostError>> {
+    let (mut writer, mut results) = (RouteWriter::new(handle), Vec::new());
+    for change in changes {
+        results.push(apply_route(handle, &mut writer, change).await);
+    }
+    results
+}
+
+async fn apply_route(
+    handle: &Handle,
+    writer: &mut RouteWriter<'_>,
     change: &Change<TableRoute, TableNextHop>,
 ) -> Result<(), HostError> {
     let TableRoute { table, to } = *change.key();
@@ -85,11 +99,8 @@ pub(super) async fn apply_route(
     let Some(hop) = change.value() else {
         // In a delete request, this scope matches a route of any scope.
         message.header.scope = RouteScope::NoWhere;
-        let removed = handle.inner().route().del(message).execute().await;
-        removed.tolerate(|| change.to_string(), &[libc::ESRCH, libc::ENOENT])?;
-        return Ok(());
+        return Ok(route_writer::remove(handle, message, || change.to_string()).await?);
     };
-    message.header.protocol = PERSISTENT_PROTOCOL;
     let index = links::index(handle, &hop.device).await?;
     message.attributes.push(RouteAttribute::Oif(index));
     match hop.via {
@@ -97,10 +108,7 @@ pub(super) async fn apply_route(
         None if to.addr().is_ipv4() => message.header.scope = RouteScope::Link,
         None => {}
     }
-    let request = handle.inner().route().add(message).replace();
-    let added = request.execute().await;
-    added.tolerate(|| change.to_string(), &[])?;
-    Ok(())
+    Ok(writer.set(message, || change.to_string()).await?)
 }
 
 fn rule_message(rule: &MarkRule) -> RuleMessage {
@@ -128,7 +136,7 @@ fn rule_message(rule: &MarkRule) -> RuleMessage {
 
 /// Parses a rule that [`apply_rule`] added. Returns `None` for any other rule.
 fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
-    if !is_own(message) {
+    if !is_own_rule(message) {
         return None;
     }
     let (mut priority, mut mark, mut mask) = (0, 0, 0);
@@ -173,7 +181,7 @@ fn parse_route(
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Option<(TableRoute, TableNextHop)> {
     let header = &message.header;
-    if !has_own_protocol(message)
+    if !is_own_route(message)
         || header.kind != RouteType::Unicast
         || device_routes::parse(message).is_some()
     {

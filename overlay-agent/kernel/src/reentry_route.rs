@@ -20,6 +20,7 @@ use rtnetlink::{
 
 use super::{
     route_ownership::{METRIC, PERSISTENT_PROTOCOL},
+    route_writer,
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -41,10 +42,8 @@ pub(super) async fn remove(
 ) -> Result<(), RtnlError> {
     let to_device = index.map(|index| device_route(index, vtep));
     for message in to_device.into_iter().chain([throw_route(vtep)]) {
-        let request = handle.inner().route().del(message);
         let action = || format!("remove the route for {vtep} from {REENTRY_DEVICE}");
-        let absent = [libc::ESRCH, libc::ENODEV];
-        request.execute().await.tolerate(action, &absent)?;
+        route_writer::remove(handle, message, action).await?;
     }
     Ok(())
 }

@@ -7,7 +7,6 @@ use overlay_dataplane::{
 use overlay_storage::{
     Directories, StateError, last_desired::LastDesired, shared_ports::SharedPorts,
 };
-use sha2::{Digest as _, Sha512};
 
 use super::{
     bpf, dns_redirect,
@@ -70,13 +69,7 @@ pub async fn remove_bandwidth_queues(
 ) -> Result<(), HostError> {
     let handle = rtnl::Handle::open()?;
     for (network, container) in attachments {
-        // The plugin derives the name from the network's name and the container's ID.
-        let hash = Sha512::digest(network + &container);
-        let digits: String = hash[..6].iter().map(|it| format!("{it:02x}")).collect();
-        let device = links::find(&handle, &format!("bwp{digits}")).await?;
-        if let Some(device) = device.filter(links::LinkDevice::is_bandwidth_queue) {
-            links::delete(&handle, &device.name).await?;
-        }
+        links::delete_bandwidth_queue(&handle, &network, &container).await?;
     }
     Ok(())
 }

@@ -1,9 +1,17 @@
-//! The protocols and the metric that identify the overlay's routes among those of other software.
+//! The marks that identify the overlay's routes and routing rules among those of other software.
 
-use rtnetlink::packet_route::{
-    route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType},
-    rule::RuleAttribute,
+use overlay_dataplane::{
+    compile::{owned_egress, wire_routes},
+    objects::routing_rule::{HOST_BACKEND_TABLES, MAIN_TABLE, TABLE_BASE},
 };
+use overlay_primitives::ownership::Ownership;
+use rtnetlink::packet_route::{
+    AddressFamily,
+    route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType},
+    rule::{RuleAttribute, RuleMessage},
+};
+
+use super::routes;
 
 /// The route protocol that distinguishes the agent's routes from those of other software. The
 /// number is unassigned in `/etc/iproute2/rt_protos`.
@@ -29,12 +37,67 @@ pub(super) const RULE_MARKER: [RuleAttribute; 2] = [
 /// The attribute that identifies the routing rules of release 0.6 and earlier.
 pub(super) const OLD_RULE_MARKER: RuleAttribute = RuleAttribute::Protocol(PROTOCOL);
 
-pub(super) fn has_own_protocol(route: &RouteMessage) -> bool {
+fn has_own_protocol(route: &RouteMessage) -> bool {
     [PERSISTENT_PROTOCOL, PROTOCOL].contains(&route.header.protocol)
 }
 
+/// Returns the metric that the kernel gives a route without one.
+pub(super) fn default_metric(route: &RouteMessage) -> u32 {
+    match route.header.address_family {
+        AddressFamily::Inet6 => 1024,
+        _ => 0,
+    }
+}
+
+/// Whether this is one of the overlay's `unreachable` routes, or a route in one of its tables.
 pub(super) fn is_own_route(route: &RouteMessage) -> bool {
-    route.header.kind == RouteType::Unreachable
-        && has_own_protocol(route)
-        && route.attributes.contains(&RouteAttribute::Priority(METRIC))
+    const LOCAL_TABLE: u32 = libc::RT_TABLE_LOCAL as u32;
+    let (kind, metric) = (route.header.kind, routes::metric(route));
+    let has_own_form = match routes::table(route) {
+        MAIN_TABLE => (kind, metric) == (RouteType::Unreachable, METRIC),
+        LOCAL_TABLE => {
+            [(RouteType::Unicast, METRIC), (RouteType::Throw, METRIC - 1)].contains(&(kind, metric))
+        }
+        table => {
+            let is_own_table = [owned_egress::TABLE, wire_routes::TABLE].contains(&table)
+                || HOST_BACKEND_TABLES.contains(&table)
+                || table >= TABLE_BASE;
+            // The kernel's own routes in a VRF's table have a source address or another metric.
+            let mut attributes = route.attributes.iter();
+            is_own_table
+                && kind == RouteType::Unicast
+                && [0, default_metric(route)].contains(&metric)
+                && !attributes.any(|it| matches!(it, RouteAttribute::PrefSource(_)))
+        }
+    };
+    has_own_form && has_own_protocol(route)
+}
+
+pub(super) fn is_own_rule(rule: &RuleMessage) -> bool {
+    let has = |attribute| rule.attributes.contains(attribute);
+    RULE_MARKER.iter().all(has) || rule.attributes.contains(&OLD_RULE_MARKER)
+}
+
+/// A listed route, or a request to delete one. The kernel deletes only a route that has the
+/// request's table, protocol and metric, so it compares the mark itself.
+pub(super) struct Route(pub(super) RouteMessage);
+
+impl Ownership for Route {
+    type Evidence<'a> = ();
+
+    fn is_ours(&self, (): ()) -> bool {
+        is_own_route(&self.0)
+    }
+}
+
+/// A listed routing rule, or a request to delete one. The kernel deletes only a rule that has all
+/// attributes of the request, so it compares the mark itself.
+pub(super) struct Rule(pub(super) RuleMessage);
+
+impl Ownership for Rule {
+    type Evidence<'a> = ();
+
+    fn is_ours(&self, (): ()) -> bool {
+        is_own_rule(&self.0)
+    }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, pin::pin};
 use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
 use overlay_dataplane::{
-    endpoint_name::GATEWAY_PREFIX,
+    endpoint_name::is_gateway_name,
     objects::{Neighbour, routing_rule::RouteHop},
     underlay::UnderlayRoute,
 };
@@ -186,7 +186,9 @@ pub(super) async fn lookup_subnet(handle: &Handle, subnet: IpNet) -> SubnetLooku
 pub async fn has_fwmark_rules(handle: &Handle) -> Result<bool, RouteError> {
     let rules = routing_rules::list_all(handle).await?;
     // The agent's own rule for encrypted packets only repeats the result of another lookup.
-    let mut foreign = rules.iter().filter(|rule| !routing_rules::is_own(rule));
+    let mut foreign = rules
+        .iter()
+        .filter(|rule| !route_ownership::is_own_rule(rule));
     Ok(foreign.any(matches_fwmark))
 }
 
@@ -258,7 +260,7 @@ pub async fn list_main_table(
             let device = hop.and_then(|hop| names.get(&hop.ifindex));
             let device = device.copied().unwrap_or(NO_DEVICE);
             let is_ours = links::OWN_DEVICES.contains(&device)
-                || device.starts_with(GATEWAY_PREFIX)
+                || is_gateway_name(device)
                 || route_ownership::is_own_route(&route);
             (!is_ours).then(|| (net, device.to_owned()))
         };
@@ -274,9 +276,7 @@ pub(super) async fn list_via_gateways(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Result<Vec<(IpNet, String)>, RouteError> {
-    let gateways = devices
-        .values()
-        .filter(|it| it.name.starts_with(GATEWAY_PREFIX));
+    let gateways = devices.values().filter(|it| is_gateway_name(&it.name));
     let names: BTreeMap<u32, &String> = gateways.map(|it| (it.index, &it.name)).collect();
     let is_overridden = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Priority(metric) if *metric >= route_ownership::METRIC);
     let mut found = Vec::new();

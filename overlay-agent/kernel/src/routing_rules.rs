@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_dataplane::objects::routing_rule::RoutingRule;
-use overlay_primitives::address::family::Family;
+use overlay_primitives::{address::family::Family, ownership::Owned};
 use rtnetlink::{
     packet_core::Nla as _,
     packet_route::{
@@ -14,7 +14,7 @@ use rtnetlink::{
 };
 
 use super::{
-    route_ownership::{OLD_RULE_MARKER, RULE_MARKER},
+    route_ownership::{OLD_RULE_MARKER, RULE_MARKER, Rule, is_own_rule},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -65,11 +65,6 @@ pub(super) async fn list_all(handle: &Handle) -> Result<Vec<RuleMessage>, RtnlEr
     Ok(rules)
 }
 
-pub(super) fn is_own(rule: &RuleMessage) -> bool {
-    let has = |attribute| rule.attributes.contains(attribute);
-    RULE_MARKER.iter().all(has) || rule.attributes.contains(&OLD_RULE_MARKER)
-}
-
 /// Like [`list`], but returns only the rules that [`update`] added. A rule that selects by mark
 /// alone belongs to `policy_routing`.
 pub(super) async fn list_own(
@@ -81,7 +76,7 @@ pub(super) async fn list_own(
 
 /// Like [`list_own`], but takes the rules from an existing listing.
 pub(super) fn parse_own(all: &[RuleMessage]) -> Vec<RoutingRule> {
-    let own = all.iter().filter(|rule| is_own(rule));
+    let own = all.iter().filter(|rule| is_own_rule(rule));
     let own = own.filter_map(parse);
     own.filter(|it| it.mark.is_none() || it.input_device.is_some())
         .collect()
@@ -144,13 +139,23 @@ pub(super) async fn remove_own(
     for marker in [RULE_MARKER.to_vec(), vec![OLD_RULE_MARKER]] {
         let mut marked = message.clone();
         marked.attributes.extend(marker);
-        let removed = handle.inner().rule().del(marked).execute().await;
-        if removed.is_ok() {
+        if let Ok(request) = Owned::check(Rule(marked), ())
+            && delete(handle, request, &action).await?
+        {
             break;
         }
-        removed.tolerate(&action, &[libc::ENOENT])?;
     }
     Ok(())
+}
+
+/// Returns whether the rule existed.
+pub(super) async fn delete(
+    handle: &Handle,
+    rule: Owned<Rule>,
+    action: impl FnOnce() -> String,
+) -> Result<bool, RtnlError> {
+    let deleted = handle.inner().rule().del(rule.into_inner().0).execute();
+    Ok(deleted.await.tolerate(action, &[libc::ENOENT])?.is_some())
 }
 
 /// Removes the first rule that has all of the selectors of `rule`. That rule may have further

@@ -79,6 +79,24 @@ impl Handle {
         Err(RtnlError::DumpInterrupted { action: action() })
     }
 
+    /// Requests one object. Returns `None` if the kernel responds with one of the errnos in `absent`.
+    pub(super) async fn get(
+        &self,
+        query: RouteNetlinkMessage,
+        action: impl Fn() -> String,
+        absent: &[i32],
+    ) -> Result<Option<RouteNetlinkMessage>, RtnlError> {
+        let mut request = NetlinkMessage::from(query);
+        request.header.flags = NLM_F_REQUEST;
+        let responses = self.0.clone().request(request);
+        let mut responses = pin!(responses.map_err(|error| RtnlError::new(action(), error))?);
+        let mut collector = DumpCollector::default();
+        while let Some(response) = responses.next().await {
+            collector.push(response, Some).tolerate(&action, absent)?;
+        }
+        Ok(collector.items.pop())
+    }
+
     /// Dumps the routes of all tables. A kernel without `family` returns those of all families.
     ///
     /// The result omits the kernel's per-destination cache entries (`RTM_F_CLONED`). Any ICMP error
@@ -110,26 +128,15 @@ pub(super) async fn netns_id(handle: &Handle, netns: &Netns) -> Result<Option<i3
     let mut message = NsidMessage::default();
     let descriptor = netns.as_fd().as_raw_fd().unsigned_abs();
     message.attributes.push(NsidAttribute::Fd(descriptor));
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(message));
-    request.header.flags = NLM_F_REQUEST;
-    let responses = handle.0.clone().request(request);
-    let mut responses = pin!(responses.map_err(|error| RtnlError::new(action(), error))?);
-    let mut collector = DumpCollector::default();
-    while let Some(response) = responses.next().await {
-        let number = |object| match object {
-            RouteNetlinkMessage::NewNsId(message) => {
-                message.attributes.into_iter().find_map(|it| match it {
-                    // The kernel returns -1 if no nsid is assigned.
-                    NsidAttribute::Id(number) => (number >= 0).then_some(number),
-                    _ => None,
-                })
-            }
-            _ => None,
-        };
-        let added = collector.push(response, number);
-        added.map_err(|error| RtnlError::new(action(), error))?;
-    }
-    Ok(collector.items.pop())
+    let query = RouteNetlinkMessage::GetNsId(message);
+    let Some(RouteNetlinkMessage::NewNsId(found)) = handle.get(query, action, &[]).await? else {
+        return Ok(None);
+    };
+    Ok(found.attributes.into_iter().find_map(|it| match it {
+        // The kernel returns -1 if no nsid is assigned.
+        NsidAttribute::Id(number) => (number >= 0).then_some(number),
+        _ => None,
+    }))
 }
 
 /// Collects the responses to one dump request.
@@ -186,6 +193,11 @@ pub enum RtnlError {
          it{REMEDY}use `ip monitor` to find out what keeps changing"
     )]
     DumpInterrupted { action: String },
+    #[error(
+        "cannot {action}: other software has a route with the same destination in the routing \
+         table {table}{REMEDY}move that route to another table (see `ip route show table {table}`)"
+    )]
+    ForeignRoute { action: String, table: u32 },
 }
 
 impl RtnlError {
@@ -193,7 +205,9 @@ impl RtnlError {
     pub fn errno(&self) -> Option<i32> {
         match self {
             Self::Open(errno) | Self::Kernel { errno, .. } => errno.raw_os_error(),
-            Self::Protocol { .. } | Self::DumpInterrupted { .. } => None,
+            Self::Protocol { .. } | Self::DumpInterrupted { .. } | Self::ForeignRoute { .. } => {
+                None
+            }
         }
     }
 

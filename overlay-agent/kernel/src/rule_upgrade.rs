@@ -2,17 +2,17 @@
 //! leaves alone.
 
 use overlay_dataplane::objects::policy_routing::MAIN_TABLE;
-use overlay_primitives::address::family::Family;
+use overlay_primitives::{address::family::Family, ownership::Owned};
 use rtnetlink::packet_route::{
     route::{RouteAttribute, RouteFlags, RouteMessage},
     rule::RuleMessage,
 };
 
 use super::{
-    route_ownership::{OLD_RULE_MARKER, PERSISTENT_PROTOCOL, PROTOCOL},
-    routes,
+    route_ownership::{OLD_RULE_MARKER, PERSISTENT_PROTOCOL, PROTOCOL, Route, Rule},
+    route_writer, routes,
     routing_rules::{self, address_family},
-    rtnl::{Handle, RtnlError, Tolerate as _},
+    rtnl::{Handle, RtnlError},
 };
 
 pub(super) fn is_needed(rules: &[RuleMessage]) -> bool {
@@ -28,29 +28,34 @@ pub(super) async fn run(handle: &Handle) -> Result<(), RtnlError> {
         if rules.is_empty() {
             continue;
         }
-        for route in handle.dump_routes(address_family(family), convert).await? {
-            let replaced = handle.inner().route().add(route).replace().execute().await;
-            replaced.tolerate(action, &[libc::ENODEV, libc::ENETDOWN])?;
+        for old in handle
+            .dump_routes(address_family(family), old_route)
+            .await?
+        {
+            match route_writer::replace(handle, &old, convert(old.0.clone()), action).await {
+                Err(error) if matches!(error.errno(), Some(libc::ENODEV | libc::ENETDOWN)) => {}
+                result => result?,
+            }
         }
         for mut rule in rules.clone() {
             rule.attributes.retain(|it| *it != OLD_RULE_MARKER);
             routing_rules::add_own(handle, rule, action).await?;
         }
-        for rule in rules {
-            let removed = handle.inner().rule().del(rule).execute().await;
-            removed.tolerate(action, &[libc::ENOENT])?;
+        for rule in rules.into_iter().flat_map(|it| Owned::check(Rule(it), ())) {
+            routing_rules::delete(handle, rule, action).await?;
         }
     }
     Ok(())
 }
 
-fn convert(mut route: RouteMessage) -> Option<RouteMessage> {
-    let header = &route.header;
-    if header.protocol != PROTOCOL || routes::table(&route) == MAIN_TABLE {
-        return None;
-    }
+fn old_route(route: RouteMessage) -> Option<Owned<Route>> {
+    let is_old = route.header.protocol == PROTOCOL && routes::table(&route) != MAIN_TABLE;
+    Owned::check(Route(route), ()).ok().filter(|_| is_old)
+}
+
+fn convert(mut route: RouteMessage) -> RouteMessage {
     route.header.protocol = PERSISTENT_PROTOCOL;
     route.header.flags &= RouteFlags::Onlink;
     (route.attributes).retain(|it| !matches!(it, RouteAttribute::CacheInfo(_)));
-    Some(route)
+    route
 }

@@ -29,6 +29,7 @@ use super::{
     features,
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
+    neighbours,
     netns::Netns,
     owned_subnets, packet_copies, queued_devices, route_conflicts,
     routes::{self, RouteResolver},
@@ -66,6 +67,7 @@ pub async fn gather_within(
         host.flow_lease.probe().await;
     }
     let all = links::list(&host.rtnl).await?;
+    links::check_reserved_names(&all)?;
     let candidates: Vec<_> = links::underlay_candidates(&all).collect();
     let layer3 = candidates
         .iter()
@@ -135,6 +137,10 @@ pub async fn gather_within(
         refresh |= known.vteps != underlay.vteps || deleted.any(|it| known.is_underlay_device(it));
     }
     update_peer_routes(&host.rtnl, &routes, desired, &mut underlay, refresh).await?;
+    underlay.static_next_hops = match known {
+        Some(known) if !refresh => known.static_next_hops.clone(),
+        _ => neighbours::static_next_hops(&host.rtnl, &all, &underlay).await?,
+    };
     underlay.first_rule_priority =
         wire_routes::first_rule_priorities(&host.rtnl, &underlay).await?;
     for family in desired.routing.gateway_families() {

@@ -23,6 +23,7 @@ use super::{
     host::{Host, HostError},
     links::LinkDevice,
     route_ownership::{METRIC, PERSISTENT_PROTOCOL, is_own_route},
+    route_writer::{self, RouteWriter},
     routes::{self, destination, family},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
@@ -86,9 +87,12 @@ pub(super) async fn fallbacks(
     ))
 }
 
-fn route_message(subnet: IpNet, protocol: RouteProtocol) -> RouteMessage {
+fn route_message(subnet: IpNet) -> RouteMessage {
     let builder = RouteMessageBuilder::<IpAddr>::new().kind(RouteType::Unreachable);
-    let mut route = builder.protocol(protocol).priority(METRIC).build();
+    let mut route = builder
+        .protocol(PERSISTENT_PROTOCOL)
+        .priority(METRIC)
+        .build();
     route.header.address_family = family(subnet.addr());
     route.header.destination_prefix_length = subnet.prefix_len();
     route
@@ -99,10 +103,7 @@ fn route_message(subnet: IpNet, protocol: RouteProtocol) -> RouteMessage {
 
 /// Adds the route for `subnet`, unless it exists.
 pub async fn add(handle: &Handle, subnet: IpNet) -> Result<(), RtnlError> {
-    let request = handle
-        .inner()
-        .route()
-        .add(route_message(subnet, PERSISTENT_PROTOCOL));
+    let request = handle.inner().route().add(route_message(subnet));
     let action = || format!("add an unreachable route for {subnet}");
     request.execute().await.tolerate(action, &[libc::EEXIST])?;
     Ok(())
@@ -158,21 +159,12 @@ async fn apply_to_kernel(
     change: &Change<UnreachableRoute, UnreachableState>,
     current: Option<RouteProtocol>,
 ) -> Result<(), RtnlError> {
-    let (UnreachableRoute(subnet), routes) = (*change.key(), handle.inner().route());
-    let action = || change.to_string();
+    let UnreachableRoute(subnet) = *change.key();
+    let (route, action) = (route_message(subnet), || change.to_string());
     match (change.value(), current) {
-        (Some(_), None) => add(handle, subnet).await?,
-        (Some(_), Some(PERSISTENT_PROTOCOL)) | (None, None) => {}
-        (Some(_), Some(_)) => {
-            let request = routes
-                .add(route_message(subnet, PERSISTENT_PROTOCOL))
-                .replace();
-            request.execute().await.tolerate(action, &[])?;
-        }
-        (None, Some(protocol)) => {
-            let request = routes.del(route_message(subnet, protocol));
-            request.execute().await.tolerate(action, &[libc::ESRCH])?;
-        }
+        (Some(_), None) => add(handle, subnet).await,
+        (Some(_), Some(PERSISTENT_PROTOCOL)) | (None, None) => Ok(()),
+        (Some(_), Some(_)) => RouteWriter::new(handle).set(route, action).await,
+        (None, Some(_)) => route_writer::remove(handle, route, action).await,
     }
-    Ok(())
 }

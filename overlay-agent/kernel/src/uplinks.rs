@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_dataplane::{
-    endpoint_name::{GATEWAY_PREFIX, gateway_name},
+    endpoint_name::{gateway_name, is_gateway_name},
     objects::routing_rule::{MAIN_TABLE, RouteHop, RoutingRule},
     routing::Routing,
     underlay::Fallbacks,
@@ -19,6 +19,7 @@ use rtnetlink::packet_route::{
 use super::{
     host::HostError,
     links::LinkDevice,
+    route_ownership::is_own_rule,
     routes::{self, SubnetLookup},
     routing_rules,
     rtnl::Handle,
@@ -38,7 +39,7 @@ pub(super) async fn gather(
 ) -> Result<Uplinks, HostError> {
     let mut rules = routing_rules::list(handle, family).await?;
     let own = routing_rules::parse_own(&rules);
-    rules.retain(|rule| !routing_rules::is_own(rule));
+    rules.retain(|rule| !is_own_rule(rule));
     let diversions = match rules.iter().all(is_default_rule) {
         true => BTreeMap::new(),
         false => find_diversions(handle, devices, family, routing, &own).await,
@@ -67,7 +68,7 @@ pub(super) async fn gather(
     };
     let names: BTreeMap<_, _> = devices
         .values()
-        .filter(|it| !it.loopback && !it.name.starts_with(GATEWAY_PREFIX))
+        .filter(|it| !it.loopback && !is_gateway_name(&it.name))
         .map(|it| (it.index, &it.name))
         .collect();
     let source_tables: BTreeSet<_> = uplinks.source_rules.iter().map(|it| it.table).collect();

@@ -14,7 +14,7 @@ use overlay_dataplane::{
     objects::{Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
 };
 use overlay_netlink::wire::{Request, Truncated};
-use overlay_primitives::{diagnostic::REMEDY, shared_map::SharedMap};
+use overlay_primitives::{diagnostic::REMEDY, ownership::Owned, shared_map::SharedMap};
 use tokio::sync::Mutex;
 
 use self::{
@@ -148,6 +148,8 @@ fn hint(errno: &io::Error) -> &'static str {
 #[derive(Debug)]
 pub struct Handle {
     ownership: Ownership,
+    /// The values of earlier data planes, whose objects this connection may delete too.
+    earlier: Vec<Ownership>,
     port: u32,
     socket: Mutex<NetlinkSocket>,
 }
@@ -158,9 +160,27 @@ impl Handle {
         let socket = NetlinkSocket::open(NETLINK_XFRM).map_err(XfrmError::Open)?;
         Ok(Self {
             ownership,
+            earlier: Vec::new(),
             port: socket.port,
             socket: Mutex::new(socket),
         })
+    }
+
+    /// Lets this connection delete the objects that were created with the values in `earlier`.
+    pub(super) fn inheriting(self, earlier: Vec<Ownership>) -> Self {
+        Self { earlier, ..self }
+    }
+
+    /// Checks an object against the current and the earlier values.
+    fn claim<T>(&self, object: T) -> Option<Owned<T>>
+    where
+        T: for<'a> overlay_primitives::ownership::Ownership<Evidence<'a> = &'a Ownership>,
+    {
+        let mut result = Owned::check(object, &self.ownership);
+        for earlier in &self.earlier {
+            result = result.or_else(|object| Owned::check(object, earlier));
+        }
+        result.ok()
     }
 
     /// Returns the netlink port ID that identifies this connection's changes in notifications.
@@ -285,8 +305,8 @@ impl Handle {
 
     /// Installs SAs in batches, and returns the results in the order of `states`.
     ///
-    /// An existing SA with the same key and parameters counts as success. An existing larval SA is
-    /// replaced.
+    /// An existing SA with the same key and parameters counts as success. The overlay's own larval
+    /// SA is replaced.
     pub async fn add_states(
         &self,
         states: &[(StateKey, &XfrmState)],
@@ -294,12 +314,12 @@ impl Handle {
         let mut socket = self.socket.lock().await;
         let requests = states
             .iter()
-            .map(|(key, state)| states::install_request(nl::XFRM_MSG_NEWSA, key, state))
+            .map(|(key, state)| states::add_request(key, state))
             .collect();
         let mut results = execute(&mut socket, requests).await;
         for (result, (key, desired)) in results.iter_mut().zip(states) {
             if errno(result) == Some(libc::EEXIST) {
-                *result = resolve_existing(&mut socket, key, desired).await;
+                *result = resolve_existing(&mut socket, &self.ownership, key, desired).await;
             }
         }
         results
@@ -309,15 +329,17 @@ impl Handle {
         single_result(self.delete_states(&[key]).await)
     }
 
-    /// Deletes SAs. An SA that does not exist counts as success.
+    /// Deletes the overlay's SAs. A missing SA counts as success, as does an SA of other software,
+    /// which stays.
     pub async fn delete_states(&self, keys: &[StateKey]) -> Vec<Result<(), XfrmError>> {
         let mut socket = self.socket.lock().await;
-        let requests = keys
-            .iter()
-            .map(|key| Ok(states::delete_request(key)))
-            .collect();
-        let results = execute(&mut socket, requests).await;
-        results.into_iter().map(ignore_not_found).collect()
+        let mut requests = Vec::with_capacity(keys.len());
+        for key in keys {
+            let found = socket.get(states::get_request(key), states::KernelSa::parse);
+            let found = (found.await).map_err(|it| it.into_error(|| format!("look up SA {key}")));
+            requests.push(found.map(|it| Some(states::delete_request(&self.claim(it)?, key))));
+        }
+        execute_deletions(&mut socket, requests).await
     }
 
     pub async fn add_policy(&self, key: PolicyKey, policy: Policy) -> Result<(), XfrmError> {
@@ -333,7 +355,7 @@ impl Handle {
         let mut socket = self.socket.lock().await;
         let requests = policies
             .iter()
-            .map(|(key, policy)| policies::install_request(nl::XFRM_MSG_NEWPOLICY, key, policy))
+            .map(|(key, policy)| policies::add_request(key, policy))
             .collect();
         let mut results = execute(&mut socket, requests).await;
         for (result, (key, desired)) in results.iter_mut().zip(policies) {
@@ -354,29 +376,31 @@ impl Handle {
             .get(policies::get_request(key), policies::KernelPolicy::parse)
             .await
             .map_err(|error| error.into_error(|| format!("look up policy {key}")))?;
-        match found.to_own_policy(&self.ownership) {
-            Some((_, found)) if found == *desired => Ok(()),
-            Some(_) => {
-                let request = policies::install_request(nl::XFRM_MSG_UPDPOLICY, key, desired);
-                single_result(execute(socket, vec![request]).await)
-            }
-            None => Err(XfrmError::PolicyExists(*key)),
+        let current = found.to_own_policy(&self.ownership);
+        if current.is_some_and(|(_, current)| current == *desired) {
+            return Ok(());
         }
+        let found = self.claim(found).ok_or(XfrmError::PolicyExists(*key))?;
+        let request = policies::replace_request(&found, key, desired);
+        single_result(execute(socket, vec![request]).await)
     }
 
     pub async fn delete_policy(&self, key: PolicyKey) -> Result<(), XfrmError> {
         single_result(self.delete_policies(&[key]).await)
     }
 
-    /// Deletes outbound policies. A policy that does not exist counts as success.
+    /// Deletes the overlay's outbound policies. A missing policy counts as success, as does a policy
+    /// of other software, which stays.
     pub async fn delete_policies(&self, keys: &[PolicyKey]) -> Vec<Result<(), XfrmError>> {
         let mut socket = self.socket.lock().await;
-        let requests = keys
-            .iter()
-            .map(|key| Ok(policies::delete_request(key)))
-            .collect();
-        let results = execute(&mut socket, requests).await;
-        results.into_iter().map(ignore_not_found).collect()
+        let mut requests = Vec::with_capacity(keys.len());
+        for key in keys {
+            let found = socket.get(policies::get_request(key), policies::KernelPolicy::parse);
+            let found =
+                (found.await).map_err(|it| it.into_error(|| format!("look up policy {key}")));
+            requests.push(found.map(|it| Some(policies::delete_request(&self.claim(it)?, key))));
+        }
+        execute_deletions(&mut socket, requests).await
     }
 }
 
@@ -458,8 +482,24 @@ async fn execute(
         .collect()
 }
 
+/// Like [`execute`], but `None` and an object that does not exist count as success.
+async fn execute_deletions(
+    socket: &mut NetlinkSocket,
+    requests: Vec<Result<Option<LabelledRequest>, XfrmError>>,
+) -> Vec<Result<(), XfrmError>> {
+    let is_skipped = Vec::from_iter(requests.iter().map(|it| matches!(it, Ok(None))));
+    let requests = requests.into_iter().filter_map(Result::transpose).collect();
+    let mut results = execute(socket, requests).await.into_iter();
+    let next = |is_skipped: bool| match is_skipped {
+        true => Ok(()),
+        false => results.next().map_or(Ok(()), ignore_not_found),
+    };
+    is_skipped.into_iter().map(next).collect()
+}
+
 async fn resolve_existing(
     socket: &mut NetlinkSocket,
+    ownership: &Ownership,
     key: &StateKey,
     desired: &XfrmState,
 ) -> Result<(), XfrmError> {
@@ -476,8 +516,9 @@ async fn resolve_existing(
         .await
         .map_err(|error| error.into_error(|| format!("look up SA {key}")))?;
     if found.larval {
-        // `XFRM_MSG_UPDSA` sets the key only on a larval SA (`xfrm_state_update`).
-        let request = states::install_request(nl::XFRM_MSG_UPDSA, key, desired);
+        // An IKE daemon reserves an SPI with a larval SA.
+        let larval = Owned::check(found, ownership).map_err(|_| XfrmError::StateExists(*key))?;
+        let request = states::complete_request(&larval, key, desired);
         return single_result(execute(socket, vec![request]).await);
     }
     let same = same_key

@@ -7,11 +7,12 @@
 use std::os::fd::BorrowedFd;
 
 use overlay_dataplane::objects::Program;
+use overlay_primitives::ownership::{Owned, Ownership};
 
 use super::{
     error::BpfError,
     hook::{self, Hook, PROGRAMS},
-    netlink::{Filter, Netlink},
+    netlink::{Filter, Netlink, NetlinkError},
 };
 
 /// The highest TC priority. A filter that ran earlier and returned `TC_ACT_OK` would end the chain
@@ -37,6 +38,26 @@ fn filter_handle(program: &str) -> u32 {
         .map_or(HANDLE_BASE, |position| HANDLE_BASE | position as u32)
 }
 
+impl Ownership for Filter {
+    /// The program that the filter must be marked for.
+    type Evidence<'a> = Program;
+
+    fn is_ours(&self, program: Program) -> bool {
+        self.priority == PRIORITY && self.handle == filter_handle(hook::name(program))
+    }
+}
+
+/// Lists the BPF filters of any software on one hook of a device.
+fn filters(netlink: &mut Netlink, ifindex: u32, hook: Hook) -> Result<Vec<Filter>, NetlinkError> {
+    match netlink.filters(ifindex, hook) {
+        // The device or its qdisc does not exist.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EINVAL)) => {
+            Ok(Vec::new())
+        }
+        listed => listed,
+    }
+}
+
 /// Lists the overlay's filters on all devices of the current network namespace.
 pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<AttachedFilter>, BpfError> {
     let devices = netlink
@@ -45,26 +66,14 @@ pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<AttachedFilter>, BpfErro
     let mut attached = Vec::new();
     for ifindex in devices {
         for hook in [Hook::TcIngress, Hook::TcEgress] {
-            let filters = match netlink.filters(ifindex, hook) {
-                Ok(filters) => filters,
-                // The device or its qdisc was deleted after it was listed.
-                Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EINVAL)) => {
-                    continue;
-                }
-                Err(error) => {
-                    return Err(BpfError::netlink(format!(
-                        "list the {} filters of ifindex {ifindex}",
-                        hook.name()
-                    ))(error));
-                }
-            };
-            for filter in filters {
+            let action = format!("list the {} filters of ifindex {ifindex}", hook.name());
+            for filter in filters(netlink, ifindex, hook).map_err(BpfError::netlink(action))? {
                 let program = PROGRAMS
                     .into_iter()
                     .find(|name| filter_handle(name) == filter.handle)
                     .and_then(hook::tc_program)
                     .filter(|program| hook::for_program(*program) == hook);
-                if let (PRIORITY, Some(program)) = (filter.priority, program) {
+                if let Some(program) = program.filter(|it| filter.is_ours(*it)) {
                     attached.push(AttachedFilter {
                         program,
                         ifindex,
@@ -88,7 +97,7 @@ pub(super) fn attach(
     let hook = hook::for_program(program);
     let name = hook::name(program);
     let failed = |hint| {
-        move |source: super::netlink::NetlinkError| BpfError::Attach {
+        move |source: NetlinkError| BpfError::Attach {
             attempt: "attach",
             program: name,
             device: device.to_owned(),
@@ -119,8 +128,12 @@ pub(super) fn detach(
 ) -> Result<(), BpfError> {
     let hook = hook::for_program(program);
     let name = hook::name(program);
-    netlink
-        .delete_filter(ifindex, hook, PRIORITY, filter_handle(name))
+    let delete = |listed: Vec<Filter>, netlink: &mut Netlink| {
+        let mut own = listed.into_iter().flat_map(|it| Owned::check(it, program));
+        own.try_for_each(|filter| netlink.delete_filter(ifindex, hook, &filter))
+    };
+    filters(netlink, ifindex, hook)
+        .and_then(|listed| delete(listed, netlink))
         .map_err(|source| BpfError::Attach {
             attempt: "detach",
             program: name,

@@ -16,6 +16,7 @@ use libc::{
     IFLA_IFNAME, IFLA_XDP, RTM_NEWLINK, RTM_NEWQDISC, RTM_NEWTFILTER, TCA_KIND, TCA_OPTIONS,
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use overlay_primitives::ownership::Owned;
 use rtnetlink::{
     packet_core::{
         Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST,
@@ -182,10 +183,9 @@ impl Netlink {
         &mut self,
         ifindex: u32,
         hook: Hook,
-        priority: u16,
-        handle: u32,
+        filter: &Owned<Filter>,
     ) -> Result<(), NetlinkError> {
-        let request = filter_message(ifindex, hook, priority, handle);
+        let request = filter_message(ifindex, hook, filter.priority, filter.handle);
         match self.request(RouteNetlinkMessage::DelTrafficFilter(request), NLM_F_ACK) {
             // The filter, priority, qdisc or device does not exist. The kernel returns `EINVAL` for
             // a device without the qdisc.

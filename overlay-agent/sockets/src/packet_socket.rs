@@ -42,7 +42,12 @@ pub fn enable_vnet_header(socket: &impl AsRawFd) -> io::Result<()> {
     set_option(socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)
 }
 
-fn set_option(socket: &impl AsRawFd, level: i32, name: i32, value: i32) -> io::Result<()> {
+pub(crate) fn set_option(
+    socket: &impl AsRawFd,
+    level: i32,
+    name: i32,
+    value: i32,
+) -> io::Result<()> {
     // SAFETY: the option value is an `int`, and the length passed is its size.
     let result = unsafe {
         libc::setsockopt(

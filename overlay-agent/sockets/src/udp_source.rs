@@ -9,14 +9,30 @@ use std::{
 
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
 
+use crate::packet_socket::set_option;
+
 /// Returns the source address that this host uses to reach `other`. The kernel only performs a
 /// route lookup and sends no packet.
 pub fn source_address_for(other: IpAddr) -> io::Result<IpAddr> {
+    look_up_source(other, false)
+}
+
+/// Like [`source_address_for`], but avoids temporary IPv6 addresses (RFC 8981), which expire within
+/// days. Use this function for an address that is stored or advertised.
+pub fn stable_source_address_for(other: IpAddr) -> io::Result<IpAddr> {
+    look_up_source(other, true)
+}
+
+fn look_up_source(other: IpAddr, is_stable: bool) -> io::Result<IpAddr> {
     let any: SocketAddr = match other {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
     let socket = UdpSocket::bind(any)?;
+    if is_stable && other.is_ipv6() {
+        let (option, value) = (libc::IPV6_ADDR_PREFERENCES, libc::IPV6_PREFER_SRC_PUBLIC);
+        set_option(&socket, libc::IPPROTO_IPV6, option, value)?;
+    }
     socket.connect((other, 9))?;
     Ok(socket.local_addr()?.ip())
 }

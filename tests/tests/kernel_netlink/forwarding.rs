@@ -18,23 +18,28 @@ use super::namespace::{command, in_new_netns};
 const GLOBAL_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
 /// A temporary state directory, removed on drop.
-struct StateDir(PathBuf);
+pub struct StateDir(PathBuf);
 
 impl StateDir {
-    fn new(test: &str) -> Self {
+    pub fn new(test: &str) -> Self {
         let name = format!("ovl-{test}-{}", std::process::id());
         let path = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&path).unwrap();
+        for name in ["state", "run"] {
+            std::fs::create_dir_all(path.join(name)).unwrap();
+        }
         Self(path)
     }
 
-    fn host(&self) -> Host {
-        let directories = Directories {
+    pub fn directories(&self) -> Directories {
+        Directories {
             pins: self.0.join("pins"),
             state: self.0.join("state"),
             run: self.0.join("run"),
-        };
-        Host::open(directories, &DataPlaneSettings::default(), &[]).unwrap()
+        }
+    }
+
+    pub fn host(&self) -> Host {
+        Host::open(self.directories(), &DataPlaneSettings::default(), &[]).unwrap()
     }
 }
 

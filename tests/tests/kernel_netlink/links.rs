@@ -277,10 +277,14 @@ fn underlay_candidates_exclude_loopback_and_overlay_devices() {
         command("ip link add up0 type veth peer name up1");
         command("ip link add ovle0123456789 type veth peer name c0");
         command("ip link add ovle-bridge type bridge");
+        command("ip link add ovlexample type veth peer name ovlgre0");
         let devices = links::list(&handle).await.unwrap();
         let found = links::underlay_candidates(&devices);
         let found: Vec<_> = found.map(|device| device.name.as_str()).collect();
-        assert_eq!(found, ["c0", "ovle-bridge", "up0", "up1"]);
+        assert_eq!(
+            found,
+            ["c0", "ovle-bridge", "ovlexample", "ovlgre0", "up0", "up1"]
+        );
     });
 }
 

@@ -8,6 +8,7 @@ mod foreign_rules;
 mod forwarding;
 mod links;
 pub mod namespace;
+mod ownership;
 mod packet_copies;
 mod resolver;
 mod resolver_with_embedded_dns;

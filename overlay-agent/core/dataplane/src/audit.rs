@@ -123,6 +123,7 @@ pub fn unexplained(
     let all = [before, observed, now];
     let none = SharedMap::new();
     let conflicts = &observed.underlay.xfrm_conflicts;
+    let static_hops = &observed.underlay.static_next_hops;
     let mut neighbours = (before.objects.neighbours).diff(&observed.objects.neighbours);
     CheckScope {
         xfrm: differs(all.map(|it| &it.objects.policies))
@@ -131,6 +132,8 @@ pub fn unexplained(
                 && *conflicts != now.underlay.xfrm_conflicts),
         routes: differs(all.map(|it| &it.underlay.routes))
             || differs(all.map(|it| it.underlay.marked_routes.as_ref().unwrap_or(&none)))
+            || (*static_hops != before.underlay.static_next_hops
+                && *static_hops != now.underlay.static_next_hops)
             || neighbours.any(|(it, exists)| exists != now.objects.neighbours.contains(it)),
         ..CheckScope::default()
     }

@@ -13,7 +13,7 @@ use std::{
 use overlay_ebpf::abi::{BackendKey, PeerKey};
 
 use super::{
-    objects::{Change, PolicyKey, StateKey, UnreachableRoute},
+    objects::{Change, PolicyKey, StateKey, TableRoute, UnreachableRoute},
     step::Step,
 };
 
@@ -28,6 +28,7 @@ enum ObjectKey {
     State(StateKey),
     Peer(PeerKey),
     Route(UnreachableRoute),
+    TableRoute(TableRoute),
     Backend(BackendKey),
 }
 
@@ -42,6 +43,10 @@ fn batch_kind(step: &Step) -> Option<((Discriminant<Step>, bool), ObjectKey)> {
         Step::Policy(change) => (change.value().is_some(), ObjectKey::Policy(*change.key())),
         Step::State(change) => (change.value().is_some(), ObjectKey::State(*change.key())),
         Step::Unreachable(change) => (change.value().is_some(), ObjectKey::Route(*change.key())),
+        Step::TableRoute(change) => (
+            change.value().is_some(),
+            ObjectKey::TableRoute(*change.key()),
+        ),
         Step::Backend(change) => (change.value().is_some(), ObjectKey::Backend(*change.key())),
         // Only peer writes are batched. Removing a peer frees memory, so it is executed separately.
         Step::Peer(Change::Set(key, _)) => (true, ObjectKey::Peer(*key)),

@@ -15,6 +15,18 @@ pub fn gateway_name(vni: Vni) -> String {
     format!("{GATEWAY_PREFIX}{vni}")
 }
 
+/// Whether [`gateway_name`] can return `name`. Other software's `ovlgre0` only shares the prefix.
+pub fn is_gateway_name(name: &str) -> bool {
+    let vni = name.strip_prefix(GATEWAY_PREFIX).unwrap_or_default();
+    !vni.is_empty() && vni.bytes().all(|it| it.is_ascii_digit())
+}
+
+/// Whether [`host_device_name`] or [`pending_device_name`] can return `name`.
+pub fn is_endpoint_name(name: &str) -> bool {
+    let hash = (name.strip_prefix(ENDPOINT_PREFIX)).or_else(|| name.strip_prefix(PENDING_PREFIX));
+    hash.is_some_and(|it| it.len() == 10 && it.bytes().all(|it| it.is_ascii_hexdigit()))
+}
+
 /// Returns the name of the host-side device of the endpoint `mac` in network `vni`. The name is
 /// [`ENDPOINT_PREFIX`] followed by ten hexadecimal digits, 14 characters in total (the kernel
 /// allows 15).

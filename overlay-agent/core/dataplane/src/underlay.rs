@@ -34,6 +34,9 @@ pub struct UnderlayState {
     pub marked_routes: Option<SharedMap<IpAddr, UnderlayRoute>>,
     /// The route of each of the [`DataPlane::relay_links`](crate::desired::DataPlane::relay_links).
     pub relay_routes: SharedMap<PeerIndex, UnderlayRoute>,
+    /// The next hops in `routes` whose neighbour entry an administrator or other software has
+    /// configured. Such an entry needs no resolution, and the agent leaves it alone.
+    pub static_next_hops: BTreeSet<Neighbour>,
     /// The lowest priority above 0 among the routing rules of other software. Empty unless a route
     /// has [`UnderlayRoute::needs_own_route`].
     pub first_rule_priority: BTreeMap<Family, u32>,

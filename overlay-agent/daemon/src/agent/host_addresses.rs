@@ -23,7 +23,7 @@ use overlay_node::relocation::HostAddresses;
 use overlay_paths::traversal::PeerRoute;
 use overlay_primitives::{address::subnet::special_use, shared_map::SharedMap};
 use overlay_runtime::api_errors as errors;
-use overlay_sockets::udp_source::source_address_for;
+use overlay_sockets::udp_source::stable_source_address_for;
 use tokio::time::sleep;
 
 /// Maximum number of peer addresses to try when looking up this host's source address. Several are
@@ -83,7 +83,7 @@ async fn read_families(
     let source_for_family = |v4: bool| {
         let others = others().filter(move |address| address.is_ipv4() == v4);
         let towards = others.take(MAX_ROUTE_LOOKUPS).find_map(|other| {
-            source_address_for(other)
+            stable_source_address_for(other)
                 .ok()
                 .filter(|it| all.contains_key(it))
         });
@@ -118,7 +118,7 @@ fn default_address(v4: bool, assigned: impl Iterator<Item = IpAddr>) -> Option<I
         true => DEFAULT_ROUTE_TARGETS.0.into(),
         false => DEFAULT_ROUTE_TARGETS.1.into(),
     };
-    if let Ok(address) = source_address_for(default) {
+    if let Ok(address) = stable_source_address_for(default) {
         return Some(address);
     }
     let mut usable = assigned.filter(|address| address.is_ipv4() == v4 && is_usable(*address));
@@ -190,12 +190,12 @@ pub async fn wait_while_tentative(assigned: &[IpAddr]) {
     }
 }
 
-/// Like [`source_address_for`], but waits for a tentative IPv6 address. Until that address is
+/// Like [`stable_source_address_for`], but waits for a tentative IPv6 address. Until that address is
 /// usable, the kernel selects a link-local address or none.
 pub async fn settled_source_address_for(other: IpAddr) -> io::Result<IpAddr> {
     let started = Instant::now();
     loop {
-        let found = source_address_for(other);
+        let found = stable_source_address_for(other);
         let is_pending = match &found {
             Ok(address) => is_usable(other) && !is_usable(*address),
             Err(error) => error.kind() == io::ErrorKind::AddrNotAvailable,

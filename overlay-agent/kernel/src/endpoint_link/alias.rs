@@ -5,9 +5,10 @@ use std::{fmt, path::PathBuf};
 
 use overlay_dataplane::desired::NetnsRef;
 
+use crate::links::ENDPOINT_ALIAS_PREFIX as PREFIX;
+
 /// Maximum length of an alias in bytes: `IFALIASZ` from linux/if.h, minus the terminating NUL.
 pub(super) const MAX_LEN: usize = 255;
-const PREFIX: &str = "overlay endpoint ";
 
 /// The interface name and network namespace that were requested for an endpoint's container side.
 #[derive(Debug, Clone, PartialEq, Eq)]

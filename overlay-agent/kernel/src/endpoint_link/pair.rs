@@ -62,7 +62,7 @@ pub(super) async fn add(
     let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
         .set_info_data(data)
         .name(device)
-        .address(links::random_mac(device)?)
+        .address(links::endpoint_mac(device).0.to_vec())
         .mtu(desired.mtu)
         .build();
     handle

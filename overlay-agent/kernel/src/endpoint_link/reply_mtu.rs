@@ -122,9 +122,9 @@ async fn set_rules(
 ) -> Result<(), RtnlError> {
     let last_other_rule = |priority| {
         let priority = RuleAttribute::Priority(priority);
-        listed
-            .iter()
-            .rposition(|it| !routing_rules::is_own(it) && it.attributes.contains(&priority))
+        listed.iter().rposition(|it| {
+            !crate::route_ownership::is_own_rule(it) && it.attributes.contains(&priority)
+        })
     };
     let own = |listed: &[RuleMessage]| {
         let mut rules = routing_rules::parse_own(listed);

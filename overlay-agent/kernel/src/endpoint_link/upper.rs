@@ -23,7 +23,7 @@ pub(super) async fn configure(
     let name = upper_device_name(&lower.name);
     let existing = links::find(handle, &name).await?;
     let device = match existing {
-        Some(found) if !found.is_upper_device() => {
+        Some(found) if !found.is_upper_device() || found.link != Some(lower.index) => {
             return Err(EndpointLinkError::DeviceNameInUse {
                 device: name,
                 found: found.kind.to_string(),

@@ -10,6 +10,11 @@ use overlay_primitives::address::family::Family;
 pub(super) struct AddressSets(pub(super) [(Family, &'static str); 2]);
 
 impl AddressSets {
+    /// Whether the table has both sets.
+    pub(super) fn are_in(&self, table: &TableContents) -> bool {
+        (self.0.iter()).all(|(_, name)| table.sets.contains_key(*name))
+    }
+
     pub(super) fn add_to(self, table: &mut TableContents, addresses: &BTreeSet<IpAddr>) {
         for (family, name) in self.0 {
             let addresses = addresses

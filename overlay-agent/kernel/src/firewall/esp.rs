@@ -17,7 +17,7 @@ use super::{
 };
 
 pub(super) const NAME: &str = "overlay_esp";
-const PEERS: AddressSets = AddressSets([(Family::V4, "peers4"), (Family::V6, "peers6")]);
+pub(super) const PEERS: AddressSets = AddressSets([(Family::V4, "peers4"), (Family::V6, "peers6")]);
 
 /// Returns the table's objects, or `None` if there are no peers and the table is not needed.
 pub(super) fn contents(peers: &BTreeSet<IpAddr>) -> Option<TableContents> {

@@ -19,6 +19,7 @@ pub(super) const NAME: &str = "overlay_flows";
 pub const ZONE: u16 = 0x6f76;
 
 const FLOWS: &str = "flows";
+pub(super) const ZONE_COMMENT: &str = "known by slot and lane";
 
 /// Compares the installed table with the expected objects.
 pub(super) fn parse(table: &TableContents) -> FlowTable {
@@ -45,7 +46,7 @@ pub(super) fn contents(device: &str) -> TableContents {
         .clone()
         .constant(ZONE.to_ne_bytes())
         .set_ct(CtKey::ZONE);
-    let rules = [set_zone.comment("known by slot and lane")];
+    let rules = [set_zone.comment(ZONE_COMMENT)];
     table.add_chain("prerouting", filter(Hook::PREROUTING, -301), rules);
 
     // Runs after `inet overlay`, which drops packets that would not be encrypted.

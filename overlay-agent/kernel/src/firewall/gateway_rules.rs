@@ -26,7 +26,7 @@ use super::{
     uplink_rules,
 };
 
-const FROM_ENDPOINTS: &str = "from_endpoints";
+pub(super) const FROM_ENDPOINTS: &str = "from_endpoints";
 const PUBLISHED: &str = "published";
 /// The bits of `ct state established,related,new`.
 const TRACKED_STATES: u32 = 0b1110;

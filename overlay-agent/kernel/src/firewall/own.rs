@@ -7,12 +7,14 @@ use std::{
 
 use overlay_dataplane::objects::{Firewall, FlowTable, GatewayTable};
 use overlay_nftables::{Family, TableContents};
+use overlay_primitives::ownership::Ownership as _;
 use parking_lot::Mutex;
 
-use super::{FirewallError, esp, flows, gateway, gateway_rules, subnets, table};
-use crate::nftables::{
-    DesiredTable, Nftables, NftablesError, NftablesSocket, TableSnapshot, replace_tables,
+use super::{
+    FirewallError, esp, flows, gateway, gateway_rules, subnets, table,
+    table_changes::{DesiredTable, TableChanges, TableName},
 };
+use crate::nftables::{Nftables, NftablesError, NftablesSocket, TableSnapshot};
 
 /// The names of the overlay's tables, which all have the family `inet`.
 const NAMES: [&str; 5] = [
@@ -68,8 +70,10 @@ impl OwnSnapshot {
         }
     }
 
+    /// Returns `None` if the table does not exist, or belongs to other software.
     pub(super) fn table(&self, name: &str) -> Option<&TableContents> {
-        self.read.tables.get(name)
+        let found = self.read.tables.get(name);
+        found.filter(|_| TableName(name).is_ours(found))
     }
 
     /// Returns the state of `inet overlay` and `inet overlay_esp`, without the accept rules in
@@ -133,13 +137,16 @@ impl OwnTables {
         let cached = self.cache.lock().take();
         let install = move |socket: &NftablesSocket| {
             let mut snapshot = OwnSnapshot::refresh(socket, cached)?;
-            if snapshot.read.difference(&desired).is_none() {
+            let difference = |snapshot: &OwnSnapshot| {
+                TableChanges::new(&snapshot.read, &desired).map(|it| it.difference())
+            };
+            if difference(&snapshot)?.is_none() {
                 return Ok((snapshot, None));
             }
             for _ in 0..MAX_UPDATES {
-                let result = socket.commit(&snapshot.read.update(&desired));
+                let result = socket.commit(&TableChanges::new(&snapshot.read, &desired)?.update());
                 snapshot = OwnSnapshot::read(socket, Some(&snapshot))?;
-                if snapshot.read.difference(&desired).is_none() {
+                if difference(&snapshot)?.is_none() {
                     return Ok((snapshot, None));
                 }
                 // `ERESTART` means that a program has changed any table since the snapshot.
@@ -147,9 +154,9 @@ impl OwnTables {
                     break;
                 }
             }
-            socket.commit(&replace_tables(&desired))?;
+            socket.commit(&TableChanges::new(&snapshot.read, &desired)?.replace())?;
             snapshot = OwnSnapshot::read(socket, Some(&snapshot))?;
-            let difference = snapshot.read.difference(&desired);
+            let difference = difference(&snapshot)?;
             Ok((snapshot, difference))
         };
         let (snapshot, difference) = self.nftables.run(install).await?;

@@ -2,11 +2,11 @@
 
 use std::net::Ipv4Addr;
 
-use overlay_nftables::{CtKey, Expression, Extension, Hook, Side, TableContents};
+use overlay_nftables::{Batch, CtKey, Expression, Extension, Hook, Side, TableContents, TableId};
 use overlay_primitives::address::family::Family;
 
 use super::conditions::{Conditions as _, filter, nat, rule};
-use crate::nftables::{NftablesError, NftablesSocket, replace_tables};
+use crate::nftables::{NftablesError, NftablesSocket};
 
 const NAME: &str = "probe";
 
@@ -59,6 +59,11 @@ impl NftFeature {
             }
         };
         table.add_chain(NAME, chain, [test]);
-        NftablesSocket::open()?.commit(&replace_tables(&[(NAME, Some(table))]))
+        let mut batch = Batch::default();
+        table.replace(
+            &TableId::new(overlay_nftables::Family::INET, NAME),
+            &mut batch,
+        );
+        NftablesSocket::open()?.commit(&batch)
     }
 }

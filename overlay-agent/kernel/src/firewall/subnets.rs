@@ -14,7 +14,7 @@ use super::{
 };
 
 pub(super) const NAME: &str = "overlay_subnets";
-const DIVERTED: &str = "diverted";
+pub(super) const DIVERTED: &str = "diverted";
 
 fn contents(desired: &SubnetFilter) -> TableContents {
     let mut table = TableContents::default();

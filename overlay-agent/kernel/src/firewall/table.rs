@@ -19,10 +19,10 @@ use super::{
 };
 
 pub(super) const NAME: &str = "overlay";
-const LOCAL_INJECTION: &str = "local_injection";
+pub(super) const LOCAL_INJECTION: &str = "local_injection";
 const STRAY: &str = "stray";
 const CLEARTEXT: &str = "cleartext";
-const VTEPS: AddressSets = AddressSets([(Family::V4, "vteps4"), (Family::V6, "vteps6")]);
+pub(super) const VTEPS: AddressSets = AddressSets([(Family::V4, "vteps4"), (Family::V6, "vteps6")]);
 const FORWARD: &str = "forward";
 /// Matches the name of every device in [`stray_rules`], but no endpoint or gateway.
 const DEVICE_PATTERN: &str = "ovl-*";

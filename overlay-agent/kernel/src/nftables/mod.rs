@@ -18,11 +18,7 @@ use overlay_primitives::diagnostic::REMEDY;
 use tokio::{runtime::Handle, sync::Mutex, task::spawn_blocking, time::timeout};
 
 use self::hint::hint;
-pub use self::{
-    hint::module,
-    socket::NftablesSocket,
-    tables::{DesiredTable, TableSnapshot, replace_tables},
-};
+pub use self::{hint::module, socket::NftablesSocket, tables::TableSnapshot};
 
 /// Maximum duration of one [`Nftables::run`]. A full resync of kube-proxy in a large cluster blocks
 /// other transactions for several seconds.
@@ -42,6 +38,12 @@ pub enum NftablesError {
     },
     #[error("cannot read the nftables ruleset, because another program keeps changing it")]
     Interrupted,
+    #[error(
+        "the nftables table inet {0} has none of the overlay's objects, and the overlay needs its \
+         name{REMEDY}rename the table in your firewall's configuration, or delete it (`nft delete \
+         table inet {0}`)"
+    )]
+    ForeignTable(&'static str),
     #[error(
         "nftables did not respond within {} s{REMEDY}look for a program that is loading a very \
          large ruleset",

@@ -1,8 +1,8 @@
-//! Reads and installs whole tables of the family `inet`.
+//! Reads whole tables of the family `inet`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_nftables::{Batch, Chain, Family, Generation, Query, Set, TableContents, TableId};
+use overlay_nftables::{Chain, Family, Generation, Query, Set, TableContents, TableId};
 
 use super::{NftablesError, NftablesSocket};
 
@@ -83,52 +83,6 @@ impl TableSnapshot {
         }
         Ok(Self { generation, tables })
     }
-
-    /// Returns the smallest transaction that installs `desired`. It is valid only for this
-    /// snapshot's generation.
-    pub fn update(&self, desired: &[DesiredTable]) -> Batch {
-        let mut batch = Batch::default();
-        batch.require_generation(self.generation);
-        for (name, contents) in desired {
-            let id = TableId::new(Family::INET, name);
-            match (self.tables.get(name), contents) {
-                (Some(installed), Some(contents)) => contents.update(&id, installed, &mut batch),
-                (None, Some(contents)) => contents.replace(&id, &mut batch),
-                (Some(_), None) => batch.delete_table(&id),
-                (None, None) => {}
-            }
-        }
-        batch
-    }
-
-    /// Describes the first deviation from `desired`.
-    pub fn difference(&self, desired: &[DesiredTable]) -> Option<String> {
-        desired.iter().find_map(|(name, contents)| {
-            let difference = match (self.tables.get(name), contents) {
-                (Some(installed), Some(contents)) => installed.difference(contents)?,
-                (None, Some(_)) => "is missing".to_owned(),
-                (Some(_), None) => "still exists".to_owned(),
-                (None, None) => return None,
-            };
-            Some(format!("the nftables table inet {name} {difference}"))
-        })
-    }
-}
-
-/// A table's name and contents. `None` means that the table must not exist.
-pub type DesiredTable = (&'static str, Option<TableContents>);
-
-/// Returns a transaction that installs `desired` whatever the tables contain now.
-pub fn replace_tables(desired: &[DesiredTable]) -> Batch {
-    let mut batch = Batch::default();
-    for (name, contents) in desired {
-        let id = TableId::new(Family::INET, name);
-        match contents {
-            Some(contents) => contents.replace(&id, &mut batch),
-            None => batch.destroy_table(&id),
-        }
-    }
-    batch
 }
 
 /// Returns the chains of a table that has `count` of them, sorted by name.

@@ -91,7 +91,9 @@ pub(super) async fn first_rule_priorities(
     }
     for family in [Family::V4, Family::V6] {
         let rules = routing_rules::list(handle, family).await?;
-        let foreign = rules.iter().filter(|it| !routing_rules::is_own(it));
+        let foreign = rules
+            .iter()
+            .filter(|it| !crate::route_ownership::is_own_rule(it));
         let priorities = foreign
             .flat_map(|it| &it.attributes)
             .filter_map(|it| match it {

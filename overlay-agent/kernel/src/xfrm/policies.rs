@@ -9,6 +9,7 @@ use netlink_packet_xfrm::{
 use overlay_dataplane::objects::{Policy, PolicyAction, PolicyKey};
 use overlay_ebpf::abi::Spi;
 use overlay_netlink::wire::{Request, attributes, u32_at};
+use overlay_primitives::ownership::{self, Owned, Ownership as _};
 use rtnetlink::packet_core::Emitable;
 
 use super::{
@@ -60,22 +61,10 @@ impl KernelPolicy {
         Ok(found)
     }
 
-    /// Converts the policy to the reconciler's types if it belongs to the overlay. That is the case
-    /// for an outbound policy that has the overlay's reqid in a template, or that blocks the
-    /// overlay's port at the overlay's block priority.
+    /// Converts the policy to the reconciler's types if it belongs to the overlay.
     pub(super) fn to_own_policy(&self, ownership: &Ownership) -> Option<(PolicyKey, Policy)> {
-        if self.info.direction != nl::XFRM_POLICY_OUT {
-            return None;
-        }
-        let key = self.key()?;
+        let key = self.key().filter(|_| self.is_ours(ownership))?;
         let block = self.is_block();
-        let is_owned = self.has_reqid(ownership.reqid)
-            || (self.info.action == nl::XFRM_POLICY_BLOCK
-                && self.info.priority == ownership.block_priority
-                && key.udp_port == Some(ownership.port));
-        if !is_owned {
-            return None;
-        }
         let action = if !self.has_default_options() {
             PolicyAction::Other
         } else if block {
@@ -144,6 +133,23 @@ impl KernelPolicy {
     }
 }
 
+impl ownership::Ownership for KernelPolicy {
+    type Evidence<'a> = &'a Ownership;
+
+    /// An encryption policy has the overlay's reqid in a template. A block policy has no template, so
+    /// it must have the overlay's priority and its whole selector: from one address to the VXLAN port
+    /// of any address, on no XFRM interface.
+    fn is_ours(&self, values: &Ownership) -> bool {
+        let is_own_block = |key: PolicyKey| {
+            self.info.action == nl::XFRM_POLICY_BLOCK
+                && self.info.priority == values.block_priority
+                && (key.destination, key.udp_port, self.if_id) == (None, Some(values.port), 0)
+        };
+        self.info.direction == nl::XFRM_POLICY_OUT
+            && (self.key()).is_some_and(|key| self.has_reqid(values.reqid) || is_own_block(key))
+    }
+}
+
 fn selector(key: &PolicyKey) -> Selector {
     let mut selector = Selector::default();
     selector.source_prefix(&key.source, host_prefix_len(key.source));
@@ -171,9 +177,21 @@ fn template(source: IpAddr, destination: IpAddr, spi: Spi, reqid: u32) -> UserTe
     template
 }
 
-/// Builds the request that installs an outbound policy. `kind` is `XFRM_MSG_NEWPOLICY`, or
-/// `XFRM_MSG_UPDPOLICY` to replace a policy.
-pub(super) fn install_request(
+/// Builds the request that adds an outbound policy. The kernel rejects it if the selector is in use.
+pub(super) fn add_request(key: &PolicyKey, policy: &Policy) -> Result<LabelledRequest, XfrmError> {
+    install_request(nl::XFRM_MSG_NEWPOLICY, key, policy)
+}
+
+/// Builds the request that overwrites `_existing`, which was found under `key`.
+pub(super) fn replace_request(
+    _existing: &Owned<KernelPolicy>,
+    key: &PolicyKey,
+    policy: &Policy,
+) -> Result<LabelledRequest, XfrmError> {
+    install_request(nl::XFRM_MSG_UPDPOLICY, key, policy)
+}
+
+fn install_request(
     kind: u16,
     key: &PolicyKey,
     policy: &Policy,
@@ -207,7 +225,8 @@ pub(super) fn install_request(
     })
 }
 
-pub(super) fn delete_request(key: &PolicyKey) -> LabelledRequest {
+/// Builds the request that deletes `_existing`, which was found under `key`.
+pub(super) fn delete_request(_existing: &Owned<KernelPolicy>, key: &PolicyKey) -> LabelledRequest {
     LabelledRequest {
         request: with_mark(
             Request::new(nl::XFRM_MSG_DELPOLICY, ACKNOWLEDGE, &policy_id(key)),

@@ -390,12 +390,12 @@ mod tests {
                 mark,
                 mark_mask: u32::MAX,
             };
-            let requests = (0..100).map(|mark| policies::delete_request(&key(mark)).request);
+            let requests = (0..100).map(|mark| policies::get_request(&key(mark)));
             let responses = socket.transact(requests.collect()).await;
             assert_eq!(responses.len(), 100);
             for response in responses {
                 let Err(NetlinkRequestError::Kernel(errno)) = response else {
-                    panic!("deleting a missing policy must fail");
+                    panic!("looking up a missing policy must fail");
                 };
                 assert_eq!(errno.raw_os_error(), Some(libc::ENOENT));
             }

@@ -12,7 +12,10 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::Spi;
 use overlay_netlink::wire::{Request, attributes, u32_at};
-use overlay_primitives::secret::KeyMaterial;
+use overlay_primitives::{
+    ownership::{self, Owned, Ownership as _},
+    secret::KeyMaterial,
+};
 
 use super::{LabelledRequest, Ownership, XfrmError, malformed, socket::ACKNOWLEDGE};
 
@@ -101,9 +104,17 @@ pub(super) struct KernelSa {
     pub(super) usage: Usage,
 }
 
+impl ownership::Ownership for KernelSa {
+    type Evidence<'a> = &'a Ownership;
+
+    fn is_ours(&self, values: &Ownership) -> bool {
+        self.reqid == values.reqid && self.key.is_some()
+    }
+}
+
 impl KernelSa {
     pub(super) fn to_own_state(&self, ownership: &Ownership) -> Option<(StateKey, XfrmState)> {
-        if self.larval || self.reqid != ownership.reqid {
+        if self.larval || !self.is_ours(ownership) {
             return None;
         }
         Some((self.key?, self.state.clone()))
@@ -286,8 +297,22 @@ pub(super) fn to_ip_addr(address: &Address, family: u16) -> Option<IpAddr> {
     }
 }
 
-/// Builds the request that installs an SA. `kind` is `XFRM_MSG_NEWSA` or `XFRM_MSG_UPDSA`.
-pub(super) fn install_request(
+/// Builds the request that adds an SA. The kernel rejects it if the SPI is in use.
+pub(super) fn add_request(key: &StateKey, state: &XfrmState) -> Result<LabelledRequest, XfrmError> {
+    install_request(nl::XFRM_MSG_NEWSA, key, state)
+}
+
+/// Builds the request that overwrites `_larval`, which was found under `key`. `XFRM_MSG_UPDSA` sets
+/// the key only on a larval SA (`xfrm_state_update`).
+pub(super) fn complete_request(
+    _larval: &Owned<KernelSa>,
+    key: &StateKey,
+    state: &XfrmState,
+) -> Result<LabelledRequest, XfrmError> {
+    install_request(nl::XFRM_MSG_UPDSA, key, state)
+}
+
+fn install_request(
     kind: u16,
     key: &StateKey,
     state: &XfrmState,
@@ -362,7 +387,8 @@ pub(super) fn install_request(
     })
 }
 
-pub(super) fn delete_request(key: &StateKey) -> LabelledRequest {
+/// Builds the request that deletes `_existing`, which was found under `key`.
+pub(super) fn delete_request(_existing: &Owned<KernelSa>, key: &StateKey) -> LabelledRequest {
     LabelledRequest {
         request: Request::new(nl::XFRM_MSG_DELSA, ACKNOWLEDGE, &sa_id(key)),
         action: format!("delete SA {key}"),

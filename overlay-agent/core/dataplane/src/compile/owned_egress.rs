@@ -21,7 +21,7 @@ use crate::{
 /// [`MARK_MASK`]. The other bits remain available to other software.
 pub const MARK: u32 = 0x4f00_0000;
 pub const MARK_MASK: u32 = 0xff00_0000;
-const TABLE: u32 = 28_500;
+pub const TABLE: u32 = 28_500;
 /// Shortly before the rule for the main table, so that the administrator's rules come first.
 const RULE_PRIORITY: u32 = 32_750;
 

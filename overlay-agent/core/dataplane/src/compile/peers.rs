@@ -164,8 +164,9 @@ impl Peers {
         let route = (plan.encrypted_route).filter(|it| plan.encrypted && it.needs_own_route);
         let next_hop = route.and_then(|it| it.next_hops.first().cloned());
         self.wire_next_hops.set(plan.peer.vtep, next_hop);
-        let next_hops = plan.plain_next_hops().iter().cloned();
-        objects.neighbours.extend(next_hops);
+        let next_hops = plan.plain_next_hops().iter();
+        let next_hops = next_hops.filter(|it| !inputs.underlay.static_next_hops.contains(*it));
+        objects.neighbours.extend(next_hops.cloned());
 
         let mut own = Compiled::default();
         maps::compile_peer(inputs.desired, &plan, &mut own.objects.maps);

@@ -12,8 +12,8 @@ use overlay_primitives::address::family::{self, Family};
 use super::{plan::Plan, return_paths};
 use crate::{
     desired::{DataPlane, LocalEndpoint, Route},
-    endpoint_name::gateway_name,
-    objects::{AcceptedTraffic, GatewayTable, Objects},
+    endpoint_name::{gateway_name, is_gateway_name},
+    objects::{AcceptedTraffic, GatewayTable, Objects, REENTRY_DEVICE},
     routing::{Gateway, Routing},
     step::to_mapped_bytes,
     unreachable,
@@ -169,7 +169,9 @@ pub fn forwarding_sysctl(family: Family, device: &str) -> String {
 pub fn is_foreign_forwarding_sysctl(path: &str) -> bool {
     let device = path.split('/').nth(3).unwrap_or_default();
     let mut own = [Family::V4, Family::V6].into_iter();
-    own.any(|family| path == forwarding_sysctl(family, device)) && !device.starts_with("ovl")
+    own.any(|family| path == forwarding_sysctl(family, device))
+        && device != REENTRY_DEVICE
+        && !is_gateway_name(device)
 }
 
 /// Returns the addresses of an endpoint's interface, with their prefix lengths. A gateway also gets

@@ -47,6 +47,15 @@ pub fn conditions(traffic: AcceptedTraffic) -> Vec<Condition> {
     }
 }
 
+impl overlay_primitives::ownership::Ownership for Rule {
+    /// The traffic that the rule must accept.
+    type Evidence<'a> = AcceptedTraffic;
+
+    fn is_ours(&self, traffic: AcceptedTraffic) -> bool {
+        self.as_agent_rule() == Some(traffic)
+    }
+}
+
 impl Rule {
     /// If this is one of the agent's accept rules, returns the traffic that it accepts. Returns
     /// `None` for a rule that an administrator wrote or edited.

@@ -6,6 +6,8 @@
 //! | egress | after all rules, so that it overrides only a default policy of drop |
 //! | published ports | after all rules except a catch-all drop or reject, which it overrides like a default policy |
 
+use overlay_primitives::ownership::Owned;
+
 use super::{Rule, Table, UnlistedChain, Verdict};
 use crate::objects::AcceptedTraffic;
 
@@ -47,6 +49,13 @@ pub fn installed_indices(rules: &[Rule], traffic: AcceptedTraffic) -> Vec<usize>
     indices
         .filter(|index| rules[*index].as_agent_rule() == Some(traffic))
         .collect()
+}
+
+/// Returns the agent's accept rules for `traffic`, which it may delete.
+pub fn installed_rules(rules: &[Rule], traffic: AcceptedTraffic) -> Vec<Owned<Rule>> {
+    let installed = installed_indices(rules, traffic).into_iter();
+    let checked = installed.flat_map(|index| Owned::check(rules[index].clone(), traffic));
+    checked.collect()
 }
 
 /// Whether the chain has exactly one accept rule for `traffic`, and that rule has the same effect

@@ -25,14 +25,16 @@ impl fmt::Display for Change<Neighbour> {
 }
 
 /// Returns the drift alarm for a neighbour entry. The removal of an underlay entry that is not a
-/// current next hop is ignored, because entries disappear together with their device or route.
+/// current next hop is ignored, because entries disappear together with their device or route. So
+/// is an administrator's replacement of an entry.
 pub fn alarm(
     neighbour: &Neighbour,
     drift: Drift<'_, ()>,
     underlay: &UnderlayState,
 ) -> Option<String> {
     let Neighbour { device, address } = neighbour;
-    let is_unused = underlay.devices.contains(device) && !underlay.is_next_hop(neighbour);
+    let is_unused = underlay.devices.contains(device) && !underlay.is_next_hop(neighbour)
+        || underlay.static_next_hops.contains(neighbour);
     (!matches!(drift, Drift::Removed(())) || !is_unused)
         .then(|| format!("neighbour {address} on {device} {drift}"))
 }

@@ -224,7 +224,8 @@ fn replace_accept_rule(chain: &ForeignChain, is_desired: bool) -> Result<(), Fir
     if inserts_first {
         insert(0)?;
     }
-    for _ in &installed {
+    // The command names the whole rule with its comment, so it matches no rule of other software.
+    for _owned in placement::installed_rules(rules, chain.traffic) {
         run_rule_command("-D", &[], chain)?;
     }
     if !inserts_first {

@@ -134,7 +134,7 @@ impl ForeignNftables {
         let (installed, position) = self.known.rules.evaluate(&self.socket, &id, |table| {
             let rules = &table.chain(name)?.rules;
             let handle = |index: usize| rules.get(index).and_then(|rule| rule.handle);
-            let installed = placement::installed_indices(rules, traffic).into_iter();
+            let installed = placement::installed_rules(rules, traffic);
             let position = placement::position(table, name, traffic)?.map(|index| {
                 match (traffic.is_gateway_traffic(), handle(index)) {
                     (false, _) => Position::First,
@@ -142,7 +142,7 @@ impl ForeignNftables {
                     (true, None) => Position::Last,
                 }
             });
-            Ok((installed.filter_map(handle).collect::<Vec<_>>(), position))
+            Ok((installed, position))
         })?;
         let syntax = self.known.rules.syntax(&id, name);
         self.known.rules.remove(&id);
@@ -156,7 +156,7 @@ impl ForeignNftables {
         if let Some(position) = position.filter(|_| is_desired) {
             batch.add_rule(&id, &rule, position);
         }
-        for handle in installed {
+        for handle in installed.iter().filter_map(|rule| rule.handle) {
             batch.delete_rule(&id, name, handle);
         }
         let error = match self.socket.commit(&batch) {
