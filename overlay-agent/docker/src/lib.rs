@@ -83,7 +83,8 @@ use self::{
 pub use self::{
     client::{
         ContainerDetails, DockerNetwork,
-        follow_queries::SwarmNode,
+        follow_queries::{SwarmConfig, SwarmNode, Volume},
+        plugin::InstalledPlugin,
         swarm_queries::{SwarmService, SwarmTask},
         tolerant,
     },

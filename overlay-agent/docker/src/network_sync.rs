@@ -17,7 +17,10 @@ use overlay_cluster::{
 };
 use overlay_control::prepare::placeholder::{UNNAMED_LABEL, is_unnamed};
 use overlay_ebpf::abi::Vni;
-use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
+use overlay_primitives::{
+    diagnostic::{Message, ProblemCode, Subject},
+    ownership::Owned,
+};
 
 use super::{
     Driver,
@@ -25,7 +28,10 @@ use super::{
     translate::{docker_create_body, matches_cluster_network, named_request, uses_overlay_driver},
 };
 use crate::{
-    client::{DockerClientError, DockerNetwork},
+    client::{
+        DockerClientError, DockerNetwork,
+        ownership::{NetworkMark, owned, owned_network},
+    },
     protocol::DockerId,
 };
 
@@ -90,10 +96,9 @@ impl Driver {
                 }
             }
         }
-        for docker_network in docker_networks
-            .iter()
-            .filter(|it| uses_overlay_driver(it) && !it.is_swarm())
-        {
+        let local = docker_networks.iter().filter(|it| !it.is_swarm());
+        let local = owned(local.cloned(), NetworkMark::Driver);
+        for docker_network in &local {
             let Some(vni) = self.ids.network(&docker_network.id) else {
                 problems.extend(orphan_network_problem(docker_network, &networks));
                 continue;
@@ -328,11 +333,11 @@ impl Driver {
         }
     }
 
-    async fn remove_from_docker(&self, docker_network: &DockerNetwork) {
+    async fn remove_from_docker(&self, docker_network: &Owned<DockerNetwork>) {
         // Delete the record first. Docker's `DeleteNetwork` call would otherwise remove the cluster
         // network, which has another owner.
         let _ignored = self.ids.remove_network(&docker_network.id).await;
-        if let Err(error) = self.docker.remove_network(&docker_network.id).await {
+        if let Err(error) = self.docker.remove_network(docker_network).await {
             tracing::warn!(network = %docker_network.name, %error, "failed to remove a Docker network that does not exist in the cluster");
         }
     }
@@ -340,7 +345,9 @@ impl Driver {
     async fn remove_network_and_record(&self, id: &DockerId) -> Result<(), DockerClientError> {
         // A Swarm network belongs to all hosts of its swarm, so it outlives this host's record.
         if !id.is_swarm()
-            && let Err(error) = self.docker.remove_network(id).await
+            && let Some(network) =
+                owned_network(&self.docker.networks().await?, id, NetworkMark::Driver)
+            && let Err(error) = self.docker.remove_network(&network).await
             && !error.is_not_found()
         {
             return Err(error);

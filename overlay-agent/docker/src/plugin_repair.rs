@@ -41,7 +41,7 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
             }
             // A disabled plugin does no harm, but the administrator may enable it.
             Ok(Some(plugin)) if plugin.is_outdated() => RETRY_DELAY,
-            Ok(_) => return,
+            Ok(_) | Err(DockerClientError::ForeignPlugin(_)) => return,
             Err(_) => POLL_INTERVAL,
         };
         tokio::select! {

@@ -15,6 +15,8 @@ use serde_json::{Map, Value, json};
 
 /// Name of the driver and of its socket. The name `overlay` is taken by Docker's built-in driver.
 pub const DRIVER: &str = "ovl";
+/// Name of the managed plugin, and of the driver that it provides.
+pub const PLUGIN: &str = "ovl:latest";
 
 /// The agent's socket for the managed plugin, relative to Docker's plugin directory. Docker does not
 /// discover it as a plugin, because its name differs from that of its directory.
@@ -22,14 +24,12 @@ pub const RELAY_SOCKET: &str = "ovl-swarm/agent.sock";
 /// The agent's socket for the managed plugin of releases up to 0.6, relative to the run directory.
 /// Its directory is mounted into that plugin, so it must contain nothing else.
 pub const SWARM_SOCKET: &str = "docker/swarm.sock";
-/// The label of a Docker network that only reserves a subnet. Its value is that subnet.
-pub const RESERVED_SUBNET_LABEL: &str = "overlay.reserved";
 /// The content type of the driver's responses.
 pub const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
-/// Returns whether `name` is this network or IPAM driver. A managed plugin's name includes a tag.
+/// Returns whether `name` is this network or IPAM driver.
 pub fn is_own_driver(name: &str) -> bool {
-    name.split(':').next() == Some(DRIVER)
+    [DRIVER, PLUGIN].contains(&name)
 }
 
 /// Key under which Docker nests the user's `--opt` values in a network's options.

@@ -10,35 +10,23 @@ use overlay_cluster::network::{
 };
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_dataplane::engine_bridge::ENGINE_BRIDGE;
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_primitives::{
+    diagnostic::{ProblemCode, Subject},
+    ownership::Owned,
+};
 use serde_json::{Value, json};
 
 use super::{Driver, translate::subnets_of};
 use crate::{
     agent::Networks,
-    client::DockerNetwork,
-    protocol::{DRIVER, RESERVED_SUBNET_LABEL},
+    client::{
+        DockerNetwork,
+        ownership::{
+            NetworkMark, OWNER_LABEL, RESERVED_SUBNET_LABEL, reservation_name, reserved_subnet,
+        },
+    },
+    protocol::DRIVER,
 };
-
-/// The label with the owner of a reservation. The owner is the ID of a cluster, which `/` and the ID
-/// of a node follow if the subnet is one of that node's routes.
-const OWNER_LABEL: &str = "overlay.reserved-for";
-
-/// Returns the subnet that `network` reserves for any owner.
-pub fn any_reserved_subnet(network: &DockerNetwork) -> Option<IpNet> {
-    network.labels.get(RESERVED_SUBNET_LABEL)?.parse().ok()
-}
-
-/// Returns the subnet that `network` reserves for `owner`, if it is such a reservation.
-pub fn reserved_subnet(network: &DockerNetwork, owner: &str) -> Option<IpNet> {
-    let is_own = network.labels.get(OWNER_LABEL)? == owner;
-    any_reserved_subnet(network).filter(|_| is_own)
-}
-
-pub fn reservation_name(subnet: IpNet) -> String {
-    let subnet = subnet.to_string().replace(['.', '/'], "-");
-    format!("{DRIVER}-reserved-{subnet}")
-}
 
 /// Builds the body of the Docker API request that reserves `subnet` in a swarm.
 pub fn swarm_request(subnet: IpNet, owner: &str) -> Value {
@@ -81,7 +69,9 @@ impl Driver {
         networks: &Networks,
         docker_networks: &[DockerNetwork],
     ) -> Vec<Problem> {
-        let cluster = self.agent.cluster_id().unwrap_or_default();
+        let Some(cluster) = self.agent.cluster_id() else {
+            return Vec::new();
+        };
         let shared = networks.values();
         let pools: Vec<_> = shared
             .filter(|network| !is_orchestrated(network) && !is_unnamed(network))
@@ -92,7 +82,9 @@ impl Driver {
         for network in local.clone() {
             if let Some(subnet) = reserved_subnet(network, &cluster)
                 && !pools.iter().any(|(_, used)| *used == subnet)
-                && let Err(error) = self.docker.remove_network(&network.id).await
+                && let Ok(owned) =
+                    Owned::check(network.clone(), NetworkMark::ReservationOf(&cluster))
+                && let Err(error) = self.docker.remove_network(&owned).await
             {
                 tracing::debug!(%subnet, %error, "failed to remove the reservation of a subnet");
             }

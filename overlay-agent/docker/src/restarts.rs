@@ -3,11 +3,16 @@
 //! That happens if Docker starts before the agent or its node is ready, or while the node does not
 //! accept endpoints. Docker does not retry by itself.
 
+use std::collections::BTreeSet;
+
 use overlay_api::status::{Problem, Severity};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 
 use super::Driver;
-use crate::{client::ContainerDetails, protocol::DRIVER};
+use crate::{
+    client::{ContainerDetails, DockerClientError},
+    protocol::{DRIVER, is_own_driver},
+};
 
 impl Driver {
     /// Starts the containers that failed because of this driver. Returns `false` if one still
@@ -26,8 +31,14 @@ impl Driver {
             if !failed_due_to_driver(&container) {
                 continue;
             }
+            let Ok(networks) = self.driver_networks().await else {
+                return false;
+            };
+            let Ok(container) = Owned::check(container, &networks) else {
+                continue;
+            };
             let name = container.name.trim_start_matches('/');
-            match self.docker.start_container(&id).await {
+            match self.docker.start_container(&container).await {
                 Ok(()) => {
                     tracing::info!(container = %name, "started a container that Docker had failed to start")
                 }
@@ -51,6 +62,23 @@ impl Driver {
             tracing::warn!("{}", problem.message);
         }
         all_running
+    }
+
+    /// Returns the names and IDs of the networks that need this driver.
+    async fn driver_networks(&self) -> Result<BTreeSet<String>, DockerClientError> {
+        // A worker of a swarm lists a Swarm network only while one of its containers runs there.
+        let known = self.agent.cluster_networks().unwrap_or_default();
+        let mut keys = BTreeSet::from_iter(known.values().map(|it| it.name.to_string()));
+        let recorded = self.ids.networks().into_iter();
+        keys.extend(recorded.map(|(id, _)| String::from(id)));
+        for network in self.docker.networks().await? {
+            if is_own_driver(&network.driver) || is_own_driver(&network.ipam.driver) {
+                keys.extend([network.name, network.id.into()]);
+            } else {
+                keys.remove(&network.name);
+            }
+        }
+        Ok(keys)
     }
 }
 

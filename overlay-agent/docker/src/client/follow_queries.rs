@@ -14,8 +14,10 @@ use super::{
     BodyMode, DockerClient, DockerClientError, JSON, Result, filter_query,
     ownership::{MESSAGE_LABEL, owned},
     parse_response,
+    swarm_queries::{SwarmService, SwarmTask},
+    tolerant,
 };
-use crate::protocol::DRIVER;
+use crate::protocol::{DockerId, PLUGIN, or_default};
 
 /// Docker waits 15 seconds for each volume plugin that is down, even to list local volumes.
 const VOLUMES_TIMEOUT: Duration = Duration::from_secs(40);
@@ -50,7 +52,6 @@ impl From<Value> for SwarmNode {
         let (status, raft) = (&node["Status"], &node["ManagerStatus"]);
         let is_manager = spec["Role"] == "manager" && raft.is_object();
         let plugins = description["Engine"]["Plugins"].as_array();
-        let plugin = format!("{DRIVER}:latest");
         Self {
             id: text(&node["ID"]),
             hostname: text(&description["Hostname"]),
@@ -62,7 +63,7 @@ impl From<Value> for SwarmNode {
             is_active: spec["Availability"] == "active",
             is_ignored: spec["Labels"][IGNORE_LABEL] == "true"
                 || description["Platform"]["OS"] == "windows",
-            has_plugin: plugins.is_some_and(|all| all.iter().any(|it| it["Name"] == *plugin)),
+            has_plugin: plugins.is_some_and(|all| all.iter().any(|it| it["Name"] == PLUGIN)),
         }
     }
 }
@@ -95,21 +96,26 @@ pub struct Volume {
     pub name: String,
     pub driver: String,
     pub scope: String,
+    #[serde(deserialize_with = "or_default")]
     pub labels: BTreeMap<String, SecretText>,
 }
 
 /// A config object of the swarm.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
+pub struct SwarmConfig {
+    #[serde(rename = "ID")]
+    pub id: DockerId,
+    #[serde(rename = "Spec", default)]
+    pub spec: ConfigSpec,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConfigSpec {
     pub name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub labels: BTreeMap<String, String>,
     pub data: Blob,
-}
-
-#[derive(Deserialize)]
-struct Specified<T> {
-    #[serde(rename = "Spec")]
-    spec: T,
 }
 
 impl DockerClient {
@@ -119,15 +125,21 @@ impl DockerClient {
     }
 
     pub async fn swarm_nodes(&self) -> Result<Vec<SwarmNode>> {
-        self.request(Method::GET, "/nodes", None).await
+        self.list_nodes("/nodes").await
     }
 
     /// Returns `None` if the swarm does not list the node. `/nodes/ID` would also match a host name,
     /// which each node chooses itself.
     pub async fn swarm_node(&self, id: &str) -> Result<Option<SwarmNode>> {
         let path = format!("/nodes?{}", filter_query(&json!({"id": [id]})));
-        let found: Option<Vec<SwarmNode>> = self.request(Method::GET, &path, None).await?;
-        Ok(found.into_iter().flatten().find(|it| it.id == id))
+        let found = self.list_nodes(&path).await?;
+        Ok(found.into_iter().find(|it| it.id == id))
+    }
+
+    async fn list_nodes(&self, path: &str) -> Result<Vec<SwarmNode>> {
+        let nodes: Option<Vec<SwarmNode>> = self.request(Method::GET, path, None).await?;
+        let nodes = nodes.into_iter().flatten();
+        Ok(nodes.filter(|it| !it.id.is_empty()).collect())
     }
 
     /// Lists this host's volumes that carry messages.
@@ -135,7 +147,7 @@ impl DockerClient {
         #[derive(Deserialize)]
         struct Listing {
             #[serde(rename = "Volumes")]
-            volumes: Option<Vec<Volume>>,
+            volumes: Option<Vec<Value>>,
         }
         let filters = filter_query(&json!({"driver": ["local"], "label": [MESSAGE_LABEL]}));
         let path = format!("/volumes?{filters}");
@@ -146,54 +158,60 @@ impl DockerClient {
         );
         let listing: Listing =
             parse_response(response.await.map_err(|_| DockerClientError::Timeout)??)?;
-        Ok(owned(listing.volumes.unwrap_or_default(), ()))
+        let volumes = listing.volumes.unwrap_or_default();
+        Ok(owned(tolerant::parse_all(&volumes), ()))
     }
 
     pub async fn remove_volume(&self, volume: &Owned<Volume>) -> Result<()> {
         self.remove_object("volumes", &volume.name).await
     }
 
-    pub async fn configs_with(&self, label: &str) -> Result<Vec<ConfigSpec>> {
-        self.specs_with("configs", label).await
+    /// Lists the configs whose names start with `prefix`, including those of other software.
+    pub async fn configs_named(&self, prefix: &str) -> Result<Vec<SwarmConfig>> {
+        let path = format!("/configs?{}", filter_query(&json!({"name": [prefix]})));
+        let mut configs: Vec<SwarmConfig> = self.list_or_null(&path).await?;
+        configs.retain(|it| it.spec.name.starts_with(prefix));
+        Ok(configs)
     }
 
-    /// Returns the names of the services that have `label`.
-    pub async fn services_with(&self, label: &str) -> Result<Vec<String>> {
-        #[derive(Deserialize)]
-        struct Named {
-            #[serde(rename = "Name")]
-            name: String,
-        }
-        let all: Vec<Named> = self.specs_with("services", label).await?;
-        Ok(all.into_iter().map(|it| it.name).collect())
+    pub async fn remove_config(&self, config: &Owned<SwarmConfig>) -> Result<()> {
+        self.remove_object("configs", config.id.as_str()).await
     }
 
-    async fn specs_with<T>(&self, collection: &str, label: &str) -> Result<Vec<T>>
-    where
-        T: serde::de::DeserializeOwned,
-    {
-        let path = format!("/{collection}?{}", filter_query(&json!({"label": [label]})));
-        let all: Option<Vec<Specified<T>>> = self.request(Method::GET, &path, None).await?;
-        Ok(all.into_iter().flatten().map(|it| it.spec).collect())
+    /// Lists the services that carry messages.
+    pub async fn message_services(&self) -> Result<Vec<Owned<SwarmService>>> {
+        let filters = filter_query(&json!({"label": [MESSAGE_LABEL]}));
+        let services = self.list_or_null(&format!("/services?{filters}")).await?;
+        Ok(owned(services, ()))
     }
 
-    /// Returns whether a node has rejected a task of `service`.
+    pub async fn remove_service(&self, service: &Owned<SwarmService>) -> Result<()> {
+        self.remove_object("services", &service.id).await
+    }
+
+    /// Returns whether a node has rejected a task of the service with this ID.
     pub async fn has_rejected_task(&self, service: &str) -> Result<bool> {
         let path = format!("/tasks?{}", filter_query(&json!({"service": [service]})));
-        let tasks: Vec<Value> = self.request(Method::GET, &path, None).await?;
-        Ok(tasks.iter().any(|it| it["Status"]["State"] == "rejected"))
+        let tasks: Vec<SwarmTask> = self.list_or_null(&path).await?;
+        Ok((tasks.iter()).any(|it| it.service == service && it.is_rejected()))
     }
 
-    /// Creates an object in `collection`, such as `services`.
-    pub async fn create_object(&self, collection: &str, spec: &Value) -> Result<()> {
+    /// Creates an object in `collection`, such as `services`, and returns its ID. Fails if its name
+    /// is taken.
+    pub async fn create_object(&self, collection: &str, spec: &Value) -> Result<String> {
+        #[derive(Deserialize)]
+        struct Created {
+            #[serde(rename = "ID", alias = "Id")]
+            id: String,
+        }
         let path = format!("/{collection}/create");
-        let created = self.request::<IgnoredAny>(Method::POST, &path, Some(spec));
-        created.await.map(drop)
+        let created: Created = self.request(Method::POST, &path, Some(spec)).await?;
+        Ok(created.id)
     }
 
     /// Removes an object from `collection`, if it exists.
-    pub async fn remove_object(&self, collection: &str, name: &str) -> Result<()> {
-        let path = format!("/{collection}/{name}");
+    async fn remove_object(&self, collection: &str, key: &str) -> Result<()> {
+        let path = format!("/{collection}/{key}");
         match self
             .request::<IgnoredAny>(Method::DELETE, &path, None)
             .await

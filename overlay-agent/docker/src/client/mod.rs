@@ -1,4 +1,7 @@
 //! A minimal client for the HTTP API of this host's Docker daemon.
+//!
+//! Each request that deletes or changes an object takes the proof of [`ownership`], and the result of
+//! each filtered listing is checked again.
 
 pub mod follow_queries;
 pub mod ownership;
@@ -20,7 +23,8 @@ use http_body_util::{BodyExt as _, Collected, Full, Limited};
 use hyper::{Method, Request, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
-use overlay_primitives::address::family::nets_overlap;
+use overlay_api::REMEDY;
+use overlay_primitives::{address::family::nets_overlap, ownership::Owned};
 use overlay_program::ticks::until_tick;
 use overlay_service::readiness::RuntimeHealth;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -58,6 +62,11 @@ pub enum DockerClientError {
     Format(#[from] serde_json::Error),
     #[error("cannot collect the files of the Docker plugin: {0}")]
     PluginArchive(std::io::Error),
+    #[error(
+        "the Docker plugin {0} belongs to other software{REMEDY}install that plugin under another \
+         name with `docker plugin install --alias`, and remove {0} with `docker plugin rm`"
+    )]
+    ForeignPlugin(&'static str),
 }
 
 impl DockerClientError {
@@ -161,6 +170,9 @@ struct ContainerSummary {
     labels: BTreeMap<String, String>,
     #[serde(rename = "ImageID", default)]
     image: String,
+    /// A word such as `exited`.
+    #[serde(default)]
+    state: String,
     /// A summary such as `Up 5 seconds (health: starting)`.
     #[serde(default)]
     status: String,
@@ -420,16 +432,16 @@ impl DockerClient {
         Ok(())
     }
 
-    pub async fn remove_network(&self, id: &DockerId) -> Result<()> {
-        let path = format!("/networks/{}", id.as_str());
+    pub async fn remove_network(&self, network: &Owned<DockerNetwork>) -> Result<()> {
+        let path = format!("/networks/{}", network.id.as_str());
         self.request::<Option<Value>>(Method::DELETE, &path, None)
             .await?;
         Ok(())
     }
 
     /// Disconnects a container from a network, even if the container is not running.
-    pub async fn disconnect(&self, network: &DockerId, container: &str) -> Result<()> {
-        let path = format!("/networks/{}/disconnect", network.as_str());
+    pub async fn disconnect(&self, network: &Owned<DockerNetwork>, container: &str) -> Result<()> {
+        let path = format!("/networks/{}/disconnect", network.id.as_str());
         let body = json!({"Container": container, "Force": true});
         let response = self.request::<Option<Value>>(Method::POST, &path, Some(&body));
         response.await.map(drop)
@@ -442,8 +454,11 @@ impl DockerClient {
 
     /// Returns the IDs of the containers in the `created` or `exited` state.
     pub async fn stopped_containers(&self) -> Result<Vec<String>> {
-        let filters = filter_query(&json!({"status": ["created", "exited"]}));
-        self.list_containers(&filters).await.map(ids)
+        let states = ["created", "exited"];
+        let filters = filter_query(&json!({"status": states}));
+        let mut listed = self.list_containers(&filters).await?;
+        listed.retain(|it| states.contains(&it.state.as_str()));
+        Ok(ids(listed))
     }
 
     /// Returns the names of the networks that the named container is connected to.
@@ -532,8 +547,8 @@ impl DockerClient {
         }
     }
 
-    pub async fn start_container(&self, id: &str) -> Result<()> {
-        let path = format!("/containers/{id}/start");
+    pub async fn start_container(&self, container: &Owned<ContainerDetails>) -> Result<()> {
+        let path = format!("/containers/{}/start", container.id);
         self.request::<Option<Value>>(Method::POST, &path, None)
             .await?;
         Ok(())
@@ -548,8 +563,14 @@ impl DockerClient {
     /// Reads a listing like [`Self::inspect`], and skips the entries without a valid identity.
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
         let objects: Vec<Value> = self.request(Method::GET, path, None).await?;
-        let parsed = objects.iter().filter_map(|it| tolerant::parse(it).ok());
-        Ok(parsed.collect())
+        Ok(tolerant::parse_all(&objects))
+    }
+
+    /// Like [`Self::list`], but accepts `null` for an empty listing. It must not be used where a
+    /// missing object makes the agent remove something.
+    async fn list_or_null<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
+        let objects: Option<Vec<Value>> = self.request(Method::GET, path, None).await?;
+        Ok(tolerant::parse_all(&objects.unwrap_or_default()))
     }
 
     /// Sends a request that may take longer than [`REQUEST_TIMEOUT`], and discards a successful

@@ -8,11 +8,12 @@ use std::{
 
 use bytes::Bytes;
 use hyper::Method;
+use overlay_primitives::ownership::{Owned, Ownership as _};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{DockerClient, DockerClientError, JSON, Result, TAR};
-use crate::protocol::{DRIVER, or_default};
+use crate::protocol::{DRIVER, DockerId, PLUGIN, or_default};
 
 /// Docker's plugin directory on the host, and the directory in which Docker expects the socket
 /// inside a plugin's container.
@@ -25,24 +26,41 @@ pub const AGENT_MOUNT_DIR: &str = "/agent";
 /// Path of the `overlay` binary inside the plugin's container. The file name must be `overlay`,
 /// because the packaged binary is the agent under any other name.
 const PLUGIN_BINARY: &str = "/overlay";
+/// The plugin's command, which is the same in all releases.
+pub const ENTRYPOINT: [&str; 3] = [PLUGIN_BINARY, "docker", "relay"];
+/// Name of the temporary plugin with which a replacement is tested.
+pub const CANDIDATE: &str = "ovl-candidate:latest";
 
 /// The plugin as Docker has it.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InstalledPlugin {
+    id: DockerId,
+    pub name: String,
+    #[serde(default)]
     pub enabled: bool,
+    #[serde(default)]
+    pub config: PluginConfig,
+    #[serde(default)]
     settings: Settings,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PluginConfig {
+    #[serde(deserialize_with = "or_default")]
+    pub entrypoint: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Settings {
     #[serde(default, deserialize_with = "or_default")]
     mounts: Vec<Mount>,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct Mount {
     source: Option<String>,
     destination: String,
@@ -58,43 +76,39 @@ impl InstalledPlugin {
 }
 
 impl DockerClient {
-    /// Returns `None` if the plugin is not installed.
-    pub async fn plugin(&self) -> Result<Option<InstalledPlugin>> {
-        let path = format!("/plugins/{DRIVER}/json");
-        match self.inspect(&path).await {
-            Err(error) if error.is_not_found() => Ok(None),
-            result => result.map(Some),
-        }
+    /// Returns `None` if the plugin is not installed. Fails if another plugin has its name.
+    pub async fn plugin(&self) -> Result<Option<Owned<InstalledPlugin>>> {
+        self.plugin_named(PLUGIN).await
+    }
+
+    async fn plugin_named(&self, name: &'static str) -> Result<Option<Owned<InstalledPlugin>>> {
+        let found: InstalledPlugin = match self.inspect(&format!("/plugins/{name}/json")).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            result => result?,
+        };
+        let checked = Owned::check(found, ()).map(Some);
+        checked.map_err(|_| DockerClientError::ForeignPlugin(name))
+    }
+
+    /// Returns whether the plugin is installed, even if it is disabled.
+    pub async fn has_plugin(&self) -> Result<bool> {
+        let all: Vec<InstalledPlugin> = self.list_or_null("/plugins").await?;
+        Ok(all.iter().any(|it| it.name == PLUGIN && it.is_ours(())))
     }
 
     /// Creates the plugin from the running binary, unless a current one exists, and enables it.
     pub async fn install_plugin(&self) -> Result<()> {
-        let installed = self.plugin().await?;
-        match &installed {
-            Some(plugin) if !plugin.is_outdated() && plugin.enabled => return Ok(()),
-            Some(plugin) if !plugin.is_outdated() => {}
-            _ => {
-                let built = tokio::task::spawn_blocking(build_archive).await;
-                let archive = built.map_err(io::Error::other).flatten();
-                let archive = archive.map_err(DockerClientError::PluginArchive)?;
+        let plugin = match self.plugin().await? {
+            Some(plugin) if !plugin.is_outdated() => plugin,
+            Some(outdated) => {
                 // Docker can change neither the name nor the mount of an existing plugin.
-                if installed.is_some() {
-                    self.remove_plugin().await?;
-                }
-                let path = format!("/plugins/create?name={DRIVER}");
-                let content = (TAR, Bytes::from(archive));
-                match self
-                    .request_without_timeout(Method::POST, &path, content)
-                    .await
-                {
-                    Err(error) if error.is_conflict() => {}
-                    result => result?,
-                }
+                self.test_candidate().await?;
+                self.remove_plugin(&outdated).await?;
+                self.create_plugin(PLUGIN).await?
             }
-        }
-        let path = format!("/plugins/{DRIVER}/enable?timeout=30");
-        self.request_without_timeout(Method::POST, &path, (JSON, Bytes::new()))
-            .await
+            None => self.create_plugin(PLUGIN).await?,
+        };
+        self.enable_plugin(&plugin).await
     }
 
     /// Like [`Self::install_plugin`], but removes a plugin that fails to start. A disabled plugin
@@ -102,16 +116,65 @@ impl DockerClient {
     pub async fn install_plugin_or_remove(&self) -> Result<()> {
         let result = self.install_plugin().await;
         if result.is_err()
-            && let Ok(Some(InstalledPlugin { enabled: false, .. })) = self.plugin().await
+            && let Ok(Some(plugin)) = self.plugin().await
+            && !plugin.enabled
         {
-            let _removed = self.remove_plugin().await;
+            let _removed = self.remove_plugin(&plugin).await;
         }
         result
     }
 
+    /// Fails unless Docker can create and start a plugin from the running binary.
+    async fn test_candidate(&self) -> Result<()> {
+        self.remove_candidate().await?;
+        let candidate = self.create_plugin(CANDIDATE).await?;
+        let enabled = self.enable_plugin(&candidate).await;
+        let removed = self.remove_plugin(&candidate).await;
+        enabled.and(removed)
+    }
+
+    /// Removes the candidate that an interrupted replacement has left.
+    pub async fn remove_candidate(&self) -> Result<()> {
+        match self.plugin_named(CANDIDATE).await {
+            Ok(Some(candidate)) => self.remove_plugin(&candidate).await,
+            Ok(None) | Err(DockerClientError::ForeignPlugin(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn create_plugin(&self, name: &'static str) -> Result<Owned<InstalledPlugin>> {
+        let built = tokio::task::spawn_blocking(move || build_archive(name)).await;
+        let archive = built.map_err(io::Error::other).flatten();
+        let archive = archive.map_err(DockerClientError::PluginArchive)?;
+        let path = format!("/plugins/create?name={name}");
+        let content = (TAR, Bytes::from(archive));
+        match self
+            .request_without_timeout(Method::POST, &path, content)
+            .await
+        {
+            // The agent and the CLI can install the plugin at the same time.
+            Err(error) if error.is_conflict() => {}
+            result => result?,
+        }
+        let created = self.plugin_named(name).await?;
+        created.ok_or_else(|| DockerClientError::Api {
+            status: 404,
+            message: format!("the new plugin {name} was not found"),
+        })
+    }
+
+    async fn enable_plugin(&self, plugin: &Owned<InstalledPlugin>) -> Result<()> {
+        if plugin.enabled {
+            return Ok(());
+        }
+        let path = format!("/plugins/{}/enable?timeout=30", plugin.id.as_str());
+        self.request_without_timeout(Method::POST, &path, (JSON, Bytes::new()))
+            .await
+    }
+
     /// Stops and removes the plugin, even if it is in use.
-    pub async fn remove_plugin(&self) -> Result<()> {
-        let path = format!("/plugins/{DRIVER}?force=1");
+    pub async fn remove_plugin(&self, plugin: &Owned<InstalledPlugin>) -> Result<()> {
+        let path = format!("/plugins/{}?force=1", plugin.id.as_str());
         self.request_without_timeout(Method::DELETE, &path, (JSON, Bytes::new()))
             .await
     }
@@ -119,7 +182,12 @@ impl DockerClient {
 
 /// Builds the tar archive from which the Docker daemon creates the plugin: `config.json`, and a
 /// root file system with this binary and its shared libraries.
-fn build_archive() -> io::Result<Vec<u8>> {
+fn build_archive(name: &str) -> io::Result<Vec<u8>> {
+    // Docker must not use the candidate as a driver.
+    let types: &[&str] = match name {
+        CANDIDATE => &["overlay.candidate/1.0"],
+        _ => &["docker.networkdriver/1.0", "docker.ipamdriver/1.0"],
+    };
     let mut files = tar::Builder::new(Vec::new());
     let mut add = |path: &str, mode: u32, kind: tar::EntryType, content: &[u8]| {
         let mut header = tar::Header::new_gnu();
@@ -131,9 +199,9 @@ fn build_archive() -> io::Result<Vec<u8>> {
     let description = json!({
         "description": "Forwards Docker network requests to overlay-agent",
         "documentation": "",
-        "entrypoint": [PLUGIN_BINARY, "docker", "relay"],
+        "entrypoint": ENTRYPOINT,
         "workdir": "/",
-        "interface": {"types": ["docker.networkdriver/1.0", "docker.ipamdriver/1.0"], "socket": format!("{DRIVER}.sock")},
+        "interface": {"types": types, "socket": format!("{DRIVER}.sock")},
         "network": {"type": "host"},
         "linux": {"capabilities": [], "devices": null, "allowAllDevices": false},
         "env": null,
@@ -149,6 +217,13 @@ fn build_archive() -> io::Result<Vec<u8>> {
         0o600,
         tar::EntryType::Regular,
         description.as_bytes(),
+    )?;
+    // Docker rejects a root file system that equals the one of another plugin.
+    add(
+        "rootfs/name",
+        0o644,
+        tar::EntryType::Regular,
+        name.as_bytes(),
     )?;
     for folder in [AGENT_MOUNT_DIR, PLUGIN_DIR] {
         add(
@@ -215,7 +290,7 @@ mod tests {
 
     #[test]
     fn plugin_archive_has_binary_libc_and_one_mount() {
-        let files = build_archive().unwrap();
+        let files = build_archive(PLUGIN).unwrap();
         let mut archive = tar::Archive::new(&files[..]);
         let mut names = BTreeSet::new();
         let mut description = String::new();

@@ -1,16 +1,18 @@
 //! The Docker API requests that only the Docker Swarm integration needs.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
 
 use bytes::Bytes;
 use hyper::Method;
 use ipnet::IpNet;
 use overlay_primitives::address::port::PublishedPort;
 use serde::{Deserialize, de::IgnoredAny};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{BodyMode, DockerClient, JSON, Result, filter_query, or_default, parse_or_none};
-use crate::protocol::DRIVER;
 
 /// The labels that Docker sets on the container of a task.
 pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
@@ -121,6 +123,8 @@ pub struct ObjectVersion {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceSpec {
     pub name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub labels: BTreeMap<String, String>,
     task_template: TaskTemplate,
     /// The deprecated place of the networks, which old API clients still use.
     #[serde(deserialize_with = "or_default")]
@@ -243,6 +247,7 @@ pub struct SwarmTask {
     pub id: String,
     #[serde(rename = "ServiceID")]
     pub service: String,
+    desired_state: String,
     status: Status,
     #[serde(deserialize_with = "or_default")]
     networks_attachments: Vec<TaskAttachment>,
@@ -264,6 +269,10 @@ struct TaskNetwork {
 }
 
 impl SwarmTask {
+    pub fn is_rejected(&self) -> bool {
+        self.status.state == "rejected"
+    }
+
     pub fn is_in_network(&self, id: &str) -> bool {
         (self.networks_attachments.iter()).any(|it| it.network.id == id)
     }
@@ -319,15 +328,12 @@ impl DockerClient {
         }
         let path = format!("/tasks?{}", filter_query(&filters));
         let mut tasks: Vec<SwarmTask> = self.list(&path).await?;
-        tasks.retain(|task| task.status.state == "running");
+        tasks.retain(|task| {
+            task.status.state == "running"
+                && desired.contains(&task.desired_state.as_str())
+                && (services.is_empty() || services.contains(&task.service.as_str()))
+        });
         Ok(tasks)
-    }
-
-    /// Returns whether the managed plugin `name` is installed, even if it is disabled.
-    pub async fn has_plugin(&self, name: &str) -> Result<bool> {
-        let all: Option<Vec<Value>> = self.request(Method::GET, "/plugins", None).await?;
-        let mut names = all.iter().flatten().filter_map(|it| it["Name"].as_str());
-        Ok(names.any(|it| it.strip_suffix(":latest") == Some(name)))
     }
 
     /// Returns whether this host manages a swarm in which no other node has the managed plugin. A
@@ -337,13 +343,12 @@ impl DockerClient {
         if info.managed_swarm().is_none() {
             return Ok(false);
         }
-        let nodes: Vec<Value> = self.request(Method::GET, "/nodes", None).await?;
-        let others = nodes.iter().filter(|node| node["ID"] != *info.node_id);
-        let plugins = others.filter_map(|node| node["Description"]["Engine"]["Plugins"].as_array());
-        let mut names = plugins
-            .flatten()
-            .filter_map(|plugin| plugin["Name"].as_str());
-        Ok(!names.any(|name| name.strip_suffix(":latest") == Some(DRIVER)))
+        let nodes = self.swarm_nodes().await?;
+        let is_listed = nodes.iter().any(|it| it.id == info.node_id);
+        Ok(is_listed
+            && nodes
+                .iter()
+                .all(|it| it.id == info.node_id || !it.has_plugin))
     }
 
     /// Makes Docker register the drivers of all plugin sockets. That is a side effect of listing
@@ -375,9 +380,41 @@ impl DockerClient {
 
 #[cfg(test)]
 mod tests {
+    use hyper::StatusCode;
+    use overlay_listener::http_server;
     use serde_json::json;
 
     use super::*;
+
+    #[tokio::test]
+    async fn tasks_are_selected_although_docker_ignores_the_filter() {
+        let task = |id, service, desired, state| json!({"ID": id, "ServiceID": service, "DesiredState": desired, "Status": {"State": state}});
+        let tasks = json!([
+            task("stopping", "web", "shutdown", "running"),
+            task("healthy", "web", "running", "running"),
+            task("other", "db", "shutdown", "running"),
+            task("rejected", "db", "shutdown", "rejected"),
+        ]);
+        let directory = tempfile::tempdir().unwrap();
+        let docker = DockerClient::new(directory.path().join("docker.sock"));
+        let listener = tokio::net::UnixListener::bind(docker.socket()).unwrap();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let body = tasks.to_string();
+                let respond = move |_| {
+                    std::future::ready(http_server::response(StatusCode::OK, JSON, body.clone()))
+                };
+                tokio::spawn(http_server::serve_connection(stream, respond));
+            }
+        });
+        let found = docker.running_tasks(&["web"], &["shutdown"]).await.unwrap();
+        assert_eq!(
+            Vec::from_iter(found.iter().map(|it| it.id.as_str())),
+            ["stopping"]
+        );
+        assert!(docker.has_rejected_task("db").await.unwrap());
+        assert!(!docker.has_rejected_task("web").await.unwrap());
+    }
 
     #[test]
     fn restarted_swarm_node_is_active_although_docker_reports_an_error_state() {

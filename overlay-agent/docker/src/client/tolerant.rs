@@ -46,6 +46,11 @@ pub fn parse<T: DeserializeOwned>(object: &Value) -> serde_json::Result<T> {
     T::deserialize(&kept)
 }
 
+/// Parses the entries of a listing, and skips those without a valid identity.
+pub fn parse_all<T: DeserializeOwned>(objects: &[Value]) -> Vec<T> {
+    objects.iter().filter_map(|it| parse(it).ok()).collect()
+}
+
 /// Returns `value` without the parts that `accepts` rejects. Each child is checked without its
 /// siblings, so the work is proportional to the size of `value`.
 fn prune(value: &Value, accepts: &dyn Fn(Value) -> bool) -> Option<Value> {

@@ -11,13 +11,14 @@ use std::{
 use anyhow::{Context as _, Result};
 use overlay_cli::docker::Terminal;
 use overlay_listener::{caller::AccessPolicy, socket::Socket};
+use overlay_primitives::ownership::Owned;
 use tokio::time::sleep;
 
 use super::relay::respond_without_agent;
 use crate::{
-    client::{DockerClient, DockerClientError, DockerNetwork},
+    client::{DockerClient, DockerClientError, DockerNetwork, ownership::NetworkMark},
     follow::{messages, records},
-    protocol::{DRIVER, RESERVED_SUBNET_LABEL, is_own_driver},
+    protocol::DRIVER,
 };
 
 /// A node reports its plugins to the swarm every 20 seconds.
@@ -42,16 +43,22 @@ pub async fn run(
     swarm: SwarmNetworks,
 ) -> Result<bool> {
     let docker = DockerClient::new(engine);
-    let mut networks = match docker.networks().await {
+    let networks = match docker.networks().await {
         Err(DockerClientError::Connect { .. }) => return Ok(false),
         listed => listed.context("cannot list Docker's networks")?,
     };
-    networks
-        .retain(|it| is_own_driver(&it.driver) || it.labels.contains_key(RESERVED_SUBNET_LABEL));
-    let plugin = docker
-        .plugin()
-        .await
-        .context("cannot inspect Docker's plugins")?;
+    let (plugin, owns_driver) = match docker.plugin().await {
+        // Docker sends the calls for both names of the driver to that plugin.
+        Err(DockerClientError::ForeignPlugin(_)) => (None, false),
+        found => (found.context("cannot inspect Docker's plugins")?, true),
+    };
+    let networks = networks.into_iter().filter_map(|network| {
+        match Owned::check(network, NetworkMark::AnyReservation) {
+            Err(network) if owns_driver => Owned::check(network, NetworkMark::Driver).ok(),
+            checked => checked.ok(),
+        }
+    });
+    let networks = Vec::from_iter(networks);
     let is_final = swarm == SwarmNetworks::RemoveIfLast;
     let is_last = is_final && is_last_host(&docker, &networks).await.unwrap_or(false);
     // A later installation would otherwise restore the cluster from the swarm.
@@ -81,8 +88,10 @@ pub async fn run(
         }
         socket.map(Socket::remove).transpose()?;
     }
-    if plugin.is_some() {
-        let removed = docker.remove_plugin().await;
+    let removed = docker.remove_candidate().await;
+    removed.context("cannot remove the temporary Docker plugin of an upgrade")?;
+    if let Some(plugin) = &plugin {
+        let removed = docker.remove_plugin(plugin).await;
         removed.with_context(|| format!("cannot remove the Docker plugin {DRIVER}"))?;
         terminal.print_line(format_args!("removed the Docker plugin {DRIVER}"))?;
     }
@@ -91,17 +100,16 @@ pub async fn run(
 
 /// Returns whether this host manages a swarm in which no other host has the plugin. If no service
 /// uses the overlay's `networks`, waits for the other hosts to report a recent removal.
-async fn is_last_host(docker: &DockerClient, networks: &[DockerNetwork]) -> Result<bool> {
+async fn is_last_host(docker: &DockerClient, networks: &[Owned<DockerNetwork>]) -> Result<bool> {
     let started = Instant::now();
     while !docker.is_last_plugin_host().await? {
         let services = docker.swarm_services().await?;
-        let is_used = |it: &DockerNetwork| {
+        let is_used = |it: &Owned<DockerNetwork>| {
             services
                 .iter()
                 .any(|service| service.spec.has_network(it.id.as_str()))
         };
-        let is_pointless =
-            !networks.iter().any(DockerNetwork::is_swarm) || networks.iter().any(is_used);
+        let is_pointless = !networks.iter().any(|it| it.is_swarm()) || networks.iter().any(is_used);
         if is_pointless || started.elapsed() > PLUGIN_REPORT_DELAY {
             return Ok(false);
         }
@@ -133,7 +141,7 @@ async fn serve_driver(socket: Option<&Socket>) {
 async fn remove_networks(
     terminal: &mut Terminal,
     docker: &DockerClient,
-    networks: &[DockerNetwork],
+    networks: &[Owned<DockerNetwork>],
     removes_swarm_networks: bool,
 ) -> Result<()> {
     // The managed plugin hides the driver's socket from a Docker daemon that has not used it yet.
@@ -144,7 +152,7 @@ async fn remove_networks(
         let details = docker.network(&network.id).await;
         let containers = details.map(|it| it.containers).unwrap_or_default();
         for container in containers.values() {
-            let _best_effort = docker.disconnect(&network.id, &container.name).await;
+            let _best_effort = docker.disconnect(network, &container.name).await;
         }
         if network.is_swarm() && !removes_swarm_networks {
             terminal.print_line(format_args!(
@@ -153,7 +161,7 @@ async fn remove_networks(
             ))?;
             continue;
         }
-        terminal.print_line(match docker.remove_network(&network.id).await {
+        terminal.print_line(match docker.remove_network(network).await {
             Err(error) if !error.is_not_found() => {
                 format!("kept the Docker network {name}, because {error}")
             }

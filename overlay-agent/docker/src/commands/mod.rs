@@ -10,7 +10,7 @@ pub(crate) mod relay;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use overlay_cli::docker::{
     DockerCommand, DockerCommands, DockerSocketArguments, Pending, Terminal,
 };
@@ -19,7 +19,7 @@ use overlay_doctor::Check;
 use self::cleanup::SwarmNetworks;
 use crate::{
     client::{DockerClient, plugin::PLUGIN_DIR},
-    protocol::{DRIVER, RELAY_SOCKET},
+    protocol::{DRIVER, PLUGIN, RELAY_SOCKET},
 };
 
 pub struct Commands;
@@ -66,12 +66,15 @@ async fn run(terminal: &mut Terminal, command: DockerCommand) -> Result<()> {
                 );
             }
             DockerClient::new(docker).install_plugin_or_remove().await?;
-            terminal.print_line(format!("{DRIVER}:latest"))?;
+            terminal.print_line(PLUGIN)?;
         }
         DockerCommand::DisableSwarm(DockerSocketArguments { engine: docker }) => {
             let docker = DockerClient::new(docker);
+            let plugin = docker.plugin().await?;
+            let plugin =
+                plugin.with_context(|| format!("the Docker plugin {PLUGIN} is not installed"))?;
             check_plugin_unused(&docker).await?;
-            docker.remove_plugin().await?;
+            docker.remove_plugin(&plugin).await?;
         }
         DockerCommand::Clean => {
             let paths = overlay_config::load(None).unwrap_or_default().docker;
@@ -87,9 +90,8 @@ async fn run(terminal: &mut Terminal, command: DockerCommand) -> Result<()> {
 /// Docker's own check cannot be used. It also counts the networks with the driver `ovl`, which do
 /// not need the plugin, and which the agent recreates when they are removed.
 async fn check_plugin_unused(docker: &DockerClient) -> anyhow::Result<()> {
-    let plugin = format!("{DRIVER}:latest");
     let networks = docker.networks().await?;
-    for listed in networks.iter().filter(|it| it.driver == plugin) {
+    for listed in networks.iter().filter(|it| it.driver == PLUGIN) {
         match docker.network(&listed.id).await {
             Err(error) if error.is_not_found() => {}
             result => ensure!(

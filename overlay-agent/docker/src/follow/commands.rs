@@ -333,8 +333,12 @@ pub async fn unfollow(driver: &Driver) -> Result<()> {
         .agent
         .write_rows(|rows| Followed::change(rows, None))
         .await?;
-    if swarm.is_some() {
-        records::remove_all(&driver.docker).await?;
+    if let Some((_, swarm)) = swarm {
+        // Another cluster may have taken over the swarm.
+        let directory = records::read::<Directory>(&driver.docker, &swarm.key).await?;
+        if directory.is_none_or(|it| it.cluster == cluster.id) {
+            records::remove_all(&driver.docker).await?;
+        }
     }
     Ok(())
 }

@@ -73,10 +73,6 @@ impl Coordinator {
         stored: Option<&Directory>,
         voters: &[NodeId],
     ) -> Result<bool> {
-        ensure!(
-            stored.is_none_or(|it| it.cluster == cluster.id),
-            "another cluster has taken over the swarm"
-        );
         let is_restoring = driver
             .agent
             .with_log(|it| it.epochs().restoring().is_some())

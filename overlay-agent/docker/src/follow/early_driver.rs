@@ -25,7 +25,7 @@ use tokio::{
 use crate::{
     Driver,
     commands::relay::respond_without_agent,
-    protocol::{DRIVER, MEDIA_TYPE},
+    protocol::{DRIVER, MEDIA_TYPE, PLUGIN},
     socket,
 };
 
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Offers the socket in Docker's directory `plugins` whenever it may be needed, until `stop`
 /// becomes true.
 pub async fn run(driver: Arc<Driver>, plugins: PathBuf, mut stop: watch::Receiver<bool>) {
-    let path = plugins.join(format!("{DRIVER}:latest.sock"));
+    let path = plugins.join(format!("{PLUGIN}.sock"));
     let mut open: Option<Socket> = None;
     // The socket of a killed agent would delay `docker volume ls`.
     if path.exists() {

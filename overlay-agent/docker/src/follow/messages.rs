@@ -101,14 +101,18 @@ impl Message {
     pub async fn send(&self, docker: &DockerClient) -> Result<()> {
         let (name, spec) = (self.name(), self.service_spec());
         let deliver = async {
-            docker.create_object("services", &spec).await?;
-            while !docker.has_rejected_task(&name).await? {
+            let id = docker.create_object("services", &spec).await?;
+            while !docker.has_rejected_task(&id).await? {
                 sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(())
         };
         let delivered = timeout(DELIVERY_TIMEOUT, deliver).await;
-        docker.remove_object("services", &name).await?;
+        // Docker may have created the service although the request has failed.
+        let services = docker.message_services().await?;
+        if let Some(service) = services.iter().find(|it| it.spec.name == name) {
+            docker.remove_service(service).await?;
+        }
         delivered.context("the swarm did not assign a task to the node")?
     }
 }
@@ -147,8 +151,8 @@ pub async fn discard_all(docker: &DockerClient) -> Result<()> {
 
 /// Removes the services that an interrupted sender has left.
 pub async fn remove_services(docker: &DockerClient) -> Result<()> {
-    for name in docker.services_with(MESSAGE_LABEL).await? {
-        docker.remove_object("services", &name).await?;
+    for service in docker.message_services().await? {
+        docker.remove_service(&service).await?;
     }
     Ok(())
 }

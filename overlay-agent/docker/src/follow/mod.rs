@@ -53,7 +53,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use tokio::{sync::watch, time::sleep};
 
 pub use self::admission::SwarmAdmission;
@@ -273,6 +273,10 @@ impl Follower {
         if plan::coordinator(&cluster, swarm, quorum.leader) != Some(cluster.own) {
             return Ok(false);
         }
+        ensure!(
+            directory.is_none_or(|it| it.cluster == cluster.id),
+            "another cluster has taken over the swarm"
+        );
         let coordinator = self.coordinator.insert(match coordinator {
             Some(running) => running,
             None => Coordinator::start(driver).await?,

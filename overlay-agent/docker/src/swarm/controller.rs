@@ -28,7 +28,11 @@ use super::{
 };
 use crate::{
     Driver,
-    client::{DockerClientError, swarm_queries::SwarmSettings},
+    client::{
+        DockerClientError,
+        ownership::{NetworkMark, owned_network},
+        swarm_queries::SwarmSettings,
+    },
     protocol::DockerId,
     reservations,
 };
@@ -106,7 +110,7 @@ impl Controller {
             let failure = match before.filter(|it| it.action == step.action) {
                 Some(failure) if is_postponed || failure.retry_at > Instant::now() => failure,
                 None if is_postponed => continue,
-                before => match self.apply(driver, &step, is_manager).await {
+                before => match self.apply(driver, &snapshot, &step, is_manager).await {
                     Ok(()) => {
                         tracing::debug!(step = step.goal, "applied a change of Docker Swarm");
                         (pause, has_progressed) = (Duration::ZERO, true);
@@ -126,7 +130,13 @@ impl Controller {
         Ok(pause)
     }
 
-    async fn apply(&self, driver: &Driver, step: &Step, is_manager: bool) -> Result<(), ApiError> {
+    async fn apply(
+        &self,
+        driver: &Driver,
+        snapshot: &Snapshot,
+        step: &Step,
+        is_manager: bool,
+    ) -> Result<(), ApiError> {
         let (agent, network) = (&driver.agent, step.network.clone());
         match step.action.clone() {
             Action::Refuse(error) | Action::Wait(error) => Err(error),
@@ -141,9 +151,12 @@ impl Controller {
                  cluster, and run `overlay status` there",
             )),
             Action::CreateNetwork(id, request) => {
-                if self.applied.contains(&id) {
+                if self.applied.contains(&id)
+                    && let Some(network) =
+                        owned_network(&snapshot.swarm_networks, &id, NetworkMark::Driver)
+                {
                     // An operator has run `overlay network rm`, which Docker must follow.
-                    match driver.docker.remove_network(&id).await {
+                    match driver.docker.remove_network(&network).await {
                         Ok(()) => return Ok(()),
                         // Docker lists only its local copy of a network that the swarm has removed.
                         Err(error) if error.is_not_found() => return Err(docker_error(error)),
@@ -166,7 +179,12 @@ impl Controller {
                 (driver.docker.create_network(&request).await).map_err(docker_error)
             }
             Action::RemoveReservation(id) => {
-                (driver.docker.remove_network(&id).await).map_err(docker_error)
+                let mark = NetworkMark::ReservationOf(&snapshot.cluster_id);
+                let network = owned_network(&snapshot.swarm_networks, &id, mark);
+                let network = network.ok_or_else(|| {
+                    ApiError::conflict(&"the network is not a reservation of this cluster")
+                })?;
+                (driver.docker.remove_network(&network).await).map_err(docker_error)
             }
             Action::CreateService {
                 vni,

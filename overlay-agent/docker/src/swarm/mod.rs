@@ -45,7 +45,6 @@ use super::Driver;
 use crate::{
     agent::MembershipHandle,
     client::{DockerClientError, swarm_queries::SwarmInfo},
-    protocol::DRIVER,
 };
 
 /// Interval between syncs when Docker reports no event, with and without the managed plugin.
@@ -143,7 +142,7 @@ impl Session {
 
     /// Returns the delay until the next sync.
     async fn sync(&mut self, driver: &Driver) -> Result<Duration, DockerClientError> {
-        let has_plugin = driver.docker.has_plugin(DRIVER).await?;
+        let has_plugin = driver.docker.has_plugin().await?;
         if has_plugin {
             self.host.register_socket_driver(driver).await;
         }

@@ -3,9 +3,10 @@
 use overlay_api::network_options::NetworkOptions;
 use overlay_cluster::names::Labels;
 use overlay_docker::{
-    ContainerDetails, DockerNetwork, SwarmMessage, SwarmNode, SwarmService, SwarmTask,
-    protocol::DriverRequest, tolerant,
+    ContainerDetails, DockerNetwork, InstalledPlugin, SwarmConfig, SwarmMessage, SwarmNode,
+    SwarmService, SwarmTask, Volume, protocol::DriverRequest, tolerant,
 };
+use overlay_primitives::ownership::Ownership as _;
 use overlay_service::declared::DeclaredPorts;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -44,7 +45,7 @@ pub fn call(bytes: &[u8]) -> bool {
     }
 }
 
-/// Parses an object of Docker's API as a network, a container, a service, a task and a node.
+/// Parses an object of Docker's API as each kind of object that the agent lists.
 pub fn object(bytes: &[u8]) -> bool {
     let Ok(object @ Value::Object(_)) = serde_json::from_slice(bytes) else {
         return false;
@@ -61,6 +62,16 @@ pub fn object(bytes: &[u8]) -> bool {
     parse_object::<ContainerDetails>(&object);
     parse_object::<SwarmService>(&object);
     parse_object::<SwarmTask>(&object);
+    // An object without labels or a command has no mark.
+    if let Some(volume) = parse_object::<Volume>(&object) {
+        assert!(!volume.is_ours(()) || object["Labels"].is_object());
+    }
+    if let Some(config) = parse_object::<SwarmConfig>(&object) {
+        assert!(!config.is_ours(()) || !object["Spec"].is_null());
+    }
+    if let Some(plugin) = parse_object::<InstalledPlugin>(&object) {
+        assert!(!plugin.is_ours(()) || !object["Config"].is_null());
+    }
     let has_manager_role = object["Spec"]["Role"].as_str() == Some("manager");
     let node = SwarmNode::from(object);
     assert!(has_manager_role || !(node.is_manager || node.is_reachable));

@@ -17,9 +17,8 @@ use overlay_primitives::address::family::nets_overlap;
 
 use super::{Action, Snapshot, Step};
 use crate::{
-    client::DockerNetwork,
+    client::{DockerNetwork, ownership::any_reserved_subnet},
     protocol::is_own_driver,
-    reservations::any_reserved_subnet,
     swarm::identity::{NETWORK_ID_LABEL, SWARM_ID_LABEL, parse_options},
     translate::uses_overlay_driver,
 };

@@ -6,7 +6,7 @@ use overlay_primitives::address::family::nets_overlap;
 
 use super::{Action, Snapshot, Step};
 use crate::{
-    reservations::{any_reserved_subnet, reservation_name, reserved_subnet},
+    client::ownership::{any_reserved_subnet, reservation_name, reserved_subnet},
     translate::subnets_of,
 };
 
