@@ -6,6 +6,7 @@
 //! its body. Identifiers are truncated to their first digits. No network is encrypted, so the tests
 //! run on any kernel.
 
+mod harm;
 mod leave;
 mod mock_daemon;
 

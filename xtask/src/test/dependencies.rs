@@ -80,6 +80,7 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         tests: &[
+            "docker_driver::followed_swarm::harm::foreign_objects_and_traffic_survive_every_step",
             "docker_driver::swarm_setup::swarm_of_the_previous_release_is_upgraded_host_by_host",
             "encrypted_fallback::peer_of_the_previous_release_follows_when_udp_is_forced",
             "encrypted_releases",

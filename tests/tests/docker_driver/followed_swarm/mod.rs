@@ -1,5 +1,6 @@
 //! Tests a cluster that follows a swarm, with only Docker's commands after `overlay init --swarm`.
 
+mod harm;
 mod random;
 pub mod world;
 
@@ -8,7 +9,7 @@ use overlay_tests::{
     cluster::SETTLE_TIMEOUT,
     container_hosts::DockerRelease::{Debian12, Newest},
     lab::{command, eventually},
-    manual::{Page, Step},
+    manual::Page,
 };
 
 use self::world::{
@@ -111,7 +112,7 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
         ensure!(docker(&world.hosts, 1, "volume ls -q", &[])?.contains("ovl-message-"));
         Ok(())
     })?;
-    uninstall(&world, &remove)?;
+    remove.check(&uninstall(&world, remove.host()?, &remove.line)?)?;
     check_ignored_host_runs_docker(&mut world)?;
     world.cluster.overlay(2, &["leave", "--swarm"])?;
     let left = docker(&world.hosts, 1, "volume ls -q", &[])?;
@@ -144,18 +145,17 @@ fn check_ignored_host_runs_docker(world: &mut World) -> Result<()> {
     })
 }
 
-/// Runs the manual's `overlay uninstall` with a root directory that contains only the host's `/run`.
+/// Runs the `overlay uninstall` in `line` with a root directory that contains only the host's `/run`.
 /// The hosts share their other files with the test machine.
-fn uninstall(world: &World, step: &Step) -> Result<()> {
-    let node = step.host()?;
+fn uninstall(world: &World, node: u32, line: &str) -> Result<String> {
     let script = r#"root=$1; shift; mkdir -p "$root/proc/sys" "$root/run"
         mount --rbind /run "$root/run"; exec "$0" "$@" --yes --root "$root""#;
     let mut shell = world.hosts.command(node, "unshare")?;
     shell.args(["--mount", "sh", "-ec", script]);
     shell.arg(world.cluster.agent(node)?.release());
     shell.arg(world.cluster.lab.directory().join("root"));
-    shell.args(step.line.split(' ').skip(1));
-    step.check(&command::capture(&mut shell, SETTLE_TIMEOUT)?)
+    shell.args(line.split(' ').skip(1));
+    command::capture(&mut shell, SETTLE_TIMEOUT)
 }
 
 /// Waits for a backup that has started after this call. The next backup may have started earlier.

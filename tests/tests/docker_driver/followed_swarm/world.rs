@@ -67,11 +67,22 @@ pub struct World {
 impl World {
     /// Starts an agent and a Docker daemon on `count` hosts.
     pub fn new(count: usize, releases: &[DockerRelease]) -> Result<Self> {
+        Self::start(count, releases, true)
+    }
+
+    /// Like [`Self::new`], but starts only the Docker daemons.
+    pub fn without_agents(count: usize, releases: &[DockerRelease]) -> Result<Self> {
+        Self::start(count, releases, false)
+    }
+
+    fn start(count: usize, releases: &[DockerRelease], has_agents: bool) -> Result<Self> {
         let mut cluster = Cluster::new(spec_with_containers(&["a", "b", "c", "d"][..count]))?;
         use_stripped_binaries(&mut cluster)?;
         let mut hosts = DockerHosts::new(&mut cluster, releases)?;
         for node in (1..).take(count) {
-            cluster.agent_mut(node)?.start()?;
+            if has_agents {
+                cluster.agent_mut(node)?.start()?;
+            }
             hosts.start(node, &[])?;
         }
         Ok(Self {
