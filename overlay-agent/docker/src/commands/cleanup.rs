@@ -30,7 +30,8 @@ const INVITATION_DELAY: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SwarmNetworks {
     Keep,
-    /// Remove them if this host manages the swarm, and no other host has the plugin.
+    /// Remove them if this host manages the swarm, and no other host has the plugin. They stay if
+    /// the swarm follows a cluster that this host has not managed.
     RemoveIfLast,
 }
 
@@ -60,7 +61,19 @@ pub async fn run(
     });
     let networks = Vec::from_iter(networks);
     let is_final = swarm == SwarmNetworks::RemoveIfLast;
-    let is_last = is_final && is_last_host(&docker, &networks).await.unwrap_or(false);
+    let mut is_last = is_final && is_last_host(&docker, &networks).await.unwrap_or(false);
+    // The swarm lists no plugin for a host that has just installed it, or has disabled it.
+    if is_last
+        && records::are_of_other_hosts(&docker)
+            .await
+            .context("cannot read the overlay's configs in the swarm")?
+    {
+        is_last = false;
+        terminal.print_line(
+            "kept the swarm's configs ovl-cluster-* and ovl-state-*, because other hosts manage \
+             their cluster: if that cluster is gone, remove them with `docker config rm`",
+        )?;
+    }
     // A later installation would otherwise restore the cluster from the swarm.
     if is_last {
         let removed = records::remove_all(&docker).await;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::{keys::SwarmKey, messages::Invitation, plan::ManagerNodes};
+use super::{keys::SwarmKey, messages::Invitation, plan::ManagerNodes, state::read_swarm};
 use crate::client::{
     DockerClient,
     follow_queries::SwarmConfig,
@@ -195,6 +195,14 @@ pub async fn write<T: Record>(
 pub async fn remove<T: Record>(docker: &DockerClient) -> Result<()> {
     let listing = Listing::read::<T>(docker).await?;
     remove_configs(docker, listing.parts.into_values().collect()).await
+}
+
+/// Returns whether the records describe a cluster that this host has not managed.
+pub async fn are_of_other_hosts(docker: &DockerClient) -> Result<bool> {
+    let swarm = read_swarm(docker, &docker.swarm_info().await?.node_id).await?;
+    let directory = read::<Directory>(docker, &swarm.key).await?;
+    let is_own = |node: &Option<String>| node.as_ref() == Some(&swarm.own);
+    Ok(directory.is_some_and(|it| !it.manager_nodes.values().any(is_own)))
 }
 
 /// Removes the records of all kinds.

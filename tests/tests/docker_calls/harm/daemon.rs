@@ -24,6 +24,8 @@ pub struct Object {
 #[derive(Default)]
 pub struct State {
     pub objects: Vec<Object>,
+    /// Replaces [`OWN_NODE`].
+    pub own_node: Option<&'static str>,
     /// The requests that have changed an object of the overlay, as `METHOD COLLECTION NAME`.
     pub changes: Vec<String>,
     /// The requests that have changed a foreign object.
@@ -118,7 +120,7 @@ impl State {
         all.position(|it| it.collection == collection && it.has_key(key))
     }
 
-    fn list(&self, collection: &str) -> Value {
+    pub fn list(&self, collection: &str) -> Value {
         let all = self.objects.iter().filter(|it| it.collection == collection);
         let summarize = |it: &Object| {
             let mut entry = it.body.clone();
@@ -136,7 +138,7 @@ impl State {
         match (method, Vec::from_iter(path.split('/').skip(1)).as_slice()) {
             ("GET", ["info"]) => {
                 let node = json!({
-                    "NodeID": OWN_NODE, "LocalNodeState": "active", "ControlAvailable": true,
+                    "NodeID": self.own_node.unwrap_or(OWN_NODE), "LocalNodeState": "active", "ControlAvailable": true,
                     "Cluster": swarm,
                 });
                 (200, json!({"Name": "node-1", "Swarm": node}))

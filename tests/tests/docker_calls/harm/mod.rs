@@ -13,7 +13,7 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-use self::daemon::UnfilteredDaemon;
+use self::daemon::{OWN_NODE, UnfilteredDaemon};
 
 /// The name of a step, its action, and the starts of the changes that it must cause. Those changes
 /// show that the agent has processed the listings.
@@ -80,13 +80,13 @@ impl Host {
         self.cluster.overlay(1, &words).map(drop)
     }
 
-    fn uninstall(&self) -> Result<()> {
+    fn uninstall(&self) -> Result<String> {
         let overlay = self.cluster.agent(1)?.release();
         let mut uninstall = self.cluster.lab.node(1)?.netns.command(overlay);
         uninstall
             .args(["uninstall", "--yes", "--root"])
             .arg(&self.root);
-        command::capture(&mut uninstall, SETTLE_TIMEOUT).map(drop)
+        command::capture(&mut uninstall, SETTLE_TIMEOUT)
     }
 
     fn wait_for_changes(&self, expected: &[&str]) -> Result<()> {
@@ -127,7 +127,7 @@ fn uninstall_with_backup(host: &mut Host) -> Result<()> {
     host.cluster.agent_mut(1)?.stop()?;
     let spec = json!({"Name": "ovl-state-99-0", "Labels": {"overlay.swarm-record": "state"}});
     host.add([("configs", json!({"ID": "c0", "Spec": spec}))], false);
-    host.uninstall()
+    host.uninstall().map(drop)
 }
 
 #[test]
@@ -141,6 +141,34 @@ fn foreign_objects_survive_a_docker_daemon_that_ignores_filters() -> Result<()> 
         let log = host.cluster.agent(1)?.log_tail();
         (host.check_no_harm().and(result)).with_context(|| format!("{name}\n{log}"))?;
     }
+    Ok(())
+}
+
+#[test]
+fn uninstallation_keeps_the_records_of_a_cluster_on_other_hosts() -> Result<()> {
+    let mut host = Host::new()?;
+    host.add(objects::own(), false);
+    host.cluster.agent_mut(1)?.start()?;
+    host.overlay("init --swarm")?;
+    let configs = host.docker.state().list("configs");
+    host.overlay("leave --force --yes")?;
+    host.cluster.agent_mut(1)?.stop()?;
+
+    // The host becomes another manager, in a swarm that lists no plugin for the first one.
+    host.docker.state().objects.clear();
+    host.docker.state().own_node = Some("other");
+    let configs = configs.as_array().into_iter().flatten();
+    host.add(configs.map(|it| ("configs", it.clone())), true);
+    let network = json!({"Id": "n1", "Name": "shop", "Driver": "ovl:latest", "Scope": "swarm"});
+    let nodes = [
+        objects::node(OWN_NODE, "worker"),
+        objects::node("other", "manager"),
+    ];
+    host.add(nodes.map(|it| ("nodes", it)), true);
+    host.add([("networks", network)], true);
+    let output = host.uninstall()?;
+    host.check_no_harm()?;
+    ensure!(output.contains("kept the swarm's configs"), "{output}");
     Ok(())
 }
 
