@@ -4,6 +4,7 @@ use std::{
     fs,
     net::{IpAddr, UdpSocket},
     os::unix::net::UnixDatagram,
+    process::Command,
     time::Duration,
 };
 
@@ -14,13 +15,14 @@ use overlay_tests::{
     container_hosts::power,
     ensure_invariant,
     lab::{
-        Netns, WIRE, eventually,
+        Netns, WIRE, command, eventually,
         traffic::{observed_source, wait_for_source},
     },
 };
 
 use crate::{
     plain_gateways::{attach_both, cluster, datagram_arrives},
+    plain_manual::procedure,
     plain_unreachable_routes::{RoutesUnit, wait_for_unreachable_routes},
 };
 
@@ -373,6 +375,16 @@ fn learned_routes_are_not_stored_and_those_that_release_0_7_stored_are_removed()
     let file = cluster.agent(1)?.state_dir().join("unreachable-routes");
     let lines = "192.168.7.5/32 10.0.9.0/24\nfd00:7::5/128 10.0.9.0/24\n10.20.0.7/32 10.0.9.0/24\n";
     fs::write(&file, fs::read_to_string(&file)? + lines)?;
+    let path = file.display().to_string();
+    let example = [
+        ("/var/lib/overlay/unreachable-routes", path.as_str()),
+        ("192.168.1.9", "192.168.7.5"),
+    ];
+    let [list] = procedure("../CHANGELOG.md", "Unreachable machines in a LAN", &example)?;
+    list.check(&command::capture(
+        Command::new("sh").args(["-c", &list.line]),
+        SETTLE_TIMEOUT,
+    )?)?;
     RoutesUnit::Packaged.run(&cluster, 1)?;
     for address in MACHINE {
         ensure!(one.ip(&format!("route get {address}")).is_err());

@@ -16,6 +16,7 @@ use super::{
     firewall::nft,
     namespace::{command, in_new_netns},
 };
+use crate::plain_manual::procedure;
 
 /// Shorter than the interval at which the agent reads the rules without a detected change.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,6 +110,7 @@ fn copying_firewall_rules_are_found_at_the_start_and_later_until_they_are_remove
         nft("table netdev other { chain c { fwd to lo comment \"dup\"; }; }");
         let running = FirewallView::default();
         assert_eq!(find(&running, true).await, None);
+        let searches: [_; 2] = procedure("../CHANGELOG.md", "Repeated nonces", &[]).unwrap();
         for (add, remove, place) in firewall_cases() {
             // Discard the announcement of the previous change.
             let _none = timeout(Duration::from_millis(20), running.changed()).await;
@@ -118,6 +120,12 @@ fn copying_firewall_rules_are_found_at_the_start_and_later_until_they_are_remove
                 println!("this kernel does not support `{add}`");
                 continue;
             }
+            let is_printed = searches.iter().any(|it| shell(&it.line));
+            assert_eq!(
+                is_printed,
+                add.contains("dup to") || add.contains("TEE"),
+                "{add}"
+            );
             let announced = timeout(NOTIFICATION_TIMEOUT, running.changed()).await;
             assert!(announced.is_ok(), "not announced: {add}");
             for view in [&running, &FirewallView::default()] {

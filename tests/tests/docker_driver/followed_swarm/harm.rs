@@ -20,9 +20,12 @@ use super::{
         SWARM_TIMEOUT, World,
     },
 };
-use crate::docker_driver::{
-    container_ip,
-    one_cluster_swarm::{docker, get},
+use crate::{
+    docker_driver::{
+        container_ip,
+        one_cluster_swarm::{docker, get},
+    },
+    plain_manual::procedure,
 };
 
 const MANAGER: u32 = 1;
@@ -46,6 +49,7 @@ const OBJECTS: &[Object] = &[
     (MANAGER, "/networks/ovl-reserved-10-9-0-0-24", "network create --driver=overlay --subnet=10.9.0.0/24 ovl-reserved-10-9-0-0-24"),
     (MANAGER, "/services/web", "service create -d --no-resolve-image --name=web --mode=global --stop-signal=KILL --network=theirs --endpoint-mode=dnsrr -p=mode=host,published=8000,target=80 box httpd -f -h /bin"),
     (MANAGER, "/services/ovl-message-broker", "service create -d --no-resolve-image --name=ovl-message-broker --label=overlay.swarm-message=true --replicas=0 box true"),
+    (MANAGER, "/services/db", "service create -d --no-resolve-image --name=db --replicas=0 --mount=type=cluster,source=db-data,target=/data box true"),
     (MANAGER, "/containers/job/json", "run -d --name=job --network=lab box sleep 3000"),
     (MANAGER, "/plugins/ovl:v2/json", "plugin create ovl:v2 /run/plugin"),
     (MANAGER, "/nodes/node-1", "node update --label-add=overlay.zone=a node-1"),
@@ -63,6 +67,7 @@ type Step = (&'static str, fn(&mut Swarm) -> Result<()>);
 
 const STEPS: &[Step] = &[
     ("start an agent without a cluster", start_manager),
+    ("look for deleted volumes", list_cluster_volumes),
     ("create a volume without labels", |it| {
         it.create(UNLABELLED_VOLUME)
     }),
@@ -169,6 +174,13 @@ fn start_manager(swarm: &mut Swarm) -> Result<()> {
     swarm.world.cluster.agent_mut(MANAGER)?.start()?;
     // The first scan has ended when the second one starts.
     (0..2).try_for_each(|_| swarm.wait_for_volume_scan(MANAGER))
+}
+
+fn list_cluster_volumes(swarm: &mut Swarm) -> Result<()> {
+    for step in procedure::<2>("../CHANGELOG.md", "CSI volumes of a swarm", &[])? {
+        step.check(&swarm.world.hosts.shell(MANAGER, &step.line)?)?;
+    }
+    Ok(())
 }
 
 fn follow(swarm: &mut Swarm) -> Result<()> {
