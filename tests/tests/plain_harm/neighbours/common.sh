@@ -57,10 +57,17 @@ retry() {
     "$@"
 }
 
+# Fails if the agent reports a problem, other than the deliberate change of `vpn_container`.
+is_healthy() {
+    status=$(overlay status --format json || true)
+    echo "$status" | grep -q '"state": *"member"' &&
+        ! echo "$status" | grep '"code":' | grep -v endpoint_interface_changed
+}
+
 # settle IS_CURRENT: waits until a running agent of a cluster member reports that the node works. The previous release
 # may have problems beside the neighbours that it harms.
 settle() {
     if systemctl --quiet is-active overlay-agent && [ -e /var/lib/overlay/cluster/node.crt ]; then
-        if $1; then retry overlay status; else retry overlay endpoint ls; fi
+        if $1; then retry is_healthy; else retry overlay endpoint ls; fi
     fi
 }

@@ -11,13 +11,12 @@ link show
 address show scope global
 route show table all
 rule show
-neighbour show nud permanent
-neighbour show proxy
 xfrm policy list
 xfrm state list nokeys
 END
     ip -6 rule
-    ip neighbour | grep managed || true
+    # The kernel lists neighbours in the order of a hash table, which changes when the table grows.
+    { ip neighbour | grep -E 'PERMANENT|managed'; ip neighbour show proxy; } | sort
     nft --stateless list ruleset 2> /dev/null
     sysctl -a -r '^net\.(ipv[46]|core|bridge)\.' 2> /dev/null | grep -vE "\.($borrowed_sysctls) = "
     describe_files /etc /opt /run/docker /usr/lib/cni /usr/lib/netavark /usr/lib/sysctl.d /usr/lib/systemd/network

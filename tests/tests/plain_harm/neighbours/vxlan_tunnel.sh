@@ -20,6 +20,6 @@ END
 }
 
 observe() {
-    bridge fdb show dev flannel.1
+    bridge fdb show dev flannel.1 | sort
     $probe connect 10.244.1.1
 }
