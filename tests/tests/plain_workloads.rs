@@ -137,6 +137,18 @@ fn vpn_pod_never_gets_its_default_route_back() -> Result<()> {
     wait_for_output(pod, "route", "10.77.0.0/24", true)?;
     ensure_no_leak(&cluster)?;
 
+    // The agent recreates the interface after the data plane was removed.
+    cluster.agent_mut(1)?.stop()?;
+    cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
+    cluster.agent_mut(1)?.start()?;
+    wait_for_output(cluster.lab.netns("c")?, "route", "default", true)?;
+    let pod = cluster.lab.netns("a")?;
+    wait_for_output(pod, "route", "10.77.0.0/24", true)?;
+    ensure_invariant!(
+        !pod.ip("route")?.contains("default"),
+        "the default route is back"
+    );
+
     runtime.call_ok("DEL", NO_CONFIG)?;
     runtime.call_ok("ADD", &request)?;
     wait_for_output(pod, "route", "default", true)?;

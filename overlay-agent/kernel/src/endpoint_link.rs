@@ -115,6 +115,27 @@ pub async fn observe(
     .await
 }
 
+/// Stores which routes the workloads have deleted, so that they stay deleted if the pairs are recreated.
+pub(super) async fn withhold_deleted_routes(
+    handle: &Handle,
+    records: &InterfaceRecords,
+) -> Result<(), EndpointLinkError> {
+    let (links, mut withheld) = (
+        observe(handle, records).await?,
+        records.read_withheld_routes()?,
+    );
+    for device in records.devices() {
+        let changes = links.get(&device).map(|it| it.workload_changes.as_slice());
+        let is_wanted = |it: &InterfaceRecord| {
+            let alias = Alias::parse(&it.alias);
+            alias.is_some_and(|it| Netns::open(&it.netns).is_ok())
+        };
+        let record = records.read(&device)?.filter(is_wanted);
+        withheld.extend(record.and_then(|it| it.withheld_routes(changes)));
+    }
+    Ok(records.write_withheld_routes(&withheld)?)
+}
+
 /// Returns the endpoint pair whose host side is named `device`, if it exists.
 pub async fn observe_one(
     records: &InterfaceRecords,

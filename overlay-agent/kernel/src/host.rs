@@ -334,6 +334,15 @@ impl Host {
         Ok(endpoint_link::scan_namespaces(&self.rtnl, &self.interfaces, scan, limit).await?)
     }
 
+    /// Call this before the whole data plane is removed from a host whose containers keep running. A
+    /// failure is only logged, because it must not stop the removal.
+    pub async fn withhold_deleted_routes(&self) {
+        let stored = endpoint_link::withhold_deleted_routes(&self.rtnl, &self.interfaces);
+        if let Err(error) = stored.await {
+            tracing::warn!(%error, "cannot record the routes that containers have deleted");
+        }
+    }
+
     /// Makes the next observation inspect `count` of the cached namespaces again.
     pub fn expire_namespace_scan(&mut self, count: usize) {
         self.namespace_scan.expire(count);

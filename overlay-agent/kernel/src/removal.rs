@@ -40,6 +40,7 @@ pub async fn remove(
         None => vec![DataPlaneSettings::default()],
     };
     let mut host = open_host(directories, &settings)?;
+    host.withhold_deleted_routes().await;
     let report = reconcile::clear(&mut host, stop).await?;
     if report.is_complete() {
         let endpoints = last.and_then(|last| last.desired().ok());

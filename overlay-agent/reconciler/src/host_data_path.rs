@@ -721,6 +721,7 @@ impl DataPath for HostDataPath {
             .open_host(&desired)
             .map_err(|error| error.to_string())?;
         host.take_over().map_err(|error| error.to_string())?;
+        host.withhold_deleted_routes().await;
         let report = reconcile::clear(&mut host, || false)
             .await
             .map_err(|error| error.to_string())?;

@@ -221,6 +221,11 @@ impl Container {
         };
         let (interface, netns) = (desired.interface.clone(), self.netns.clone());
         record.alias = Alias { interface, netns }.to_string();
+        let mut withheld = match is_new {
+            true => self.records.read_withheld_routes()?,
+            false => Vec::new(),
+        };
+        let has_withheld = record.take_withheld_routes(&mut withheld);
         if !is_stored && !is_new {
             record.adopt_guards(desired, &leak_guard::list(handle).await?);
         }
@@ -251,6 +256,9 @@ impl Container {
         }
         record.finish_update(desired.clone());
         self.records.write(&host.name, &record)?;
+        if has_withheld {
+            self.records.write_withheld_routes(&withheld)?;
+        }
         Ok(true)
     }
 

@@ -19,6 +19,6 @@ mod tests;
 
 pub use self::{
     change::{FoundInterface, WorkloadChange},
-    record::{FoundMtu, InterfaceConfig, InterfaceRecord, PairIdentity},
+    record::{FoundMtu, InterfaceConfig, InterfaceRecord, PairIdentity, WithheldRoutes},
     report::{deletion_problem, describe, problems},
 };

@@ -7,7 +7,7 @@ use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::ownership::{Owned, Ownership};
 use serde::{Deserialize, Serialize};
 
-use super::FoundInterface;
+use super::{FoundInterface, WorkloadChange};
 use crate::{
     desired::Route,
     objects::{EndpointLink, reply_route::ReplyRoute},
@@ -89,6 +89,15 @@ pub struct InterfaceRecord {
     /// when the workload deletes the runtime's.
     runtime_routes: BTreeSet<(IpAddr, u8)>,
     has_changed_replies: bool,
+}
+
+/// The routes that a container must not get back when the agent recreates its interface, after the
+/// whole data plane was removed. That happens when a Kubernetes Node rejoins, for example.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithheldRoutes {
+    netns_cookie: u64,
+    interface: String,
+    destinations: BTreeSet<(IpAddr, u8)>,
 }
 
 /// The MTU of a container's interface.
@@ -197,6 +206,42 @@ impl InterfaceRecord {
         allowed.routes.retain(is_allowed);
         allowed.implied_routes.retain(is_allowed);
         allowed
+    }
+
+    /// Returns the routes that the workload has deleted, if any. `changes` is `None` if the pair is gone.
+    pub fn withheld_routes(&self, changes: Option<&[WorkloadChange]>) -> Option<WithheldRoutes> {
+        let is_deleted = |route: &&Route| {
+            changes.is_none_or(|changes| {
+                changes.iter().any(|it| match it {
+                    WorkloadChange::Moved | WorkloadChange::Enslaved => true,
+                    WorkloadChange::RouteDeleted(deleted) => deleted == *route,
+                    _ => false,
+                })
+            })
+        };
+        let routes = self.applied.routes.union(&self.applied.implied_routes);
+        let mut destinations = self.deleted_routes.clone();
+        destinations.extend(routes.filter(is_deleted).map(|it| it.to));
+        (!destinations.is_empty()).then(|| WithheldRoutes {
+            netns_cookie: self.pair.netns_cookie,
+            interface: self.applied.interface.clone(),
+            destinations,
+        })
+    }
+
+    /// Moves the entries for this interface from `withheld` into the record. Returns whether there
+    /// were any.
+    pub fn take_withheld_routes(&mut self, withheld: &mut Vec<WithheldRoutes>) -> bool {
+        let (cookie, interface) = (self.pair.netns_cookie, &self.applied.interface);
+        let count = withheld.len();
+        let is_own =
+            |it: &mut WithheldRoutes| it.netns_cookie == cookie && it.interface == *interface;
+        (self.deleted_routes).extend(
+            withheld
+                .extract_if(.., is_own)
+                .flat_map(|it| it.destinations),
+        );
+        withheld.len() < count
     }
 
     pub fn finish_update(&mut self, desired: InterfaceConfig) {
