@@ -9,6 +9,7 @@ use overlay_dataplane::{
     objects::DeviceAddress,
     underlay::{AddressAssignment, VtepDevice},
 };
+use overlay_primitives::ownership::{Owned, Ownership};
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     address::{
@@ -174,12 +175,39 @@ pub(super) async fn add_by_index(
     Ok(())
 }
 
+/// Removes an address if it carries the agent's mark.
 pub(super) async fn remove_by_index(
     handle: &Handle,
     index: u32,
     device: &str,
-    (address, prefix_length): (IpAddr, u8),
+    address: (IpAddr, u8),
 ) -> Result<(), LinkError> {
+    remove_if_own(handle, index, device, address, &BTreeSet::new()).await
+}
+
+/// Removes an address if it carries the agent's mark, or is among the addresses that the cluster has
+/// `assigned` to the device.
+pub(super) async fn remove_if_own(
+    handle: &Handle,
+    index: u32,
+    device: &str,
+    address: (IpAddr, u8),
+    assigned: &BTreeSet<(IpAddr, u8)>,
+) -> Result<(), LinkError> {
+    let mut entries = list_all(handle).await?.into_iter();
+    let entry = entries.find(|it| it.index == index && (it.address, it.prefix_length) == address);
+    match entry.and_then(|it| Owned::check(it, assigned).ok()) {
+        Some(entry) => delete(handle, device, entry).await,
+        None => Ok(()),
+    }
+}
+
+async fn delete(
+    handle: &Handle,
+    device: &str,
+    entry: Owned<AddressEntry>,
+) -> Result<(), LinkError> {
+    let (index, address, prefix_length) = (entry.index, entry.address, entry.prefix_length);
     let mut message = AddressMessage::default();
     message.header.family = routes::family(address);
     message.header.index = index;
@@ -204,6 +232,15 @@ struct AddressEntry {
     address: IpAddr,
     prefix_length: u8,
     is_owned: bool,
+}
+
+impl Ownership for AddressEntry {
+    /// The addresses that the cluster has assigned to the entry's device.
+    type Evidence<'a> = &'a BTreeSet<(IpAddr, u8)>;
+
+    fn is_ours(&self, assigned: Self::Evidence<'_>) -> bool {
+        self.is_owned || assigned.contains(&(self.address, self.prefix_length))
+    }
 }
 
 impl AddressEntry {

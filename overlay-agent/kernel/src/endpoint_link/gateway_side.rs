@@ -144,7 +144,8 @@ async fn set_addresses(
     let found = addresses::list_owned(handle, index).await?;
     for address in missing {
         if !found.contains(address) {
-            addresses::remove_by_index(handle, index, interface, *address).await?;
+            addresses::remove_if_own(handle, index, interface, *address, &desired.addresses)
+                .await?;
             addresses::add_by_index(handle, index, interface, *address, AddressScope::Universe)
                 .await?;
         }

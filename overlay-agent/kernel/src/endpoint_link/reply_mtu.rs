@@ -11,7 +11,10 @@ use overlay_dataplane::{
         routing_rule::{MAIN_TABLE, RouteHop, RoutingRule, TABLE_BASE, table_of},
     },
 };
-use overlay_primitives::address::family::{self, Family};
+use overlay_primitives::{
+    address::family::{self, Family},
+    ownership::{Owned, Ownership},
+};
 use parking_lot::Mutex;
 use rtnetlink::packet_route::{
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType},
@@ -33,6 +36,19 @@ const LOCK_MTU: u32 = 1 << 2;
 
 /// A routing table and a destination.
 type RouteKey = (u32, IpNet);
+
+/// A route that the kernel has listed.
+struct ListedRoute<'a> {
+    message: &'a RouteMessage,
+}
+
+impl Ownership for ListedRoute<'_> {
+    type Evidence<'a> = ();
+
+    fn is_ours(&self, (): ()) -> bool {
+        parse_own(self.message).is_some()
+    }
+}
 
 /// Adapts the routes for replies in `netns` to the container's current routes.
 pub async fn follow_container_routes(
@@ -97,9 +113,13 @@ async fn update_family(handle: &Handle, family: Family) -> Result<(), EndpointLi
             set(handle, message(*key, *path)).await?;
         }
     }
-    for (key, path) in &installed {
-        if !desired.contains_key(key) {
-            remove(handle, message(*key, *path)).await?;
+    let own = all
+        .iter()
+        .filter_map(|message| Owned::check(ListedRoute { message }, ()).ok());
+    let own = BTreeMap::from_iter(own.filter_map(|it| Some((parse_own(it.message)?.0, it))));
+    for (key, route) in own {
+        if !desired.contains_key(&key) {
+            remove(handle, route).await?;
         }
     }
     if family == Family::V6 && !installed.is_empty() {
@@ -167,8 +187,13 @@ async fn limit_to_device_mtus(
 async fn invalidate_cached_route(handle: &Handle, prefix: IpNet) -> Result<(), RtnlError> {
     let mut unused = message((MAIN_TABLE, prefix.addr().into()), ReplyPath::MainTable);
     unused.attributes.push(RouteAttribute::Priority(u32::MAX));
-    set(handle, unused.clone()).await?;
-    remove(handle, unused).await
+    // The main table is the workload's. The addition replaces nothing, and the kernel deletes only a
+    // route with the agent's protocol.
+    let action = || "refresh the routes for the replies from published ports".to_owned();
+    let added = handle.inner().route().add(unused.clone()).execute().await;
+    added.tolerate(action, &[libc::EEXIST])?;
+    let removed = handle.inner().route().del(unused).execute().await;
+    removed.tolerate(action, &[libc::ESRCH]).map(drop)
 }
 
 /// Lists the routes of all tables, without the cached path MTUs.
@@ -248,8 +273,11 @@ async fn set(handle: &Handle, route: RouteMessage) -> Result<(), RtnlError> {
     Ok(())
 }
 
-async fn remove(handle: &Handle, route: RouteMessage) -> Result<(), RtnlError> {
-    let request = handle.inner().route().del(route);
+async fn remove(handle: &Handle, route: Owned<ListedRoute<'_>>) -> Result<(), RtnlError> {
+    let Some((key, path)) = parse_own(route.message) else {
+        return Ok(());
+    };
+    let request = handle.inner().route().del(message(key, path));
     let action = || "remove a route for the replies from published ports".to_owned();
     let absent = [libc::ESRCH, libc::ENODEV];
     request.execute().await.tolerate(action, &absent)?;
