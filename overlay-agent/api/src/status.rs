@@ -332,14 +332,16 @@ impl Problem {
         }
     }
 
-    /// Returns whether the problem only recalls a choice of the operator, limits a report or
-    /// concerns keys or paths that still work, so that the node still counts as healthy.
+    /// Returns whether the problem only recalls a choice of the operator or a workload, limits a
+    /// report or concerns keys or paths that still work, so that the node still counts as healthy.
     pub fn is_reminder(&self) -> bool {
         self.code == ProblemCode::POLICY_AUDIT_MODE
             || self.code == ProblemCode::POLICY_HOST_PATHS_AUDITED
             || self.code == ProblemCode::REPORT_TABLE_HIGH
             || self.code == ProblemCode::SA_OVERDUE
             || self.code == ProblemCode::PEER_RELAYED
+            || self.code == ProblemCode::ENDPOINT_INTERFACE_CHANGED
+            || self.code == ProblemCode::ENDPOINT_INTERFACE_DELETED
             || self.code == ProblemCode::DOCKER_EGRESS_OFF
             || self.code == ProblemCode::DOCKER_BUILTIN_DRIVER
     }

@@ -406,7 +406,10 @@ fn contents(container: &Namespace) -> String {
     let lines = all
         .lines()
         .filter(|it| !it.contains("fe80:") && !it.contains("ff00:"));
-    let words = lines.flat_map(str::split_whitespace);
+    // The agent's own routes for replies follow those of the container.
+    let is_derived =
+        |it: &str| it.starts_with("32764:") || (it.contains(" table ") && it.contains("proto 111"));
+    let words = (lines.filter(|it| !is_derived(it))).flat_map(str::split_whitespace);
     let is_stable =
         |it: &&str| !["linkdown", "UP", "DOWN", "UNKNOWN", "LOWERLAYERDOWN"].contains(it);
     let words = words
