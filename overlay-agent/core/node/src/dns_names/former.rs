@@ -1,7 +1,7 @@
 //! Remembers the names of the form `NAME.NETWORK` whose endpoint or service has gone.
 //!
 //! A network can have the name of a top-level domain. If such a name were forwarded, the clients of
-//! a stopped container would connect to whoever has registered that name in the public DNS.
+//! a stopped container would connect to the owner of that name in the public DNS.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -205,8 +205,13 @@ mod tests {
         names.is_local_name(&[vni(network)], &labels)
     }
 
+    fn named_blue(mut names: DnsNames) -> DnsNames {
+        names.networks.get_mut(&vni(BLUE)).unwrap().name = "blue".into();
+        names
+    }
+
     fn remaining() -> DnsNames {
-        names(&[local(BLUE, "web", 1)], &[])
+        named_blue(names(&[local(BLUE, "web", 1)], &[]))
     }
 
     fn complete() -> DnsNames {
@@ -218,7 +223,7 @@ mod tests {
             addresses: [ip(BLUE, 2, 1)].into(),
         };
         names.cluster.aliases.set(id(2), vec![alias]);
-        names
+        named_blue(names)
     }
 
     #[test]
@@ -236,7 +241,7 @@ mod tests {
 
     #[test]
     fn former_names_survive_a_restart_and_include_those_that_went_meanwhile() {
-        let without_db = names(&[local(BLUE, "Cache", 2)], &[]);
+        let without_db = named_blue(names(&[local(BLUE, "Cache", 2)], &[]));
         let stored = without_db.succeeding(&complete(), hour(1)).to_stored();
         for (now, has_db) in [(24, true), (26, false)] {
             let restored = DnsNames::from_stored(stored.clone(), hour(now));
