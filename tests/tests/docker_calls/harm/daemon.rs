@@ -24,6 +24,8 @@ pub struct Object {
 #[derive(Default)]
 pub struct State {
     pub objects: Vec<Object>,
+    /// The address that the host advertises in the swarm.
+    pub address: String,
     /// Replaces [`OWN_NODE`].
     pub own_node: Option<&'static str>,
     /// The requests that have changed an object of the overlay, as `METHOD COLLECTION NAME`.
@@ -139,7 +141,7 @@ impl State {
             ("GET", ["info"]) => {
                 let node = json!({
                     "NodeID": self.own_node.unwrap_or(OWN_NODE), "LocalNodeState": "active", "ControlAvailable": true,
-                    "Cluster": swarm,
+                    "NodeAddr": self.address, "Cluster": swarm,
                 });
                 (200, json!({"Name": "node-1", "Swarm": node}))
             }

@@ -61,6 +61,7 @@ impl Host {
             "[docker]\nengine = {engine:?}\nplugins = {plugins:?}"
         )?;
         let docker = UnfilteredDaemon::listen(&engine)?;
+        docker.state().address = cluster.address(1)?.to_string();
         Ok(Self {
             cluster,
             docker,

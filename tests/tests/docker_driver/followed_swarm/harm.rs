@@ -10,7 +10,7 @@ use overlay_tests::{
     ensure_invariant,
     lab::eventually,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     INIT, uninstall,
@@ -110,7 +110,11 @@ impl Swarm {
             "ID", "Id", "Name", "Driver", "Labels", "Spec", "CreatedAt", "ClusterVolume", "Config",
             "Enabled", "State", "NetworkSettings",
         ];
-        let object = self.world.hosts.api(node, "GET", path, None)?;
+        let mut object = self.world.hosts.api(node, "GET", path, None)?;
+        // A Swarm network's labels change from `null` to `{}` when its first task starts.
+        if object["Labels"].is_null() {
+            object["Labels"] = json!({});
+        }
         Ok(Value::from_iter(KEYS.map(|it| (it, object[it].clone()))))
     }
 
