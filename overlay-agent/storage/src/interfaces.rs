@@ -14,7 +14,7 @@ use super::{StateError, atomic_file, private_file};
 
 const DIRECTORY: &str = "interfaces";
 const SUFFIX: &str = ".json";
-const WITHHELD_ROUTES: &str = "withheld-routes";
+pub(crate) const WITHHELD_ROUTES: &str = "withheld-routes";
 
 /// The directory of the records, which are named after the endpoints' host-side devices.
 #[derive(Debug, Clone)]

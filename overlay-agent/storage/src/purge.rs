@@ -14,7 +14,7 @@ use overlay_dataplane::endpoint_name::ENDPOINT_PREFIX;
 use overlay_primitives::ownership::{Owned, Ownership};
 use rustix::process::geteuid;
 
-use super::{StateError, atomic_file, membership::MembershipFiles};
+use super::{StateError, atomic_file, interfaces::WITHHELD_ROUTES, membership::MembershipFiles};
 
 /// The directory with the node's identity and keys, and its name during the deletion.
 const MEMBERSHIP: &str = "cluster";
@@ -23,7 +23,7 @@ const DELETED_MEMBERSHIP: &str = "cluster.deleted";
 const MEMBERSHIP_MARKERS: [&str; 4] = ["copies", "generation", "manager/data.key", "node.new"];
 /// The directory in which the CNI plugin saves its calls while the agent is down.
 const SPOOL: &str = "gone";
-/// The directory with one file for each endpoint, named after its device.
+/// The directory of the [interface records](super::interfaces).
 const INTERFACE_RECORDS: &str = "interfaces";
 
 // The Debian package's `postrm` repeats both lists.
@@ -89,7 +89,9 @@ impl Ownership for Entry {
             // Only `purge_state` gives a directory this name, after it has checked the directory.
             Some(DELETED_MEMBERSHIP) => metadata.is_dir() || metadata.is_symlink(),
             Some(SPOOL) => has_only(&self.path, is_spooled_call),
-            Some(INTERFACE_RECORDS) => has_only(&self.path, |it| it.starts_with(ENDPOINT_PREFIX)),
+            Some(INTERFACE_RECORDS) => has_only(&self.path, |it| {
+                it.starts_with(ENDPOINT_PREFIX) || it == WITHHELD_ROUTES
+            }),
             _ => is_private && !metadata.is_dir(),
         }
     }
@@ -181,6 +183,7 @@ mod tests {
             ("shared-ports/80", 0o600, true),
             ("interfaces/eth0.json", 0o600, true),
             ("interfaces/ovle0123456789.json", 0o600, false),
+            ("interfaces/withheld-routes", 0o600, false),
             ("gone/letter", 0o600, true),
             ("gone/1799000000-42.json", 0o644, false),
         ] {
