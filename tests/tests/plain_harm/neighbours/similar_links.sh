@@ -46,6 +46,6 @@ is_managed() {
 
 observe() {
     is_managed
-    ip -4 -brief address | grep -E "^($(echo $links | tr ' ' '|'))@" | sed 's/@if[0-9]* */ /'
+    ip -4 -brief address | grep -E "^($(echo $links | tr ' ' '|'))@" | sed 's/@if[0-9]* */ /' | sort
     $probe connect 172.24.1.1 172.24.2.1 172.24.3.1 172.24.4.1
 }
