@@ -13,20 +13,24 @@ use kube::{
     Api,
     api::{ListParams, Patch, PatchParams},
 };
+use overlay_api::status::Severity;
 use overlay_control::roster::MemberInfo;
+use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use serde_json::json;
 
 use super::{
     api_request, context::Context, events::EventUpdate, informer::Informer,
     manager_client::ManagerClient, membership::Membership, node_sync::NodeController,
-    objects::NETWORK_UNAVAILABLE,
+    objects::NETWORK_UNAVAILABLE, ownership, problem_error, selector::Selector,
 };
 use crate::decisions::{
     conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
     members::{self, KubernetesNode},
+    node_marks::NodeCondition,
 };
 
-pub(super) const AGENT_POD_SELECTOR: &str = "spec.serviceAccountName=overlay";
+/// The name of the agents' DaemonSet and of their service account.
+const AGENT_WORKLOAD: &str = "overlay";
 /// Maximum number of Nodes written in one pass, so that a cluster-wide fault does not delay
 /// evictions.
 const MAX_UPDATES: usize = 25;
@@ -46,7 +50,7 @@ impl NodeController {
     pub(super) fn start_condition_sync(&self) -> ConditionSync {
         let pods = Api::<Pod>::default_namespaced(self.context.client.clone());
         ConditionSync {
-            pods: Informer::start(pods, AGENT_POD_SELECTOR, parse_agent_pod),
+            pods: Informer::start(pods, agent_pods(), parse_agent_pod),
             planner: ConditionPlanner::new(!self.context.settings.former_subnets.is_empty()),
         }
     }
@@ -82,17 +86,36 @@ impl NodeController {
                 break;
             }
         }
-        self.context.write_conditions(updates).await
+        self.context.write_conditions(updates).await?;
+        let mut served = nodes.iter().filter(|(name, _)| up.contains_key(**name));
+        match served.find(|(_, node)| sync.planner.is_blocked(node)) {
+            Some((name, _)) => Err(foreign_condition(name)),
+            None => Ok(()),
+        }
     }
+}
+
+fn foreign_condition(node: &str) -> anyhow::Error {
+    problem_error(
+        Severity::Warning,
+        ProblemCode::KUBERNETES_SYNC_FAILED,
+        &format!(
+            "Node {node} receives no pods, because other software has set its condition \
+             {NETWORK_UNAVAILABLE}"
+        ),
+        &format!(
+            "`kubectl describe node {node}` shows the reason; if it no longer applies, remove the \
+             condition (see \"Uninstall\" in docs/kubernetes.md)"
+        ),
+    )
 }
 
 impl Membership {
     /// Returns whether the agent's pod on any other Node is ready.
     pub(super) async fn is_other_agent_ready(&self) -> Result<bool> {
         let pods = Api::<Pod>::default_namespaced(self.context.client.clone());
-        let selected = ListParams::default().fields(AGENT_POD_SELECTOR);
-        let listed = api_request(pods.list(&selected)).await?;
-        let pods = listed.into_iter().flat_map(|it| it.items);
+        let listed = api_request(agent_pods().list(&pods, ListParams::default())).await?;
+        let pods = listed.into_iter().flatten();
         let mut agents = pods.filter_map(parse_agent_pod);
         Ok(agents.any(|(node, pod)| pod.is_ready && node != self.context.node_name))
     }
@@ -119,10 +142,17 @@ pub(super) async fn write_update(writer: &ManagerClient, update: &ConditionUpdat
     {
         tracing::warn!(node = %update.node, "failed to record a Kubernetes Event: {error:#}");
     }
-    set_condition(writer, update).await
+    match &update.replaced {
+        Some(replaced) => set_condition(writer, replaced, update).await,
+        None => Ok(()),
+    }
 }
 
-async fn set_condition(writer: &ManagerClient, update: &ConditionUpdate) -> Result<()> {
+async fn set_condition(
+    writer: &ManagerClient,
+    replaced: &Owned<NodeCondition>,
+    update: &ConditionUpdate,
+) -> Result<()> {
     let now = format!("{:.0}", Timestamp::now());
     let mut condition = json!({
         "type": NETWORK_UNAVAILABLE,
@@ -134,7 +164,10 @@ async fn set_condition(writer: &ManagerClient, update: &ConditionUpdate) -> Resu
     if update.is_transition {
         condition["lastTransitionTime"] = now.into();
     }
-    let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
+    let patch = Patch::Strategic(json!({
+        "metadata": {"uid": replaced.uid},
+        "status": {"conditions": [condition]},
+    }));
     let (nodes, parameters) = (
         Api::<Node>::all(writer.client.clone()),
         PatchParams::default(),
@@ -160,8 +193,16 @@ async fn record_event(writer: &ManagerClient, update: &ConditionUpdate) -> Resul
     writer.record_event(event).await
 }
 
-/// Returns the name of the pod's Node, and the pod's status.
+pub(super) fn agent_pods() -> Selector<Pod> {
+    Selector::all().with_service_account(AGENT_WORKLOAD)
+}
+
+/// Returns the name of the pod's Node, and the pod's status. Returns `None` for a foreign pod that
+/// uses the agents' service account.
 pub(super) fn parse_agent_pod(pod: Pod) -> Option<(String, AgentPod)> {
+    if ownership::workload(&pod.metadata) != Some(AGENT_WORKLOAD) {
+        return None;
+    }
     let containers = pod.status.and_then(|it| it.container_statuses);
     let agent = containers.into_iter().flatten().next().unwrap_or_default();
     let state = agent.state.unwrap_or_default();
@@ -215,6 +256,7 @@ mod tests {
                 reason: "OverlayIsUp".into(),
                 message: String::new(),
             },
+            replaced: NodeCondition::check(&KubernetesNode::default(), false),
             is_transition: true,
             has_event: true,
         };

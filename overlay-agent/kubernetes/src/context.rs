@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use crate::{
     NODE_NAME_ENV, POLL_INTERVAL, ProblemError, RETRY_DELAY, admission::Admission,
     agent::KubernetesHandle, client, informer::Informer, objects::LocalKubernetesNode,
-    state_secrets::StateSecrets,
+    selector::Selector, state_secrets::StateSecrets,
 };
 
 pub(super) struct Context {
@@ -45,10 +45,9 @@ impl Context {
             format!("the environment variable {NODE_NAME_ENV} must be set to the name of this Node")
         })?;
         let client = client::connect().await?;
-        let selector = format!("metadata.name={node_name}");
         let nodes = Api::<Node>::all(client.clone());
         Ok(Self {
-            local_node: Informer::start(nodes, &selector, |node| {
+            local_node: Informer::start(nodes, Selector::named(&node_name), |node| {
                 Some(LocalKubernetesNode::from_node(&node))
             }),
             agent: KubernetesHandle {

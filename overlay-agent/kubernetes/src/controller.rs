@@ -24,6 +24,7 @@ use crate::{
     policies::PolicyWatch,
     policy_events::PolicyEventReporter,
     raw_object::{self, RawObject},
+    selector::Selector,
     services::ServiceSync,
 };
 
@@ -55,11 +56,11 @@ impl Controller {
             health,
         });
         let pods = Api::<RawObject<Pod>>::all(context.client.clone());
-        let selector = format!("spec.nodeName={}", context.node_name);
+        let selector = Selector::all().on_node(&context.node_name);
         let pods = Arc::new(PodIdentities {
             context: context.clone(),
             policies: policies.clone(),
-            pods: Informer::start(pods, &selector, |pod| Some(raw_object::parse_pod(&pod))),
+            pods: Informer::start(pods, selector, |pod| Some(raw_object::parse_pod(&pod))),
         });
         Self {
             membership: Membership::new(secret()),

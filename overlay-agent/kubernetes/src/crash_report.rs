@@ -13,9 +13,10 @@ use tokio::time::sleep;
 use super::{
     api_request,
     client::connect,
-    conditions::{AGENT_POD_SELECTOR, parse_agent_pod, write_update},
+    conditions::{agent_pods, parse_agent_pod, write_update},
     manager_client::ManagerClient,
     objects,
+    selector::Selector,
 };
 use crate::decisions::conditions::{AgentEvidence, ConditionPlanner};
 
@@ -46,11 +47,10 @@ async fn check(
     planner: &mut Option<ConditionPlanner>,
     started: Instant,
 ) -> Result<()> {
-    let cached = |fields: String| ListParams::default().fields(&fields).match_any();
+    let cached = || ListParams::default().match_any();
     let pods = Api::<Pod>::default_namespaced(writer.client.clone());
-    let selected = cached(format!("{AGENT_POD_SELECTOR},spec.nodeName={node}"));
-    let listed = api_request(pods.list(&selected)).await?;
-    let found = listed.and_then(|it| it.items.into_iter().find_map(parse_agent_pod));
+    let listed = api_request(agent_pods().on_node(node).list(&pods, cached())).await?;
+    let found = listed.into_iter().flatten().find_map(parse_agent_pod);
     let Some((_, pod)) = found.filter(|(_, pod)| !pod.is_ready) else {
         *planner = None;
         return Ok(());
@@ -60,8 +60,8 @@ async fn check(
         return Ok(());
     }
     let nodes = Api::<Node>::all(writer.client.clone());
-    let listed = api_request(nodes.list(&cached(format!("metadata.name={node}")))).await?;
-    let Some(own) = listed.and_then(|it| it.items.first().map(objects::parse_node)) else {
+    let listed = api_request(Selector::named(node).list(&nodes, cached())).await?;
+    let Some(own) = listed.and_then(|it| it.first().map(objects::parse_node)) else {
         return Ok(());
     };
     let agent = AgentEvidence {

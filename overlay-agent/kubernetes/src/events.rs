@@ -1,6 +1,9 @@
 //! Writes Kubernetes Events.
+//!
+//! The managers' token cannot read Events, so the API server checks the ownership: it refuses a
+//! server-side apply that would change the fields of another field manager.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use k8s_openapi::{api::core::v1::Event, jiff::Timestamp};
 use kube::{
     Api,
@@ -43,8 +46,19 @@ impl ManagerClient {
             "count": 1,
         }));
         let events = Api::<Event>::namespaced(self.client.clone(), event.namespace);
-        let parameters = PatchParams::apply(EVENT_SOURCE).force();
-        let applied = api_request(events.patch(&name, &parameters, &patch)).await;
-        applied.map(drop)
+        let parameters = PatchParams::apply(EVENT_SOURCE);
+        let apply = async {
+            match events.patch(&name, &parameters, &patch).await {
+                Err(kube::Error::Api(status)) if status.code == 409 => Ok(false),
+                result => result.map(|_| true),
+            }
+        };
+        let namespace = event.namespace;
+        ensure!(
+            api_request(apply).await? != Some(false),
+            "other software's Event has the name {namespace}/{name}: delete that Event, or wait \
+             until it expires"
+        );
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@ use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};
 use kube::{Api, Client, ResourceExt as _, api::ListParams, core::PartialObjectMeta};
 use overlay_api::{cluster::InitRequest, status::Severity};
 use overlay_api_server::Backend as _;
-use overlay_cluster::identity::Role;
+use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
@@ -17,10 +17,10 @@ use super::{
     informer::Consistency,
     join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
     membership::Membership,
-    objects::{CONTROL_PLANE_LABELS, LocalKubernetesNode, MEMBER_ID_ANNOTATION},
+    objects::{CONTROL_PLANE_LABELS, LocalKubernetesNode},
     problem_error,
 };
-use crate::decisions::members::ROLE_LABEL;
+use crate::decisions::{members::ROLE_LABEL, node_marks::MEMBER_ID_ANNOTATION};
 
 impl Membership {
     /// Handles an empty or missing Secret on a host that is not a member.
@@ -50,7 +50,9 @@ impl Membership {
         }
         if own.node.agent.is_some() {
             // This host has lost the state of that member, so other agents must not wait for it.
-            writer.set_member_id(&self.context.node_name, None).await?;
+            writer
+                .set_member_id(&self.context.node_name, &own.node, None)
+                .await?;
         }
         if let Some(node) = self.find_node_with_member_id().await? {
             return Err(problem_error(
@@ -120,8 +122,9 @@ impl Membership {
     /// because their kubelets can forge the annotation.
     async fn find_node_with_member_id(&self) -> Result<Option<String>> {
         find_manager_node(&self.context.client, |node| {
+            let id = node.annotations().get(MEMBER_ID_ANNOTATION);
             node.name_any() != self.context.node_name
-                && node.annotations().contains_key(MEMBER_ID_ANNOTATION)
+                && id.is_some_and(|it| it.parse::<NodeId>().is_ok())
         })
         .await
     }
@@ -156,16 +159,53 @@ pub async fn find_manager_node(
 ) -> Result<Option<String>> {
     let nodes = Api::<Node>::all(client.clone());
     let [control_plane, master] = CONTROL_PLANE_LABELS;
-    let labelled = format!("{ROLE_LABEL}={}", Role::Manager);
+    let manager = Role::Manager.to_string();
+    let labelled = format!("{ROLE_LABEL}={manager}");
+    let is_eligible = |node: &PartialObjectMeta<Node>| {
+        let labels = node.labels();
+        labels.get(ROLE_LABEL) == Some(&manager)
+            || CONTROL_PLANE_LABELS
+                .iter()
+                .any(|it| labels.contains_key(*it))
+    };
     for parameters in [ListParams::default().match_any(), ListParams::default()] {
         for selector in [control_plane, master, labelled.as_str()] {
             let selected = parameters.clone().labels(selector);
             let found = api_request(nodes.list_metadata(&selected)).await?;
             let found = found.context("the Kubernetes API server did not list the Nodes")?;
-            if let Some(node) = found.items.iter().find(|it| is_match(it)) {
+            if let Some(node) = found
+                .items
+                .iter()
+                .find(|it| is_eligible(it) && is_match(it))
+            {
                 return Ok(Some(node.name_any()));
             }
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn workers_are_no_managers_even_if_the_server_ignores_the_selector() {
+        let node = |name: &str, labels| {
+            (
+                "nodes",
+                json!({"metadata": {"name": name, "labels": labels}}),
+            )
+        };
+        let server = FakeApi::new([
+            node("a", json!(null)),
+            node("b", json!({ROLE_LABEL: "worker"})),
+            node("c", json!({ROLE_LABEL: "manager"})),
+        ]);
+        let found = find_manager_node(&server.client(), |_| true).await;
+        assert_eq!(found.unwrap().as_deref(), Some("c"));
+    }
 }

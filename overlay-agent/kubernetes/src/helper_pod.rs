@@ -7,6 +7,8 @@ use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
 use futures_util::{TryFutureExt as _, future::try_join3};
+use k8s_openapi::api::core::v1::Node;
+use kube::Api;
 use overlay_cluster::identity::Role;
 use overlay_config::Config;
 use overlay_daemon::logging::Logging;
@@ -18,11 +20,12 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::{
-    NODE_NAME_ENV, RETRY_DELAY,
+    NODE_NAME_ENV, RETRY_DELAY, api_request,
     client::connect,
     crash_report::report_crashes,
     founding::find_manager_node,
     manager_client::{ManagerClient, TOKEN_FILE},
+    objects::parse_node,
     test_pod::adopt_test_pods,
 };
 
@@ -102,7 +105,9 @@ async fn label_first_manager(writer: &ManagerClient, node: &str) -> Result<()> {
         return Ok(());
     }
     // The scheduler has chosen this Node, so its label `worker` no longer counts.
-    writer.set_role_label(node, Role::Manager).await?;
+    let found = api_request(Api::<Node>::all(writer.client.clone()).get(node)).await?;
+    let found = parse_node(&found.with_context(|| format!("Node {node} does not exist"))?);
+    writer.set_role_label(node, &found, Role::Manager).await?;
     tracing::info!("labelled Node {node} as the first manager");
     Ok(())
 }

@@ -12,6 +12,7 @@ use tokio::{sync::watch, task::JoinHandle};
 use super::{
     api_server_error, permission_error,
     reflector::{Reflector, Update},
+    selector::Selector,
 };
 use crate::decisions::NamespacedName;
 
@@ -66,11 +67,11 @@ impl<T> Subscription<T> {
 }
 
 impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
-    /// Starts watching the objects that match the field selector `fields`. The cache stores the
+    /// Starts watching the objects that match `selector`. The cache stores the
     /// result of `transform`, and omits objects for which it returns `None`.
     pub fn start<K>(
         api: Api<K>,
-        fields: &str,
+        selector: Selector<K>,
         transform: impl Fn(K) -> Option<T> + Send + Sync + 'static,
     ) -> Self
     where
@@ -80,7 +81,9 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
             objects: None,
             last_error: None,
         });
-        let reflector = Reflector::new(api, fields, transform).run(move |update| {
+        let fields = selector.to_query();
+        let transform = move |it: K| selector.matches(&it).then(|| transform(it)).flatten();
+        let reflector = Reflector::new(api, &fields, transform).run(move |update| {
             sender.send_if_modified(|cache| cache.apply(update));
         });
         let watch = tokio::spawn(reflector.boxed());

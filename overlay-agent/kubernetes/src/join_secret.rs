@@ -29,7 +29,7 @@ use kube::{
 };
 use overlay_api::{SecretText, status::Severity};
 use overlay_config::HostPort;
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -37,11 +37,15 @@ use super::{
     api_request,
     context::Context,
     informer::{Consistency, Informer},
+    ownership::{FIELD_MANAGER, JoinSecretObject, LeaseObject, occupied_error},
     problem_error,
+    selector::Selector,
 };
 
 /// The name of both the Secret and the Lease, in the agents' namespace.
 pub(super) const OBJECT_NAME: &str = "overlay";
+/// The overlay's keys in the Secret.
+const KEYS: [&str; 4] = ["cluster", "incarnation", "token", "managers"];
 /// The Lease expires if its holder does not renew it within this time.
 pub const LEASE_DURATION: Duration = Duration::from_secs(40);
 
@@ -118,16 +122,16 @@ pub(super) struct JoinSecretStore {
 }
 
 impl JoinSecretStore {
-    /// Reads the join Secret. Returns `None` if it is empty or missing.
+    /// Reads the join Secret. Returns `None` if it is empty or missing, and fails if it is foreign.
     pub(super) async fn read_join_secret(&self, from: Consistency) -> Result<Option<JoinSecret>> {
-        let secret = get::<Secret>(&self.context.client, from).await?;
-        Ok(secret.as_ref().and_then(JoinSecret::from_secret))
+        let secret = get_secret(&self.context.client, from).await?;
+        Ok(secret.and_then(|it| JoinSecret::from_secret(&it.0)))
     }
 
     /// Watches the cluster ID and the incarnation in the Secret.
     pub(super) fn watch_incarnation(&self) -> Informer<(String, u32)> {
         let secrets = Api::<Secret>::default_namespaced(self.context.client.clone());
-        Informer::start(secrets, &format!("metadata.name={OBJECT_NAME}"), |it| {
+        Informer::start(secrets, Selector::named(OBJECT_NAME), |it| {
             JoinSecret::from_secret(&it).map(|it| (it.cluster, it.incarnation))
         })
     }
@@ -141,9 +145,9 @@ impl JoinSecretStore {
         };
         let (secret, lease) = (ensure_secret(&client).await?, ensure_lease(&client).await?);
         let secrets = Api::<Secret>::default_namespaced(client.clone());
-        api_request(secrets.replace(OBJECT_NAME, &dry_run, &secret)).await?;
+        api_request(secrets.replace(OBJECT_NAME, &dry_run, &secret.0)).await?;
         let leases = Api::<Lease>::default_namespaced(client);
-        api_request(leases.replace(OBJECT_NAME, &dry_run, &lease))
+        api_request(leases.replace(OBJECT_NAME, &dry_run, &lease.0))
             .await
             .map(drop)
     }
@@ -165,37 +169,15 @@ impl JoinSecretStore {
         &self,
         desired: &JoinSecret,
     ) -> Result<Option<JoinSecret>> {
-        self.as_writer(|client| async move {
-            let mut secret = ensure_secret(&client).await?;
-            let found = JoinSecret::from_secret(&secret);
-            if found
-                .as_ref()
-                .is_some_and(|it| it == desired || it.overrules(desired))
-            {
-                return Ok(found);
-            }
-            let managers = Vec::from_iter(desired.managers.iter().map(ToString::to_string));
-            let fields = [
-                ("cluster", desired.cluster.as_str()),
-                ("incarnation", &desired.incarnation.to_string()),
-                ("token", desired.token.expose()),
-                ("managers", &managers.join(",")),
-            ];
-            let fields = fields.map(|(name, text)| (name.to_owned(), ByteString(text.into())));
-            secret.data = Some(fields.into());
-            let written = replace_secret(client, &secret).await?;
-            Ok(written.as_ref().and_then(JoinSecret::from_secret))
-        })
-        .await
+        self.as_writer(|client| publish(client, desired)).await
     }
 
     /// Empties the Secret if its content still equals `stale`.
     pub(super) async fn clear_join_secret(&self, stale: &JoinSecret) -> Result<()> {
         self.as_writer(|client| async move {
-            let mut secret = ensure_secret(&client).await?;
-            if JoinSecret::from_secret(&secret).as_ref() == Some(stale) {
-                secret.data = None;
-                replace_secret(client, &secret).await?;
+            let secret = ensure_secret(&client).await?;
+            if JoinSecret::from_secret(&secret.0).as_ref() == Some(stale) {
+                replace_secret(client, secret, None).await?;
             }
             Ok(())
         })
@@ -215,8 +197,9 @@ impl JoinSecretStore {
     pub(super) async fn try_acquire_lease(&self, observer: &mut LeaseObserver) -> Result<bool> {
         self.as_writer(|client| async move {
             let lease = ensure_lease(&client).await?;
-            let is_expired = matches!(observer.observe(Some(&lease)), LeaseHolder::Expired(_));
+            let is_expired = matches!(observer.observe(Some(&lease.0)), LeaseHolder::Expired(_));
             let holder = lease
+                .0
                 .spec
                 .as_ref()
                 .and_then(|it| it.holder_identity.as_ref());
@@ -235,7 +218,8 @@ impl JoinSecretStore {
         .await
     }
 
-    async fn write_lease(&self, client: Client, mut lease: Lease) -> Result<bool> {
+    async fn write_lease(&self, client: Client, lease: Owned<LeaseObject>) -> Result<bool> {
+        let LeaseObject(mut lease) = lease.into_inner();
         lease.spec = Some(LeaseSpec {
             holder_identity: Some(self.context.node_name.clone()),
             lease_duration_seconds: LEASE_DURATION.as_secs().try_into().ok(),
@@ -260,25 +244,71 @@ impl JoinSecretStore {
     }
 }
 
-async fn replace_secret(client: Client, secret: &Secret) -> Result<Option<Secret>> {
-    let api = Api::<Secret>::default_namespaced(client);
-    api_request(api.replace(OBJECT_NAME, &PostParams::default(), secret)).await
+async fn publish(client: Client, desired: &JoinSecret) -> Result<Option<JoinSecret>> {
+    let secret = ensure_secret(&client).await?;
+    let found = JoinSecret::from_secret(&secret.0);
+    if found
+        .as_ref()
+        .is_some_and(|it| it == desired || it.overrules(desired))
+    {
+        return Ok(found);
+    }
+    let written = replace_secret(client, secret, Some(desired)).await?;
+    Ok(written.as_ref().and_then(JoinSecret::from_secret))
 }
 
-async fn ensure_secret(client: &Client) -> Result<Secret> {
-    match get(client, Consistency::Latest).await? {
+/// Sets or removes the overlay's keys, unless the Secret has changed since it was read.
+async fn replace_secret(
+    client: Client,
+    secret: Owned<JoinSecretObject>,
+    content: Option<&JoinSecret>,
+) -> Result<Option<Secret>> {
+    let JoinSecretObject(mut secret) = secret.into_inner();
+    let data = secret.data.get_or_insert_default();
+    data.retain(|key, _| !KEYS.contains(&key.as_str()));
+    if let Some(content) = content {
+        let managers = Vec::from_iter(content.managers.iter().map(ToString::to_string));
+        let values = [
+            content.cluster.as_str(),
+            &content.incarnation.to_string(),
+            content.token.expose(),
+            &managers.join(","),
+        ];
+        let values = values.map(|it| ByteString(it.into()));
+        data.extend(KEYS.map(str::to_owned).into_iter().zip(values));
+    }
+    let api = Api::<Secret>::default_namespaced(client);
+    api_request(api.replace(OBJECT_NAME, &PostParams::default(), &secret)).await
+}
+
+async fn get_secret(client: &Client, from: Consistency) -> Result<Option<Owned<JoinSecretObject>>> {
+    let found = get(client, from).await?;
+    found.map(|it| check_secret(client, it)).transpose()
+}
+
+fn check_secret(client: &Client, secret: Secret) -> Result<Owned<JoinSecretObject>> {
+    let checked = Owned::check(JoinSecretObject(secret), ());
+    checked.map_err(|_| occupied_error("Secret", client.default_namespace()))
+}
+
+async fn ensure_secret(client: &Client) -> Result<Owned<JoinSecretObject>> {
+    match get_secret(client, Consistency::Latest).await? {
         Some(secret) => Ok(secret),
-        None => create(client, None).await,
+        None => check_secret(client, create(client, None).await?),
     }
 }
 
 /// The Secret owns a new Lease, so that uninstalling the overlay deletes the Lease too.
-async fn ensure_lease(client: &Client) -> Result<Lease> {
-    if let Some(lease) = get(client, Consistency::Latest).await? {
-        return Ok(lease);
-    }
-    let owner = ensure_secret(client).await?.owner_ref(&());
-    create(client, owner).await
+async fn ensure_lease(client: &Client) -> Result<Owned<LeaseObject>> {
+    let lease = match get(client, Consistency::Latest).await? {
+        Some(lease) => lease,
+        None => {
+            let owner = ensure_secret(client).await?.0.owner_ref(&());
+            create(client, owner).await?
+        }
+    };
+    let checked = Owned::check(LeaseObject(lease), ());
+    checked.map_err(|_| occupied_error("Lease", client.default_namespace()))
 }
 
 async fn get<K>(client: &Client, from: Consistency) -> Result<Option<K>>
@@ -313,7 +343,7 @@ where
         empty["metadata"]["ownerReferences"] = json!([owner]);
     }
     let api = Api::<K>::default_namespaced(client.clone());
-    let (parameters, patch) = (PatchParams::apply("overlay-agent"), Patch::Apply(empty));
+    let (parameters, patch) = (PatchParams::apply(FIELD_MANAGER), Patch::Apply(empty));
     let reason = match api_request(api.patch(OBJECT_NAME, &parameters, &patch)).await {
         Ok(Some(created)) => return Ok(created),
         Ok(None) => "another client modified it concurrently".to_owned(),
@@ -329,7 +359,100 @@ where
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
+    use crate::{ProblemError, fake_api::FakeApi};
+
+    fn desired() -> JoinSecret {
+        JoinSecret {
+            cluster: "ab".repeat(16),
+            incarnation: 1,
+            token: "new".to_owned().into(),
+            managers: Vec::new(),
+        }
+    }
+
+    fn secret(kind: &str, data: &[(&str, &str)]) -> (&'static str, Value) {
+        let data = data
+            .iter()
+            .map(|&(key, it)| (key.to_owned(), json!(ByteString(it.into()))));
+        let metadata = json!({"name": OBJECT_NAME, "resourceVersion": "7"});
+        let data = Value::from_iter(data);
+        (
+            "secrets",
+            json!({"metadata": metadata, "type": kind, "data": data}),
+        )
+    }
+
+    fn assert_occupied(error: anyhow::Error) {
+        let ProblemError(problem) = error.downcast::<ProblemError>().unwrap();
+        assert!(
+            problem
+                .message
+                .contains("default/overlay, but other software")
+        );
+        assert!(problem.remedy.contains("another name"));
+    }
+
+    #[tokio::test]
+    async fn foreign_secret_is_reported_and_not_overwritten() {
+        for foreign in [
+            secret("Opaque", &[("password", "x")]),
+            secret("Opaque", &[("token", "x")]),
+            secret("Opaque", &[("cluster", "shop"), ("managers", "ann")]),
+            secret("example.com/empty", &[]),
+        ] {
+            let server = FakeApi::new([foreign]);
+            assert_occupied(publish(server.client(), &desired()).await.unwrap_err());
+            assert_occupied(ensure_lease(&server.client()).await.unwrap_err());
+            assert_eq!(server.writes(), []);
+        }
+    }
+
+    #[tokio::test]
+    async fn own_secret_of_any_release_is_written_and_keeps_added_keys() {
+        let id = desired().cluster;
+        let old = [
+            ("cluster", &*id),
+            ("token", "old"),
+            ("managers", ""),
+            ("note", "x"),
+        ];
+        for (data, keys) in [(&old[..0], 4), (&old[..3], 4), (&old[..], 5)] {
+            let server = FakeApi::new([secret("Opaque", data)]);
+            publish(server.client(), &desired()).await.unwrap();
+            let (_, written) = server.writes().remove(0);
+            assert_eq!(written["metadata"]["resourceVersion"], "7");
+            assert_eq!(written["data"].as_object().unwrap().len(), keys);
+        }
+    }
+
+    #[tokio::test]
+    async fn leases_of_all_releases_are_recognized_and_others_are_reported() {
+        let owner = |kind: &str| json!([{"apiVersion": "v1", "kind": kind, "name": OBJECT_NAME, "uid": "1"}]);
+        let held = json!({"holderIdentity": "a", "leaseDurationSeconds": 40});
+        let elected =
+            json!({"holderIdentity": "a", "leaseDurationSeconds": 40, "leaseTransitions": 0});
+        for (owners, spec, is_ours) in [
+            (owner("Secret"), &held, true),
+            (Value::Null, &held, true),
+            (Value::Null, &Value::Null, true),
+            (Value::Null, &elected, false),
+            (Value::Null, &json!({"holderIdentity": "a"}), false),
+            (owner("Node"), &held, false),
+        ] {
+            let metadata = json!({"name": OBJECT_NAME, "ownerReferences": owners});
+            let server = FakeApi::new([("leases", json!({"metadata": metadata, "spec": spec}))]);
+            let found = ensure_lease(&server.client()).await;
+            assert_eq!(
+                found.map_err(assert_occupied).is_ok(),
+                is_ours,
+                "{metadata} {spec}"
+            );
+            assert_eq!(server.writes(), []);
+        }
+    }
 
     #[test]
     fn only_a_renewal_shows_that_the_holder_is_alive() {

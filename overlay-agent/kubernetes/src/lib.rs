@@ -11,6 +11,8 @@
 //! | [`client`] | Connects to the API server, and detects dead connections |
 //! | [`reflector`] | Lists and watches the objects of one kind |
 //! | [`informer`] | Caches the objects that a reflector reports |
+//! | [`selector`] | Selects objects by their fields, without trusting the API server's filter |
+//! | [`ownership`] | Recognizes the objects that the overlay may change |
 //! | [`objects`] | Extracts the relevant fields from objects, without I/O |
 //! | [`join_secret`] | Reads and writes the join Secret and its Lease |
 //! | [`membership`] | Joins the overlay cluster |
@@ -48,6 +50,8 @@ mod controller;
 mod crash_report;
 mod decisions;
 mod events;
+#[cfg(test)]
+mod fake_api;
 mod founding;
 mod health;
 pub mod helper_pod;
@@ -64,6 +68,7 @@ mod new_pods;
 mod node_address;
 mod node_sync;
 mod objects;
+mod ownership;
 mod pod_events;
 mod pod_labels;
 mod pod_network;
@@ -77,6 +82,7 @@ pub mod readiness_probe;
 mod reconfigure;
 mod reflector;
 mod replace_network;
+mod selector;
 mod services;
 mod settings;
 mod state_secrets;

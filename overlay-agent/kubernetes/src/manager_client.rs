@@ -13,16 +13,19 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{
     Api, Client,
-    api::{DeleteParams, Patch, PatchParams},
+    api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
 use overlay_api::status::Severity;
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{api_request, context::Context, objects::MEMBER_ID_ANNOTATION, problem_error};
-use crate::decisions::members::{ROLE_LABEL, STANDBY_LABEL};
+use super::{api_request, context::Context, ownership::HelperPod, problem_error};
+use crate::decisions::{
+    members::{KubernetesNode, ROLE_LABEL},
+    node_marks::{MarkKey, NodeMark},
+};
 
 /// The token file, relative to the run directory.
 pub const TOKEN_FILE: &str = "kubernetes/manager-token";
@@ -86,36 +89,134 @@ pub struct ManagerClient {
 }
 
 impl ManagerClient {
-    pub async fn set_role_label(&self, node: &str, role: Role) -> Result<()> {
-        let metadata = json!({"labels": {ROLE_LABEL: role.to_string()}});
-        self.patch_metadata(node, metadata).await
+    pub async fn set_role_label(
+        &self,
+        name: &str,
+        node: &KubernetesNode,
+        role: Role,
+    ) -> Result<()> {
+        let mark = check_mark(name, node, MarkKey::Role)?;
+        self.write_mark(&mark, Some(role.to_string())).await
     }
 
-    pub async fn set_standby_label(&self, node: &str, is_standby: bool) -> Result<()> {
-        let value = is_standby.then_some("true");
-        let metadata = json!({"labels": {STANDBY_LABEL: value}});
-        self.patch_metadata(node, metadata).await
+    pub async fn set_standby_label(
+        &self,
+        name: &str,
+        node: &KubernetesNode,
+        is_standby: bool,
+    ) -> Result<()> {
+        let mark = check_mark(name, node, MarkKey::Standby)?;
+        self.write_mark(&mark, is_standby.then(|| "true".into()))
+            .await
     }
 
-    /// Annotates the Node `node` with the member ID `id`. This proves to the leader that the member
+    /// Annotates the Node `name` with the member ID `id`. This proves to the leader that the member
     /// is that Node's agent. `None` removes the annotation.
-    pub async fn set_member_id(&self, node: &str, id: Option<NodeId>) -> Result<()> {
-        let metadata = json!({"annotations": {MEMBER_ID_ANNOTATION: id.map(|it| it.to_string())}});
-        self.patch_metadata(node, metadata).await
+    pub async fn set_member_id(
+        &self,
+        name: &str,
+        node: &KubernetesNode,
+        id: Option<NodeId>,
+    ) -> Result<()> {
+        let mark = check_mark(name, node, MarkKey::MemberId)?;
+        self.write_mark(&mark, id.map(|it| it.to_string())).await
     }
 
     /// Deletes a pod without waiting for its kubelet, which revokes the pod's token.
-    pub async fn revoke_pod(&self, name: &str) -> Result<()> {
+    pub async fn revoke_pod(&self, pod: &Owned<HelperPod>) -> Result<()> {
         let pods = Api::<Pod>::default_namespaced(self.client.clone());
-        let immediately = DeleteParams::default().grace_period(0);
-        api_request(pods.delete(name, &immediately)).await.map(drop)
+        let same_pod = Preconditions {
+            uid: Some(pod.uid.clone()),
+            resource_version: None,
+        };
+        let parameters = DeleteParams::default()
+            .grace_period(0)
+            .preconditions(same_pod);
+        api_request(pods.delete(&pod.name, &parameters))
+            .await
+            .map(drop)
     }
 
-    async fn patch_metadata(&self, node: &str, metadata: Value) -> Result<()> {
+    /// A UID cannot change, so the API server rejects the patch if another Node has taken the name.
+    async fn write_mark(&self, mark: &Owned<NodeMark>, value: Option<String>) -> Result<()> {
         let nodes = Api::<Node>::all(self.client.clone());
-        let patch = Patch::Merge(json!({"metadata": metadata}));
+        let section = if mark.key.is_label() {
+            "labels"
+        } else {
+            "annotations"
+        };
+        let key = mark.key.name();
+        let patch = Patch::Merge(json!({"metadata": {"uid": mark.uid, section: {key: value}}}));
         let patched =
-            api_request(nodes.patch_metadata(node, &PatchParams::default(), &patch)).await;
+            api_request(nodes.patch_metadata(&mark.node, &PatchParams::default(), &patch)).await;
         patched.map(drop)
+    }
+}
+
+fn check_mark(name: &str, node: &KubernetesNode, key: MarkKey) -> Result<Owned<NodeMark>> {
+    NodeMark::check(name, node, key).map_err(|_| {
+        let (kind, verb) = match key.is_label() {
+            true => ("label", "label"),
+            false => ("annotation", "annotate"),
+        };
+        let key = key.name();
+        problem_error(
+            Severity::Warning,
+            ProblemCode::KUBERNETES_SYNC_FAILED,
+            &format!(
+                "cannot set the {kind} {key} of Node {name}, because it has a value that the \
+                 overlay did not write"
+            ),
+            &format!(
+                "if no other software needs that value, run `kubectl {verb} node {name} {key}-`"
+            ),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ProblemError, fake_api::FakeApi, objects::parse_node};
+
+    /// Sets each of the overlay's keys on a Node with these current values.
+    async fn write_all(server: &FakeApi, [role, standby, id]: [&str; 3]) -> [Result<()>; 3] {
+        let node = json!({"metadata": {
+            "uid": "1-2",
+            "labels": {ROLE_LABEL: role, "overlay/standby": standby},
+            "annotations": {"overlay/member-id": id},
+        }});
+        let (node, writer) = (
+            parse_node(&serde_json::from_value(node).unwrap()),
+            server.writer(),
+        );
+        [
+            writer.set_role_label("a", &node, Role::Worker).await,
+            writer.set_standby_label("a", &node, false).await,
+            writer.set_member_id("a", &node, None).await,
+        ]
+    }
+
+    #[tokio::test]
+    async fn foreign_values_of_a_node_are_kept_and_reported() {
+        let server = FakeApi::new([]);
+        for result in write_all(&server, ["gateway", "", "7"]).await {
+            let ProblemError(problem) = result.unwrap_err().downcast::<ProblemError>().unwrap();
+            assert!(problem.remedy.contains(" node a "), "{problem:?}");
+        }
+        assert_eq!(server.writes(), []);
+    }
+
+    #[tokio::test]
+    async fn own_values_are_replaced_only_on_the_node_that_had_them() {
+        let (server, id) = (FakeApi::new([]), "ab".repeat(16));
+        for result in write_all(&server, ["manager", "true", &id]).await {
+            result.unwrap();
+        }
+        let uids = server
+            .writes()
+            .into_iter()
+            .map(|(_, it)| it["metadata"]["uid"].clone());
+        assert_eq!(Vec::from_iter(uids), ["1-2"; 3]);
     }
 }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
-use kube::{Api, Client, ResourceExt as _, api::ListParams};
+use kube::{Api, Client, api::ListParams};
 use overlay_api::{ApiError, Code};
 use overlay_cni_host::{AddRequest, pod::PodRef, pod_list::POD_NETWORK_NAME};
 use overlay_policy::EndpointIdentity;
@@ -14,6 +14,7 @@ use super::{
     MIN_SYNC_INTERVAL,
     pod_labels::PodIdentities,
     raw_object::{self, RawObject},
+    selector::Selector,
 };
 use crate::decisions::pods::{PodInfo, Pods};
 
@@ -91,11 +92,10 @@ async fn find_pod(
     }
     // The agents may list pods, but not get them.
     let api = Api::<RawObject<Pod>>::namespaced(client.clone(), &pod.namespace);
-    let fields = format!("metadata.name={},spec.nodeName={node}", pod.name);
-    let parameters = ListParams::default().fields(&fields);
-    let listed = timeout(LOOKUP_TIMEOUT, api.list(&parameters)).await;
-    let listed = listed.ok()?.ok()?.items;
-    let found = listed.iter().find(|it| it.name_any() == pod.name)?;
+    let selector = Selector::named(&pod.name).on_node(node);
+    let listed = timeout(LOOKUP_TIMEOUT, selector.list(&api, ListParams::default())).await;
+    let listed = listed.ok()?.ok()?;
+    let found = listed.first()?;
     let found = raw_object::parse_pod(found);
     let is_same = pod.uid.as_ref().is_none_or(|uid| *uid == found.uid);
     is_same.then_some(found)
@@ -132,7 +132,10 @@ mod tests {
 
     fn object(uid: &str, app: &str) -> Value {
         let labels = json!({"app": app});
-        json!({"metadata": {"namespace": "shop", "name": "db-0", "uid": uid, "labels": labels}})
+        json!({
+            "metadata": {"namespace": "shop", "name": "db-0", "uid": uid, "labels": labels},
+            "spec": {"nodeName": "node"},
+        })
     }
 
     fn info(uid: &str, app: &str) -> PodInfo {

@@ -7,26 +7,28 @@ use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::Api;
+use kube::{Api, Client};
 use overlay_api::status::Severity;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_control::roster::MemberInfo;
 use overlay_daemon::agent::roster::{ListOwner, MembershipState, Roster};
-use overlay_primitives::{diagnostic::ProblemCode, shared_map::SharedMap};
+use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned, shared_map::SharedMap};
 use tokio::time::sleep;
 
 use super::{
+    ProblemError,
     admission::Admission,
     api_request,
     conditions::ConditionSync,
     context::Context,
     informer::{Informer, Subscription},
-    objects, problem_error,
+    objects,
+    ownership::{HelperPod, MANAGER_ACCOUNT},
+    problem_error,
+    selector::Selector,
 };
 use crate::decisions::members::{self, KubernetesNode, MembershipPlan};
 
-/// Selects the helper pods, which hold the managers' token.
-const HELPER_POD_SELECTOR: &str = "spec.serviceAccountName=ovl-manager";
 /// A kubelet registers its deleted Node again, and the pods then keep their network.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of Nodes patched in one pass, so that labelling a large cluster does not delay evictions.
@@ -42,8 +44,7 @@ const IDLE_PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 struct NodeSync {
     nodes: Arc<Informer<KubernetesNode>>,
     node_changes: Subscription<KubernetesNode>,
-    /// The name of the Node on which each helper pod runs.
-    helper_pods: Informer<String>,
+    helper_pods: Informer<Owned<HelperPod>>,
     /// Exists only on the leader.
     conditions: Option<ConditionSync>,
     roster: Roster,
@@ -141,15 +142,14 @@ impl NodeController {
 
     fn start_watches(&self) -> NodeSync {
         let nodes = Api::<Node>::all(self.context.client.clone());
-        let nodes = Arc::new(Informer::start(nodes, "", |it| {
+        let nodes = Arc::new(Informer::start(nodes, Selector::all(), |it| {
             Some(objects::parse_node(&it))
         }));
         self.context.admission.set_nodes(Some(nodes.clone()));
-        let pods = Api::<Pod>::default_namespaced(self.context.client.clone());
         NodeSync {
             node_changes: nodes.subscribe(),
             nodes,
-            helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
+            helper_pods: watch_helper_pods(self.context.client.clone()),
             conditions: None,
             roster: Roster::new(self.context.agent.api.0.clone(), EVICTION_GRACE_PERIOD),
         }
@@ -212,23 +212,22 @@ impl NodeController {
     /// upgrade, or if its Node has lost a label.
     async fn announce(&self, id: NodeId, members: &[MemberInfo], nodes: &Nodes<'_>) -> Result<()> {
         let writer = self.context.manager_client()?;
-        let own = nodes.get(self.context.node_name.as_str());
-        if own.is_some_and(|own| own.agent != Some(id)) {
-            writer
-                .set_member_id(&self.context.node_name, Some(id))
-                .await?;
+        let (name, mut result) = (self.context.node_name.as_str(), Ok(()));
+        if let Some(own) = nodes.get(name).filter(|own| own.agent != Some(id)) {
+            result = writer.set_member_id(name, own, Some(id)).await;
         }
         let managers = members.iter().filter(|it| it.is_manager);
         let managers = Vec::from_iter(managers.map(|it| it.node.as_str()));
-        for (node, _) in nodes.iter().filter(|(_, it)| !it.is_manager_eligible()) {
+        for (node, object) in nodes.iter().filter(|(_, it)| !it.is_manager_eligible()) {
             // Also match by member name, because a worker cannot see the member labels that hold
             // the Node names.
             let name = members::member_name(node);
             if managers.contains(node) || name.is_ok_and(|it| managers.contains(&it.as_str())) {
-                writer.set_role_label(node, Role::Manager).await?;
+                let written = writer.set_role_label(node, object, Role::Manager).await;
+                result = result.and(defer_foreign_value(written)?);
             }
         }
-        Ok(())
+        result
     }
 
     /// Sets the Nodes' role and standby labels, and deletes the helper pods on
@@ -253,7 +252,8 @@ impl NodeController {
                     continue;
                 }
             }
-            writer.set_role_label(node, *role).await?;
+            let written = writer.set_role_label(node, nodes[node], *role).await;
+            result = result.and(defer_foreign_value(written)?);
         }
         let is_worker = |node: &str| {
             nodes
@@ -261,17 +261,42 @@ impl NodeController {
                 .is_some_and(|it| !it.is_manager_eligible() && it.role.is_some())
         };
         let misplaced = sync.helper_pods.read(|all| {
-            let misplaced = all.iter().filter(|(_, node)| is_worker(node));
-            Vec::from_iter(misplaced.map(|((_, pod), _)| pod.clone()))
+            let misplaced = all.values().filter(|it| is_worker(&it.node));
+            Vec::from_iter(misplaced.cloned())
         });
         for pod in misplaced.unwrap_or_default() {
             writer.revoke_pod(&pod).await?;
         }
         let changes = members::standby_changes(members, nodes);
         for (node, is_standby) in changes.into_iter().take(MAX_PATCHES) {
-            writer.set_standby_label(node, is_standby).await?;
+            let written = writer
+                .set_standby_label(node, nodes[node], is_standby)
+                .await;
+            result = result.and(defer_foreign_value(written)?);
         }
         result
+    }
+}
+
+fn watch_helper_pods(client: Client) -> Informer<Owned<HelperPod>> {
+    let selector = Selector::all().with_service_account(MANAGER_ACCOUNT);
+    Informer::start(
+        Api::<Pod>::default_namespaced(client),
+        selector,
+        HelperPod::check,
+    )
+}
+
+/// Fails at once if a request has failed, because the next one would time out too. A foreign value on
+/// one Node must not stop the work on the others, so that error is returned inside `Ok`.
+fn defer_foreign_value(written: Result<()>) -> Result<Result<()>> {
+    let problem = written
+        .as_ref()
+        .err()
+        .and_then(|it| it.downcast_ref::<ProblemError>());
+    match problem.is_some_and(|it| it.0.code == ProblemCode::KUBERNETES_API_UNREACHABLE) {
+        true => written.map(Ok),
+        false => Ok(written),
     }
 }
 
@@ -298,8 +323,39 @@ fn unreachable_candidate(node: &str) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
-    use crate::ProblemError;
+    use crate::fake_api::{FakeApi, listed};
+
+    #[tokio::test]
+    async fn only_the_helper_pods_of_the_chart_are_deleted_and_only_by_uid() {
+        let pod = |name: &str, labels, account: &str| {
+            let metadata = json!({"name": name, "uid": name, "labels": labels});
+            let spec = json!({"containers": [], "nodeName": "a", "serviceAccountName": account});
+            ("pods", json!({"metadata": metadata, "spec": spec}))
+        };
+        let label = |workload: &str| json!({"app.kubernetes.io/name": workload});
+        let server = FakeApi::new([
+            pod("bootstrap", label("ovl-bootstrap"), "ovl-manager"),
+            pod("manager", label("ovl-manager"), "ovl-manager"),
+            pod("ovl-manager-debug", json!(null), "ovl-manager"),
+            pod("ovl-manager-copy", label("ovl-manager"), "default"),
+            pod("web", label("web"), "default"),
+        ]);
+        for pod in listed(&watch_helper_pods(server.client())).await {
+            server.writer().revoke_pod(&pod).await.unwrap();
+        }
+        let writes = server.writes().into_iter();
+        let writes = writes.map(|(call, it)| format!("{call} {}", it["preconditions"]["uid"]));
+        assert_eq!(
+            Vec::from_iter(writes),
+            [
+                r#"DELETE pods/bootstrap "bootstrap""#,
+                r#"DELETE pods/manager "manager""#
+            ]
+        );
+    }
 
     #[test]
     fn fifth_failed_tcp_check_of_one_candidate_raises_a_warning() {

@@ -17,6 +17,7 @@ use serde::Deserialize;
 
 use crate::decisions::{
     members::{KubernetesNode, NetworkCondition, ROLE_LABEL, STANDBY_LABEL},
+    node_marks::{MEMBER_ID_ANNOTATION, MarkKey},
     services::{AddressKind, EndpointSliceInfo, ServiceInfo, SliceBackend},
 };
 
@@ -29,8 +30,6 @@ pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 /// The reason that containerd and CRI-O give while they have no CNI configuration. The kubelet copies
 /// it into the message of the Node condition `Ready`.
 const NETWORK_NOT_READY: &str = "NetworkPluginNotReady";
-/// The Node annotation that holds the member ID of the Node's agent. See [`KubernetesNode::agent`].
-pub const MEMBER_ID_ANNOTATION: &str = "overlay/member-id";
 /// The Node annotation that replaces the setting `public_addresses` with a comma-separated list.
 pub const PUBLIC_ADDRESSES_ANNOTATION: &str = "overlay/public-addresses";
 /// During a migration from another pod network, this label marks the Nodes whose new pods use the
@@ -89,7 +88,17 @@ impl LocalKubernetesNode {
 
 pub fn parse_node(node: &Node) -> KubernetesNode {
     let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
+    let mark = |key: MarkKey| {
+        let all = if key.is_label() {
+            node.labels()
+        } else {
+            node.annotations()
+        };
+        Some((key, all.get(key.name())?.clone()))
+    };
     KubernetesNode {
+        uid: node.uid().unwrap_or_default(),
+        marks: MarkKey::ALL.into_iter().filter_map(mark).collect(),
         is_control_plane: CONTROL_PLANE_LABELS
             .iter()
             .any(|it| node.labels().contains_key(*it)),

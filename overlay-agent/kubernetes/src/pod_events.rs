@@ -18,6 +18,7 @@ use super::{
     events::EventUpdate,
     manager_client::ManagerClient,
     raw_object::{RawObject, parse_pod},
+    selector::Selector,
 };
 use crate::decisions::{
     members::kubernetes_node_name,
@@ -73,10 +74,9 @@ async fn record_events(
     report: &DisconnectedPods,
 ) -> Result<()> {
     let pods = Api::<RawObject<Pod>>::all(reader.clone());
-    let fields = format!("spec.nodeName={node}");
-    let selected = ListParams::default().fields(&fields).match_any();
-    let listed = api_request(pods.list(&selected)).await?;
-    let pods = listed.map(|it| it.items).unwrap_or_default();
+    let selector = Selector::all().on_node(node);
+    let listed = api_request(selector.list(&pods, ListParams::default().match_any())).await?;
+    let pods = listed.unwrap_or_default();
     let mut reported = Vec::from_iter(pods.iter().map(|it| (it, parse_pod(it))));
     reported.retain(|(_, info)| info.needs_network && report.contains(&info.uid));
     reported.truncate(MAX_PODS);
@@ -118,13 +118,13 @@ mod tests {
         let log = requests.clone();
         let respond = move |uri: Uri| {
             log.lock().push(uri.path().to_owned());
-            let is_selected = uri.to_string().contains("spec.nodeName%3Dworker");
-            let uids = ["own", "sound", "foreign"].into_iter();
-            let items = uids
-                .filter(|it| *it != "foreign" || !is_selected)
-                .map(|uid| json!({"metadata": {"namespace": "shop", "name": uid, "uid": uid}}));
+            let items = [("own", "worker"), ("sound", "worker"), ("foreign", "other")];
+            let items = items.map(|(uid, node)| {
+                let metadata = json!({"namespace": "shop", "name": uid, "uid": uid});
+                json!({"metadata": metadata, "spec": {"nodeName": node}})
+            });
             let body = match uri.path() {
-                "/api/v1/pods" => json!({"metadata": {}, "items": Vec::from_iter(items)}),
+                "/api/v1/pods" => json!({"metadata": {}, "items": items}),
                 _ => json!({"metadata": {}, "involvedObject": {}}),
             };
             std::future::ready(body.to_string())

@@ -21,6 +21,7 @@ use super::{
     informer::Informer,
     problem_error,
     raw_object::{self, RawObject},
+    selector::Selector,
 };
 use crate::decisions::policy_tracker::{PolicyInfo, PolicyTracker};
 
@@ -40,8 +41,10 @@ impl PolicyWatch {
         let policies = Api::<RawObject<NetworkPolicy>>::all(client.clone());
         let namespaces = Api::<RawObject<Namespace>>::all(client.clone());
         Self {
-            policies: Informer::start(policies, "", |it| Some(raw_object::parse_policy(&it))),
-            namespaces: Informer::start(namespaces, "", |it| {
+            policies: Informer::start(policies, Selector::all(), |it| {
+                Some(raw_object::parse_policy(&it))
+            }),
+            namespaces: Informer::start(namespaces, Selector::all(), |it| {
                 Some(raw_object::parse_namespace(&it))
             }),
             tracker: Mutex::default(),

@@ -17,7 +17,10 @@ use overlay_policy::{
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use crate::decisions::{pods::PodInfo, policy_tracker::PolicyInfo};
+use crate::{
+    decisions::{pods::PodInfo, policy_tracker::PolicyInfo},
+    selector::PodFields,
+};
 
 /// The annotation of a mirror pod that holds the UID of its static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
@@ -85,6 +88,16 @@ impl<K: Resource> Resource for RawObject<K> {
 
     fn meta_mut(&mut self) -> &mut ObjectMeta {
         &mut self.metadata
+    }
+}
+
+impl PodFields for RawObject<Pod> {
+    fn node_name(&self) -> Option<&str> {
+        self.spec["nodeName"].as_str()
+    }
+
+    fn service_account(&self) -> Option<&str> {
+        self.spec["serviceAccountName"].as_str()
     }
 }
 

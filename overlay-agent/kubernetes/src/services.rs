@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::{
     MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, context::Context, informer::Informer, objects,
-    problem_error,
+    problem_error, selector::Selector,
 };
 use crate::decisions::{
     service_cidr::ServiceCidrEvidence,
@@ -133,22 +133,23 @@ impl ServiceSync {
         let families = if slices.is_some() { 2 } else { 1 };
         let services = Api::<core::Service>::all(self.context.client.clone());
         Ok(ServiceInformers {
-            services: Informer::start(services, "", move |service| {
+            services: Informer::start(services, Selector::all(), move |service| {
                 let mut service = objects::parse_service(service)?;
                 service.addresses.truncate(families);
                 Some(service)
             }),
             slices: match slices {
-                Some(api) => Informer::start(api, "", move |it| {
+                Some(api) => Informer::start(api, Selector::all(), move |it| {
                     objects::parse_endpoint_slice(it, &node, zone.as_deref())
                 }),
                 None => Informer::start(
                     Api::<Endpoints>::all(self.context.client.clone()),
-                    "",
+                    Selector::all(),
                     move |it| objects::parse_endpoints(it, &node),
                 ),
             },
-            subnets: subnets.map(|api| Informer::start(api, "", objects::service_subnets)),
+            subnets: subnets
+                .map(|api| Informer::start(api, Selector::all(), objects::service_subnets)),
         })
     }
 

@@ -57,8 +57,9 @@ impl PodSetup {
         let selected = ListParams::default().fields("metadata.name=kube-system");
         let namespaces = Api::<Namespace>::all(self.context.client.clone());
         let listed = api_request(namespaces.list_metadata(&selected.match_any())).await?;
-        let created =
-            listed.and_then(|it| it.items.into_iter().next()?.metadata.creation_timestamp);
+        let mut listed = listed.into_iter().flat_map(|it| it.items);
+        let found = listed.find(|it| it.metadata.name.as_deref() == Some("kube-system"));
+        let created = found.and_then(|it| it.metadata.creation_timestamp);
         let seconds = created.and_then(|it| it.0.as_second().try_into().ok());
         Ok(ClusterOrigin {
             created: Time::from_secs(seconds.unwrap_or(0)),

@@ -21,12 +21,17 @@ use kube::{
     api::{Patch, PatchParams},
 };
 use overlay_managers::saved::{Object, ObjectStore, Revision, SaveError, StoreFuture};
-use overlay_primitives::diagnostic::Message;
+use overlay_primitives::{diagnostic::Message, ownership::Owned};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::{admission::Admission, informer::root_cause, join_secret::OBJECT_NAME};
+use crate::{
+    admission::Admission,
+    informer::root_cause,
+    join_secret::OBJECT_NAME,
+    ownership::{FIELD_MANAGER, StateSecret, occupied},
+};
 
 /// The name of the head. The chunks have a number as a suffix. The chart's Role lists all names.
 const HEAD_NAME: &str = "overlay-state";
@@ -37,8 +42,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const OWNER_CACHE_TIME: Duration = Duration::from_secs(10);
 
 pub struct StateSecrets {
-    admission: Arc<Admission>,
+    /// Returns the client with the managers' token, if this Node has that token.
+    connect: Box<dyn Fn() -> anyhow::Result<Option<Client>> + Send + Sync>,
     owners: Mutex<Option<(Vec<OwnerReference>, Instant)>>,
+    /// The Secrets whose revisions this store has returned for a write.
+    proofs: Mutex<BTreeMap<Object, Owned<StateSecret>>>,
 }
 
 fn name_of(object: Object) -> String {
@@ -79,13 +87,14 @@ async fn request<T>(
 impl StateSecrets {
     pub fn new(admission: Arc<Admission>) -> Self {
         Self {
-            admission,
+            connect: Box::new(move || admission.manager_token.client()),
             owners: Mutex::default(),
+            proofs: Mutex::default(),
         }
     }
 
     fn client(&self) -> Result<Client, SaveError> {
-        let client = self.admission.manager_token.client();
+        let client = (self.connect)();
         let client = client.map_err(|error| unavailable(&format_args!("{error:#}")))?;
         client.ok_or_else(|| unavailable(&"this Node does not have the managers' token"))
     }
@@ -114,14 +123,82 @@ impl StateSecrets {
         Ok(owners)
     }
 
-    async fn patch(
+    /// Records whether the Secret is the overlay's.
+    fn check(
         &self,
         object: Object,
-        parameters: PatchParams,
-        patch: Patch<Secret>,
+        metadata: ObjectMeta,
+        content: Option<&[u8]>,
+    ) -> Option<Owned<StateSecret>> {
+        let proof = Owned::check(StateSecret(metadata), content).ok();
+        match &proof {
+            Some(proof) => self.proofs.lock().insert(object, proof.clone()),
+            None => self.proofs.lock().remove(&object),
+        };
+        proof
+    }
+
+    /// Returns `None` if the Secret does not exist, and fails if it is foreign.
+    async fn find(&self, object: Object) -> Result<Option<Owned<StateSecret>>, SaveError> {
+        let name = name_of(object);
+        let Some(found) = request(self.secrets()?.get_metadata(&name)).await? else {
+            return Ok(None);
+        };
+        if self.check(object, found.metadata, None).is_none() {
+            self.read(object).await?;
+        }
+        let proof = self.proofs.lock().get(&object).cloned();
+        let foreign = occupied("Secret", self.client()?.default_namespace(), &name);
+        proof.map(Some).ok_or(SaveError::Denied(foreign))
+    }
+
+    /// RBAC can restrict a server-side apply to a name, unlike a POST request. `existing` is `None`
+    /// for a new Secret.
+    async fn set_owners(
+        &self,
+        object: Object,
+        existing: Option<&Owned<StateSecret>>,
+        owners: Vec<OwnerReference>,
+    ) -> Result<Owned<StateSecret>, SaveError> {
+        let name = name_of(object);
+        let metadata = ObjectMeta {
+            name: Some(name.clone()),
+            uid: existing.and_then(|it| it.0.uid.clone()),
+            resource_version: existing.and_then(|it| it.0.resource_version.clone()),
+            owner_references: Some(owners),
+            ..ObjectMeta::default()
+        };
+        let patch = Patch::Apply(Secret {
+            metadata,
+            ..Secret::default()
+        });
+        let parameters = PatchParams::apply(FIELD_MANAGER).force();
+        let applied = request(self.secrets()?.patch_metadata(&name, &parameters, &patch)).await?;
+        let proof = applied.and_then(|it| self.check(object, it.metadata, None));
+        proof.ok_or(SaveError::Conflict)
+    }
+
+    async fn set_content(
+        &self,
+        secret: &Owned<StateSecret>,
+        expected: &str,
+        content: &[u8],
     ) -> Result<Revision, SaveError> {
-        let (secrets, name) = (self.secrets()?, name_of(object));
-        let patched = request(secrets.patch_metadata(&name, &parameters, &patch)).await?;
+        let name = secret.0.name.as_deref().unwrap_or_default();
+        let patch = Patch::Merge(Secret {
+            metadata: ObjectMeta {
+                uid: secret.0.uid.clone(),
+                resource_version: Some(expected.into()),
+                ..ObjectMeta::default()
+            },
+            data: Some(BTreeMap::from([(
+                DATA_KEY.into(),
+                ByteString(content.into()),
+            )])),
+            ..Secret::default()
+        });
+        let parameters = PatchParams::default();
+        let patched = request(self.secrets()?.patch_metadata(name, &parameters, &patch)).await?;
         patched
             .and_then(|it| it.metadata.resource_version)
             .ok_or(SaveError::Conflict)
@@ -136,37 +213,27 @@ impl ObjectStore for StateSecrets {
         })
     }
 
-    /// Also replaces the owners, which a deployment tool may have recreated. RBAC can restrict a
-    /// server-side apply to a name, unlike a POST request.
+    /// Also replaces the owners, which a deployment tool may have recreated.
     fn ensure(&self, object: Object) -> StoreFuture<'_, Revision> {
         Box::pin(async move {
-            let metadata = ObjectMeta {
-                name: Some(name_of(object)),
-                owner_references: Some(self.owners().await?),
-                ..ObjectMeta::default()
+            let owners = self.owners().await?;
+            let secret = match self.find(object).await? {
+                Some(found) if found.0.owner_references.as_ref() == Some(&owners) => found,
+                found => self.set_owners(object, found.as_ref(), owners).await?,
             };
-            let empty = Secret {
-                metadata,
-                ..Secret::default()
-            };
-            self.patch(
-                object,
-                PatchParams::apply("overlay-agent").force(),
-                Patch::Apply(empty),
-            )
-            .await
+            secret.0.resource_version.clone().ok_or(SaveError::Conflict)
         })
     }
 
+    /// Treats a foreign Secret as missing.
     fn read(&self, object: Object) -> StoreFuture<'_, Option<(Revision, Zeroizing<Vec<u8>>)>> {
         Box::pin(async move {
             let found = request(self.secrets()?.get(&name_of(object))).await?;
             Ok(found.and_then(|secret| {
                 let content = secret.data.and_then(|mut it| it.remove(DATA_KEY));
-                Some((
-                    secret.metadata.resource_version?,
-                    Zeroizing::new(content.unwrap_or_default().0),
-                ))
+                let content = Zeroizing::new(content.unwrap_or_default().0);
+                let proof = self.check(object, secret.metadata, Some(content.as_slice()))?;
+                Some((proof.0.resource_version.clone()?, content))
             }))
         })
     }
@@ -177,23 +244,110 @@ impl ObjectStore for StateSecrets {
         expected: &'a str,
         content: &'a [u8],
     ) -> StoreFuture<'a, Revision> {
-        let secret = Secret {
-            metadata: ObjectMeta {
-                resource_version: Some(expected.into()),
-                ..ObjectMeta::default()
-            },
-            data: Some(BTreeMap::from([(
-                DATA_KEY.into(),
-                ByteString(content.into()),
-            )])),
-            ..Secret::default()
-        };
-        Box::pin(self.patch(object, PatchParams::default(), Patch::Merge(secret)))
+        Box::pin(async move {
+            let known = self.proofs.lock().get(&object).cloned();
+            let secret = match known {
+                Some(known) => known,
+                None => self.find(object).await?.ok_or(SaveError::Conflict)?,
+            };
+            self.set_content(&secret, expected, content).await
+        })
     }
 }
 
 impl fmt::Debug for StateSecrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StateSecrets").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_cluster::replicated::{saved::Head, view::ViewVersion};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::fake_api::FakeApi;
+
+    /// Returns a store whose Secret for the head has the additional metadata `marks`, and `content`.
+    fn start(mut marks: Value, content: Option<&[u8]>) -> (FakeApi, StateSecrets) {
+        marks["name"] = HEAD_NAME.into();
+        marks["uid"] = "1-2".into();
+        marks["resourceVersion"] = "7".into();
+        let data = content.map(|it| json!({DATA_KEY: ByteString(it.into())}));
+        let server = FakeApi::new([
+            (
+                "configmaps",
+                json!({"metadata": {"name": OBJECT_NAME, "uid": "3-4"}}),
+            ),
+            ("secrets", json!({"metadata": marks, "data": data})),
+        ]);
+        let client = server.client();
+        let store = StateSecrets {
+            connect: Box::new(move || Ok(Some(client.clone()))),
+            owners: Mutex::default(),
+            proofs: Mutex::default(),
+        };
+        (server, store)
+    }
+
+    fn owned_by(name: &str) -> Value {
+        json!({"ownerReferences": [{"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": "3-4"}]})
+    }
+
+    #[tokio::test]
+    async fn foreign_secret_is_neither_adopted_nor_overwritten() {
+        for (marks, content) in [
+            (json!({}), None),
+            (
+                json!({"managedFields": [{"manager": "terraform"}]}),
+                Some(&b"{}"[..]),
+            ),
+            (owned_by("overlay-2"), None),
+        ] {
+            let (server, store) = start(marks, content);
+            assert!(store.read(Object::Head).await.unwrap().is_none());
+            for result in [
+                store.ensure(Object::Head).await,
+                store.write(Object::Head, "7", b"x").await,
+            ] {
+                let error = result.unwrap_err();
+                assert!(
+                    matches!(&error, SaveError::Denied(it) if it.remedy().contains("another name"))
+                );
+            }
+            assert_eq!(server.writes(), []);
+        }
+    }
+
+    #[tokio::test]
+    async fn each_mark_of_release_0_7_permits_a_conditional_write() {
+        let head = Head {
+            cluster: "ab".repeat(16).parse().unwrap(),
+            version: ViewVersion {
+                incarnation: 0,
+                revision: 0,
+            },
+            nonce: 0,
+            snapshot: None,
+            journal: Vec::new(),
+        };
+        let head = head.encode();
+        for (marks, content) in [
+            (owned_by(OBJECT_NAME), None),
+            (
+                json!({"managedFields": [{"manager": "overlay-agent"}]}),
+                None,
+            ),
+            (json!({}), Some(head.as_slice())),
+        ] {
+            let (server, store) = start(marks, content);
+            store.write(Object::Head, "7", b"x").await.unwrap();
+            let (_, written) = server.writes().remove(0);
+            assert_eq!(
+                written["metadata"],
+                json!({"uid": "1-2", "resourceVersion": "7"})
+            );
+        }
     }
 }

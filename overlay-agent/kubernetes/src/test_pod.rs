@@ -11,30 +11,29 @@ use kube::{
     Api, Client, ResourceExt as _,
     api::{Patch, PatchParams},
 };
-use overlay_primitives::shared_map::SharedMap;
+use overlay_primitives::ownership::Owned;
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
-    RETRY_DELAY, api_request, client::connect, informer::Informer, reconfigure::CONFIG_MAP,
+    RETRY_DELAY, api_request,
+    client::connect,
+    informer::Informer,
+    ownership::{TEST_POD, TestPod},
+    reconfigure::CONFIG_MAP,
+    selector::Selector,
 };
-
-const TEST_POD: &str = "ovl-connectivity-test";
 
 /// Runs until it is cancelled.
 pub(super) async fn adopt_test_pods() -> Result<()> {
     let client = connect().await?;
-    let pods = Api::<Pod>::default_namespaced(client.clone());
-    let mut orphans = Informer::start(pods, &format!("metadata.name={TEST_POD}"), |pod| {
-        pod.owner_references().is_empty().then_some(())
-    });
+    let mut orphans = watch_orphan(client.clone());
     let mut has_failed = false;
     loop {
         orphans.take_changed();
-        let result = if orphans.read(SharedMap::is_empty) == Some(false) {
-            set_owner(&client).await
-        } else {
-            Ok(())
+        let result = match orphans.read(|all| all.values().next().cloned()).flatten() {
+            Some(pod) => set_owner(&client, &pod).await,
+            None => Ok(()),
         };
         if let (Err(error), false) = (&result, has_failed) {
             tracing::warn!("failed to set the owner of the pod {TEST_POD}; retrying: {error:#}");
@@ -48,14 +47,64 @@ pub(super) async fn adopt_test_pods() -> Result<()> {
     }
 }
 
-async fn set_owner(client: &Client) -> Result<()> {
+fn watch_orphan(client: Client) -> Informer<Owned<TestPod>> {
+    let pods = Api::<Pod>::default_namespaced(client);
+    Informer::start(pods, Selector::named(TEST_POD), |pod| {
+        let is_orphan = pod.owner_references().is_empty();
+        Owned::check(TestPod(pod.metadata), ())
+            .ok()
+            .filter(|_| is_orphan)
+    })
+}
+
+/// Does nothing if the pod has changed. The watch then reports it again.
+async fn set_owner(client: &Client, pod: &Owned<TestPod>) -> Result<()> {
     let maps = Api::<ConfigMap>::default_namespaced(client.clone());
     let map = api_request(maps.get(CONFIG_MAP)).await?;
     let uid = map.and_then(|it| it.metadata.uid);
     let uid = uid.context("the ConfigMap `overlay` does not exist")?;
     let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": CONFIG_MAP, "uid": uid});
-    let patch = Patch::Merge(json!({"metadata": {"ownerReferences": [owner]}}));
+    let patch = Patch::Merge(json!({
+        "metadata": {"resourceVersion": pod.0.resource_version, "ownerReferences": [owner]},
+    }));
     let pods = Api::<Pod>::default_namespaced(client.clone());
     let patched = api_request(pods.patch_metadata(TEST_POD, &PatchParams::default(), &patch)).await;
     patched.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake_api::{FakeApi, listed};
+
+    #[tokio::test]
+    async fn only_the_pod_of_the_chart_is_adopted() {
+        let own = json!({"app.kubernetes.io/name": TEST_POD});
+        for (name, labels, count) in [
+            (TEST_POD, &own, 1),
+            (TEST_POD, &json!(null), 0),
+            ("copy", &own, 0),
+        ] {
+            let server = FakeApi::new([
+                (
+                    "configmaps",
+                    json!({"metadata": {"name": CONFIG_MAP, "uid": "1-2"}}),
+                ),
+                (
+                    "pods",
+                    json!({"metadata": {"name": name, "labels": labels, "resourceVersion": "7"}}),
+                ),
+            ]);
+            for pod in listed(&watch_orphan(server.client())).await {
+                set_owner(&server.client(), &pod).await.unwrap();
+            }
+            let writes = server.writes();
+            assert_eq!(writes.len(), count, "{name} {labels}");
+            assert!(
+                writes
+                    .iter()
+                    .all(|(_, it)| it["metadata"]["resourceVersion"] == "7")
+            );
+        }
+    }
 }

@@ -10,11 +10,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_primitives::{diagnostic::Message, time::Instant};
+use overlay_primitives::{diagnostic::Message, ownership::Owned, time::Instant};
 
 use super::{
     health::{Health, HealthState, MAX_MESSAGE_BYTES, bounded_line},
     members::{KubernetesNode, NetworkCondition},
+    node_marks::NodeCondition,
 };
 
 /// Time for which an agent must be absent from gossip before it counts as down. It exceeds the time
@@ -57,6 +58,11 @@ impl NetworkCondition {
         })
     }
 
+    /// Whether the overlay wrote this condition.
+    pub fn has_own_reason(&self) -> bool {
+        self.reason == UP || self.is_warning()
+    }
+
     /// Whether the overlay wrote this condition to report a fault.
     pub fn is_warning(&self) -> bool {
         [NOT_READY, UNAVAILABLE, AGENT_DOWN].contains(&self.reason.as_str())
@@ -88,6 +94,8 @@ pub struct AgentEvidence<'a> {
 pub struct ConditionUpdate {
     pub node: String,
     pub condition: NetworkCondition,
+    /// `None` if the Node's condition belongs to other software. Only the Event is written then.
+    pub replaced: Option<Owned<NodeCondition>>,
     /// Whether the condition is new or changes its status.
     pub is_transition: bool,
     /// Whether to record an Event with the condition's reason and message.
@@ -117,6 +125,15 @@ impl ConditionPlanner {
         self.down_since.retain(|name, _| exists(name));
     }
 
+    /// Whether other software's condition keeps new pods off a Node that uses the overlay.
+    pub fn is_blocked(&self, node: &KubernetesNode) -> bool {
+        !self.uses_former_network(node) && NodeCondition::check(node, false).is_none()
+    }
+
+    const fn uses_former_network(&self, node: &KubernetesNode) -> bool {
+        self.is_migrating && !node.is_moved
+    }
+
     /// Returns the write that is due for the Node `name`. The caller must attempt it. If the
     /// attempt fails, the write becomes due again.
     pub fn plan(
@@ -127,19 +144,16 @@ impl ConditionPlanner {
         now: Instant,
     ) -> Option<ConditionUpdate> {
         let actual = &node.network;
-        let uses_former_network = self.is_migrating && !node.is_moved;
+        let uses_former_network = self.uses_former_network(node);
         let mut desired = self.desired(name, node, agent, now)?;
-        if uses_former_network {
-            // The former pod network may have set the condition, and must also clear it.
-            if actual.is_unavailable && !actual.is_warning() {
-                return None;
-            }
-            desired.is_unavailable = false;
-        }
+        desired.is_unavailable &= !uses_former_network;
+        let replaced = NodeCondition::check(node, uses_former_network);
         let is_transition = desired.is_unavailable != actual.is_unavailable;
         let has_event = desired.is_warning() || actual.is_warning();
-        let interval = if !is_transition && !has_event {
+        let interval = if !(has_event || (is_transition && replaced.is_some())) {
             return None;
+        } else if replaced.is_none() {
+            MIN_REWORD_INTERVAL
         } else if is_transition || desired.reason != actual.reason {
             MIN_WRITE_INTERVAL
         } else if desired.message != actual.message {
@@ -155,6 +169,7 @@ impl ConditionPlanner {
         Some(ConditionUpdate {
             node: name.to_owned(),
             condition: desired,
+            replaced,
             is_transition: is_transition || actual.reason.is_empty(),
             has_event,
         })

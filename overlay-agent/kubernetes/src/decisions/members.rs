@@ -17,6 +17,8 @@ use overlay_control::roster::{
 use overlay_paths::traversal::HostPort;
 use sha2::{Digest as _, Sha256};
 
+use super::node_marks::MarkKey;
+
 /// The member label that holds the name of the member's Node.
 pub const NODE_NAME_LABEL: &str = "kubernetes.node";
 /// The Node label, `manager` or `worker`, that decides whether the managers' pods run on a Node
@@ -30,6 +32,9 @@ pub const STANDBY_LABEL: &str = "overlay/standby";
 /// The fields of a Kubernetes Node that overlay membership depends on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KubernetesNode {
+    pub uid: String,
+    /// The values of the overlay's keys, including those that other software has written.
+    pub marks: BTreeMap<MarkKey, String>,
     pub is_control_plane: bool,
     /// The value of [`ROLE_LABEL`].
     pub role: Option<Role>,

@@ -4,6 +4,7 @@
 //! For network policies, [`pods`] matches endpoints to pods, and [`policy_tracker`] follows the
 //! NetworkPolicies. [`policy_overflows`] and [`policy_events`] report those that cannot be enforced.
 //! [`pod_repair`] and [`pod_events`] handle the running pods that have lost an interface.
+//! [`node_marks`] recognizes the overlay's labels, annotation and condition on a Node.
 //!
 //! The controller converts the objects to the plain structs of these modules, which perform no I/O.
 
@@ -14,6 +15,7 @@ pub mod health;
 #[cfg(test)]
 mod listing_tests;
 pub mod members;
+pub mod node_marks;
 pub mod pod_events;
 pub mod pod_repair;
 pub mod pods;

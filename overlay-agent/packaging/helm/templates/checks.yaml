@@ -1,4 +1,4 @@
-{{- /* Rejects what values.schema.json cannot: combinations of values, and a namespace that forbids the pods. */ -}}
+{{- /* Rejects what values.schema.json cannot: combinations of values, a namespace that forbids the pods, and a name that is taken. */ -}}
 {{- $ports := .Values.ports -}}
 {{- if eq (int $ports.control) (int $ports.vxlan) -}}
 {{- fail "ports.control and ports.vxlan are equal, but both use UDP: choose different ports" -}}
@@ -20,4 +20,12 @@
 {{- $level := lookup "v1" "Namespace" "" .Release.Namespace | dig "metadata" "labels" $label "privileged" -}}
 {{- if ne $level "privileged" -}}
 {{- fail (printf "the namespace %s enforces the Pod Security level %s, which forbids the agent's privileged pods: use another namespace, or run `kubectl label --overwrite namespace %s %s=privileged`" .Release.Namespace $level .Release.Namespace $label) -}}
+{{- end -}}
+
+{{- /* Helm checks the owner of each of the chart's objects, but replaces the pod of a hook by its name alone. */ -}}
+{{- $test := "ovl-connectivity-test" -}}
+{{- with lookup "v1" "Pod" .Release.Namespace $test -}}
+{{- if ne (dig "metadata" "labels" "app.kubernetes.io/name" "" .) $test -}}
+{{- fail (printf "`helm test` would delete the pod %s/%s, which belongs to other software: rename that pod, or use another namespace" $.Release.Namespace $test) -}}
+{{- end -}}
 {{- end -}}

@@ -52,6 +52,9 @@ impl Fixture {
         let Some(update) = self.planner.plan("a", &self.node, agent, now) else {
             return String::new();
         };
+        if update.replaced.is_none() {
+            return format!("only the event {}", update.condition.reason);
+        }
         self.node.network = update.condition;
         let event = if update.has_event { " event" } else { "" };
         let written = &self.node.network;
@@ -83,6 +86,24 @@ fn foreign_condition_is_cleared_silently_once_the_agent_is_ready() {
     assert_eq!(fixture.step(0), "");
     fixture.pod.as_mut().unwrap().is_ready = true;
     assert_eq!(fixture.step(1), "false OverlayIsUp");
+}
+
+#[test]
+fn condition_of_other_software_is_kept_and_faults_still_cause_events() {
+    for (is_migrating, is_unavailable, reason) in [
+        (false, true, "CableFault"),
+        (true, true, "CalicoIsDown"),
+        (true, false, "CalicoIsUp"),
+    ] {
+        let mut fixture = Fixture::new(is_migrating);
+        fixture.node.network.is_unavailable = is_unavailable;
+        fixture.node.network.reason = reason.into();
+        assert_eq!(fixture.step(0), "");
+        assert_eq!(fixture.planner.is_blocked(&fixture.node), !is_migrating);
+        fixture.report(HealthState::NotReady, "wrong MTU");
+        assert_eq!(fixture.step(1), "only the event OverlayAgentNotReady");
+        assert_eq!(fixture.step(30), "");
+    }
 }
 
 #[test]
