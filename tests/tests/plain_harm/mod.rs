@@ -17,9 +17,10 @@ use self::{
     world::World,
 };
 
-pub(crate) const LIFE_CYCLE: [&[Step]; 5] = [
+pub(crate) const LIFE_CYCLE: [&[Step]; 6] = [
     steps::INSTALL,
     steps::OPT_INS,
+    steps::NEW_OPT_INS,
     steps::CRASH,
     steps::REBOOT,
     steps::UNINSTALL,
@@ -38,6 +39,7 @@ fn upgrade_ends_the_known_harm_of_the_previous_release() -> Result<()> {
         steps::OPT_INS,
         steps::CRASH,
         steps::UPGRADE,
+        steps::NEW_OPT_INS,
         steps::REBOOT,
         steps::UNINSTALL,
     ];

@@ -40,7 +40,7 @@ pub const NEIGHBOURS: &[Neighbour] = &[
 pub struct Neighbour {
     /// The name of the script.
     pub name: &'static str,
-    /// For a neighbour that uses the overlay, the step that provides what it needs. Its observation
+    /// For a neighbour that uses the overlay, the step that provides its prerequisites. Its observation
     /// only has to succeed.
     pub starts_after: Option<&'static str>,
     /// Whether the overlay may change the observation until it is uninstalled.

@@ -81,10 +81,12 @@ pub const OPT_INS: &[Step] = &[
     Step::new("relay for other nodes", |world| {
         world.on_manager("node allow-relay node-2")
     }),
-    Step::new("install the CNI plugin", |world| {
-        world.on_host("overlay cni install green")
-    }),
 ];
+
+/// The opt-ins that the tests' package of the previous release lacks.
+pub const NEW_OPT_INS: &[Step] = &[Step::new("install the CNI plugin", |world| {
+    world.on_host("overlay cni install green")
+})];
 
 pub const CRASH: &[Step] = &[
     Step::new("kill the agent", |world| {
