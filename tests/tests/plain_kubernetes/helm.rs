@@ -10,6 +10,7 @@ use overlay_tests::{
 
 use super::{
     checks::{PODS_MANIFEST, WGET, wait_for_output, wait_for_pod},
+    harm::ForeignObjects,
     manual, problems,
     rollout::check_rollout_is_lossless,
 };
@@ -127,7 +128,7 @@ pub fn check_values(cluster: &Kubernetes) -> Result<()> {
 /// for [`check_uninstall`].
 pub fn check_test(cluster: &Kubernetes) -> Result<()> {
     let leftover = serde_json::json!({
-        "metadata": {"name": "ovl-connectivity-test"},
+        "metadata": {"name": "ovl-connectivity-test", "labels": {"app.kubernetes.io/name": "ovl-connectivity-test"}},
         "spec": {"schedulerName": "none", "containers": [{"name": "test", "image": "box"}]},
     });
     let create = "POST /api/v1/namespaces/kube-system/pods";
@@ -160,15 +161,17 @@ pub fn check_upgrade(cluster: &Kubernetes) -> Result<()> {
 }
 
 /// Checks that uninstalling removes all of the overlay's Kubernetes objects.
-pub fn check_uninstall(cluster: &Kubernetes) -> Result<()> {
+pub(super) fn check_uninstall(cluster: &Kubernetes, foreign: &ForeignObjects) -> Result<()> {
     let objects = || {
         let all = cluster.kubectl(
-            "get -A -o name pods,daemonsets,deployments,configmaps,secrets,leases,serviceaccounts,\
+            "get -n kube-system -o name pods,daemonsets,deployments,configmaps,secrets,leases,serviceaccounts,\
              roles,rolebindings,clusterroles,clusterrolebindings",
         )?;
-        let own = all
-            .lines()
-            .filter(|it| it.contains("/overlay") || it.contains("/ovl-"));
+        let own = all.lines().filter(|line| {
+            let name = line.rsplit('/').next().unwrap_or_default();
+            (name.starts_with("overlay") || name.starts_with("ovl-"))
+                && !foreign.includes("kube-system", name)
+        });
         anyhow::Ok(Vec::from_iter(own).join(" "))
     };
     ensure!(objects()?.contains("pod/overlay-"));
@@ -177,8 +180,10 @@ pub fn check_uninstall(cluster: &Kubernetes) -> Result<()> {
     // The pods disappear last, and are cheaper to poll.
     wait_until(|| {
         let pods = cluster.api_get("/api/v1/namespaces/kube-system/pods")?;
-        let name = &pods["items"][0]["metadata"]["name"];
-        ensure!(name.is_null(), "pod {name} remains");
+        for pod in pods["items"].as_array().into_iter().flatten() {
+            let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+            ensure!(foreign.includes("kube-system", name), "pod {name} remains");
+        }
         Ok(())
     })?;
     wait_until(|| {

@@ -2,6 +2,7 @@
 
 pub mod checks;
 pub mod cluster_ips;
+mod harm;
 mod health;
 pub mod helm;
 mod host_cluster_ips;
@@ -246,7 +247,7 @@ fn check_api_server_outage(cluster: &mut Kubernetes) -> Result<()> {
 
 /// The cluster migrates from the stock bridge plugin with static routes between the hosts. Helm
 /// installs the overlay, completes the migration with an upgrade, and uninstalls the overlay. The
-/// commands come from the manual.
+/// commands come from the manual. No step may change other software's objects.
 #[test]
 fn running_cluster_migrates_node_by_node() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 2, |cluster| {
@@ -266,7 +267,12 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
              {podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: {}}]}]}}",
         )?;
         wait_for_pod(cluster, "web", 2).and(wait_for_pod(cluster, "web", 3))?;
+        let mut foreign = harm::ForeignObjects::create(cluster)?;
+        harm::check_occupied_hook_name(cluster)?;
         helm::install(cluster)?;
+        foreign.check_unchanged(cluster, "the installation")?;
+        harm::join_again(cluster)?;
+        foreign.check_unchanged(cluster, "a join")?;
         check_migration_connectivity(cluster, ["10.244.", "10.244."])?;
         for (node, is_moved, subnets) in [
             (2, true, ["10.42.", "10.244."]),
@@ -283,9 +289,18 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             move_remaining_pods(cluster, node, is_moved)?;
             manual::run(cluster, &uncordon)?;
             check_migration_connectivity(cluster, subnets)?;
+            foreign.check_unchanged(cluster, "the migration or reboot of a Node")?;
         }
-        let status = problems(cluster, 2)?;
-        ensure!(status.contains("during the migration"), "{status}");
+        foreign.create_on_worker(cluster)?;
+        let vpn = harm::VpnPod::start(cluster)?;
+        harm::check_occupied_names(cluster)?;
+        harm::kill_leader(cluster)?;
+        foreign.check_unchanged(cluster, "a crash of the agent")?;
+        wait_until(|| {
+            let status = problems(cluster, 2)?;
+            ensure!(status.contains("during the migration"), "{status}");
+            Ok(())
+        })?;
         cluster.kubectl("delete networkpolicy web")?;
         helm::check_values(cluster)?;
         helm::check_test(cluster)?;
@@ -305,10 +320,13 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
         wait_until(check_enforced)?;
         helm::check_upgrade(cluster)?;
         wait_until(check_enforced)?;
+        foreign.check_unchanged(cluster, "the upgrade")?;
+        vpn.check_unchanged(cluster)?;
 
         let image = manual::agent_image(cluster, "kube-system")?;
-        helm::check_uninstall(cluster)?;
+        helm::check_uninstall(cluster, &foreign)?;
         manual::clean_nodes(cluster, &image)?;
+        foreign.check_unchanged(cluster, "the removal of the overlay")?;
         // The former network is still installed, and serves the new pods.
         cluster.kubectl("delete pods --all")?;
         check_migration_connectivity(cluster, ["10.244.", "10.244."])
