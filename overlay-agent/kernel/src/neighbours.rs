@@ -300,7 +300,7 @@ impl NeighbourEntry {
         self.protocol == PROTOCOL && (self.is_managed || self.is_permanent)
     }
 
-    /// Whether somebody else has configured the entry. An entry that the kernel has learned belongs
+    /// Whether other software has configured the entry. An entry that the kernel has learned belongs
     /// to nobody.
     fn is_foreign(&self, device: &str) -> bool {
         let is_external = self.is_external && self.protocol != PROTOCOL;

@@ -482,7 +482,7 @@ fn no_change_inside_a_container_is_undone() {
             create(&handle, &desired).await;
             assert_eq!(contents(&container), before, "{lines}");
 
-            // A new route fails on some of these interfaces, which is no error.
+            // A new route fails on some of these interfaces, and the update must still succeed.
             desired
                 .implied_routes
                 .insert(route("10.20.0.0", 24, Some("10.0.9.3")));

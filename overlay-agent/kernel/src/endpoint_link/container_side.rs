@@ -41,7 +41,7 @@ pub(super) struct Inspection {
     pub(super) unguarded: BTreeSet<IpNet>,
 }
 
-/// Who has last configured an interface.
+/// The party that has last configured an interface.
 #[derive(Debug)]
 pub(super) enum Origin {
     /// Nobody has: the pair is new, or an earlier release did not finish its attach.
