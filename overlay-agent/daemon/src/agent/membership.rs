@@ -24,7 +24,7 @@ use overlay_cluster::{
     replicated::{
         command::Command,
         state::LogState,
-        store::key::ClusterKey,
+        store::{EtcdLocation, key::ClusterKey},
         view::{ClusterView, ViewUpdate},
     },
 };
@@ -81,6 +81,14 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 const MAX_OVERLOAD_RETRIES: u32 = 10;
 
+/// The validated options of a new cluster.
+pub(super) struct InitOptions {
+    contact: Contact,
+    settings: ClusterSettings,
+    policy: RotationPolicy,
+    etcd: Option<EtcdLocation>,
+}
+
 impl NodeLifecycle {
     /// Returns an error if this host already belongs to a cluster.
     fn check_not_member(&self) -> Result<(), ApiError> {
@@ -97,15 +105,13 @@ impl NodeLifecycle {
         ))
     }
 
-    /// Creates a cluster whose only node is this host.
-    pub(super) async fn init(&self, request: InitRequest) -> Result<Initialised, ApiError> {
-        let _guard = self.membership_lock.lock().await;
-        self.check_not_member()?;
+    /// Validates the options of a new cluster. It binds no port, because a running node may have it.
+    pub(super) async fn check_init(&self, request: &InitRequest) -> Result<InitOptions, ApiError> {
         let contact = self.build_contact(&request.advertise, request.listen)?;
         let mut settings = ClusterSettings::default();
         settings.vnis.0 = FIRST_VNI;
         if !request.subnet_pools.is_empty() {
-            let pools = request.subnet_pools.into_iter();
+            let pools = request.subnet_pools.iter().copied();
             settings.subnet_pools = pools.map(Into::into).collect();
         }
         if let Some(port) = request.vxlan_port {
@@ -137,17 +143,34 @@ impl NodeLifecycle {
 
         check_advertised(&request.advertise, request.listen).await?;
         check_kernel().await?;
+        let etcd = store::checked_location(request.store.clone())?;
+        if let Some(location) = &etcd {
+            let checked = managers::etcd::check_target(location, None).await;
+            checked.map_err(store::store_error)?;
+        }
+        Ok(InitOptions {
+            contact,
+            settings,
+            policy,
+            etcd,
+        })
+    }
+
+    /// Creates a cluster whose only node is this host.
+    pub(super) async fn init(&self, request: InitRequest) -> Result<Initialised, ApiError> {
+        let _guard = self.membership_lock.lock().await;
+        self.check_not_member()?;
+        let InitOptions {
+            contact,
+            settings,
+            policy,
+            etcd,
+        } = self.check_init(&request).await?;
         if let Some(listen) = request.listen {
             // Test the requested address now. If it is unavailable, starting the node would assume
             // that the host's address has changed and would silently bind another one.
             let opened = NodeSockets::bind(listen).await;
             drop(opened.map_err(|error| errors::from_listen(&error))?);
-        }
-
-        let etcd = store::checked_location(request.store)?;
-        if let Some(location) = &etcd {
-            let checked = managers::etcd::check_target(location, None).await;
-            checked.map_err(store::store_error)?;
         }
 
         let (now, mut rng) = (now()?, rng()?);

@@ -96,6 +96,7 @@ mod unpublished_ports;
 
 use std::sync::Arc;
 
+use overlay_api::{ApiError, cluster::InitRequest};
 use overlay_endpoint::gateway::RESERVATION_OWNER;
 use overlay_node::plan::HostSettings;
 use overlay_paths::traversal::HostPort;
@@ -284,6 +285,11 @@ impl Agent {
         if reservations.iter().any(|it| it.owner == RESERVATION_OWNER) {
             self.endpoints.restore_host().await;
         }
+    }
+
+    /// Fails if the options of a new cluster are invalid. The host may still be in another cluster.
+    pub async fn check_init(&self, request: &InitRequest) -> Result<(), ApiError> {
+        self.lifecycle.check_init(request).await.map(drop)
     }
 
     /// Stops the agent. The data plane stays in the kernel, so traffic is unaffected.

@@ -79,6 +79,9 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
          configuration file, and restart the agent"
     );
     let (info, swarm) = managed_swarm(driver).await?;
+    if request.advertise.is_empty() {
+        request.advertise.extend(info.node_address);
+    }
     let (agent, mut warnings) = (&driver.agent, Vec::new());
     let (generation, mut stored) =
         records::read_with_generation::<Directory>(&driver.docker, &swarm.key).await?;
@@ -95,6 +98,8 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
         if cluster.is_manager() {
             recovery::restore(driver, &info, &swarm, Some(&cluster)).await?;
         } else {
+            // The old cluster still carries traffic, so an invalid option must not remove it.
+            agent.check_init(&request).await?;
             agent.api().leave(LeaveRequest { force: true }).await?;
             warnings.push(format!(
                 "cluster {} has lost its managers, so a new cluster replaces it: apply the network \
@@ -108,9 +113,6 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
     }
     let mut created = None;
     if agent.current.membership_state() == MembershipState::NotMember {
-        if request.advertise.is_empty() {
-            request.advertise.extend(info.node_address);
-        }
         created = Some(create(driver, (&swarm, generation), request).await?);
         if is_unreadable {
             let warning = "the swarm's manager token has changed since the backup of an earlier \
