@@ -32,6 +32,8 @@ const UP: &str = "OverlayIsUp";
 const NOT_READY: &str = "OverlayAgentNotReady";
 const UNAVAILABLE: &str = "OverlayUnavailable";
 const AGENT_DOWN: &str = "OverlayAgentDown";
+/// Only release 0.4 writes this reason.
+const REFUSED: &str = "OverlayRefused";
 
 impl NetworkCondition {
     fn up() -> Self {
@@ -60,7 +62,7 @@ impl NetworkCondition {
 
     /// Whether the overlay wrote this condition.
     pub fn has_own_reason(&self) -> bool {
-        self.reason == UP || self.is_warning()
+        [UP, REFUSED].contains(&self.reason.as_str()) || self.is_warning()
     }
 
     /// Whether the overlay wrote this condition to report a fault.

@@ -107,6 +107,14 @@ fn condition_of_other_software_is_kept_and_faults_still_cause_events() {
 }
 
 #[test]
+fn condition_of_release_0_4_is_cleared() {
+    let mut fixture = Fixture::new(false);
+    fixture.node.network.is_unavailable = true;
+    fixture.node.network.reason = "OverlayRefused".into();
+    assert_eq!(fixture.step(0), "false OverlayIsUp");
+}
+
+#[test]
 fn failed_write_is_repeated() {
     let mut fixture = Fixture::new(false);
     for seconds in [0, 5] {
