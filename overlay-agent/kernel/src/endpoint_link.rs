@@ -215,8 +215,8 @@ impl NamespaceScan {
         }
     }
 
-    /// Discards the cached result for an endpoint that is being changed.
-    fn invalidate(&mut self, device: &str) {
+    /// Discards the cached result for one endpoint.
+    pub(super) fn invalidate(&mut self, device: &str) {
         self.results.remove(device);
     }
 }

@@ -343,6 +343,11 @@ impl Host {
         }
     }
 
+    /// Makes the next observation inspect the namespace of the endpoint `device` again.
+    pub fn invalidate_namespace_scan(&mut self, device: &str) {
+        self.namespace_scan.invalidate(device);
+    }
+
     /// Makes the next observation inspect `count` of the cached namespaces again.
     pub fn expire_namespace_scan(&mut self, count: usize) {
         self.namespace_scan.expire(count);

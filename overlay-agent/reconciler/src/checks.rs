@@ -630,6 +630,8 @@ impl Reconciler {
         self.missing_netns = missing;
         self.moved.retain(|device, _| unresolved.contains(device));
         for device in unresolved {
+            // A pair that still looks intact would be recreated when its reference changes.
+            self.host.invalidate_namespace_scan(&device);
             if !self.moved.contains_key(&device)
                 && let Ok(Some(pid)) = find_namespace_process(self.host.rtnl(), &device).await
             {

@@ -69,8 +69,13 @@ impl EndpointLink {
         match (&current.netns, &self.netns) {
             // A container runtime moves and renames the existing device.
             (NetnsRef::Runtime(_), _) | (_, NetnsRef::Runtime(_)) => false,
-            // The first process has exited, and the agent has found another one in its namespace.
-            (NetnsRef::Pid(_), NetnsRef::Pid(_)) if current.altered.is_some() => !is_same_interface,
+            // The namespace has lost its name, path or first process, and the agent has found a
+            // process in it.
+            (NetnsRef::Name(_) | NetnsRef::Path(_) | NetnsRef::Pid(_), NetnsRef::Pid(_))
+                if current.altered.is_some() =>
+            {
+                !is_same_interface
+            }
             (old, new) => old != new || !is_same_interface,
         }
     }

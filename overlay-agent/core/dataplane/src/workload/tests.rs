@@ -5,7 +5,7 @@ use overlay_primitives::diagnostic::ProblemCode;
 
 use super::*;
 use crate::{
-    desired::Route,
+    desired::{NetnsRef, Route},
     drift,
     reconcile::reconcile,
     testing::{SimulatedKernel, example, expect_ready, underlay_state},
@@ -153,5 +153,24 @@ fn changes_of_workloads_cause_one_warning_per_network_and_no_step_or_alarm() {
     for problem in reported {
         assert_eq!(problem.code, ProblemCode::ENDPOINT_INTERFACE_CHANGED);
         assert!(!problem.closes && problem.reason.contains(r"renamed to vm\n"));
+    }
+}
+
+#[test]
+fn pair_is_kept_when_a_process_replaces_the_lost_reference_to_its_namespace() {
+    let mut kernel = SimulatedKernel::default();
+    expect_ready(reconcile(&mut kernel, &example(), || false)).unwrap();
+    let mut desired = kernel.objects.endpoints.values().next().unwrap().clone();
+    desired.netns = NetnsRef::Pid(8);
+    for netns in [
+        NetnsRef::Name("web".into()),
+        NetnsRef::Path("/run/web".into()),
+        NetnsRef::Pid(7),
+    ] {
+        let mut current = desired.clone();
+        current.netns = netns;
+        assert!(desired.replaces(&current), "{current:?}");
+        current.altered = Some("cannot open the namespace".to_owned());
+        assert!(!desired.replaces(&current), "{current:?}");
     }
 }
