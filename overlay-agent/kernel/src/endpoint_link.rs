@@ -540,6 +540,12 @@ pub async fn create(
         {
             return Ok(());
         }
+        if !existing.is_endpoint() {
+            // Only a marked pair can be deleted.
+            let mark = LinkUnspec::new_with_index(existing.index)
+                .append_extra_attribute(LinkAttribute::IfAlias(alias.clone()));
+            links::change(handle, format!("mark device {device}"), mark.build()).await?;
+        }
         detach(handle, records, device).await?;
     } else if let Some(record) = records.read(device)?
         && deleted::is_still_running(&desired.netns, record, false).await?

@@ -526,8 +526,8 @@ fn leak_guards_are_added_for_a_deleted_route_and_restored() {
 /// The agent can be killed after any of its requests to the kernel.
 #[test]
 fn interrupted_attach_is_completed() {
-    // Release 0.7 and earlier set the alias first.
-    for has_alias in [false, true] {
+    // Release 0.7 and earlier set the alias first, and gave the host side a random MAC address.
+    for (has_alias, has_own_mac) in [(false, true), (true, false), (false, false)] {
         in_new_netns(move || async move {
             let (handle, container) = (Handle::open().unwrap(), Namespace::new());
             let (mut desired, device) = (endpoint(container.netns_ref()), device_name());
@@ -542,7 +542,12 @@ fn interrupted_attach_is_completed() {
                 let clear = ["link", "set", &device, "alias", ""];
                 assert!(Command::new("ip").args(clear).status().unwrap().success());
             }
-            assert!(observed(&handle).await.altered.is_some());
+            if !has_own_mac {
+                command(&format!("ip link set {device} address 02:00:00:00:00:77"));
+            }
+            if has_alias || has_own_mac {
+                assert!(observed(&handle).await.altered.is_some());
+            }
             create(&handle, &desired).await;
             assert_eq!(observed(&handle).await, desired);
         });

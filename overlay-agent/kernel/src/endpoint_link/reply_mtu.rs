@@ -199,10 +199,7 @@ async fn invalidate_cached_route(handle: &Handle, prefix: IpNet) -> Result<(), R
 /// Lists the routes of all tables, without the cached path MTUs.
 async fn list_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, RtnlError> {
     let family = routing_rules::address_family(family);
-    let route = |it: RouteMessage| {
-        let is_cached = it.header.flags.contains(RouteFlags::Cloned);
-        (it.header.address_family == family && !is_cached).then_some(it)
-    };
+    let route = |it: RouteMessage| (it.header.address_family == family).then_some(it);
     handle.dump_routes(family, route).await
 }
 
