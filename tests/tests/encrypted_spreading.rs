@@ -105,8 +105,8 @@ fn sender_of_the_previous_release_uses_all_lanes_and_survives_a_trial() -> Resul
     let capture = cluster.lab.capture()?;
     let streams = BulkStreams::start(&model.path()?, STREAMS, PAYLOAD)?;
     model.wait_for_event("testing whether", TIMEOUT)?;
-    wait_for_route(cluster, (1, 2), "UDP on request", |route| {
-        route.reason == RouteReason::PeerRequest
+    wait_for_route(cluster, (1, 2), "UDP for throughput", |route| {
+        route.reason == RouteReason::Throughput && route.spreads_lanes
     })?;
     sleep(Duration::from_secs(6));
     check_capture(cluster, &capture.stop()?)?;
