@@ -16,6 +16,10 @@ const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const PODS: &str = "/api/v1/namespaces/kube-system/pods";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 
+/// The roles of the two Nodes during [`with_worker`].
+const MANAGER: u32 = 2;
+const WORKER: u32 = 3;
+
 /// How and when the test adds a row to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Setup {
@@ -95,7 +99,7 @@ impl ForeignObjects {
     }
 
     pub fn create_on_worker(&mut self, cluster: &Kubernetes) -> Result<()> {
-        let worker = format!("node-{}", find_node(cluster, "worker")?);
+        let worker = format!("node-{WORKER}");
         for (setup, path, mut object) in rows() {
             if setup == Setup::CreateOnWorker {
                 object["spec"]["nodeName"] = worker.as_str().into();
@@ -173,15 +177,22 @@ fn contains(actual: &Value, part: &Value) -> bool {
     }
 }
 
-fn find_node(cluster: &Kubernetes, role: &str) -> Result<u32> {
-    wait_until(|| {
-        for node in [2, 3] {
-            if cluster.overlay(node, "status")?["node"]["role"] == role {
-                return Ok(node);
-            }
-        }
-        anyhow::bail!("no Node is a {role}")
-    })
+/// Runs `test` while one Node is a worker. In a cluster of two Nodes, only a cordoned Node is one.
+pub fn with_worker<T>(cluster: &Kubernetes, test: impl FnOnce() -> Result<T>) -> Result<T> {
+    let wait_for_role = |node: u32, role: &str| {
+        wait_until(|| {
+            let found = &cluster.overlay(node, "status")?["node"]["role"];
+            ensure!(found == role, "node-{node} has the role {found}");
+            Ok(())
+        })
+    };
+    wait_for_role(MANAGER, "manager")?;
+    cluster.kubectl(&format!("cordon node-{WORKER}"))?;
+    wait_for_role(WORKER, "worker")?;
+    let result = test()?;
+    cluster.kubectl(&format!("uncordon node-{WORKER}"))?;
+    wait_for_role(WORKER, "manager")?;
+    Ok(result)
 }
 
 /// A pod that has deleted its default route, as a VPN client does.
@@ -190,19 +201,18 @@ pub struct VpnPod(Pod);
 impl VpnPod {
     /// Starts the pod on the Node whose agent [`kill_leader`] kills.
     pub fn start(cluster: &Kubernetes) -> Result<Self> {
-        let node = find_node(cluster, "manager")?;
         let container = json!({"name": "box", "image": "box:latest", "imagePullPolicy": "Never"});
         let pod = json!({
             "metadata": {"name": "vpn", "labels": {"app": "vpn"}},
             "spec": {
-                "nodeName": format!("node-{node}"),
+                "nodeName": format!("node-{MANAGER}"),
                 "terminationGracePeriodSeconds": 0,
                 "containers": [container],
             },
         });
         let create = "POST /api/v1/namespaces/default/pods";
         api::call(cluster.host(1)?, create, &pod.to_string())?;
-        let pod = wait_for_pod(cluster, "vpn", node)?;
+        let pod = wait_for_pod(cluster, "vpn", MANAGER)?;
         pod.netns(cluster)?.ip("route flush exact 0.0.0.0/0")?;
         Ok(Self(pod))
     }
@@ -219,10 +229,9 @@ impl VpnPod {
 
 /// Makes the worker leave the overlay cluster, and waits until it has joined as a new member.
 pub fn join_again(cluster: &Kubernetes) -> Result<()> {
-    let worker = find_node(cluster, "worker")?;
-    let member = || anyhow::Ok(cluster.overlay(worker, "status")?["node"]["id"].clone());
+    let member = || anyhow::Ok(cluster.overlay(WORKER, "status")?["node"]["id"].clone());
     let former = member()?;
-    cluster.overlay_text(worker, "leave --force --yes")?;
+    cluster.overlay_text(WORKER, "leave --force --yes")?;
     wait_until(|| {
         let current = member()?;
         ensure!(current.is_string() && current != former, "{current}");
@@ -232,13 +241,12 @@ pub fn join_again(cluster: &Kubernetes) -> Result<()> {
 
 /// Kills the only manager's agent, and waits until its successor has renewed the Lease.
 pub fn kill_leader(cluster: &Kubernetes) -> Result<()> {
-    let leader = find_node(cluster, "manager")?;
-    super::signal_agent(cluster, leader, "KILL", cluster.agent_pid(leader)?)?;
+    super::signal_agent(cluster, MANAGER, "KILL", cluster.agent_pid(MANAGER)?)?;
     let lease = || anyhow::Ok(cluster.api_get(&format!("{LEASES}/overlay"))?["spec"].clone());
     let before = lease()?;
     wait_until(|| {
         ensure!(lease()? != before, "the Lease is not renewed");
-        cluster.agent_pid(leader).map(drop)
+        cluster.agent_pid(MANAGER).map(drop)
     })
 }
 

@@ -271,7 +271,7 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
         harm::check_occupied_hook_name(cluster)?;
         helm::install(cluster)?;
         foreign.check_unchanged(cluster, "the installation")?;
-        harm::join_again(cluster)?;
+        harm::with_worker(cluster, || harm::join_again(cluster))?;
         foreign.check_unchanged(cluster, "a join")?;
         check_migration_connectivity(cluster, ["10.244.", "10.244."])?;
         for (node, is_moved, subnets) in [
@@ -291,10 +291,12 @@ fn running_cluster_migrates_node_by_node() -> Result<()> {
             check_migration_connectivity(cluster, subnets)?;
             foreign.check_unchanged(cluster, "the migration or reboot of a Node")?;
         }
-        foreign.create_on_worker(cluster)?;
         let vpn = harm::VpnPod::start(cluster)?;
-        harm::check_occupied_names(cluster)?;
-        harm::kill_leader(cluster)?;
+        harm::with_worker(cluster, || {
+            foreign.create_on_worker(cluster)?;
+            harm::check_occupied_names(cluster)?;
+            harm::kill_leader(cluster)
+        })?;
         foreign.check_unchanged(cluster, "a crash of the agent")?;
         wait_until(|| {
             let status = problems(cluster, 2)?;
