@@ -47,7 +47,13 @@ fn deleting_kernel_state_with_netkit_leaks_nothing_to_the_wire_or_the_host() -> 
         Ok(())
     });
     fixture.inject_fault("device", |fixture| {
-        faults::delete_device(fixture.lab.node(1)?, &netkit[0])
+        faults::delete_device(fixture.lab.node(1)?, &netkit[0])?;
+        thread::sleep(Duration::from_secs(1));
+        // Only a new attach recreates a deleted pair, so the endpoint is detached before the repair.
+        let endpoints = std::mem::take(&mut fixture.lab.node_mut(1)?.desired.endpoints);
+        let detached = fixture.lab.apply();
+        fixture.lab.node_mut(1)?.desired.endpoints = endpoints;
+        detached
     });
     fixture.inject_fault("map", |fixture| {
         maps::clear(fixture.lab.node(1)?, "local_ports")
