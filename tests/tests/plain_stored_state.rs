@@ -373,7 +373,7 @@ fn check_network_edits_and_attached_host(cluster: &Cluster) -> Result<()> {
     let egress = cluster.agent(2)?.get("/v1/egress-default")?;
     ensure!(egress.contains("true"), "{egress}");
     let (host, a) = (&cluster.lab.node(3)?.netns, cluster.lab.netns("a")?);
-    wait_for_source(host, "10.20.0.5:80", a, "10.8.0.99")
+    wait_for_source(host, "10.8.0.2:80", a, "10.8.0.99")
 }
 
 #[test]
