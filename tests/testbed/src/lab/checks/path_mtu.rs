@@ -83,7 +83,10 @@ pub fn bogus_path_mtu_does_not_block_traffic(lab: &Lab, network: &str) -> Result
     eventually(PMTU_TIMEOUT, || {
         Ping::new(a, v4).packet_size(1200).count(1).run()?;
         let route = node.ip(&format!("route get {vtep}"))?;
-        ensure!(route.contains(&format!("mtu {BOGUS_MTU}")), "{route}");
+        // Some builds of Linux 7.3 respond to a smaller value by locking the path MTU at 1,280.
+        let is_cached =
+            route.contains(&format!("mtu {BOGUS_MTU}")) || route.contains("mtu lock 1280");
+        ensure!(is_cached, "{route}");
         Ok(())
     })?;
     lab.underlay.set_mtu(2, lab.spec.mtu)?;
