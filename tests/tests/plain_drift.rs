@@ -288,16 +288,17 @@ fn settled_node_skips_periodic_checks_and_still_inspects_its_containers() -> Res
 
     let host = &cluster.lab.node(1)?.netns;
     // Many kernels have no legacy iptables.
-    if host.run("iptables-legacy", "-P FORWARD DROP").is_ok() {
-        eventually(Duration::from_secs(5), || {
-            ensure!(
-                host.run("iptables-legacy", "-S FORWARD")?
-                    .contains("-j ACCEPT")
-            );
-            Ok(())
-        })?;
+    if host.run("iptables-legacy", "-w -S FORWARD").is_err() {
+        return Ok(());
     }
-    Ok(())
+    // The agent lists the new table now. The policy then changes, but the table's size does not.
+    sleep(Duration::from_secs(3));
+    host.run("iptables-legacy", "-w -P FORWARD DROP")?;
+    eventually(Duration::from_secs(5), || {
+        let rules = host.run("iptables-legacy-save", "-t filter")?;
+        ensure!(rules.contains("overlay: from gateways"), "{rules}");
+        Ok(())
+    })
 }
 
 #[test]

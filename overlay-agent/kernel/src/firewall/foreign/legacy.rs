@@ -22,12 +22,12 @@ use tokio::sync::Notify;
 
 use super::{
     copying_tables::CopyingTables,
-    legacy_size::{self, FAMILIES, TableSize},
+    legacy_size::{self, FAMILIES, TableVersion},
     state::{Backend, Overview},
 };
 use crate::{firewall::FirewallError, packet_copies::CopySource};
 
-/// The kernel sends no notifications for legacy iptables, so the table sizes are polled.
+/// The kernel sends no notifications for legacy iptables, so the table versions are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// How long iptables waits for its lock, in seconds.
 const LOCK_TIMEOUT: &str = "20";
@@ -57,8 +57,8 @@ pub(super) struct LegacyIptables {
 struct Listing {
     /// The last successful listing, or an empty table.
     table: Table,
-    /// The table's size just before the last attempt to list it.
-    size: Option<TableSize>,
+    /// The table's version just before the last attempt to list it.
+    version: Option<TableVersion>,
     is_stale: bool,
     /// Whether the last attempt failed although the program is installed.
     has_failed: bool,
@@ -70,12 +70,12 @@ impl LegacyIptables {
         let key = (chain.family, chain.table.clone());
         let listing = self.listings.entry(key).or_insert_with(|| Listing {
             table: iptables::parse(""),
-            size: None,
+            version: None,
             is_stale: true,
             has_failed: false,
         });
         if std::mem::take(&mut listing.is_stale) {
-            listing.size = legacy_size::table_size(chain.family, &chain.table);
+            listing.version = legacy_size::table_version(chain.family, &chain.table);
             let had_failed = std::mem::take(&mut listing.has_failed);
             match list_table(chain) {
                 Ok(table) => listing.table = table,
@@ -92,10 +92,10 @@ impl LegacyIptables {
         listing
     }
 
-    /// Marks the tables whose size has changed. Returns whether any table must be listed.
+    /// Marks the tables whose version has changed. Returns whether any table must be listed.
     fn poll(&mut self, chains: &BTreeSet<ForeignChain>) -> bool {
         for ((family, name), listing) in &mut self.listings {
-            listing.is_stale |= legacy_size::table_size(*family, name) != listing.size;
+            listing.is_stale |= legacy_size::table_version(*family, name) != listing.version;
         }
         chains.iter().any(|chain| {
             let listing = self.listings.get(&(chain.family, chain.table.clone()));
@@ -224,7 +224,7 @@ fn replace_accept_rule(chain: &ForeignChain, is_desired: bool) -> Result<(), Fir
     if inserts_first {
         insert(0)?;
     }
-    // The command names the whole rule with its comment, so it matches no rule of other software.
+    // The command includes the agent's comment, so foreign rules do not match.
     for _owned in placement::installed_rules(rules, chain.traffic) {
         run_rule_command("-D", &[], chain)?;
     }

@@ -34,18 +34,52 @@ const MAX_ATTEMPTS: usize = 3;
 /// packet counters.
 pub(super) type TableSize = [u32; 21];
 
+/// Indices in a [`TableSize`]: the bit set of the table's hooks, and the offsets of each hook's first
+/// rule and of its policy. `PREROUTING` is the first hook.
+const VALID_HOOKS: usize = 8;
+const FIRST_RULES: usize = 9;
+const POLICIES: usize = 14;
+const HOOKS: usize = 5;
+/// The largest table whose policies are polled. The kernel can only copy a whole table.
+const SMALL_TABLE_BYTES: u32 = 16 << 10;
+
 /// Returns whether an active `nat` or `mangle` table in the calling thread's network namespace has
 /// rules in its `PREROUTING` chain.
 pub fn has_prerouting_rules() -> bool {
-    // The indices of the offsets of the chain's first rule and of its policy.
-    const FIRST_RULE: usize = 9;
-    const POLICY: usize = 14;
     FAMILIES.into_iter().any(|(family, path)| {
         let active = std::fs::read_to_string(path).unwrap_or_default();
         let tables = active.lines().filter(|it| ["nat", "mangle"].contains(it));
         let mut sizes = tables.filter_map(|table| table_size(family, table));
-        sizes.any(|size| size[FIRST_RULE] != size[POLICY])
+        sizes.any(|size| size[FIRST_RULES] != size[POLICIES])
     })
+}
+
+/// A value that changes with a table's size. In a small table, it also changes with a chain's policy.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TableVersion {
+    size: TableSize,
+    policies: Vec<Option<[u8; 4]>>,
+}
+
+pub(super) fn table_version(family: ChainFamily, table: &str) -> Option<TableVersion> {
+    let size = table_size(family, table)?;
+    let [.., bytes] = size;
+    let entries = match bytes <= SMALL_TABLE_BYTES {
+        true => table_entries(family, table).ok()?,
+        false => Vec::new(),
+    };
+    // The size of `struct ipt_entry` or `struct ip6t_entry`, and of the target's header.
+    let verdict = match family {
+        ChainFamily::LegacyIp6 => 168 + 32,
+        _ => 112 + 32,
+    };
+    let hooks = (0..HOOKS).filter(|hook| size[VALID_HOOKS] & 1 << hook != 0);
+    let policies = hooks.map(|hook| {
+        let policy = entries.get(size[POLICIES + hook] as usize..)?;
+        policy.get(verdict..)?.first_chunk().copied()
+    });
+    let policies = policies.collect();
+    Some(TableVersion { size, policies })
 }
 
 pub(super) fn table_size(family: ChainFamily, table: &str) -> Option<TableSize> {
