@@ -13,18 +13,23 @@ use std::{
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use overlay_dataplane::compile::owned_egress;
-use overlay_netlink::wire::{Request, append_attribute, attribute};
+use overlay_netlink::wire::Request;
 use overlay_primitives::{
     address::port::PublishedPort,
     ownership::{Owned, Ownership},
 };
 
+use self::entry::{
+    ATTRIBUTE_STATUS, ATTRIBUTE_TIMEOUT, ATTRIBUTE_ZONE, Entry, TUPLE_ORIGINAL, TUPLE_REPLY, tuple,
+};
 use super::{
     firewall::flows::ZONE,
     xfrm::socket::{
         ACKNOWLEDGE, DUMP_ATTEMPTS, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket,
     },
 };
+
+pub mod entry;
 
 /// Idle timeout of a created entry, in seconds.
 const ENTRY_TIMEOUT_SECS: u32 = 120;
@@ -38,16 +43,6 @@ const CREATE: u16 = libc::NLM_F_CREATE as u16;
 /// `IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED` (nf_conntrack_common.h). The kernel does not
 /// evict assured entries when the table is full.
 const INITIAL_STATUS: u32 = 1 << 1 | 1 << 2 | 1 << 3;
-
-const NESTED: u16 = libc::NLA_F_NESTED as u16;
-const TUPLE_ORIGINAL: u16 = 1 | NESTED;
-const TUPLE_REPLY: u16 = 2 | NESTED;
-const ATTRIBUTE_STATUS: u16 = 3;
-const ATTRIBUTE_TIMEOUT: u16 = 7;
-const ATTRIBUTE_MARK: u16 = 8;
-const ATTRIBUTE_ZONE: u16 = 18;
-const TUPLE_IP: u16 = 1 | NESTED;
-const TUPLE_PROTOCOL: u16 = 2 | NESTED;
 
 /// A UDP flow, identified by its source and destination addresses and ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,64 +169,9 @@ async fn flush_entries_through(
     ))
 }
 
-/// `IPS_DST_NAT`.
-const DESTINATION_NAT: u32 = 1 << 5;
-
-fn find(bytes: &[u8], attribute_type: u16) -> Option<&[u8]> {
-    attribute(Some(bytes), attribute_type & !NESTED)
-}
-
-/// Returns the source (`side` 0) or the destination (`side` 1) of a tuple.
-fn address(tuple: &[u8], side: u16) -> Option<IpAddr> {
-    let addresses = find(tuple, TUPLE_IP)?;
-    // `CTA_IP_V4_SRC` is 1, and `CTA_IP_V6_SRC` is 3.
-    Some(match find(addresses, 1 + side) {
-        Some(octets) => IpAddr::from(<[u8; 4]>::try_from(octets).ok()?),
-        None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, 3 + side)?).ok()?),
-    })
-}
-
-/// A dumped conntrack entry.
-struct Entry<'a> {
-    /// The `struct nfgenmsg`, the original tuple and the zone, which identify the entry.
-    header: &'a [u8],
-    original: &'a [u8],
-    zone: Option<&'a [u8]>,
-    protocol: u8,
-    source: IpAddr,
-    /// The original destination, or `None` if the protocol has no ports.
-    destination: Option<SocketAddr>,
-    /// The address to which DNAT has changed the destination.
-    forwarded_to: Option<IpAddr>,
-    mark: u32,
-}
-
-impl<'a> Entry<'a> {
-    fn parse(message: &'a [u8]) -> Option<Self> {
-        let (header, attributes) = message.split_at_checked(4)?;
-        let number = |kind| Some(u32::from_be_bytes(find(attributes, kind)?.try_into().ok()?));
-        let original = find(attributes, TUPLE_ORIGINAL)?;
-        let protocol = find(original, TUPLE_PROTOCOL)?;
-        let port = find(protocol, 3).and_then(|it| Some(u16::from_be_bytes(it.try_into().ok()?)));
-        Some(Self {
-            header,
-            original,
-            zone: find(attributes, ATTRIBUTE_ZONE),
-            protocol: *find(protocol, 1)?.first()?,
-            source: address(original, 0)?,
-            destination: address(original, 1).zip(port).map(SocketAddr::from),
-            forwarded_to: match number(ATTRIBUTE_STATUS)? & DESTINATION_NAT {
-                0 => None,
-                _ => Some(address(find(attributes, TUPLE_REPLY)?, 0)?),
-            },
-            mark: number(ATTRIBUTE_MARK).unwrap_or(0),
-        })
-    }
-}
-
 /// The reason why the overlay may delete an entry.
-#[derive(Clone, Copy)]
-enum Claim<'a> {
+#[derive(Debug, Clone, Copy)]
+pub enum Claim<'a> {
     /// The gateway table forwards, or has forwarded, ports to these addresses.
     PublishedPorts(&'a BTreeSet<IpAddr>),
     /// The gateway table marks the connections from owned subnets.
@@ -260,34 +200,15 @@ fn delete_request(entry: &Owned<Entry<'_>>) -> Request {
     }
 }
 
-fn tuple(source: (IpAddr, u16), destination: (IpAddr, u16)) -> Vec<u8> {
-    let mut addresses = Vec::new();
-    for (position, (address, _)) in (0..).zip([source, destination]) {
-        match address {
-            IpAddr::V4(address) => {
-                append_attribute(&mut addresses, 1 + position, &[&address.octets()])
-            }
-            IpAddr::V6(address) => {
-                append_attribute(&mut addresses, 3 + position, &[&address.octets()])
-            }
-        }
-    }
-    let mut protocol = Vec::new();
-    append_attribute(&mut protocol, 1, &[&[libc::IPPROTO_UDP as u8]]);
-    append_attribute(&mut protocol, 2, &[&source.1.to_be_bytes()]);
-    append_attribute(&mut protocol, 3, &[&destination.1.to_be_bytes()]);
-    let mut tuple = Vec::new();
-    append_attribute(&mut tuple, TUPLE_IP, &[&addresses]);
-    append_attribute(&mut tuple, TUPLE_PROTOCOL, &[&protocol]);
-    tuple
-}
-
 #[cfg(test)]
 mod tests {
     use netlink_sys::{Socket, protocols::NETLINK_USERSOCK};
-    use overlay_netlink::{response::NLMSG_ERROR, wire::messages};
+    use overlay_netlink::{
+        response::NLMSG_ERROR,
+        wire::{append_attribute, messages},
+    };
 
-    use super::*;
+    use super::{entry::DESTINATION_NAT, *};
 
     const INTERRUPTED: u16 = libc::NLM_F_DUMP_INTR as u16;
 

@@ -9,7 +9,7 @@ pub mod announcement;
 mod attachments;
 pub mod audit;
 pub mod carrier;
-mod conntrack;
+pub mod conntrack;
 pub mod cpu_load;
 mod device_routes;
 pub mod direct_subnets;

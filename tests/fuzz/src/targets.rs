@@ -88,6 +88,7 @@ macro_rules! each_target {
                 policy_file = policy::file, 65_536;
                 proc_counter = diagnostics::proc_counter, 65_536;
                 proc_packets = host_state::proc_packets, 65_536;
+                conntrack_entry = host_state::conntrack_entry, 1024;
                 proc_socket = host_state::proc_socket, 1024;
                 published_port = cni::published_port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;

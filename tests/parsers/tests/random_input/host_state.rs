@@ -1,11 +1,11 @@
-//! Fuzz targets for what the agent and the CNI plugin read from processes and their sockets.
+//! Fuzz targets for what the agent and the CNI plugin read about processes, sockets and connections.
 
 #[path = "../../../../overlay-agent/cni/src/podman_arguments.rs"]
 mod podman_arguments;
 
 use std::net::IpAddr;
 
-use overlay_kernel::announcement::announced_address;
+use overlay_kernel::{announcement::announced_address, conntrack::entry};
 use overlay_sockets::proc_net;
 
 pub fn announcement(frame: &[u8]) -> bool {
@@ -16,6 +16,39 @@ pub fn announcement(frame: &[u8]) -> bool {
     };
     assert!(frame.windows(octets.len()).any(|it| it == octets));
     true
+}
+
+pub fn conntrack_entry(message: &[u8]) -> bool {
+    let Some(parsed) = entry::Entry::parse(message) else {
+        return false;
+    };
+    // The request that deletes the entry repeats these bytes.
+    assert!(message.starts_with(parsed.header));
+    let original = parsed.original;
+    assert!(message.windows(original.len()).any(|it| it == original));
+    true
+}
+
+fn conntrack_seed() -> Vec<u8> {
+    let [client, host, server] = [1, 2, 3].map(|it| IpAddr::from([192, 0, 2, it]));
+    let status = entry::DESTINATION_NAT.to_be_bytes();
+    let mut message = vec![2, 0, 0, 0];
+    for (kind, value) in [
+        (
+            entry::TUPLE_ORIGINAL,
+            entry::tuple((client, 5000), (host, 53)),
+        ),
+        (
+            entry::TUPLE_REPLY,
+            entry::tuple((server, 53), (client, 5000)),
+        ),
+        (entry::ATTRIBUTE_STATUS, status.into()),
+    ] {
+        message.extend((4 + value.len() as u16).to_ne_bytes());
+        message.extend(kind.to_ne_bytes());
+        message.extend(value);
+    }
+    message
 }
 
 pub fn podman_command(bytes: &[u8]) -> bool {
@@ -54,6 +87,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let socket = "0: 0100007F:0016 00000000:0000 0A 0:0 0:0 0 0";
     vec![
         ("announcement", arp.concat()),
+        ("conntrack_entry", conntrack_seed()),
         ("podman_command", podman.into()),
         ("proc_packets", "0 3 3 0003 7 1 0 0 1\n".into()),
         ("proc_socket", socket.into()),

@@ -35,8 +35,9 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 38] = [
+const TARGETS: [Target; 39] = [
     ("announcement", host_state::announcement),
+    ("conntrack_entry", host_state::conntrack_entry),
     ("podman_command", host_state::podman_command),
     ("proc_packets", host_state::proc_packets),
     ("proc_socket", host_state::proc_socket),
