@@ -15,9 +15,9 @@ use overlay_dataplane::{
     workload::InterfaceRecord,
 };
 use overlay_ebpf::abi::MacAddr;
-use overlay_primitives::diagnostic::REMEDY;
+use overlay_primitives::{diagnostic::REMEDY, ownership::Owned};
 use overlay_storage::{StateError, interfaces::InterfaceRecords};
-use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
+use rtnetlink::packet_route::link::LinkAttribute;
 
 use self::{
     alias::Alias,
@@ -25,7 +25,7 @@ use self::{
     gateway_side::GatewaySide,
 };
 use super::{
-    links::{self, LinkDevice},
+    links::{self, Configurable, LinkClaim, LinkDevice},
     netns::{self, Netns},
     rtnl::{self, Handle},
     sysctl,
@@ -522,7 +522,9 @@ pub async fn create(
             length: alias.len(),
         });
     }
-    let configure = async |host_side: &LinkDevice, origin| -> Result<bool, EndpointLinkError> {
+    let configure = async |host_side: &Owned<Configurable>,
+                           origin|
+           -> Result<bool, EndpointLinkError> {
         if desired.netns == NetnsRef::Host {
             gateway_side::configure(handle, host_side, desired).await?;
         } else if !container_side::configure(&netns, host_side, desired, origin, records).await? {
@@ -542,9 +544,9 @@ pub async fn create(
         }
         if !existing.is_endpoint() {
             // Only a marked pair can be deleted.
-            let mark = LinkUnspec::new_with_index(existing.index)
-                .append_extra_attribute(LinkAttribute::IfAlias(alias.clone()));
-            links::change(handle, format!("mark device {device}"), mark.build()).await?;
+            let mark = LinkAttribute::IfAlias(alias.clone());
+            let settings = |it: links::Settings| it.append_extra_attribute(mark);
+            links::change(handle, &existing, "mark device", settings).await?;
         }
         detach(handle, records, device).await?;
     } else if let Some(record) = records.read(device)?
@@ -554,9 +556,9 @@ pub async fn create(
         return Err(EndpointLinkError::Deleted { device });
     }
     pair::add(handle, device, Some(&netns), desired, veth_only).await?;
-    let result = match links::get(handle, device).await {
+    let result = match get_host_side(handle, device).await {
         Ok(created) => configure(&created, Origin::New).await,
-        Err(error) => Err(error.into()),
+        Err(error) => Err(error),
     };
     if matches!(result, Ok(true)) {
         return Ok(());
@@ -597,18 +599,13 @@ async fn origin(
     }))
 }
 
-/// Brings `device` and the loopback device up. `netns` names their namespace in errors.
+/// Brings `device` and the loopback device up.
 async fn bring_up_with_loopback(
     handle: &Handle,
-    device: &LinkDevice,
-    netns: &str,
+    device: &Owned<Configurable>,
 ) -> Result<(), EndpointLinkError> {
-    let loopback = links::index(handle, "lo").await?;
-    for (name, index) in [("lo", loopback), (device.name.as_str(), device.index)] {
-        let up = LinkUnspec::new_with_index(index).up().build();
-        links::change(handle, format!("bring {name} up in {netns}"), up).await?;
-    }
-    Ok(())
+    links::set_up(handle, "lo").await?;
+    Ok(links::change(handle, device, "bring up device", |it| it.up()).await?)
 }
 
 /// Returns the host-side device with this name, if it exists. Fails if a device that is not an
@@ -616,19 +613,24 @@ async fn bring_up_with_loopback(
 async fn find_host_side(
     handle: &Handle,
     device: &str,
-) -> Result<Option<LinkDevice>, EndpointLinkError> {
-    // An agent before 0.8 that was killed during an attach has left a pair without a mark. Its name
-    // is a hash of this endpoint's record.
-    let is_unfinished = |it: &LinkDevice| it.kind.is_pair() && it.alias.is_none() && !it.up;
-    match links::find(handle, device).await? {
-        Some(found) if !is_endpoint(&found) && !is_unfinished(&found) => {
-            Err(EndpointLinkError::DeviceNameInUse {
-                device: device.to_owned(),
-                found: found.kind.to_string(),
-            })
-        }
-        found => Ok(found),
-    }
+) -> Result<Option<Owned<Configurable>>, EndpointLinkError> {
+    let check = |found: LinkDevice| {
+        let checked = Configurable::check(&found, LinkClaim::HostSide(device)).ok();
+        let checked = checked.filter(|it| it.alias.is_none() || is_endpoint(it));
+        checked.ok_or_else(|| EndpointLinkError::DeviceNameInUse {
+            device: device.to_owned(),
+            found: found.kind.to_string(),
+        })
+    };
+    links::find(handle, device).await?.map(check).transpose()
+}
+
+async fn get_host_side(
+    handle: &Handle,
+    device: &str,
+) -> Result<Owned<Configurable>, EndpointLinkError> {
+    let found = find_host_side(handle, device).await?;
+    Ok(found.ok_or_else(|| links::LinkError::Missing(device.to_owned()))?)
 }
 
 /// Creates a pair whose container side stays down on the host until a container runtime moves it.
@@ -644,7 +646,7 @@ async fn create_for_runtime(
         Some(existing) => existing,
         None => {
             pair::add(handle, device, None, desired, veth_only).await?;
-            links::get(handle, device).await?
+            get_host_side(handle, device).await?
         }
     };
     configure_host_side(handle, &existing, alias, desired).await?;
@@ -653,32 +655,31 @@ async fn create_for_runtime(
 
 async fn configure_host_side(
     handle: &Handle,
-    device: &LinkDevice,
+    device: &Owned<Configurable>,
     alias: &str,
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
-    let name = &device.name;
-    sysctls::apply(sysctls::HOST_SIDE, name)?;
-    let message = LinkUnspec::new_with_index(device.index)
-        .nocontroller()
-        .mtu(desired.mtu)
-        .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()));
-    links::change(handle, format!("configure device {name}"), message.build()).await?;
+    sysctls::apply(sysctls::HOST_SIDE, &device.name)?;
+    links::change(handle, device, "configure device", |it| {
+        (it.nocontroller().mtu(desired.mtu))
+            .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()))
+    })
+    .await?;
     upper::configure(handle, device, desired).await
 }
 
 /// Brings the host side of a completely configured pair up, and stores its [`ChainedPlugins`].
 async fn activate(
     handle: &Handle,
-    device: &LinkDevice,
+    device: &Owned<Configurable>,
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
-    let mut message = LinkUnspec::new_with_index(device.index).up();
-    if ChainedPlugins::from_device_group(device.group) != desired.chained {
-        message = message.link_group(desired.chained.to_device_group());
-    }
-    let action = format!("bring device {} up", device.name);
-    Ok(links::change(handle, action, message.build()).await?)
+    let has_group = ChainedPlugins::from_device_group(device.group) == desired.chained;
+    let activated = links::change(handle, device, "bring up device", |it| match has_group {
+        true => it.up(),
+        false => it.up().link_group(desired.chained.to_device_group()),
+    });
+    Ok(activated.await?)
 }
 
 /// Deletes the pair, including the container's interface with its addresses and routes. Succeeds if

@@ -27,7 +27,9 @@ use rtnetlink::{
 };
 
 pub use self::device::{LinkDevice, LinkKind, LinkLayer};
-pub(crate) use self::ownership::{BandwidthQueue, ENDPOINT_ALIAS_PREFIX, endpoint_mac};
+pub(crate) use self::ownership::{
+    BandwidthQueue, Configurable, ENDPOINT_ALIAS_PREFIX, LinkClaim, endpoint_mac,
+};
 use super::{
     ethtool,
     rtnl::{self, Handle, Tolerate as _},
@@ -51,6 +53,9 @@ pub const OWN_DEVICES: [&str; 6] = [
 const SEGMENTING_GSO_SIZE: u32 = 512;
 /// The kernel's default `gso_max_size` (`GSO_LEGACY_MAX_SIZE`).
 const DEFAULT_GSO_SIZE: u32 = 65_536;
+
+/// A request that changes a device.
+pub(super) type Settings = LinkMessageBuilder<LinkUnspec>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
@@ -203,12 +208,12 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             if existing.is_none() {
                 let peer_message = LinkMessageBuilder::<LinkUnspec>::new()
                     .name(peer.as_str())
-                    .address(random_mac(peer)?)
+                    .address(random_mac(peer)?.0.to_vec())
                     .mtu(*mtu)
                     .build();
                 let message = LinkVeth::new(name, peer)
                     .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_message)))
-                    .address(random_mac(name)?)
+                    .address(random_mac(name)?.0.to_vec())
                     .mtu(*mtu)
                     .build();
                 add(handle, name, message).await?;
@@ -221,7 +226,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                 }
             })?;
             for end in [name, peer] {
-                bring_up(handle, end, Some(*mtu)).await?;
+                bring_up(handle, &get_own(handle, end).await?, Some(*mtu)).await?;
             }
         }
         Link::Xfrm { if_id, mtu } => {
@@ -238,7 +243,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                 device: name.to_owned(),
                 error,
             })?;
-            bring_up(handle, name, Some(*mtu)).await?;
+            bring_up(handle, &get_own(handle, name).await?, Some(*mtu)).await?;
         }
         Link::VxlanExternal { port } => {
             let devices = list(handle).await?;
@@ -258,7 +263,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
             {
                 delete(handle, name).await?;
                 let message = LinkMessageBuilder::<LinkVxlan>::new(name)
-                    .address(random_mac(name)?)
+                    .address(random_mac(name)?.0.to_vec())
                     .port(*port)
                     .collect_metadata(true)
                     .learning(false)
@@ -278,7 +283,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                 delete(handle, name).await?;
                 // No network uses VNI 0, so no packet is addressed to this device.
                 let message = LinkVxlan::new(name, 0)
-                    .address(random_mac(name)?)
+                    .address(random_mac(name)?.0.to_vec())
                     .port(*port)
                     .learning(false)
                     .build();
@@ -297,7 +302,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
 
 /// Brings a VXLAN device up, which binds its UDP socket.
 async fn bring_up_vxlan(handle: &Handle, name: &str, port: u16) -> Result<(), LinkError> {
-    match bring_up(handle, name, None).await {
+    match bring_up(handle, &get_own(handle, name).await?, None).await {
         Err(LinkError::Netlink(error)) if error.errno() == Some(libc::EADDRINUSE) => {
             Err(LinkError::PortUsedBySocket { port })
         }
@@ -308,7 +313,7 @@ async fn bring_up_vxlan(handle: &Handle, name: &str, port: u16) -> Result<(), Li
 /// Generates a random, locally administered MAC address for a new device. If the device were
 /// created without one, udev would change the address after the agent has recorded it
 /// (`MACAddressPolicy=persistent`).
-pub(super) fn random_mac(name: &str) -> Result<Vec<u8>, LinkError> {
+pub(super) fn random_mac(name: &str) -> Result<MacAddr, LinkError> {
     let mut mac = [0; 6];
     getrandom::fill(&mut mac).map_err(|error| LinkError::Random {
         name: name.to_owned(),
@@ -317,7 +322,7 @@ pub(super) fn random_mac(name: &str) -> Result<Vec<u8>, LinkError> {
     // Clear the multicast bit (bit 0) and set the locally administered bit (bit 1), as defined by
     // IEEE 802.
     mac[0] = mac[0] & 0xfc | 2;
-    Ok(mac.to_vec())
+    Ok(MacAddr(mac))
 }
 
 /// Sets a device's `gso_max_size`. Packets of at least that size are segmented in software before
@@ -326,17 +331,17 @@ pub(super) fn random_mac(name: &str) -> Result<Vec<u8>, LinkError> {
 /// Since Linux 6.3, this limit applies only to IPv6, and IPv4 has a separate attribute, which older
 /// kernels ignore.
 async fn limit_gso(handle: &Handle, name: &str, segments_ipv6: bool) -> Result<(), LinkError> {
-    let index = index(handle, name).await?;
     let size = if segments_ipv6 {
         SEGMENTING_GSO_SIZE
     } else {
         DEFAULT_GSO_SIZE
     };
-    let message = LinkUnspec::new_with_index(index)
-        .append_extra_attribute(LinkAttribute::GsoMaxSize(size))
-        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(DEFAULT_GSO_SIZE))
-        .build();
-    change(handle, format!("limit the GSO size of {name}"), message).await
+    let (device, action) = (get_own(handle, name).await?, "limit the GSO size of");
+    change(handle, &device, action, |it| {
+        it.append_extra_attribute(LinkAttribute::GsoMaxSize(size))
+            .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(DEFAULT_GSO_SIZE))
+    })
+    .await
 }
 
 pub(super) async fn add(
@@ -366,25 +371,24 @@ pub(super) async fn add(
 /// up first would already have a link-local address.
 pub(super) async fn bring_up(
     handle: &Handle,
-    name: &str,
+    device: &Owned<Configurable>,
     mtu: Option<u32>,
 ) -> Result<(), LinkError> {
-    let index = index(handle, name).await?;
-    disable_ipv6_addr_gen(handle, name, index).await?;
-    let mut message = LinkUnspec::new_with_index(index).nocontroller().up();
-    if let Some(mtu) = mtu {
-        message = message.mtu(mtu);
-    }
-    change(handle, format!("configure device {name}"), message.build()).await
+    disable_ipv6_addr_gen(handle, device).await?;
+    change(handle, device, "configure device", |it| match mtu {
+        Some(mtu) => it.nocontroller().up().mtu(mtu),
+        None => it.nocontroller().up(),
+    })
+    .await
 }
 
 /// Sets `addrgenmode none`. Does nothing on a kernel without IPv6.
-pub(super) async fn disable_ipv6_addr_gen(
+async fn disable_ipv6_addr_gen(
     handle: &Handle,
-    name: &str,
-    index: u32,
+    device: &Owned<Configurable>,
 ) -> Result<(), LinkError> {
-    let message = LinkUnspec::new_with_index(index)
+    let name = &device.name;
+    let message = LinkUnspec::new_with_index(device.index)
         .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(
             vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)],
         )]))
@@ -402,18 +406,44 @@ pub(super) async fn disable_ipv6_addr_gen(
     Ok(())
 }
 
+/// Overwrites the device's settings with those that `settings` adds to the request. An error message
+/// has the device's name after `action`.
 pub(super) async fn change(
     handle: &Handle,
-    action: String,
-    message: LinkMessage,
+    device: &Owned<Configurable>,
+    action: &str,
+    settings: impl FnOnce(Settings) -> Settings,
 ) -> Result<(), LinkError> {
-    handle
-        .inner()
-        .link()
-        .change(message)
-        .execute()
-        .await
-        .map_err(|error| rtnl::RtnlError::new(action, error).into())
+    let message = settings(LinkUnspec::new_with_index(device.index)).build();
+    let changed = handle.inner().link().change(message).execute().await;
+    changed.tolerate(|| format!("{action} {}", device.name), &[])?;
+    Ok(())
+}
+
+/// Brings a device up, and changes none of its settings. Use this only in a probe's private
+/// namespace, or for the loopback device during an attach.
+pub(super) async fn set_up(handle: &Handle, name: &str) -> Result<(), LinkError> {
+    let up = LinkUnspec::new_with_index(index(handle, name).await?).up();
+    let changed = handle.inner().link().change(up.build()).execute().await;
+    changed.tolerate(|| format!("bring device {name} up"), &[])?;
+    Ok(())
+}
+
+/// Returns the overlay's device `name`. Fails if a device of other software has that name.
+async fn get_own(handle: &Handle, name: &str) -> Result<Owned<Configurable>, LinkError> {
+    let device = get(handle, name).await?;
+    let linked = find_linked(handle, &device).await?;
+    Configurable::check(&device, LinkClaim::Marked(linked.as_ref()))
+}
+
+async fn find_linked(
+    handle: &Handle,
+    device: &LinkDevice,
+) -> Result<Option<LinkDevice>, LinkError> {
+    match linked_index(device) {
+        Some(index) => find_by_index(handle, index).await,
+        None => Ok(None),
+    }
 }
 
 /// Deletes the overlay's device `name`. Does nothing if no device has that name, or if the device
@@ -422,10 +452,7 @@ pub async fn delete(handle: &Handle, name: &str) -> Result<(), LinkError> {
     let Some(device) = find(handle, name).await? else {
         return Ok(());
     };
-    let linked = match linked_index(&device) {
-        Some(index) => find_by_index(handle, index).await?,
-        None => None,
-    };
+    let linked = find_linked(handle, &device).await?;
     match Owned::check(device, linked.as_ref()) {
         Ok(device) => delete_owned(handle, &device).await,
         Err(_foreign) => Ok(()),
@@ -455,13 +482,6 @@ async fn delete_owned(
     let deleted = handle.inner().link().del(*index).execute().await;
     deleted.tolerate(|| format!("delete device {name}"), &[libc::ENODEV])?;
     Ok(())
-}
-
-/// Sets a device's MTU, in bytes.
-pub async fn set_mtu(handle: &Handle, name: &str, mtu: u32) -> Result<(), LinkError> {
-    let index = index(handle, name).await?;
-    let message = LinkUnspec::new_with_index(index).mtu(mtu).build();
-    change(handle, format!("set the MTU of {name} to {mtu}"), message).await
 }
 
 /// Returns a device's ifindex, or [`LinkError::Missing`] if the device does not exist.

@@ -151,11 +151,18 @@ pub(super) fn is_own_entry_deleted(message: &[u8]) -> bool {
 pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), LinkError> {
     let index = links::index(handle, &neighbour.device).await?;
     let existing = find(handle, index, neighbour).await?;
-    if neighbour.device != REENTRY_DEVICE
-        && existing.is_some_and(|it| it.is_foreign(&neighbour.device))
-    {
-        return Ok(());
+    match Owned::check(NeighbourSlot(existing), neighbour.device.as_str()) {
+        Ok(slot) => replace(handle, index, neighbour, slot).await,
+        Err(_configured) => Ok(()),
     }
+}
+
+async fn replace(
+    handle: &Handle,
+    index: u32,
+    neighbour: &Neighbour,
+    _slot: Owned<NeighbourSlot>,
+) -> Result<(), LinkError> {
     let mut request = handle.inner().neighbours().add(index, neighbour.address);
     request = if neighbour.device == REENTRY_DEVICE {
         if let IpAddr::V6(vtep) = neighbour.address {
@@ -312,9 +319,21 @@ impl Ownership for NeighbourEntry {
     /// The name of the entry's device.
     type Evidence<'a> = &'a str;
 
-    /// An entry keeps its protocol when an administrator replaces it with a permanent one.
+    /// An entry keeps its protocol when an administrator makes it permanent.
     fn is_ours(&self, device: &str) -> bool {
         self.is_marked() && (self.is_managed || device == REENTRY_DEVICE)
+    }
+}
+
+/// The current entry for an address that the agent wants to manage, if there is one.
+struct NeighbourSlot(Option<NeighbourEntry>);
+
+impl Ownership for NeighbourSlot {
+    /// The name of the device.
+    type Evidence<'a> = &'a str;
+
+    fn is_ours(&self, device: &str) -> bool {
+        device == REENTRY_DEVICE || self.0.as_ref().is_none_or(|it| !it.is_foreign(device))
     }
 }
 

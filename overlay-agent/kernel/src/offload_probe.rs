@@ -29,7 +29,7 @@ use overlay_ebpf::packet::{
     tcp,
 };
 use overlay_sockets::packet_socket;
-use rtnetlink::{LinkUnspec, LinkVeth, LinkVxlan, packet_route::address::AddressScope};
+use rtnetlink::{LinkVeth, LinkVxlan, packet_route::address::AddressScope};
 
 use super::{addresses, links, probe_sa, probe_thread, rtnl, xfrm};
 
@@ -161,8 +161,7 @@ async fn create_devices(rtnl: &rtnl::Handle, port: u16) -> Result<(u32, u32), Of
     links::add(rtnl, TUNNEL, vxlan.build()).await?;
     // A veth device can transmit immediately only if its peer came up first.
     for name in [WIRE_PEER, WIRE, TUNNEL] {
-        let up = LinkUnspec::new_with_index(links::index(rtnl, name).await?).up();
-        links::change(rtnl, format!("bring device {name} up"), up.build()).await?;
+        links::set_up(rtnl, name).await?;
     }
     let wire = links::index(rtnl, WIRE).await?;
     addresses::add_by_index(rtnl, wire, WIRE, (LOCAL.into(), 24), AddressScope::Universe).await?;

@@ -82,8 +82,7 @@ async fn run_probe() -> Result<bool, RedirectPeerError> {
         .build();
     links::add(&host, DEVICE, pair).await?;
     for handle in [&inside, &host] {
-        let up = LinkUnspec::new_with_index(links::index(handle, DEVICE).await?).up();
-        links::change(handle, format!("bring device {DEVICE} up"), up.build()).await?;
+        links::set_up(handle, DEVICE).await?;
     }
     let index = links::index(&inside, DEVICE).await?;
     packet_socket::bind(&socket, index, ETHER_TYPE).map_err(RedirectPeerError::Socket)?;

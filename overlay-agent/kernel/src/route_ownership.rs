@@ -49,7 +49,7 @@ pub(super) fn default_metric(route: &RouteMessage) -> u32 {
     }
 }
 
-/// Whether this is one of the overlay's `unreachable` routes, or a route in one of its tables.
+/// Whether this is an `unreachable` route of the overlay, or a route in an overlay table.
 pub(super) fn is_own_route(route: &RouteMessage) -> bool {
     const LOCAL_TABLE: u32 = libc::RT_TABLE_LOCAL as u32;
     let (kind, metric) = (route.header.kind, routes::metric(route));

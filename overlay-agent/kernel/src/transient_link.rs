@@ -9,6 +9,7 @@ use std::{
     os::fd::{AsFd as _, AsRawFd as _},
 };
 
+use overlay_ebpf::abi::MacAddr;
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec, LinkVeth,
     packet_route::{
@@ -19,7 +20,8 @@ use rtnetlink::{
 
 use super::{
     addresses,
-    links::{self, LinkError},
+    endpoint_link::EndpointLinkError,
+    links::{self, Configurable, LinkClaim, LinkError},
     netns::Netns,
     probe_thread,
     rtnl::Handle,
@@ -42,12 +44,6 @@ impl TransientLink {
         let netns = netns.await??;
         let index = add_pair(name, &netns, address).await;
         let index = index.map_err(io::Error::other)?;
-        if address.is_some() {
-            let raised = netns
-                .run(move || async move { links::bring_up(&Handle::open()?, name, None).await });
-            let raised = raised.await.map_err(io::Error::other)?;
-            raised.map_err(io::Error::other)?;
-        }
         Ok(Self {
             index,
             _peer_netns: netns,
@@ -55,22 +51,37 @@ impl TransientLink {
     }
 }
 
-async fn add_pair(name: &str, netns: &Netns, address: Option<Ipv4Addr>) -> Result<u32, LinkError> {
+async fn add_pair(
+    name: &'static str,
+    netns: &Netns,
+    address: Option<Ipv4Addr>,
+) -> Result<u32, EndpointLinkError> {
     let handle = Handle::open()?;
+    // The two sides are in different namespaces, so they can share the address.
+    let mac = links::random_mac(name)?;
     let peer = LinkMessageBuilder::<LinkUnspec>::new()
         .name(name)
+        .address(mac.0.to_vec())
         .setns_by_fd(netns.as_fd().as_raw_fd())
         .build();
     let pair = LinkVeth::new(name, name)
         .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
-        .address(links::random_mac(name)?)
+        .address(mac.0.to_vec())
         .build();
     links::add(&handle, name, pair).await?;
     let index = links::index(&handle, name).await?;
     if let Some(address) = address {
         let address = (address.into(), 32);
         addresses::add_by_index(&handle, index, name, address, AddressScope::Universe).await?;
-        links::bring_up(&handle, name, None).await?;
+        bring_up(name, mac).await?;
+        netns.run(move || bring_up(name, mac)).await??;
     }
     Ok(index)
+}
+
+/// Brings up the side of the new pair that is in the calling thread's namespace.
+async fn bring_up(name: &str, mac: MacAddr) -> Result<(), LinkError> {
+    let handle = Handle::open()?;
+    let device = Configurable::check(&links::get(&handle, name).await?, LinkClaim::Created(mac))?;
+    links::bring_up(&handle, &device, None).await
 }

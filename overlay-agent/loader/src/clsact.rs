@@ -86,7 +86,8 @@ pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<AttachedFilter>, BpfErro
     Ok(attached)
 }
 
-/// Attaches the program to the device, atomically replacing any earlier version.
+/// Attaches the program to the device, atomically replacing any earlier version. The kernel replaces
+/// only a filter with the request's priority and handle, so it compares the mark itself.
 pub(super) fn attach(
     netlink: &mut Netlink,
     program: Program,

@@ -15,7 +15,7 @@ use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::ownership::Owned;
 use overlay_sockets::netns_cookie;
 use overlay_storage::interfaces::InterfaceRecords;
-use rtnetlink::{LinkUnspec, packet_route::address::AddressScope};
+use rtnetlink::packet_route::address::AddressScope;
 
 use super::{
     EndpointLinkError,
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     addresses, interception,
-    links::{self, LinkDevice},
+    links::{self, Configurable, LinkClaim, LinkDevice},
     netns::Netns,
     rtnl::Handle,
 };
@@ -206,12 +206,13 @@ impl Container {
             (Origin::Recorded(record), _) if record.pair == pair => (*record, true),
             (_, None) => return Ok(false),
             (Origin::New, Some((device, found))) => {
-                offloads::set(handle, device, &self.name).await?;
-                super::bring_up_with_loopback(handle, device, &self.name).await?;
+                let device = self.claim(device)?;
+                offloads::set(handle, &device, &self.name).await?;
+                super::bring_up_with_loopback(handle, &device).await?;
                 (InterfaceRecord::new(pair, desired, found), false)
             }
             (Origin::Runtime, Some((device, found))) => {
-                offloads::set(handle, device, &self.name).await?;
+                offloads::set(handle, &self.claim(device)?, &self.name).await?;
                 (InterfaceRecord::from_runtime(pair, desired, found), false)
             }
             (Origin::EarlierRelease | Origin::Recorded(_), Some((_, found))) => {
@@ -285,9 +286,12 @@ impl Container {
         _current: Owned<FoundMtu>,
         mtu: u32,
     ) -> Result<(), EndpointLinkError> {
-        let message = LinkUnspec::new_with_index(device.index).mtu(mtu).build();
-        let action = format!("set the MTU of {} in {}", device.name, self.name);
-        Ok(links::change(&self.handle, action, message).await?)
+        let device = self.claim(device)?;
+        Ok(links::change(&self.handle, &device, "set the MTU of", |it| it.mtu(mtu)).await?)
+    }
+
+    fn claim(&self, device: &LinkDevice) -> Result<Owned<Configurable>, links::LinkError> {
+        Configurable::check(device, LinkClaim::PeerOf(&self.host_side.device))
     }
 }
 

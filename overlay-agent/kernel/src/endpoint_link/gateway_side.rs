@@ -6,12 +6,12 @@ use std::{collections::BTreeSet, net::IpAddr};
 use ipnet::IpNet;
 use overlay_dataplane::{desired::Route, objects::EndpointLink};
 use overlay_ebpf::abi::MacAddr;
-use rtnetlink::{LinkUnspec, packet_route::address::AddressScope};
+use rtnetlink::packet_route::address::AddressScope;
 
 use super::{EndpointLinkError, offloads, peer::HostSide, routes, sysctls};
 use crate::{
     addresses,
-    links::{self, LinkDevice},
+    links::{self, Configurable, LinkClaim, LinkDevice},
     rtnl::Handle,
 };
 
@@ -69,18 +69,17 @@ pub(super) async fn configure(
     let interface = &desired.interface;
     let peer = HostSide::new(host_side)?.find_peer(handle).await?;
     let device = peer.ok_or_else(|| links::LinkError::Missing(interface.clone()))?;
+    let device = Configurable::check(&device, LinkClaim::PeerOf(host_side))?;
     let index = device.index;
     if device.mac != Some(desired.mac) || device.mtu != desired.mtu {
-        let message = LinkUnspec::new_with_index(index)
-            .address(desired.mac.0.to_vec())
-            .mtu(desired.mtu)
-            .build();
-        let action = format!("set the MAC address and MTU of {interface}");
-        links::change(handle, action, message).await?;
+        links::change(handle, &device, "set the MAC address and MTU of", |it| {
+            it.address(desired.mac.0.to_vec()).mtu(desired.mtu)
+        })
+        .await?;
     }
     sysctls::apply(sysctls::GATEWAY, interface)?;
     offloads::set(handle, &device, NETNS).await?;
-    super::bring_up_with_loopback(handle, &device, NETNS).await?;
+    super::bring_up_with_loopback(handle, &device).await?;
     remove_unrouted_addresses(handle, index, interface).await?;
     set_addresses(handle, index, desired).await?;
     let found = routes::list(handle, index).await?;

@@ -72,7 +72,7 @@ pub(super) async fn missing(
     }
 }
 
-/// Whether one of the devices with these ifindexes has its peer or its parent in `host`.
+/// Whether any device with these ifindexes is linked to a device in `host`.
 async fn leads_to(
     handle: &Handle,
     devices: &BTreeSet<u32>,

@@ -1,11 +1,12 @@
 //! The offload settings of an endpoint's interface.
 
-use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
+use overlay_primitives::ownership::Owned;
+use rtnetlink::packet_route::link::LinkAttribute;
 
 use super::EndpointLinkError;
 use crate::{
     ethtool,
-    links::{self, LinkDevice},
+    links::{self, Configurable, LinkDevice},
     rtnl::Handle,
 };
 
@@ -21,19 +22,18 @@ pub(super) fn are_set(device: &LinkDevice) -> bool {
 /// Configures `device`, which is in the calling thread's namespace. `netns` names it in errors.
 pub(super) async fn set(
     handle: &Handle,
-    device: &LinkDevice,
+    device: &Owned<Configurable>,
     netns: &str,
 ) -> Result<(), EndpointLinkError> {
     let interface = &device.name;
     if exceeds_gso_limit(device) {
         let limited = |size: Option<u32>| size.map_or(GSO_LIMIT, |size| size.min(GSO_LIMIT));
         let ipv4 = LinkAttribute::GsoIpv4MaxSize(limited(device.gso_ipv4_max_size));
-        let message = LinkUnspec::new_with_index(device.index)
-            .append_extra_attribute(LinkAttribute::GsoMaxSize(limited(device.gso_max_size)))
-            .append_extra_attribute(ipv4)
-            .build();
-        let action = format!("limit the GSO size of {interface}");
-        links::change(handle, action, message).await?;
+        links::change(handle, device, "limit the GSO size of", |it| {
+            it.append_extra_attribute(LinkAttribute::GsoMaxSize(limited(device.gso_max_size)))
+                .append_extra_attribute(ipv4)
+        })
+        .await?;
     }
     // The kernel cannot segment a tunnelled GSO packet once it is inside a second tunnel.
     ethtool::set_gro(interface, true)

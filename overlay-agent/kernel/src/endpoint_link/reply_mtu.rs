@@ -107,16 +107,16 @@ async fn update_family(handle: &Handle, family: Family) -> Result<(), EndpointLi
     if desired == installed {
         return Ok(());
     }
-    // A prefix sorts after those that contain it, so exceptions are added first and removed last.
-    for (key, path) in desired.iter().rev() {
-        if installed.get(key) != Some(path) {
-            set(handle, message(*key, *path)).await?;
-        }
-    }
     let own = all
         .iter()
         .filter_map(|message| Owned::check(ListedRoute { message }, ()).ok());
     let own = BTreeMap::from_iter(own.filter_map(|it| Some((parse_own(it.message)?.0, it))));
+    // A prefix sorts after those that contain it, so exceptions are added first and removed last.
+    for (key, path) in desired.iter().rev() {
+        if installed.get(key) != Some(path) {
+            set(handle, message(*key, *path), own.get(key)).await?;
+        }
+    }
     for (key, route) in own {
         if !desired.contains_key(&key) {
             remove(handle, route).await?;
@@ -263,10 +263,18 @@ fn message((table, to): RouteKey, path: ReplyPath) -> RouteMessage {
     message
 }
 
-async fn set(handle: &Handle, route: RouteMessage) -> Result<(), RtnlError> {
-    let request = handle.inner().route().add(route).replace();
+/// Replaces `existing`, or adds `route` unless the workload has a route with that destination.
+async fn set(
+    handle: &Handle,
+    route: RouteMessage,
+    existing: Option<&Owned<ListedRoute<'_>>>,
+) -> Result<(), RtnlError> {
+    let mut request = handle.inner().route().add(route);
+    if existing.is_some() {
+        request = request.replace();
+    }
     let action = || "add a route for the replies from published ports".to_owned();
-    request.execute().await.tolerate(action, &[])?;
+    request.execute().await.tolerate(action, &[libc::EEXIST])?;
     Ok(())
 }
 

@@ -12,9 +12,7 @@ use overlay_primitives::{
 };
 use rtnetlink::packet_route::{
     AddressFamily,
-    route::{
-        RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
-    },
+    route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType},
 };
 
 use super::EndpointLinkError;
@@ -65,11 +63,7 @@ impl Ownership for ListedRoute {
     type Evidence<'a> = ();
 
     fn is_ours(&self, (): ()) -> bool {
-        let header = &self.header;
-        // Cloned routes are per-destination cache entries from path MTU discovery or ICMP redirects.
-        header.protocol == PROTOCOL
-            && is_interface_table(header)
-            && !header.flags.contains(RouteFlags::Cloned)
+        self.header.protocol == PROTOCOL && is_interface_table(&self.header)
     }
 }
 
@@ -141,7 +135,7 @@ fn is_main_default(header: &RouteHeader) -> bool {
         && header.kind == RouteType::Unicast
 }
 
-/// Adds a route. Fails if it would replace another one. `device` and `netns` are names for errors.
+/// Adds a route. Fails if the kernel has an equal route. `device` and `netns` are names for errors.
 pub(super) async fn add(
     handle: &Handle,
     target: RouteTarget,
@@ -324,10 +318,9 @@ mod tests {
     }
 
     #[test]
-    fn foreign_and_cloned_routes_are_ignored() {
-        let mutations: [fn(&mut RouteHeader); 3] = [
+    fn foreign_routes_are_ignored() {
+        let mutations: [fn(&mut RouteHeader); 2] = [
             |header| header.protocol = RouteProtocol::Static,
-            |header| header.flags = RouteFlags::Cloned,
             |header| header.table = 7,
         ];
         for mutate in mutations {

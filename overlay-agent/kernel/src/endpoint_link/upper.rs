@@ -4,12 +4,13 @@
 //! The kernel deletes the upper device together with the pair.
 
 use overlay_dataplane::{endpoint_name::upper_device_name, objects::EndpointLink};
-use rtnetlink::{LinkMacVlan, LinkUnspec, LinkVeth, packet_route::link::MacVlanMode};
+use overlay_primitives::ownership::Owned;
+use rtnetlink::{LinkMacVlan, LinkVeth, packet_route::link::MacVlanMode};
 use tokio::sync::OnceCell;
 
 use super::{EndpointLinkError, sysctls};
 use crate::{
-    links::{self, LinkDevice, LinkError},
+    links::{self, Configurable, LinkClaim, LinkError},
     probe_thread::{run_on_thread, unshare_network},
     rtnl::{Handle, RtnlError},
 };
@@ -17,7 +18,7 @@ use crate::{
 /// Creates, repairs or deletes the upper device of `lower`, as `desired` requires.
 pub(super) async fn configure(
     handle: &Handle,
-    lower: &LinkDevice,
+    lower: &Owned<Configurable>,
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let name = upper_device_name(&lower.name);
@@ -37,19 +38,18 @@ pub(super) async fn configure(
             links::get(handle, &name).await?
         }
     };
+    // The lower device may have got its alias after it was listed.
+    let marked = links::get(handle, &lower.name).await?;
+    let device = Configurable::check(&device, LinkClaim::Marked(Some(&marked)))?;
     sysctls::apply(sysctls::HOST_SIDE, &name)?;
     // A macvlan leaves a copy of each multicast frame to its lower device. The firewall drops the
     // copies of IP packets, and this flag makes the kernel ignore those of ARP packets.
-    let message = LinkUnspec::new_with_index(lower.index).arp(false).build();
-    links::change(handle, format!("disable ARP on {}", lower.name), message).await?;
-    let message = LinkUnspec::new_with_index(device.index)
-        .nocontroller()
-        .mtu(desired.mtu)
-        .allmulticast(true)
-        .build();
-    links::change(handle, format!("configure device {name}"), message).await?;
-    let up = LinkUnspec::new_with_index(device.index).up().build();
-    Ok(links::change(handle, format!("bring device {name} up"), up).await?)
+    links::change(handle, lower, "disable ARP on", |it| it.arp(false)).await?;
+    links::change(handle, &device, "configure device", |it| {
+        it.nocontroller().mtu(desired.mtu).allmulticast(true)
+    })
+    .await?;
+    Ok(links::change(handle, &device, "bring up device", |it| it.up()).await?)
 }
 
 async fn add(handle: &Handle, name: &str, lower: u32) -> Result<(), LinkError> {

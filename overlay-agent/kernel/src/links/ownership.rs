@@ -1,6 +1,6 @@
 //! Recognizes the overlay's devices among those of other software.
 
-use std::borrow::Borrow;
+use std::{borrow::Borrow, ops::Deref};
 
 use overlay_dataplane::{
     endpoint_name::{ENDPOINT_PREFIX, lower_device_name},
@@ -9,10 +9,10 @@ use overlay_dataplane::{
     },
 };
 use overlay_ebpf::abi::MacAddr;
-use overlay_primitives::ownership::Ownership;
+use overlay_primitives::ownership::{Owned, Ownership};
 use sha2::{Digest as _, Sha512};
 
-use super::{LinkDevice, LinkKind};
+use super::{LinkDevice, LinkError, LinkKind};
 
 /// The start of the alias of every endpoint's host-side device.
 pub(crate) const ENDPOINT_ALIAS_PREFIX: &str = "overlay endpoint ";
@@ -56,6 +56,69 @@ impl Ownership for LinkDevice {
                     && linked.is_some_and(Self::is_endpoint)
             }
             _ => self.is_endpoint(),
+        }
+    }
+}
+
+/// A device whose settings the agent wants to change.
+#[derive(Debug)]
+pub(crate) struct Configurable {
+    device: LinkDevice,
+}
+
+/// The reason why the agent may change a device's settings.
+#[derive(Clone, Copy)]
+pub(crate) enum LinkClaim<'a> {
+    /// The device passes the check for its deletion, with this veth peer or lower device.
+    Marked(Option<&'a LinkDevice>),
+    /// The device is the host side of the stored endpoint that has this device name.
+    HostSide(&'a str),
+    /// The device is the other side of this endpoint's pair.
+    PeerOf(&'a LinkDevice),
+    /// The agent has just created the device with this random MAC address.
+    Created(MacAddr),
+}
+
+impl Configurable {
+    /// Fails with [`LinkError::Foreign`] unless `claim` holds for `device`.
+    pub(crate) fn check(
+        device: &LinkDevice,
+        claim: LinkClaim<'_>,
+    ) -> Result<Owned<Self>, LinkError> {
+        let device = device.clone();
+        Owned::check(Self { device }, claim).map_err(|it| LinkError::Foreign {
+            found: it.device.kind.to_string(),
+            name: it.device.name,
+        })
+    }
+}
+
+impl Deref for Configurable {
+    type Target = LinkDevice;
+
+    fn deref(&self) -> &LinkDevice {
+        &self.device
+    }
+}
+
+impl Ownership for Configurable {
+    type Evidence<'a> = LinkClaim<'a>;
+
+    fn is_ours(&self, claim: LinkClaim<'_>) -> bool {
+        let device = &self.device;
+        match claim {
+            LinkClaim::Marked(linked) => device.is_ours(linked),
+            LinkClaim::HostSide(name) => {
+                // An agent before 0.8 that was killed during an attach has left a pair without a mark.
+                let is_unfinished = device.kind.is_pair() && device.alias.is_none() && !device.up;
+                device.name == name && (device.is_endpoint() || is_unfinished)
+            }
+            LinkClaim::PeerOf(host_side) => {
+                host_side.is_endpoint()
+                    && host_side.kind.peer_index() == Some(device.index)
+                    && device.kind.peer_index() == Some(host_side.index)
+            }
+            LinkClaim::Created(mac) => device.mac == Some(mac),
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::{
     packet_copies::CopySource,
 };
 
-/// The kernel modules of which a copying rule needs one, each with one of its functions.
+/// The kernel modules that implement copying rules, each with a function that identifies the module.
 const MODULES: [(&str, &str); 5] = [
     ("nf_dup_ipv4", "nf_dup_ipv4"),
     ("nf_dup_ipv6", "nf_dup_ipv6"),
