@@ -342,6 +342,7 @@ impl Problem {
             || self.code == ProblemCode::PEER_RELAYED
             || self.code == ProblemCode::ENDPOINT_INTERFACE_CHANGED
             || self.code == ProblemCode::ENDPOINT_INTERFACE_DELETED
+            || self.code == ProblemCode::INTERFACE_PREFIX_RESERVED
             || self.code == ProblemCode::DOCKER_EGRESS_OFF
             || self.code == ProblemCode::DOCKER_BUILTIN_DRIVER
     }

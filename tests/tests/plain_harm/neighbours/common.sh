@@ -57,11 +57,11 @@ retry() {
     "$@"
 }
 
-# Fails if the agent reports a problem, other than the deliberate change of `vpn_container`.
+# Fails if the agent reports a problem, other than the warnings about `vpn_container` and `similar_links`.
 is_healthy() {
     status=$(overlay status --format json || true)
     echo "$status" | grep -q '"state": *"member"' &&
-        ! echo "$status" | grep '"code":' | grep -v endpoint_interface_changed
+        ! echo "$status" | grep '"code":' | grep -vE 'endpoint_interface_changed|interface_prefix_reserved'
 }
 
 # settle IS_CURRENT: waits until a running agent of a cluster member reports that the node works. The previous release

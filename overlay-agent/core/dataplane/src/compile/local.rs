@@ -12,7 +12,7 @@ use super::{
     maps, owned_egress,
     peer_summary::PeerSummary,
     plan::{Plan, report_node_problems},
-    published, routing, subnet_rules,
+    published, reserved_prefixes, routing, subnet_rules,
 };
 use crate::{
     desired::{DataPlane, XdpMode},
@@ -63,6 +63,7 @@ impl Local {
         owned_egress::compile(&plan, &mut objects, &mut problems);
         published::compile(desired, &mut objects.maps, &mut problems);
         problems.extend(host_policy::problems(desired, underlay));
+        problems.extend(reserved_prefixes::problems(&objects, &underlay.devices));
         objects.maps.config = Some(config_entry(desired, underlay, &objects));
         Self {
             objects,

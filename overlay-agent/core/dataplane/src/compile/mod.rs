@@ -24,6 +24,7 @@ pub mod policy;
 mod published;
 mod relay_links;
 mod replies;
+mod reserved_prefixes;
 mod return_paths;
 mod routed;
 pub mod routing;

@@ -39,7 +39,7 @@ pub struct EndpointLink {
     /// A description of how other software has changed the pair, or `None` if it is intact. Always
     /// `None` in desired objects. Setting the pair again repairs it.
     pub altered: Option<String>,
-    /// What the container has changed since the attach. Always empty in desired objects.
+    /// The workload's changes since the attach. Always empty in desired objects.
     pub workload_changes: Vec<WorkloadChange>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The inside of a container belongs to its workload. A VPN client deletes the default route, and
 //! KubeVirt renames the interface and gives its addresses to a virtual machine. The agent therefore
-//! keeps an [`InterfaceRecord`] of what it has configured, and compares it with two things:
+//! keeps an [`InterfaceRecord`] of its own configuration, and makes two comparisons:
 //!
 //! - A difference from the container is a [`WorkloadChange`], which is reported and never undone.
 //! - A difference from the desired state is the overlay's own change. It applies only to the objects

@@ -1,4 +1,4 @@
-//! The record of what the agent has configured in a container, and of what it has left to others.
+//! Records which addresses, routes and settings in a container belong to the agent.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -69,7 +69,7 @@ pub struct PairIdentity {
     pub netns_cookie: u64,
 }
 
-/// What the agent has configured in one container, for one endpoint.
+/// The agent's configuration of one endpoint's interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterfaceRecord {
     pub pair: PairIdentity,
@@ -297,8 +297,8 @@ impl InterfaceRecord {
             .collect()
     }
 
-    /// Adds those of the `installed` leak guards that cover a subnet of `desired`. Docker's endpoints
-    /// and those of earlier releases get their guards before they get a record.
+    /// Adds those of the `installed` leak guards that cover a subnet of `desired`. An endpoint of Docker
+    /// or of an earlier release gets its guards before its record.
     pub fn adopt_guards(&mut self, desired: &InterfaceConfig, installed: &BTreeSet<IpNet>) {
         let subnets = desired.subnets().chain(desired.routed_subnets());
         (self.guards).extend(subnets.filter(|it| installed.contains(it)));

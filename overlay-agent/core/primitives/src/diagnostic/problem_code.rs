@@ -60,6 +60,7 @@ super::code::codes! {
         MARK_SHARED = "mark_shared", Node, "The overlay and other software use the same bits of the firewall mark (fwmark) on packets, so that software may overwrite the overlay's marks.";
         NFT_MISSING = "nft_missing", Node, "The kernel has no nftables (module nf_tables), so processes on this host can inject packets into unencrypted networks.";
         FIREWALL_TABLE_OWNED = "firewall_table_owned", Node, "Other software has an nftables firewall table that can drop the overlay's packets. Only that software can change the table, so the agent cannot add an exception.";
+        INTERFACE_PREFIX_RESERVED = "interface_prefix_reserved", Node, "An interface of other software has a name that starts with `ovlg` or `ovle`. The overlay's firewall rules match these prefixes, and drop some of the interface's traffic.";
         MODULE_FORBIDDEN = "module_forbidden", Node, "The host's configuration forbids loading a kernel module that every overlay network needs.";
         IPV6_UNAVAILABLE = "ipv6_unavailable", Node, "Another node receives tunnel traffic at an IPv6 address, but IPv6 is disabled in this host's kernel, so this node cannot send encrypted traffic to it.";
         XDP_UNAVAILABLE = "xdp_unavailable", Node, "The driver of a host network interface rejected XDP, the kernel's fast path for received packets. Traffic still flows, with lower performance.";
