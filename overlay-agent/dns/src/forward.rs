@@ -108,6 +108,10 @@ impl Forwarder {
         self.query_in_turn(query, &resolvers, &first, open).await
     }
 
+    pub fn is_in_flight(&self, question: &Question) -> bool {
+        self.in_flight.lock().contains_key(question)
+    }
+
     /// Like [`Self::forward`], but uses `servers`, which are among a container's own servers.
     pub async fn forward_to_own(
         &self,

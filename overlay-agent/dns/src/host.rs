@@ -1,9 +1,6 @@
 //! Forwards the queries of the host's own processes for names outside the overlay.
 
-use std::{
-    net::{IpAddr, SocketAddr, UdpSocket},
-    time::Duration,
-};
+use std::{net::SocketAddr, time::Duration};
 
 use hickory_proto::op::ResponseCode;
 use parking_lot::Mutex;
@@ -12,11 +9,12 @@ use tokio::time::Instant;
 use super::{
     answer::Query,
     forward::{ForwardLimits, Forwarder},
+    loop_probe::LoopProbe,
 };
 
 /// How long to wait for one server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long queries are refused after a timeout that a loop may have caused.
+/// How long queries are refused after a timeout that a loop has caused.
 const LOOP_PAUSE: Duration = Duration::from_secs(10);
 
 /// The upstream servers of one of the host's resolvers.
@@ -26,9 +24,8 @@ pub struct HostForwarder {
     forwarder: Forwarder,
     /// Whether the client has no other server to try.
     is_only_server: bool,
-    /// Whether one of the servers runs on this host. dnsmasq and systemd-resolved read `resolv.conf`
-    /// too, so such a server may send the query back.
-    may_loop: bool,
+    /// `None` if no server can send a query back.
+    loop_probe: Option<LoopProbe>,
     paused_until: Mutex<Option<Instant>>,
 }
 
@@ -45,22 +42,15 @@ impl HostForwarder {
     }
 
     fn new(servers: Vec<SocketAddr>, is_only_server: bool) -> Self {
-        let may_loop = !is_only_server && servers.iter().any(|it| is_own_address(it.ip()));
-        let defaults = ForwardLimits::default();
         let limits = ForwardLimits {
-            // A query that comes back is still in flight, so it is not forwarded again.
-            max_per_question: match may_loop {
-                true => 1,
-                false => defaults.max_per_question,
-            },
             resolver_timeout: SERVER_TIMEOUT,
-            ..defaults
+            ..ForwardLimits::default()
         };
         Self {
             forwarder: Forwarder::new(servers.clone(), limits),
+            loop_probe: LoopProbe::new(&servers).filter(|_| !is_only_server),
             servers,
             is_only_server,
-            may_loop,
             paused_until: Mutex::default(),
         }
     }
@@ -73,23 +63,31 @@ impl HostForwarder {
         if self.is_only_server {
             return self.forwarder.forward(query).await;
         }
-        let start = Instant::now();
-        let is_paused = self.paused_until.lock().is_some_and(|it| start < it);
-        let response = match is_paused {
-            true => None,
-            false => self.forwarder.try_in_order(query).await,
+        let response = match &self.loop_probe {
+            Some(probe) => self.forward_unless_looping(query, probe).await,
+            None => self.forwarder.try_in_order(query).await,
         };
-        // If the query came from the local server, that server has merged the forwarded copy with
-        // the original, and each side has waited for the other.
-        if self.may_loop && start.elapsed() >= SERVER_TIMEOUT {
-            *self.paused_until.lock() = Some(Instant::now() + LOOP_PAUSE);
-        }
         response.or_else(|| query.error_response(ResponseCode::Refused))
     }
-}
 
-fn is_own_address(address: IpAddr) -> bool {
-    address.to_canonical().is_loopback() || UdpSocket::bind((address, 0)).is_ok()
+    async fn forward_unless_looping(&self, query: &Query, probe: &LoopProbe) -> Option<Vec<u8>> {
+        let question = query.question();
+        if probe.intercepts(question.name())
+            || self.paused_until.lock().is_some_and(|it| Instant::now() < it)
+            // A query that comes back is still in flight.
+            || (self.forwarder.is_in_flight(question) && probe.finds_loop().await)
+        {
+            return None;
+        }
+        let start = Instant::now();
+        let response = self.forwarder.try_in_order(query).await;
+        // If the query came from the local server, that server has merged the forwarded copy with
+        // the original, and each side has waited for the other.
+        if start.elapsed() >= SERVER_TIMEOUT && probe.finds_loop().await {
+            *self.paused_until.lock() = Some(Instant::now() + LOOP_PAUSE);
+        }
+        response
+    }
 }
 
 #[cfg(test)]
@@ -98,6 +96,7 @@ mod tests {
         op::{Message, MessageType, OpCode, Query as Question},
         rr::{Name, RecordType},
     };
+    use tokio::{net::UdpSocket, time::timeout};
 
     use super::*;
     use crate::{
@@ -123,24 +122,42 @@ mod tests {
         Message::from_vec(&response.unwrap()).unwrap().response_code
     }
 
-    async fn local_server() -> (tokio::net::UdpSocket, HostForwarder) {
-        let server = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    async fn local_server() -> (UdpSocket, HostForwarder) {
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let forwarder = HostForwarder::for_resolv_conf(vec![server.local_addr().unwrap()]);
         (server, forwarder)
+    }
+
+    async fn receive(server: &UdpSocket) -> (Vec<u8>, SocketAddr) {
+        let mut buffer = [0; 512];
+        let received = timeout(3 * SERVER_TIMEOUT, server.recv_from(&mut buffer)).await;
+        let (len, client) = received.expect("no query arrives").unwrap();
+        (buffer[..len].to_vec(), client)
+    }
+
+    async fn answer(server: &UdpSocket, (query, client): (Vec<u8>, SocketAddr)) {
+        let response = Message::from_vec(&query).unwrap().into_response();
+        let response = response.to_vec().unwrap();
+        server.send_to(&response, client).await.unwrap();
+    }
+
+    /// Forwards the server's next query to the agent, which must refuse it.
+    async fn send_back(server: &UdpSocket, forwarder: &HostForwarder) {
+        let returned = forwarder.forward(&parse(&receive(server).await.0)).await;
+        assert_eq!(code(returned), ResponseCode::Refused);
     }
 
     #[tokio::test]
     async fn query_that_a_local_server_sends_back_is_refused() {
         let (server, forwarder) = local_server().await;
         let serve = async {
-            let mut buffer = [0; 512];
-            let (len, client) = server.recv_from(&mut buffer).await.unwrap();
-            let returned = forwarder.forward(&parse(&buffer[..len])).await;
+            let received = receive(&server).await;
+            let copy = parse(&received.0);
+            let (returned, ()) =
+                tokio::join!(forwarder.forward(&copy), send_back(&server, &forwarder));
             assert_eq!(code(returned), ResponseCode::Refused);
             assert!(server.try_recv(&mut [0; 512]).is_err(), "the query loops");
-            let response = Message::from_vec(&buffer[..len]).unwrap().into_response();
-            let response = response.to_vec().unwrap();
-            server.send_to(&response, client).await.unwrap();
+            answer(&server, received).await;
         };
         let query = query();
         let (response, ()) = tokio::join!(forwarder.forward(&query), serve);
@@ -150,13 +167,46 @@ mod tests {
     #[tokio::test]
     async fn local_server_that_waits_for_the_agent_delays_only_one_query() {
         let (server, forwarder) = local_server().await;
-        for _ in 0..2 {
-            assert_eq!(
-                code(forwarder.forward(&query()).await),
-                ResponseCode::Refused
-            );
-        }
-        server.recv(&mut [0; 512]).await.unwrap();
+        let serve = async {
+            receive(&server).await;
+            send_back(&server, &forwarder).await;
+        };
+        let query = query();
+        let (response, ()) = tokio::join!(forwarder.forward(&query), serve);
+        assert_eq!(code(response), ResponseCode::Refused);
+        assert_eq!(code(forwarder.forward(&query).await), ResponseCode::Refused);
         assert!(server.try_recv(&mut [0; 512]).is_err());
+    }
+
+    #[tokio::test]
+    async fn identical_queries_of_two_clients_are_both_answered() {
+        let (server, forwarder) = local_server().await;
+        let serve = async {
+            // The first query stays in flight until the probe and the second query have arrived.
+            let mut received = Vec::new();
+            for _ in 0..3 {
+                received.push(receive(&server).await);
+            }
+            for query in received {
+                answer(&server, query).await;
+            }
+        };
+        let query = query();
+        let (first, second, ()) =
+            tokio::join!(forwarder.forward(&query), forwarder.forward(&query), serve);
+        assert_eq!([first, second].map(code), [ResponseCode::NoError; 2]);
+    }
+
+    #[tokio::test]
+    async fn timeout_without_a_loop_does_not_affect_the_next_query() {
+        let (server, forwarder) = local_server().await;
+        let query = query();
+        assert_eq!(code(forwarder.forward(&query).await), ResponseCode::Refused);
+        let serve = async {
+            let _lost_query_and_probe = [receive(&server).await, receive(&server).await];
+            answer(&server, receive(&server).await).await;
+        };
+        let (response, ()) = tokio::join!(forwarder.forward(&query), serve);
+        assert_eq!(code(response), ResponseCode::NoError);
     }
 }

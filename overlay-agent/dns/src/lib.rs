@@ -27,6 +27,7 @@ pub mod docker;
 mod exchange;
 pub mod forward;
 pub mod host;
+mod loop_probe;
 mod own_servers;
 pub mod rate_limit;
 pub mod serve;

@@ -1,0 +1,87 @@
+//! Finds out whether a DNS server on this host forwards its queries back to the agent.
+//!
+//! dnsmasq and systemd-resolved read `resolv.conf`, so they may use the agent's resolver. A query that
+//! comes back looks like another client's query for the same name. A query for a random name can have
+//! no other client.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use hickory_proto::{
+    op::{Message, MessageType, OpCode, Query as Question},
+    rr::{Name, RecordType},
+};
+use tokio::{
+    net::UdpSocket,
+    sync::{Mutex, watch},
+    time::{Instant, timeout},
+};
+
+/// How long a local server may take to send the probe back.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a result is reused. A server can switch to another upstream server at any time.
+const RESULT_LIFETIME: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct LoopProbe {
+    servers: Vec<SocketAddr>,
+    /// The name in the current probe. It is `None` once the probe has come back.
+    pending: watch::Sender<Option<Name>>,
+    result: Mutex<Option<(bool, Instant)>>,
+}
+
+impl LoopProbe {
+    /// Returns `None` if none of the `servers` runs on this host.
+    pub(super) fn new(servers: &[SocketAddr]) -> Option<Self> {
+        let mut servers = servers.to_vec();
+        servers.retain(|it| is_own_address(it.ip()));
+        (!servers.is_empty()).then(|| Self {
+            servers,
+            pending: watch::Sender::new(None),
+            result: Mutex::default(),
+        })
+    }
+
+    /// Returns whether a received query is the current probe.
+    pub(super) fn intercepts(&self, name: &Name) -> bool {
+        (self.pending).send_if_modified(|pending| pending.take_if(|it| it == name).is_some())
+    }
+
+    /// Returns whether a local server sends queries back now.
+    pub(super) async fn finds_loop(&self) -> bool {
+        let mut result = self.result.lock().await;
+        if let Some((has_loop, _)) = result.filter(|(_, at)| at.elapsed() < RESULT_LIFETIME) {
+            return has_loop;
+        }
+        let probed = timeout(PROBE_TIMEOUT, self.probe()).await;
+        let has_loop = matches!(probed, Ok(Ok(())));
+        *result = Some((has_loop, Instant::now()));
+        has_loop
+    }
+
+    /// Completes when the probe has come back.
+    async fn probe(&self) -> io::Result<()> {
+        // The domain is reserved (RFC 6761), and the name tells an upstream server nothing.
+        let name = Name::from_ascii(format!("{:016x}.test.", rand::random::<u64>()));
+        let name = name.map_err(io::Error::other)?;
+        let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
+        message.metadata.recursion_desired = true;
+        message.add_query(Question::query(name.clone(), RecordType::TXT));
+        let bytes = message.to_vec().map_err(io::Error::other)?;
+        self.pending.send_replace(Some(name));
+        for server in &self.servers {
+            let socket = UdpSocket::bind((server.ip(), 0)).await?;
+            socket.send_to(&bytes, server).await?;
+        }
+        let mut pending = self.pending.subscribe();
+        let returned = pending.wait_for(Option::is_none).await;
+        returned.map(drop).map_err(io::Error::other)
+    }
+}
+
+fn is_own_address(address: IpAddr) -> bool {
+    address.to_canonical().is_loopback() || std::net::UdpSocket::bind((address, 0)).is_ok()
+}
