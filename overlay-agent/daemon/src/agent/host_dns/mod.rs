@@ -130,7 +130,7 @@ pub(super) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns
         });
         let resolv_conf = host.as_ref().map(|it| it.2.clone()).unwrap_or_default();
         let inputs = Some((gateways.clone(), host));
-        if inputs != synced || (is_opted_in && Instant::now() >= resync_at) {
+        if inputs != synced || ((is_opted_in || has_failed) && Instant::now() >= resync_at) {
             let problem = state.sync(&gateways, &resolv_conf).await.err();
             // The first failure is retried without a report, because systemd-resolved learns of a new
             // device only after a moment.
@@ -148,7 +148,7 @@ pub(super) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns
                 runtime.set_problem(ProblemCode::HOST_DNS_FAILED, problem);
             }
         }
-        if !is_opted_in && synced.is_some() && outcomes.changed().await.is_ok() {
+        if !is_opted_in && !has_failed && outcomes.changed().await.is_ok() {
             outcomes.mark_changed();
         } else {
             sleep(until_tick(POLL_INTERVAL)).await;
