@@ -105,13 +105,21 @@ impl LeaderTasks {
         if !own.families.is_empty() {
             return Ok(own.families.clone());
         }
-        let ranges = Api::<ServiceCIDR>::all(self.context.client.clone());
-        let ranges = api_request(ranges.list(&ListParams::default().match_any())).await?;
-        let ranges = ranges.into_iter().flat_map(|it| it.items);
-        let subnets = Vec::from_iter(ranges.filter_map(objects::service_subnets).flatten());
+        let subnets = self.list_service_subnets().await?;
         Ok(match subnets.is_empty() {
             true => self.context.agent.advertised_addresses(),
             false => subnets.iter().map(IpNet::addr).collect(),
         })
+    }
+
+    /// Returns the subnets of the ServiceCIDR objects, which an API server before 1.33 lacks.
+    pub(super) async fn list_service_subnets(&self) -> Result<Vec<IpNet>> {
+        let ranges = Api::<ServiceCIDR>::all(self.context.client.clone());
+        let ranges = api_request(ranges.list(&ListParams::default().match_any())).await?;
+        let ranges = ranges.into_iter().flat_map(|it| it.items);
+        Ok(ranges
+            .filter_map(objects::service_subnets)
+            .flatten()
+            .collect())
     }
 }

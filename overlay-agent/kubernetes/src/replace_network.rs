@@ -3,8 +3,11 @@
 //! A refused value can stay in the ConfigMap until the last pod happens to stop. The leader therefore
 //! removes the network only after every setting has passed its check.
 
+use std::net::IpAddr;
+
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::Pod;
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Api, api::ListParams};
 use overlay_api::{
     ApiError,
@@ -14,6 +17,7 @@ use overlay_api::{
     status::Severity,
 };
 use overlay_api_server::Backend as _;
+use overlay_config::Kubernetes;
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
@@ -50,6 +54,7 @@ impl LeaderTasks {
         }
         let request = pod_network::create_request(settings, &[], &[])?;
         self.validate_replacement(network, &request).await?;
+        self.check_services(settings, &request).await?;
         if let Some(change) = mismatch::encryption_and_mtu(settings, network) {
             return Ok(Some(change));
         }
@@ -81,6 +86,29 @@ impl LeaderTasks {
             Some((_, error)) => Err(refuse(error)),
             None => Ok(()),
         }
+    }
+
+    /// Fails if a new subnet overlaps the ClusterIPs, which the cluster state does not contain.
+    async fn check_services(&self, settings: &Kubernetes, request: &NetworkCreate) -> Result<()> {
+        let mut taken = self.list_service_subnets().await?;
+        taken.extend(&settings.service_subnets);
+        // The API server's own Service is the only evidence in a cluster without ServiceCIDR objects.
+        let services = Api::<Service>::namespaced(self.context.client.clone(), "default");
+        let own = ListParams::default().fields("metadata.name=kubernetes");
+        let own = api_request(services.list(&own))
+            .await?
+            .into_iter()
+            .flatten();
+        let addresses = own.filter_map(|it| it.spec?.cluster_ip?.parse::<IpAddr>().ok());
+        taken.extend(addresses.map(IpNet::from));
+        for subnet in request.subnets.iter().map(|it| it.subnet) {
+            let overlaps = |other: &&IpNet| subnet.contains(*other) || other.contains(&subnet);
+            if let Some(other) = taken.iter().find(overlaps) {
+                let cause = format!("subnet {subnet} overlaps the Services' addresses {other}");
+                return Err(refusal(&cause, "correct or revert the setting `subnets`"));
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether a pod in etcd has an address in `network`. Gossip is insufficient, because

@@ -7,10 +7,14 @@ use serde_json::json;
 use super::problems;
 
 /// Lines of the ConfigMap, and a part of the problem that the leader must report for them.
-const REFUSED: [(&str, &str); 6] = [
+const REFUSED: [(&str, &str); 7] = [
     (
         "kubernetes.subnets = ['10.50.0.0/16', '10.51.0.0/16']",
         "two subnets of the same IP family",
+    ),
+    (
+        "kubernetes.subnets = ['10.96.0.0/12']",
+        "overlaps the Services' addresses",
     ),
     ("kubernetes.mtu = 9000", "the configured `mtu`"),
     ("kubernetes.subnets = ['192.0.0.0/16']", "192.0.0.0/16"),
