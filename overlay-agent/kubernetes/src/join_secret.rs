@@ -37,7 +37,7 @@ use super::{
     api_request,
     context::Context,
     informer::{Consistency, Informer},
-    ownership::{FIELD_MANAGER, JoinSecretObject, LeaseObject, occupied_error},
+    ownership::{FIELD_MANAGER, JoinSecretObject, LeaseObject, add_secret_label, occupied_error},
     problem_error,
     selector::Selector,
 };
@@ -264,6 +264,8 @@ async fn replace_secret(
     content: Option<&JoinSecret>,
 ) -> Result<Option<Secret>> {
     let JoinSecretObject(mut secret) = secret.into_inner();
+    // Without the overlay's keys, the keys that an administrator has added would look foreign.
+    add_secret_label(&mut secret.metadata);
     let data = secret.data.get_or_insert_default();
     data.retain(|key, _| !KEYS.contains(&key.as_str()));
     if let Some(content) = content {
@@ -397,11 +399,16 @@ mod tests {
 
     #[tokio::test]
     async fn foreign_secret_is_reported_and_not_overwritten() {
+        let mut placeholder = secret("Opaque", &[]);
+        placeholder.1["metadata"]["ownerReferences"] = json!([
+            {"apiVersion": "example.com/v1", "kind": "Vault", "name": "a", "uid": "1", "controller": true}
+        ]);
         for foreign in [
             secret("Opaque", &[("password", "x")]),
             secret("Opaque", &[("token", "x")]),
             secret("Opaque", &[("cluster", "shop"), ("managers", "ann")]),
             secret("example.com/empty", &[]),
+            placeholder,
         ] {
             let server = FakeApi::new([foreign]);
             assert_occupied(publish(server.client(), &desired()).await.unwrap_err());
@@ -426,6 +433,19 @@ mod tests {
             assert_eq!(written["metadata"]["resourceVersion"], "7");
             assert_eq!(written["data"].as_object().unwrap().len(), keys);
         }
+    }
+
+    #[tokio::test]
+    async fn cleared_secret_with_an_added_key_is_still_ours() {
+        let id = desired().cluster;
+        let data = [("cluster", &*id), ("managers", ""), ("note", "x")];
+        let server = FakeApi::new([secret("Opaque", &data)]);
+        let client = server.client();
+        let found = ensure_secret(&client).await.unwrap();
+        replace_secret(client.clone(), found, None).await.unwrap();
+        let (_, written) = server.writes().remove(0);
+        assert_eq!(written["data"].as_object().unwrap().len(), 1);
+        check_secret(&client, serde_json::from_value(written).unwrap()).unwrap();
     }
 
     #[tokio::test]

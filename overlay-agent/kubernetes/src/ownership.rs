@@ -32,6 +32,9 @@ pub const FIELD_MANAGER: &str = "overlay-agent";
 /// The service account of the helper pods.
 pub const MANAGER_ACCOUNT: &str = "ovl-manager";
 pub const TEST_POD: &str = "ovl-connectivity-test";
+/// The label of the overlay's Secrets. Unlike owners and field managers, it survives a restore from a
+/// backup. The Secrets of release 0.7 and earlier lack it.
+const SECRET_LABEL: (&str, &str) = ("overlay/owner", "overlay-agent");
 
 /// The Secret that has the name of the join Secret.
 #[derive(Debug)]
@@ -40,18 +43,23 @@ pub struct JoinSecretObject(pub Secret);
 impl Ownership for JoinSecretObject {
     type Evidence<'a> = ();
 
-    /// The chart creates this Secret without data or labels, and deployment tools reset it to that state.
+    /// Earlier charts create this Secret without data or labels, and deployment tools reset it to that
+    /// state. An empty Secret with a controller is that controller's placeholder.
     fn is_ours(&self, (): ()) -> bool {
+        let Secret { metadata, data, .. } = &self.0;
         let is_opaque = self.0.type_.as_deref().is_none_or(|it| it == "Opaque");
-        let data = self.0.data.as_ref().filter(|it| !it.is_empty());
-        is_opaque
-            && data.is_none_or(|data| {
+        let mut owners = metadata.owner_references.iter().flatten();
+        let has_own_content = match data.as_ref().filter(|it| !it.is_empty()) {
+            None => owners.all(|it| it.controller != Some(true)),
+            Some(data) => {
                 let cluster = data
                     .get("cluster")
                     .and_then(|it| str::from_utf8(&it.0).ok());
                 data.contains_key("managers")
                     && cluster.is_some_and(|it| it.parse::<ClusterId>().is_ok())
-            })
+            }
+        };
+        is_opaque && (has_secret_label(metadata) || has_own_content)
     }
 }
 
@@ -82,15 +90,27 @@ impl Ownership for LeaseObject {
 #[derive(Debug, Clone)]
 pub struct StateSecret(pub ObjectMeta);
 
-impl Ownership for StateSecret {
-    /// The stored state, if it was read. A restore from a backup can drop the other marks.
-    type Evidence<'a> = Option<&'a [u8]>;
+/// The proofs for a [`StateSecret`] of release 0.7 whose metadata a restore has dropped.
+#[derive(Debug, Clone, Copy)]
+pub struct StateEvidence<'a> {
+    /// The stored state, if it was read.
+    pub content: Option<&'a [u8]>,
+    /// Whether the overlay's head lists the Secret as a chunk of its snapshot.
+    pub is_listed: bool,
+}
 
-    fn is_ours(&self, content: Option<&[u8]>) -> bool {
+impl Ownership for StateSecret {
+    type Evidence<'a> = StateEvidence<'a>;
+
+    fn is_ours(&self, StateEvidence { content, is_listed }: StateEvidence<'_>) -> bool {
         let mut managers = self.0.managed_fields.iter().flatten();
-        is_dependent(&self.0)
+        let is_state = |it: &[u8]| {
+            (is_listed && !it.is_empty()) || Head::decode(it).is_ok() || Backup::parse(it).is_ok()
+        };
+        has_secret_label(&self.0)
+            || is_dependent(&self.0)
             || managers.any(|it| it.manager.as_deref() == Some(FIELD_MANAGER))
-            || content.is_some_and(|it| Head::decode(it).is_ok() || Backup::parse(it).is_ok())
+            || content.is_some_and(is_state)
     }
 }
 
@@ -146,6 +166,17 @@ impl Ownership for TestPod {
 pub fn workload(metadata: &ObjectMeta) -> Option<&str> {
     let labels = metadata.labels.as_ref()?;
     labels.get("app.kubernetes.io/name").map(String::as_str)
+}
+
+pub fn has_secret_label(metadata: &ObjectMeta) -> bool {
+    let (key, value) = SECRET_LABEL;
+    let found = metadata.labels.as_ref().and_then(|it| it.get(key));
+    found.is_some_and(|it| it == value)
+}
+
+pub fn add_secret_label(metadata: &mut ObjectMeta) {
+    let (key, value) = SECRET_LABEL;
+    (metadata.labels.get_or_insert_default()).insert(key.into(), value.into());
 }
 
 /// Whether the chart's Secret or ConfigMap owns the object.

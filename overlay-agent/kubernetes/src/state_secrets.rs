@@ -20,6 +20,7 @@ use kube::{
     Api, Client, Resource as _,
     api::{Patch, PatchParams},
 };
+use overlay_cluster::replicated::saved::Head;
 use overlay_managers::saved::{Object, ObjectStore, Revision, SaveError, StoreFuture};
 use overlay_primitives::{diagnostic::Message, ownership::Owned};
 use parking_lot::Mutex;
@@ -30,7 +31,9 @@ use crate::{
     admission::Admission,
     informer::root_cause,
     join_secret::OBJECT_NAME,
-    ownership::{FIELD_MANAGER, StateSecret, occupied},
+    ownership::{
+        FIELD_MANAGER, StateEvidence, StateSecret, add_secret_label, has_secret_label, occupied,
+    },
 };
 
 /// The name of the head. The chunks have a number as a suffix. The chart's Role lists all names.
@@ -47,6 +50,8 @@ pub struct StateSecrets {
     owners: Mutex<Option<(Vec<OwnerReference>, Instant)>>,
     /// The Secrets whose revisions this store has returned for a write.
     proofs: Mutex<BTreeMap<Object, Owned<StateSecret>>>,
+    /// The chunks that the head listed when it was last read.
+    listed: Mutex<Vec<Object>>,
 }
 
 fn name_of(object: Object) -> String {
@@ -90,6 +95,7 @@ impl StateSecrets {
             connect: Box::new(move || admission.manager_token.client()),
             owners: Mutex::default(),
             proofs: Mutex::default(),
+            listed: Mutex::default(),
         }
     }
 
@@ -130,7 +136,14 @@ impl StateSecrets {
         metadata: ObjectMeta,
         content: Option<&[u8]>,
     ) -> Option<Owned<StateSecret>> {
-        let proof = Owned::check(StateSecret(metadata), content).ok();
+        if let (Object::Head, Some(content)) = (object, content) {
+            let snapshot = Head::decode(content).ok().and_then(|it| it.snapshot);
+            let chunks = snapshot.iter().flat_map(|it| it.chunks());
+            *self.listed.lock() = chunks.map(Object::Chunk).collect();
+        }
+        let is_listed = self.listed.lock().contains(&object);
+        let evidence = StateEvidence { content, is_listed };
+        let proof = Owned::check(StateSecret(metadata), evidence).ok();
         match &proof {
             Some(proof) => self.proofs.lock().insert(object, proof.clone()),
             None => self.proofs.lock().remove(&object),
@@ -161,13 +174,14 @@ impl StateSecrets {
         owners: Vec<OwnerReference>,
     ) -> Result<Owned<StateSecret>, SaveError> {
         let name = name_of(object);
-        let metadata = ObjectMeta {
+        let mut metadata = ObjectMeta {
             name: Some(name.clone()),
             uid: existing.and_then(|it| it.0.uid.clone()),
             resource_version: existing.and_then(|it| it.0.resource_version.clone()),
             owner_references: Some(owners),
             ..ObjectMeta::default()
         };
+        add_secret_label(&mut metadata);
         let patch = Patch::Apply(Secret {
             metadata,
             ..Secret::default()
@@ -217,8 +231,11 @@ impl ObjectStore for StateSecrets {
     fn ensure(&self, object: Object) -> StoreFuture<'_, Revision> {
         Box::pin(async move {
             let owners = self.owners().await?;
+            let is_marked = |it: &ObjectMeta| {
+                has_secret_label(it) && it.owner_references.as_ref() == Some(&owners)
+            };
             let secret = match self.find(object).await? {
-                Some(found) if found.0.owner_references.as_ref() == Some(&owners) => found,
+                Some(found) if is_marked(&found.0) => found,
                 found => self.set_owners(object, found.as_ref(), owners).await?,
             };
             secret.0.resource_version.clone().ok_or(SaveError::Conflict)
@@ -263,7 +280,11 @@ impl fmt::Debug for StateSecrets {
 
 #[cfg(test)]
 mod tests {
-    use overlay_cluster::replicated::{saved::Head, view::ViewVersion};
+    use overlay_cluster::replicated::{
+        backup::BackupKey,
+        saved::{CHUNK_LEN, Snapshot},
+        view::ViewVersion,
+    };
     use serde_json::{Value, json};
 
     use super::*;
@@ -275,18 +296,19 @@ mod tests {
         marks["uid"] = "1-2".into();
         marks["resourceVersion"] = "7".into();
         let data = content.map(|it| json!({DATA_KEY: ByteString(it.into())}));
-        let server = FakeApi::new([
-            (
-                "configmaps",
-                json!({"metadata": {"name": OBJECT_NAME, "uid": "3-4"}}),
-            ),
-            ("secrets", json!({"metadata": marks, "data": data})),
-        ]);
+        start_with([json!({"metadata": marks, "data": data})])
+    }
+
+    fn start_with(secrets: impl IntoIterator<Item = Value>) -> (FakeApi, StateSecrets) {
+        let settings = json!({"metadata": {"name": OBJECT_NAME, "uid": "3-4"}});
+        let secrets = secrets.into_iter().map(|it| ("secrets", it));
+        let server = FakeApi::new(secrets.chain([("configmaps", settings)]));
         let client = server.client();
         let store = StateSecrets {
             connect: Box::new(move || Ok(Some(client.clone()))),
             owners: Mutex::default(),
             proofs: Mutex::default(),
+            listed: Mutex::default(),
         };
         (server, store)
     }
@@ -320,8 +342,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn each_mark_of_release_0_7_permits_a_conditional_write() {
+    fn head(snapshot: Option<Snapshot>) -> Zeroizing<Vec<u8>> {
         let head = Head {
             cluster: "ab".repeat(16).parse().unwrap(),
             version: ViewVersion {
@@ -329,10 +350,35 @@ mod tests {
                 revision: 0,
             },
             nonce: 0,
-            snapshot: None,
+            snapshot,
             journal: Vec::new(),
         };
-        let head = head.encode();
+        head.encode()
+    }
+
+    #[tokio::test]
+    async fn restored_head_proves_only_the_chunks_that_it_lists() {
+        let head = head(Some(Snapshot {
+            is_in_second_bank: false,
+            len: CHUNK_LEN as u32 + 1,
+            key: BackupKey::generate(&mut rand::rng()),
+        }));
+        let secret = |object, content: &[u8]| {
+            let metadata = json!({"name": name_of(object), "resourceVersion": "7"});
+            json!({"metadata": metadata, "data": {DATA_KEY: ByteString(content.into())}})
+        };
+        let chunks = [0, 1, 2].map(|it| secret(Object::Chunk(it), b"ciphertext"));
+        let (_server, store) = start_with(chunks.into_iter().chain([secret(Object::Head, &head)]));
+        store.read(Object::Head).await.unwrap().unwrap();
+        for (number, is_ours) in [(0, true), (1, true), (2, false)] {
+            let found = store.read(Object::Chunk(number)).await.unwrap();
+            assert_eq!(found.is_some(), is_ours, "chunk {number}");
+        }
+    }
+
+    #[tokio::test]
+    async fn each_mark_of_release_0_7_permits_a_conditional_write() {
+        let head = head(None);
         for (marks, content) in [
             (owned_by(OBJECT_NAME), None),
             (

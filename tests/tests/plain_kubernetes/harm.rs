@@ -273,7 +273,10 @@ pub fn check_occupied_names(cluster: &Kubernetes) -> Result<()> {
         (
             "Secret",
             SECRETS,
-            json!({"data": {"cluster": null, "managers": null, "token": "b3RoZXI="}}),
+            json!({
+                "metadata": {"labels": {"overlay/owner": null}},
+                "data": {"cluster": null, "managers": null, "token": "b3RoZXI="},
+            }),
             json!({"data": null}),
         ),
         (

@@ -2,4 +2,7 @@
 # after a deployment tool has replaced or deleted it. The agents create the Lease `overlay` themselves.
 apiVersion: v1
 kind: Secret
-metadata: { name: overlay, namespace: {{ quote .Release.Namespace }} }
+metadata:
+  name: overlay
+  namespace: {{ quote .Release.Namespace }}
+  labels: { overlay/owner: overlay-agent }
