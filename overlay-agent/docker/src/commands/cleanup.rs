@@ -30,8 +30,8 @@ const INVITATION_DELAY: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SwarmNetworks {
     Keep,
-    /// Remove them if this host manages the swarm, and no other host has the plugin. They stay if
-    /// the swarm follows a cluster that this host has not managed.
+    /// Remove the networks if this host is a swarm manager and the last host with the plugin. The
+    /// networks stay if the swarm follows a cluster that this host has not managed.
     RemoveIfLast,
 }
 
@@ -70,7 +70,7 @@ pub async fn run(
     {
         is_last = false;
         terminal.print_line(
-            "kept the swarm's configs ovl-cluster-* and ovl-state-*, because other hosts manage \
+            "kept the swarm's configs ovl-cluster-* and ovl-state-*, because other hosts may manage \
              their cluster: if that cluster is gone, remove them with `docker config rm`",
         )?;
     }

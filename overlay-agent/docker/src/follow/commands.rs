@@ -337,8 +337,8 @@ pub async fn unfollow(driver: &Driver) -> Result<()> {
         .await?;
     if let Some((_, swarm)) = swarm {
         // Another cluster may have taken over the swarm.
-        let directory = records::read::<Directory>(&driver.docker, &swarm.key).await?;
-        if directory.is_none_or(|it| it.cluster == cluster.id) {
+        let is_own = |it: &Directory| it.cluster == cluster.id;
+        if !records::are_foreign(&driver.docker, &swarm.key, is_own).await? {
             records::remove_all(&driver.docker).await?;
         }
     }

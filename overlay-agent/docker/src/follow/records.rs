@@ -197,12 +197,23 @@ pub async fn remove<T: Record>(docker: &DockerClient) -> Result<()> {
     remove_configs(docker, listing.parts.into_values().collect()).await
 }
 
-/// Returns whether the records describe a cluster that this host has not managed.
+/// Returns whether the swarm has records that may describe a cluster that this host has not managed.
 pub async fn are_of_other_hosts(docker: &DockerClient) -> Result<bool> {
     let swarm = read_swarm(docker, &docker.swarm_info().await?.node_id).await?;
-    let directory = read::<Directory>(docker, &swarm.key).await?;
     let is_own = |node: &Option<String>| node.as_ref() == Some(&swarm.own);
-    Ok(directory.is_some_and(|it| !it.manager_nodes.values().any(is_own)))
+    let has_managed = |it: &Directory| it.manager_nodes.values().any(is_own);
+    are_foreign(docker, &swarm.key, has_managed).await
+}
+
+/// Returns whether the swarm has a directory that `is_own` rejects. A directory that `key` does not
+/// open is foreign too.
+pub async fn are_foreign(
+    docker: &DockerClient,
+    key: &SwarmKey,
+    is_own: impl FnOnce(&Directory) -> bool,
+) -> Result<bool> {
+    let (generation, directory) = read_with_generation::<Directory>(docker, key).await?;
+    Ok(generation != 0 && !directory.as_ref().is_some_and(is_own))
 }
 
 /// Removes the records of all kinds.
