@@ -105,7 +105,7 @@ impl NodeLifecycle {
         ))
     }
 
-    /// Validates the options of a new cluster. It binds no port, because a running node may have it.
+    /// Validates the options of a new cluster. The host may still be in another cluster.
     pub(super) async fn check_init(&self, request: &InitRequest) -> Result<InitOptions, ApiError> {
         let contact = self.build_contact(&request.advertise, request.listen)?;
         let mut settings = ClusterSettings::default();
@@ -148,6 +148,17 @@ impl NodeLifecycle {
             let checked = managers::etcd::check_target(location, None).await;
             checked.map_err(store::store_error)?;
         }
+        if let Some(mut listen) = request.listen {
+            // Test the requested address now. If it is unavailable, starting the node would assume
+            // that the host's address has changed and would silently bind another one.
+            let runtime = self.current.runtime();
+            if runtime.is_ok_and(|it| it.contact.control.port() == listen.port()) {
+                // The running node releases this port when it leaves.
+                listen.set_port(0);
+            }
+            let opened = NodeSockets::bind(listen).await;
+            drop(opened.map_err(|error| errors::from_listen(&error))?);
+        }
         Ok(InitOptions {
             contact,
             settings,
@@ -166,12 +177,6 @@ impl NodeLifecycle {
             policy,
             etcd,
         } = self.check_init(&request).await?;
-        if let Some(listen) = request.listen {
-            // Test the requested address now. If it is unavailable, starting the node would assume
-            // that the host's address has changed and would silently bind another one.
-            let opened = NodeSockets::bind(listen).await;
-            drop(opened.map_err(|error| errors::from_listen(&error))?);
-        }
 
         let (now, mut rng) = (now()?, rng()?);
         let files = self.files();

@@ -31,7 +31,7 @@ use crate::{
 const MANAGER: u32 = 1;
 const WORKER: u32 = 2;
 
-/// A foreign object: its host, its path in the API, and the `docker` command that creates it.
+/// A foreign object's host, API path and `docker` command.
 type Object = (u32, &'static str, &'static str);
 
 /// A cluster volume needs no CSI plugin here. Docker marks it for deletion, which changes its version.

@@ -218,6 +218,27 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
     world.step(&[Recreate(3)])?;
     world
         .cluster
-        .overlay(3, &["network", "inspect", "payroll"])
-        .map(drop)
+        .overlay(3, &["network", "inspect", "payroll"])?;
+    check_invalid_option_keeps_abandoned_cluster(&mut world)
+}
+
+/// Node 3 must be the only manager, and node 2 a worker.
+fn check_invalid_option_keeps_abandoned_cluster(world: &mut World) -> Result<()> {
+    world.apply(Destroy(3))?;
+    docker(&world.hosts, 2, "swarm leave --force", &[])?;
+    world.create_swarm(2)?;
+    wait_for_problem(&world.cluster, 2, "managers_unreachable")?;
+    for (option, cause) in [
+        ("--vxlan-port=7790", "both VXLAN and gossip"),
+        ("--listen=203.0.113.9:7790", "203.0.113.9"),
+    ] {
+        eventually(SETTLE_TIMEOUT, || {
+            let (_, text) = (world.cluster).expect_failure(2, &["init", "--swarm", option])?;
+            ensure!(text.contains(cause), "{text}");
+            Ok(())
+        })?;
+        let status = world.cluster.status(2)?;
+        ensure!(status["node"]["role"] == "worker", "{option}: {status}");
+    }
+    Ok(())
 }
