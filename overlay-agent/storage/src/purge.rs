@@ -26,7 +26,7 @@ const SPOOL: &str = "gone";
 /// The directory of the [interface records](super::interfaces).
 const INTERFACE_RECORDS: &str = "interfaces";
 
-// The Debian package's `postrm` repeats both lists.
+// The package's `postrm` repeats both lists and the checks, because it runs after the programs are gone.
 const STATE_ENTRIES: &[&str] = &[
     DELETED_MEMBERSHIP,
     "dns-names.json",
@@ -168,6 +168,9 @@ fn remove(entry: &Owned<Entry>) -> Result<(), StateError> {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use overlay_cluster::identity::node_key::NodeKey;
+    use rand::{SeedableRng as _, rngs::StdRng};
+
     use super::*;
 
     #[test]
@@ -187,20 +190,54 @@ mod tests {
             ("gone/letter", 0o600, true),
             ("gone/1799000000-42.json", 0o644, false),
         ] {
-            let directory = tempfile::tempdir().unwrap();
-            let path = directory.path().join(name);
-            atomic_file::replace(&path, b"text").unwrap();
-            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-            purge_state(directory.path()).unwrap();
-            purge_run(directory.path()).unwrap();
-            assert_eq!(path.exists(), is_kept, "{name} {mode:o}");
+            for (purge, purge_name) in [(purge_both as fn(&Path), "agent"), (run_postrm, "postrm")]
+            {
+                let directory = tempfile::tempdir().unwrap();
+                let directory = directory.path().join("overlay");
+                let path = directory.join(name);
+                atomic_file::replace(&path, b"text").unwrap();
+                fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+                purge(&directory);
+                assert_eq!(path.exists(), is_kept, "{purge_name}: {name} {mode:o}");
+            }
         }
     }
 
     #[test]
-    fn package_removes_the_same_entries() {
+    fn key_of_an_unfinished_join_is_removed() {
+        for purge in [purge_both, run_postrm] {
+            let directory = tempfile::tempdir().unwrap();
+            let directory = directory.path().join("overlay");
+            let key = NodeKey::generate(&mut StdRng::seed_from_u64(1));
+            MembershipFiles::new(&directory).save_key(&key).unwrap();
+            purge(&directory);
+            assert!(!directory.join(MEMBERSHIP).exists());
+        }
+    }
+
+    fn purge_both(directory: &Path) {
+        purge_state(directory).unwrap();
+        purge_run(directory).unwrap();
+    }
+
+    fn read_postrm() -> String {
         let directory = std::env::var("CARGO_MANIFEST_DIR").unwrap();
-        let script = fs::read_to_string(format!("{directory}/../packaging/debian/postrm")).unwrap();
+        fs::read_to_string(format!("{directory}/../packaging/debian/postrm")).unwrap()
+    }
+
+    /// Runs the package's script with `directory` as both its state and its run directory.
+    fn run_postrm(directory: &Path) {
+        let script = read_postrm().replace("/var/lib/", "./");
+        let script = script.replace("/run/", "./");
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", &script, "postrm", "purge"]);
+        let status = shell.current_dir(directory.parent().unwrap()).status();
+        assert!(status.unwrap().success());
+    }
+
+    #[test]
+    fn package_removes_the_same_entries() {
+        let script = read_postrm();
         for name in STATE_ENTRIES.iter().chain(RUN_ENTRIES) {
             assert!(script.split_whitespace().any(|it| it == *name), "{name}");
         }
