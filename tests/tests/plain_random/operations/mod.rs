@@ -11,6 +11,7 @@ mod mesh;
 mod network_changes;
 mod objects;
 mod restores;
+mod sensor;
 mod vpn;
 
 use anyhow::Result;
@@ -21,6 +22,7 @@ pub use self::{
     network_changes::finish_encryption,
     objects::{EGRESS_NETWORK, PUBLISHED_PORTS, SERVICE_PORT},
     restores::Backup,
+    sensor::remove_sensors,
     vpn::disconnect_vpns,
 };
 use super::{
@@ -81,6 +83,7 @@ pub static OPERATIONS: &[Operation] = &[
     action("attach_host", 3, mesh::change_host),
     action("relays", 2, mesh::change_relays),
     action("vpn", 3, vpn::toggle_vpn),
+    action("sensor", 2, sensor::toggle_sensor).only_if(|it| it.encrypted),
     action("change_role", 6, membership::change_role),
     action("remove_node", 2, membership::remove_node),
     action("evict_node", 2, membership::evict_node),
