@@ -222,7 +222,8 @@ pub fn start_node(
             "--container-runtime=remote --feature-gates=ExecProbeTimeout=false"
         }
         KubernetesRelease::Oldest => "--container-runtime=remote",
-        KubernetesRelease::Newest => "",
+        // Without `cgroupsPerQOS`, the kubelet can panic in `doPodResizeAction`.
+        KubernetesRelease::Newest => "--feature-gates=InPlacePodVerticalScaling=false",
     };
     machine.start(&format!(
         "kubelet --kubeconfig=$KUBECONFIG --config=/etc/kubernetes/kubelet {remote} --node-ip={addresses} \

@@ -143,7 +143,7 @@ impl BackgroundProcess {
                 }
                 Ok(None) => {
                     let _gone = kill(&mut self.child);
-                    let stderr = join(self.stderr.take());
+                    let stderr = join_after_kill(self.stderr.take());
                     bail!(
                         "`{}` not done after {} s, killed: {}",
                         self.name,
@@ -194,6 +194,17 @@ fn join(thread: Option<JoinHandle<String>>) -> String {
         .unwrap_or_default()
 }
 
+/// Like [`join`], but gives up if a child of the killed process keeps the pipe open.
+fn join_after_kill(reader: Option<JoinHandle<String>>) -> String {
+    for _ in 0..100 {
+        if reader.as_ref().is_none_or(JoinHandle::is_finished) {
+            return join(reader);
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
+    "(a child process still has the output open)".to_owned()
+}
+
 /// Formats a command line for error messages.
 pub fn display(command: &Command) -> String {
     std::iter::once(command.get_program())
@@ -212,6 +223,16 @@ mod tests {
         let started = Instant::now();
         let error = run(Command::new("sleep").arg("60"), Duration::from_millis(50)).unwrap_err();
         assert!(error.to_string().contains("sleep 60"), "{error}");
+        assert!(started.elapsed() < Duration::from_secs(20));
+    }
+
+    #[test]
+    fn timeout_does_not_wait_for_the_children_of_the_command() {
+        let started = Instant::now();
+        let mut shell = Command::new("sh");
+        // The child ends when the reader's pipe closes, or after 30 s.
+        shell.args(["-c", "(for _ in $(seq 30); do sleep 1; echo; done); true"]);
+        run(&mut shell, Duration::from_millis(200)).unwrap_err();
         assert!(started.elapsed() < Duration::from_secs(20));
     }
 
