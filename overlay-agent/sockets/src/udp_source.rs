@@ -14,16 +14,16 @@ use crate::packet_socket::set_option;
 /// Returns the source address that this host uses to reach `other`. The kernel only performs a
 /// route lookup and sends no packet.
 pub fn source_address_for(other: IpAddr) -> io::Result<IpAddr> {
-    look_up_source(other, false)
+    query_source(other, false)
 }
 
 /// Like [`source_address_for`], but avoids temporary IPv6 addresses (RFC 8981), which expire within
 /// days. Use this function for an address that is stored or advertised.
 pub fn stable_source_address_for(other: IpAddr) -> io::Result<IpAddr> {
-    look_up_source(other, true)
+    query_source(other, true)
 }
 
-fn look_up_source(other: IpAddr, is_stable: bool) -> io::Result<IpAddr> {
+fn query_source(other: IpAddr, is_stable: bool) -> io::Result<IpAddr> {
     let any: SocketAddr = match other {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),

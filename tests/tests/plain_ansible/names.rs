@@ -138,7 +138,7 @@ pub(super) fn check_with_fallback_server(site: &Site) -> Result<()> {
     restart(host, "overlay-agent")?;
     wait_for_all_names(host)?;
 
-    // Any other link's server ends the use of the fallback servers, even if it serves one domain.
+    // A server on any link disables the fallback servers, even for a single routing domain.
     host.shell(&format!(
         "resolvectl domain {WIRE} '~corp.internal' && resolvectl dns {WIRE} {UPSTREAM}"
     ))?;

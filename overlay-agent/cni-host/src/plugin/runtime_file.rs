@@ -17,7 +17,7 @@ use super::{PLUGIN, read_if_present};
 pub(super) const PLUGIN_MARKER: &str = "`overlay cni install`";
 /// A text that every release of `ovl` contains if it can act as the plugin `loopback`.
 pub(super) const LOOPBACK_MARKER: &str = "CNI loopback plugin installed by the overlay network";
-/// Container runtimes ignore this extension, and other installers use other ones.
+/// Container runtimes ignore this extension, and no other known installer uses it.
 const STAGING_EXTENSION: &str = "ovl-new";
 
 /// The purpose of a file, which determines its mark.

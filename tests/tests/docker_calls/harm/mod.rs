@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use self::daemon::{OWN_NODE, UnfilteredDaemon};
 
-/// The name of a step, its action, and the starts of the changes that it must cause. Those changes
+/// The name of a step, its action, and the prefixes of its expected changes. The expected changes
 /// show that the agent has processed the listings.
 type Step = (
     &'static str,
