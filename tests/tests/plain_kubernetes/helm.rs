@@ -149,11 +149,17 @@ pub fn check_test(cluster: &Kubernetes) -> Result<()> {
 
 /// Checks that an upgrade which only empties `formerSubnets` replaces the agents without loss.
 pub fn check_upgrade(cluster: &Kubernetes) -> Result<()> {
-    let secret = || cluster.api_get("/api/v1/namespaces/kube-system/secrets/overlay");
+    let secret = || {
+        let secret = cluster.api_get("/api/v1/namespaces/kube-system/secrets/overlay")?;
+        let writes = secret["metadata"]["managedFields"].as_array().into_iter();
+        // Helm takes back the label that the test for harm has removed.
+        let writes = writes.flatten().filter(|it| it["manager"] != "helm");
+        anyhow::Ok((secret["data"].clone(), Vec::from_iter(writes.cloned())))
+    };
     let before = secret()?;
     let [.., upgrade] = migration_steps(2)?;
     check_rollout_is_lossless(cluster, || manual::run(cluster, &upgrade).map(drop))?;
-    // The leader would refill an emptied Secret, but its resource version would change.
+    // The leader would refill an emptied Secret, but the time of its last write would change.
     ensure!(secret()? == before, "the upgrade has changed the Secret");
     let settings = cluster.kubectl("-n kube-system get configmap/overlay -o jsonpath={.data}")?;
     ensure!(settings.contains("former_subnets = []"), "{settings}");
