@@ -1,7 +1,7 @@
 //! Measures pod traffic while the agents are replaced.
 
 use std::{
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     sync::mpsc::{self, Receiver, RecvTimeoutError},
     thread,
     time::Duration,
@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     http,
-    kubernetes::Kubernetes,
+    kubernetes::{Kubernetes, wait_until},
     lab::traffic::{Stream, UdpEcho},
 };
 
@@ -31,12 +31,15 @@ pub fn check_rollout_is_lossless(
         wait_for_pod(cluster, "web", 3)?,
     );
     let (netns, source) = (client.netns(cluster)?, client.addresses[0].clone());
+    // A Service gets its backends only after the pods have become ready.
+    let service = format!("{WEB_CLUSTER_IP}:80").parse()?;
+    wait_until(|| Ok(netns.enter(|| TcpStream::connect_timeout(&service, REQUEST_TIMEOUT))??))?;
     // The small receive buffer of BusyBox's ping would drop the echoes that follow a stall of the
     // machine.
     let echo = UdpEcho::start(&far.netns(cluster)?, far.addresses[0].parse()?, ECHO_PORT)?;
     let stream = Stream::start(&netns, echo.address, ECHOES_PER_SECOND, 64, b"rollout")?;
     let (running, stopped) = mpsc::channel();
-    let requests = netns.spawn(move || request_until_stopped(&source, &stopped))?;
+    let requests = netns.spawn(move || request_until_stopped(service, &source, &stopped))?;
     let before = [cluster.agent_pid(2)?, cluster.agent_pid(3)?];
     roll()?;
     ensure!(before[0] != cluster.agent_pid(2)? && before[1] != cluster.agent_pid(3)?);
@@ -55,12 +58,13 @@ pub fn check_rollout_is_lossless(
     Ok(())
 }
 
-/// Connects to the Service `web` until the sender of `stopped` is dropped. Each backend must see the
+/// Connects to `service` until the sender of `stopped` is dropped. Each backend must see the
 /// address `source`. Returns the number of requests.
-fn request_until_stopped(source: &str, stopped: &Receiver<()>) -> Result<u32> {
-    let (service, mut count) = (format!("{WEB_CLUSTER_IP}:80").parse()?, 0);
+fn request_until_stopped(service: SocketAddr, source: &str, stopped: &Receiver<()>) -> Result<u32> {
+    let mut count = 0;
     while stopped.recv_timeout(REQUEST_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        let stream = TcpStream::connect_timeout(&service, REQUEST_TIMEOUT)?;
+        let stream = TcpStream::connect_timeout(&service, REQUEST_TIMEOUT);
+        let stream = stream.with_context(|| format!("after {count} requests"))?;
         stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
         let seen = http::request_over(stream, "GET", "/cgi-bin/who", None)?.body;
         ensure!(seen.trim() == format!("[::ffff:{source}]"), "{seen}");
