@@ -174,6 +174,28 @@ fn uninstallation_keeps_the_records_of_a_cluster_on_other_hosts() -> Result<()> 
 }
 
 #[test]
+fn uninstallation_keeps_records_that_it_cannot_decrypt() -> Result<()> {
+    let mut host = Host::new()?;
+    host.add(objects::own(), false);
+    host.cluster.agent_mut(1)?.start()?;
+    host.overlay("init --swarm")?;
+    host.cluster.agent_mut(1)?.stop()?;
+    let configs = host.docker.state().list("configs");
+    host.docker.state().objects.clear();
+    let configs = configs.as_array().into_iter().flatten().cloned();
+    let configs = configs.map(|mut config| {
+        config["Spec"]["Data"] = json!("b3RoZXIga2V5");
+        ("configs", config)
+    });
+    host.add(configs, true);
+    host.add([("nodes", objects::node(OWN_NODE, "manager"))], true);
+    let output = host.uninstall()?;
+    host.check_no_harm()?;
+    ensure!(output.contains("kept the swarm's configs"), "{output}");
+    Ok(())
+}
+
+#[test]
 fn foreign_plugin_with_our_name_keeps_its_networks() -> Result<()> {
     let host = Host::new()?;
     let mut plugin = objects::plugin("/srv");
