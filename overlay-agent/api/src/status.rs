@@ -103,8 +103,7 @@ pub struct Encryption {
     /// Number of encrypted networks that have endpoints on this node.
     pub encrypted_networks: usize,
     pub plain_networks: Vec<String>,
-    /// Encrypted networks for which egress was explicitly enabled, so that their Docker containers
-    /// can reach destinations outside the overlay.
+    /// Encrypted networks whose endpoints on this node can reach destinations outside the overlay.
     #[serde(default)]
     pub egress: Vec<String>,
     /// Number of peers that share an encrypted network with this node. `open` counts how many of

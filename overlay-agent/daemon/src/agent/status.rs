@@ -21,10 +21,15 @@ use overlay_cluster::{
     id::NodeId,
     key::{epochs::RotationPhase as LogPhase, rotation::status::PeerRotationStatus},
     member::Availability,
-    network::{egress_default::EgressSetting, networks::ClusterNetwork},
+    network::{
+        connectivity::ConnectivityOptions, egress_default::EgressSetting, networks::ClusterNetwork,
+    },
     replicated::view::ClusterView,
 };
-use overlay_dataplane::step::from_mapped_bytes;
+use overlay_dataplane::{
+    desired::{LocalEndpoint, NetnsRef},
+    step::from_mapped_bytes,
+};
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{DropReason, Vni};
 use overlay_kernel::{
@@ -179,7 +184,8 @@ impl StatusReporter {
             Ok(empty) => problems.extend(empty),
             Err(error) => problems.push(unreadable_counters(&error)),
         }
-        status.encryption = encryption_status(&runtime, &view, &node, &status.drops);
+        status.encryption =
+            encryption_status(&runtime, &view, &node, &status.drops, &self.integrations);
         status.epoch = Some(epoch_status(&view));
         let managers = managers_status(&runtime, &view, &node);
         problems.extend(no_quorum_problem(&runtime, &node, &managers));
@@ -416,6 +422,7 @@ fn encryption_status(
     view: &ClusterView,
     node: &node::RuntimeStatus,
     drops: &[Drop],
+    integrations: &Integrations,
 ) -> DetailedEncryption {
     let endpoints = runtime.endpoints();
     let hosted: BTreeSet<Vni> = endpoints.iter().map(|endpoint| endpoint.vni).collect();
@@ -436,7 +443,17 @@ fn encryption_status(
             || drop.reason == DropReason::CleartextEncryptedVni.name()
     };
     let egress = EgressSetting::from_rows(&view.rows);
-    let has_egress = |network: &&&ClusterNetwork| egress.allows(network);
+    let is_of_engine = |endpoint: &LocalEndpoint| match &endpoint.netns {
+        NetnsRef::Runtime(_) => true,
+        NetnsRef::Path(path) => integrations.iter().any(|it| it.has_embedded_dns(path)),
+        _ => false,
+    };
+    // Without the option `egress`, only an engine gives its containers egress.
+    let has_egress = |network: &&&ClusterNetwork| {
+        let is_requested = ConnectivityOptions::from_labels(&network.labels).egress == Some(true);
+        let mut local = endpoints.iter().filter(|it| it.vni == network.vni);
+        egress.allows(network) && (is_requested || local.any(is_of_engine))
+    };
     let summary = Encryption {
         encrypted_networks: encrypted.len(),
         egress: encrypted
