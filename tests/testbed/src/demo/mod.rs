@@ -63,12 +63,19 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
         }
         show_pings(&cluster, &mut report, &networks)?;
         show_throughput(&cluster, &mut report, &networks)?;
+        report.conclude("Containers on three nodes reach each other, with and without encryption.");
         show_capture(&cluster, &mut report)?;
+        report
+            .conclude("An eavesdropper reads the unencrypted network, but not the encrypted one.");
         encryption::show(&cluster, &mut report)?;
+        report.conclude("One command encrypts a running network without packet loss.");
         tables::show(&cluster, &mut report)?;
+        report.conclude("`overlay status` and the kernel's own tools show the state.");
         show_rotation(&cluster, &mut report)?;
+        report.conclude("A key rotation replaces every key without packet loss.");
         if !keep {
             show_eviction(&mut cluster, &mut report)?;
+            report.conclude("An evicted node is cut off, and the other nodes lose no packet.");
         }
     }
     let passed = report.print_summary();
@@ -160,8 +167,11 @@ fn show_without_ipsec(cluster: &Cluster, report: &mut Report) -> Result<()> {
         wire.vxlan_count(blue) == 0 && wire.vxlan_count(vni(cluster, "green")?) > 0,
         &format!("{} VXLAN frames", wire.vxlan_count(blue)),
     );
+    report.conclude("Without IPsec, the encrypted network drops its traffic and leaks nothing.");
     show_pings(cluster, report, &["green"])?;
-    show_throughput(cluster, report, &["green"])
+    show_throughput(cluster, report, &["green"])?;
+    report.conclude("Containers on three nodes reach each other on the unencrypted network.");
+    Ok(())
 }
 
 /// Looks up the VNI of the network with the given name.

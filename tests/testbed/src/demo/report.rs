@@ -10,6 +10,10 @@ pub struct Report {
     colour: bool,
     passed: u32,
     failed: Vec<String>,
+    /// The results for the last screen, each with whether its checks have passed.
+    conclusions: Vec<(&'static str, bool)>,
+    /// The number of failed checks at the last conclusion.
+    concluded_failures: usize,
 }
 
 impl Report {
@@ -23,6 +27,8 @@ impl Report {
             colour,
             passed: 0,
             failed: Vec::new(),
+            conclusions: Vec::new(),
+            concluded_failures: 0,
         }
     }
 
@@ -50,14 +56,24 @@ impl Report {
     }
 
     pub fn check(&mut self, label: &str, passed: bool, detail: &str) {
-        let mark = if passed {
-            self.passed += 1;
-            self.paint("32", "ok  ")
-        } else {
-            self.failed.push(format!("{} {detail}", label.trim()));
-            self.paint("1;31", "FAIL")
-        };
-        println!("  {mark} {label:48} {detail}");
+        match passed {
+            true => self.passed += 1,
+            false => self.failed.push(format!("{} {detail}", label.trim())),
+        }
+        println!("  {} {label:48} {detail}", self.mark(passed));
+    }
+
+    fn mark(&self, passed: bool) -> String {
+        match passed {
+            true => self.paint("32", "ok  "),
+            false => self.paint("1;31", "FAIL"),
+        }
+    }
+
+    /// Records for the summary what the checks since the previous conclusion have tested.
+    pub fn conclude(&mut self, claim: &'static str) {
+        let before = std::mem::replace(&mut self.concluded_failures, self.failed.len());
+        self.conclusions.push((claim, before == self.failed.len()));
     }
 
     pub fn check_all(&mut self, checks: impl IntoIterator<Item = Check>) {
@@ -76,6 +92,10 @@ impl Report {
 
     /// Prints a summary of the checks, and returns whether all of them passed.
     pub fn print_summary(&self) -> bool {
+        self.title("Summary");
+        for (claim, passed) in &self.conclusions {
+            println!("  {} {claim}", self.mark(*passed));
+        }
         println!();
         if self.failed.is_empty() {
             let text = format!("All {} checks passed.", self.passed);
@@ -92,5 +112,22 @@ impl Report {
             println!("  {label}");
         }
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_check_fails_only_the_next_conclusion() {
+        let mut report = Report::new();
+        for (claim, passed) in [("first", true), ("second", false), ("third", true)] {
+            report.check("a check", passed, "");
+            report.check("another check", true, "");
+            report.conclude(claim);
+        }
+        let expected = [("first", true), ("second", false), ("third", true)];
+        assert_eq!(report.conclusions, expected);
     }
 }

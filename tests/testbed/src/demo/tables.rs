@@ -10,7 +10,7 @@ use crate::{cluster::Cluster, lab::command};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of lines of a map dump that the demo prints.
-const MAX_DUMP_LINES: usize = 24;
+const MAX_DUMP_LINES: usize = 10;
 
 pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let node = cluster.lab.node(1)?;
@@ -18,17 +18,28 @@ pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
         report.title(&format!("overlay {} (node 1)", arguments.join(" ")));
         report.print(&cluster.overlay_allowing_problems(1, arguments)?);
     }
+    let egress = &cluster.status(1)?["encryption"]["egress"];
+    report.check(
+        "no network lets traffic leave the cluster",
+        egress.as_array().is_some_and(Vec::is_empty),
+        "",
+    );
 
     report.title("ip xfrm policy (node 1)");
-    report.print(
-        "There is one IPsec policy per peer, slot (set of keys) and lane (parallel SA).\n\
-         The block policies come last and drop tunnel traffic that no other policy encrypts.",
-    );
-    let policies = node.netns.run("ip", "xfrm policy")?;
-    report.print(&policies);
+    let listing = node.netns.run("ip", "-oneline xfrm policy")?;
+    let (blocking, encrypting): (Vec<_>, Vec<_>) =
+        listing.lines().partition(|it| it.contains("action block"));
+    report.print(&format!(
+        "There are {} IPsec policies like the first, one per peer, set of keys and lane (parallel SA).\n\
+         The block policy drops tunnel traffic that no other policy encrypts.",
+        encrypting.len()
+    ));
+    for policy in encrypting.first().into_iter().chain(blocking.first()) {
+        report.print(&policy.replace('\\', "\n"));
+    }
     report.check(
         "a block policy drops unencrypted tunnel traffic",
-        policies.contains("action block"),
+        !blocking.is_empty(),
         "",
     );
 
