@@ -16,6 +16,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result, bail};
+use rustix::fs::StatVfsMountFlags;
 use rustix::thread::CapabilitySet;
 
 pub use self::build::OutdatedRecipe;
@@ -161,19 +162,22 @@ fn allocate_umid(workspace: &Workspace) -> Result<(PathBuf, String)> {
     Ok((directory, format!("{}-{count}", std::process::id())))
 }
 
-/// Returns the first of [`MEMORY_DIRS`] that has `mib` MiB of free space.
+/// Returns the first of [`MEMORY_DIRS`] that has `mib` MiB of free space, and whose files can be
+/// mapped as code. Docker mounts `/dev/shm` with `noexec`.
 fn memory_directory(mib: u32) -> Result<&'static str> {
-    let has_space = |directory: &str| {
-        rustix::fs::statvfs(directory)
-            .is_ok_and(|stats| stats.f_bavail * stats.f_frsize / (1 << 20) >= u64::from(mib))
+    let is_usable = |directory: &str| {
+        rustix::fs::statvfs(directory).is_ok_and(|stats| {
+            stats.f_bavail * stats.f_frsize / (1 << 20) >= u64::from(mib)
+                && !stats.f_flag.contains(StatVfsMountFlags::NOEXEC)
+        })
     };
     let Some(directory) = MEMORY_DIRS
         .into_iter()
-        .find(|directory| has_space(directory))
+        .find(|directory| is_usable(directory))
     else {
         bail!(
-            "not enough free space for the guest's memory ({mib} MiB) in any of these \
-             directories: {}",
+            "cannot store the guest's memory, because each of the directories {} is mounted with \
+             `noexec` or has less than {mib} MiB of free space: remount or clean one of them",
             MEMORY_DIRS.join(", ")
         );
     };
