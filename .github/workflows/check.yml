@@ -3,6 +3,7 @@ on:
   push:
     branches: ["**"]
   pull_request:
+  workflow_call:
 permissions:
   contents: read
 concurrency:
@@ -13,13 +14,14 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init --shm-size 8g
+      # A user-mode guest needs executable memory, and Docker's own /dev/shm is `noexec`.
+      options: --privileged --init --tmpfs /dev/shm:exec,size=8g
     strategy:
       fail-fast: false
       matrix:
         shard: [1, 2, 3, 4]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           # xtask reads the previous release and the version from the history.
           fetch-depth: 0
@@ -27,7 +29,7 @@ jobs:
       - uses: ./.github/actions/setup
       - run: .ci/run --shard ${{ matrix.shard }}/${{ strategy.job-total }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: logs-${{ matrix.shard }}
           path: target/xtask/logs
