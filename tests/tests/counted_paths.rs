@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::bench::{
-    Cipher, Competitor, Load, LoadPath, Rig, WIRE_MTU, balancer, path_costs,
+    Cipher, Competitor, Load, LoadPath, Rig, WIRE_MTU, balancer, load_modules, path_costs,
 };
 
 /// The test fails if a path's cost exceeds its baseline by more than this.
@@ -28,11 +28,19 @@ struct CostBaseline {
     programs: Costs,
     /// The cost of a packet from one socket to another, including the kernel's network stack.
     end_to_end: Costs,
+    /// Like `end_to_end`, for the packets that the README's figures are about.
+    encrypted: Costs,
 }
 
 #[test]
 fn bpf_instruction_counts_do_not_regress() -> Result<()> {
     check_costs(|baseline| baseline.programs, measure_programs)
+}
+
+/// The programs' own counts miss a change that makes the kernel do more work for each packet.
+#[test]
+fn small_encrypted_packet_does_not_regress() -> Result<()> {
+    check_costs(|baseline| baseline.encrypted, measure_encrypted)
 }
 
 #[test]
@@ -85,11 +93,20 @@ fn measure_programs() -> Result<Costs> {
     Ok(costs.map(|(path, cost)| (path, u64::from(cost))).collect())
 }
 
+fn cost(load: Load, ends: &LoadPath<'_>) -> Result<u64> {
+    Ok(load.min_instruction_cost(ends, ROUNDS, Duration::from_millis(50))? as u64)
+}
+
+fn measure_encrypted() -> Result<Costs> {
+    load_modules();
+    let rig = Rig::build(Competitor::Ours, Cipher::AesGcm, WIRE_MTU)?;
+    rig.wait_for_connectivity()?;
+    let cost = cost(Load::Udp64, &rig.load_path()?)?;
+    Ok([("udp-64 aes-gcm".to_owned(), cost)].into())
+}
+
 fn measure_end_to_end() -> Result<Costs> {
     let mut costs = Costs::new();
-    let cost = |load: Load, ends: &LoadPath<'_>| {
-        anyhow::Ok(load.min_instruction_cost(ends, ROUNDS, Duration::from_millis(50))? as u64)
-    };
     for cipher in [Cipher::Plain, Cipher::Null] {
         let rig = Rig::build(Competitor::Ours, cipher, WIRE_MTU)?;
         rig.wait_for_connectivity()?;
