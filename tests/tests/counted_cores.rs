@@ -151,19 +151,38 @@ fn report(setup: &str, cost: f64, docker: f64, details: &str) -> Result<f64> {
     Ok(ratio)
 }
 
-fn measure_docker() -> Result<f64> {
+/// The result of one setup.
+#[derive(serde::Serialize)]
+struct Figures {
+    /// Instructions per byte on the busiest CPU.
+    cost: f64,
+    /// The median and the p99 of the round trips beside bulk streams, in milliseconds.
+    round_trip_ms: [f64; 2],
+}
+
+impl Figures {
+    fn new(cost: f64, round_trips: [Duration; 2]) -> Self {
+        let round_trip_ms = round_trips.map(|it| it.as_micros() as f64 / 1000.0);
+        Self {
+            cost,
+            round_trip_ms,
+        }
+    }
+}
+
+fn measure_docker() -> Result<Figures> {
     let rig = Rig::build(Competitor::Docker, Cipher::AesGcm, WIRE_MTU)?;
     rig.wait_for_connectivity()?;
     let (hosts, path) = (rig.hosts()?, rig.load_path()?);
     let queues = thread_queues(hosts, WIRE)?;
     let (cost, ()) = median_round(|| Ok((Costs::measure(&path)?.busiest(&queues), ())))?;
-    let details = format!("round trips {:?}", round_trips(hosts[0], &path)?);
-    report("Docker", cost, cost, &details).map(|_| cost)
+    report("Docker", cost, cost, "")?;
+    Ok(Figures::new(cost, round_trips(hosts[0], &path)?))
 }
 
 /// WireGuard has two serial stages, the receive queue and the peer's queue. Workers on all CPUs
 /// decrypt between them. The workers of the model also encrypt, which takes as long.
-fn measure_wireguard(docker: f64) -> Result<f64> {
+fn measure_wireguard(docker: f64) -> Result<Figures> {
     let rig = Rig::build(Competitor::WireguardRouted, Cipher::AesGcm, WIRE_MTU)?;
     rig.wait_for_connectivity()?;
     let (hosts, path) = (rig.hosts()?, rig.load_path()?);
@@ -173,12 +192,12 @@ fn measure_wireguard(docker: f64) -> Result<f64> {
         let decryption = costs.total("kworker/")? / 2.0;
         Ok((costs.busiest(&stages) + decryption / CPUS, ()))
     })?;
-    let details = format!("round trips {:?}", round_trips(hosts[0], &path)?);
-    report("WireGuard", cost, docker, &details)
+    report("WireGuard", cost, docker, "")?;
+    Ok(Figures::new(cost, round_trips(hosts[0], &path)?))
 }
 
-/// Returns the ratio to Docker, and the busiest queue's share of the bytes.
-fn measure_agents(docker: f64) -> Result<(f64, f64)> {
+/// Also returns the busiest queue's share of the bytes.
+fn measure_agents(docker: f64) -> Result<(Figures, f64)> {
     let model = ManyQueues::start(|_| Ok(()))?;
     let (lab, path) = (&model.cluster.lab, model.path()?);
     let hosts = [&lab.node(1)?.netns, &lab.node(2)?.netns];
@@ -200,11 +219,12 @@ fn measure_agents(docker: f64) -> Result<(f64, f64)> {
         })?;
         Ok((cost, shares))
     })?;
-    let details = format!(
-        "settled after {elapsed:.1?}, {shares:.2?}, round trips {:?}",
-        round_trips(hosts[0], &path)?
-    );
-    Ok((report("ours", cost, docker, &details)?, shares.queue))
+    let details = format!("settled after {elapsed:.1?}, {shares:.2?}");
+    report("ours", cost, docker, &details)?;
+    Ok((
+        Figures::new(cost, round_trips(hosts[0], &path)?),
+        shares.queue,
+    ))
 }
 
 /// XDP passes all lanes to the one thread of the CPU map. The model assumes the worst case, in which
@@ -250,9 +270,18 @@ fn measure_steering(docker: f64) -> Result<f64> {
 fn busiest_cpu_handles_several_times_the_bytes_of_dockers_path() -> Result<()> {
     load_modules();
     let docker = measure_docker()?;
-    measure_wireguard(docker)?;
-    let steered = measure_steering(docker)?;
-    let (ratio, share) = measure_agents(docker)?;
+    let wireguard = measure_wireguard(docker.cost)?;
+    let steered = measure_steering(docker.cost)?;
+    let (ours, share) = measure_agents(docker.cost)?;
+    let ratio = docker.cost / ours.cost;
+    // This is the format of docs/development/benchmarks/cores.json.
+    let results = serde_json::json!({
+        "kernel": fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),
+        "docker": docker,
+        "wireguard": wireguard,
+        "ours": ours,
+    });
+    writeln!(stdout(), "{results:#}")?;
     ensure!(share <= 0.25, "the busiest queue has {share:.2}");
     ensure!(ratio >= 3.0, "UDP reaches {ratio:.2} times Docker's path");
     ensure!(

@@ -11,6 +11,8 @@ mod machine;
 mod markdown;
 mod plot;
 mod ratios;
+#[cfg(test)]
+mod readme;
 mod results;
 mod setting;
 mod statistics;

@@ -1,0 +1,166 @@
+//! Checks the figures in the README against the result files in `docs/development/benchmarks`.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::results::{BenchResults, BenchRun};
+use super::setting::Setting;
+use super::{load, statistics};
+
+/// One run of the test `counted_cores`.
+#[derive(serde::Deserialize)]
+struct ModelRun {
+    kernel: String,
+    docker: ModelFigures,
+    wireguard: ModelFigures,
+    ours: ModelFigures,
+}
+
+#[derive(serde::Deserialize)]
+struct ModelFigures {
+    /// Instructions per byte on the busiest CPU.
+    cost: f64,
+    /// The median and the p99.
+    round_trip_ms: [f64; 2],
+}
+
+fn result_path(name: &str) -> PathBuf {
+    let root = crate::workspace::root_in_tests();
+    root.join("docs/development/benchmarks").join(name)
+}
+
+fn results(name: &str) -> BenchResults {
+    load(&result_path(name)).unwrap()
+}
+
+/// Shortens a release such as `6.12.95+deb12` to `Linux 6.12`.
+fn linux(release: &str) -> String {
+    let numbers = Vec::from_iter(release.split('.').take(2));
+    format!("Linux {}", numbers.join("."))
+}
+
+/// Returns this project's rate divided by that of `against`.
+fn ratio(run: &BenchRun, load: &str, against: &str) -> f64 {
+    run.round_ratios(load, "ours", against).unwrap()[1]
+}
+
+fn wall_clock_claims() -> Vec<String> {
+    let figures = results("figures.json");
+    let run = figures.first_run(Setting::AesGcmNative).unwrap();
+    let linux = linux(&run.kernel);
+    let row = |label: &str, load: &str| {
+        let [docker, wireguard] =
+            ["docker", "wireguard-routed"].map(|it| 1.0 / ratio(run, load, it));
+        format!("{label}, {linux} | 1 | {docker:.2} | Not measured | {wireguard:.2} |")
+    };
+    vec![
+        format!(
+            "On {linux}, it carries {:.1} times as many small packets as Docker's encrypted data \
+             path, and {:.1} times WireGuard's TCP throughput",
+            ratio(run, "udp-64", "docker"),
+            ratio(run, "tcp-1", "wireguard-routed"),
+        ),
+        row("64-byte UDP", "udp-64"),
+        row("one TCP stream", "tcp-1"),
+    ]
+}
+
+fn counted_claims() -> Vec<String> {
+    let [oldest, stable] = ["linux-6.1.json", "linux-6.12.json"].map(|file| {
+        let figures = results(file);
+        let run = figures.first_run(Setting::AesGcmCounted).unwrap();
+        (linux(&run.kernel), ratio(run, "udp-64", "docker"))
+    });
+    let row =
+        |(linux, ratio): &(String, f64)| format!("64-byte UDP, {linux} | 1 | {:.2} |", 1.0 / ratio);
+    let (linux, ratio) = &stable;
+    vec![
+        format!("On {linux}, as in Debian 13, its small-packet rate is only {ratio:.2} times"),
+        row(&oldest),
+        row(&stable),
+    ]
+}
+
+fn model_claims() -> Vec<String> {
+    let runs = fs::read(result_path("cores.json")).unwrap();
+    let runs: Vec<ModelRun> = serde_json::from_slice(&runs).unwrap();
+    let linux = linux(&runs[0].kernel);
+    let least_favourable = |other: fn(&ModelRun) -> &ModelFigures| {
+        let ratios = runs.iter().map(|it| it.ours.cost / other(it).cost);
+        ratios.fold(0.0, f64::max)
+    };
+    let p99 = |setup: fn(&ModelRun) -> &ModelFigures| {
+        let times = runs.iter().map(|it| setup(it).round_trip_ms[1]);
+        statistics::summarize(times).unwrap().median
+    };
+    vec![
+        format!(
+            "eight CPUs, {linux} | 1 | {:.2} | Not measured | {:.2} |",
+            least_favourable(|it| &it.docker),
+            least_favourable(|it| &it.wireguard),
+        ),
+        format!(
+            "On {linux} and a full 20 Mbit/s link with `fq_codel`, the p99 latency of small \
+             requests is {:.0} ms, against {:.0} ms with Docker and {:.0} ms with WireGuard",
+            p99(|it| &it.ours),
+            p99(|it| &it.docker),
+            p99(|it| &it.wireguard),
+        ),
+    ]
+}
+
+fn build_time_claim() -> String {
+    let page = fs::read_to_string(result_path("control.md")).unwrap();
+    let range = |command: &str| {
+        let rows = page.lines().filter(|it| it.starts_with(command));
+        let minutes = rows.map(|it| it.split('|').nth(4).unwrap().trim().parse::<f64>().unwrap());
+        let (low, high) = minutes.fold((f64::MAX, 0.0), |(low, high), it| {
+            (it.min(low), it.max(high))
+        });
+        format!("{low:.0} to {high:.0}")
+    };
+    format!(
+        "the first demo takes {} minutes, and the tests then take {}",
+        range("| First `cargo xtask demo` |"),
+        range("| `cargo xtask test` after that demo |"),
+    )
+}
+
+/// Returns a number in `text` that looks like a measurement: it has a unit, or it is a table's cell.
+fn find_figure(text: &str) -> Option<String> {
+    const UNITS: [&str; 7] = ["times", "ms", "µs", "%", "Mbit/s", "Gbit/s", "|"];
+    let text = text.replace('%', " %");
+    let words = Vec::from_iter(text.split(' ').map(|it| it.trim_end_matches([',', '.'])));
+    let is_figure = |pair: &&[&str]| pair[0].parse::<f64>().is_ok() && UNITS.contains(&pair[1]);
+    words.windows(2).find(is_figure).map(|it| it.join(" "))
+}
+
+#[test]
+fn every_figure_in_the_readme_comes_from_a_result_file() {
+    let readme = fs::read_to_string(crate::workspace::root_in_tests().join("README.md")).unwrap();
+    // The code blocks show commands and their output.
+    let prose = readme
+        .split("```")
+        .step_by(2)
+        .flat_map(str::split_whitespace);
+    let mut rest = Vec::from_iter(prose).join(" ");
+    let claims = [wall_clock_claims(), counted_claims(), model_claims()].concat();
+    for claim in claims.into_iter().chain([build_time_claim()]) {
+        assert!(rest.contains(&claim), "the README must say: {claim}");
+        rest = rest.replacen(&claim, "", 1);
+    }
+    assert_eq!(find_figure(&rest), None, "add a claim for this figure");
+}
+
+#[test]
+fn numbers_with_units_and_table_cells_are_figures() {
+    for text in [
+        "it is 3 times as fast",
+        "| Rate | 0.5 |",
+        "within 20%.",
+        "after 4 ms, it",
+    ] {
+        assert!(find_figure(text).is_some(), "{text}");
+    }
+    assert_eq!(find_figure("Linux 6.1 or later, with AES-256-GCM"), None);
+}
