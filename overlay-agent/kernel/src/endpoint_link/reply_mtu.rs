@@ -26,7 +26,7 @@ use crate::{
     device_routes, links,
     netns::Netns,
     netns_worker::NetnsWorker,
-    route_ownership::PROTOCOL,
+    route_ownership::{PROTOCOL, is_own_route},
     routes, routing_rules,
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
@@ -102,6 +102,13 @@ async fn update_family(handle: &Handle, family: Family) -> Result<(), EndpointLi
                 .map(|(to, path)| ((table, to), path)),
         );
         set_rules(handle, &listed, table, routing.rules).await?;
+    }
+    // The workload's own route to a destination takes precedence.
+    let foreign = all
+        .iter()
+        .filter(|it| it.header.protocol != PROTOCOL && !is_own_route(it));
+    for key in foreign.filter_map(|it| Some((routes::table(it), routes::prefix(it)?))) {
+        desired.remove(&key);
     }
     limit_to_device_mtus(handle, &mut desired).await?;
     if desired == installed {
