@@ -546,7 +546,8 @@ pub async fn create(
             // Only a marked pair can be deleted.
             let mark = LinkAttribute::IfAlias(alias.clone());
             let settings = |it: links::Settings| it.append_extra_attribute(mark);
-            links::change(handle, &existing, "mark device", settings).await?;
+            let action = format!("mark device {}", existing.name);
+            links::change(handle, &existing, action, settings).await?;
         }
         detach(handle, records, device).await?;
     } else if let Some(record) = records.read(device)?
@@ -579,6 +580,9 @@ async fn origin(
     netns: &Netns,
     desired: &EndpointLink,
 ) -> Result<Option<Origin>, EndpointLinkError> {
+    if !existing.is_endpoint() {
+        return Ok(None);
+    }
     if desired.netns == NetnsRef::Host {
         let peer = peer::find_in(netns, existing).await?;
         return Ok((peer.filter(|it| it.name == desired.interface)).map(|_| Origin::New));
@@ -599,13 +603,15 @@ async fn origin(
     }))
 }
 
-/// Brings `device` and the loopback device up.
+/// Brings `device` and the loopback device up. `netns` names their namespace in errors.
 async fn bring_up_with_loopback(
     handle: &Handle,
     device: &Owned<Configurable>,
+    netns: &str,
 ) -> Result<(), EndpointLinkError> {
     links::set_up(handle, "lo").await?;
-    Ok(links::change(handle, device, "bring up device", |it| it.up()).await?)
+    let action = format!("bring {} up in {netns}", device.name);
+    Ok(links::change(handle, device, action, |it| it.up()).await?)
 }
 
 /// Returns the host-side device with this name, if it exists. Fails if a device that is not an
@@ -660,7 +666,8 @@ async fn configure_host_side(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     sysctls::apply(sysctls::HOST_SIDE, &device.name)?;
-    links::change(handle, device, "configure device", |it| {
+    let action = format!("configure device {}", device.name);
+    links::change(handle, device, action, |it| {
         (it.nocontroller().mtu(desired.mtu))
             .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()))
     })
@@ -675,7 +682,8 @@ async fn activate(
     desired: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let has_group = ChainedPlugins::from_device_group(device.group) == desired.chained;
-    let activated = links::change(handle, device, "bring up device", |it| match has_group {
+    let action = format!("bring up device {}", device.name);
+    let activated = links::change(handle, device, action, |it| match has_group {
         true => it.up(),
         false => it.up().link_group(desired.chained.to_device_group()),
     });

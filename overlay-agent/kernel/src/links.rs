@@ -336,7 +336,8 @@ async fn limit_gso(handle: &Handle, name: &str, segments_ipv6: bool) -> Result<(
     } else {
         DEFAULT_GSO_SIZE
     };
-    let (device, action) = (get_own(handle, name).await?, "limit the GSO size of");
+    let device = get_own(handle, name).await?;
+    let action = format!("limit the GSO size of {name}");
     change(handle, &device, action, |it| {
         it.append_extra_attribute(LinkAttribute::GsoMaxSize(size))
             .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(DEFAULT_GSO_SIZE))
@@ -375,7 +376,8 @@ pub(super) async fn bring_up(
     mtu: Option<u32>,
 ) -> Result<(), LinkError> {
     disable_ipv6_addr_gen(handle, device).await?;
-    change(handle, device, "configure device", |it| match mtu {
+    let action = format!("configure device {}", device.name);
+    change(handle, device, action, |it| match mtu {
         Some(mtu) => it.nocontroller().up().mtu(mtu),
         None => it.nocontroller().up(),
     })
@@ -406,17 +408,16 @@ async fn disable_ipv6_addr_gen(
     Ok(())
 }
 
-/// Overwrites the device's settings with those that `settings` adds to the request. An error message
-/// has the device's name after `action`.
+/// Overwrites the device's settings with those that `settings` adds to the request.
 pub(super) async fn change(
     handle: &Handle,
     device: &Owned<Configurable>,
-    action: &str,
+    action: String,
     settings: impl FnOnce(Settings) -> Settings,
 ) -> Result<(), LinkError> {
     let message = settings(LinkUnspec::new_with_index(device.index)).build();
     let changed = handle.inner().link().change(message).execute().await;
-    changed.tolerate(|| format!("{action} {}", device.name), &[])?;
+    changed.tolerate(|| action, &[])?;
     Ok(())
 }
 

@@ -704,3 +704,16 @@ fn namespaces_are_found_by_pid_and_by_name() {
         drop((sleeper, named));
     });
 }
+
+/// Release 0.7 marked a pair only after it had created it.
+#[test]
+fn unfinished_gateway_pair_of_an_earlier_release_is_replaced() {
+    in_new_netns(|| async {
+        let name = device_name();
+        command(&format!("ip link add {name} type veth peer name ovlg4097"));
+        let mut desired = endpoint(NetnsRef::Host);
+        desired.interface = "ovlg4097".into();
+        create(&Handle::open().unwrap(), &desired).await;
+        assert!(is_up(&json("ip -j link show ovlg4097")[0]));
+    });
+}

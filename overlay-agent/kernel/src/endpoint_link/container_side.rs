@@ -208,7 +208,7 @@ impl Container {
             (Origin::New, Some((device, found))) => {
                 let device = self.claim(device)?;
                 offloads::set(handle, &device, &self.name).await?;
-                super::bring_up_with_loopback(handle, &device).await?;
+                super::bring_up_with_loopback(handle, &device, &self.name).await?;
                 (InterfaceRecord::new(pair, desired, found), false)
             }
             (Origin::Runtime, Some((device, found))) => {
@@ -287,7 +287,8 @@ impl Container {
         mtu: u32,
     ) -> Result<(), EndpointLinkError> {
         let device = self.claim(device)?;
-        Ok(links::change(&self.handle, &device, "set the MTU of", |it| it.mtu(mtu)).await?)
+        let action = format!("set the MTU of {} in {}", device.name, self.name);
+        Ok(links::change(&self.handle, &device, action, |it| it.mtu(mtu)).await?)
     }
 
     fn claim(&self, device: &LinkDevice) -> Result<Owned<Configurable>, links::LinkError> {

@@ -72,14 +72,15 @@ pub(super) async fn configure(
     let device = Configurable::check(&device, LinkClaim::PeerOf(host_side))?;
     let index = device.index;
     if device.mac != Some(desired.mac) || device.mtu != desired.mtu {
-        links::change(handle, &device, "set the MAC address and MTU of", |it| {
+        let action = format!("set the MAC address and MTU of {}", device.name);
+        links::change(handle, &device, action, |it| {
             it.address(desired.mac.0.to_vec()).mtu(desired.mtu)
         })
         .await?;
     }
     sysctls::apply(sysctls::GATEWAY, interface)?;
     offloads::set(handle, &device, NETNS).await?;
-    super::bring_up_with_loopback(handle, &device).await?;
+    super::bring_up_with_loopback(handle, &device, NETNS).await?;
     remove_unrouted_addresses(handle, index, interface).await?;
     set_addresses(handle, index, desired).await?;
     let found = routes::list(handle, index).await?;

@@ -29,7 +29,8 @@ pub(super) async fn set(
     if exceeds_gso_limit(device) {
         let limited = |size: Option<u32>| size.map_or(GSO_LIMIT, |size| size.min(GSO_LIMIT));
         let ipv4 = LinkAttribute::GsoIpv4MaxSize(limited(device.gso_ipv4_max_size));
-        links::change(handle, device, "limit the GSO size of", |it| {
+        let action = format!("limit the GSO size of {}", device.name);
+        links::change(handle, device, action, |it| {
             it.append_extra_attribute(LinkAttribute::GsoMaxSize(limited(device.gso_max_size)))
                 .append_extra_attribute(ipv4)
         })

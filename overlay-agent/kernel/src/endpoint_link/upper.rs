@@ -44,12 +44,15 @@ pub(super) async fn configure(
     sysctls::apply(sysctls::HOST_SIDE, &name)?;
     // A macvlan leaves a copy of each multicast frame to its lower device. The firewall drops the
     // copies of IP packets, and this flag makes the kernel ignore those of ARP packets.
-    links::change(handle, lower, "disable ARP on", |it| it.arp(false)).await?;
-    links::change(handle, &device, "configure device", |it| {
+    let action = format!("disable ARP on {}", lower.name);
+    links::change(handle, lower, action, |it| it.arp(false)).await?;
+    let action = format!("configure device {}", device.name);
+    links::change(handle, &device, action, |it| {
         it.nocontroller().mtu(desired.mtu).allmulticast(true)
     })
     .await?;
-    Ok(links::change(handle, &device, "bring up device", |it| it.up()).await?)
+    let action = format!("bring up device {}", device.name);
+    Ok(links::change(handle, &device, action, |it| it.up()).await?)
 }
 
 async fn add(handle: &Handle, name: &str, lower: u32) -> Result<(), LinkError> {
