@@ -75,7 +75,7 @@ impl HostForwarder {
         if probe.intercepts(question.name())
             || self.paused_until.lock().is_some_and(|it| Instant::now() < it)
             // A query that comes back is still in flight.
-            || (self.forwarder.is_in_flight(question) && probe.finds_loop().await)
+            || (self.forwarder.is_in_flight(question) && probe.finds_loop(question.name()).await)
         {
             return None;
         }
@@ -83,7 +83,7 @@ impl HostForwarder {
         let response = self.forwarder.try_in_order(query).await;
         // If the query came from the local server, that server has merged the forwarded copy with
         // the original, and each side has waited for the other.
-        if start.elapsed() >= SERVER_TIMEOUT && probe.finds_loop().await {
+        if start.elapsed() >= SERVER_TIMEOUT && probe.finds_loop(question.name()).await {
             *self.paused_until.lock() = Some(Instant::now() + LOOP_PAUSE);
         }
         response
@@ -141,9 +141,12 @@ mod tests {
         server.send_to(&response, client).await.unwrap();
     }
 
-    /// Forwards the server's next query to the agent, which must refuse it.
+    /// Forwards the probe to the agent, which must refuse it.
     async fn send_back(server: &UdpSocket, forwarder: &HostForwarder) {
-        let returned = forwarder.forward(&parse(&receive(server).await.0)).await;
+        let probe = parse(&receive(server).await.0);
+        let domain = probe.question().name().base_name();
+        assert_eq!(&domain, query().question().name());
+        let returned = forwarder.forward(&probe).await;
         assert_eq!(code(returned), ResponseCode::Refused);
     }
 

@@ -50,35 +50,46 @@ impl LoopProbe {
         (self.pending).send_if_modified(|pending| pending.take_if(|it| it == name).is_some())
     }
 
-    /// Returns whether a local server sends queries back now.
-    pub(super) async fn finds_loop(&self) -> bool {
+    /// Returns whether a local server now sends the queries for `suspect` back.
+    pub(super) async fn finds_loop(&self, suspect: &Name) -> bool {
         let mut result = self.result.lock().await;
         if let Some((has_loop, _)) = result.filter(|(_, at)| at.elapsed() < RESULT_LIFETIME) {
             return has_loop;
         }
-        let probed = timeout(PROBE_TIMEOUT, self.probe()).await;
-        let has_loop = matches!(probed, Ok(Ok(())));
+        let probed = timeout(PROBE_TIMEOUT, self.probe(suspect)).await;
+        let has_loop = matches!(probed, Ok(Ok(true)));
         *result = Some((has_loop, Instant::now()));
         has_loop
     }
 
-    /// Completes when the probe has come back.
-    async fn probe(&self) -> io::Result<()> {
-        // The domain is reserved (RFC 6761), and the name tells an upstream server nothing.
-        let name = Name::from_ascii(format!("{:016x}.test.", rand::random::<u64>()));
+    /// Returns `true` when the probe has come back, and `false` when all servers have answered it.
+    async fn probe(&self, suspect: &Name) -> io::Result<bool> {
+        // A server chooses its upstream server by domain, so a subdomain takes the same route.
+        let name = suspect.prepend_label(format!("{:016x}", rand::random::<u64>()));
         let name = name.map_err(io::Error::other)?;
         let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = true;
         message.add_query(Question::query(name.clone(), RecordType::TXT));
         let bytes = message.to_vec().map_err(io::Error::other)?;
         self.pending.send_replace(Some(name));
+        let mut sockets = Vec::new();
         for server in &self.servers {
             let socket = UdpSocket::bind((server.ip(), 0)).await?;
             socket.send_to(&bytes, server).await?;
+            sockets.push(socket);
         }
+        let answered = async {
+            for socket in &sockets {
+                socket.recv(&mut [0; 12]).await?;
+            }
+            Ok(false)
+        };
         let mut pending = self.pending.subscribe();
-        let returned = pending.wait_for(Option::is_none).await;
-        returned.map(drop).map_err(io::Error::other)
+        tokio::select! {
+            biased;
+            returned = pending.wait_for(Option::is_none) => Ok(returned.is_ok()),
+            result = answered => result,
+        }
     }
 }
 
