@@ -22,6 +22,7 @@ Release: 1
 Summary: Encrypted overlay network for containers
 License: MIT OR Apache-2.0
 Requires(post): /usr/sbin/groupadd
+Requires(postun): /usr/bin/find
 
 %description
 Connects containers on different hosts to a shared layer-2 network. An eBPF
