@@ -49,6 +49,11 @@ pub struct Arguments {
     /// Omit the tests that have already passed in this clone with the same sources and options
     #[arg(long)]
     pub(super) resume: bool,
+    /// Write the CPU time of the selected tests to `tests/cpu_costs.json`. Implies `--full`
+    #[arg(long, conflicts_with_all = [
+        "long", "release", "resume", "shard", "quick", "kernel", "all_kernels", "qemu", "busy", "list",
+    ])]
+    pub(super) save_costs: bool,
     /// Build the tests, and print what would run
     #[arg(long)]
     pub(super) list: bool,
@@ -119,7 +124,7 @@ impl Arguments {
         let selects_tests =
             self.full || self.long || self.shard.is_some() || !self.filters.is_empty();
         let selects_kernels = self.kernel.is_some() || self.all_kernels || self.quick || self.qemu;
-        !(selects_tests || selects_kernels || self.release)
+        !(selects_tests || selects_kernels || self.release || self.save_costs)
     }
 
     /// Whether the run shares the demo's unoptimized build.

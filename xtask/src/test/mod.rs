@@ -8,6 +8,7 @@ mod basic;
 mod binaries;
 mod change;
 mod context;
+mod costs;
 mod cpu_load;
 mod cpu_time;
 mod dependencies;
@@ -51,6 +52,7 @@ pub use self::arguments::Arguments;
 use self::basic::BasicKernels;
 use self::binaries::TestBinary;
 use self::context::RunContext;
+use self::costs::Costs;
 use self::cpu_load::CpuLoad;
 use self::dependencies::{Paths, Prerequisites};
 pub use self::downloads::{build_default_kernels, fetch_for_tests};
@@ -59,7 +61,7 @@ use self::history::TestHistory;
 use self::journal::Journal;
 use self::order::Keywords;
 use self::plan::{Level, Plan, Planner};
-use self::reporter::Reporter;
+use self::reporter::{FinishedTask, Reporter};
 use self::skipped::SkipReason;
 use self::stopwatch::Stopwatch;
 use self::summary::Summary;
@@ -106,6 +108,9 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             false => "tests.json",
         });
     let history = TestHistory::load(&history_path);
+    if arguments::is_ci() && !arguments.long && !arguments.save_costs {
+        Costs::load(&workspace.root)?.check(&tasks)?;
+    }
     sort_tasks(workspace, &mut tasks, &selection, &history);
     if arguments.list {
         for task in &tasks {
@@ -149,6 +154,11 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     record_history(&mut history, &reporter);
     if let Err(error) = history.save(&history_path) {
         ui::warn(format_args!("{error:#}"));
+    }
+    if arguments.save_costs {
+        let is_complete =
+            arguments.filters.is_empty() && skipped.is_empty() && omissions.is_empty();
+        save_costs(workspace, &reporter, is_complete)?;
     }
     let summary = Summary {
         skipped,
@@ -340,6 +350,29 @@ fn record_history(history: &mut TestHistory, reporter: &Reporter) {
     for done in reporter.finished() {
         history.record(&reporter.tasks()[done.task], &done.result);
     }
+}
+
+/// Stores the costs of a run in which every task has passed. `is_complete` says that the run has
+/// selected all tests and skipped none, so that other entries belong to deleted tests.
+fn save_costs(workspace: &Workspace, reporter: &Reporter, is_complete: bool) -> Result<()> {
+    let (tasks, finished) = (reporter.tasks(), reporter.finished());
+    let has_passed = |it: &&FinishedTask| it.result.last_attempt().outcome.is_success();
+    if finished.iter().filter(has_passed).count() < tasks.len() {
+        ui::warn("the costs were not saved, because a test has failed");
+        return Ok(());
+    }
+    let mut costs = match is_complete {
+        true => Costs::default(),
+        false => Costs::load(&workspace.root)?,
+    };
+    costs.update(finished.iter().map(|done| {
+        let seconds = done.result.attempts().into_iter().map(|it| it.cpu_time);
+        (
+            &tasks[done.task],
+            seconds.max().unwrap_or_default().as_secs_f32(),
+        )
+    }));
+    costs.save(&workspace.root)
 }
 
 /// Prints which test modules will run in which environments.

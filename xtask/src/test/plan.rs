@@ -52,10 +52,18 @@ impl Planner<'_> {
         let prefix = binary.prefix.as_deref().unwrap_or_default();
         let tests = Vec::from_iter(listing.iter().filter(|(name, _)| name.starts_with(prefix)));
         let defaults = tests.iter().filter(|it| *it.1 == TestKind::Default).count();
+        // A cost covers a whole batch or shared cluster, so `--save-costs` selects all of its tests.
+        let cost_matches = |test: &str, filter: &str| {
+            let name = task::cost_name(binary, test);
+            let mut others = tests.iter().map(|it| it.0).filter(|it| it.contains(filter));
+            arguments.save_costs && others.any(|it| task::cost_name(binary, it) == name)
+        };
         for env in self.environments(module) {
             let mut selected = Vec::new();
             for &(test, &kind) in &tests {
-                let matches = |it: &&String| test.contains(*it) || binary.is_named_by(it);
+                let matches = |it: &&String| {
+                    test.contains(*it) || binary.is_named_by(it) || cost_matches(test, it)
+                };
                 let Some(kind) = self.kind_in_run(module, test, kind, env) else {
                     continue;
                 };
@@ -138,10 +146,12 @@ mod tests {
             ("plain_a::pictures", TestKind::OnRequest),
             ("plain_a::seeds", TestKind::Manual),
             ("encrypted_floods::flood", TestKind::Default),
+            ("plain_b::one_cluster::first", TestKind::Default),
+            ("plain_b::one_cluster::second", TestKind::Default),
         ];
         let listing = Listing::from(listing.map(|(name, kind)| (name.to_owned(), kind)));
         let mut plan = Plan::default();
-        for module in ["plain_a", "encrypted_floods"] {
+        for module in ["plain_a", "encrypted_floods", "plain_b"] {
             planner.add(&mut plan, &binary(module), &listing, &arguments.filters);
         }
         let name = |task: &Task| task.name().rsplit(':').next().unwrap().to_owned();
@@ -149,8 +159,14 @@ mod tests {
     }
 
     #[test]
+    fn saving_costs_selects_all_tests_of_a_shared_cluster() {
+        assert_eq!(planned("second"), ["second"]);
+        assert_eq!(planned("second --save-costs"), ["one_cluster"]);
+    }
+
+    #[test]
     fn long_run_omits_generators_and_unchanged_default_tests() {
-        assert_eq!(planned("--quick"), ["short", "flood"]);
+        assert_eq!(planned("--quick"), ["short", "flood", "one_cluster"]);
         assert_eq!(planned("--quick --long"), ["slow", "flood"]);
         assert_eq!(
             planned("--quick --long plain_a"),

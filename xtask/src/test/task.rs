@@ -42,6 +42,15 @@ impl Task {
         }
     }
 
+    /// Returns the name in the committed costs. Unlike [`Self::name`], it does not depend on how many
+    /// tests of a batch or of a shared cluster the run selects.
+    pub fn cost_name(&self) -> String {
+        match &self.tests {
+            TestFilter::Named(names) => cost_name(&self.binary, &names[0]).to_owned(),
+            TestFilter::Matching(_) => self.binary.name.clone(),
+        }
+    }
+
     /// Returns the path of the module whose cluster the task's tests share.
     pub fn shared_cluster(&self) -> Option<&str> {
         match &self.tests {
@@ -101,6 +110,19 @@ pub fn shared_cluster(test: &str) -> Option<&str> {
     Some(&test[..start + test[start..].find("::")?])
 }
 
+/// Returns the name under which the committed costs count `test`.
+pub fn cost_name<'a>(binary: &'a TestBinary, test: &'a str) -> &'a str {
+    match shared_cluster(test) {
+        Some(module) => module,
+        None if has_short_tests(binary) => &binary.name,
+        None => test,
+    }
+}
+
+fn has_short_tests(binary: &TestBinary) -> bool {
+    binary.prefix.is_none() || binary.name.starts_with("kernel_")
+}
+
 /// Creates the tasks that run the `selected` tests in `env`. `binary` has `defaults` tests that are
 /// not ignored.
 ///
@@ -114,11 +136,10 @@ pub fn group(
     defaults: usize,
 ) -> Vec<Task> {
     const BATCH: &str = "";
-    let has_short_tests = binary.prefix.is_none() || binary.name.starts_with("kernel_");
     let mut groups: BTreeMap<&str, Vec<(&str, TestKind)>> = BTreeMap::new();
     for &(test, kind) in selected {
         let key = match kind {
-            TestKind::Default if has_short_tests => BATCH,
+            TestKind::Default if has_short_tests(binary) => BATCH,
             TestKind::Measurement => test,
             _ => shared_cluster(test).unwrap_or(test),
         };
