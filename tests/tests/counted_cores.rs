@@ -153,14 +153,14 @@ fn report(setup: &str, cost: f64, docker: f64, details: &str) -> Result<f64> {
 
 /// The result of one setup.
 #[derive(serde::Serialize)]
-struct Figures {
+struct SetupResult {
     /// Instructions per byte on the busiest CPU.
     cost: f64,
     /// The median and the p99 of the round trips beside bulk streams, in milliseconds.
     round_trip_ms: [f64; 2],
 }
 
-impl Figures {
+impl SetupResult {
     fn new(cost: f64, round_trips: [Duration; 2]) -> Self {
         let round_trip_ms = round_trips.map(|it| it.as_micros() as f64 / 1000.0);
         Self {
@@ -170,19 +170,19 @@ impl Figures {
     }
 }
 
-fn measure_docker() -> Result<Figures> {
+fn measure_docker() -> Result<SetupResult> {
     let rig = Rig::build(Competitor::Docker, Cipher::AesGcm, WIRE_MTU)?;
     rig.wait_for_connectivity()?;
     let (hosts, path) = (rig.hosts()?, rig.load_path()?);
     let queues = thread_queues(hosts, WIRE)?;
     let (cost, ()) = median_round(|| Ok((Costs::measure(&path)?.busiest(&queues), ())))?;
     report("Docker", cost, cost, "")?;
-    Ok(Figures::new(cost, round_trips(hosts[0], &path)?))
+    Ok(SetupResult::new(cost, round_trips(hosts[0], &path)?))
 }
 
 /// WireGuard has two serial stages, the receive queue and the peer's queue. Workers on all CPUs
 /// decrypt between them. The workers of the model also encrypt, which takes as long.
-fn measure_wireguard(docker: f64) -> Result<Figures> {
+fn measure_wireguard(docker: f64) -> Result<SetupResult> {
     let rig = Rig::build(Competitor::WireguardRouted, Cipher::AesGcm, WIRE_MTU)?;
     rig.wait_for_connectivity()?;
     let (hosts, path) = (rig.hosts()?, rig.load_path()?);
@@ -193,11 +193,11 @@ fn measure_wireguard(docker: f64) -> Result<Figures> {
         Ok((costs.busiest(&stages) + decryption / CPUS, ()))
     })?;
     report("WireGuard", cost, docker, "")?;
-    Ok(Figures::new(cost, round_trips(hosts[0], &path)?))
+    Ok(SetupResult::new(cost, round_trips(hosts[0], &path)?))
 }
 
 /// Also returns the busiest queue's share of the bytes.
-fn measure_agents(docker: f64) -> Result<(Figures, f64)> {
+fn measure_agents(docker: f64) -> Result<(SetupResult, f64)> {
     let model = ManyQueues::start(|_| Ok(()))?;
     let (lab, path) = (&model.cluster.lab, model.path()?);
     let hosts = [&lab.node(1)?.netns, &lab.node(2)?.netns];
@@ -222,7 +222,7 @@ fn measure_agents(docker: f64) -> Result<(Figures, f64)> {
     let details = format!("settled after {elapsed:.1?}, {shares:.2?}");
     report("ours", cost, docker, &details)?;
     Ok((
-        Figures::new(cost, round_trips(hosts[0], &path)?),
+        SetupResult::new(cost, round_trips(hosts[0], &path)?),
         shares.queue,
     ))
 }

@@ -28,7 +28,7 @@ struct CostBaseline {
     programs: Costs,
     /// The cost of a packet from one socket to another, including the kernel's network stack.
     end_to_end: Costs,
-    /// Like `end_to_end`, for the packets that the README's figures are about.
+    /// Like `end_to_end`, for the packets that the README compares.
     encrypted: Costs,
 }
 

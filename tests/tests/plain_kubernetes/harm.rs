@@ -266,7 +266,7 @@ pub fn check_occupied_hook_name(cluster: &Kubernetes) -> Result<()> {
     api::call(host, &format!("DELETE {PODS}/ovl-connectivity-test"), "").map(drop)
 }
 
-/// Hands the Secret and the Lease `overlay` to other software, one after the other. The leader must
+/// Hands the Secret and the Lease `overlay` to other software in turn. The leader must
 /// report each object, and write it only after it is free again.
 pub fn check_occupied_names(cluster: &Kubernetes) -> Result<()> {
     let cases = [

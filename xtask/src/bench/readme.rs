@@ -1,4 +1,4 @@
-//! Checks the figures in the README against the result files in `docs/development/benchmarks`.
+//! Checks the measurements in the README against the result files in `docs/development/benchmarks`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,13 +11,13 @@ use super::{load, statistics};
 #[derive(serde::Deserialize)]
 struct ModelRun {
     kernel: String,
-    docker: ModelFigures,
-    wireguard: ModelFigures,
-    ours: ModelFigures,
+    docker: ModelResult,
+    wireguard: ModelResult,
+    ours: ModelResult,
 }
 
 #[derive(serde::Deserialize)]
-struct ModelFigures {
+struct ModelResult {
     /// Instructions per byte on the busiest CPU.
     cost: f64,
     /// The median and the p99.
@@ -45,8 +45,8 @@ fn ratio(run: &BenchRun, load: &str, against: &str) -> f64 {
 }
 
 fn wall_clock_claims() -> Vec<String> {
-    let figures = results("figures.json");
-    let run = figures.first_run(Setting::AesGcmNative).unwrap();
+    let saved = results("figures.json");
+    let run = saved.first_run(Setting::AesGcmNative).unwrap();
     let linux = linux(&run.kernel);
     let row = |label: &str, load: &str| {
         let [docker, wireguard] =
@@ -67,8 +67,8 @@ fn wall_clock_claims() -> Vec<String> {
 
 fn counted_claims() -> Vec<String> {
     let [oldest, stable] = ["linux-6.1.json", "linux-6.12.json"].map(|file| {
-        let figures = results(file);
-        let run = figures.first_run(Setting::AesGcmCounted).unwrap();
+        let saved = results(file);
+        let run = saved.first_run(Setting::AesGcmCounted).unwrap();
         (linux(&run.kernel), ratio(run, "udp-64", "docker"))
     });
     let row =
@@ -85,11 +85,11 @@ fn model_claims() -> Vec<String> {
     let runs = fs::read(result_path("cores.json")).unwrap();
     let runs: Vec<ModelRun> = serde_json::from_slice(&runs).unwrap();
     let linux = linux(&runs[0].kernel);
-    let least_favourable = |other: fn(&ModelRun) -> &ModelFigures| {
+    let least_favourable = |other: fn(&ModelRun) -> &ModelResult| {
         let ratios = runs.iter().map(|it| it.ours.cost / other(it).cost);
         ratios.fold(0.0, f64::max)
     };
-    let p99 = |setup: fn(&ModelRun) -> &ModelFigures| {
+    let p99 = |setup: fn(&ModelRun) -> &ModelResult| {
         let times = runs.iter().map(|it| setup(it).round_trip_ms[1]);
         statistics::summarize(times).unwrap().median
     };
@@ -127,16 +127,17 @@ fn build_time_claim() -> String {
 }
 
 /// Returns a number in `text` that looks like a measurement: it has a unit, or it is a table's cell.
-fn find_figure(text: &str) -> Option<String> {
+fn find_measurement(text: &str) -> Option<String> {
     const UNITS: [&str; 7] = ["times", "ms", "µs", "%", "Mbit/s", "Gbit/s", "|"];
     let text = text.replace('%', " %");
     let words = Vec::from_iter(text.split(' ').map(|it| it.trim_end_matches([',', '.'])));
-    let is_figure = |pair: &&[&str]| pair[0].parse::<f64>().is_ok() && UNITS.contains(&pair[1]);
-    words.windows(2).find(is_figure).map(|it| it.join(" "))
+    let is_measurement =
+        |pair: &&[&str]| pair[0].parse::<f64>().is_ok() && UNITS.contains(&pair[1]);
+    words.windows(2).find(is_measurement).map(|it| it.join(" "))
 }
 
 #[test]
-fn every_figure_in_the_readme_comes_from_a_result_file() {
+fn every_measurement_in_the_readme_comes_from_a_result_file() {
     let readme = fs::read_to_string(crate::workspace::root_in_tests().join("README.md")).unwrap();
     // The code blocks show commands and their output.
     let prose = readme
@@ -149,18 +150,25 @@ fn every_figure_in_the_readme_comes_from_a_result_file() {
         assert!(rest.contains(&claim), "the README must say: {claim}");
         rest = rest.replacen(&claim, "", 1);
     }
-    assert_eq!(find_figure(&rest), None, "add a claim for this figure");
+    assert_eq!(
+        find_measurement(&rest),
+        None,
+        "add a claim for this measurement"
+    );
 }
 
 #[test]
-fn numbers_with_units_and_table_cells_are_figures() {
+fn numbers_with_units_and_table_cells_are_measurements() {
     for text in [
         "it is 3 times as fast",
         "| Rate | 0.5 |",
         "within 20%.",
         "after 4 ms, it",
     ] {
-        assert!(find_figure(text).is_some(), "{text}");
+        assert!(find_measurement(text).is_some(), "{text}");
     }
-    assert_eq!(find_figure("Linux 6.1 or later, with AES-256-GCM"), None);
+    assert_eq!(
+        find_measurement("Linux 6.1 or later, with AES-256-GCM"),
+        None
+    );
 }
