@@ -18,7 +18,7 @@ use overlay_api::{
 };
 use overlay_api_server::Backend as _;
 use overlay_config::Kubernetes;
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::{address::family::nets_overlap, diagnostic::ProblemCode};
 
 use super::{
     api_request,
@@ -102,8 +102,7 @@ impl LeaderTasks {
         let addresses = own.filter_map(|it| it.spec?.cluster_ip?.parse::<IpAddr>().ok());
         taken.extend(addresses.map(IpNet::from));
         for subnet in request.subnets.iter().map(|it| it.subnet) {
-            let overlaps = |other: &&IpNet| subnet.contains(*other) || other.contains(&subnet);
-            if let Some(other) = taken.iter().find(overlaps) {
+            if let Some(other) = taken.iter().find(|it| nets_overlap(&subnet, it)) {
                 let cause = format!("subnet {subnet} overlaps the Services' addresses {other}");
                 return Err(refusal(&cause, "correct or revert the setting `subnets`"));
             }
