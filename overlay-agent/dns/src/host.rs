@@ -201,6 +201,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn result_for_one_domain_does_not_hide_the_loop_of_another() {
+        let (server, forwarder) = local_server().await;
+        let probe = forwarder.loop_probe.as_ref().unwrap();
+        let (direct, looping) = (Name::from_ascii("example.net.").unwrap(), query());
+        let reply = async { answer(&server, receive(&server).await).await };
+        assert!(!tokio::join!(probe.finds_loop(&direct), reply).0);
+        let probed = probe.finds_loop(looping.question().name());
+        assert!(tokio::join!(probed, send_back(&server, &forwarder)).0);
+    }
+
+    #[tokio::test]
     async fn timeout_without_a_loop_does_not_affect_the_next_query() {
         let (server, forwarder) = local_server().await;
         let query = query();

@@ -5,6 +5,7 @@
 //! no other client.
 
 use std::{
+    collections::HashMap,
     io,
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -22,7 +23,7 @@ use tokio::{
 
 /// How long a local server may take to send the probe back.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long a result is reused. A server can switch to another upstream server at any time.
+/// How long the result for a name is reused. A server can switch to another upstream server at any time.
 const RESULT_LIFETIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -30,7 +31,10 @@ pub(super) struct LoopProbe {
     servers: Vec<SocketAddr>,
     /// The name in the current probe. It is `None` once the probe has come back.
     pending: watch::Sender<Option<Name>>,
-    result: Mutex<Option<(bool, Instant)>>,
+    /// The recent results, by name. A server can route each domain to another upstream server.
+    results: parking_lot::Mutex<HashMap<Name, (bool, Instant)>>,
+    /// Held during a probe.
+    turn: Mutex<()>,
 }
 
 impl LoopProbe {
@@ -41,7 +45,8 @@ impl LoopProbe {
         (!servers.is_empty()).then(|| Self {
             servers,
             pending: watch::Sender::new(None),
-            result: Mutex::default(),
+            results: parking_lot::Mutex::default(),
+            turn: Mutex::default(),
         })
     }
 
@@ -52,14 +57,27 @@ impl LoopProbe {
 
     /// Returns whether a local server now sends the queries for `suspect` back.
     pub(super) async fn finds_loop(&self, suspect: &Name) -> bool {
-        let mut result = self.result.lock().await;
-        if let Some((has_loop, _)) = result.filter(|(_, at)| at.elapsed() < RESULT_LIFETIME) {
-            return has_loop;
+        let probe = async {
+            let _turn = self.turn.lock().await;
+            if let Some(has_loop) = self.recent_result(suspect) {
+                return has_loop;
+            }
+            let probed = timeout(PROBE_TIMEOUT, self.probe(suspect)).await;
+            let has_loop = matches!(probed, Ok(Ok(true)));
+            (self.results.lock()).insert(suspect.clone(), (has_loop, Instant::now()));
+            has_loop
+        };
+        match self.recent_result(suspect) {
+            Some(has_loop) => has_loop,
+            // A loop answers a probe at once, so only a slow server without a loop causes a queue.
+            None => timeout(2 * PROBE_TIMEOUT, probe).await.unwrap_or(false),
         }
-        let probed = timeout(PROBE_TIMEOUT, self.probe(suspect)).await;
-        let has_loop = matches!(probed, Ok(Ok(true)));
-        *result = Some((has_loop, Instant::now()));
-        has_loop
+    }
+
+    fn recent_result(&self, name: &Name) -> Option<bool> {
+        let mut results = self.results.lock();
+        results.retain(|_, (_, at)| at.elapsed() < RESULT_LIFETIME);
+        results.get(name).map(|(has_loop, _)| *has_loop)
     }
 
     /// Returns `true` when the probe has come back, and `false` when all servers have answered it.
