@@ -609,7 +609,7 @@ async fn bring_up_with_loopback(
     device: &Owned<Configurable>,
     netns: &str,
 ) -> Result<(), EndpointLinkError> {
-    links::set_up(handle, "lo").await?;
+    links::set_up(handle, "lo", netns).await?;
     let action = format!("bring {} up in {netns}", device.name);
     Ok(links::change(handle, device, action, |it| it.up()).await?)
 }

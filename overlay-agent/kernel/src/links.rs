@@ -422,11 +422,11 @@ pub(super) async fn change(
 }
 
 /// Brings a device up, and changes none of its settings. Use this only in a probe's private
-/// namespace, or for the loopback device during an attach.
-pub(super) async fn set_up(handle: &Handle, name: &str) -> Result<(), LinkError> {
+/// namespace, or for the loopback device during an attach. `netns` names the namespace in errors.
+pub(super) async fn set_up(handle: &Handle, name: &str, netns: &str) -> Result<(), LinkError> {
     let up = LinkUnspec::new_with_index(index(handle, name).await?).up();
     let changed = handle.inner().link().change(up.build()).execute().await;
-    changed.tolerate(|| format!("bring device {name} up"), &[])?;
+    changed.tolerate(|| format!("bring {name} up in {netns}"), &[])?;
     Ok(())
 }
 

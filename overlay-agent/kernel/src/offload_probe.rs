@@ -161,7 +161,7 @@ async fn create_devices(rtnl: &rtnl::Handle, port: u16) -> Result<(u32, u32), Of
     links::add(rtnl, TUNNEL, vxlan.build()).await?;
     // A veth device can transmit immediately only if its peer came up first.
     for name in [WIRE_PEER, WIRE, TUNNEL] {
-        links::set_up(rtnl, name).await?;
+        links::set_up(rtnl, name, "the namespace of a kernel probe").await?;
     }
     let wire = links::index(rtnl, WIRE).await?;
     addresses::add_by_index(rtnl, wire, WIRE, (LOCAL.into(), 24), AddressScope::Universe).await?;

@@ -82,7 +82,7 @@ async fn run_probe() -> Result<bool, RedirectPeerError> {
         .build();
     links::add(&host, DEVICE, pair).await?;
     for handle in [&inside, &host] {
-        links::set_up(handle, DEVICE).await?;
+        links::set_up(handle, DEVICE, "the namespace of a kernel probe").await?;
     }
     let index = links::index(&inside, DEVICE).await?;
     packet_socket::bind(&socket, index, ETHER_TYPE).map_err(RedirectPeerError::Socket)?;
