@@ -168,7 +168,7 @@ pub fn use_stripped_binaries(cluster: &mut Cluster) -> Result<()> {
         command::capture(&mut strip, SETTLE_TIMEOUT)?;
     }
     for agent in &mut cluster.agents {
-        agent.set_release(directory.join("overlay"));
+        agent.set_copy_of_own_build(directory.join("overlay"));
     }
     Ok(())
 }

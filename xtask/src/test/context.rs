@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use super::arguments::Arguments;
 use super::dependencies::Paths;
-use super::environments::counts_instructions;
+use super::environments::{TestEnvironment, counts_instructions};
 use super::task::Task;
 use crate::build::QUICK_PROFILE;
 use crate::workspace::Workspace;
@@ -34,6 +34,7 @@ impl RunContext {
         let mut environment: Vec<(&str, OsString)> = vec![
             ("CARGO_MANIFEST_DIR", task.binary.directory.clone().into()),
             ("OVERLAY_BIN", self.overlay_binary().into()),
+            ("OVERLAY_SPARE_PROGRAMS", spare_programs(task.env).into()),
             ("RUST_BACKTRACE", "1".into()),
         ];
         let fetched = self.dependencies.get().into_iter().flatten().flatten();
@@ -52,4 +53,14 @@ impl RunContext {
     pub fn log_dir(&self) -> PathBuf {
         self.workspace.cache_dir().join("logs")
     }
+}
+
+/// Returns the directory in which the labs keep verified BPF programs for later tests. A lab removes
+/// it once the process whose ID is in its name has exited.
+pub fn spare_programs(env: TestEnvironment) -> PathBuf {
+    let owner = match env {
+        TestEnvironment::Host => std::process::id(),
+        TestEnvironment::Guest(..) => 1,
+    };
+    format!("/sys/fs/bpf/ovlab{owner}-pool").into()
 }

@@ -7,7 +7,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::Mutex,
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
     http,
-    lab::{Lab, Node, overlay_binary},
+    lab::{Lab, Node, SparePrograms, overlay_binary, small_map_sizes},
     log_tail::last_lines,
     process_memory,
 };
@@ -32,6 +32,8 @@ pub struct Agent {
     /// Path of the `overlay` binary of the release to run. `overlay-agent` is in the same
     /// directory.
     release: PathBuf,
+    /// Path of this build's `overlay` binary, or of a stripped copy.
+    own_build: PathBuf,
     netns: PathBuf,
     /// PID of a process whose mount and UTS namespaces the agent runs in.
     host_pid: Option<u32>,
@@ -39,6 +41,7 @@ pub struct Agent {
     installed: bool,
     directory: PathBuf,
     pins: PathBuf,
+    spare_programs: Arc<SparePrograms>,
     environment: Vec<(String, OsString)>,
     process: Option<Process>,
     /// When the last scrape of the agent's metrics ended.
@@ -67,6 +70,11 @@ impl Drop for Process {
     }
 }
 
+/// A JSON object of numbers differs from a TOML inline table only in the separator.
+fn inline_table(numbers: &serde_json::Value) -> String {
+    numbers.to_string().replace(':', "=")
+}
+
 impl Agent {
     pub(super) fn new(lab: &Lab, node: &Node) -> Result<Self> {
         let directory = lab.directory().join(format!("agent{}", node.index));
@@ -75,19 +83,20 @@ impl Agent {
         let agent = Self {
             node: node.index,
             release: overlay_binary()?,
+            own_build: overlay_binary()?,
             netns: node.netns.path(),
             host_pid: None,
             installed: false,
             directory,
             pins: node.pins().to_owned(),
+            spare_programs: node.spare_programs.clone(),
             environment: Vec::new(),
             process: None,
             last_scrape: Mutex::default(),
         };
         fs::write(agent.config_path(), agent.default_config()).context("write a configuration")?;
         if let Some(sizes) = lab.spec.settings.get("map_sizes") {
-            // A JSON object of numbers differs from a TOML inline table only in the separator.
-            agent.configure_data_plane("map_sizes", &sizes.to_string().replace(':', "="))?;
+            agent.configure_data_plane("map_sizes", &inline_table(sizes))?;
         }
         Ok(agent)
     }
@@ -248,6 +257,12 @@ impl Agent {
         self.release = overlay;
     }
 
+    /// Like [`Self::set_release`], for a copy of this build.
+    pub fn set_copy_of_own_build(&mut self, overlay: PathBuf) {
+        self.own_build.clone_from(&overlay);
+        self.set_release(overlay);
+    }
+
     /// Returns the path of the `overlay` binary of the selected release.
     pub fn release(&self) -> &Path {
         &self.release
@@ -286,6 +301,9 @@ impl Agent {
             self.node
         );
         self.isolate_from_host_docker()?;
+        let config = fs::read_to_string(self.config_path()).unwrap_or_default();
+        let has_small_maps = config.contains(&inline_table(&small_map_sizes()));
+        (self.spare_programs).offer(has_small_maps && self.release == self.own_build)?;
         let log = File::options()
             .create(true)
             .append(true)

@@ -47,6 +47,7 @@ mod poll;
 pub mod proxy_rules;
 mod raw_socket;
 mod site;
+mod spare_programs;
 mod spec;
 mod stock;
 pub mod traffic;
@@ -79,7 +80,8 @@ pub use self::{
     node::{ApplyOutput, Node, overlay_binary},
     raw_socket::{RawSocket, VnetHeader, bind_packet_socket, packet_socket, set_mark, set_option},
     site::{Nat, Site, SiteSpec},
-    spec::{ContainerSpec, NetworkSpec, NodeSpec, SiteHost, Spec, Topology},
+    spare_programs::SparePrograms,
+    spec::{ContainerSpec, NetworkSpec, NodeSpec, SiteHost, Spec, Topology, small_map_sizes},
     stock::StockNode,
     underlay::{Underlay, add_transmit_queue, emulate_nic_offloads},
     watcher::Watcher,

@@ -4,6 +4,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -16,8 +17,8 @@ use overlay_storage::Directories;
 use serde_json::Value;
 
 use super::{
-    Desired, Endpoint, Family, Keyring, Lab, Netns, Network, Peer, RemoteEndpoint, Transmit,
-    Watcher, addressing::prefix_length, cleanup, command,
+    Desired, Endpoint, Family, Keyring, Lab, Netns, Network, Peer, RemoteEndpoint, SparePrograms,
+    Transmit, Watcher, addressing::prefix_length, cleanup, command, small_map_sizes,
 };
 
 /// Time limit for the `overlay` command, long enough for a busy emulated machine.
@@ -38,6 +39,7 @@ pub struct Node {
     pub release: PathBuf,
     directory: PathBuf,
     pins: PathBuf,
+    pub(crate) spare_programs: Arc<SparePrograms>,
 }
 
 /// The exit status and output of `overlay dataplane apply`.
@@ -68,13 +70,15 @@ impl Node {
     pub(super) fn new(lab: &Lab, prefix: &str, index: u32, netns: Netns) -> Result<Self> {
         let directory = lab.directory().join(format!("n{index}"));
         fs::create_dir(&directory).with_context(|| format!("create {}", directory.display()))?;
+        let pins = Path::new(cleanup::PIN_ROOT).join(format!("{prefix}-n{index}"));
         Ok(Self {
             index,
             desired: desired_from_spec(lab, index)?,
             release: overlay_binary()?,
             netns,
             directory,
-            pins: Path::new(cleanup::PIN_ROOT).join(format!("{prefix}-n{index}")),
+            spare_programs: Arc::new(SparePrograms::new(&pins, lab.spec.has_spare_programs)),
+            pins,
         })
     }
 
@@ -158,6 +162,8 @@ impl Node {
         let file = self.directory.join(DATA_PLANE_FILE);
         fs::write(&file, format!("{:#}", self.desired.to_json("keys.toml")))
             .with_context(|| format!("write {}", file.display()))?;
+        let has_small_maps = self.desired.settings.get("map_sizes") == Some(&small_map_sizes());
+        (self.spare_programs).offer(has_small_maps && self.release == overlay_binary()?)?;
         let mut command = self.overlay()?;
         command.args(["dataplane", verb]).arg(file);
         Ok(command)
@@ -215,6 +221,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        self.spare_programs.give_back(&self.netns);
         cleanup::remove_directory(&self.pins);
         cleanup::remove_lock(&self.pins);
     }

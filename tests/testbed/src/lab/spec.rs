@@ -24,6 +24,8 @@ pub struct Spec {
     pub offloads: bool,
     /// Number of queues on each end of a node's link, if it has more than one.
     pub link_queues: Option<u32>,
+    /// Whether the nodes may borrow [`super::SparePrograms`].
+    pub has_spare_programs: bool,
 }
 
 /// The way in which the underlay connects the nodes.
@@ -93,6 +95,20 @@ impl Default for Spec {
     }
 }
 
+/// Returns the default value of the setting `map_sizes` in a lab. Creating or reading a hash map takes
+/// time in proportion to its capacity.
+pub fn small_map_sizes() -> Value {
+    let maps = [
+        "endpoints",
+        "addresses",
+        "peers",
+        "memberships",
+        "flood_lists",
+        "sas",
+    ];
+    Map::from_iter(maps.map(|name| (name.to_owned(), Value::from(2048)))).into()
+}
+
 impl Spec {
     /// Returns a spec with a switch and no nodes, an MTU of 1500, one SA per pair of nodes and
     /// direction, small BPF maps, and XDP off.
@@ -100,17 +116,7 @@ impl Spec {
         let mut settings = Map::new();
         // Emit an event for every drop, which helps to diagnose failing tests.
         settings.insert("event_sample".into(), 1.into());
-        // Creating or reading a hash map takes time in proportion to its capacity.
-        let maps = [
-            "endpoints",
-            "addresses",
-            "peers",
-            "memberships",
-            "flood_lists",
-            "sas",
-        ];
-        let sizes = Map::from_iter(maps.map(|name| (name.to_owned(), Value::from(2048))));
-        settings.insert("map_sizes".into(), sizes.into());
+        settings.insert("map_sizes".into(), small_map_sizes());
         Self {
             topology: Topology::Switch,
             mtu: 1500,
@@ -121,6 +127,7 @@ impl Spec {
             settings,
             offloads: false,
             link_queues: None,
+            has_spare_programs: true,
         }
     }
 
@@ -168,6 +175,12 @@ impl Spec {
     /// Gives the BPF maps of all nodes and agents their production sizes, and lets them grow.
     pub fn default_map_sizes(mut self) -> Self {
         self.settings.remove("map_sizes");
+        self
+    }
+
+    /// Makes each node start without pins, and load its BPF programs itself.
+    pub fn without_spare_programs(mut self) -> Self {
+        self.has_spare_programs = false;
         self
     }
 
