@@ -8,6 +8,7 @@ use std::{
     collections::HashMap,
     io,
     net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
@@ -15,9 +16,10 @@ use hickory_proto::{
     op::{Message, MessageType, OpCode, Query as Question},
     rr::{Name, RecordType},
 };
+use parking_lot::Mutex;
 use tokio::{
     net::UdpSocket,
-    sync::{Mutex, watch},
+    sync::{Notify, OnceCell},
     time::{Instant, timeout},
 };
 
@@ -25,16 +27,23 @@ use tokio::{
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long the result for a name is reused. A server can switch to another upstream server at any time.
 const RESULT_LIFETIME: Duration = Duration::from_secs(2);
+/// The maximum number of names that are probed within [`RESULT_LIFETIME`].
+const MAX_PROBES: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct LoopProbe {
     servers: Vec<SocketAddr>,
-    /// The name in the current probe. It is `None` once the probe has come back.
-    pending: watch::Sender<Option<Name>>,
-    /// The recent results, by name. A server can route each domain to another upstream server.
-    results: parking_lot::Mutex<HashMap<Name, (bool, Instant)>>,
-    /// Held during a probe.
-    turn: Mutex<()>,
+    /// The recent probes, by suspected name. A server can route each domain to another upstream server.
+    probes: Mutex<HashMap<Name, Arc<Probe>>>,
+}
+
+#[derive(Debug)]
+struct Probe {
+    /// A random subdomain of the suspected name, which takes the same route.
+    name: Name,
+    started: Instant,
+    returned: Notify,
+    has_loop: OnceCell<bool>,
 }
 
 impl LoopProbe {
@@ -44,52 +53,50 @@ impl LoopProbe {
         servers.retain(|it| is_own_address(it.ip()));
         (!servers.is_empty()).then(|| Self {
             servers,
-            pending: watch::Sender::new(None),
-            results: parking_lot::Mutex::default(),
-            turn: Mutex::default(),
+            probes: Mutex::default(),
         })
     }
 
-    /// Returns whether a received query is the current probe.
+    /// Returns whether a received query is a recent probe.
     pub(super) fn intercepts(&self, name: &Name) -> bool {
-        (self.pending).send_if_modified(|pending| pending.take_if(|it| it == name).is_some())
+        let probes = self.probes.lock();
+        let probe = probes.get(&name.base_name()).filter(|it| it.name == *name);
+        probe.inspect(|it| it.returned.notify_one()).is_some()
     }
 
     /// Returns whether a local server now sends the queries for `suspect` back.
     pub(super) async fn finds_loop(&self, suspect: &Name) -> bool {
-        let probe = async {
-            let _turn = self.turn.lock().await;
-            if let Some(has_loop) = self.recent_result(suspect) {
-                return has_loop;
-            }
-            let probed = timeout(PROBE_TIMEOUT, self.probe(suspect)).await;
-            let has_loop = matches!(probed, Ok(Ok(true)));
-            (self.results.lock()).insert(suspect.clone(), (has_loop, Instant::now()));
-            has_loop
+        let Some(probe) = self.probe_for(suspect) else {
+            return false;
         };
-        match self.recent_result(suspect) {
-            Some(has_loop) => has_loop,
-            // A loop answers a probe at once, so only a slow server without a loop causes a queue.
-            None => timeout(2 * PROBE_TIMEOUT, probe).await.unwrap_or(false),
-        }
+        let run = async || matches!(timeout(PROBE_TIMEOUT, self.run(&probe)).await, Ok(Ok(true)));
+        *probe.has_loop.get_or_init(run).await
     }
 
-    fn recent_result(&self, name: &Name) -> Option<bool> {
-        let mut results = self.results.lock();
-        results.retain(|_, (_, at)| at.elapsed() < RESULT_LIFETIME);
-        results.get(name).map(|(has_loop, _)| *has_loop)
+    /// Returns `None` if there are too many probes, or if `suspect` is too long for a subdomain.
+    fn probe_for(&self, suspect: &Name) -> Option<Arc<Probe>> {
+        let mut probes = self.probes.lock();
+        probes.retain(|_, it| it.started.elapsed() < RESULT_LIFETIME);
+        if probes.len() < MAX_PROBES && !probes.contains_key(suspect) {
+            let probe = Probe {
+                name: suspect
+                    .prepend_label(format!("{:016x}", rand::random::<u64>()))
+                    .ok()?,
+                started: Instant::now(),
+                returned: Notify::new(),
+                has_loop: OnceCell::new(),
+            };
+            probes.insert(suspect.clone(), Arc::new(probe));
+        }
+        probes.get(suspect).cloned()
     }
 
     /// Returns `true` when the probe has come back, and `false` when all servers have answered it.
-    async fn probe(&self, suspect: &Name) -> io::Result<bool> {
-        // A server chooses its upstream server by domain, so a subdomain takes the same route.
-        let name = suspect.prepend_label(format!("{:016x}", rand::random::<u64>()));
-        let name = name.map_err(io::Error::other)?;
+    async fn run(&self, probe: &Probe) -> io::Result<bool> {
         let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = true;
-        message.add_query(Question::query(name.clone(), RecordType::TXT));
+        message.add_query(Question::query(probe.name.clone(), RecordType::TXT));
         let bytes = message.to_vec().map_err(io::Error::other)?;
-        self.pending.send_replace(Some(name));
         let mut sockets = Vec::new();
         for server in &self.servers {
             let socket = UdpSocket::bind((server.ip(), 0)).await?;
@@ -102,10 +109,9 @@ impl LoopProbe {
             }
             Ok(false)
         };
-        let mut pending = self.pending.subscribe();
         tokio::select! {
             biased;
-            returned = pending.wait_for(Option::is_none) => Ok(returned.is_ok()),
+            () = probe.returned.notified() => Ok(true),
             result = answered => result,
         }
     }
