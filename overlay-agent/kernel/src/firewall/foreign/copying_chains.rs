@@ -4,14 +4,7 @@
 //! notifications, and after a known rule has gone. Even then it is read only if the kernel has the
 //! code for such rules, which most hosts never load.
 
-use std::{
-    fs::File,
-    future::pending,
-    io::{self, BufRead as _, BufReader},
-    path::Path,
-    sync::LazyLock,
-    time::Duration,
-};
+use std::{future::pending, io, path::Path, sync::LazyLock, time::Duration};
 
 use overlay_nftables::{Notification, Query, RuleKind, Subject, TableId};
 use overlay_primitives::text::visible;
@@ -154,18 +147,10 @@ fn may_have_modules() -> bool {
 }
 
 fn has_symbols() -> io::Result<bool> {
-    let mut symbols = BufReader::new(File::open("/proc/kallsyms")?);
-    let (mut line, mut is_hidden) = (String::new(), true);
-    while symbols.read_line(&mut line)? > 0 {
-        // The name follows the address and the type. The compiler may have added a suffix.
-        let name = line.splitn(3, ' ').last().unwrap_or_default();
-        if name.starts_with("nf") && MODULES.iter().any(|it| name.starts_with(it.1)) {
-            return Ok(true);
-        }
-        is_hidden = false;
-        line.clear();
-    }
-    Ok(is_hidden)
+    // The compiler may have added a suffix to a name.
+    crate::modules::any_symbol(|name| {
+        name.starts_with("nf") && MODULES.iter().any(|it| name.starts_with(it.1))
+    })
 }
 
 #[cfg(test)]
