@@ -109,5 +109,6 @@ fn agent_options(config: &Config, integrations: Integrations) -> anyhow::Result<
         listen: Some(config.control.listen).filter(|ip| !ip.is_unspecified()),
         port: config.control.port.get(),
         integrations,
+        kernel: None,
     })
 }

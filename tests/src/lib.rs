@@ -1,19 +1,21 @@
 //! The harness shared by the end-to-end tests and the benchmarks. It extends `overlay-testbed`.
 
 pub mod ansible;
-pub mod bench;
 pub mod browser;
 pub mod container_hosts;
+pub mod contracts;
 pub mod debian;
 pub mod docs;
 pub mod etcd;
 pub mod hostile;
 pub mod image;
 pub mod kubernetes;
+pub mod load_path;
 pub mod manual;
 pub mod many_queues;
 pub mod process_cpu;
 pub mod quick_start;
+pub mod reconciler;
 mod shared_fixture;
 pub mod testrun;
 

@@ -19,9 +19,9 @@ use overlay_ebpf::abi::LANES;
 use overlay_kernel::bpf;
 
 use crate::{
-    bench::LoadPath,
     cluster::{Cluster, spec_with_containers},
     lab::{Node, eventually, traffic::Trickle},
+    load_path::LoadPath,
     testrun::nic_model::{self, QUEUES},
 };
 

@@ -1,5 +1,4 @@
-//! Tests an encrypted stack on three hosts, from the commands of the Docker Swarm quick start to the
-//! loss of a manager.
+//! Tests an encrypted stack, from the commands of the Docker Swarm quick start to the loss of a manager.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
@@ -55,20 +54,15 @@ fn with_capture(
 }
 
 #[test]
+#[ignore = "repeats a scenario of `tests/orchestrators`: run with --long"]
 fn stack_stays_encrypted_while_nodes_leave_join_and_fail() -> Result<()> {
-    let mut guide = QuickStart::read("swarm");
-    guide.replace("curl ", "curl -fsSm5 --noproxy * ")?;
     let mut world = World::new(3, &[DockerRelease::Newest])?;
     world.create_swarm(1)?;
     world.apply(Join(2, Worker))?;
     world.apply(Join(3, Worker))?;
     with_capture(&mut world, 500, |world| {
-        guide.follow("Create the cluster", &world.cluster, None)?;
-        deploy(world, &guide)?;
-        guide.follow("Verify", &world.cluster, Some(&world.hosts))?;
-        let outside = ["run", "--network=shop_default", "box", "true"];
-        let (_, text) = world.hosts.docker_expect_failure(1, &outside)?;
-        ensure!(text.contains("not manually attachable"), "{text}");
+        world.cluster.overlay(1, &["init", "--swarm"])?;
+        deploy(world, &QuickStart::read("swarm"))?;
 
         // The eviction rotates the keys.
         let (load, epoch) = (
@@ -92,11 +86,34 @@ fn stack_stays_encrypted_while_nodes_leave_join_and_fail() -> Result<()> {
 }
 
 #[test]
-fn running_stack_is_encrypted_without_loss() -> Result<()> {
+fn stacks_are_encrypted_from_the_start_or_later_without_loss() -> Result<()> {
+    let mut guide = QuickStart::read("swarm");
+    guide.replace("curl ", "curl -fsSm5 --noproxy * ")?;
+    guide.replace("all 2 peers are open", "the only peer is open")?;
     let mut world = World::new(2, &[DockerRelease::Newest])?;
     world.create_swarm(1)?;
     world.apply(Join(2, Worker))?;
-    world.cluster.overlay(1, &["init", "--swarm"])?;
+    with_capture(&mut world, 100, |world| {
+        guide.follow("Create the cluster", &world.cluster, None)?;
+        deploy(world, &guide)?;
+        guide.follow("Verify", &world.cluster, Some(&world.hosts))?;
+        let outside = ["run", "--network=shop_default", "box", "true"];
+        let (_, text) = world.hosts.docker_expect_failure(1, &outside)?;
+        ensure!(text.contains("not manually attachable"), "{text}");
+        Ok(())
+    })?;
+    eventually(SETTLE_TIMEOUT, || {
+        world.hosts.remove_swarm_objects(1, "ovl:latest")?;
+        let networks = world.cluster.json(1, &["network", "ls"])?;
+        ensure!(!networks.to_string().contains(WEB.1), "{networks}");
+        Ok(())
+    })?;
+    check_running_stack_is_encrypted(&mut world)?;
+    world.apply(Remove(2))?;
+    check_port_is_closed(&world.cluster, 2)
+}
+
+fn check_running_stack_is_encrypted(world: &mut World) -> Result<()> {
     world.deploy("{default: {driver: 'ovl:latest'}}")?;
     world.check()?;
     let task = world.hosts.wait_for_task(2, WEB.0)?;
@@ -112,7 +129,7 @@ fn running_stack_is_encrypted_without_loss() -> Result<()> {
     ensure!(text.contains("Docker's copy of the options"), "{text}");
     let status = |node| world.cluster.status(node);
     cleartext.expect_dropped(&world.cluster.lab, [1, 2], status)?;
-    with_capture(&mut world, 50, |world| {
+    with_capture(world, 50, |world| {
         let output = world.hosts.exec(2, &task, &fetch)?;
         ensure!(
             output.contains(PAYLOAD) && output.contains(" mtu 1400 "),

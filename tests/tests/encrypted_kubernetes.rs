@@ -1,4 +1,4 @@
-//! Tests that the Kubernetes manifest encrypts the pod network by default, also across NAT.
+//! Tests that the pod network is encrypted, also across NAT.
 
 use std::net::IpAddr;
 
@@ -17,7 +17,7 @@ use crate::{
     plain_kubernetes::{
         PROBE_ONCE,
         checks::{
-            BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network,
+            BOTH_BACKENDS, PODS_MANIFEST, Pod, WEB_CLUSTER_IP, WGET, check_pod_network,
             servers_manifest, wait_for_output, wait_for_pod,
         },
         nodes::{label_as_control_plane, wait_for_members},
@@ -33,41 +33,36 @@ use crate::{
 /// A cluster with a control-plane Node does not need the bootstrap pod.
 const NO_BOOTSTRAP_POD: (&str, &str) = ("replicas: 1", "replicas: 0");
 
-#[test]
-fn pod_to_pod_traffic_is_always_encrypted() -> Result<()> {
-    Kubernetes::run_without_garbage_collection(2, |cluster| {
-        label_as_control_plane(cluster, 2)?;
-        cluster.install(&[&PROBE_ONCE[..], &[NO_BOOTSTRAP_POD, routed::SETTINGS]].concat())?;
-        cluster.apply(&servers_manifest())?;
-        let [near, far] = [2, 3].map(|node| wait_for_pod(cluster, "web", node));
-        let (near, far) = (near?, far?);
-
-        let capture = cluster.lab.capture()?;
-        let (web, there) = (far.web_address(), "pod of node-3");
-        for (target, expected) in [
-            (web.clone(), there),
-            (format!("http://[{}]:8080", far.addresses[1]), there),
-            (format!("{web}/big | wc -c"), "2000000"),
-            ([WEB_CLUSTER_IP; 6].join(" "), BOTH_BACKENDS),
-        ] {
-            wait_for_output(&target, expected, || {
-                near.shell(cluster, &format!("{WGET} {target}"))
-            })?;
-        }
-        wait_for_output("from a host", there, || {
-            cluster.host(2)?.shell(&format!("curl -sSm60 {web}"))
+/// Checks each path between the servers `near` on Node 2 and `far` on Node 3.
+fn check_all_paths_are_encrypted(cluster: &Kubernetes, near: &Pod, far: &Pod) -> Result<()> {
+    let capture = cluster.lab.capture()?;
+    let (web, there) = (far.web_address(), "pod of node-3");
+    for (target, expected) in [
+        (web.clone(), there),
+        (format!("http://[{}]:8080", far.addresses[1]), there),
+        (format!("{web}/big | wc -c"), "2000000"),
+        ([WEB_CLUSTER_IP; 6].join(" "), BOTH_BACKENDS),
+    ] {
+        wait_for_output(&target, expected, || {
+            near.shell(cluster, &format!("{WGET} {target}"))
         })?;
-        assert_capture_encrypted(capture, b"pod of node-")?;
-        routed::check_hop_is_encrypted(cluster, &near, &far)
-    })
+    }
+    wait_for_output("from a host", there, || {
+        cluster.host(2)?.shell(&format!("curl -sSm60 {web}"))
+    })?;
+    assert_capture_encrypted(capture, b"pod of node-")?;
+    routed::check_hop_is_encrypted(cluster, near, far)
 }
 
 #[test]
-fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
+fn helm_upgrade_encrypts_all_traffic_of_running_pods_without_loss() -> Result<()> {
     Kubernetes::run_without_garbage_collection(2, |cluster| {
         label_as_control_plane(cluster, 2)?;
         let release = format!("overlay {CHART} -n overlay-system --create-namespace");
-        cluster.helm(&format!("install {release} --set encrypted=false,mtu=1450"))?;
+        let values = "bootstrap.enabled=false,routableFrom[0]=198.51.100.64/26";
+        cluster.helm(&format!(
+            "install {release} --set '{values},encrypted=false,mtu=1450'"
+        ))?;
         cluster.wait_for_rollout("-n overlay-system daemonset/overlay")?;
         cluster.apply(&servers_manifest())?;
         let [near, far] = [2, 3].map(|node| wait_for_pod(cluster, "web", node));
@@ -78,7 +73,9 @@ fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
         let cleartext = Cleartext::record(&cluster.lab, PAYLOAD, || wait_until(send))?;
         let load = Traffic::start((&from, &to, address))?;
 
-        cluster.helm(&format!("upgrade {release} --set encrypted=true"))?;
+        cluster.helm(&format!(
+            "upgrade {release} --set '{values},encrypted=true'"
+        ))?;
         wait_until(|| {
             let networks = cluster.overlay(3, "network ls")?;
             ensure!(networks[0]["encrypted"] == true, "{networks}");
@@ -89,7 +86,10 @@ fn helm_upgrade_encrypts_running_pods_without_loss() -> Result<()> {
         transfer(&from, &to, address, 2 << 20, encrypted_cluster::PAYLOAD)?;
         load.finish()?;
         assert_capture_encrypted(capture, encrypted_cluster::PAYLOAD)?;
-        cleartext.expect_dropped(&cluster.lab, [2, 3], |it| cluster.overlay(it, "status"))
+        cleartext.expect_dropped(&cluster.lab, [2, 3], |it| cluster.overlay(it, "status"))?;
+        // Only one handle at a time can name a pod's network namespace.
+        drop((from, to));
+        check_all_paths_are_encrypted(cluster, &near, &far)
     })
 }
 
@@ -164,6 +164,7 @@ fn rotate_keys(cluster: &Kubernetes) -> Result<()> {
 
 /// Rebuilds the only control-plane Node from an old backup of etcd, and then cuts the new manager off.
 #[test]
+#[ignore = "repeats a scenario of `tests/orchestrators`: run with --long"]
 fn recovery_repeats_no_nonce_and_sends_no_cleartext() -> Result<()> {
     use Operation::*;
 

@@ -2,14 +2,6 @@
 //! each module's name selects its test environment, as defined in `xtask/src/test/environments.rs`.
 
 mod arm64_image;
-mod counted_bridge;
-mod counted_cores;
-mod counted_flannel;
-mod counted_mesh;
-mod counted_paths;
-mod counted_policies;
-mod counted_relay;
-mod counted_services;
 mod docker_and_cni;
 mod docker_calls;
 mod docker_daemon;
@@ -58,7 +50,6 @@ mod encrypted_unique_keys;
 mod kernel_bpf_pins;
 mod kernel_netlink;
 mod kernel_programs;
-mod kernel_relay;
 mod kernel_verified_insns;
 mod plain_addresses;
 mod plain_agent_binaries;
@@ -111,7 +102,6 @@ mod plain_owned_limits;
 mod plain_package;
 mod plain_policies;
 mod plain_policy_denials;
-mod plain_policy_scale;
 mod plain_port_ranges;
 mod plain_probes;
 mod plain_random;

@@ -17,8 +17,8 @@ use overlay_reconciler::{
     ReconcilerEvent, ReconcilerThread, checks::DriftEvent, host_data_path::HostDataPath,
 };
 use overlay_tests::{
-    bench::control::initial_state,
     lab::{Family, Lab, NetworkSpec, Node, NodeSpec, Spec},
+    reconciler::initial_data_plane,
 };
 
 /// Timeout for a single repair. It is generous because the machine may be emulated and busy.
@@ -131,7 +131,7 @@ fn large_cluster_repairs_drift_under_constant_changes_and_runs_no_check_for_them
     let (node, router) = (lab.node(1)?, lab.underlay.vtep(2, Family::V4)?);
     node.netns
         .ip(&format!("route add 198.18.0.0/15 via {router}"))?;
-    let mut desired = initial_state::data_plane(&lab, PEERS, false)?;
+    let mut desired = initial_data_plane(&lab, PEERS, false)?;
     desired.remote_endpoints = (0..STABLE).map(endpoint).collect::<Result<_>>()?;
     // An encrypted network has block policies even if the kernel lacks ESP.
     let encrypted = DesiredNetwork {
@@ -164,7 +164,7 @@ fn change_before_the_first_check_causes_no_alarm() -> Result<()> {
         .network(NetworkSpec::plain("net", VNI));
     let spec = spec.node(NodeSpec::new().container("a", &["net"]));
     let lab = Lab::up(spec.node(NodeSpec::new()))?;
-    let (node, desired) = (lab.node(1)?, initial_state::data_plane(&lab, 0, false)?);
+    let (node, desired) = (lab.node(1)?, initial_data_plane(&lab, 0, false)?);
     node.netns.block_on(async || {
         let fixture = Fixture::start(node, desired.clone()).await?;
         lab.netns("a")?.ip("link del eth0")?;

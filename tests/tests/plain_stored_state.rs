@@ -64,7 +64,8 @@ impl StoredCluster {
     }
 
     fn unpack_archive(archive: &Path, containers: &[&str]) -> Result<Self> {
-        let cluster = Cluster::new(spec_with_containers(containers))?;
+        // With pins, an agent would read the other nodes' endpoints from the maps and not from the disk.
+        let cluster = Cluster::new(spec_with_containers(containers).without_spare_programs())?;
         let files = cluster.lab.directory().join("stored");
         fs::create_dir(&files)?;
         command::capture(

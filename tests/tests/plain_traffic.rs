@@ -1,12 +1,9 @@
 //! Tests traffic over unencrypted networks between overlay nodes.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{
-    bench::{self, Cipher, Competitor, Rig, WIRE_MTU},
-    lab::{
-        Family, Lab, NetworkSpec, NodeSpec, Spec,
-        checks::{self, Load, MARKER},
-    },
+use overlay_tests::lab::{
+    Family, Lab, NetworkSpec, NodeSpec, Spec,
+    checks::{self, Load, MARKER},
 };
 
 const VNI: u32 = 4097;
@@ -115,20 +112,5 @@ fn same_node_traffic_bypasses_the_underlay() -> Result<()> {
     let wire = capture.stop()?;
     wire.check_complete()?;
     ensure!(wire.vxlan_count(VNI) == 0, "{}", wire.summary());
-    Ok(())
-}
-
-/// A round fails unless exactly the data that was sent arrives.
-#[test]
-fn batched_benchmark_loads_deliver_all_their_data() -> Result<()> {
-    let rig = Rig::build(Competitor::Ours, Cipher::Plain, WIRE_MTU)?;
-    rig.wait_for_connectivity()?;
-    for load in bench::Load::BATCHED.into_iter().chain([bench::Load::Tcp8]) {
-        let name = load.name();
-        let batched = load.open_batched(&rig.load_path()?).context(name)?;
-        let mut batched = batched.with_context(|| format!("{name} has no batched form"))?;
-        let rate = batched.run_round().context(name)?.value;
-        ensure!(rate.is_finite() && rate > 0.0, "{name}: {rate}");
-    }
     Ok(())
 }

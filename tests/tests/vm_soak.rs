@@ -46,6 +46,13 @@ const MEMORY_TOLERANCE: u64 = 512 << 10;
 const DESCRIPTOR_TOLERANCE: u64 = 2;
 
 #[test]
+fn one_round_sends_no_cleartext_leaks_no_kernel_object_and_loses_no_connection() -> Result<()> {
+    let mut soak = Soak::start()?;
+    soak.round(1).with_context(|| soak.cluster.diagnostics())?;
+    soak.finish()
+}
+
+#[test]
 #[ignore = "takes 30 minutes: cargo xtask test vm_soak --long"]
 fn rotations_churn_and_killed_agents_leak_nothing_and_lose_no_connection() -> Result<()> {
     let minutes: u64 = match std::env::var("OVERLAY_SOAK_MINUTES") {

@@ -76,7 +76,7 @@ pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
     command::run(cargo.current_dir(&workspace.root)).context("failed to build the CNI plugin")
 }
 
-/// Builds the agent and an example program of the `tests` crate, and returns the example's path.
+/// Builds the agent and an example program of the workspace, and returns the example's path.
 /// `--workspace` resolves the same features as the tests do, so that all share their artifacts.
 pub fn agent_and_example(workspace: &Workspace, name: &str, options: Options) -> Result<PathBuf> {
     let Options { release, log } = options;
@@ -87,7 +87,7 @@ pub fn agent_and_example(workspace: &Workspace, name: &str, options: Options) ->
     }
     ui::step(format_args!("building the agent and {name}"));
     let mut cargo = cargo_build(workspace, if release { "release" } else { "dev" });
-    cargo.args(["--workspace", "--features=overlay-tests/kernel"]);
+    cargo.args(["--workspace", "--features=kernel"]);
     command::run(cargo.args(["--bins", "--example", name]))?;
     let overlay = workspace.overlay_binary(release);
     Ok(overlay.with_file_name("examples").join(name))

@@ -567,7 +567,14 @@ mod tests {
     fn tool_lists_cover_every_invoked_program() {
         let root = crate::workspace::root_in_tests();
         let mut files = Vec::new();
-        for directory in ["tests/src", "tests/testbed", "tests/tests", "overlay-agent"] {
+        for directory in [
+            "tests/benchmarks",
+            "tests/orchestrators",
+            "tests/src",
+            "tests/testbed",
+            "tests/tests",
+            "overlay-agent",
+        ] {
             files.extend(crate::workspace::source_files(&root.join(directory)));
         }
         // The CNI plugin runs only other plugins, and the sans-I/O crates run nothing.

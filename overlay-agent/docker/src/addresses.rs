@@ -2,11 +2,7 @@
 //! this node. Each assignment is persisted, even across reboots, until the Docker daemon releases
 //! it.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use ipnet::IpNet;
 use overlay_api::{
@@ -20,7 +16,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::Family;
 use parking_lot::Mutex;
 use serde_json::Value;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     Driver, Scope,

@@ -13,7 +13,7 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_api::{
@@ -34,7 +34,7 @@ use overlay_primitives::{
 use overlay_runtime::provisional_name;
 use overlay_service::readiness::RuntimeHealth;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Driver, Scope, egress, translate::uses_overlay_driver};
 use crate::{

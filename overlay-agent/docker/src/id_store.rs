@@ -5,13 +5,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::Arc,
-    time::Instant,
 };
 
 use overlay_ebpf::abi::Vni;
 use overlay_storage::StateError;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::Instant;
 
 use crate::{
     agent::DockerHandle,

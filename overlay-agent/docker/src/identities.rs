@@ -3,16 +3,12 @@
 //! Docker's plugin calls do not include these labels, so an endpoint's identity is pending until the
 //! agent has read them from the Docker API. Policies isolate the endpoint in the meantime.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use overlay_api::status::{Problem, Severity};
 use overlay_policy::{EndpointIdentity, identity::NAMESPACE_LABEL};
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Driver;
 use crate::{

@@ -62,7 +62,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_api::{ApiError, Code, status::Problem};
@@ -74,7 +74,7 @@ use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, watch},
     task::JoinHandle,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use self::{
@@ -440,6 +440,7 @@ mod tests {
             listen: None,
             port: DEFAULT_PORT,
             integrations: Arc::new([]),
+            kernel: None,
         };
         let agent = Agent::start(options, None).await;
         let scopes = [Scope::Local, Scope::Swarm];

@@ -1,10 +1,7 @@
 //! Keeps Docker's networks in sync with the cluster's networks, so that each cluster network has
 //! one Docker network with the same name.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use overlay_api::{
     ApiError, Code, Time,
@@ -21,6 +18,7 @@ use overlay_primitives::{
     diagnostic::{Message, ProblemCode, Subject},
     ownership::Owned,
 };
+use tokio::time::Instant;
 
 use super::{
     Driver,

@@ -6,17 +6,14 @@
 //! later replaces the placeholder with the real name. Until then, other nodes do not create the
 //! network in their Docker daemons.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{
     Driver,

@@ -1,9 +1,6 @@
 //! Remembers the refused calls whose errors Docker only logs, so that the status can report them.
 
-use std::{
-    collections::VecDeque,
-    time::{Duration, Instant},
-};
+use std::{collections::VecDeque, time::Duration};
 
 use overlay_api::{
     ApiError,
@@ -11,6 +8,7 @@ use overlay_api::{
 };
 use overlay_primitives::diagnostic::ProblemCode;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::Scope;
 use crate::protocol::DriverRequest;

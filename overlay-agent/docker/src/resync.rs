@@ -6,7 +6,7 @@ use std::{
     iter,
     net::IpAddr,
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_api::status::{Problem, Severity};
@@ -14,7 +14,10 @@ use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use overlay_program::ticks::until_tick;
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use super::{
     Driver,

@@ -3,11 +3,7 @@
 //! If a connection is lost, Docker retries the call without its body. The server therefore never
 //! closes a connection before responding, and leaves it to Docker to close idle connections.
 
-use std::{
-    convert::Infallible,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -18,7 +14,7 @@ use tokio::{
     net::{UnixListener, UnixStream},
     sync::watch,
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{Driver, Scope, refusals::is_hidden};

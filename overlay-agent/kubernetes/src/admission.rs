@@ -1,12 +1,7 @@
 //! Allows only hosts that are Kubernetes Nodes to join the cluster.
 //! [`crate::decisions::admission`] defines the rules.
 
-use std::{
-    collections::BTreeMap,
-    fmt, fs,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, fmt, fs, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use futures_util::future::BoxFuture;
@@ -20,8 +15,11 @@ use overlay_config::Config;
 use overlay_control::join::{IdentityToken, JoinAdmissionError, JoinParams, JoinSource};
 use overlay_transport::control::request_handler::JoinPolicy;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use super::{api_request, informer::Informer, manager_client::ManagerToken};
+use super::{
+    api_request, environment::PodEnvironment, informer::Informer, manager_client::ManagerToken,
+};
 use crate::decisions::{
     admission,
     members::{self, KubernetesNode},
@@ -40,6 +38,7 @@ const ATTEMPT_LIFETIME: Duration = Duration::from_secs(15);
 /// loaded.
 pub struct Admission {
     external_members: Vec<NodeName>,
+    pub(super) environment: Arc<dyn PodEnvironment>,
     pub(super) manager_token: ManagerToken,
     state: Mutex<State>,
 }
@@ -53,11 +52,12 @@ struct State {
 
 impl Admission {
     /// Returns `None` unless `kubernetes.enabled` is set.
-    pub fn new(config: &Config) -> Option<Arc<Self>> {
+    pub fn new(config: &Config, environment: Arc<dyn PodEnvironment>) -> Option<Arc<Self>> {
         config.kubernetes.enabled.then(|| {
             Arc::new(Self {
                 external_members: config.kubernetes.external_members.clone(),
-                manager_token: ManagerToken::new(&config.directories.run),
+                manager_token: ManagerToken::new(&config.directories.run, environment.clone()),
+                environment,
                 state: Mutex::default(),
             })
         })

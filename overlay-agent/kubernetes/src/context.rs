@@ -1,8 +1,7 @@
 //! The connections and settings that all parts of the controller share.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
-use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use overlay_api::{
@@ -13,12 +12,12 @@ use overlay_api::{
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
 use overlay_config::{Config, Kubernetes, Port};
 use overlay_daemon::agent::{Agent, AgentBackend, roster::MembershipState};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{
-    NODE_NAME_ENV, POLL_INTERVAL, ProblemError, RETRY_DELAY, admission::Admission,
-    agent::KubernetesHandle, client, informer::Informer, objects::LocalKubernetesNode,
-    selector::Selector, state_secrets::StateSecrets,
+    POLL_INTERVAL, ProblemError, RETRY_DELAY, admission::Admission, agent::KubernetesHandle,
+    informer::Informer, objects::LocalKubernetesNode, selector::Selector,
+    state_secrets::StateSecrets,
 };
 
 pub(super) struct Context {
@@ -40,11 +39,8 @@ impl Context {
         config: &Config,
         admission: Arc<Admission>,
     ) -> anyhow::Result<Self> {
-        let node_name = std::env::var(NODE_NAME_ENV);
-        let node_name = node_name.with_context(|| {
-            format!("the environment variable {NODE_NAME_ENV} must be set to the name of this Node")
-        })?;
-        let client = client::connect().await?;
+        let node_name = admission.environment.node_name()?;
+        let client = admission.environment.agent_client().await?;
         let nodes = Api::<Node>::all(client.clone());
         Ok(Self {
             local_node: Informer::start(nodes, Selector::named(&node_name), |node| {

@@ -8,7 +8,7 @@ use std::{fs, path::Path, time::Duration};
 use anyhow::{Context as _, Result};
 use futures_util::{TryFutureExt as _, future::try_join3};
 use k8s_openapi::api::core::v1::Node;
-use kube::Api;
+use kube::{Api, Client};
 use overlay_cluster::identity::Role;
 use overlay_config::Config;
 use overlay_daemon::logging::Logging;
@@ -47,7 +47,7 @@ pub fn run_manager_token() -> Result<()> {
 
 /// Runs the pod that labels the first manager, until SIGTERM or SIGINT.
 pub fn run_bootstrap() -> Result<()> {
-    run(async |node, _| until_signal(bootstrap(node)).await)
+    run(async |node, _| until_signal(async { bootstrap(connect().await?, node).await }).await)
 }
 
 fn run(pod: impl AsyncFnOnce(&str, &Config) -> Result<()>) -> Result<()> {
@@ -86,8 +86,8 @@ async fn copy_token(path: &Path) -> Result<()> {
     }
 }
 
-async fn bootstrap(node: &str) -> Result<()> {
-    let client = connect().await?;
+/// Labels the Node `node` as a manager whenever no Node may be one. Never returns.
+pub async fn bootstrap(client: Client, node: &str) -> Result<()> {
     let writer = ManagerClient { client };
     loop {
         match label_first_manager(&writer, node).await {

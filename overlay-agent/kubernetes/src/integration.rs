@@ -24,8 +24,14 @@ use overlay_transport::control::request_handler::JoinPolicy;
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
-    admission::Admission, context::Context, controller::Controller, health, kubectl,
-    new_pods::policies_unknown, pod_labels::PodIdentities, problem, readiness_probe,
+    admission::Admission,
+    context::Context,
+    controller::Controller,
+    environment::{OwnPod, PodEnvironment},
+    health, kubectl,
+    new_pods::policies_unknown,
+    pod_labels::PodIdentities,
+    problem, readiness_probe,
     state_secrets::StateSecrets,
 };
 
@@ -39,8 +45,12 @@ pub struct KubernetesIntegration {
 
 impl KubernetesIntegration {
     pub fn new(config: &Config) -> Arc<Self> {
+        Self::with_environment(config, Arc::new(OwnPod))
+    }
+
+    pub fn with_environment(config: &Config, environment: Arc<dyn PodEnvironment>) -> Arc<Self> {
         Arc::new(Self {
-            admission: Admission::new(config),
+            admission: Admission::new(config, environment),
             pods: OnceLock::new(),
         })
     }

@@ -6,11 +6,7 @@
 //!
 //! The chart still contains the empty Secret, so that uninstalling deletes the join token.
 
-use std::{
-    fmt::Debug,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{fmt::Debug, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use k8s_openapi::{
@@ -32,6 +28,7 @@ use overlay_config::HostPort;
 use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::{
     api_request,

@@ -1,10 +1,7 @@
 //! Tasks that run only on the Raft leader: publishing the join Secret, saving the cluster state,
 //! creating the pod network, and storing its policy mode.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
 use overlay_api::{
@@ -21,7 +18,7 @@ use overlay_policy::pod_mode::{self, is_from_migration};
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{
     sync::{Mutex, OnceCell},
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use super::{

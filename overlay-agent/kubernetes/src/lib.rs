@@ -9,6 +9,7 @@
 //! | [`controller`], [`context`] | Create the controller's parts, and hold what they share |
 //! | [`agent`] | Reads and changes the state of the agent |
 //! | [`client`] | Connects to the API server, and detects dead connections |
+//! | [`environment`] | Provides the Node's name and the clients |
 //! | [`reflector`] | Lists and watches the objects of one kind |
 //! | [`informer`] | Caches the objects that a reflector reports |
 //! | [`selector`] | Selects objects by their fields, without trusting the API server's filter |
@@ -49,6 +50,7 @@ mod context;
 mod controller;
 mod crash_report;
 mod decisions;
+mod environment;
 mod events;
 #[cfg(test)]
 mod fake_api;
@@ -97,6 +99,7 @@ use tokio::time::timeout;
 
 pub use self::{
     decisions::{health::Health, pod_events::DisconnectedPods, policy_overflows::PolicyOverflows},
+    environment::PodEnvironment,
     integration::KubernetesIntegration,
     raw_object::{parse_namespace, parse_pod, parse_policy},
 };

@@ -6,6 +6,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::Arc,
     time::SystemTime,
 };
 
@@ -21,7 +22,9 @@ use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::{api_request, context::Context, ownership::HelperPod, problem_error};
+use super::{
+    api_request, context::Context, environment::PodEnvironment, ownership::HelperPod, problem_error,
+};
 use crate::decisions::{
     members::{KubernetesNode, ROLE_LABEL},
     node_marks::{MarkKey, NodeMark},
@@ -33,14 +36,16 @@ pub const TOKEN_FILE: &str = "kubernetes/manager-token";
 /// The file with the managers' token, and the Kubernetes client that was built from it.
 pub struct ManagerToken {
     path: PathBuf,
+    environment: Arc<dyn PodEnvironment>,
     /// A client caches its token, so it is rebuilt when the file's modification time changes.
     cached: Mutex<Option<(SystemTime, Client)>>,
 }
 
 impl ManagerToken {
-    pub fn new(run_directory: &Path) -> Self {
+    pub fn new(run_directory: &Path, environment: Arc<dyn PodEnvironment>) -> Self {
         Self {
             path: run_directory.join(TOKEN_FILE),
+            environment,
             cached: Mutex::default(),
         }
     }
@@ -56,9 +61,7 @@ impl ManagerToken {
         };
         let mut cached = self.cached.lock();
         if cached.as_ref().is_none_or(|(at, _)| *at != modified) {
-            let mut config = kube::Config::incluster()?;
-            config.auth_info.token_file = Some(self.path.to_string_lossy().into_owned());
-            *cached = Some((modified, Client::try_from(config)?));
+            *cached = Some((modified, self.environment.manager_client(&self.path)?));
         }
         Ok(cached.as_ref().map(|(_, client)| client.clone()))
     }

@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result};
@@ -22,7 +22,7 @@ use overlay_cluster::{
 };
 use overlay_daemon::agent::{rejoin::RejoinOutcome, roster::MembershipState};
 use overlay_primitives::diagnostic::ProblemCode;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     RETRY_DELAY,

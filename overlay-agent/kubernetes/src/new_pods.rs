@@ -1,14 +1,14 @@
 //! Finds the identity of a pod during its CNI `ADD`, so that the pod is isolated before its first
 //! packet.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, api::ListParams};
 use overlay_api::{ApiError, Code};
 use overlay_cni_host::{AddRequest, pod::PodRef, pod_list::POD_NETWORK_NAME};
 use overlay_policy::EndpointIdentity;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     MIN_SYNC_INTERVAL,

@@ -4,10 +4,7 @@
 //! The leader reads the settings from the ConfigMap. Its own settings can be outdated, because a
 //! rollout stops at the first agent whose settings do not fit the network.
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -21,7 +18,7 @@ use overlay_api::{
 use overlay_config::{Config, Kubernetes};
 use overlay_daemon::agent::network_changes::NetworkChangeApi;
 use overlay_primitives::diagnostic::ProblemCode;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{api_request, leader_tasks::LeaderTasks, problem_error};
 use crate::mismatch;

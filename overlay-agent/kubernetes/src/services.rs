@@ -1,6 +1,6 @@
 //! Watches Kubernetes Services and their backends, and passes the ClusterIPs to the data plane.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use anyhow::Result;
 use ipnet::IpNet;
@@ -14,7 +14,7 @@ use overlay_api::{network::Network, status::Severity};
 use overlay_dataplane::routing::{ClusterIpRules, OrchestratorServices, RoutedRanges};
 use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, context::Context, informer::Informer, objects,

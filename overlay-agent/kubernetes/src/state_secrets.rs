@@ -4,12 +4,7 @@
 //! The chart does not contain these Secrets, so no deployment tool replaces or prunes them. The
 //! ConfigMap and the join Secret own them, so Kubernetes deletes them when both are uninstalled.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use k8s_openapi::{
     ByteString,
@@ -24,7 +19,7 @@ use overlay_cluster::replicated::saved::Head;
 use overlay_managers::saved::{Object, ObjectStore, Revision, SaveError, StoreFuture};
 use overlay_primitives::{diagnostic::Message, ownership::Owned};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
 use crate::{

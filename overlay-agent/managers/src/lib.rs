@@ -56,7 +56,6 @@ use std::{
     collections::BTreeMap,
     net::SocketAddr,
     sync::{Arc, atomic::AtomicBool},
-    time::Instant,
 };
 
 use overlay_cluster::{
@@ -73,6 +72,7 @@ use overlay_service::index::ServiceIndex;
 use tokio::{
     sync::{Mutex, RwLock, watch},
     task::JoinSet,
+    time::Instant,
 };
 
 use self::{

@@ -27,7 +27,10 @@ pub struct HostClock;
 impl Clock for HostClock {
     fn now(&self) -> Option<Timestamp> {
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        let millis = u64::try_from(since.ok()?.as_millis()).ok()?;
+        // This is zero unless a simulation has advanced Tokio's paused clock.
+        let ahead = (tokio::time::Instant::now().into_std())
+            .saturating_duration_since(std::time::Instant::now());
+        let millis = u64::try_from((since.ok()? + ahead).as_millis()).ok()?;
         Some(Timestamp::from_millis(millis))
     }
 }

@@ -1,12 +1,7 @@
 //! Starts a Raft manager: when a cluster is created, after a restart, after a promotion, or from a
 //! backup.
 
-use std::{
-    fs, io,
-    path::Path,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
 use overlay_cluster::{
@@ -23,6 +18,7 @@ use overlay_cluster::{
 use tokio::{
     sync::{Mutex, RwLock},
     task::JoinSet,
+    time::Instant,
 };
 
 use super::{

@@ -14,18 +14,24 @@ pub mod map_usage;
 mod network_stages;
 pub mod pass_times;
 pub mod probe_netns;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt, io,
     net::IpAddr,
     sync::Arc,
     thread,
     time::Duration,
 };
 
-use futures_util::FutureExt as _;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, LocalBoxFuture},
+};
 use overlay_cluster::{
     encryption::EncryptionStage,
     key::{
@@ -267,32 +273,45 @@ pub struct ReconcilerThread {
     exited: watch::Receiver<bool>,
 }
 
+/// A reconciler that has taken over the kernel's objects, and that waits for its event handler.
+pub type Started = (ReconcilerThread, InheritedState, ReconcilerStarter);
+
+/// Creates the reconciler's loop, which must stay on one thread.
+pub type ReconcilerJob = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
+
+/// Replaces the host's kernel in a simulation.
+pub trait SubstituteKernel: fmt::Debug + Send + Sync {
+    fn start_reconciler(&self) -> BoxFuture<'_, Result<Started, Message>>;
+}
+
 impl ReconcilerThread {
     /// Starts the thread and waits until it has taken over the kernel's objects. `path` constructs
     /// the [`DataPath`] on the new thread.
-    pub async fn start<P: DataPath>(
+    pub async fn start<P: DataPath + 'static>(
         path: impl FnOnce() -> P + Send + 'static,
-    ) -> Result<(Self, InheritedState, ReconcilerStarter), Message> {
+    ) -> Result<Started, Message> {
+        Self::start_with(path, spawn_thread).await
+    }
+
+    /// Like [`Self::start`], but `spawn` decides where the reconciler runs.
+    pub async fn start_with<P: DataPath + 'static>(
+        path: impl FnOnce() -> P + Send + 'static,
+        spawn: impl FnOnce(ReconcilerJob) -> io::Result<()>,
+    ) -> Result<Started, Message> {
         let changes = Arc::new(PendingChanges::default());
         let (inherited, inherited_rx) = oneshot::channel();
         let (sink_tx, sink_rx) = oneshot::channel();
         let (exited_tx, exited) = watch::channel(false);
         let shared = changes.clone();
-        thread::Builder::new()
-            .name("data-path".into())
-            .spawn(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread()
-                    .enable_all()
-                    .build();
-                match runtime {
-                    Ok(runtime) => runtime.block_on(run(path(), &shared, inherited, sink_rx)),
-                    Err(error) => {
-                        let _ignored = inherited.send(Err(Message::from_display(&error)));
-                    }
-                }
+        let job = move || {
+            let work = async move {
+                run(path(), &shared, inherited, sink_rx).await;
                 // Sending fails only if the `ReconcilerThread` was dropped.
                 let _ignored = exited_tx.send(true);
-            })
+            };
+            work.boxed_local()
+        };
+        spawn(Box::new(job))
             .map_err(|error| format!("cannot start the data plane thread: {error}"))?;
         let inherited = inherited_rx.await.map_err(|_| {
             Message::from("the data plane thread exited").with_remedy("check the agent's log")
@@ -313,6 +332,22 @@ impl ReconcilerThread {
             tracing::warn!("timed out waiting for the data plane thread to finish its last step");
         }
     }
+}
+
+fn spawn_thread(job: ReconcilerJob) -> io::Result<()> {
+    let (report, started) = std::sync::mpsc::channel();
+    let thread = thread::Builder::new().name("data-path".into());
+    thread.spawn(move || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        match builder.enable_all().build() {
+            Ok(runtime) => {
+                drop(report);
+                runtime.block_on(async { job().await });
+            }
+            Err(error) => drop(report.send(error)),
+        }
+    })?;
+    started.recv().map_or(Ok(()), Err)
 }
 
 type EventSink = Box<dyn FnMut(ReconcilerEvent) + Send>;

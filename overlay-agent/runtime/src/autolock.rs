@@ -1,14 +1,12 @@
 //! Changes the lock of a running manager's state. Each new unlock key comes with a new data key.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use overlay_cluster::identity::unlock::{LockKind, UnlockKey};
 use overlay_managers::{ResealError, store::seal::ManagerSeal};
 use overlay_storage::manager::ManagerFilesError;
 use rand::rngs::StdRng;
+use tokio::time::Instant;
 
 use super::manager::ManagerRole;
 

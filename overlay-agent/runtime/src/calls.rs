@@ -15,13 +15,13 @@ use std::{
     mem::discriminant,
     net::SocketAddr,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_cluster::{id::NodeId, key::rotation::Acknowledgement};
 use overlay_transport::control::client::ControlConnection;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 use super::clock::Backoff;
 

@@ -1,17 +1,30 @@
-//! The node's monotonic clock, and exponential backoff for retries.
+//! The node's clocks, and exponential backoff for retries.
 
 use std::time::Duration;
 
+use overlay_managers::{Clock as _, HostClock};
 use overlay_primitives::time::Instant;
 use rand::RngExt as _;
+use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
+
+/// Checks certificates against the clock with which the managers issue them.
+#[derive(Debug)]
+pub struct TlsClock;
+
+impl TimeProvider for TlsClock {
+    fn current_time(&self) -> Option<UnixTime> {
+        let seconds = HostClock.now()?.as_secs();
+        Some(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
+    }
+}
 
 /// A monotonic clock that measures the time since the node started.
 #[derive(Debug, Clone, Copy)]
-pub struct MonotonicClock(std::time::Instant);
+pub struct MonotonicClock(tokio::time::Instant);
 
 impl MonotonicClock {
     pub fn start() -> Self {
-        Self(std::time::Instant::now())
+        Self(tokio::time::Instant::now())
     }
 
     pub fn now(self) -> Instant {
@@ -20,7 +33,7 @@ impl MonotonicClock {
 
     /// Converts an instant of this clock to a Tokio instant.
     pub fn to_tokio(self, instant: Instant) -> tokio::time::Instant {
-        tokio::time::Instant::from_std(self.0 + instant.since_start())
+        self.0 + instant.since_start()
     }
 }
 

@@ -129,7 +129,7 @@ impl NodeRuntime {
     /// failed attempts for the duration of `patience`, because the managers may be electing a leader.
     /// Does nothing unless a manager runs on this node.
     pub async fn confirm_state(&self, patience: Duration) -> Result<(), CommandProposalError> {
-        let started = std::time::Instant::now();
+        let started = tokio::time::Instant::now();
         loop {
             let manager = self.manager.cluster_manager();
             if let Some(error) = manager.and_then(|it| it.lasting_failure()) {

@@ -1,11 +1,7 @@
 //! Fetches the secrets of key epochs from the managers or from other members, and sends the managers
 //! this node's key rotation progress reports (digests).
 
-use std::{
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use overlay_cluster::{
@@ -14,7 +10,7 @@ use overlay_cluster::{
 };
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     action_queues::ActionQueues,

@@ -10,7 +10,7 @@ mod liveness;
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_cluster::{
@@ -42,7 +42,7 @@ use overlay_program::ticks::until_tick;
 use overlay_transport::random::KernelRng;
 use tokio::{
     sync::Mutex as AsyncMutex,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use self::assigned::HANDOVER_TIMEOUT;

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     sync::{Arc, OnceLock, Weak},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
@@ -48,7 +48,7 @@ use overlay_primitives::diagnostic::Message;
 use overlay_storage::manager::{ManagerFiles, ManagerKey};
 use overlay_transport::control::{client::ControlClient, request_handler::ControlBackend};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use super::{error::StartError, machine::SharedMachine};
 

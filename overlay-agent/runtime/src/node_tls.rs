@@ -9,7 +9,6 @@ use overlay_transport::{
     members::LiveMembers,
     tls::{Tls, TlsIdentity},
 };
-use rustls::time_provider::DefaultTimeProvider;
 
 use super::error::StartError;
 
@@ -24,7 +23,7 @@ impl NodeTls {
     pub fn new(stored: &StoredMembership, routes: StoredRoutes) -> Result<Self, StartError> {
         let identity = Arc::new(TlsIdentity::new(stored.key.clone(), &stored.certificate)?);
         let members = Arc::new(LiveMembers::new(&stored.view));
-        let clock = Arc::new(DefaultTimeProvider);
+        let clock = Arc::new(crate::clock::TlsClock);
         let tls = Tls::new(identity.clone(), members.clone(), clock);
         let client = ControlClient::new(tls, ClientLimits::default())?;
         client.dialer.set_routes(routes);

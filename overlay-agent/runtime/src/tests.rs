@@ -28,11 +28,7 @@ use overlay_cluster::{
     },
     key::{
         epochs::{NewEpoch, Readiness, RotationPolicy, RotationReason},
-        rotation::{
-            Acknowledgement, AdoptedSa, Direction, RotationDigest, RotationSettings, SlotKey,
-            Transmit,
-        },
-        sas::InstalledSa,
+        rotation::{Acknowledgement, Direction, RotationDigest, RotationSettings, SlotKey},
         schedule::EpochSecrets,
     },
     log::{
@@ -50,10 +46,7 @@ use overlay_cluster::{
     },
 };
 use overlay_control::member::CommandProposalError;
-use overlay_dataplane::{
-    desired::{DataPlane, Keying, LocalEndpoint, NetnsRef, SecurityAssociation},
-    endpoint_name::host_device_name,
-};
+use overlay_dataplane::desired::{DataPlane, LocalEndpoint, NetnsRef};
 use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::attach;
 use overlay_gossip::anti_entropy::SyncError;
@@ -66,13 +59,12 @@ use overlay_node::{
 use overlay_primitives::{
     address::subnet::SubnetRequest, diagnostic::ProblemCode, secret::KeyMaterial, time::Timestamp,
 };
-use overlay_reconciler::probe_netns::ProbeNetns;
 use overlay_reconciler::{
-    ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
+    ReconcilerThread,
+    probe_netns::ProbeNetns,
+    testing::{FakeDataPath, FakeKernel},
 };
-use overlay_storage::{
-    Directories, last_desired::DesiredRecord, manager::ManagerFiles, membership::MembershipFiles,
-};
+use overlay_storage::{Directories, manager::ManagerFiles, membership::MembershipFiles};
 use overlay_transport::{
     control::{
         client::ControlClient,
@@ -103,139 +95,6 @@ impl TimeProvider for FixedClock {
             self.0.as_secs(),
         )))
     }
-}
-
-/// A node's simulated kernel, whose state survives restarts of the agent.
-#[derive(Default)]
-struct FakeKernel {
-    sas: BTreeMap<InstalledSa, (KeyMaterial, SecurityAssociation)>,
-    transmit: BTreeMap<PeerIndex, Transmit>,
-    plan: Option<DataPlane>,
-    /// The names of the endpoints that this kernel fails to create.
-    rejected: BTreeSet<String>,
-    /// The number of times that a data plane has been applied.
-    passes: usize,
-    cleared: bool,
-    /// Whether applying a data plane blocks.
-    is_paused: bool,
-}
-
-impl FakeKernel {
-    fn apply(&mut self, plan: DataPlane) -> ApplyOutcome {
-        let mut desired = BTreeSet::new();
-        for (index, peer) in &plan.peers {
-            for sa in &peer.sas {
-                let slot = SlotKey {
-                    direction: sa.direction,
-                    slot: sa.slot,
-                };
-                let name = (*index, slot, sa.lane);
-                desired.insert(name);
-                match &sa.keying {
-                    Keying::Keyed(key) => {
-                        let held = (key.clone(), sa.clone());
-                        self.sas.entry(name).or_insert(held);
-                    }
-                    Keying::Adopted => assert!(self.sas.contains_key(&name), "{name:?}"),
-                }
-            }
-        }
-        self.sas.retain(|name, _| desired.contains(name));
-        let sends = |(index, peer): (&PeerIndex, &overlay_dataplane::desired::Peer)| {
-            Some((*index, peer.transmit?))
-        };
-        self.transmit = plan.peers.iter().filter_map(sends).collect();
-        self.passes += 1;
-        let rejected = plan
-            .local_endpoints
-            .iter()
-            .filter(|endpoint| self.rejected.contains(&endpoint.name))
-            .map(|endpoint| {
-                let device = host_device_name(endpoint.vni, endpoint.mac);
-                (device, "told to refuse".into())
-            })
-            .collect();
-        let outcome = ApplyOutcome {
-            installed_sas: self.sas.keys().copied().collect(),
-            local_endpoints: plan.local_endpoints.len(),
-            remote_endpoints: plan.remote_endpoints.len(),
-            failed_endpoints: rejected,
-            ..ApplyOutcome::default()
-        };
-        self.plan = Some(plan);
-        outcome
-    }
-}
-
-struct FakeDataPath {
-    kernel: Arc<Mutex<FakeKernel>>,
-    run: std::path::PathBuf,
-}
-
-impl FakeDataPath {}
-
-impl DataPath for FakeDataPath {
-    async fn take_over(
-        &mut self,
-    ) -> Result<InheritedState, overlay_primitives::diagnostic::Message> {
-        let kernel = self.kernel.lock();
-        let mut found = InheritedSas::new();
-        for ((peer, ..), (_, sa)) in &kernel.sas {
-            let adopted = AdoptedSa {
-                direction: sa.direction,
-                epoch: sa.epoch,
-                slot: sa.slot,
-                lane: sa.lane,
-                sender_generation: overlay_cluster::id::Generation(sa.sender_generation),
-                receiver_generation: overlay_cluster::id::Generation(sa.receiver_generation),
-            };
-            found.entry(*peer).or_default().0.push(adopted);
-        }
-        for (peer, transmit) in &kernel.transmit {
-            found.entry(*peer).or_default().1 = Some(*transmit);
-        }
-        Ok(InheritedState {
-            sas: found,
-            orchestrated: None,
-            floating: Vec::new(),
-            policies: Default::default(),
-        })
-    }
-
-    async fn apply(
-        &mut self,
-        desired: DataPlane,
-        _: &PendingChanges,
-        _: &mut dyn FnMut(ReconcilerEvent),
-    ) -> ApplyOutcome {
-        while self.kernel.lock().is_paused {
-            sleep(Duration::from_millis(20)).await;
-        }
-        DesiredRecord::settled(&desired).write(&self.run).unwrap();
-        self.kernel.lock().apply(desired)
-    }
-
-    async fn wait_for_work(&mut self) {
-        std::future::pending().await
-    }
-
-    async fn check(
-        &mut self,
-        _: &PendingChanges,
-        _: &mut dyn FnMut(ReconcilerEvent),
-    ) -> Option<ApplyOutcome> {
-        None
-    }
-
-    async fn clear(&mut self) -> Result<(), String> {
-        *self.kernel.lock() = FakeKernel {
-            cleared: true,
-            ..FakeKernel::default()
-        };
-        Ok(())
-    }
-
-    async fn shutdown(&mut self) {}
 }
 
 /// An in-memory cluster state that replaces Raft, together with the cluster's CA.
@@ -544,14 +403,16 @@ impl NodeTestCluster {
             additional_sockets: Vec::new(),
             uplink: None,
             listen_addresses: (None, None),
+            kernel: None,
         };
         let kernel = host.kernel.clone();
         let run = path("run");
-        let path = move || FakeDataPath { kernel, run };
+        let path = ReconcilerThread::start(move || FakeDataPath { kernel, run });
         let probes = ProbeNetns::default();
-        let node = NodeRuntime::start_with_data_path(setup, known, upstream, manager, probes, path)
-            .await
-            .unwrap();
+        let node =
+            NodeRuntime::start_with_reconciler(setup, known, upstream, manager, probes, path)
+                .await
+                .unwrap();
         assert!(backend.node.set(Arc::downgrade(&node)).is_ok());
         host.agent = Some(RunningTestAgent {
             node,
@@ -1059,7 +920,7 @@ fn endpoint_rejected_by_kernel_is_rolled_back_with_reason() {
         cluster.host(1).kernel.lock().rejected.insert("bad".into());
         let error = cluster.attach(1, "bad").await.unwrap_err().to_string();
         assert!(
-            error.contains("bad") && error.contains("told to refuse"),
+            error.contains("bad") && error.contains("rejected by the test"),
             "{error}"
         );
         assert_eq!(cluster.node(1).endpoints(), []);

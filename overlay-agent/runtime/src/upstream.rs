@@ -5,7 +5,7 @@ use std::{
     fmt,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::{StreamExt as _, future::select_ok, stream::FuturesUnordered};
@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use rustls::AlertDescription;
 use tokio::{
     sync::{Notify, Semaphore},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 use super::{clock::Backoff, lockout::LockoutDetector};

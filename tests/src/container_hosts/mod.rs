@@ -268,6 +268,20 @@ impl DockerHosts {
         })
     }
 
+    /// Checks that the Docker daemon on `node`, which manages a swarm, behaves like the fake one.
+    pub fn check_swarm_contract(&self, node: u32) -> Result<()> {
+        let DockerHost { daemon, host, .. } = self.host(node)?;
+        crate::contracts::swarm::check(&|line, _, body| {
+            let (method, path) = line.split_once(' ').context("no method")?;
+            let body = (!body.is_null()).then(|| body.to_string());
+            let response = daemon.request(host, method, path, body.as_deref())?;
+            Ok((
+                response.status,
+                serde_json::from_str(&response.body).unwrap_or_default(),
+            ))
+        })
+    }
+
     /// Calls the Docker API on a node. Fails on an HTTP error status, and returns `null` for an
     /// empty body.
     pub fn api(&self, node: u32, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {

@@ -11,6 +11,7 @@ use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
     pki_types::{CertificateDer, ServerName, pem::PemObject as _},
 };
+use serde_json::Value;
 
 use super::{KubernetesHost, SETTLE_TIMEOUT};
 use crate::http::{self, RawHttpResponse};
@@ -39,6 +40,37 @@ pub fn send(
     request: &str,
     body: &str,
 ) -> Result<RawHttpResponse> {
+    let media_type = match request.starts_with("PATCH") {
+        true => "strategic-merge-patch+json",
+        false => "json",
+    };
+    exchange(machine, headers, request, (media_type, body))
+}
+
+/// Checks that the API server behaves like the fake one. No pod network may be installed yet, because
+/// this creates a Node.
+pub fn check_contract(machine: &KubernetesHost) -> Result<()> {
+    crate::contracts::kubernetes::check(&|request, media_type, body| {
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
+        let response = exchange(machine, &[ADMIN], request, (media_type, &body))?;
+        let parsed = match request.contains("watch=true") {
+            true => response.body.lines().map(str::parse::<Value>).collect(),
+            false => response.body.parse(),
+        };
+        Ok((response.status, parsed?))
+    })
+}
+
+fn exchange(
+    machine: &KubernetesHost,
+    headers: &[&str],
+    request: &str,
+    (subtype, body): (&str, &str),
+) -> Result<RawHttpResponse> {
     let socket = machine.enter(|| Ok(TcpStream::connect((ADDRESS, 6443))?))?;
     socket.set_read_timeout(Some(SETTLE_TIMEOUT))?;
     socket.set_nodelay(true)?;
@@ -51,10 +83,6 @@ pub fn send(
         .with_no_client_auth();
     let connection = ClientConnection::new(Arc::new(config), ServerName::try_from(ADDRESS)?)?;
     let mut stream = StreamOwned::new(connection, socket);
-    let subtype = match request.starts_with("PATCH") {
-        true => "strategic-merge-patch+json",
-        false => "json",
-    };
     let (headers, length) = (headers.join("\r\n"), body.len());
     let message = format!(
         "{request} HTTP/1.0\r\n{headers}\r\nContent-Type: application/{subtype}\r\n\

@@ -99,6 +99,11 @@ pub fn wait_for_problem(cluster: &Cluster, node: u32, text: &str) -> Result<()> 
 }
 
 #[test]
+fn both_docker_releases_keep_the_contract_of_the_fake_swarm() -> Result<()> {
+    with_swarm(|_, hosts| (1..=2).try_for_each(|node| hosts.check_swarm_contract(node)))
+}
+
+#[test]
 fn stack_gets_virtual_ips_names_isolation_and_published_ports() -> Result<()> {
     with_swarm(|cluster, hosts| {
         let server = serde_json::json!(["sh", "-c", SERVER.replace('$', "$$")]);

@@ -28,7 +28,7 @@ const TESTED_ELSEWHERE: [(DropReason, &str, Option<&str>); 14] = [
     (
         DropReason::NotRelayed,
         "needs a relay and two members",
-        Some(include_str!("../kernel_relay.rs")),
+        Some(include_str!("../../benchmarks/tests/kernel_relay.rs")),
     ),
     (
         DropReason::PolicyTableFull,

@@ -26,7 +26,7 @@ mod startup;
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, wait_until};
+use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, api, wait_until};
 
 use self::checks::{
     BOTH_BACKENDS, PODS_MANIFEST, WEB_CLUSTER_IP, WGET, check_pod_network, ready_pod, repeat_url,
@@ -60,9 +60,18 @@ fn signal_agent(cluster: &Kubernetes, node: u32, signal: &str, agent: u32) -> Re
 fn pod_network_installs_and_survives_component_outages() -> Result<()> {
     Kubernetes::run_without_garbage_collection(2, |cluster| {
         nodes::label_as_control_plane(cluster, 3)?;
+        api::check_contract(cluster.host(1)?)?;
         // The agent must provide the plugin that this Node lacks.
         cluster.host(2)?.shell("rm /opt/cni/bin/loopback")?;
         install_and_reconfigure(cluster)?;
+        security::check_worker_cannot_change_cluster(cluster, 2, 3)?;
+        security::check_token_alone_is_insufficient(cluster, 2, 3)?;
+        startup::check_bootstrap_runs_on(cluster, "overlay-system", 3)?;
+        startup::check_objects_are_restored(
+            cluster,
+            "overlay-system",
+            "delete lease,secret overlay",
+        )?;
         check_pod_starts_without_manager(cluster)?;
         // Some node images enable strict reverse-path filtering.
         for node in [2, 3] {

@@ -67,6 +67,7 @@ fn check_pod_reachable(cluster: &Kubernetes, from: u32, to: u32) -> Result<Strin
 }
 
 #[test]
+#[ignore = "repeats a scenario of `tests/orchestrators`: run with --long"]
 fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, 3, |cluster| {
         label_as_control_plane(cluster, 2)?;

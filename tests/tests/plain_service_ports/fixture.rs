@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result};
 use overlay_dataplane::routing::{BackendReadiness, DesiredService};
 use overlay_ebpf::abi::Vni;
 use overlay_tests::{
-    bench::start_reconciler,
     lab::{Container, Family, Lab, Netns, NetworkSpec, NodeSpec, Spec},
+    reconciler::start_reconciler,
 };
 use rustix::net::{AddressFamily, SocketType, sockopt};
 

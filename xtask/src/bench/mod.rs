@@ -1,7 +1,7 @@
 //! `cargo xtask bench`: runs the same traffic loads over this project and its competitors, and
 //! compares the results.
 //!
-//! The `overlay-bench` program of the `tests` crate takes the measurements, on the host kernel and
+//! The `overlay-bench` program in `tests/benchmarks` takes the measurements, on the host kernel and
 //! in VMs. This module collects its samples and writes the reports.
 
 mod collect;

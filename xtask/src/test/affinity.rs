@@ -27,7 +27,7 @@ pub fn balance(meter: &CpuMeter, workers: impl Iterator<Item = usize>) {
 }
 
 /// Returns the CPUs on which `thread`, or else the calling thread, may run.
-pub fn permitted_cpus(thread: Option<Pid>) -> impl Iterator<Item = usize> {
+fn permitted_cpus(thread: Option<Pid>) -> impl Iterator<Item = usize> {
     let set = sched_getaffinity(thread).unwrap_or_default();
     (0..CpuSet::MAX_CPU).filter(move |cpu| set.is_set(*cpu))
 }

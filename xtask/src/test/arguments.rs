@@ -38,8 +38,8 @@ pub struct Arguments {
     /// Do not retry a failed test
     #[arg(long)]
     pub(super) no_retry: bool,
-    /// Run N test processes at a time. By default, the number follows the CPU load and the free
-    /// memory
+    /// Run N test processes at a time. By default, the number follows the tests' committed costs
+    /// and the free memory
     #[arg(long, short, value_name = "N", value_parser = parse_jobs)]
     pub(super) jobs: Option<NonZero<usize>>,
     /// Split the selected tests into N parts, and run part K. The parts are the same on every

@@ -4,7 +4,7 @@
 use anyhow::Result;
 
 use super::environments::TestEnvironment;
-use super::targets::{TESTS_CRATE, TestTarget};
+use super::targets::{BENCHMARKS_CRATE, ORCHESTRATORS_CRATE, TESTS_CRATE, TestTarget};
 use crate::workspace::Workspace;
 use crate::{ipsec, preflight, ui};
 
@@ -38,7 +38,11 @@ const OMITTED_UNIT_TESTS: [&str; 7] = [
 ];
 
 pub fn includes_target(target: &TestTarget) -> bool {
-    target.package != TESTS_CRATE || target.unit || end_to_end_prefix(&target.name).is_some()
+    match target.package.as_str() {
+        TESTS_CRATE => target.unit || end_to_end_prefix(&target.name).is_some(),
+        BENCHMARKS_CRATE | ORCHESTRATORS_CRATE => false,
+        _ => true,
+    }
 }
 
 /// `binary` is the name of a test binary or module whose target is included.

@@ -6,7 +6,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::targets::{END_TO_END_TARGET, TESTS_CRATE, TestTarget, packages};
+use super::targets::{
+    BENCHMARKS_CRATE, TESTS_CRATE, TestTarget, end_to_end_target, has_end_to_end_tests, packages,
+};
 use crate::build::QUICK_PROFILE;
 use crate::command;
 use crate::workspace::{self, Workspace};
@@ -34,7 +36,7 @@ impl TestBinary {
     /// crate, and by the whole name of an integration test in other crates.
     pub fn is_named_by(&self, filter: &str) -> bool {
         let name = self.name.replace('-', "_");
-        match self.directory.ends_with("tests") {
+        match self.prefix.is_some() || self.directory.ends_with("tests") {
             true => name.contains(filter),
             false => name.split_once(' ').is_some_and(|(_, it)| it == filter),
         }
@@ -52,6 +54,7 @@ pub fn build_all(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<Te
 /// binaries for `targets`.
 pub fn build_quick(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {
     let mut arguments = vec!["build", "--profile", QUICK_PROFILE, "--workspace"];
+    arguments.extend(["--exclude", BENCHMARKS_CRATE]);
     arguments.extend(["--tests", "--bin=overlay", "--bin=overlay-agent"]);
     find_binaries(targets, &build(workspace, &arguments)?)
 }
@@ -60,7 +63,7 @@ pub fn build_quick(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<
 pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<Vec<TestBinary>> {
     let (end_to_end, others): (Vec<&TestTarget>, Vec<&TestTarget>) = targets
         .iter()
-        .partition(|target| target.package == TESTS_CRATE && !target.unit);
+        .partition(|target| has_end_to_end_tests(&target.package) && !target.unit);
     // Cargo resolves features for each `--package` separately, which would rebuild the large I/O
     // libraries for each crate. The other crates have few dependencies and many dependents.
     let (with_io, others): (Vec<&TestTarget>, Vec<&TestTarget>) = others
@@ -93,22 +96,20 @@ pub fn build_selected(workspace: &Workspace, targets: &[TestTarget]) -> Result<V
 }
 
 /// Whether `target` is the library of the `tests` crate, or of an agent crate that performs I/O, or
-/// a parser test, which links most of those crates.
+/// a test of the parsers or orchestrators, which links most of those crates.
 fn uses_io_libraries(target: &TestTarget) -> bool {
     let is_in = |directory: &str| target.source.ancestors().any(|it| it.ends_with(directory));
     let is_library_with_io = target.source.ends_with("src/lib.rs")
-        && (target.package == TESTS_CRATE
+        && (has_end_to_end_tests(&target.package)
             || is_in("tests/testbed")
             || (is_in("overlay-agent") && !workspace::is_sans_io(&target.source)));
-    is_library_with_io || is_in("tests/parsers")
+    is_library_with_io || is_in("tests/parsers") || is_in("tests/orchestrators")
 }
 
 /// Returns the name of the cargo target that contains the tests of `target`.
 fn cargo_target_name(target: &TestTarget) -> &str {
-    match target.module {
-        Some(_) => END_TO_END_TARGET,
-        None => &target.name,
-    }
+    let shared = end_to_end_target(&target.package).filter(|_| target.module.is_some());
+    shared.unwrap_or(&target.name)
 }
 
 fn package_args(name: &str) -> [&str; 2] {
@@ -126,8 +127,10 @@ fn build(workspace: &Workspace, arguments: &[&str]) -> Result<BuiltBinaries> {
         .arg("--message-format=json-render-diagnostics")
         .stdin(Stdio::null())
         .stderr(Stdio::inherit());
-    if !arguments.contains(&"--package") {
+    if arguments.contains(&QUICK_PROFILE) {
         cargo.arg(format!("--features={TESTS_CRATE}/kernel"));
+    } else if !arguments.contains(&"--package") {
+        cargo.arg("--features=kernel");
     }
     let output = cargo
         .output()
@@ -189,15 +192,15 @@ fn find_binaries(targets: &[TestTarget], built: &BuiltBinaries) -> Result<Vec<Te
             .ancestors()
             .find(|dir| dir.join("Cargo.toml").exists());
         Ok(TestBinary {
-            name: match (unit, package.as_str()) {
+            name: match (unit, has_end_to_end_tests(package)) {
                 (true, _) => format!("{package} (units)"),
-                (false, TESTS_CRATE) => name.clone(),
-                (false, _) => format!("{package} {name}"),
+                (false, true) => name.clone(),
+                (false, false) => format!("{package} {name}"),
             },
             prefix: module.as_ref().map(|_| format!("{name}::")),
             path: path.clone(),
             directory: crate_directory.unwrap_or(Path::new("/")).to_owned(),
-            serial: package == TESTS_CRATE && !unit,
+            serial: has_end_to_end_tests(package) && !unit,
         })
     };
     targets.iter().map(find).collect()

@@ -153,7 +153,7 @@ impl CpuMeter {
 }
 
 /// Converts the clock ticks in which `/proc` reports CPU time.
-pub fn from_ticks(ticks: u64) -> Duration {
+fn from_ticks(ticks: u64) -> Duration {
     Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
 }
 

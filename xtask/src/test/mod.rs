@@ -16,7 +16,6 @@ mod downloads;
 #[cfg(test)]
 mod embedded_paths;
 mod environments;
-mod history;
 mod host;
 mod images;
 mod journal;
@@ -52,12 +51,11 @@ pub use self::arguments::Arguments;
 use self::basic::BasicKernels;
 use self::binaries::TestBinary;
 use self::context::RunContext;
-use self::costs::Costs;
+use self::costs::{Cost, Costs};
 use self::cpu_load::CpuLoad;
 use self::dependencies::{Paths, Prerequisites};
 pub use self::downloads::{build_default_kernels, fetch_for_tests};
 use self::environments::{HostCapabilities, TestEnvironment};
-use self::history::TestHistory;
 use self::journal::Journal;
 use self::order::Keywords;
 use self::plan::{Level, Plan, Planner};
@@ -65,7 +63,7 @@ use self::reporter::{FinishedTask, Reporter};
 use self::skipped::SkipReason;
 use self::stopwatch::Stopwatch;
 use self::summary::Summary;
-use self::targets::{Selection, TESTS_CRATE, TestTarget};
+use self::targets::{Selection, TestTarget, has_end_to_end_tests};
 use self::task::Task;
 use crate::workspace::Workspace;
 use crate::{
@@ -99,19 +97,11 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         resumed,
         ..
     } = build_and_plan(workspace, arguments, &level, &selection, &journal)?;
-    // Unoptimized tests have other costs.
-    let history_path = workspace
-        .store
-        .root()
-        .join(match arguments.uses_quick_build() {
-            true => "basic-tests.json",
-            false => "tests.json",
-        });
-    let history = TestHistory::load(&history_path);
+    let costs = Costs::load(&workspace.root)?;
     if arguments::is_ci() && !arguments.long && !arguments.save_costs {
-        Costs::load(&workspace.root)?.check(&tasks)?;
+        costs.check(&tasks)?;
     }
-    sort_tasks(workspace, &mut tasks, &selection, &history);
+    sort_tasks(workspace, &mut tasks, &selection, &costs);
     if arguments.list {
         for task in &tasks {
             let alone = if task.is_exclusive { ", alone" } else { "" };
@@ -135,7 +125,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     });
     // Packaging uses only one CPU, so the first tests run at the same time.
     let reporter = thread::scope(|scope| {
-        let tests = scope.spawn(|| pool::run(&run, tasks.clone(), &history, &journal));
+        let tests = scope.spawn(|| pool::run(&run, tasks.clone(), &costs, &journal));
         let prepared = scope.spawn(|| prepare_dependencies(&run, &tasks)).join();
         run.dependencies.get_or_init(|| {
             prepared.unwrap_or_else(|_| Err(anyhow!("the packaging thread panicked")))
@@ -145,16 +135,11 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             .map_err(|_| anyhow!("the test scheduler panicked"))
     })?;
     drop(cpu_load);
+    let _unused = std::fs::remove_dir_all(context::spare_programs(TestEnvironment::Host));
     if let Some(Err(error)) = run.dependencies.get() {
         bail!("{error:#}");
     }
     stopwatch.lap("tests");
-    // Load the history again, because a run in another clone may have changed it.
-    let mut history = TestHistory::load(&history_path);
-    record_history(&mut history, &reporter);
-    if let Err(error) = history.save(&history_path) {
-        ui::warn(format_args!("{error:#}"));
-    }
     if arguments.save_costs {
         let is_complete =
             arguments.filters.is_empty() && skipped.is_empty() && omissions.is_empty();
@@ -181,7 +166,9 @@ fn check_host(
     if root && arguments.filters.is_empty() && !arguments.list {
         mirror::check_available().context("the full test run downloads Debian packages")?;
     }
-    if root && selection.keys().any(|it| it.package == TESTS_CRATE) {
+    let runs_ip =
+        |package: &str| has_end_to_end_tests(package) || package == targets::ORCHESTRATORS_CRATE;
+    if root && selection.keys().any(|it| runs_ip(&it.package)) {
         // Install the tools before the IPsec check, which runs `ip`.
         tools::ensure(workspace, tools::NETWORK_TOOLS)?;
     }
@@ -209,7 +196,7 @@ fn build_and_plan(
     };
     let (mut plan, mut targets) = (Plan::default(), Vec::new());
     for (target, filters) in selection {
-        if target.package == TESTS_CRATE && planner.environments(&target.name).is_empty() {
+        if has_end_to_end_tests(&target.package) && planner.environments(&target.name).is_empty() {
             let reason = match level {
                 Level::Basic(kernels) if kernels.plain.is_some() => SkipReason::Guest,
                 _ => SkipReason::Root,
@@ -319,12 +306,7 @@ fn prepare_dependencies(run: &RunContext, tasks: &[Task]) -> Result<Paths> {
 }
 
 /// Finds the recent changes, and sorts the tasks as [`order`] describes.
-fn sort_tasks(
-    workspace: &Workspace,
-    tasks: &mut [Task],
-    selection: &Selection,
-    history: &TestHistory,
-) {
+fn sort_tasks(workspace: &Workspace, tasks: &mut [Task], selection: &Selection, costs: &Costs) {
     let changed = change::changed_files(&workspace.root);
     let keywords = Keywords::from_paths(changed.iter().map(String::as_str));
     let changed: BTreeSet<PathBuf> = changed
@@ -341,36 +323,33 @@ fn sort_tasks(
         })
         .map(|target| target.name.as_str())
         .collect();
-    order::sort(tasks, history, &keywords, |task| {
+    order::sort(tasks, costs, &keywords, |task| {
         edited.contains(task.binary.name.as_str())
     });
 }
 
-fn record_history(history: &mut TestHistory, reporter: &Reporter) {
-    for done in reporter.finished() {
-        history.record(&reporter.tasks()[done.task], &done.result);
-    }
-}
-
-/// Stores the costs of a run in which every task has passed. `is_complete` says that the run has
-/// selected all tests and skipped none, so that other entries belong to deleted tests.
+/// Stores the costs of the tests that have passed on all of their kernels. `is_complete` says that the
+/// run has selected all tests and skipped none, so that other entries belong to deleted tests.
 fn save_costs(workspace: &Workspace, reporter: &Reporter, is_complete: bool) -> Result<()> {
     let (tasks, finished) = (reporter.tasks(), reporter.finished());
     let has_passed = |it: &&FinishedTask| it.result.last_attempt().outcome.is_success();
-    if finished.iter().filter(has_passed).count() < tasks.len() {
-        ui::warn("the costs were not saved, because a test has failed");
-        return Ok(());
+    let passed = BTreeSet::from_iter(finished.iter().filter(has_passed).map(|it| it.task));
+    let others = (0..tasks.len()).filter(|it| !passed.contains(it));
+    let unmeasured = BTreeSet::from_iter(others.map(|it| tasks[it].cost_name()));
+    let mut costs = Costs::load(&workspace.root)?;
+    if is_complete {
+        costs.retain(|name| unmeasured.contains(name));
     }
-    let mut costs = match is_complete {
-        true => Costs::default(),
-        false => Costs::load(&workspace.root)?,
-    };
-    costs.update(finished.iter().map(|done| {
-        let seconds = done.result.attempts().into_iter().map(|it| it.cpu_time);
-        (
-            &tasks[done.task],
-            seconds.max().unwrap_or_default().as_secs_f32(),
-        )
+    let measured = finished
+        .iter()
+        .filter(|it| !unmeasured.contains(&tasks[it.task].cost_name()));
+    costs.update(measured.map(|done| {
+        let attempt = done.result.last_attempt();
+        let (cpu, wall) = (
+            attempt.cpu_time.as_secs_f32(),
+            attempt.outcome.duration.as_secs_f32(),
+        );
+        (&tasks[done.task], Cost { cpu, wall })
     }));
     costs.save(&workspace.root)
 }
@@ -396,7 +375,7 @@ fn build_bpf_if_needed(workspace: &Workspace, targets: &[TestTarget], root: bool
     let packages = targets::packages(targets);
     if arguments::is_ci() && packages.contains("xtask") {
         bpf::build(workspace, false)
-    } else if root && packages.contains(TESTS_CRATE) {
+    } else if root && packages.iter().any(|it| has_end_to_end_tests(it)) {
         bpf::embed_current(workspace)
     } else {
         // Every test that loads the BPF programs needs root.

@@ -1,11 +1,10 @@
 //! Orders the tasks from the slowest to the fastest, so that a run does not end with idle CPUs.
-//! Previously failed tests, unit tests and a few tests related to recent changes move up, so that
-//! failures appear early.
+//! Unit tests and a few tests related to recent changes move up, so that failures appear early.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::history::TestHistory;
+use super::costs::Costs;
 use super::task::Task;
 
 /// The share of all tasks' total duration that related tests may take ahead of slower tests. No
@@ -45,11 +44,11 @@ fn extract_keywords(text: &str) -> impl Iterator<Item = String> {
 /// source has changed.
 pub fn sort(
     tasks: &mut [Task],
-    history: &TestHistory,
+    costs: &Costs,
     keywords: &Keywords,
     changed: impl Fn(&Task) -> bool,
 ) {
-    let seconds = |task: &Task| history.expected_seconds(task);
+    let seconds = |task: &Task| costs.expected_seconds(task);
     let relevance = |task: &Task| (changed(task), keywords.count_matches(&task.name()));
     let budget = RELATED_SHARE * tasks.iter().map(seconds).sum::<f32>();
     tasks.sort_by_cached_key(|task| Reverse(relevance(task)));
@@ -64,7 +63,6 @@ pub fn sort(
         Reverse((
             // Exclusive tasks come last, so that the run waits only once for the others to end.
             !task.is_exclusive,
-            history.get(task).is_some_and(|it| it.failed),
             task.is_unit_batch(),
             seconds(task) > budget / 2.0 || related.contains(&(task.name(), task.env)),
             // `f32` does not implement `Ord`.
@@ -75,53 +73,44 @@ pub fn sort(
 
 #[cfg(test)]
 mod tests {
+    use super::super::costs::Cost;
     use super::super::environments::TestEnvironment;
-    use super::super::history::LastRun;
     use super::super::task::testing::task;
     use super::*;
 
     /// Sorts tasks with the given names and durations after a change of the Docker driver.
     fn sorted(durations: &[(&str, f32)]) -> Vec<String> {
-        let (mut tasks, mut history) = (Vec::new(), TestHistory::default());
+        let (mut tasks, mut costs) = (Vec::new(), Costs::default());
         for &(name, seconds) in durations {
             let task = task(name, TestEnvironment::Host);
-            history.insert(
+            costs.update([(
                 &task,
-                LastRun {
-                    seconds,
-                    cpu_seconds: None,
-                    failed: name == "failed",
+                Cost {
+                    cpu: 0.0,
+                    wall: seconds,
                 },
-            );
+            )]);
             tasks.push(task);
         }
         let keywords = Keywords::from_paths(["overlay-agent/docker/src/lib.rs"]);
-        sort(&mut tasks, &history, &keywords, |it| {
+        sort(&mut tasks, &costs, &keywords, |it| {
             it.name().starts_with("edited")
         });
         tasks.iter().map(Task::name).collect()
     }
 
     #[test]
-    fn failed_tests_run_first_then_unit_tests_then_the_slowest_then_changed_tests() {
+    fn unit_tests_run_first_then_the_slowest_then_changed_tests() {
         let order = sorted(&[
             ("quick", 9.0),
             ("long", 1000.0),
             ("plain_docker", 2.0),
             ("edited", 3.0),
-            ("failed", 4.0),
             ("xtask (units)", 1.0),
         ]);
         assert_eq!(
             order,
-            [
-                "failed",
-                "xtask (units)",
-                "long",
-                "edited",
-                "plain_docker",
-                "quick"
-            ]
+            ["xtask (units)", "long", "edited", "plain_docker", "quick"]
         );
     }
 

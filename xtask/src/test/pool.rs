@@ -6,11 +6,11 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::admission::{self, Demand, Load, Machine};
+use super::admission::{self, Demand, Machine};
 use super::affinity;
 use super::context::RunContext;
-use super::cpu_time::{self, CpuMeter};
-use super::history::TestHistory;
+use super::costs::Costs;
+use super::cpu_time::CpuMeter;
 use super::journal::Journal;
 use super::reporter::{Reporter, TaskEvent, TaskResult};
 use super::retry;
@@ -19,7 +19,6 @@ use super::worker::{self, Attempt, GuestKind, WorkerEvent};
 
 /// A progress message is printed after this long without any test event.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
-const LOAD_INTERVAL: Duration = Duration::from_millis(100);
 const CPU_TIME_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An attempt that has not finished.
@@ -57,17 +56,12 @@ struct Pool<'a> {
 ///
 /// After an early return, the remaining workers and their child processes are terminated when xtask
 /// exits.
-pub fn run(
-    run: &Arc<RunContext>,
-    tasks: Vec<Task>,
-    history: &TestHistory,
-    journal: &Journal,
-) -> Reporter {
+pub fn run(run: &Arc<RunContext>, tasks: Vec<Task>, costs: &Costs, journal: &Journal) -> Reporter {
     let assign = |(index, task): (usize, &Task)| Assignment {
         index,
         task: task.clone(),
         demand: Demand {
-            cpus: history.expected_cpus(task),
+            cpus: costs.expected_cpus(task),
             is_exclusive: task.is_exclusive,
         },
         first: None,
@@ -83,34 +77,26 @@ pub fn run(
         machine: Machine {
             cpus: thread::available_parallelism().map_or(1, usize::from),
             jobs: run.arguments.jobs.map(usize::from),
-            load: Load::default(),
-            idle_cpus: 0.0,
             available_mib: available_mib(),
         },
         workers: Vec::new(),
         retries: Vec::new(),
     };
-    let [mut last_event, mut last_load, mut last_sample] = [Instant::now(); 3];
-    let mut last_idle = idle_time();
+    let [mut last_event, mut last_sample] = [Instant::now(); 2];
     while !pool.is_done() {
         while let Some(assignment) = pool.admit() {
             pool.start(assignment);
         }
-        if let Ok((worker, event)) = events.recv_timeout(LOAD_INTERVAL) {
+        if let Ok((worker, event)) = events.recv_timeout(CPU_TIME_INTERVAL) {
             pool.handle_event(worker, event);
             last_event = Instant::now();
         }
-        if let Some(elapsed) = restart_if_due(&mut last_load, LOAD_INTERVAL) {
-            pool.machine.load.observe(runnable_threads(), elapsed);
-        }
-        if let Some(elapsed) = restart_if_due(&mut last_sample, CPU_TIME_INTERVAL) {
-            let before = std::mem::replace(&mut last_idle, idle_time());
-            pool.machine.idle_cpus = last_idle.saturating_sub(before).div_duration_f32(elapsed);
+        if restart_if_due(&mut last_sample, CPU_TIME_INTERVAL) {
             pool.meter.sample();
             pool.balance_guests();
             pool.machine.available_mib = available_mib();
         }
-        if restart_if_due(&mut last_event, PROGRESS_INTERVAL).is_some() {
+        if restart_if_due(&mut last_event, PROGRESS_INTERVAL) {
             pool.reporter.print_progress();
         }
     }
@@ -139,11 +125,10 @@ impl Pool<'_> {
         let running = self.workers.iter().filter_map(|it| it.running.as_ref());
         let running = Vec::from_iter(running.map(|(it, since)| (it.demand, since.elapsed())));
         let is_prepared = matches!(self.run.dependencies.get(), Some(Ok(_)));
-        let pending = self.pending.iter().enumerate();
-        let mut ready = pending.filter(|(_, it)| is_prepared || it.task.can_start_early());
-        let demands = ready.clone().map(|(_, it)| it.demand);
-        let (at, _) = ready.nth(admission::next(&self.machine, &running, demands)?)?;
-        Some(self.pending.remove(at))
+        let is_ready = |it: &Assignment| is_prepared || it.task.can_start_early();
+        let at = self.pending.iter().position(is_ready)?;
+        admission::admits(&self.machine, &running, self.pending[at].demand)
+            .then(|| self.pending.remove(at))
     }
 
     fn start(&mut self, assignment: Assignment) {
@@ -152,8 +137,6 @@ impl Pool<'_> {
             None => TaskEvent::Started,
         };
         self.reporter.handle_event(assignment.index, event);
-        self.machine.load.shift(assignment.demand.cpus);
-        self.machine.idle_cpus = 0.0;
         let guest = GuestKind::of(&assignment.task);
         let fits = |it: &WorkerHandle| it.running.is_none() && it.guest == guest;
         let id = self.workers.iter().position(fits).unwrap_or_else(|| {
@@ -196,7 +179,6 @@ impl Pool<'_> {
             demand,
             first,
         } = assignment;
-        self.machine.load.shift(-demand.cpus);
         self.journal.record(&task, &attempt.outcome);
         let event = match (first, retry::task_to_retry(&task, &attempt.outcome)) {
             (Some(first), _) => TaskEvent::Finished(TaskResult::Retried(first, attempt)),
@@ -218,29 +200,13 @@ impl Pool<'_> {
     }
 }
 
-/// Restarts `timer` and returns its elapsed time, if that time has reached `interval`.
-fn restart_if_due(timer: &mut Instant, interval: Duration) -> Option<Duration> {
-    (timer.elapsed() >= interval).then(|| std::mem::replace(timer, Instant::now()).elapsed())
-}
-
-/// Returns the number of runnable threads on the machine, without the calling thread.
-fn runnable_threads() -> f32 {
-    let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let count = text.split([' ', '/']).nth(3).and_then(|it| it.parse().ok());
-    count.unwrap_or(1.0) - 1.0
-}
-
-/// Returns the sum of the time for which each permitted CPU has been idle since the boot, including
-/// waits for I/O.
-fn idle_time() -> Duration {
-    let text = fs::read_to_string("/proc/stat").unwrap_or_default();
-    let ticks = affinity::permitted_cpus(None).flat_map(|cpu| {
-        // A CPU's line is `cpuN USER NICE SYSTEM IDLE IOWAIT …`, in clock ticks.
-        let name = format!("cpu{cpu} ");
-        let line = text.lines().find_map(|line| line.strip_prefix(&name));
-        line.unwrap_or_default().split_whitespace().skip(3).take(2)
-    });
-    cpu_time::from_ticks(ticks.filter_map(|it| it.parse::<u64>().ok()).sum())
+/// Restarts `timer` if its elapsed time has reached `interval`, and returns whether it has.
+fn restart_if_due(timer: &mut Instant, interval: Duration) -> bool {
+    let is_due = timer.elapsed() >= interval;
+    if is_due {
+        *timer = Instant::now();
+    }
+    is_due
 }
 
 fn available_mib() -> u64 {

@@ -13,10 +13,26 @@ use crate::{cargo_metadata, command};
 /// The crate that contains the end-to-end tests, which may need root or a guest.
 pub const TESTS_CRATE: &str = "overlay-tests";
 
-/// The test binary that contains most end-to-end tests, with one module per subject.
-pub const END_TO_END_TARGET: &str = "end_to_end";
+/// The crate whose tests use the rigs of the benchmarks. They count as end-to-end tests.
+pub const BENCHMARKS_CRATE: &str = "overlay-benchmarks";
 
-/// A cargo target that has tests, or one module of [`END_TO_END_TARGET`].
+pub const ORCHESTRATORS_CRATE: &str = "overlay-orchestrators";
+
+/// Returns the test binary of `package` that has one module of end-to-end tests per subject.
+pub fn end_to_end_target(package: &str) -> Option<&'static str> {
+    match package {
+        TESTS_CRATE => Some("end_to_end"),
+        BENCHMARKS_CRATE => Some("measurements"),
+        _ => None,
+    }
+}
+
+/// Returns whether the tests of `package` may need root or a guest.
+pub fn has_end_to_end_tests(package: &str) -> bool {
+    end_to_end_target(package).is_some()
+}
+
+/// A cargo target that has tests, or one module of an [`end_to_end_target`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TestTarget {
     /// The name of the crate that contains the target.
@@ -28,7 +44,7 @@ pub struct TestTarget {
     pub unit: bool,
     /// The root source file of the cargo target.
     pub source: PathBuf,
-    /// The module's source file, if this is a module of [`END_TO_END_TARGET`].
+    /// The module's source file, if this is a module of an [`end_to_end_target`].
     pub module: Option<PathBuf>,
 }
 
@@ -40,11 +56,11 @@ pub fn discover(workspace: &Workspace) -> Result<Vec<TestTarget>> {
     expand_modules(cargo_targets(&workspace.root)?)
 }
 
-/// Replaces [`END_TO_END_TARGET`] with one target for each of its modules.
+/// Replaces each [`end_to_end_target`] with one target for each of its modules.
 fn expand_modules(targets: Vec<TestTarget>) -> Result<Vec<TestTarget>> {
     let mut all = Vec::new();
     for target in targets {
-        if (target.package.as_str(), target.name.as_str()) != (TESTS_CRATE, END_TO_END_TARGET) {
+        if end_to_end_target(&target.package) != Some(&target.name) {
             all.push(target);
             continue;
         }
@@ -116,7 +132,7 @@ pub fn select(all: &[TestTarget], filters: &[String]) -> Result<Selection> {
 fn matching<'a>(all: &'a [TestTarget], filter: &str) -> Vec<&'a TestTarget> {
     let module = filter.split("::").next().unwrap_or(filter);
     let is_named = |it: &&TestTarget| {
-        it.package == TESTS_CRATE && (it.name.contains(filter) || it.name == module)
+        has_end_to_end_tests(&it.package) && (it.name.contains(filter) || it.name == module)
     };
     let named = Vec::from_iter(all.iter().filter(is_named));
     if !named.is_empty() {
@@ -193,9 +209,13 @@ pub mod testing {
     pub fn assert_exists(name: &str) {
         let (module, test) = name.split_once("::").unwrap_or((name, ""));
         let test = test.rsplit("::").next().unwrap_or(test);
-        let path = crate::workspace::root_in_tests()
-            .join("tests/tests")
-            .join(module);
+        let [path, benchmark] = ["tests/tests", "tests/benchmarks/tests"]
+            .map(|it| crate::workspace::root_in_tests().join(it).join(module));
+        let path = if benchmark.with_extension("rs").exists() {
+            benchmark
+        } else {
+            path
+        };
         let mut sources = std::fs::read_to_string(path.with_extension("rs")).unwrap_or_default();
         if path.is_dir() {
             append_sources(&path, &mut sources);

@@ -30,7 +30,7 @@ pub enum TestFilter {
 }
 
 impl Task {
-    /// Returns the name used in output and in the test history: the test's name for a single test,
+    /// Returns the name used in output: the test's name for a single test,
     /// the module's path for tests that share a cluster, and otherwise the binary's name.
     pub fn name(&self) -> String {
         match &self.tests {
@@ -75,11 +75,11 @@ impl Task {
     }
 
     /// Whether the task can run while packages and images are still being built. Crates without I/O,
-    /// the parser tests and the simulation depend on neither.
+    /// the parser tests and the simulations depend on neither.
     pub fn can_start_early(&self) -> bool {
         let directory = &self.binary.directory;
         let is_self_contained = workspace::is_sans_io(directory)
-            || ["tests/parsers", "tests/simulation"]
+            || ["tests/orchestrators", "tests/parsers", "tests/simulation"]
                 .iter()
                 .any(|it| directory.ends_with(it));
         !self.is_exclusive && is_self_contained

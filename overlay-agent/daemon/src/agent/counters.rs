@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    time::Instant,
 };
 
 use overlay_api::status::{Drop, Layer, Problem, Severity};
@@ -16,7 +15,7 @@ use overlay_kernel::{
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_runtime::status::GossipStatus;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::Instant};
 
 use super::drop_history::DropHistory;
 

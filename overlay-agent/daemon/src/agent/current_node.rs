@@ -137,7 +137,7 @@ impl CurrentNode {
         &self,
         needs_vteps: bool,
     ) -> Result<(Arc<NodeRuntime>, RestartDelay<'_>), ApiError> {
-        let started = std::time::Instant::now();
+        let started = tokio::time::Instant::now();
         loop {
             let delay = self.requests.read().await;
             let state = self.state();

@@ -5,11 +5,12 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_api::status::Drop;
 use overlay_ebpf::abi::DropReason;
+use tokio::time::Instant;
 
 /// A drop counts as recent if it occurred within this period.
 pub(super) const RECENT_WINDOW: Duration = Duration::from_secs(3600);

@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_api::{ApiError, Code, endpoint::Endpoint};
@@ -35,6 +35,7 @@ use overlay_runtime::{
     AttachError, NodeRuntime,
     api_errors::{self as errors, attach_error},
 };
+use tokio::time::Instant;
 
 use super::{
     current_node::CurrentNode,

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_api::{ApiError, Code};
@@ -24,7 +24,7 @@ use overlay_paths::traversal::PeerRoute;
 use overlay_primitives::{address::subnet::special_use, shared_map::SharedMap};
 use overlay_runtime::api_errors as errors;
 use overlay_sockets::udp_source::stable_source_address_for;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Maximum number of peer addresses to try when looking up this host's source address. Several are
 /// tried because the host may have no route to a peer whose address has changed.

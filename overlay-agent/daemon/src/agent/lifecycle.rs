@@ -203,6 +203,7 @@ impl NodeLifecycle {
             additional_sockets,
             uplink,
             listen_addresses: (bound, stored_listen),
+            kernel: self.options.kernel.clone(),
             upgrade_endpoints: Box::new(move |endpoints, state| {
                 for integration in integrations.iter() {
                     integration.upgrade_endpoints(endpoints, state);

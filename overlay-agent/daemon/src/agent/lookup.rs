@@ -23,7 +23,7 @@ pub(super) async fn wait_until_visible<T>(
     runtime: &NodeRuntime,
     check: impl Fn() -> Option<T>,
 ) -> Option<T> {
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     loop {
         let _ignored = runtime.pull_view().await;
         let found = check();

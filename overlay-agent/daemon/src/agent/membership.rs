@@ -37,7 +37,8 @@ use overlay_kernel::{bpf, removal};
 use overlay_managers as managers;
 use overlay_primitives::diagnostic::Message;
 use overlay_runtime::{
-    LeaveError, ManagerStart, ManagerState, NodeRuntime, api_errors as errors, clock::Backoff,
+    LeaveError, ManagerStart, ManagerState, NodeRuntime, api_errors as errors,
+    clock::{Backoff, TlsClock},
     listeners::NodeSockets,
 };
 use overlay_storage::{
@@ -52,7 +53,6 @@ use overlay_transport::{
     },
     tls::PeerError,
 };
-use rustls::time_provider::DefaultTimeProvider;
 
 use super::{
     current_node::HostState,
@@ -582,7 +582,7 @@ async fn send_join(
     loop {
         let join = JoinParams::new(token.expose(), joiner.clone(), now()?)
             .map_err(|error| ApiError::bad_request(&error))?;
-        let clock = Arc::new(DefaultTimeProvider);
+        let clock = Arc::new(TlsClock);
         match client::join_from(
             origin.clone(),
             manager,
@@ -660,21 +660,18 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Message>>,
 {
-    let (done, result) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build();
-        let outcome = match runtime {
-            Ok(runtime) => runtime.block_on(work()),
-            Err(error) => Err(Message::from_display(&error)),
-        };
-        // Sending fails only if the caller has stopped waiting.
-        let _ignored = done.send(outcome);
+    let thread = std::thread::spawn(move || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().build();
+        runtime
+            .map_err(|error| Message::from_display(&error))?
+            .block_on(work())
     });
-    result
-        .await
-        .unwrap_or_else(|_| Err("the cleanup thread exited unexpectedly".into()))
+    // A blocking task keeps a paused clock from advancing.
+    match tokio::task::spawn_blocking(|| thread.join().ok()).await {
+        Ok(Some(result)) => result,
+        _ => Err("the cleanup thread exited unexpectedly".into()),
+    }
 }
 
 /// Returns an error if the node cannot leave without `force`.

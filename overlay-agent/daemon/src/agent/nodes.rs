@@ -1,11 +1,6 @@
 //! API handlers that list, update and remove nodes.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_api::{
     ApiError, Code, Empty, Time,
@@ -20,7 +15,7 @@ use overlay_cluster::{
 };
 use overlay_managers::status::RaftStatus;
 use overlay_runtime::{self as node, api_errors as errors, status::GossipStatus};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     cluster::introduce_root,

@@ -5,6 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 use overlay_cluster::{key::rotation, names::NodeName};
 use overlay_managers::saved::ObjectStore;
 use overlay_node::plan::HostSettings;
+use overlay_reconciler::SubstituteKernel;
 use overlay_storage::Directories;
 use overlay_transport::control::request_handler::JoinPolicy;
 
@@ -24,6 +25,8 @@ pub struct Options {
     /// The TCP and UDP port to use if the request to create or join a cluster specifies none.
     pub port: u16,
     pub integrations: Integrations,
+    /// `None` selects the host's kernel.
+    pub kernel: Option<Arc<dyn SubstituteKernel>>,
 }
 
 impl Options {

@@ -1,10 +1,7 @@
 //! Maintains the limits on owned subnets: the ranges that the managers allow for workers, and the
 //! subnets that this host reaches directly.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use ipnet::IpNet;
 use overlay_api::{ApiError, node::OwnableSubnets};
@@ -15,6 +12,7 @@ use overlay_kernel::{direct_subnets, routing_watch::RoutingWatch};
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY};
 use overlay_program::ticks::until_tick;
 use overlay_runtime::{NodeRuntime, api_errors as errors};
+use tokio::time::Instant;
 
 use super::lookup::{visible_rows, write_rows};
 

@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result};
@@ -20,6 +20,7 @@ use overlay_cluster::{
 use overlay_control::roster::{EvictionQueue, MemberInfo, MemberStatus, RosterChanges};
 use overlay_managers::status::VotingRole;
 use overlay_paths::traversal::RouteReason;
+use tokio::time::Instant;
 
 use super::{
     Agent, AgentBackend,

@@ -59,7 +59,7 @@ impl NodeLifecycle {
             if let Some(lifecycle) = lifecycle.upgrade() {
                 lifecycle.finish_interrupted_leave().await;
             }
-            let started = std::time::Instant::now();
+            let started = tokio::time::Instant::now();
             let mut history = HostHistory::default();
             let mut sampled = None;
             loop {

@@ -29,6 +29,7 @@ async fn agent_outside_a_cluster_rejects_all_node_and_manager_api_calls() {
         listen: None,
         port: DEFAULT_PORT,
         integrations: Arc::new([]),
+        kernel: None,
     };
     let agent = Agent::start(options, None).await;
     let backend = Arc::new(AgentBackend(agent));

@@ -189,11 +189,12 @@ impl DockerClient {
         self.remove_object("services", &service.id).await
     }
 
-    /// Returns whether a node has rejected a task of the service with this ID.
-    pub async fn has_rejected_task(&self, service: &str) -> Result<bool> {
+    /// Returns the reason if a node has rejected a task of the service with this ID.
+    pub async fn task_rejection(&self, service: &str) -> Result<Option<String>> {
         let path = format!("/tasks?{}", filter_query(&json!({"service": [service]})));
         let tasks: Vec<SwarmTask> = self.list_or_null(&path).await?;
-        Ok((tasks.iter()).any(|it| it.service == service && it.is_rejected()))
+        let mut own = tasks.iter().filter(|it| it.service == service);
+        Ok(own.find_map(SwarmTask::rejection).map(str::to_owned))
     }
 
     /// Creates an object in `collection`, such as `services`, and returns its ID. Fails if its name

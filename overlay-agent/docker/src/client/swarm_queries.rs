@@ -164,6 +164,8 @@ struct NetworkAttachment {
 #[serde(rename_all = "PascalCase", default)]
 struct Status {
     state: String,
+    /// The reason for a task's failure.
+    err: String,
 }
 
 /// The addresses and ports that the swarm has allocated to a service.
@@ -269,8 +271,9 @@ struct TaskNetwork {
 }
 
 impl SwarmTask {
-    pub fn is_rejected(&self) -> bool {
-        self.status.state == "rejected"
+    /// Returns the reason if a node has rejected the task.
+    pub fn rejection(&self) -> Option<&str> {
+        (self.status.state == "rejected").then_some(&self.status.err)
     }
 
     pub fn is_in_network(&self, id: &str) -> bool {
@@ -412,8 +415,8 @@ mod tests {
             Vec::from_iter(found.iter().map(|it| it.id.as_str())),
             ["stopping"]
         );
-        assert!(docker.has_rejected_task("db").await.unwrap());
-        assert!(!docker.has_rejected_task("web").await.unwrap());
+        assert!(docker.task_rejection("db").await.unwrap().is_some());
+        assert_eq!(docker.task_rejection("web").await.unwrap(), None);
     }
 
     #[test]

@@ -1,9 +1,6 @@
 //! Handles `overlay init --swarm` and `overlay leave --swarm`.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Result;
 use overlay_api::{
@@ -15,7 +12,7 @@ use overlay_api::{
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role, replicated::row_error::check_min_release};
 use overlay_daemon::agent::roster::MembershipState;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     INFO_TTL,

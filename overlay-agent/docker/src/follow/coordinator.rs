@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,7 +10,8 @@ use overlay_api::cluster::Store;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::seal::KeyId, replicated::view::ViewVersion};
 use overlay_daemon::agent::roster::{ListOwner, Roster};
-use tokio::task::JoinSet;
+use overlay_runtime::clock::Backoff;
+use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     messages::{self, Content, Message},
@@ -25,7 +26,8 @@ use crate::{Driver, client::DockerClient};
 const INVITATION_DELAY: Duration = Duration::from_secs(8);
 /// Interval between equal invitations. `docker volume prune --all` can remove one.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The delays after failed deliveries to one node.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
 const MAX_CONCURRENT_INVITATIONS: usize = 32;
 /// How long a binding waits for its member. A manager completes or abandons a join well within it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,12 +39,20 @@ const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 pub struct Coordinator {
     roster: Roster,
-    /// For each node that needs an invitation: the name of the last one, and when the next is due.
-    invited: BTreeMap<String, (Option<String>, Instant)>,
+    /// The nodes that need an invitation.
+    invited: BTreeMap<String, InvitedNode>,
     deliveries: JoinSet<(String, Result<()>)>,
     /// The bindings without a member, and since when.
     orphans: BTreeMap<NodeId, Instant>,
     saved: Option<Saved>,
+}
+
+struct InvitedNode {
+    /// The name of the last invitation. A different one is sent without a delay.
+    last: Option<String>,
+    /// When the same invitation is sent next.
+    due: Instant,
+    backoff: Backoff,
 }
 
 struct Saved {
@@ -177,9 +187,13 @@ impl Coordinator {
     ) -> bool {
         let (now, bound) = (Instant::now(), cluster.bound_nodes());
         while let Some(Ok((node, result))) = self.deliveries.try_join_next() {
-            if let (Err(error), Some(entry)) = (result, self.invited.get_mut(&node)) {
-                tracing::warn!(node, "failed to invite a node of the swarm: {error:#}");
-                *entry = (None, now + RETRY_DELAY);
+            match (result, self.invited.get_mut(&node)) {
+                (Ok(()), Some(invited)) => invited.backoff.reset(),
+                (Err(error), Some(invited)) => {
+                    tracing::warn!(node, "failed to invite a node of the swarm: {error:#}");
+                    invited.due = now + invited.backoff.next_delay();
+                }
+                (_, None) => {}
             }
         }
         let mut before = std::mem::take(&mut self.invited);
@@ -189,21 +203,33 @@ impl Coordinator {
                 Some(false) if !is_restoring => INVITATION_DELAY,
                 _ => Duration::ZERO,
             };
-            let (mut sent, mut due) = before.remove(&node.id).unwrap_or((None, now + delay));
+            let mut invited = before.remove(&node.id).unwrap_or(InvitedNode {
+                last: None,
+                due: now + delay,
+                backoff: RETRY_BACKOFF,
+            });
             let invitation = directory.invitation(&swarm.key, &node.id);
             let message = Message::new(&node.id, Content::Invitation(invitation));
-            let is_due = due <= now || sent.as_ref().is_some_and(|it| *it != message.name());
+            let is_due = invited.due <= now
+                || invited
+                    .last
+                    .as_ref()
+                    .is_some_and(|it| *it != message.name());
             if is_due && self.deliveries.len() < MAX_CONCURRENT_INVITATIONS {
-                (sent, due) = (Some(message.name()), now + REPEAT_INTERVAL);
+                (invited.last, invited.due) = (Some(message.name()), now + REPEAT_INTERVAL);
                 let docker = driver.docker.clone();
                 self.deliveries.spawn(async move {
                     let result = message.send(&docker).await;
                     (message.node, result)
                 });
             }
-            self.invited.insert(node.id.clone(), (sent, due));
+            self.invited.insert(node.id.clone(), invited);
         }
-        !self.deliveries.is_empty() || self.invited.values().any(|(sent, _)| sent.is_none())
+        !self.deliveries.is_empty()
+            || self
+                .invited
+                .values()
+                .any(|it| it.due <= now + INVITATION_DELAY)
     }
 
     /// Updates the swarm's backup when that is due. Returns whether the backup is current.

@@ -1,9 +1,6 @@
 //! Keeps this host in the cluster to which its swarm has invited it.
 
-use std::{
-    net::IpAddr,
-    time::{Duration, Instant},
-};
+use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Context as _, Result};
 use overlay_api::{
@@ -19,6 +16,7 @@ use overlay_cluster::{
 };
 use overlay_daemon::agent::{host_addresses, roster::MembershipState};
 use overlay_primitives::ownership::Owned;
+use tokio::time::Instant;
 
 use super::{
     SwarmAdmission,

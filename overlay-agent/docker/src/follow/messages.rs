@@ -7,7 +7,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use overlay_api::SecretText;
 use overlay_cluster::id::{ClusterId, NodeId};
 use overlay_primitives::{ownership::Owned, time::Timestamp};
@@ -25,6 +25,8 @@ use crate::client::{
 
 /// The volume's label with the message. Docker's debug log masks the values of this name.
 const CONTENT_LABEL: &str = "secret";
+const MISSING_IMAGE: &str =
+    "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -79,7 +81,7 @@ impl Message {
     }
 
     fn service_spec(&self) -> Value {
-        let (name, image) = (self.name(), format!("sha256:{:064}", 0));
+        let name = self.name();
         let volume = json!({
             "Labels": {MESSAGE_LABEL: "true", CONTENT_LABEL: *to_json(self)},
             "DriverConfig": {"Name": "local"},
@@ -90,7 +92,7 @@ impl Message {
             "Labels": {MESSAGE_LABEL: "true"},
             "Mode": {"Replicated": {"Replicas": 1}},
             "TaskTemplate": {
-                "ContainerSpec": {"Image": image, "Mounts": [mount]},
+                "ContainerSpec": {"Image": MISSING_IMAGE, "Mounts": [mount]},
                 "Placement": {"Constraints": [format!("node.id=={}", self.node)]},
                 "RestartPolicy": {"Condition": "none"},
             },
@@ -102,10 +104,18 @@ impl Message {
         let (name, spec) = (self.name(), self.service_spec());
         let deliver = async {
             let id = docker.create_object("services", &spec).await?;
-            while !docker.has_rejected_task(&id).await? {
-                sleep(POLL_INTERVAL).await;
-            }
-            anyhow::Ok(())
+            let reason = loop {
+                match docker.task_rejection(&id).await? {
+                    Some(reason) => break reason,
+                    None => sleep(POLL_INTERVAL).await,
+                }
+            };
+            // Docker looks for the image last, so any other failure can precede the volume.
+            ensure!(
+                reason.contains(MISSING_IMAGE),
+                "the node rejected the task: {reason}"
+            );
+            Ok(())
         };
         let delivered = timeout(DELIVERY_TIMEOUT, deliver).await;
         // Docker may have created the service although the request has failed.

@@ -1,13 +1,11 @@
 //! Builds the problems that `overlay status` reports about a swarm, without I/O.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::names::sanitize_for_error;
 use overlay_primitives::{diagnostic::ProblemCode, text::name_list::abbreviate};
+use tokio::time::Instant;
 
 use super::plan::{Cluster, Swarm};
 use crate::client::follow_queries::IGNORE_LABEL;

@@ -1,10 +1,7 @@
 //! Gives the cluster a manager in the swarm again, when it has none. The swarm's list of nodes
 //! selects one host for this, so two hosts never restore the cluster at the same time.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
@@ -15,6 +12,7 @@ use overlay_api::{
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role, replicated::view::ClusterView};
 use overlay_daemon::agent::roster::MembershipState;
+use tokio::time::Instant;
 
 use super::{
     messages::{Content, Message},

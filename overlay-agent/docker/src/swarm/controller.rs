@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_api::{
@@ -19,6 +19,7 @@ use overlay_primitives::{
     text::name_list::abbreviate,
 };
 use overlay_service::row::SWARM_SERVICE_LABEL;
+use tokio::time::Instant;
 
 use super::{
     drains::TaskDrainer,

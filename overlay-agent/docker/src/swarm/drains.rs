@@ -6,12 +6,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::atomic::Ordering,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
 use overlay_api::Code;
 use overlay_service::row::ClusterService;
+use tokio::time::Instant;
 
 use super::plan::Snapshot;
 use crate::{

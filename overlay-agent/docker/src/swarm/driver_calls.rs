@@ -1,11 +1,11 @@
 //! Handles the driver calls for Swarm networks. These calls never change the cluster's networks, so
 //! they also work on a worker.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::network::{networks::ClusterNetwork, origin::is_orchestrated};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::identity::{KnownNetworks, NETWORK_ID_LABEL, parse_options};
 use crate::{

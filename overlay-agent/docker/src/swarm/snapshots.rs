@@ -1,12 +1,10 @@
 //! Reads the state of the cluster and of the swarm, from which the controller makes its plan.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use ipnet::IpNet;
 use overlay_daemon::agent::host_routes;
+use tokio::time::Instant;
 
 use super::plan::Snapshot;
 use crate::{

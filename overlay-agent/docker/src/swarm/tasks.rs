@@ -1,16 +1,13 @@
 //! Connects this host's Swarm tasks to their services.
 
-use std::{
-    collections::BTreeSet,
-    io,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, io, time::Duration};
 
 use overlay_dataplane::{desired::NetnsRef, routing::service_table::ServiceId};
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{ingress_filter, netns::Netns};
 use overlay_node::dns_names::MIGRATION_ALIAS;
 use overlay_service::readiness::RuntimeHealth;
+use tokio::time::Instant;
 
 use crate::{
     Driver,

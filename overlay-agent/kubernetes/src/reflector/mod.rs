@@ -18,7 +18,7 @@ use std::{
     io::{self, BufReader, Cursor, Read},
     pin::pin,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::{AsyncReadExt as _, StreamExt as _, stream::BoxStream};
@@ -32,7 +32,7 @@ use serde::de::DeserializeOwned;
 use tokio::{
     sync::mpsc,
     task::spawn_blocking,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use self::relist::{Relist, WatchEnd};

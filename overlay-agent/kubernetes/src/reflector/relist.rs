@@ -3,7 +3,9 @@
 //! A restore of etcd restarts the API servers, and therefore interrupts every watch. A proxy that
 //! closes idle connections interrupts watches too, and must not make every Node list every minute.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::WATCH_TIMEOUT_SECONDS;
 

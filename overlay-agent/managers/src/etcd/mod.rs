@@ -14,11 +14,7 @@ mod transfer;
 mod witnesses;
 mod write;
 
-use std::{
-    collections::BTreeSet,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use overlay_cluster::{
@@ -37,7 +33,7 @@ use parking_lot::Mutex;
 use tokio::{
     sync::{Mutex as AsyncMutex, mpsc, oneshot, watch},
     task::JoinSet,
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 pub(super) use self::transfer::copy_state;

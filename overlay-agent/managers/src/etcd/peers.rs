@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
@@ -19,7 +19,7 @@ use overlay_cluster::{
     },
 };
 use overlay_control::raft::{RaftRequest, RaftRequestError, RaftResponse};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::EtcdLog;
 use crate::{

@@ -1,6 +1,6 @@
 //! Follows the state in etcd, and rejects a state that is older than one that the cluster has had.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use overlay_cluster::replicated::{
     state::LogState,
@@ -11,6 +11,7 @@ use overlay_cluster::replicated::{
     },
     view::ViewVersion,
 };
+use tokio::time::Instant;
 
 use super::{
     Current, EtcdLog, Fault, Replica, key_file,

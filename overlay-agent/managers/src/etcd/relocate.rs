@@ -4,8 +4,6 @@
 //! the row through the new settings. The row then reaches the nodes' views, which are stored on
 //! disk, and each manager switches as after a move.
 
-use std::time::Instant;
-
 use futures_util::future::join_all;
 use overlay_cluster::replicated::{
     history::Position,
@@ -17,7 +15,7 @@ use overlay_cluster::replicated::{
     },
 };
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Current, EtcdLog, Fault, QUICK_POLL, Replica, storage::Storage, write};
 

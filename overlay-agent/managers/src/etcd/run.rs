@@ -1,15 +1,12 @@
 //! The task that follows etcd, takes part in the leader election and appends the queued commands.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use overlay_etcd::{EtcdClient, EtcdError, LeaseId, Watch};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
-    time::{sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use super::{EtcdLog, Fault, Replica, storage::Root, write::Queued};
@@ -75,7 +72,7 @@ impl EtcdLog {
             } else if is_healthy && watch.is_none() {
                 watch = self.storage.watch_root().await.ok();
             }
-            let next_tick = tokio::time::Instant::now() + self.poll_interval();
+            let next_tick = Instant::now() + self.poll_interval();
             loop {
                 tokio::select! {
                     biased;

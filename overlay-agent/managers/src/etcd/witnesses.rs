@@ -6,10 +6,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_cluster::replicated::view::ViewVersion;
+use tokio::time::Instant;
 
 /// A manager that has not responded for this long counts as unreachable.
 const RESPONSE_TTL: Duration = Duration::from_secs(3);

@@ -1,6 +1,6 @@
 //! Changes the state in etcd: appends commands, writes snapshots and replaces the store key.
 
-use std::{collections::BTreeSet, sync::Arc, time::Instant};
+use std::{collections::BTreeSet, sync::Arc};
 
 use overlay_cluster::replicated::{
     command::CommandOutcome,
@@ -16,7 +16,7 @@ use overlay_primitives::diagnostic::{Message, REMEDY};
 use rand::rngs::StdRng;
 use tokio::{
     sync::{mpsc, oneshot},
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use super::{Current, EtcdLog, Fault, QUICK_POLL, Replica, key_file, storage::Storage};

@@ -2,7 +2,7 @@
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use overlay_cluster::replicated::{
@@ -14,7 +14,7 @@ use overlay_cluster::replicated::{
 };
 use overlay_control::member::CommandProposalError;
 use overlay_primitives::diagnostic::Message;
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 
 use super::{ObjectStore, SaveError, writer::Writer};
 use crate::{ClusterManager, Inner, store::Proposal};

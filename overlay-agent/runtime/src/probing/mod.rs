@@ -333,7 +333,7 @@ impl Probing {
 /// Sends a small and an MTU-sized probe on each path, and waits up to [`PING_TIMEOUT`] for the
 /// replies.
 async fn ping_once(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<PathPingResult> {
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let mut waiting = BTreeMap::new();
     for ((path, mtu), sequence) in paths.iter().zip((0..).step_by(2)) {
         for (sequence, size) in [(sequence, SMALL_PROBE_SIZE), (sequence + 1, *mtu)] {

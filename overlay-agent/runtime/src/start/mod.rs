@@ -22,8 +22,10 @@ use overlay_node::{
     plan::{self, HostSettings},
 };
 use overlay_primitives::diagnostic::Message;
-use overlay_reconciler::probe_netns::ProbeNetns;
-use overlay_reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath};
+use overlay_reconciler::{
+    ReconcilerThread, Started, SubstituteKernel, host_data_path::HostDataPath,
+    probe_netns::ProbeNetns,
+};
 use overlay_storage::{
     Directories,
     manager::ManagerFiles,
@@ -79,6 +81,8 @@ pub struct NodeSetup {
     /// specified, if any.
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
     pub upgrade_endpoints: EndpointUpgrade,
+    /// `None` selects the host's kernel.
+    pub kernel: Option<Arc<dyn SubstituteKernel>>,
 }
 
 impl NodeRuntime {
@@ -192,30 +196,35 @@ impl NodeRuntime {
         let probes = ProbeNetns::default();
         let (path_probes, veth_only) = (probes.clone(), setup.host.veth_only);
         let path = move || HostDataPath::new(directories, initial, path_probes, veth_only);
+        let substitute = setup.kernel.take();
+        let reconciler = async move {
+            match substitute {
+                Some(kernel) => kernel.start_reconciler().await,
+                None => ReconcilerThread::start(path).await,
+            }
+        };
         let node =
-            Self::start_with_data_path(setup, members, upstream, manager, probes, path).await?;
+            Self::start_with_reconciler(setup, members, upstream, manager, probes, reconciler)
+                .await?;
         if !is_confirmed {
             node.views.polls.lock().record_failure();
         }
         Ok(node)
     }
 
-    /// Starts the node with the [`DataPath`] that `path` creates, which lets tests simulate the
-    /// kernel. Probes are sent from the namespace `probes`, provided that the data path creates
-    /// probe endpoints in it.
-    pub(super) async fn start_with_data_path<P: DataPath>(
+    /// Starts the node with the reconciler that `reconciler` starts. Probes are sent from the
+    /// namespace `probes`, provided that the reconciler creates probe endpoints in it.
+    pub(super) async fn start_with_reconciler(
         setup: NodeSetup,
         members: Arc<LiveMembers>,
         upstream: Upstream,
         manager: Arc<ManagerRole>,
         probes: ProbeNetns,
-        path: impl FnOnce() -> P + Send + 'static,
+        reconciler: impl Future<Output = Result<Started, Message>>,
     ) -> Result<Arc<Self>, StartError> {
         members.update_from_view(&setup.stored.view);
         let stored = StoredState::read(&setup, &probes).await?;
-        let (reconciler, inherited, starter) = ReconcilerThread::start(path)
-            .await
-            .map_err(StartError::DataPath)?;
+        let (reconciler, inherited, starter) = reconciler.await.map_err(StartError::DataPath)?;
         let (clock, contact) = (MonotonicClock::start(), stored.contact.clone());
         let routes = upstream.client().dialer.routes().clone();
         let machine = stored.into_machine(&setup, inherited, &routes, &clock)?;
@@ -287,7 +296,7 @@ fn needs_refresh(start: &ManagerStart, stored: &ClusterView) -> bool {
 /// time.
 async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) -> bool {
     let limit = refresh_timeout(view);
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     while started.elapsed() < limit {
         let remaining = limit.saturating_sub(started.elapsed());
         let have = Some(view.version);

@@ -3,12 +3,15 @@
 //!
 //! The pacer also groups the timeouts of long polls, so that an idle manager rarely wakes up.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use overlay_cluster::replicated::view::ViewVersion;
 use overlay_control::pacing::ResponsePacer;
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 /// Long polls time out only at multiples of this interval.
 const TIMEOUT_GRANULARITY: Duration = Duration::from_millis(250);

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use ed25519_dalek::VerifyingKey;
@@ -39,7 +39,7 @@ use overlay_gossip::anti_entropy::SyncError;
 use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use tokio::{
     sync::watch,
-    time::{sleep, timeout, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use super::{
@@ -433,7 +433,7 @@ impl RequestHandler {
         let deadline = self
             .pacer
             .shared_deadline(Instant::now() + LONG_POLL_TIMEOUT);
-        let is_unchanged = timeout_at(deadline.into(), changed).await.is_err();
+        let is_unchanged = timeout_at(deadline, changed).await.is_err();
         let request = MemberRequest::WatchView { have };
         if is_unchanged
             && let Some(rejection) = self.redirect(caller, &request, true)

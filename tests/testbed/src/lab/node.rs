@@ -221,7 +221,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.spare_programs.give_back(&self.netns);
+        self.spare_programs.release(&self.netns);
         cleanup::remove_directory(&self.pins);
         cleanup::remove_lock(&self.pins);
     }

@@ -95,7 +95,7 @@ impl Default for Spec {
     }
 }
 
-/// Returns the default value of the setting `map_sizes` in a lab. Creating or reading a hash map takes
+/// Returns the default value of the setting `map_sizes` in a lab. Creating or reading a map takes
 /// time in proportion to its capacity.
 pub fn small_map_sizes() -> Value {
     let maps = [
@@ -106,7 +106,12 @@ pub fn small_map_sizes() -> Value {
         "flood_lists",
         "sas",
     ];
-    Map::from_iter(maps.map(|name| (name.to_owned(), Value::from(2048)))).into()
+    let tables = ["connections", "external_connections", "policy_connections"];
+    let sizes = maps
+        .map(|it| (it, 2048))
+        .into_iter()
+        .chain(tables.map(|it| (it, 16_384)));
+    Map::from_iter(sizes.map(|(name, size)| (name.to_owned(), size.into()))).into()
 }
 
 impl Spec {

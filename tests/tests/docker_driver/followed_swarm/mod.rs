@@ -179,6 +179,7 @@ fn wait_for_backup(world: &World) -> Result<()> {
 }
 
 #[test]
+#[ignore = "repeats a scenario of `tests/orchestrators`: run with --long"]
 fn cluster_recovers_with_the_swarm() -> Result<()> {
     let mut world = World::new(3, &[Newest])?;
     // The CLI is smaller than the agent, so Docker builds the plugin from it faster. An agent still

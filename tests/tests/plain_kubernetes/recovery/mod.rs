@@ -14,6 +14,7 @@ use super::DISABLE_ENCRYPTION;
 pub const HOSTS: u32 = 4;
 
 #[test]
+#[ignore = "repeats a scenario of `tests/orchestrators`: run with --long"]
 fn hosted_cluster_outlives_two_managers_and_then_all_managers() -> Result<()> {
     Kubernetes::run(KubernetesRelease::Newest, HOSTS, |cluster| {
         let mut world = World::install(cluster, Layout::Hosted, &[DISABLE_ENCRYPTION])?;

@@ -1,14 +1,11 @@
 //! Decides which settings the overlay's links need in systemd-resolved.
 
-use std::{
-    collections::BTreeSet,
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use overlay_dns::names::DOMAIN;
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::ownership::Ownership;
+use tokio::time::Instant;
 
 use super::properties::{Domain, GlobalSettings, LinkSettings, Server};
 

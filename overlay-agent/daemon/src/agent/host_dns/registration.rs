@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, SocketAddr},
-    time::Instant,
 };
 
 use overlay_dataplane::endpoint_name::gateway_name;
@@ -15,6 +14,7 @@ use overlay_kernel::{
     transient_link::TransientLink,
 };
 use overlay_primitives::{diagnostic::Message, ownership::Owned};
+use tokio::time::Instant;
 
 use super::{
     FORWARDING_RESOLVER, Gateway,

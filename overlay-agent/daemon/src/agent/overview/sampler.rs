@@ -3,12 +3,7 @@
 //! Sampling starts with the first request and stops when no request has arrived for
 //! [`IDLE_TIMEOUT`].
 
-use std::{
-    convert::Infallible,
-    path::Path,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{convert::Infallible, path::Path, sync::Arc, time::Duration};
 
 use overlay_api::{
     ApiError,
@@ -32,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     task::spawn_blocking,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::agent::{

@@ -62,7 +62,7 @@ impl SparePrograms {
 
     /// Detaches the programs in the node's `netns`, and returns them to the pool. A set that may
     /// still be in use is deleted instead.
-    pub(super) fn give_back(&self, netns: &Netns) {
+    pub(super) fn release(&self, netns: &Netns) {
         let (Some(pool), Some(Some(set))) = (&self.pool, self.borrowed.get()) else {
             return;
         };

@@ -1,0 +1,151 @@
+//! Tests a cluster that follows a swarm, with only Docker's operations after `overlay init --swarm`.
+
+mod docker;
+mod socket;
+mod world;
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use overlay_api_server::Backend as _;
+use overlay_tests::contracts;
+use serde_json::json;
+
+use self::{
+    socket::SharedDocker,
+    world::{Operation::*, SETTLE_TIME, World},
+};
+use crate::{request::Request, simulation::Simulation};
+
+#[test]
+fn fake_docker_keeps_the_contract() -> Result<()> {
+    let docker = SharedDocker::default();
+    docker.send_modify(|it| {
+        it.daemons.entry(1).or_default().is_running = true;
+        it.join(1, None, true);
+    });
+    contracts::swarm::check(&|line, content_type, body| {
+        Ok(socket::handle(
+            &docker,
+            1,
+            &Request::new(line, content_type, body.clone())?,
+        ))
+    })
+}
+
+#[test]
+fn members_roles_and_evictions_follow_the_swarm() -> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::set_up(simulation, &[1, 2, 3])?;
+        world.step(&[], "1m 2 3")?;
+
+        // The eviction rotates the keys, and does not depend on the node's cooperation.
+        let epoch =
+            |world: &World| anyhow::Ok(world.simulation.status(1)?["epoch"]["number"].as_u64());
+        let before = epoch(&world)?;
+        world.apply(Remove(3))?;
+        world.simulation.wait_until(SETTLE_TIME, || {
+            ensure!(epoch(&world)? > before);
+            world.simulation.check_members(1, "1m 2")
+        })?;
+        world.step(&[PowerOff(3), Leave(3), Join(3), PowerOn(3)], "1m 2 3")?;
+
+        world.step(&[Promote(2), Promote(3)], "1m 2m 3m")?;
+        world.simulation.wait_until(SETTLE_TIME, || {
+            ensure!(world.simulation.status(2)?["managers"]["voters"] == 3);
+            Ok(())
+        })?;
+        world.step(&[PowerOff(1)], "1m? 2m 3m")?;
+        world.step(&[Demote(1), Remove(1), Demote(3)], "2m 3")?;
+
+        // The only manager hands over to a host that is still a worker of the cluster.
+        world.step(&[PowerOff(2), Promote(3), Demote(2), PowerOn(2)], "2 3m")
+    })
+}
+
+#[test]
+fn cluster_recovers_with_the_swarm() -> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::set_up(simulation, &[1, 2, 3])?;
+        world.step(&[Promote(2), RotateSwarmToken], "1m 2m 3")?;
+        world.step(&[PowerOff(1), ForceNewCluster(2), Remove(1)], "2m 3")?;
+
+        // A manager that is promoted after the recovery votes.
+        world.step(&[Promote(3)], "2m 3m")?;
+        world.simulation.wait_until(SETTLE_TIME, || {
+            ensure!(world.simulation.status(2)?["managers"]["voters"] == 2);
+            Ok(())
+        })?;
+        world.step(&[Demote(3)], "2m 3")?;
+
+        // The swarm's backup is all that remains of the only manager.
+        let late = serde_json::from_value(json!({"name": "late"}))?;
+        world
+            .simulation
+            .call(2, |api| async move { api.create_network(late).await })?;
+        world.simulation.advance(Duration::from_secs(20))?;
+        world.step(&[PowerOff(2), Reinstall(2), ForceNewCluster(2)], "2m 3")?;
+        world
+            .simulation
+            .call(3, |api| async move { api.network("late".into()).await })?;
+
+        // A new swarm adopts the cluster.
+        [Leave(2), Leave(3)]
+            .into_iter()
+            .try_for_each(|it| world.apply(it))?;
+        ensure!(world.create_swarm(&[3, 2])?["is_new"] == false);
+        world.step(&[], "2 3m")?;
+        ensure!(
+            !world
+                .simulation
+                .log()
+                .contains("failed to rotate the cluster's root CA")
+        );
+
+        // An invalid option must not remove a cluster that has lost its managers but still carries traffic.
+        [PowerOff(3), Leave(2)]
+            .into_iter()
+            .try_for_each(|it| world.apply(it))?;
+        world
+            .docker
+            .send_modify(|it| world.swarm = it.join(2, None, true));
+        world.simulation.advance(Duration::from_secs(60))?;
+        for (option, cause) in [
+            (
+                json!({"advertise": [], "vxlan_port": 7790}),
+                "both VXLAN and gossip",
+            ),
+            (
+                json!({"advertise": [], "listen": "203.0.113.9:7790"}),
+                "203.0.113.9",
+            ),
+        ] {
+            let request = serde_json::from_value(option)?;
+            let result =
+                world.simulation.call(
+                    2,
+                    |api| async move { api.follow_orchestrator(request).await },
+                );
+            ensure!(
+                result
+                    .as_ref()
+                    .is_err_and(|it| format!("{it:#}").contains(cause)),
+                "{result:?}"
+            );
+            ensure!(world.simulation.status(2)?["node"]["role"] == "worker");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn invitation_is_repeated_if_its_task_fails_before_the_volume_exists() -> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::set_up(simulation, &[1, 2])?;
+        world.step(&[], "1m 2")?;
+        world.step(
+            &[Reinstall(3), RejectNextTask(3), RejectNextTask(3), Join(3)],
+            "1m 2 3",
+        )
+    })
+}
