@@ -5,9 +5,6 @@ use std::time::Duration;
 
 const MAX_TASKS_PER_CPU: usize = 8;
 
-/// The share of the CPUs that the running tasks may use on average. The rest absorbs their bursts.
-const TARGET_UTILIZATION: f32 = 0.9;
-
 /// The memory that a task is assumed to allocate during its [`WARM_UP`].
 const TASK_MEMORY_MIB: u64 = 768;
 const WARM_UP: Duration = Duration::from_secs(15);
@@ -29,13 +26,22 @@ pub struct Machine {
     pub available_mib: u64,
 }
 
-/// Returns whether the task with the demand `next` starts now. `running` has the demand and the age
-/// of each running task.
-pub fn admits(machine: &Machine, running: &[(Demand, Duration)], next: Demand) -> bool {
+/// Returns the position of the first `pending` task that starts now, if any. `running` has the demand
+/// and the age of each running task. No task overtakes an exclusive one.
+pub fn next(
+    machine: &Machine,
+    running: &[(Demand, Duration)],
+    pending: impl Iterator<Item = Demand>,
+) -> Option<usize> {
+    let mut pending = pending.take_while(|it| running.is_empty() || !it.is_exclusive);
+    pending.position(|it| admits(machine, running, it))
+}
+
+fn admits(machine: &Machine, running: &[(Demand, Duration)], next: Demand) -> bool {
     if running.is_empty() {
         return true;
     }
-    if next.is_exclusive || running.iter().any(|(it, _)| it.is_exclusive) {
+    if running.iter().any(|(it, _)| it.is_exclusive) {
         return false;
     }
     if let Some(jobs) = machine.jobs {
@@ -45,8 +51,8 @@ pub fn admits(machine: &Machine, running: &[(Demand, Duration)], next: Demand) -
     let used: f32 = running.iter().map(|(it, _)| it.cpus).sum();
     running.len() < MAX_TASKS_PER_CPU * machine.cpus
         && machine.available_mib >= (warming_up + 2) * TASK_MEMORY_MIB
-        // A task starts if that brings the sum closer to the target.
-        && used + next.cpus / 2.0 <= TARGET_UTILIZATION * machine.cpus as f32
+        // A task starts if that brings the sum closer to the number of CPUs.
+        && used + next.cpus / 2.0 <= machine.cpus as f32
 }
 
 #[cfg(test)]
@@ -69,25 +75,28 @@ mod tests {
 
     /// Returns how many of the `pending` tasks start before any task ends.
     fn started(machine: Machine, pending: &[Demand]) -> usize {
-        let mut running = Vec::new();
-        for &next in pending {
-            if !admits(&machine, &running, next) {
-                break;
-            }
-            running.push((next, Duration::ZERO));
+        let (mut running, mut pending) = (Vec::new(), pending.to_vec());
+        while let Some(at) = next(&machine, &running, pending.iter().copied()) {
+            running.push((pending.remove(at), Duration::ZERO));
         }
         running.len()
     }
 
     #[test]
     fn concurrency_follows_the_demand_for_cpus() {
-        for (cpus, tasks) in [(3.0, 1), (1.0, 2), (0.25, 7), (0.01, 16)] {
+        for (cpus, tasks) in [(3.0, 1), (1.0, 2), (0.25, 8), (0.01, 16)] {
             assert_eq!(
                 started(MACHINE, &[Demand { cpus, ..BUSY }; 20]),
                 tasks,
                 "{cpus}"
             );
         }
+    }
+
+    #[test]
+    fn waiting_task_overtakes_a_busy_one_that_does_not_fit() {
+        let demands = [1.0, 0.7, 1.0, 0.1].map(|cpus| Demand { cpus, ..BUSY });
+        assert_eq!(started(MACHINE, &demands), 3);
     }
 
     #[test]

@@ -126,9 +126,14 @@ impl Pool<'_> {
         let running = Vec::from_iter(running.map(|(it, since)| (it.demand, since.elapsed())));
         let is_prepared = matches!(self.run.dependencies.get(), Some(Ok(_)));
         let is_ready = |it: &Assignment| is_prepared || it.task.can_start_early();
-        let at = self.pending.iter().position(is_ready)?;
-        admission::admits(&self.machine, &running, self.pending[at].demand)
-            .then(|| self.pending.remove(at))
+        let mut ready = self
+            .pending
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| is_ready(it));
+        let demands = ready.clone().map(|(_, it)| it.demand);
+        let (at, _) = ready.nth(admission::next(&self.machine, &running, demands)?)?;
+        Some(self.pending.remove(at))
     }
 
     fn start(&mut self, assignment: Assignment) {
