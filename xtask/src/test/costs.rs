@@ -14,7 +14,7 @@ use crate::atomic::write_if_changed;
 const FILE: &str = "tests/cpu_costs.json";
 
 /// Maximum sum of all costs, in CPU-seconds. Lower it when tests get cheaper, and never raise it.
-const MAX_CPU_SECONDS: u32 = 2400;
+const MAX_CPU_SECONDS: u32 = 1750;
 
 /// The CPUs that a test without a cost is assumed to use.
 const DEFAULT_CPUS: f32 = 0.5;

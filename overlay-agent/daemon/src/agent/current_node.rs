@@ -145,11 +145,14 @@ impl CurrentNode {
                 HostState::Running(runtime) => !needs_vteps || host_has_vteps(runtime).await,
                 other => !matches!(other, HostState::Restarting(_)),
             };
-            if is_ready || started.elapsed() > RELOCATION_TIMEOUT {
-                return Ok((self.runtime()?, delay));
+            // A restart waits only briefly for the lock, so it may have begun during a slow check.
+            let runtime = self.runtime();
+            let is_restarting = matches!(self.state(), HostState::Restarting(_));
+            if (is_ready && !is_restarting) || started.elapsed() > RELOCATION_TIMEOUT {
+                return Ok((runtime?, delay));
             }
             // A restart waits for the lock, and the node's sockets stay open while `state` exists.
-            drop((delay, state));
+            drop((delay, state, runtime));
             sleep(MOVE_POLL_INTERVAL).await;
         }
     }
