@@ -39,7 +39,7 @@ use tokio::{
 };
 use tracing::Dispatch;
 
-/// The time for which each host runs before it waits for the others. It is also a packet's delay.
+/// The hosts' clocks advance together in steps of this length. A packet is delayed by up to one step.
 pub const TICK: Duration = Duration::from_millis(25);
 
 thread_local! {

@@ -8,7 +8,7 @@ pub mod swarm;
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-/// Sends a request, given its method and target, its media type after `application/`, and its body.
+/// Sends a request. The arguments are the method and target, the media subtype, and the body.
 /// Returns the status code and the body. The events of a watch are an array.
 pub type Send<'a> = &'a dyn Fn(&str, &str, &Value) -> Result<(u16, Value)>;
 

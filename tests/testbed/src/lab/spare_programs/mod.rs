@@ -82,7 +82,7 @@ fn take_or_load(pool: &Path) -> Result<PathBuf> {
     let name = format!("{}-spare", unique_prefix());
     let set = Path::new(cleanup::PIN_ROOT).join(&name);
     for entry in fs::read_dir(pool).into_iter().flatten().flatten() {
-        // Only one process can rename a set. A test may have frozen one of its maps.
+        // The rename succeeds for only one process. The reset fails if a test has frozen a map.
         if fs::rename(entry.path(), &set).is_ok() {
             match reset::empty_maps(&set.join(format!("v{ABI_VERSION}/maps"))) {
                 Ok(()) => return Ok(set),
