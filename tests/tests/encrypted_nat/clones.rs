@@ -1,5 +1,7 @@
 //! Tests a copy of a disk whose original is behind NAT, where the copy cannot reach it.
 
+use std::fs;
+
 use anyhow::Result;
 use overlay_tests::lab::Nat;
 
@@ -21,10 +23,17 @@ fn copy_in_another_site_runs_only_after_the_original_has_stopped() -> Result<()>
             wait_for_nat_routes(cluster, &pairs)?;
             pairs[0].wait_for_traffic(cluster, TIMEOUT)?;
 
-            clone_disk(cluster, original, copy)?;
-            cluster.agent_mut(copy)?.start()?;
-            wait_for_problem(cluster, copy, "node_cloned")?;
-            pairs[0].wait_for_traffic(cluster, TIMEOUT)?;
+            // A disk that is copied right after the join has no routes yet.
+            for lacks_routes in [true, false] {
+                clone_disk(cluster, original, copy)?;
+                if lacks_routes {
+                    let state = cluster.agent(copy)?.state_dir();
+                    fs::write(state.join("cluster/routes.json"), "{}")?;
+                }
+                cluster.agent_mut(copy)?.start()?;
+                wait_for_problem(cluster, copy, "node_cloned")?;
+                pairs[0].wait_for_traffic(cluster, TIMEOUT)?;
+            }
 
             cluster.agent_mut(original)?.stop()?;
             cluster.agent_mut(copy)?.stop()?;

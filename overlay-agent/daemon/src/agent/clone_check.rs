@@ -86,9 +86,9 @@ impl NodeLifecycle {
         let host = host.map_err(|error| errors::internal(&error))?;
         let lost = location.lost_addresses(&host);
         Ok(match find_node_key(view.node, &lost).await {
-            None if routes.crosses_nat() && !lost.is_empty() => {
-                call_back::request(stored, routes).await
-            }
+            // The stored routes cannot rule out NAT, because the disk may have been copied before
+            // the original found and saved them.
+            None if !lost.is_empty() => call_back::request(stored, routes).await,
             found => found,
         })
     }
