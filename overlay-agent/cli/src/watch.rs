@@ -7,8 +7,8 @@ use std::{
 };
 
 use overlay_dataplane::{drift::CheckScheduler, reconcile::ReconcileReport};
-use overlay_kernel::monitor::NetlinkMonitor;
-use overlay_reconciler::checks::{DriftEvent, Reconciler, next_poll_delay};
+use overlay_kernel::{monitor::NetlinkMonitor, work_timer::WorkTimer};
+use overlay_reconciler::checks::{DriftEvent, MIN_POLL_INTERVAL, Reconciler, next_poll_delay};
 use overlay_storage::{Directories, last_desired::DesiredRecord};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -35,7 +35,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     report::print(&first, true);
     println!("watching {}", arguments.file.display());
 
-    let mut next_scan_at = Instant::now() + next_poll_delay(Duration::ZERO);
+    let mut next_scan_at = Instant::now() + MIN_POLL_INTERVAL;
     let at = tokio::time::Instant::from_std;
     // A signal that arrived during a check has already set the stop flag.
     while !watch.stop.is_requested() {
@@ -57,11 +57,11 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
                 }
             }
             () = tokio::time::sleep_until(at(next_scan_at)) => {
-                let scan_started = Instant::now();
+                let timer = WorkTimer::start();
                 if watch.reconciler.has_polled_drift().await {
                     scheduler.on_drift_found(start.elapsed());
                 }
-                next_scan_at = Instant::now() + next_poll_delay(scan_started.elapsed());
+                next_scan_at = Instant::now() + next_poll_delay(&timer);
             }
             () = watch.reconciler.host().firewall_changed() => scheduler.notified(start.elapsed()),
             notification = monitor.changed() => {

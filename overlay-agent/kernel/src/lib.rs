@@ -72,6 +72,7 @@ pub mod transient_link;
 pub mod underlay;
 pub mod unreachable;
 mod uplinks;
+pub mod work_timer;
 mod xdp_rejections;
 pub mod xfrm;
 

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use ipnet::IpNet;
@@ -13,9 +13,9 @@ use overlay_dataplane::{
 };
 use overlay_primitives::address::subnet::{self, RouteConflict};
 
-use super::{links::LinkDevice, routes, rtnl::Handle};
+use super::{links::LinkDevice, routes, rtnl::Handle, work_timer::WorkTimer};
 
-/// The result of a routing table scan stays valid for the scan's duration multiplied by this
+/// The result of a routing table scan stays valid for the scan's CPU time multiplied by this
 /// factor. This limits the share of time spent reading routes, because a host may have a million
 /// routes.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
@@ -24,8 +24,7 @@ const SCAN_INTERVAL_FACTOR: u32 = 20;
 #[derive(Debug)]
 pub(super) struct RouteScan {
     subnets: BTreeSet<IpNet>,
-    started: Instant,
-    duration: Duration,
+    expires_at: Instant,
     /// The destination and the device of each route that overlaps one of `subnets`.
     routes: Vec<(IpNet, String)>,
 }
@@ -55,7 +54,7 @@ impl Overlaps {
 
 impl RouteScan {
     fn is_valid_for(&self, subnets: &BTreeSet<IpNet>, now: Instant) -> bool {
-        self.subnets == *subnets && now - self.started < self.duration * SCAN_INTERVAL_FACTOR
+        self.subnets == *subnets && now < self.expires_at
     }
 }
 
@@ -85,6 +84,7 @@ pub(super) async fn find(
         let mut subnets = subnets.iter();
         subnets.any(|subnet| subnet.contains(route) || route.contains(subnet))
     };
+    let timer = WorkTimer::start();
     let routes = match routes::list_main_table(handle, devices, overlaps).await {
         Ok(routes) => routes,
         Err(error) => {
@@ -96,8 +96,7 @@ pub(super) async fn find(
     let found = Overlaps::new(&networks, &routes);
     *cached = Some(RouteScan {
         subnets,
-        started,
-        duration: started.elapsed(),
+        expires_at: started + timer.pause(SCAN_INTERVAL_FACTOR),
         routes,
     });
     found
@@ -105,6 +104,8 @@ pub(super) async fn find(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -113,8 +114,7 @@ mod tests {
         let started = Instant::now();
         let scan = RouteScan {
             subnets: subnets.clone(),
-            started,
-            duration: Duration::from_secs(1),
+            expires_at: started + Duration::from_secs(20),
             routes: Vec::new(),
         };
         assert!(scan.is_valid_for(&subnets, started + Duration::from_secs(19)));

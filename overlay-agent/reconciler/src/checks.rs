@@ -52,17 +52,18 @@ use overlay_kernel::{
     observe,
     polled_state::{MapCopies, PolledState},
     underlay::{self, add_routes},
+    work_timer::WorkTimer,
 };
 
 /// Minimum interval between polls of the kernel state that has no change notifications.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(400);
-/// The poll interval is at least this multiple of a poll's duration, which limits the share of time
+pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// The poll interval is at least this multiple of a poll's CPU time, which limits the share of time
 /// spent polling.
 const POLL_INTERVAL_FACTOR: u32 = 20;
 
-/// Returns the delay until the next poll, given that the last poll took `elapsed`.
-pub fn next_poll_delay(elapsed: Duration) -> Duration {
-    MIN_POLL_INTERVAL.max(elapsed * POLL_INTERVAL_FACTOR)
+/// Returns the delay until the next poll, given the timer of the poll that has just ended.
+pub fn next_poll_delay(poll: &WorkTimer) -> Duration {
+    MIN_POLL_INTERVAL.max(poll.pause(POLL_INTERVAL_FACTOR))
 }
 
 /// A finding or action of the reconciler, as a message for the operator.

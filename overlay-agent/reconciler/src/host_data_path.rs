@@ -40,7 +40,7 @@ use super::{
     ApplyOutcome, DataPath, InheritedState, PendingChanges, ReconcilerEvent,
     alarm::Alarm,
     auditor::Auditor,
-    checks::{CheckError, DriftEvent, Reconciler, changes_host_objects, next_poll_delay},
+    checks::{CheckError, DriftEvent, MIN_POLL_INTERVAL, Reconciler, changes_host_objects},
     desired_saver::{self, DesiredSaver},
     installed_sas::{self, InstalledSas},
     map_usage::map_usage,
@@ -535,8 +535,7 @@ impl HostDataPath {
     fn note_steps(&mut self, report: &ReconcileReport) {
         if !report.done.is_empty() {
             self.changed_at = Instant::now();
-            self.next_poll =
-                (self.next_poll).min(self.changed_at + next_poll_delay(Duration::ZERO));
+            self.next_poll = (self.next_poll).min(self.changed_at + MIN_POLL_INTERVAL);
         }
         if (report.done.iter()).any(|step| matches!(step, Step::FlowTable(_))) {
             self.auditor.request(Audit::FlowLease);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use overlay_dataplane::{audit::Audit, check_priority::Priority};
-use overlay_kernel::monitor::ChangeSource;
+use overlay_kernel::{monitor::ChangeSource, work_timer::WorkTimer};
 use overlay_program::memory;
 
 use super::HostDataPath;
@@ -200,7 +200,7 @@ impl HostDataPath {
         let Some(reconciler) = &mut self.reconciler else {
             return;
         };
-        let started = Instant::now();
+        let timer = WorkTimer::start();
         let may_cancel = !self.was_poll_cancelled;
         let has_drift = tokio::select! {
             biased;
@@ -214,9 +214,9 @@ impl HostDataPath {
         if has_drift {
             self.scheduler.on_drift_found(self.start.elapsed());
         }
-        let mut delay = next_poll_delay(started.elapsed());
+        let mut delay = next_poll_delay(&timer);
         if reconciler.is_audited() {
-            let thrifty = started.elapsed() * THRIFTY_POLL_FACTOR;
+            let thrifty = timer.elapsed() * THRIFTY_POLL_FACTOR;
             delay = delay.max(thrifty.min(MAX_THRIFTY_POLL_DELAY));
         }
         if self.has_settled() && !has_drift {
