@@ -29,7 +29,7 @@ use super::{
     etcd::EtcdLog,
     log::Log,
     network::RaftClientFactory,
-    raft::RaftLog,
+    raft::{ElectionBlockers, RaftLog},
 };
 use crate::store::{self, LogStore, StateMachine, StateWriter, StoreError};
 
@@ -52,7 +52,7 @@ const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// that are newer than the backup, and those numbers must not be reused.
 const EPOCH_GAP: u32 = 1 << 16;
 
-fn raft_config(timing: &Timing) -> Result<Arc<Config>, ClusterManagerError> {
+fn raft_config(timing: &Timing, enable_elect: bool) -> Result<Arc<Config>, ClusterManagerError> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: "overlay".into(),
@@ -66,6 +66,7 @@ fn raft_config(timing: &Timing) -> Result<Arc<Config>, ClusterManagerError> {
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         // Log entries contain secrets, so purge all entries that a snapshot covers.
         max_in_snapshot_log_to_keep: 0,
+        enable_elect,
         ..Config::default()
     };
     config
@@ -92,7 +93,6 @@ async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, StateMachine), St
 /// Opens or creates the Raft store, and starts openraft and the background tasks. The store need
 /// not contain a cluster.
 async fn start(setup: ManagerSetup) -> Result<(ClusterManager, Arc<RaftLog>), ClusterManagerError> {
-    let config = raft_config(&setup.timing)?;
     let (mut log, machine) = open_store(&setup).await?;
     let state = log.get_log_state().await;
     let state = state.map_err(|error| ClusterManagerError::Raft(error.to_string()))?;
@@ -102,9 +102,11 @@ async fn start(setup: ManagerSetup) -> Result<(ClusterManager, Arc<RaftLog>), Cl
     }
     let resigned = log.end_own_term(raft_id(setup.index)).await;
     resigned.map_err(|error| ClusterManagerError::Raft(error.to_string()))?;
+    let database = log.database();
+    let is_catching_up = log.resume_catch_up(raft_id(setup.index)).await?;
+    let config = raft_config(&setup.timing, !is_catching_up)?;
     let context = Context::new(setup, machine.reader());
     let network = RaftClientFactory(context.connections.clone());
-    let database = log.database();
     let raft = Raft::new(raft_id(context.setup.index), config, network, log, machine)
         .await
         .map_err(|error| ClusterManagerError::Raft(error.to_string()))?;
@@ -112,6 +114,10 @@ async fn start(setup: ManagerSetup) -> Result<(ClusterManager, Arc<RaftLog>), Cl
         context: context.clone(),
         raft,
         database,
+        election_blockers: parking_lot::Mutex::new(ElectionBlockers {
+            is_suspended: false,
+            is_catching_up,
+        }),
     });
     Ok((run(context, log.clone(), Backend::Raft(log.clone())), log))
 }
@@ -201,6 +207,8 @@ async fn initialize_cluster(
     if initialized.map_err(|error| raft(error.to_string()))? {
         log.elect_if_sole_voter().await?;
     } else {
+        // The first manager has no leader to catch up with.
+        log.finish_catch_up().await?;
         let own = (
             raft_id(inner.context.setup.index),
             inner.context.setup.address().to_raft(),

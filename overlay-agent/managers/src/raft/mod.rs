@@ -7,6 +7,7 @@
 //! If a follower has lost entries that it had acknowledged, the leader ends its term, and the next
 //! leader resends them.
 
+mod elections;
 mod membership;
 mod serve;
 mod snapshots;
@@ -26,9 +27,10 @@ use overlay_control::{
 };
 use tokio::time::timeout;
 
+pub(super) use self::elections::ElectionBlockers;
 use super::{
-    ClusterManagerError, Context,
-    address::{self, ManagerAddress, raft_id},
+    Context,
+    address::{self, ManagerAddress},
     log::{self, Exclusion, Leadership, Log},
     status::RaftStatus,
 };
@@ -38,25 +40,10 @@ pub(super) struct RaftLog {
     pub context: Arc<Context>,
     pub raft: Raft<RaftTypes>,
     pub database: std::sync::Weak<Database>,
+    pub election_blockers: parking_lot::Mutex<ElectionBlockers>,
 }
 
 impl RaftLog {
-    /// Triggers an election immediately if this manager is the only voter, which avoids waiting for
-    /// the election timeout.
-    pub(super) async fn elect_if_sole_voter(&self) -> Result<(), ClusterManagerError> {
-        let own = raft_id(self.context.setup.index);
-        let stopped = |error: &dyn std::fmt::Display| ClusterManagerError::Raft(error.to_string());
-        let alone = self.raft.with_raft_state(move |state| {
-            let membership = state.membership_state.effective();
-            membership.voter_ids().eq([own])
-        });
-        if alone.await.map_err(|error| stopped(&error))? {
-            let elected = self.raft.trigger().elect().await;
-            elected.map_err(|error| stopped(&error))?;
-        }
-        Ok(())
-    }
-
     async fn write(&self, proposal: Proposal) -> Result<CommandOutcome, CommandProposalError> {
         let time = self.context.setup.timing.propose_timeout;
         match timeout(time, self.raft.client_write(proposal)).await {
@@ -153,7 +140,7 @@ impl Log for RaftLog {
     }
 
     fn allow_elections(&self, is_allowed: bool) {
-        self.raft.runtime_config().elect(is_allowed);
+        self.update_election_blockers(|it| it.is_suspended = !is_allowed);
     }
 
     fn handle(

@@ -4,7 +4,7 @@ use openraft::error::RaftError;
 use overlay_control::raft::{RaftPayload, RaftRequest, RaftRequestError, RaftResponse};
 use serde::Serialize;
 
-use super::RaftLog;
+use super::{RaftLog, elections};
 use crate::{
     serve::stopped_error,
     wire::{self, AppendRequest, RaftVoteRequest, SnapshotChunkRequest},
@@ -23,10 +23,13 @@ impl RaftLog {
         match request {
             RaftRequest::Append { body: sent, .. } => {
                 let request: AppendRequest = wire::decode(&sent, head.from)?;
+                let completes_log = elections::completes_log(&request);
                 let response = self.raft.append_entries(request).await;
-                Ok(RaftResponse::Append(encode_body(
-                    &response.map_err(stopped_error)?,
-                )?))
+                let response = response.map_err(stopped_error)?;
+                if completes_log && response.is_success() {
+                    self.finish_catch_up().await.map_err(stopped_error)?;
+                }
+                Ok(RaftResponse::Append(encode_body(&response)?))
             }
             RaftRequest::Vote { body: sent, .. } => {
                 let request: RaftVoteRequest = wire::decode(&sent, head.from)?;

@@ -25,13 +25,14 @@ use super::{
 
 /// Raft log entries, keyed by log index.
 const LOG_TABLE: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
-/// The vote, the snapshot, and the committed and purged log IDs, keyed by name.
+/// The values in [`META_KEYS`], keyed by name. A release ignores the names that it does not know.
 const META_TABLE: TableDefinition<&str, &[u8]> = TableDefinition::new("rest");
-const META_KEYS: [(ValueName, &str); 4] = [
+const META_KEYS: [(ValueName, &str); 5] = [
     (ValueName::Snapshot, "snapshot"),
     (ValueName::Vote, "vote"),
     (ValueName::Committed, "committed"),
     (ValueName::Purged, "purged"),
+    (ValueName::CatchingUp, "catching-up"),
 ];
 
 /// Format version of the stored values. Values with another version are rejected.
@@ -269,6 +270,12 @@ impl Database {
         }
         transaction.commit()?;
         Ok(())
+    }
+
+    /// Writes [`ValueName::CatchingUp`] to disk.
+    pub async fn set_catching_up(self: &Arc<Self>, value: bool) -> Result<(), StoreError> {
+        let put = StoreChange::put(ValueName::CatchingUp, &value);
+        self.commit(vec![put], SyncMode::Immediate).await
     }
 
     /// Applies `changes` in one transaction, on tokio's blocking thread pool.

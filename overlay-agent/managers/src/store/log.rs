@@ -14,7 +14,7 @@ use openraft::{
 use super::{
     Entry, LogId, RaftTypes, StorageError, Vote,
     database::{Database, StoreChange, SyncMode},
-    error::StorageResultExt as _,
+    error::{StorageResultExt as _, StoreError},
     seal::ValueName,
 };
 
@@ -49,6 +49,23 @@ impl LogStore {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether the manager `own` has yet to catch up with a leader. An empty log starts that
+    /// phase, and the store records it so that it continues after a restart.
+    pub async fn resume_catch_up(&self, own: u64) -> Result<bool, StoreError> {
+        let database = &self.database;
+        let is_empty = database.get::<LogId>(ValueName::Purged)?.is_none()
+            && database.last_entry::<Entry>()?.is_none();
+        let is_recorded = database.get(ValueName::CatchingUp)?.unwrap_or(false);
+        // Release 0.7 does not clear the record, and may have made this manager the only one.
+        let vote: Option<Vote> = database.get(ValueName::Vote)?;
+        let was_candidate = vote.is_some_and(|vote| vote.leader_id.node_id == own);
+        let is_catching_up = is_empty || (is_recorded && !was_candidate);
+        if is_catching_up != is_recorded {
+            database.set_catching_up(is_catching_up).await?;
+        }
+        Ok(is_catching_up)
     }
 }
 

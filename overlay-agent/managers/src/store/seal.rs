@@ -27,6 +27,8 @@ pub enum ValueName {
     Purged,
     /// The keys of the cluster state in etcd, which have their own file.
     StoreKeys,
+    /// Whether the log started empty and has not yet reached a leader's commit index.
+    CatchingUp,
 }
 
 impl fmt::Display for ValueName {
@@ -38,6 +40,7 @@ impl fmt::Display for ValueName {
             Self::Committed => f.write_str("committed log ID"),
             Self::Purged => f.write_str("purged log ID"),
             Self::StoreKeys => f.write_str("store keys"),
+            Self::CatchingUp => f.write_str("catch-up flag"),
         }
     }
 }
@@ -90,6 +93,7 @@ impl ManagerSeal {
             ValueName::Committed => (SealKind::Consensus, 1),
             ValueName::Purged => (SealKind::Consensus, 2),
             ValueName::StoreKeys => (SealKind::Consensus, 3),
+            ValueName::CatchingUp => (SealKind::Consensus, 4),
         };
         SealSubject {
             cluster: self.cluster,
@@ -118,13 +122,15 @@ mod tests {
 
     use super::*;
 
-    const NAMES: [ValueName; 6] = [
+    const NAMES: [ValueName; 8] = [
         ValueName::LogEntry(0),
         ValueName::LogEntry(1),
         ValueName::Snapshot,
         ValueName::Vote,
         ValueName::Committed,
         ValueName::Purged,
+        ValueName::StoreKeys,
+        ValueName::CatchingUp,
     ];
 
     fn seal(key: u64, cluster: u8) -> ManagerSeal {

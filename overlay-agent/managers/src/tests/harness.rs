@@ -6,7 +6,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -215,6 +215,7 @@ impl RngSource for SeededRngSource {
 pub struct TestBackend {
     trust: Arc<TrustBundle>,
     fallback_members: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
+    withholds_entries: Arc<AtomicBool>,
     pub manager: RwLock<Option<ClusterManager>>,
 }
 
@@ -299,6 +300,13 @@ impl ControlBackend for TestBackend {
     fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
             match self.manager() {
+                Some(managers)
+                    if matches!(request, RaftRequest::Append { .. })
+                        && self.withholds_entries.load(Ordering::SeqCst)
+                        && managers.with_log(|log| log.is_some()) =>
+                {
+                    RaftResponse::Rejected(RaftRequestError::NoLog)
+                }
                 Some(managers) => managers.handle_raft(from, request).await,
                 None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }
@@ -368,6 +376,7 @@ pub struct RaftTestCluster {
     pub liveness: Arc<FakeLiveness>,
     fallback_members: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
     address_overrides: AddressOverrides,
+    withholds_entries: Arc<AtomicBool>,
     pub nodes: BTreeMap<u8, TestManagerNode>,
     /// The store of the nodes that are added from now on.
     pub object_store: Option<Arc<dyn saved::ObjectStore>>,
@@ -425,6 +434,7 @@ impl RaftTestCluster {
             liveness: Arc::default(),
             fallback_members: Arc::default(),
             address_overrides: AddressOverrides::default(),
+            withholds_entries: Arc::default(),
             nodes: BTreeMap::new(),
             object_store: None,
         }
@@ -490,6 +500,7 @@ impl RaftTestCluster {
         let backend = Arc::new(TestBackend {
             trust: Arc::new(TrustBundle::new(self.authority.root().clone())),
             fallback_members: fallback,
+            withholds_entries: self.withholds_entries.clone(),
             manager: RwLock::default(),
         });
         let tls = Tls::new(own.clone(), backend.clone(), self.time.clone());
@@ -527,6 +538,11 @@ impl RaftTestCluster {
         };
         added.serve(&self.address_overrides, n).await;
         self.nodes.insert(n, added);
+    }
+
+    /// While `is_withheld`, a new manager receives the leader's snapshot, but no later log entries.
+    pub fn withhold_entries(&self, is_withheld: bool) {
+        self.withholds_entries.store(is_withheld, Ordering::SeqCst);
     }
 
     pub fn set_manager(&self, n: u8, managers: ClusterManager) {
@@ -602,7 +618,7 @@ impl RaftTestCluster {
     }
 
     /// Returns the number of full voters, as seen by node `seen_by`.
-    fn voter_count(&self, seen_by: u8) -> usize {
+    pub fn voter_count(&self, seen_by: u8) -> usize {
         let managers = self.nodes[&seen_by].manager().status().managers;
         let votes = |it: &&RaftMemberStatus| it.voting_role == VotingRole::Voter;
         managers.iter().filter(votes).count()

@@ -85,6 +85,53 @@ async fn manager_is_demoted_promoted_again_and_evicted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn first_manager_that_is_promoted_again_does_not_lead_from_old_snapshot() {
+    let has_state = |cluster: &RaftTestCluster, n| cluster.try_with_log(n, |_| ()).is_some();
+    let snapshot = async |cluster: &RaftTestCluster, n| {
+        let manager = cluster.nodes[&n].manager();
+        manager.0.log.purge().await.expect("a snapshot");
+    };
+    // Node 2 keeps a snapshot in which node 1 is the only voter.
+    let mut cluster = RaftTestCluster::new().await;
+    snapshot(&cluster, 1).await;
+    cluster.withhold_entries(true);
+    cluster.join(2).await;
+    (cluster.wait_until("node 2 has the snapshot", |it| has_state(it, 2))).await;
+    snapshot(&cluster, 2).await;
+    cluster.withhold_entries(false);
+    let both_vote = |it: &RaftTestCluster| it.running().all(|n| it.voter_count(n) == 2);
+    cluster.wait_until("node 2 is a voter", both_vote).await;
+
+    cluster.propose(set_role(1, Role::Worker)).await;
+    cluster.kill(1).await;
+    remove_store(&cluster.nodes[&1].setup.store).expect("removes");
+    cluster.propose(set_lanes(3)).await;
+    cluster.propose(set_role(1, Role::Manager)).await;
+    cluster.withhold_entries(true);
+    cluster.add(1, Role::Manager).await;
+    let setup = cluster.nodes[&1].setup.clone();
+    // openraft elects a sole voter at its next tick, which comes every 1.5 heartbeats.
+    let ticks = setup.timing.heartbeat * 4;
+    cluster.set_manager(1, await_promotion(setup).await.expect("starts"));
+    (cluster.wait_until("node 1 has the snapshot", |it| has_state(it, 1))).await;
+    sleep(ticks).await;
+    assert_eq!(cluster.voters(1), set([1]));
+    assert!(!cluster.nodes[&1].manager().is_leader(), "a second leader");
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    sleep(ticks).await;
+    assert!(!cluster.nodes[&1].manager().is_leader(), "a second leader");
+
+    cluster.withhold_entries(false);
+    cluster.wait_until("node 1 is a voter", both_vote).await;
+    // Node 1 must win an election for this demotion.
+    cluster.propose(set_role(2, Role::Worker)).await;
+    assert!(cluster.nodes[&1].manager().is_leader());
+    assert_eq!(cluster.with_log(1, lanes_of), Some(3));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn demoted_leader_transfers_leadership_first() {
     let mut cluster = RaftTestCluster::with_managers(2).await;
     let leader = cluster.wait_for_leader().await;
