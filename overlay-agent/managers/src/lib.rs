@@ -229,12 +229,11 @@ impl ClusterManager {
     /// Returns the fatal error that stopped openraft, or `None` while it is running.
     pub fn fatal_error(&self) -> Option<String> {
         let metrics = self.0.raft()?.raft.metrics();
-        let metrics = metrics.borrow();
-        metrics
-            .running_state
-            .as_ref()
-            .err()
-            .map(ToString::to_string)
+        // A panic in openraft's task closes the channel without publishing an error.
+        let has_ended = metrics.has_changed().is_err();
+        let published = metrics.borrow().running_state.clone().err();
+        let error = published.or(has_ended.then_some(openraft::error::Fatal::Panicked))?;
+        Some(error.to_string())
     }
 
     /// Records a key rotation digest that `node` reported directly to this manager. `node` may be

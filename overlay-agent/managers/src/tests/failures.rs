@@ -241,3 +241,20 @@ async fn five_managers_tolerate_two_failures_and_report_the_third() {
     cluster.propose(set_lanes(9)).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn panic_in_raft_is_reported_as_fatal_error() {
+    let mut cluster = RaftTestCluster::new().await;
+    let manager = cluster.nodes[&1].manager();
+    assert_eq!(manager.fatal_error(), None);
+    let raft = &manager.0.raft().expect("a Raft log").raft;
+    let result = raft.with_raft_state::<_, ()>(|_| panic!("a bug")).await;
+    result.expect_err("the task has ended");
+    let error = manager.fatal_error().expect("a fatal error");
+    assert!(error.contains("panicked"), "{error}");
+    drop(manager);
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    cluster.propose(set_lanes(2)).await;
+    cluster.stop().await;
+}
