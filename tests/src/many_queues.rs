@@ -27,6 +27,7 @@ use crate::{
 
 pub const NETWORK: &str = "blue";
 const SEND_BUFFER: &str = "net/ipv4/tcp_wmem";
+const RECEIVE_BUFFER: &str = "net/ipv4/tcp_rmem";
 const RECEIVER_PORT: &str = "port2";
 
 /// A cluster in which the container `a` on node 1 sends to `b` on node 2.
@@ -71,9 +72,13 @@ impl ManyQueues {
     }
 
     /// Limits each receive queue to a rate that one real CPU can serve eight times.
-    /// Small send buffers keep the queues from dropping, which would stall single connections.
+    ///
+    /// A full queue delays packets by 1.6 s, so two drops would stall a connection for 15 s. Small
+    /// receive windows keep the queues from filling. Small send buffers alone do not, because a
+    /// socket can exceed its buffer by one GSO packet.
     pub fn limit_queues(&self) -> Result<()> {
         (self.path()?.client).set_sysctl(SEND_BUFFER, "4096 6144 6144")?;
+        (self.path()?.server).set_sysctl(RECEIVE_BUFFER, "4096 12288 12288")?;
         let mut lines = vec![format!("qdisc add dev {RECEIVER_PORT} root handle 1: mq")];
         lines.extend((1..=QUEUES).map(|queue| {
             format!(
@@ -83,7 +88,20 @@ impl ManyQueues {
         (self.cluster.lab.underlay.netns).batch("tc", &lines.join("\n"))
     }
 
+    /// Fails if a limited queue has dropped a packet.
+    pub fn check_no_drops(&self) -> Result<()> {
+        let arguments = format!("-s qdisc show dev {RECEIVER_PORT} root");
+        let statistics = self.cluster.lab.underlay.netns.run("tc", &arguments)?;
+        ensure!(
+            statistics.contains("(dropped 0,"),
+            "the model's queues overflowed: {statistics}"
+        );
+        Ok(())
+    }
+
     pub fn lift_queue_limits(&self) -> Result<()> {
+        let default = self.cluster.lab.underlay.netns.sysctl(RECEIVE_BUFFER)?;
+        (self.path()?.server).set_sysctl(RECEIVE_BUFFER, &default)?;
         (self.path()?.client).set_sysctl(SEND_BUFFER, "4096 16384 4194304")?;
         let arguments = format!("qdisc del dev {RECEIVER_PORT} root");
         (self.cluster.lab.underlay.netns.run("tc", &arguments)).map(drop)

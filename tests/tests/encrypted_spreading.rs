@@ -78,6 +78,7 @@ fn limited_pair_spreads_across_queues_and_returns_to_native_esp() -> Result<()> 
     expect_lanes(cluster, 16)?;
     let share = busiest_queue(cluster)?;
     ensure!(share <= 0.25, "the busiest queue has {share}");
+    model.check_no_drops()?;
     streams.stop().context("a connection was lost")?;
     // The pair returns even if it no longer shares a network.
     cluster.overlay(2, &["endpoint", "detach", NETWORK, "b"])?;
@@ -112,5 +113,6 @@ fn sender_of_the_previous_release_uses_all_lanes_and_survives_a_trial() -> Resul
     check_capture(cluster, &capture.stop()?)?;
     rotate(cluster)?;
     expect_lanes(cluster, 16)?;
+    model.check_no_drops()?;
     streams.stop().context("a connection was lost").map(drop)
 }
