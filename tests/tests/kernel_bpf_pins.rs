@@ -926,16 +926,26 @@ fn missing_pins_are_no_error_while_another_process_loads() {
 
 /// The environment variable that passes the pin directory to the child process that the test kills.
 const VICTIM_ENV: &str = "OVERLAY_TEST_VICTIM_OF";
+/// The environment variable that selects the child's [`TcHook`].
+const HOOK_ENV: &str = "OVERLAY_TEST_VICTIM_HOOK";
 
 #[test]
 fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
     if let Some(root) = std::env::var_os(VICTIM_ENV) {
-        load_until_killed(Path::new(&root));
+        let tc = match std::env::var(HOOK_ENV).unwrap().as_str() {
+            "Tcx" => TcHook::Tcx,
+            _ => TcHook::Clsact,
+        };
+        load_until_killed(Path::new(&root), tc);
     }
+    tc_hooks().into_iter().for_each(kill_loads);
+}
+
+fn kill_loads(tc: TcHook) {
     let rounds: u32 = 16;
     with_fixture("kill", |fixture| {
         let start = Instant::now();
-        let mut bpf = fixture.load(TcHook::Auto);
+        let mut bpf = fixture.load(tc);
         attach_all(&mut bpf, &underlay_attachments());
         let once = start.elapsed();
         bpf.clear().unwrap();
@@ -947,6 +957,7 @@ fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
                     "kernel_bpf_pins::bpf_load_killed_at_any_point_is_completed_by_the_next_load",
                 ])
                 .env(VICTIM_ENV, &fixture.root)
+                .env(HOOK_ENV, format!("{tc:?}"))
                 .stdout(Stdio::null())
                 .stderr(Stdio::piped())
                 .spawn()
@@ -960,7 +971,7 @@ fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
             assert_eq!(status.code(), None, "the child exited before it was killed");
             // The state that the killed process left behind can be either taken over or cleared.
             if round % 2 == 0 {
-                let mut bpf = fixture.load(TcHook::Auto);
+                let mut bpf = fixture.load(tc);
                 fully_attached += usize::from(bpf.observe_attachments().unwrap().len() == 3);
                 attach_all(&mut bpf, &underlay_attachments());
                 assert_eq!(
@@ -984,12 +995,13 @@ fn bpf_load_killed_at_any_point_is_completed_by_the_next_load() {
 
 /// Loads and attaches the BPF programs in a loop, forcing a replacement each time, until the
 /// process is killed.
-fn load_until_killed(root: &Path) -> ! {
+fn load_until_killed(root: &Path, tc: TcHook) -> ! {
     std::io::stderr().write_all(b"\n").unwrap();
     loop {
         let mut bpf = Loader::new(root)
             .object(stub_object())
             .sizes(SIZES)
+            .tc_hook(tc)
             .load()
             .unwrap();
         attach_all(&mut bpf, &underlay_attachments());

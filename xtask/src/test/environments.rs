@@ -118,6 +118,7 @@ const HOST_ONLY: [(&str, &[&str]); 2] = [
         "kernel_bpf_pins",
         &[
             "backend_flags_",
+            "bpf_load_killed_",
             "bpf_pins_of_release_",
             "bpftool_",
             "invalid_entry_",
