@@ -11,6 +11,10 @@ use super::task::Task;
 /// related test overtakes a task that takes half of this share alone.
 const RELATED_SHARE: f32 = 0.05;
 
+/// A task that takes this share of all tasks' total duration would delay the end of the run if it
+/// waited for the unit tests.
+const CRITICAL_SHARE: f32 = 0.1;
+
 /// Words in file paths that are too common to indicate a file's topic.
 const STOP_WORDS: [&str; 12] = [
     "agent", "core", "ebpf", "json", "kernel", "main", "node", "overlay", "plain", "test", "tests",
@@ -50,7 +54,8 @@ pub fn sort(
 ) {
     let seconds = |task: &Task| costs.expected_seconds(task);
     let relevance = |task: &Task| (changed(task), keywords.count_matches(&task.name()));
-    let budget = RELATED_SHARE * tasks.iter().map(seconds).sum::<f32>();
+    let total: f32 = tasks.iter().map(seconds).sum();
+    let budget = RELATED_SHARE * total;
     tasks.sort_by_cached_key(|task| Reverse(relevance(task)));
     let (mut related, mut spent) = (BTreeSet::new(), 0.0);
     for task in tasks.iter().filter(|it| relevance(it) > (false, 0)) {
@@ -63,7 +68,7 @@ pub fn sort(
         Reverse((
             // Exclusive tasks come last, so that the run waits only once for the others to end.
             !task.is_exclusive,
-            task.is_unit_batch(),
+            task.is_unit_batch() || seconds(task) > CRITICAL_SHARE * total,
             seconds(task) > budget / 2.0 || related.contains(&(task.name(), task.env)),
             // `f32` does not implement `Ord`.
             seconds(task) as u32,
@@ -100,17 +105,25 @@ mod tests {
     }
 
     #[test]
-    fn unit_tests_run_first_then_the_slowest_then_changed_tests() {
+    fn dominant_test_and_unit_tests_run_first_then_the_slowest_then_changed_tests() {
         let order = sorted(&[
             ("quick", 9.0),
-            ("long", 1000.0),
+            ("long", 50.0),
+            ("dominant", 1000.0),
             ("plain_docker", 2.0),
             ("edited", 3.0),
             ("xtask (units)", 1.0),
         ]);
         assert_eq!(
             order,
-            ["xtask (units)", "long", "edited", "plain_docker", "quick"]
+            [
+                "dominant",
+                "xtask (units)",
+                "long",
+                "edited",
+                "plain_docker",
+                "quick"
+            ]
         );
     }
 

@@ -85,11 +85,21 @@ impl Task {
         !self.is_exclusive && is_self_contained
     }
 
+    /// Returns the number of concurrent tests, unless libtest's default of one for each CPU applies.
+    fn threads(&self) -> Option<u32> {
+        if self.binary.serial {
+            return Some(1);
+        }
+        // These tests wait for Raft elections, and leave the CPUs idle.
+        let is_waiting = self.binary.directory.ends_with("overlay-agent/managers");
+        is_waiting.then_some(6)
+    }
+
     /// Returns the libtest arguments for this task.
     pub fn arguments(&self) -> Vec<String> {
-        let single_thread = self.binary.serial.then(|| "--test-threads=1".to_owned());
+        let threads = self.threads().map(|it| format!("--test-threads={it}"));
         let ignored = self.is_long.then(|| "--include-ignored".to_owned());
-        let mut arguments = Vec::from_iter(single_thread.into_iter().chain(ignored));
+        let mut arguments = Vec::from_iter(threads.into_iter().chain(ignored));
         // libtest would otherwise discard the `SKIPPED:` lines of tests that pass.
         arguments.push("--show-output".to_owned());
         match &self.tests {
