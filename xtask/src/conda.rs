@@ -25,7 +25,7 @@ pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) 
         .with_context(|| format!("cannot install programs from conda-forge: {INSTALL_HINT}"))?;
     let mut create = Command::new(micromamba);
     create
-        .args(["create", "--quiet", "--yes", "--channel=conda-forge"])
+        .args(["create", "--yes", "--channel=conda-forge"])
         .args(arguments)
         .arg("--prefix")
         .arg(prefix);
