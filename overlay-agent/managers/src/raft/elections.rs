@@ -1,9 +1,9 @@
 //! Decides whether this manager may start an election.
 //!
 //! A manager that starts with an empty log passes through the cluster's earlier Raft memberships
-//! while it catches up. A node keeps its Raft ID when it is demoted and promoted again, so those
-//! memberships can list it as a voter, or as the only voter. It would then elect itself and commit
-//! entries beside the real leader. It therefore starts no election until it has caught up.
+//! while it catches up. A node keeps its Raft ID when it is demoted and promoted again, so an
+//! earlier membership can list it as the only voter. It would then elect itself and commit entries
+//! beside the real leader. It therefore starts no election until it has caught up.
 
 use openraft::LogId;
 
