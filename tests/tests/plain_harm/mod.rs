@@ -161,14 +161,11 @@ fn expect_known_harm(world: &World, watches: &[Watch]) -> Result<()> {
 
 /// Returns the lines of `expected` that `found` lacks or has in another order.
 fn missing_lines<'a>(expected: &'a str, found: &str) -> Vec<&'a str> {
-    let mut rest = found.lines();
+    let found = Vec::from_iter(found.lines());
+    let mut rest = &found[..];
     let is_missing = |line: &&str| {
-        let mut search = rest.clone();
-        let is_found = search.any(|it| it == *line);
-        if is_found {
-            rest = search;
-        }
-        !is_found
+        let position = rest.iter().position(|it| it == line);
+        position.inspect(|at| rest = &rest[at + 1..]).is_none()
     };
     expected.lines().filter(is_missing).collect()
 }
