@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::{
     nftables::{NftablesError, NftablesSocket},
     packet_copies::CopySource,
+    work_timer::WorkTimer,
 };
 
 /// The kernel modules that implement copying rules, each with a function that identifies the module.
@@ -25,7 +26,7 @@ const MODULES: [(&str, &str); 5] = [
 ];
 /// Maximum number of consecutive attempts at a scan that other transactions interrupt.
 const MAX_ATTEMPTS: usize = 3;
-/// The pause after a scan, as a multiple of the scan's duration.
+/// The pause after a scan, as a multiple of the scan's CPU time.
 const PAUSE_FACTOR: u32 = 10;
 const MIN_PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
@@ -109,10 +110,10 @@ impl CopyingChains {
     }
 
     fn scan(&mut self, socket: &NftablesSocket) {
-        let started = Instant::now();
+        let timer = WorkTimer::start();
         let mut attempts = (0..MAX_ATTEMPTS).map(|_| search(socket, &Query::all_rule_kinds()));
         let result = attempts.find(|it| !matches!(it, Err(NftablesError::Interrupted)));
-        let mut pause = started.elapsed() * PAUSE_FACTOR;
+        let mut pause = timer.pause(PAUSE_FACTOR);
         match result.unwrap_or(Err(NftablesError::Interrupted)) {
             Ok(known) => self.known = known,
             Err(error) => {
