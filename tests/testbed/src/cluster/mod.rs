@@ -655,7 +655,9 @@ pub fn query_dns(netns: &crate::lab::Netns, name: &str) -> Result<hickory_proto:
     let response = netns.enter(|| -> Result<Vec<u8>> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;
-        socket.send_to(&query, "127.0.0.11:53")?;
+        // A connected socket fails at once if the resolver is not listening yet.
+        socket.connect("127.0.0.11:53")?;
+        socket.send(&query)?;
         let mut response = vec![0; 2048];
         let len = socket
             .recv(&mut response)
