@@ -701,11 +701,21 @@ impl Drop for SmallDisk {
 
 #[test]
 fn manager_recovers_from_a_full_disk() -> Result<()> {
+    check_recovery_from_a_full_disk("off")
+}
+
+#[test]
+fn manager_with_autolock_recovers_from_a_full_disk_without_its_unlock_key() -> Result<()> {
+    check_recovery_from_a_full_disk("on")
+}
+
+fn check_recovery_from_a_full_disk(autolock: &str) -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     let state = cluster.agent(1)?.state_dir();
     let _disk = SmallDisk::mount(&state)?;
     cluster.agent_mut(1)?.start()?;
     cluster.init(1, &[])?;
+    cluster.overlay(1, &["autolock", autolock])?;
     let ballast = state.join("ballast");
     // Fill the file system completely.
     let mut file = fs::File::create(&ballast)?;

@@ -120,7 +120,7 @@ pub struct ManagerRole {
     pub(super) transition_lock: tokio::sync::Mutex<()>,
     /// The key from [`Self::prepare_unlock_key`], and the time of that call.
     pub(super) prepared_key: Mutex<Option<(UnlockKey, Instant)>>,
-    /// The key from [`ManagerStart::Restarted`], until the manager has started with it or the
+    /// The key from before a restart of the node or of Raft, until the manager has started or the
     /// node is a worker.
     pub(super) inherited_key: Mutex<Option<DataKey>>,
     /// The cluster incarnation for which [`Self::discard_superseded_state`] has last succeeded.
@@ -335,6 +335,15 @@ impl ManagerRole {
         let key = self.seal().map(|it| it.key()).or(inherited);
         self.stop().await;
         key
+    }
+
+    /// Like [`Self::stop`], but the next start needs no unlock key.
+    pub(super) async fn stop_and_keep_key(&self) {
+        let _guard = self.transition_lock.lock().await;
+        if let Some(seal) = self.seal() {
+            *self.inherited_key.lock() = Some(seal.key());
+        }
+        self.stop().await;
     }
 
     /// Shuts down Raft and deletes the manager state from disk.

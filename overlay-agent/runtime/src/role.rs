@@ -185,7 +185,7 @@ impl RoleController {
                 if let Some(error) = manager_role.set_problem(Some(failure.into())) {
                     tracing::error!(target: SUPERVISOR_LOG_TARGET, %error, "Raft has stopped on this manager");
                 }
-                manager_role.stop().await;
+                manager_role.stop_and_keep_key().await;
                 continue;
             }
             let before = std::mem::replace(&mut applied, manager.last_applied());
