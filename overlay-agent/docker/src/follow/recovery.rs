@@ -130,7 +130,11 @@ pub async fn restore(
     let saved = records::read::<SavedState>(&driver.docker, &swarm.key).await?;
     let saved = saved.filter(|it| cluster.is_none_or(|cluster| cluster.id == it.cluster));
     let own = driver.agent.current.runtime().ok().filter(|_| is_manager);
-    let own = own.map(|it| it.view().version);
+    let own = own.and_then(|it| match it.manager.cluster_manager() {
+        // The log of a newly promoted manager can be older than its view.
+        Some(manager) => Some(manager.state().cluster()?.version()),
+        None => Some(it.view().version),
+    });
     let backup = match saved {
         Some(saved) if Some(saved.version) > own => saved.backup,
         _ if is_manager => api.backup().await?,
