@@ -71,12 +71,11 @@ pub(super) async fn find(
         .chain(desired.routing.gateway_subnets.iter().copied())
         .collect();
     let subnets: BTreeSet<IpNet> = networks.iter().chain(fallbacks.keys()).copied().collect();
-    let started = Instant::now();
     if subnets.is_empty() {
         return Overlaps::default();
     }
     if let Some(scan) = cached
-        && scan.is_valid_for(&subnets, started)
+        && scan.is_valid_for(&subnets, Instant::now())
     {
         return Overlaps::new(&networks, &scan.routes);
     }
@@ -96,7 +95,7 @@ pub(super) async fn find(
     let found = Overlaps::new(&networks, &routes);
     *cached = Some(RouteScan {
         subnets,
-        expires_at: started + timer.pause(SCAN_INTERVAL_FACTOR),
+        expires_at: Instant::now() + timer.pause(SCAN_INTERVAL_FACTOR),
         routes,
     });
     found
