@@ -13,8 +13,9 @@ use crate::atomic::write_if_changed;
 /// The file's path in the workspace.
 const FILE: &str = "tests/cpu_costs.json";
 
-/// Maximum sum of all costs, in CPU-seconds. Lower it when tests get cheaper, and never raise it.
-const MAX_CPU_SECONDS: u32 = 1750;
+/// Maximum sum of all costs, in CPU-seconds. Never raise it. With this sum, `.ci/run` takes 14 minutes
+/// on the two cores on which the costs were measured.
+const MAX_CPU_SECONDS: u32 = 1450;
 
 /// The CPUs that a test without a cost is assumed to use.
 const DEFAULT_CPUS: f32 = 0.5;
