@@ -46,7 +46,8 @@ impl Machine {
         // Without a group of its own, systemd would manage the test machine's root cgroup.
         ensure!(
             Hierarchy::all()?.iter().any(|it| it.fs_type == "cgroup2"),
-            "the Ansible tests need a mounted cgroup2 file system"
+            "cannot boot a machine with systemd, because no cgroup2 file system is mounted; mount \
+             one at /sys/fs/cgroup/unified"
         );
         fs::create_dir(disk).with_context(|| format!("create {}", disk.display()))?;
         let log = disk.with_extension("log");
