@@ -8,7 +8,7 @@ use hyper::{
     body::{Body as _, Incoming},
 };
 use overlay_listener::http_server;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::{
@@ -47,16 +47,28 @@ pub async fn run() -> Result<()> {
 
 /// Responds to one call and closes the connection, so that the next call can reach an agent.
 pub async fn respond_without_agent(docker: UnixStream, scope: &'static str) {
+    respond_once(docker, |path, body| {
+        response_without_agent(path, body, scope)
+    })
+    .await;
+}
+
+pub fn response_without_agent(path: &str, body: &[u8], scope: &str) -> Value {
+    match DriverRequest::parse(path, body) {
+        // A new swarm leader allocates every network again, and rarely retries after an error.
+        // Docker replaces the network's options with those in the response.
+        Ok(DriverRequest::AllocateNetwork(create)) => json!({ "Options": create.options() }),
+        _ => response::without_agent(path, scope),
+    }
+}
+
+/// Serves one call. `respond` receives the call's path and body.
+pub async fn respond_once(docker: UnixStream, respond: impl Fn(&str, &[u8]) -> Value + Copy) {
     http_server::serve_connection(docker, move |request: Request<Incoming>| async move {
         let path = request.uri().path().to_owned();
-        let content = read_body(request.into_body()).await;
-        let body = match DriverRequest::parse(&path, &content) {
-            // A new swarm leader allocates every network again, and rarely retries after an error.
-            // Docker replaces the network's options with those in the response.
-            Ok(DriverRequest::AllocateNetwork(create)) => json!({ "Options": create.options() }),
-            _ => response::without_agent(&path, scope),
-        };
-        http_server::response(StatusCode::OK, MEDIA_TYPE, body.to_string())
+        let body = read_body(request.into_body()).await;
+        let response = respond(&path, &body).to_string();
+        http_server::response(StatusCode::OK, MEDIA_TYPE, response)
     })
     .await;
 }

@@ -12,10 +12,10 @@ use std::{
     time::Duration,
 };
 
-use hyper::StatusCode;
 use overlay_daemon::agent::roster::MembershipState;
-use overlay_listener::{http_server, socket::Socket};
+use overlay_listener::socket::Socket;
 use overlay_program::ticks::until_tick;
+use serde_json::json;
 use tokio::{
     net::UnixStream,
     sync::watch,
@@ -24,8 +24,8 @@ use tokio::{
 
 use crate::{
     Driver,
-    commands::relay::respond_without_agent,
-    protocol::{DRIVER, MEDIA_TYPE, PLUGIN},
+    commands::relay::{respond_once, response_without_agent},
+    protocol::{DRIVER, DriverRequest, PLUGIN},
     socket,
 };
 
@@ -72,22 +72,53 @@ pub async fn run(driver: Arc<Driver>, plugins: PathBuf, mut stop: watch::Receive
 }
 
 /// `docker volume ls` activates every socket, which must not replace the driver of a running plugin.
+/// Other calls still arrive here until Docker has registered that plugin.
 async fn respond(docker: UnixStream, is_plugin_running: bool) {
-    if !is_plugin_running {
-        return respond_without_agent(docker, "global").await;
-    }
-    let nothing = |_| async {
-        http_server::response(
-            StatusCode::OK,
-            MEDIA_TYPE,
-            r#"{"Implements":[]}"#.to_owned(),
-        )
-    };
-    http_server::serve_connection(docker, nothing).await;
+    respond_once(docker, |path, body| {
+        match DriverRequest::parse(path, body) {
+            Ok(DriverRequest::Activate) if is_plugin_running => json!({"Implements": []}),
+            _ => response_without_agent(path, body, "global"),
+        }
+    })
+    .await;
 }
 
 /// Docker gives each managed plugin a directory for its socket.
 fn is_plugin_running(plugins: &Path) -> bool {
     let mut entries = fs::read_dir(plugins).into_iter().flatten().flatten();
     entries.any(|it| it.path().join(format!("{DRIVER}.sock")).exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    async fn call(name: &str, is_plugin_running: bool) -> serde_json::Value {
+        let body = r#"{"NetworkID":"a","EndpointID":"b","Options":{"encrypted":"true"}}"#;
+        let length = body.len();
+        let request =
+            format!("POST /{name} HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n{body}");
+        let (mut docker, driver) = UnixStream::pair().unwrap();
+        docker.write_all(request.as_bytes()).await.unwrap();
+        respond(driver, is_plugin_running).await;
+        let mut response = String::new();
+        docker.read_to_string(&mut response).await.unwrap();
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+    }
+
+    #[tokio::test]
+    async fn network_keeps_its_options_while_the_plugin_starts() {
+        for is_running in [false, true] {
+            let allocated = call("NetworkDriver.AllocateNetwork", is_running).await;
+            assert_eq!(allocated["Options"]["encrypted"], "true", "{allocated}");
+            for name in ["CreateNetwork", "CreateEndpoint", "Join"] {
+                let refused = call(&format!("NetworkDriver.{name}"), is_running).await;
+                assert!(refused["Err"].is_string(), "{name}: {refused}");
+            }
+            let activated = call("Plugin.Activate", is_running).await;
+            assert_eq!(activated["Implements"][0].is_null(), is_running);
+        }
+    }
 }
