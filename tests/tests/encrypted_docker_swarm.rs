@@ -42,14 +42,16 @@ fn with_capture(
     work: impl FnOnce(&mut World) -> Result<()>,
 ) -> Result<()> {
     let capture = world.cluster.lab.capture()?;
-    work(world)?;
+    let result = work(world);
     let wire = capture.stop()?;
-    wire.check_complete()?;
-    ensure!(wire.esp_count() > min_packets, "{}", wire.summary());
+    // Check for a leak first, because the runner retries a test after any other error.
     ensure_invariant!(
         wire.count_containing(PAYLOAD.as_bytes()) == 0,
-        "the payload is on the wire unencrypted"
+        "the payload is on the wire unencrypted: {result:?}"
     );
+    result?;
+    wire.check_complete()?;
+    ensure!(wire.esp_count() > min_packets, "{}", wire.summary());
     Ok(())
 }
 
