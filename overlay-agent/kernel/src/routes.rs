@@ -1,6 +1,6 @@
 //! Resolves the underlay routes to peers' VTEPs, and lists the host's routes.
 
-use std::{collections::BTreeMap, net::IpAddr, pin::pin};
+use std::{collections::BTreeMap, net::IpAddr, pin::pin, time::Duration};
 
 use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
@@ -17,6 +17,7 @@ use rtnetlink::packet_route::{
     },
     rule::{RuleAttribute, RuleMessage},
 };
+use tokio::time::{Instant, sleep};
 
 use super::{
     links::{self, LinkDevice},
@@ -154,6 +155,27 @@ pub async fn next_hop(handle: &Handle, destination: IpAddr, source: IpAddr) -> O
     let route = routes.try_next().await.ok()??;
     let hop = hops(&route).into_iter().next();
     hop.filter(|_| route.header.kind == RouteType::Unicast)
+}
+
+/// Waits until the namespace accepts packets for the IPv6 addresses among `added`, whose device is up.
+///
+/// The kernel adds an IPv6 address's local route from a work queue that all namespaces share, even
+/// without duplicate address detection (`addrconf_dad_start` in net/ipv6/addrconf.c). A timeout is no
+/// error, because a workload's routing rule can hide that route.
+pub(super) async fn wait_until_local(handle: &Handle, added: impl IntoIterator<Item = IpAddr>) {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    const POLL_INTERVAL: Duration = Duration::from_millis(1);
+    let is_local = async |address| {
+        let request = lookup_request_without_source(address);
+        let mut routes = pin!(handle.inner().route().get(request).execute());
+        matches!(routes.try_next().await, Ok(Some(it)) if it.header.kind == RouteType::Local)
+    };
+    let deadline = Instant::now() + TIMEOUT;
+    for address in added.into_iter().filter(IpAddr::is_ipv6) {
+        while !is_local(address).await && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
 }
 
 /// Where the host sends its own packets for a subnet.

@@ -717,3 +717,35 @@ fn unfinished_gateway_pair_of_an_earlier_release_is_replaced() {
         assert!(is_up(&json("ip -j link show ovlg4097")[0]));
     });
 }
+
+/// The kernel adds the local route of an IPv6 address from a work queue that all namespaces share.
+#[test]
+fn ipv6_address_receives_packets_as_soon_as_the_endpoint_exists() {
+    in_new_netns(|| async {
+        let (handle, other) = (Handle::open().unwrap(), Namespace::new());
+        other.command("ip link add busy type veth peer name peer");
+        other.command("ip link set peer up");
+        other.command(
+            "sysctl net.ipv6.conf.busy.keep_addr_on_down=1 net.ipv6.conf.busy.accept_dad=0",
+        );
+        let batch = |lines: String| {
+            let path = other.path();
+            let script = format!("nsenter --net={path} ip -batch - <<END\n{lines}\nEND");
+            Command::new("sh").args(["-c", &script]).spawn().unwrap()
+        };
+        let addresses = (1..300).map(|it| format!("address add fd01::{it}/128 dev busy\n"));
+        assert!(batch(addresses.collect()).wait().unwrap().success());
+        for _ in 0..10 {
+            let container = Namespace::new();
+            let mut flapping = batch("link set busy down\nlink set busy up\n".repeat(3));
+            create(&handle, &endpoint(container.netns_ref())).await;
+            let routes = container.read("/proc/thread-self/net/ipv6_route");
+            assert!(flapping.wait().unwrap().success());
+            let local = "fd000009000000000000000000000002 80 ";
+            assert!(routes.contains(local), "{routes}");
+            endpoint_link::detach(&handle, &records(), &device_name())
+                .await
+                .unwrap();
+        }
+    });
+}

@@ -1,15 +1,16 @@
 //! Helpers that create anonymous network namespaces and run commands in them.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     future::Future,
     io,
-    os::fd::AsRawFd as _,
+    os::fd::{AsFd as _, AsRawFd as _},
     process::{Command, Output},
     thread,
 };
 
 use overlay_dataplane::desired::NetnsRef;
+use rustix::thread::move_into_link_name_space;
 use serde_json::Value;
 
 /// An anonymous network namespace that is destroyed on drop.
@@ -35,6 +36,15 @@ impl Namespace {
     /// Runs a command in the namespace and returns its stdout. Panics if the command fails.
     pub fn command(&self, line: &str) -> String {
         command(&format!("nsenter --net={} {line}", self.path()))
+    }
+
+    /// Reads a file on a thread in the namespace, without the delay of starting a process.
+    pub fn read(&self, path: &str) -> String {
+        let read = || {
+            move_into_link_name_space(self.0.as_fd(), None).expect("enter the namespace");
+            fs::read_to_string(path).expect(path)
+        };
+        thread::scope(|scope| scope.spawn(read).join()).expect("read a file")
     }
 
     pub fn json(&self, line: &str) -> Value {

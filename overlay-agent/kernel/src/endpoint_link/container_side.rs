@@ -358,10 +358,14 @@ impl Update<'_> {
         let mut missing = allowed.addresses.clone();
         missing.retain(|(address, _)| !present.contains(address));
         sysctls::enable_ipv6(interface, &missing)?;
-        for address in missing {
+        for &address in &missing {
             let scope = AddressScope::Universe;
             let added = addresses::add_by_index(handle, index, interface, address, scope).await;
             self.tolerate(added.map_err(Into::into))?;
+        }
+        // The workload may have taken the interface down, or have made an addition fail.
+        if !self.tolerates_errors {
+            crate::routes::wait_until_local(handle, missing.into_iter().map(|it| it.0)).await;
         }
         Ok(has_removed)
     }

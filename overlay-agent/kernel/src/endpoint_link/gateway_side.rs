@@ -142,7 +142,7 @@ async fn set_addresses(
     // On older kernels, replacing an address that other software added keeps its old `IFA_PROTO`
     // value. Remove and re-add such an address to mark it as the agent's.
     let found = addresses::list_owned(handle, index).await?;
-    for address in missing {
+    for &address in &missing {
         if !found.contains(address) {
             addresses::remove_if_own(handle, index, interface, *address, &desired.addresses)
                 .await?;
@@ -150,5 +150,6 @@ async fn set_addresses(
                 .await?;
         }
     }
+    crate::routes::wait_until_local(handle, missing.into_iter().map(|it| it.0)).await;
     Ok(())
 }
