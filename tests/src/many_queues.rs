@@ -128,7 +128,12 @@ impl BulkStreams {
     pub fn start(path: &LoadPath<'_>, count: usize, pattern: &[u8]) -> Result<Self> {
         let ends = (path.client, path.server, path.address);
         // Each write stays far below the time after which a connection counts as stalled.
-        let start = || Trickle::start(ends, 16 << 10, Duration::ZERO, pattern);
+        let start = || {
+            // On a slow guest, these threads are always runnable, and would starve the agents and the
+            // capture. The priority belongs to the calling thread, and its new threads inherit it.
+            rustix::process::setpriority_process(None, 19)?;
+            Trickle::start(ends, 16 << 10, Duration::ZERO, pattern)
+        };
         // Sequential handshakes would each wait behind the data of the earlier connections.
         thread::scope(|scope| {
             let threads = Vec::from_iter((0..count).map(|_| scope.spawn(start)));

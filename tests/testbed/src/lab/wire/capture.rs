@@ -136,9 +136,6 @@ fn capture_device(
     /// Time after the stop request by which the kernel has handed over all earlier frames.
     const FLUSH_DELAY: Duration =
         Duration::from_millis(3 * BLOCK_RETIRE_TIMEOUT.as_millis() as u64);
-    // The ring overflows if the reader gets no more of the CPU than each of many sending threads. On
-    // Linux, the priority belongs to the calling thread.
-    let _unprivileged = rustix::process::setpriority_process(None, -20);
     let limit = memory_limit();
     let mut captured = DeviceCapture::default();
     // The time of the stop request, on the clock of the frames and on the monotonic clock.
