@@ -15,6 +15,7 @@ pub fn check(send: Send<'_>) -> Result<()> {
         "{info}"
     );
     ensure!(swarm["ID"] == info["Cluster"]["ID"] && swarm["JoinTokens"]["Manager"].is_string());
+    ensure!(swarm["Spec"]["EncryptionConfig"]["AutoLockManagers"] == false);
 
     let id = info["NodeID"].as_str().context("no node ID")?;
     let [node] = list(send, "nodes", "id", id)?

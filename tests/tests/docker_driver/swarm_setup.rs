@@ -19,6 +19,7 @@ use crate::{plain_managers::network_names, plain_manual::procedure};
 const CREATE: &str = "service create -d --no-resolve-image --stop-signal=KILL --mode=global";
 
 #[test]
+#[ignore = "repeats tests of `docker_calls` and `tests/orchestrators`: run with --long"]
 fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
     let (cluster, hosts) = two_hosts()?;
     // A running agent may share its port before Docker tries to create the ingress network.
@@ -155,6 +156,7 @@ fn swarm_of_the_previous_release_is_upgraded_host_by_host() -> Result<()> {
 }
 
 #[test]
+#[ignore = "repeats tests of `docker_calls`: run with --long"]
 fn plugin_of_release_0_6_is_replaced_by_the_agent_or_removed_by_hand() -> Result<()> {
     let mut cluster = Cluster::new(spec_with_containers(&["a"]))?;
     use_stripped_binaries(&mut cluster)?;

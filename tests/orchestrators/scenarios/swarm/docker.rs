@@ -36,6 +36,7 @@ pub struct Node {
 #[derive(Debug, Default)]
 pub struct Swarm {
     pub manager_token: String,
+    pub has_autolock: bool,
     pub nodes: BTreeMap<String, Node>,
     pub configs: BTreeMap<String, Value>,
     /// Each service has its only task in the extra field `Task`.
@@ -222,7 +223,11 @@ impl Docker {
         match (request.method.as_str(), path) {
             ("GET", ("swarm", "")) => (
                 200,
-                json!({"ID": swarm_id(swarm), "JoinTokens": {"Manager": state.manager_token}}),
+                json!({
+                    "ID": swarm_id(swarm),
+                    "JoinTokens": {"Manager": state.manager_token},
+                    "Spec": {"EncryptionConfig": {"AutoLockManagers": state.has_autolock}},
+                }),
             ),
             ("GET", ("nodes", "")) => {
                 let nodes = state

@@ -1,6 +1,7 @@
 //! Tests a cluster that follows a swarm, with only Docker's operations after `overlay init --swarm`.
 
 mod docker;
+mod refusals;
 mod socket;
 mod world;
 

@@ -34,6 +34,7 @@ pub enum Operation {
     /// Makes a host the only manager, after the others were destroyed.
     ForceNewCluster(u8),
     RotateSwarmToken,
+    SetAutolock(bool),
     /// The host rejects its next task before it has created the task's volume.
     RejectNextTask(u8),
 }
@@ -49,8 +50,8 @@ pub struct World<'a> {
 }
 
 impl<'a> World<'a> {
-    /// Starts `hosts`, and creates a swarm of them with a cluster that follows it.
-    pub fn set_up(simulation: &'a mut Simulation, hosts: &[u8]) -> Result<Self> {
+    /// Starts `hosts`, which belong to neither a swarm nor a cluster.
+    pub fn new(simulation: &'a mut Simulation, hosts: &[u8]) -> Result<Self> {
         let mut world = Self {
             simulation,
             docker: SharedDocker::default(),
@@ -60,6 +61,12 @@ impl<'a> World<'a> {
             containers: BTreeMap::new(),
         };
         hosts.iter().try_for_each(|it| world.boot(*it, None))?;
+        Ok(world)
+    }
+
+    /// Starts `hosts`, and creates a swarm of them with a cluster that follows it.
+    pub fn set_up(simulation: &'a mut Simulation, hosts: &[u8]) -> Result<Self> {
+        let mut world = Self::new(simulation, hosts)?;
         world.cluster = world.create_swarm(hosts)?["cluster"].take();
         let network = serde_json::from_value(json!({"name": NETWORK, "encrypted": true}))?;
         world.simulation.call(
@@ -77,10 +84,16 @@ impl<'a> World<'a> {
             .iter()
             .try_for_each(|it| self.apply(Operation::Join(*it)))?;
         self.simulation.advance(Duration::from_secs(1))?;
+        self.follow_swarm(hosts[0])
+    }
+
+    /// Runs `overlay init --swarm`.
+    pub fn follow_swarm(&self, host: u8) -> Result<Value> {
         let request = serde_json::from_value(json!({"advertise": []}))?;
-        self.simulation.call(hosts[0], |api| async move {
-            api.follow_orchestrator(request).await
-        })
+        self.simulation.call(
+            host,
+            |api| async move { api.follow_orchestrator(request).await },
+        )
     }
 
     fn boot(&mut self, host: u8, disk: Option<PathBuf>) -> Result<()> {
@@ -143,6 +156,7 @@ impl<'a> World<'a> {
                         .for_each(|it| it.is_in_raft = it.host == host);
                 }
                 Operation::RotateSwarmToken => swarm.manager_token = token,
+                Operation::SetAutolock(is_on) => swarm.has_autolock = is_on,
                 Operation::RejectNextTask(host) => {
                     daemons.entry(host).or_default().early_rejections += 1
                 }

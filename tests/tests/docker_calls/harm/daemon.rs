@@ -11,6 +11,8 @@ use std::{
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
+use super::objects;
+
 /// The swarm node of the agent's host.
 pub const OWN_NODE: &str = "manager";
 
@@ -28,6 +30,10 @@ pub struct State {
     pub address: String,
     /// Replaces [`OWN_NODE`].
     pub own_node: Option<&'static str>,
+    /// Whether the host has not joined the swarm yet.
+    pub is_outside_swarm: bool,
+    /// Whether a request to create a plugin fails.
+    pub is_disk_full: bool,
     /// The requests that have changed an object of the overlay, as `METHOD COLLECTION NAME`.
     pub changes: Vec<String>,
     /// The requests that have changed a foreign object.
@@ -66,7 +72,10 @@ impl UnfilteredDaemon {
             self.state().event_streams.push(stream);
             return Ok(());
         }
-        let (status, body) = self.state().respond(method, path, body);
+        let (status, body) = match words.next().and_then(|it| it.strip_prefix("name=")) {
+            Some(name) if path == "/plugins/create" => self.state().create_plugin(name),
+            _ => self.state().respond(method, path, body),
+        };
         let body = body.to_string();
         let head = format!("HTTP/1.1 {status} Status\r\nContent-Length: {}", body.len());
         Ok(write!(stream, "{head}\r\nConnection: close\r\n\r\n{body}")?)
@@ -138,6 +147,10 @@ impl State {
     fn respond(&mut self, method: &str, path: &str, body: Value) -> (u16, Value) {
         let swarm = json!({"ID": "swarm", "JoinTokens": {"Manager": "SWMTKN-1"}, "Spec": null});
         match (method, Vec::from_iter(path.split('/').skip(1)).as_slice()) {
+            ("GET", ["info"]) if self.is_outside_swarm => {
+                let node = json!({"NodeID": "", "LocalNodeState": "inactive"});
+                (200, json!({"Name": "node-1", "Swarm": node}))
+            }
             ("GET", ["info"]) => {
                 let node = json!({
                     "NodeID": self.own_node.unwrap_or(OWN_NODE), "LocalNodeState": "active", "ControlAvailable": true,
@@ -148,7 +161,6 @@ impl State {
             ("GET", ["swarm"]) => (200, swarm),
             ("GET", ["volumes"]) => (200, json!({"Volumes": self.list("volumes")})),
             ("GET", [collection] | [collection, "json"]) => (200, self.list(collection)),
-            ("POST", ["plugins", "create"]) => (500, json!({"message": "the disk is full"})),
             ("POST", [collection, "create"]) => self.create(collection, body),
             (_, [collection, key, ..]) => match self.find(collection, key) {
                 Some(at) if method == "GET" => (200, self.objects[at].body.clone()),
@@ -157,6 +169,19 @@ impl State {
             },
             _ => (404, json!({"message": "no such path"})),
         }
+    }
+
+    fn create_plugin(&mut self, name: &str) -> (u16, Value) {
+        if self.is_disk_full {
+            return (500, json!({"message": "the disk is full"}));
+        }
+        self.created += 1;
+        let mut plugin = objects::plugin("/run/docker/plugins");
+        plugin["Id"] = format!("new{}", self.created).into();
+        (plugin["Name"], plugin["Enabled"]) = (name.into(), false.into());
+        self.changes.push(format!("CREATE plugins {name}"));
+        self.add("plugins", plugin, false);
+        (201, Value::Null)
     }
 
     fn create(&mut self, collection: &str, mut spec: Value) -> (u16, Value) {

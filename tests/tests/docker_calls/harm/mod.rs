@@ -2,6 +2,7 @@
 
 mod daemon;
 mod objects;
+mod plugin;
 
 use std::{fs, io::Write as _, path::PathBuf};
 
@@ -210,20 +211,5 @@ fn foreign_plugin_with_our_name_keeps_its_networks() -> Result<()> {
     host.check_no_harm()?;
     let (_, text) = refused?;
     ensure!(text.contains("belongs to other software"), "{text}");
-    Ok(())
-}
-
-#[test]
-fn outdated_plugin_stays_if_its_replacement_fails() -> Result<()> {
-    let mut host = Host::new()?;
-    host.add([("plugins", objects::plugin("/run/overlay/docker"))], false);
-    host.cluster.agent_mut(1)?.start()?;
-    eventually(SETTLE_TIMEOUT, || {
-        let log = host.cluster.agent(1)?.log_text();
-        ensure!(log.contains("the disk is full"), "{log}");
-        Ok(())
-    })?;
-    let changes = host.docker.state().changes.clone();
-    ensure!(changes.is_empty(), "{changes:?}");
     Ok(())
 }
