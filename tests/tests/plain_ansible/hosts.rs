@@ -1,13 +1,8 @@
 //! Tests an inventory that attaches the hosts themselves to a network.
 
 use anyhow::{Result, ensure};
-use overlay_tests::{
-    ansible::{Inventory, Site},
-    cluster::SETTLE_TIMEOUT,
-    ensure_invariant,
-    lab::eventually,
-};
-use serde_json::json;
+use overlay_tests::{ansible::Site, cluster::SETTLE_TIMEOUT, ensure_invariant, lab::eventually};
+use serde_json::{Value, json};
 
 use super::names;
 
@@ -40,30 +35,23 @@ pub(crate) fn check_reboot(site: &Site, node: u32, address: &str) -> Result<()> 
     site.host(node)?.shell(&script).map(drop)
 }
 
-/// The network has the name of a top-level domain.
-#[test]
-fn hosts_of_an_inventory_reach_each_other_by_name_over_ssh() -> Result<()> {
-    let mut site = Site::boot_two_hosts()?;
-    use_resolved(&site, 1)?;
-    for (node, name) in [(1, "web"), (2, "db")] {
-        let network = json!({"network": "com", "name": name, "addresses": [format!("10.77.0.1{node}")], "dns": true});
-        let variables =
-            json!({"ansible_host": format!("192.0.2.{node}"), "overlay_host_networks": [network]});
-        site.host_variables.insert(node, variables);
-    }
-    let network = json!({"name": "com", "subnets": ["10.77.0.0/24"], "encrypted": false, "options": ["gateway"]});
-    let inventory = Inventory {
-        managers: vec![1],
-        workers: vec![2],
-        variables: json!({"overlay_networks": [network], "overlay_relays": ["node-1"], "overlay_verify": false}),
-    };
-    site.play(&inventory, "")?.expect_success()?;
-    wait_for_ssh(&site, 1, "db.com", "node-2")?;
+/// Returns the network that the hosts join. It has the name of a top-level domain.
+pub(super) fn network() -> Value {
+    json!({"name": "com", "subnets": ["10.77.0.0/24"], "encrypted": false, "options": ["gateway"]})
+}
+
+/// Returns the variables that attach host `node` to the [`network`].
+pub(super) fn variables(node: u32, name: &str) -> Value {
+    let network = json!({"network": "com", "name": name, "addresses": [format!("10.77.0.1{node}")], "dns": true});
+    json!({"ansible_host": format!("192.0.2.{node}"), "overlay_host_networks": [network]})
+}
+
+/// Host 1 must be attached as `web` and use systemd-resolved, and host 2 must be attached as `db`.
+pub(super) fn check_hosts_reach_each_other_by_name(site: &Site) -> Result<()> {
+    wait_for_ssh(site, 1, "db.com", "node-2")?;
     site.host(2)?
         .shell("echo nameserver 127.0.0.11 > /etc/resolv.conf")?;
-    wait_for_ssh(&site, 2, "web.com", "node-1")?;
-    let relays = site.cluster.overlay(2, &["node", "allow-relay"])?;
-    ensure!(relays.contains("node-1"), "{relays}");
+    wait_for_ssh(site, 2, "web.com", "node-1")?;
 
     let link = site
         .host(1)?
@@ -76,10 +64,10 @@ fn hosts_of_an_inventory_reach_each_other_by_name_over_ssh() -> Result<()> {
         "{link}"
     );
 
-    check_reboot(&site, 1, "10.77.0.11")?;
-    wait_for_ssh(&site, 1, "db.com.ovl.internal", "node-2")?;
+    check_reboot(site, 1, "10.77.0.11")?;
+    wait_for_ssh(site, 1, "db.com.ovl.internal", "node-2")?;
 
-    names::check_beside_dnsmasq(&site)?;
-    names::check_with_link_server(&site)?;
-    names::check_with_fallback_server(&site)
+    names::check_beside_dnsmasq(site)?;
+    names::check_with_link_server(site)?;
+    names::check_with_fallback_server(site)
 }

@@ -40,8 +40,13 @@ pub(crate) const LIST_LEFTOVERS: &str = "find /etc/systemd /run/docker /sys/fs/b
 
 #[test]
 fn oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host() -> Result<()> {
-    let site = Site::boot_two_hosts()?;
+    let mut site = Site::boot_two_hosts()?;
+    hosts::use_resolved(&site, 1)?;
+    site.host_variables.insert(1, hosts::variables(1, "web"));
     let mut first = inventory(&[1], &[]);
+    let green = json!({"name": "green", "subnets": ["10.78.0.0/24"], "encrypted": false});
+    first.variables["overlay_networks"] = json!([green, hosts::network()]);
+    first.variables["overlay_relays"] = json!(["node-1"]);
     first.variables["overlay_verify"] = json!(false);
     site.play(&first, "")?.expect_success()?;
 
@@ -51,10 +56,13 @@ fn oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host() -> Result<()> 
         "mkdir -p /etc/systemd/system-preset && cd /etc/systemd/system-preset &&
          printf 'disable %s\\n' overlay-agent.service overlay-docker.socket > 10-site.preset",
     )?;
-    let rpm = mounted_package("OVERLAY_RPM")?;
-    let variables = json!({"ansible_host": "192.0.2.2", "overlay_package": rpm});
+    let mut variables = hosts::variables(2, "db");
+    variables["overlay_package"] = json!(mounted_package("OVERLAY_RPM")?);
     site.host_variables.insert(2, variables);
     let mut second = inventory(&[1], &[2]);
+    for name in ["overlay_networks", "overlay_relays"] {
+        second.variables[name] = first.variables[name].take();
+    }
     second.variables["overlay_networks"][0]["options"] = json!(["mtu=1300"]);
     second.variables["overlay_close_ports"] = json!(true);
     site.play(&second, "")?.expect_success()?;
@@ -63,6 +71,9 @@ fn oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host() -> Result<()> 
     let roles = node_fields(&site, 1, "role")?;
     let expected = json!({"node-1": "manager", "node-2": "worker"});
     ensure!(roles == expected, "{roles}");
+    let relays = site.cluster.overlay(2, &["node", "allow-relay"])?;
+    ensure!(relays.contains("node-1"), "{relays}");
+    hosts::check_hosts_reach_each_other_by_name(&site)?;
     for container in ["a", "b"] {
         site.cluster.attach(container, "green", &[])?;
     }

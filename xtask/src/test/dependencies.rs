@@ -35,11 +35,9 @@ const NONE: Dependency = Dependency {
     prepare: |_| Ok(Vec::new()),
 };
 
-/// The default tests that run the Ansible playbook.
+/// The default test that runs the Ansible playbook.
 const PLAYBOOK_TEST: &str =
     "plain_ansible::oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host";
-const MESH_TEST: &str =
-    "plain_ansible::hosts::hosts_of_an_inventory_reach_each_other_by_name_over_ssh";
 const HARM_UPGRADE_TEST: &str = "plain_harm::upgrade_ends_the_known_harm_of_the_previous_release";
 
 const DEPENDENCIES: &[Dependency] = &[
@@ -72,7 +70,6 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_sysctls",
             "plain_harm",
             PLAYBOOK_TEST,
-            MESH_TEST,
         ],
         long_tests: &["*ansible", "encrypted_harm"],
         prepare: |it| build::plugin(it, false).map(|()| Vec::new()),
@@ -160,7 +157,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["plain_harm", PLAYBOOK_TEST, MESH_TEST],
+        tests: &["plain_harm", PLAYBOOK_TEST],
         long_tests: &["*ansible", "encrypted_harm"],
         prepare: |it| {
             Ok(vec![(
@@ -171,7 +168,7 @@ const DEPENDENCIES: &[Dependency] = &[
         ..NONE
     },
     Dependency {
-        tests: &["plain_harm", "plain_package", PLAYBOOK_TEST, MESH_TEST],
+        tests: &["plain_harm", "plain_package", PLAYBOOK_TEST],
         long_tests: &["*ansible", "encrypted_harm"],
         prepare: packages::pack_current,
         ..NONE
