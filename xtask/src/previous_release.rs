@@ -17,15 +17,19 @@ use crate::{bpf_object, command, ui};
 /// The binaries of the previous release that are cached.
 const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
 
+/// Part of the cache key. Increment it whenever the output of [`compile`] changes.
+const RECIPE_VERSION: &str = "2";
+
 /// Builds the previous release into the shared cache, and returns the path of its `overlay` binary.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     let commit = &workspace.previous_release;
-    let entry = workspace
-        .store
-        .get_or_create("previous-release", &[commit], |entry| {
-            let _timed = ui::timed(format_args!("building the previous release ({commit})"));
-            compile(workspace, commit, entry)
-        })?;
+    let entry =
+        workspace
+            .store
+            .get_or_create("previous-release", &[commit, RECIPE_VERSION], |entry| {
+                let _timed = ui::timed(format_args!("building the previous release ({commit})"));
+                compile(workspace, commit, entry)
+            })?;
     Ok(entry.join("overlay"))
 }
 
@@ -45,7 +49,6 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
     cargo
         .current_dir(&source)
         .args(["build", "--package=overlay-agent", "--bins", "--locked"])
-        .args(unoptimized_core(&source)?)
         .env("CARGO_INCREMENTAL", "0")
         .env("CARGO_TARGET_DIR", root.join("target"))
         .env("CARGO_BUILD_BUILD_DIR", &workspace.build)
@@ -55,30 +58,12 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
     command::run(&mut cargo).context("failed to build the previous release")?;
     for program in PROGRAMS {
         let built = root.join("target/debug").join(program);
-        fs::copy(&built, directory.join(program))
-            .with_context(|| format!("failed to copy {}", built.display()))?;
+        // The debug information is two thirds of each file, and several tests copy the files.
+        let mut strip = Command::new("strip");
+        strip.args(["--strip-debug", "-o"]);
+        command::run(strip.arg(directory.join(program)).arg(built))?;
     }
     fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))
-}
-
-/// Returns the cargo options that turn off the optimization of the core crates in `source`. For
-/// test binaries, build time matters more than run-time speed.
-fn unoptimized_core(source: &Path) -> Result<Vec<String>> {
-    let core = source.join("overlay-agent/core");
-    let mut options = Vec::new();
-    for entry in
-        fs::read_dir(&core).with_context(|| format!("failed to read {}", core.display()))?
-    {
-        let entry = entry?;
-        if !entry.file_type()?.is_dir() {
-            continue;
-        }
-        let package = format!("overlay-{}", entry.file_name().display());
-        options.push(format!(
-            "--config=profile.dev.package.{package}.opt-level=0"
-        ));
-    }
-    Ok(options)
 }
 
 fn git(workspace: &Workspace) -> Command {
