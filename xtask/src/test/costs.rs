@@ -67,14 +67,34 @@ impl Costs {
         }
     }
 
-    /// Replaces the costs of the tests in `measured`, which has the cost of each run.
-    pub fn update<'a>(&mut self, measured: impl IntoIterator<Item = (&'a Task, Cost)>) {
+    /// Replaces the costs of the tests in `measured`, which has the cost of each run. The CPU times are
+    /// divided by [`Self::slowdown`], which is returned.
+    pub fn update<'a>(&mut self, measured: impl IntoIterator<Item = (&'a Task, Cost)>) -> f32 {
         let mut sums = BTreeMap::<_, Cost>::new();
         for (task, cost) in measured {
             let sum = sums.entry(task.cost_name()).or_default();
             (sum.cpu, sum.wall) = (sum.cpu + cost.cpu, sum.wall + cost.wall);
         }
+        let slowdown = self.slowdown(&sums);
+        sums.values_mut().for_each(|it| it.cpu /= slowdown);
         self.0.extend(sums);
+        slowdown
+    }
+
+    /// Returns the median ratio of the `measured` CPU times to the committed ones, so that another
+    /// machine neither frees nor uses up the budget. With few tests, the ratio is taken as 1.
+    fn slowdown(&self, measured: &BTreeMap<String, Cost>) -> f32 {
+        const MIN_TESTS: usize = 20;
+        const MIN_SECONDS: f32 = 2.0;
+        let mut ratios = Vec::from_iter(measured.iter().filter_map(|(name, cost)| {
+            let committed = self.0.get(name).filter(|it| it.cpu >= MIN_SECONDS)?;
+            Some(cost.cpu / committed.cpu)
+        }));
+        ratios.sort_by(f32::total_cmp);
+        match ratios.len() {
+            ..MIN_TESTS => 1.0,
+            count => ratios[count / 2],
+        }
     }
 
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
@@ -147,6 +167,17 @@ mod tests {
             (loaded.expected_seconds(&task), loaded.expected_cpus(&task)),
             (8.0, 0.25)
         );
+    }
+
+    #[test]
+    fn faster_machine_frees_no_budget() {
+        let tasks = Vec::from_iter((0..21).map(|it| task(&it.to_string(), TestEnvironment::Host)));
+        let mut costs = Costs::default();
+        costs.update(tasks.iter().map(|it| (it, busy(10.0))));
+        let faster = tasks[1..].iter().map(|it| (it, busy(5.0)));
+        costs.update(faster.chain([(&tasks[0], busy(1.0))]));
+        let cpu = |task| costs.get(task).unwrap().cpu;
+        assert_eq!((cpu(&tasks[0]), cpu(&tasks[1])), (2.0, 10.0));
     }
 
     /// A test crate other than `tests` runs whole, so its path is sufficient.

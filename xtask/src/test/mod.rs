@@ -343,7 +343,7 @@ fn save_costs(workspace: &Workspace, reporter: &Reporter, is_complete: bool) -> 
     let measured = finished
         .iter()
         .filter(|it| !unmeasured.contains(&tasks[it.task].cost_name()));
-    costs.update(measured.map(|done| {
+    let slowdown = costs.update(measured.map(|done| {
         let attempt = done.result.last_attempt();
         let (cpu, wall) = (
             attempt.cpu_time.as_secs_f32(),
@@ -351,6 +351,9 @@ fn save_costs(workspace: &Workspace, reporter: &Reporter, is_complete: bool) -> 
         );
         (&tasks[done.task], Cost { cpu, wall })
     }));
+    ui::note(format_args!(
+        "the saved CPU times are the measured ones divided by {slowdown:.2}"
+    ));
     costs.save(&workspace.root)
 }
 
