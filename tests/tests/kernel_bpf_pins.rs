@@ -39,6 +39,9 @@ use overlay_tests::testrun::{sandbox::ip_batch, stub_object};
 /// Number of programs that every host loads. The BPF object file has two more, for Docker's bridge.
 const PROGRAM_COUNT: usize = 8;
 
+/// The pause between two reads during a load. Pinning all objects takes far longer.
+const POLL_PAUSE: Duration = Duration::from_micros(200);
+
 const SIZES: MapSizes = MapSizes {
     networks: 16,
     local_ports: 16,
@@ -270,7 +273,7 @@ fn data_plane_that_is_being_loaded_opens_without_an_error() {
             let reader = scope.spawn(|| {
                 while PinnedBpf::open(root).unwrap().is_none() {
                     assert!(Instant::now() < deadline, "the data plane never appeared");
-                    thread::yield_now();
+                    thread::sleep(POLL_PAUSE);
                 }
             });
             let bpf = fixture.load(TcHook::Auto);
@@ -917,6 +920,7 @@ fn missing_pins_are_no_error_while_another_process_loads() {
             let loading = scope.spawn(|| fixture.load(TcHook::Auto));
             while !loading.is_finished() {
                 open().unwrap();
+                thread::sleep(POLL_PAUSE);
             }
             loading.join().unwrap();
         });

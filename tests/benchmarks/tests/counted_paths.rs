@@ -32,15 +32,13 @@ struct CostBaseline {
     encrypted: Costs,
 }
 
+/// The programs' own counts miss a change that makes the kernel do more work for each packet. One test
+/// measures both, because each test boots its own guest.
 #[test]
-fn bpf_instruction_counts_do_not_regress() -> Result<()> {
-    check_costs(|baseline| baseline.programs, measure_programs)
-}
-
-/// The programs' own counts miss a change that makes the kernel do more work for each packet.
-#[test]
-fn small_encrypted_packet_does_not_regress() -> Result<()> {
-    check_costs(|baseline| baseline.encrypted, measure_encrypted)
+fn bpf_programs_and_small_encrypted_packet_do_not_regress() -> Result<()> {
+    let programs = check_costs(|baseline| baseline.programs, measure_programs);
+    let packet = check_costs(|baseline| baseline.encrypted, measure_encrypted);
+    programs.and(packet)
 }
 
 #[test]

@@ -134,6 +134,7 @@ fn workers_keep_their_traffic_and_the_eviction_when_the_manager_is_reverted() {
 
 #[test]
 fn larger_clusters_recover_from_random_faults() {
-    run_chaos(1000, 10);
-    run_chaos(1000, 20);
+    for hosts in sized(vec![10], vec![10, 20]) {
+        run_chaos(1000, hosts);
+    }
 }

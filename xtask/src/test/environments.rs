@@ -138,6 +138,8 @@ const HOST_ONLY: [(&str, &[&str]); 2] = [
     (
         "kernel_netlink",
         &[
+            "endpoint::ipv6_address_receives_",
+            "endpoint::no_change_inside_",
             "resolver::",
             "resolver_with_embedded_dns::endpoints_resolve_",
             "resolver_with_embedded_dns::pending_",
