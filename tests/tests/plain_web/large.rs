@@ -13,21 +13,11 @@ use super::{
 };
 
 #[test]
-fn web_ui_cluster_map_is_readable_with_up_to_30_hosts_on_any_screen() -> Result<()> {
-    check_sizes(&[2, 3, SWARM_HOSTS])
-}
-
-#[test]
-#[ignore = "renders a thousand hosts: run with --long"]
-fn web_ui_cluster_map_is_readable_with_up_to_1000_hosts_on_any_screen() -> Result<()> {
-    check_sizes(&[7, 64, 1000])
-}
-
-fn check_sizes(sizes: &[usize]) -> Result<()> {
+fn web_ui_cluster_map_is_readable_from_2_to_1000_hosts_on_any_screen() -> Result<()> {
     let lab = Lab::new(spec_with_containers(&["unused"]))?;
     let netns = &lab.node(1)?.netns;
     let browser = Browser::start(netns, lab.directory())?;
-    for &hosts in sizes {
+    for hosts in [2, 3, 7, 30, 64, 1000] {
         let web = mock_agent::responses(hosts)?.serve_web_ui(&lab, &hosts.to_string())?;
         browser.open(&web.address)?;
         browser.wait_for_text("#encryption", &["backups"], UI_TIMEOUT)?;
