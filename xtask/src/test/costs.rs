@@ -67,28 +67,31 @@ impl Costs {
         }
     }
 
-    /// Replaces the costs of the tests in `measured`, which has the cost of each run. The CPU times are
-    /// divided by [`Self::slowdown`], which is returned.
+    /// Replaces the costs of the tests in `measured`, which has the cost of each run. Returns the
+    /// [slowdown](Self::slowdown) by which their CPU times were divided.
     pub fn update<'a>(&mut self, measured: impl IntoIterator<Item = (&'a Task, Cost)>) -> f32 {
         let mut sums = BTreeMap::<_, Cost>::new();
         for (task, cost) in measured {
             let sum = sums.entry(task.cost_name()).or_default();
             (sum.cpu, sum.wall) = (sum.cpu + cost.cpu, sum.wall + cost.wall);
         }
-        let slowdown = self.slowdown(&sums);
-        sums.values_mut().for_each(|it| it.cpu /= slowdown);
+        let cpu = self.slowdown(&sums, |it| it.cpu);
+        let wall = self.slowdown(&sums, |it| it.wall);
+        for sum in sums.values_mut() {
+            (sum.cpu, sum.wall) = (sum.cpu / cpu, sum.wall / wall);
+        }
         self.0.extend(sums);
-        slowdown
+        cpu
     }
 
-    /// Returns the median ratio of the `measured` CPU times to the committed ones, so that another
-    /// machine neither frees nor uses up the budget. With few tests, the ratio is taken as 1.
-    fn slowdown(&self, measured: &BTreeMap<String, Cost>) -> f32 {
+    /// Returns the median ratio of the `measured` times to the committed ones, so that another machine
+    /// neither frees nor uses up the budget. With few tests, the ratio is taken as 1.
+    fn slowdown(&self, measured: &BTreeMap<String, Cost>, time: fn(&Cost) -> f32) -> f32 {
         const MIN_TESTS: usize = 20;
-        const MIN_SECONDS: f32 = 2.0;
+        const MIN_CPU_SECONDS: f32 = 2.0;
         let mut ratios = Vec::from_iter(measured.iter().filter_map(|(name, cost)| {
-            let committed = self.0.get(name).filter(|it| it.cpu >= MIN_SECONDS)?;
-            Some(cost.cpu / committed.cpu)
+            let committed = self.0.get(name).filter(|it| it.cpu >= MIN_CPU_SECONDS)?;
+            Some(time(cost) / time(committed))
         }));
         ratios.sort_by(f32::total_cmp);
         match ratios.len() {
@@ -176,8 +179,8 @@ mod tests {
         costs.update(tasks.iter().map(|it| (it, busy(10.0))));
         let faster = tasks[1..].iter().map(|it| (it, busy(5.0)));
         costs.update(faster.chain([(&tasks[0], busy(1.0))]));
-        let cpu = |task| costs.get(task).unwrap().cpu;
-        assert_eq!((cpu(&tasks[0]), cpu(&tasks[1])), (2.0, 10.0));
+        assert_eq!(costs.get(&tasks[0]), Some(busy(2.0)));
+        assert_eq!(costs.get(&tasks[1]), Some(busy(10.0)));
     }
 
     /// A test crate other than `tests` runs whole, so its path is sufficient.

@@ -337,9 +337,6 @@ fn save_costs(workspace: &Workspace, reporter: &Reporter, is_complete: bool) -> 
     let others = (0..tasks.len()).filter(|it| !passed.contains(it));
     let unmeasured = BTreeSet::from_iter(others.map(|it| tasks[it].cost_name()));
     let mut costs = Costs::load(&workspace.root)?;
-    if is_complete {
-        costs.retain(|name| unmeasured.contains(name));
-    }
     let measured = finished
         .iter()
         .filter(|it| !unmeasured.contains(&tasks[it.task].cost_name()));
@@ -351,6 +348,10 @@ fn save_costs(workspace: &Workspace, reporter: &Reporter, is_complete: bool) -> 
         );
         (&tasks[done.task], Cost { cpu, wall })
     }));
+    if is_complete {
+        let names = BTreeSet::from_iter(tasks.iter().map(Task::cost_name));
+        costs.retain(|name| names.contains(name));
+    }
     ui::note(format_args!(
         "the saved CPU times are the measured ones divided by {slowdown:.2}"
     ));
