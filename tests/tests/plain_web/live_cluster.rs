@@ -265,12 +265,6 @@ fn check_rates_on_click(browser: &Browser) -> Result<()> {
 }
 
 fn check_list_search(browser: &Browser, fixture: &ServiceFixture) -> Result<()> {
-    ensure!(
-        fixture
-            .client()?
-            .enter(|| Session::open(fixture.service_address(81)))?
-            .is_err()
-    );
     let orders = fixture.cluster.lab.ip("orders", "blue")?.to_string();
     let version = env!("CARGO_PKG_VERSION");
     for (list, search, row) in [
@@ -293,6 +287,11 @@ fn check_list_search(browser: &Browser, fixture: &ServiceFixture) -> Result<()> 
         ),
     ] {
         browser.click(&format!("a[href='#{list}']"))?;
+        if list == "drops" {
+            // The list names the flow only while it is recent.
+            let connect = || Session::open(fixture.service_address(81));
+            ensure!(fixture.client()?.enter(connect)?.is_err());
+        }
         browser.wait_for_text("tbody tr", row, UI_TIMEOUT)?;
         browser.save_screenshot(&format!("running-{list}"))?;
         browser.press("/")?;

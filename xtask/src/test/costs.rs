@@ -61,6 +61,8 @@ impl Costs {
     /// Returns the average number of CPUs that the task uses.
     pub fn expected_cpus(&self, task: &Task) -> f32 {
         match self.get(task) {
+            // A browser renders for as long as it runs, so a smaller share multiplies its cost.
+            _ if task.name().starts_with("plain_web::live_cluster") => 1.0,
             Some(cost) => cost.cpu / cost.wall.max(0.1),
             None if task.is_emulated() => 1.0,
             None => DEFAULT_CPUS,
