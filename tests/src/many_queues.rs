@@ -71,9 +71,10 @@ impl ManyQueues {
         })
     }
 
-    /// Limits each receive queue to a rate that one real CPU can serve eight times.
+    /// Limits each receive queue to a rate that one real CPU can serve eight times. On a busy machine,
+    /// the guest must still serve it four times, or one queue could carry over a quarter of the bytes.
     ///
-    /// A full queue delays packets by 1.6 s, so two drops would stall a connection for 15 s. Small
+    /// A full queue delays packets by 2.4 s, so two drops would stall a connection for over 15 s. Small
     /// receive windows keep the queues from filling. Small send buffers alone do not, because a
     /// socket can exceed its buffer by one GSO packet.
     pub fn limit_queues(&self) -> Result<()> {
@@ -82,7 +83,7 @@ impl ManyQueues {
         let mut lines = vec![format!("qdisc add dev {RECEIVER_PORT} root handle 1: mq")];
         lines.extend((1..=QUEUES).map(|queue| {
             format!(
-                "qdisc add dev {RECEIVER_PORT} parent 1:{queue} tbf rate 3mbit burst 16k limit 600k"
+                "qdisc add dev {RECEIVER_PORT} parent 1:{queue} tbf rate 2mbit burst 16k limit 600k"
             )
         }));
         (self.cluster.lab.underlay.netns).batch("tc", &lines.join("\n"))
