@@ -29,7 +29,6 @@ fn expect_refusal(world: &World, node: u32, remedy: &str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "repeats scenarios of `tests/orchestrators`: run with --long"]
 fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
     let mut world = World::new(2, &[Newest, Debian12])?;
     expect_refusal(&world, 1, "docker swarm init")?;
