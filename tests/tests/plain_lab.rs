@@ -36,8 +36,14 @@ fn kernel_vxlan_lab_nodes_reach_each_other_over_every_underlay() -> Result<()> {
 fn capture_sees_every_frame_once_and_finds_payloads() -> Result<()> {
     let lab = Lab::up(pair(Spec::new(), Family::V4))?;
     lab.ping("a", "b", "green")?.expect_no_loss()?;
-    let capture = lab.capture()?;
+    let (capture, mut unread) = (lab.capture()?, lab.capture()?);
     lab.ping("a", "b", "green")?.count(7).expect_no_loss()?;
+    let evidence = unread.unread_evidence().unwrap_or_default();
+    ensure!(
+        evidence.starts_with("CLEARTEXT IN AN UNREAD CAPTURE"),
+        "{evidence}"
+    );
+    ensure!(unread.unread_evidence().is_none());
     let marker = b"find-this-in-the-capture";
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
     transfer(a, b, lab.ip("b", "green")?, 1 << 20, marker)?;

@@ -20,16 +20,20 @@ const NO_RETRY_MODULES: [&str; 5] = [
 /// retried. Must match the marker in `tests/testbed/src/ensure_invariant.rs`.
 const PROMISE_BROKEN_MARKER: &str = "PROMISE BROKEN";
 
+/// A capture prints this if its test ends before it reads the capture's unencrypted frames. Must match
+/// the marker in `tests/testbed/src/lab/wire/capture.rs`.
+const UNREAD_CLEARTEXT_MARKER: &str = "CLEARTEXT IN AN UNREAD CAPTURE";
+
 /// This many failures suggest a real fault, so the run confirms them without further delay.
 const MAX_WAITING_RETRIES: usize = 5;
 
 /// Returns the task to run as a retry, or `None` if the outcome is final. The retry runs only the
 /// failed tests, or all of the task's tests if they never started.
 pub fn task_to_retry(task: &Task, outcome: &TestOutcome) -> Option<Task> {
-    let broken = outcome
-        .failures
-        .iter()
-        .any(|failure| failure.message.contains(PROMISE_BROKEN_MARKER));
+    let reports = |marker| (outcome.failures.iter()).any(|it| it.message.contains(marker));
+    let may_encrypt = ["encrypted_", "vm_"].map(|it| task.binary.name.starts_with(it));
+    let broken = reports(PROMISE_BROKEN_MARKER)
+        || (may_encrypt.contains(&true) && reports(UNREAD_CLEARTEXT_MARKER));
     let is_final = NO_RETRY_MODULES.contains(&task.binary.name.as_str()) && outcome.is_complete;
     // A KASAN report crashes the guest, and a successful retry would not disprove the report.
     let has_kasan = matches!(task.env, TestEnvironment::Guest(_, Kernel::Kasan));
@@ -113,6 +117,17 @@ mod tests {
         // A guest that did not boot has checked no guarantee, so the task is retried.
         let died = TestOutcome::from_output("", Err(anyhow::anyhow!("it died")), Duration::ZERO);
         assert_eq!(task_to_retry(&task, &died).unwrap().tests, task.tests);
+    }
+
+    #[test]
+    fn encrypted_test_that_left_cleartext_unread_is_not_retried() {
+        let outcome = failed(&format!(
+            "{UNREAD_CLEARTEXT_MARKER}\nError: not within 30 s"
+        ));
+        let is_retried =
+            |name| task_to_retry(&task(name, TestEnvironment::Host), &outcome).is_some();
+        assert!(!is_retried("encrypted_nat") && !is_retried("vm_netkit"));
+        assert!(is_retried("plain_traffic"));
     }
 
     #[test]

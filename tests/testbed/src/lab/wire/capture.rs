@@ -12,10 +12,13 @@ use std::{
 use anyhow::{Result, anyhow};
 
 use super::{
-    CapturedFrames, Record,
+    CapturedFrames, FrameKind, Record,
     ring::{BLOCK_RETIRE_TIMEOUT, Ring},
 };
 use crate::lab::Netns;
+
+/// Must match the marker in `xtask/src/test/retry.rs`.
+const UNREAD_CLEARTEXT_MARKER: &str = "CLEARTEXT IN AN UNREAD CAPTURE";
 
 /// Returns the capture memory limit per device in bytes. It is 3/16 of the RAM (384 MiB in the
 /// usual 2 GiB guest), up to 1,152 MiB.
@@ -94,6 +97,10 @@ impl Capture {
 
     /// Stops the capture and returns all frames that had arrived, sorted by time.
     pub fn stop(mut self) -> Result<CapturedFrames> {
+        self.finish()
+    }
+
+    fn finish(&mut self) -> Result<CapturedFrames> {
         self.stop.store(true, Ordering::Relaxed);
         let mut wire = CapturedFrames {
             bytes: Vec::new(),
@@ -117,11 +124,26 @@ impl Capture {
         }
         Ok(wire)
     }
+
+    /// Ends the capture, and returns the line that it prints if it is dropped without [`Self::stop`].
+    pub fn unread_evidence(&mut self) -> Option<String> {
+        match self.finish() {
+            Ok(wire) => match wire.count(|kind| matches!(kind, FrameKind::Vxlan(_))) {
+                0 => None,
+                count => Some(format!("{UNREAD_CLEARTEXT_MARKER}: {count} VXLAN frames")),
+            },
+            Err(error) => Some(format!("{error:#}")),
+        }
+    }
 }
 
+/// A test that fails early does not read its capture. The test's output then gets any evidence of a
+/// leak or a repeated nonce, so that `cargo xtask test` does not retry it.
 impl Drop for Capture {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        if let Some(evidence) = self.unread_evidence() {
+            println!("{evidence}");
+        }
     }
 }
 
