@@ -4,6 +4,7 @@ mod plan;
 pub mod properties;
 mod registration;
 mod resolved;
+mod schedule;
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -33,14 +34,12 @@ use tokio::time::{Instant, sleep};
 use self::{
     plan::{LinkRecord, Mode},
     registration::{Observed, Registration},
+    schedule::Schedule,
 };
 
 /// The resolver that systemd-resolved queries in [`Mode::Forwarding`].
 const FORWARDING_RESOLVER: SocketAddr = SocketAddr::new(IpAddr::V4(*HOST_RESOLVER.ip()), 654);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time between two comparisons with systemd-resolved while no input changes.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// One of this host's gateways.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,7 +114,7 @@ pub(super) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns
         ..HostDns::default()
     };
     let (mut outcomes, mut gateways) = (runtime.outcomes(), Vec::new());
-    let (mut synced, mut resync_at, mut has_failed) = (None, Instant::now(), false);
+    let mut schedule = Schedule::default();
     outcomes.mark_changed();
     loop {
         if outcomes.has_changed().unwrap_or(false) {
@@ -129,26 +128,15 @@ pub(super) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns
             (revision, resolved::change_stamp(), resolv_conf)
         });
         let resolv_conf = host.as_ref().map(|it| it.2.clone()).unwrap_or_default();
-        let inputs = Some((gateways.clone(), host));
-        if inputs != synced || ((is_opted_in || has_failed) && Instant::now() >= resync_at) {
+        let inputs = (gateways.clone(), host);
+        if schedule.is_due(&inputs, is_opted_in, Instant::now()) {
             let problem = state.sync(&gateways, &resolv_conf).await.err();
-            // The first failure is retried without a report, because systemd-resolved learns of a new
-            // device only after a moment.
-            let is_first_failure = problem.is_some() && !has_failed;
-            has_failed = problem.is_some();
-            synced = inputs.filter(|_| !is_first_failure);
-            resync_at = Instant::now()
-                + if has_failed {
-                    RETRY_INTERVAL
-                } else {
-                    RESYNC_INTERVAL
-                };
-            if !is_first_failure {
+            if schedule.record(inputs, problem.is_some(), Instant::now()) {
                 let problem = problem.filter(|_| is_opted_in);
                 runtime.set_problem(ProblemCode::HOST_DNS_FAILED, problem);
             }
         }
-        if !is_opted_in && !has_failed && outcomes.changed().await.is_ok() {
+        if !schedule.needs_polling(is_opted_in) && outcomes.changed().await.is_ok() {
             outcomes.mark_changed();
         } else {
             sleep(until_tick(POLL_INTERVAL)).await;
