@@ -13,6 +13,7 @@ use overlay_tests::contracts;
 use serde_json::json;
 
 use self::{
+    refusals::expect_refusal,
     socket::SharedDocker,
     world::{Operation::*, SETTLE_TIME, World},
 };
@@ -127,16 +128,42 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
                     2,
                     |api| async move { api.follow_orchestrator(request).await },
                 );
-            ensure!(
-                result
-                    .as_ref()
-                    .is_err_and(|it| format!("{it:#}").contains(cause)),
-                "{result:?}"
-            );
+            expect_refusal(result, cause)?;
             ensure!(world.simulation.status(2)?["node"]["role"] == "worker");
         }
         Ok(())
     })
+}
+
+#[test]
+fn recovery_restores_the_newer_of_the_backup_and_the_survivors_log() -> Result<()> {
+    for is_backup_newer in [true, false] {
+        Simulation::run(|simulation| {
+            let mut world = World::set_up(simulation, &[1, 2, 3])?;
+            world.step(&[Promote(2), Promote(3)], "1m 2m 3m")?;
+            world.simulation.wait_until(SETTLE_TIME, || {
+                ensure!(world.simulation.status(2)?["managers"]["voters"] == 3);
+                Ok(())
+            })?;
+            world.simulation.advance(Duration::from_secs(20))?;
+            let earlier = world.docker.borrow().swarms[world.swarm].configs.clone();
+
+            world.simulation.set_partitioned(2, is_backup_newer)?;
+            let late = serde_json::from_value(json!({"name": "late"}))?;
+            (world.simulation).call(1, |api| async move { api.create_network(late).await })?;
+            world.simulation.advance(Duration::from_secs(20))?;
+            world.apply(PowerOff(1))?;
+            world.apply(PowerOff(3))?;
+            world.simulation.set_partitioned(2, false)?;
+            if !is_backup_newer {
+                (world.docker).send_modify(|it| it.swarms[world.swarm].configs = earlier);
+            }
+            world.step(&[ForceNewCluster(2), Remove(1), Remove(3)], "2m")?;
+            (world.simulation).call(2, |api| async move { api.network("late".into()).await })?;
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 #[test]

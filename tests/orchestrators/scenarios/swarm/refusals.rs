@@ -9,7 +9,7 @@ use serde_json::{Value, from_value, json};
 use super::world::{Operation::*, SETTLE_TIME, World};
 use crate::{host, simulation::Simulation};
 
-fn expect_refusal(result: Result<Value>, text: &str) -> Result<()> {
+pub fn expect_refusal(result: Result<Value>, text: &str) -> Result<()> {
     let is_refused = (result.as_ref()).is_err_and(|it| format!("{it:?}").contains(text));
     ensure!(is_refused, "expected {text:?}: {result:?}");
     Ok(())
@@ -107,4 +107,33 @@ fn swarm_without_a_manager_of_the_cluster_is_reported() -> Result<()> {
         })?;
         wait_for_problem(&world, 2, UNMANAGED, false)
     })
+}
+
+#[test]
+fn leaving_the_swarm_removes_only_records_that_the_cluster_can_read() -> Result<()> {
+    for is_readable in [true, false] {
+        Simulation::run(|simulation| {
+            let mut world = World::set_up(simulation, &[1, 2])?;
+            world.step(&[], "1m 2")?;
+            let configs = || world.docker.borrow().swarms[world.swarm].configs.clone();
+            ensure!(!configs().is_empty());
+            // The records' key derives from the token. The agent gets no event of this change.
+            if !is_readable {
+                (world.docker).send_modify(|it| it.swarms[world.swarm].manager_token.push('0'));
+            }
+            let before = configs();
+            (world.simulation).call(1, |api| async move { api.unfollow_orchestrator().await })?;
+            let left = configs();
+            ensure!(
+                if is_readable {
+                    left.is_empty()
+                } else {
+                    left == before
+                },
+                "{left:?}"
+            );
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
