@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_dataplane::objects::routing_rule::table_of;
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT, previous_release},
     ensure_invariant,
@@ -579,5 +580,28 @@ fn container_with_published_ports_adapts_to_a_smaller_path_mtu() -> Result<()> {
         check_path_mtu(&cluster, v4, next_address).with_context(|| format!("a route to {v4}"))?;
         change_routes("delete")?;
     }
-    check_no_drift(&cluster)
+    check_no_drift(&cluster)?;
+    check_workload_route_in_reply_table(a)
+}
+
+/// Checks that the workload's route stays, and that the agent still adds its other routes.
+fn check_workload_route_in_reply_table(container: &Netns) -> Result<()> {
+    let route: Value = serde_json::from_str(&container.ip("-j route get 10.0.9.77")?)?;
+    let device = route[0]["dev"].as_str().context("no route")?;
+    let link: Value = serde_json::from_str(&container.ip(&format!("-j link show {device}"))?)?;
+    let table = table_of(serde_json::from_value(link[0]["ifindex"].clone())?);
+    container.ip(&format!(
+        "route add 198.19.7.0/24 via 10.0.9.78 table {table}"
+    ))?;
+    // The agent adds routes in descending order.
+    for to in ["198.19.7.0/24", "198.19.6.0/24"] {
+        container.ip(&format!("route add {to} via 10.0.9.77"))?;
+    }
+    eventually(SETTLE_TIMEOUT, || {
+        let routes = container.ip(&format!("route show table {table}"))?;
+        ensure_invariant!(routes.contains("198.19.7.0/24 via 10.0.9.78"), "{routes}");
+        ensure!(routes.matches("198.19.7.0/24").count() == 1, "{routes}");
+        ensure!(routes.contains("198.19.6.0/24"), "{routes}");
+        Ok(())
+    })
 }

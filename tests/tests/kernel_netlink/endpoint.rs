@@ -735,11 +735,19 @@ fn ipv6_address_receives_packets_as_soon_as_the_endpoint_exists() {
         };
         let addresses = (1..300).map(|it| format!("address add fd01::{it}/128 dev busy\n"));
         assert!(batch(addresses.collect()).wait().unwrap().success());
-        for _ in 0..10 {
+        let mut gateway = endpoint(NetnsRef::Host);
+        gateway.interface = "ovlg4097".into();
+        for is_gateway in [false, true].repeat(10) {
+            const ROUTES: &str = "/proc/thread-self/net/ipv6_route";
             let container = Namespace::new();
             let mut flapping = batch("link set busy down\nlink set busy up\n".repeat(3));
-            create(&handle, &endpoint(container.netns_ref())).await;
-            let routes = container.read("/proc/thread-self/net/ipv6_route");
+            let routes = if is_gateway {
+                create(&handle, &gateway).await;
+                std::fs::read_to_string(ROUTES).unwrap()
+            } else {
+                create(&handle, &endpoint(container.netns_ref())).await;
+                container.read(ROUTES)
+            };
             assert!(flapping.wait().unwrap().success());
             let local = "fd000009000000000000000000000002 80 ";
             assert!(routes.contains(local), "{routes}");
