@@ -2,6 +2,7 @@
 //!
 //! Both hosts manage the swarm. Its first leader is node 2, which is a worker of the cluster.
 
+mod allocations;
 mod settings;
 mod without_managers;
 
@@ -49,7 +50,7 @@ fn wait_for_reservation(hosts: &DockerHosts) -> Result<()> {
 
 /// Runs `test` in the shared swarm. Then removes the test's objects from Docker, and checks that
 /// the cluster follows.
-fn with_swarm(test: impl FnOnce(&Cluster, &mut DockerHosts) -> Result<()>) -> Result<()> {
+fn with_swarm(test: impl FnOnce(&mut Cluster, &mut DockerHosts) -> Result<()>) -> Result<()> {
     SWARM.with(|(hosts, cluster)| {
         test(cluster, hosts).with_context(|| cluster.diagnostics())?;
         eventually(SETTLE_TIMEOUT, || {

@@ -1,7 +1,7 @@
 //! Applies the plan for a swarm, retries the steps that fail, and reports them.
 //!
 //! Every Swarm manager runs a controller, and all steps tolerate that. On a worker of the cluster,
-//! the controller changes nothing, and only reports the steps that no manager has applied.
+//! the controller does not change the cluster, and reports the steps that no manager has applied.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +22,7 @@ use overlay_service::row::SWARM_SERVICE_LABEL;
 use tokio::time::Instant;
 
 use super::{
+    allocations::AllocationRetries,
     drains::TaskDrainer,
     plan::{Action, Snapshot, Step, builtin_networks, plan, vni_conflicts},
     sctp::closed_port_problems,
@@ -55,6 +56,7 @@ pub struct Controller {
     applied: BTreeSet<DockerId>,
     reader: SnapshotReader,
     drainer: TaskDrainer,
+    allocations: AllocationRetries,
     problems: Vec<Problem>,
 }
 
@@ -123,6 +125,9 @@ impl Controller {
             pause = pause.min(failure.retry_at.saturating_duration_since(Instant::now()));
             self.problems.extend(failure.problem(&step));
             self.failures.insert(step.goal, failure);
+        }
+        if let Err(error) = self.allocations.sync(&driver.docker, &snapshot).await {
+            tracing::debug!(%error, "failed to make Docker Swarm retry an allocation");
         }
         let ids = snapshot.swarm_networks.into_iter().map(|it| it.id);
         let applied = ids

@@ -10,10 +10,12 @@
 //! | [`snapshots`] | Swarm managers | Reads the state of the cluster and of the swarm |
 //! | [`controller`] | Swarm managers | Applies the plan, and reports the steps that fail |
 //! | [`drains`] | Swarm managers | Drains the tasks that the swarm is stopping |
+//! | [`allocations`] | Swarm managers | Makes the swarm retry the allocation of a network |
 //! | [`driver_calls`] | All hosts | Handles the calls that arrive through the managed plugin |
 //! | [`tasks`] | All hosts | Makes local tasks the backends of their services |
 //! | [`host`] | All hosts | Keeps Docker's own networking and the driver `ovl` working |
 
+mod allocations;
 mod controller;
 mod drains;
 mod driver_calls;

@@ -20,7 +20,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::port::PublishedPort;
 use overlay_service::row::ClusterService;
 
-pub use self::networks::{builtin_networks, vni_conflicts};
+pub use self::networks::{awaits_allocation, builtin_networks, vni_conflicts};
 use overlay_api::{ApiError, network::NetworkCreate};
 
 use super::identity::KnownNetworks;

@@ -55,13 +55,17 @@ pub fn removals(snapshot: &Snapshot) -> impl Iterator<Item = Step> {
     })
 }
 
+/// Docker lists a driver only after the swarm has allocated the network's subnet.
+pub fn awaits_allocation(network: &DockerNetwork) -> bool {
+    network.driver.is_empty() && any_reserved_subnet(network).is_none()
+}
+
 pub fn creations(snapshot: &Snapshot) -> impl Iterator<Item = Step> {
     snapshot.swarm_networks.iter().filter_map(|network| {
         let is_new = || snapshot.known.by_id(network.id.as_str()).is_none();
         let action = if uses_overlay_driver(network) && is_new() {
             creation(snapshot, network).unwrap_or_else(Action::Refuse)
-        } else if network.driver.is_empty() && any_reserved_subnet(network).is_none() {
-            // Docker lists a driver only after the swarm has allocated the network's subnet.
+        } else if awaits_allocation(network) {
             Action::Wait(ApiError::new(
                 Code::Conflict,
                 "Docker Swarm has not allocated it, probably because its subnet is in use or is \
