@@ -189,6 +189,15 @@ impl DockerClient {
         self.remove_object("services", &service.id).await
     }
 
+    /// Removes the message service with this name. Returns whether it existed.
+    pub async fn remove_message_service(&self, name: &str) -> Result<bool> {
+        let services = self.message_services().await?;
+        match services.iter().find(|it| it.spec.name == name) {
+            Some(service) => self.remove_service(service).await.map(|()| true),
+            None => Ok(false),
+        }
+    }
+
     /// Returns the reason if a node has rejected a task of the service with this ID.
     pub async fn task_rejection(&self, service: &str) -> Result<Option<String>> {
         let path = format!("/tasks?{}", filter_query(&json!({"service": [service]})));

@@ -119,10 +119,7 @@ impl Message {
         };
         let delivered = timeout(DELIVERY_TIMEOUT, deliver).await;
         // Docker may have created the service although the request has failed.
-        let services = docker.message_services().await?;
-        if let Some(service) = services.iter().find(|it| it.spec.name == name) {
-            docker.remove_service(service).await?;
-        }
+        docker.remove_message_service(&name).await?;
         delivered.context("the swarm did not assign a task to the node")?
     }
 }

@@ -1,6 +1,6 @@
 //! Makes the swarm retry the allocation of a network.
 //!
-//! An allocation fails if the network is created while the leader's Docker daemon starts the plugin.
+//! An allocation fails if the leader's Docker daemon cannot call the plugin.
 //! The swarm retries only after a deallocation, or at the first change of its state after five minutes
 //! (`doNetworkAlloc` in swarmkit's `manager/allocator/network.go`). The removal of any service counts as
 //! a deallocation.
@@ -41,13 +41,18 @@ impl AllocationRetries {
         let mut waiting =
             Vec::from_iter(networks.filter(|it| awaits_allocation(it)).map(|it| &it.id));
         // This host may be the leader, so the delays start when its plugin runs.
-        if !waiting.is_empty() && !docker.plugin().await?.is_some_and(|it| it.enabled) {
+        if self.has_retries_left(&waiting) && !docker.plugin().await?.is_some_and(|it| it.enabled) {
             waiting.clear();
         }
         match self.is_due(&waiting, Instant::now()) {
             true => remove_empty_service(docker).await,
             false => Ok(()),
         }
+    }
+
+    fn has_retries_left(&self, waiting: &[&DockerId]) -> bool {
+        let retries = |id| self.0.get(id).map_or(0, |it| it.0);
+        waiting.iter().any(|&id| retries(id) < DELAYS.len())
     }
 
     /// Returns whether to retry now, and counts that retry.
@@ -77,10 +82,9 @@ async fn remove_empty_service(docker: &DockerClient) -> Result<(), DockerClientE
     });
     // The service may exist already, or although the request has failed.
     let created = docker.create_object("services", &spec).await;
-    let services = docker.message_services().await?;
-    match services.iter().find(|it| it.spec.name == name) {
-        Some(service) => docker.remove_service(service).await,
-        None => created.map(drop),
+    match docker.remove_message_service(&name).await? {
+        true => Ok(()),
+        false => created.map(drop),
     }
 }
 
@@ -102,5 +106,7 @@ mod tests {
             retries.is_due(&waiting, start + Duration::from_secs(second))
         });
         assert_eq!(Vec::from_iter(due), [3, 13, 73, 503, 513, 573]);
+        assert!(!retries.has_retries_left(&[&early, &late]));
+        assert!(retries.has_retries_left(&[&early, &brief]));
     }
 }

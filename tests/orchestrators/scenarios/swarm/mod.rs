@@ -53,10 +53,7 @@ fn members_roles_and_evictions_follow_the_swarm() -> Result<()> {
         world.step(&[PowerOff(3), Leave(3), Join(3), PowerOn(3)], "1m 2 3")?;
 
         world.step(&[Promote(2), Promote(3)], "1m 2m 3m")?;
-        world.simulation.wait_until(SETTLE_TIME, || {
-            ensure!(world.simulation.status(2)?["managers"]["voters"] == 3);
-            Ok(())
-        })?;
+        world.wait_for_voters(2, 3)?;
         world.step(&[PowerOff(1)], "1m? 2m 3m")?;
         world.step(&[Demote(1), Remove(1), Demote(3)], "2m 3")?;
 
@@ -74,10 +71,7 @@ fn cluster_recovers_with_the_swarm() -> Result<()> {
 
         // A manager that is promoted after the recovery votes.
         world.step(&[Promote(3)], "2m 3m")?;
-        world.simulation.wait_until(SETTLE_TIME, || {
-            ensure!(world.simulation.status(2)?["managers"]["voters"] == 2);
-            Ok(())
-        })?;
+        world.wait_for_voters(2, 2)?;
         world.step(&[Demote(3)], "2m 3")?;
 
         // The swarm's backup is all that remains of the only manager.
@@ -141,10 +135,7 @@ fn recovery_restores_the_newer_of_the_backup_and_the_survivors_log() -> Result<(
         Simulation::run(|simulation| {
             let mut world = World::set_up(simulation, &[1, 2, 3])?;
             world.step(&[Promote(2), Promote(3)], "1m 2m 3m")?;
-            world.simulation.wait_until(SETTLE_TIME, || {
-                ensure!(world.simulation.status(2)?["managers"]["voters"] == 3);
-                Ok(())
-            })?;
+            world.wait_for_voters(2, 3)?;
             world.simulation.advance(Duration::from_secs(20))?;
             let earlier = world.docker.borrow().swarms[world.swarm].configs.clone();
 

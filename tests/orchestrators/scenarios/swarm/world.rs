@@ -126,6 +126,13 @@ impl<'a> World<'a> {
         self.simulation.boot(host, software)
     }
 
+    pub fn wait_for_voters(&self, host: u8, voters: usize) -> Result<()> {
+        self.simulation.wait_until(SETTLE_TIME, || {
+            ensure!(self.simulation.status(host)?["managers"]["voters"] == voters);
+            Ok(())
+        })
+    }
+
     pub fn apply(&mut self, operation: Operation) -> Result<()> {
         match operation {
             Operation::PowerOff(host) => {
