@@ -1,19 +1,26 @@
 //! Searches for the UDP source ports with which a pair's busy lanes use all receive queues.
 //!
-//! The NIC's hash function is unknown, so each round gives the surplus lanes their next port and
-//! measures where they arrive.
+//! The NIC's hash function is unknown, so the search records where each lane arrives with each port.
+//! Lanes that compete for too few queues try their next ports, until the records allow an even
+//! [assignment](super::assignment).
 
 use std::collections::BTreeMap;
 
 use overlay_ebpf::abi::LanePorts;
 
-use super::load::{LaneLoad, PairLoad, Receiver};
+use super::{
+    assignment::{Assignment, Choices},
+    load::{PairLoad, Receiver},
+};
 
-/// With eight lanes and eight queues, a search takes eleven rounds on average.
+/// With eight lanes and eight queues, a search takes six rounds on average.
 const MAX_ROUNDS: u32 = 30;
 /// A search ends after this many rounds in which no lane has moved. The NIC then ignores the ports,
 /// or the peer runs release 0.6.
 const MAX_ROUNDS_WITHOUT_EFFECT: u32 = 6;
+/// The number of consecutive samples that must confirm the result. A sample omits a lane that waits for
+/// a retransmission, and the peer may apply a port late.
+const CONFIRMATIONS: u32 = 3;
 
 /// The ports that a pair's lanes use, and the last ones that they have tried. Each search continues
 /// after those, so that it does not repeat a search that has failed.
@@ -27,11 +34,11 @@ pub(super) struct PortChoice {
 pub(super) struct PortSearch {
     rounds: u32,
     rounds_without_effect: u32,
-    /// Whether the previous sample had no surplus lane.
-    was_balanced: bool,
-    receivers: BTreeMap<usize, Receiver>,
-    /// The ports with which the busiest receiver had the smallest share, and that share.
-    best: Option<(LanePorts, f64)>,
+    confirmations: u32,
+    /// The records of every lane that has been busy during the search.
+    choices: Choices,
+    /// The latest receiver and rate of those lanes.
+    latest: BTreeMap<usize, (Receiver, f64)>,
 }
 
 impl PortSearch {
@@ -43,48 +50,58 @@ impl PortSearch {
         queues: usize,
         ports: &mut PortChoice,
     ) -> Option<f64> {
-        let groups = load.groups();
-        let share = groups.first().map_or(0.0, |lanes| load.share_of(lanes));
-        let surplus = surplus_lanes(&groups, queues);
-        // A sample omits a lane that waits for a retransmission, so a second sample must agree.
-        let was_balanced = std::mem::replace(&mut self.was_balanced, surplus.is_empty());
-        if surplus.is_empty() {
-            return was_balanced.then_some(share);
+        let measured = ports.current;
+        self.record(load, measured);
+        let assignment = Assignment::find(&self.choices, queues);
+        for (&lane, &(port, _)) in &assignment.chosen {
+            ports.current.changes[lane] = port;
         }
-        let best = self.best.filter(|(_, best)| *best <= share);
-        let best = *self.best.insert(best.unwrap_or((ports.current, share)));
+        let is_confirmed = assignment.competing.is_empty() && ports.current == measured;
+        self.confirmations = if is_confirmed {
+            self.confirmations + 1
+        } else {
+            0
+        };
+        if self.confirmations == CONFIRMATIONS
+            || self.rounds > MAX_ROUNDS
+            || self.rounds_without_effect >= MAX_ROUNDS_WITHOUT_EFFECT
+        {
+            return Some(self.busiest_share(&assignment));
+        }
+        for lane in assignment.competing {
+            ports.tried.changes[lane] = ports.tried.changes[lane].wrapping_add(1);
+            ports.current.changes[lane] = ports.tried.changes[lane];
+        }
+        None
+    }
+
+    fn record(&mut self, load: &PairLoad, ports: LanePorts) {
         let mut has_moved = false;
         for it in &load.lanes {
-            has_moved |= self.receivers.insert(it.lane, it.receiver) != Some(it.receiver);
+            let before = self.latest.insert(it.lane, (it.receiver, it.rate));
+            has_moved |= before.is_none_or(|(receiver, _)| receiver != it.receiver);
+            let (port, choices) = (
+                ports.changes[it.lane],
+                self.choices.entry(it.lane).or_default(),
+            );
+            match choices.iter_mut().find(|known| known.0 == port) {
+                Some(known) => known.1 = it.receiver,
+                None => choices.push((port, it.receiver)),
+            }
         }
         self.rounds += 1;
         self.rounds_without_effect = match has_moved {
             true => 0,
             false => self.rounds_without_effect + 1,
         };
-        if self.rounds > MAX_ROUNDS || self.rounds_without_effect >= MAX_ROUNDS_WITHOUT_EFFECT {
-            ports.current = best.0;
-            return Some(best.1);
-        }
-        for lane in surplus {
-            ports.tried.changes[lane] = ports.tried.changes[lane].wrapping_add(1);
-            ports.current.changes[lane] = ports.tried.changes[lane];
-        }
-        None
     }
-}
 
-/// Returns the lanes that should move. Each receiver keeps its busiest lanes.
-fn surplus_lanes(groups: &[Vec<LaneLoad>], queues: usize) -> Vec<usize> {
-    let lanes: usize = groups.iter().map(Vec::len).sum();
-    let fair_count = lanes.div_ceil(queues.max(1));
-    let surplus = groups
-        .iter()
-        .flat_map(|group| group.iter().skip(fair_count));
-    let mut surplus = Vec::from_iter(surplus.map(|it| it.lane));
-    if surplus.is_empty() && groups.len() < queues {
-        let shared = groups.iter().find(|group| group.len() > 1);
-        surplus.extend(shared.and_then(|group| group.last()).map(|it| it.lane));
+    fn busiest_share(&self, assignment: &Assignment) -> f64 {
+        let mut rates = BTreeMap::<Receiver, f64>::new();
+        for (lane, (_, receiver)) in &assignment.chosen {
+            *rates.entry(*receiver).or_default() += self.latest[lane].1;
+        }
+        let total: f64 = rates.values().sum();
+        rates.values().map(|rate| rate / total).fold(0.0, f64::max)
     }
-    surplus
 }

@@ -11,6 +11,7 @@
 //!
 //! Packets of one lane may be reordered at the moment of each change.
 
+mod assignment;
 mod balance;
 mod event;
 mod load;

@@ -100,6 +100,7 @@ impl Model {
     fn step(&mut self) {
         let elapsed = self.spreading.interval();
         let lanes = if self.is_busy { 16 } else { 8 };
+        let lanes = overlay_ebpf::abi::express::heavy_lanes(lanes);
         let lane_of = |stream| u32::from(flow::lane(flow::mix(1, stream) | 1, lanes));
         let mut lanes = Vec::from_iter((0..self.streams).map(lane_of));
         let time = self.now.since(Instant::default()).as_millis() as u64;
@@ -153,8 +154,7 @@ fn count_trials(events: &[Event]) -> usize {
 }
 
 #[test]
-fn limited_pair_uses_almost_all_queues_within_30_seconds_and_then_stays() {
-    let mut perfect = 0;
+fn limited_pair_uses_all_queues_within_30_seconds_and_then_stays() {
     for key in 0..100 {
         let mut model = Model::new(key);
         let events = model.run(30 - IDLE_INTERVAL.as_secs());
@@ -165,15 +165,12 @@ fn limited_pair_uses_almost_all_queues_within_30_seconds_and_then_stays() {
             ) && matches!(events.last(), Some(Event::Kept { percent: 500.. })),
             "key {key}: {events:?}"
         );
-        perfect += usize::from(model.used_cpus() == CPUS);
-        model.run(300);
         assert_eq!((model.used_cpus(), model.run(600)), (CPUS, vec![]), "{key}");
     }
-    assert!(perfect >= 90, "{perfect}");
 }
 
 #[test]
-fn stalled_lane_rarely_ends_the_search_for_ports() {
+fn stalled_lane_does_not_end_the_search_for_ports() {
     let is_perfect = |key: &u64| {
         let mut model = Model::new(*key);
         model.has_stalls = true;
@@ -183,7 +180,7 @@ fn stalled_lane_rarely_ends_the_search_for_ports() {
         model.used_cpus() == CPUS
     };
     let perfect = (0..200).filter(is_perfect).count();
-    assert!(perfect >= 180, "{perfect}");
+    assert_eq!(perfect, 200);
 }
 
 #[test]
