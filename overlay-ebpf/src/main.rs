@@ -29,7 +29,7 @@ mod entry {
         bridge,
         decrypted_rx::decrypted_rx as decrypted_rx_path,
         endpoint_tx::{endpoint_tx as endpoint_tx_path, hide_drop_from_sender, refine_reason},
-        flow_stats,
+        flow_stats, loopback,
         reentry::reentry as reentry_path,
         report,
         sink::sink as sink_path,
@@ -51,6 +51,11 @@ mod entry {
     #[classifier]
     pub fn reentry(ctx: TcContext) -> i32 {
         reentry_path(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
+    }
+
+    #[classifier]
+    pub fn loopback_rx(ctx: TcContext) -> i32 {
+        loopback::loopback_rx(&ctx).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
     }
 
     #[xdp(frags)]

@@ -5,6 +5,7 @@
 //! is saturated and seven others are idle.
 
 use std::{
+    cell::Cell,
     fs::{self, File},
     os::unix::fs::FileExt as _,
     path::Path,
@@ -15,7 +16,13 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use overlay_ebpf::abi::LANES;
+use aya::maps::{Array, Map, MapData};
+use overlay_dataplane::step::to_mapped_bytes;
+use overlay_ebpf::abi::{
+    LANES,
+    express::{Packet, Usage},
+    map,
+};
 use overlay_kernel::bpf;
 
 use crate::{
@@ -31,10 +38,11 @@ const RECEIVE_BUFFER: &str = "net/ipv4/tcp_rmem";
 const RECEIVER_PORT: &str = "port2";
 
 /// A cluster in which the container `a` on node 1 sends to `b` on node 2.
-#[derive(Debug)]
 pub struct ManyQueues {
     pub cluster: Cluster,
     _cpus: FakeCpus,
+    /// Keeps the express lanes full until it is dropped.
+    full_express_lanes: Cell<Option<Sender<()>>>,
 }
 
 impl ManyQueues {
@@ -58,6 +66,7 @@ impl ManyQueues {
         Ok(Self {
             cluster,
             _cpus: cpus,
+            full_express_lanes: Cell::new(None),
         })
     }
 
@@ -78,6 +87,8 @@ impl ManyQueues {
     /// receive windows keep the queues from filling. Small send buffers alone do not, because a
     /// socket can exceed its buffer by one GSO packet.
     pub fn limit_queues(&self) -> Result<()> {
+        self.full_express_lanes
+            .set(Some(self.fill_express_lanes()?));
         (self.path()?.client).set_sysctl(SEND_BUFFER, "4096 6144 6144")?;
         (self.path()?.server).set_sysctl(RECEIVE_BUFFER, "4096 12288 12288")?;
         let mut lines = vec![format!("qdisc add dev {RECEIVER_PORT} root handle 1: mq")];
@@ -87,6 +98,36 @@ impl ManyQueues {
             )
         }));
         (self.cluster.lab.underlay.netns).batch("tc", &lines.join("\n"))
+    }
+
+    /// At the model's low rates, the streams would count as light flows. Real streams leave the express
+    /// lane within milliseconds, so the model reports that lane as full until the result is dropped.
+    fn fill_express_lanes(&self) -> Result<Sender<()>> {
+        let mut counters = Vec::new();
+        for (node, peer) in [(1, 2), (2, 1)] {
+            let path = self.cluster.lab.node(node)?.map_path(map::EXPRESS_USAGE);
+            // The previous release has no express lane.
+            if !path.exists() {
+                continue;
+            }
+            let vtep = to_mapped_bytes(self.cluster.address(peer)?);
+            let index = Usage::index(Usage::peer_id(bytemuck::cast(vtep)), 0);
+            let array = Array::<_, u64>::try_from(Map::from_map_data(MapData::from_pin(path)?)?)?;
+            counters.push((array, index));
+        }
+        let (stop, stopped) = mpsc::channel();
+        thread::spawn(move || {
+            let mut pause = Duration::ZERO;
+            while stopped.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
+                let now = bpf::monotonic_now().as_nanos() as u64;
+                let full = Usage::default().at(Packet::new(0, now, 0, 0, false).tick).0 | 1 << 30;
+                for (array, index) in &mut counters {
+                    array.set(*index, full, 0).expect("the index is in range");
+                }
+                pause = Duration::from_millis(200);
+            }
+        });
+        Ok(stop)
     }
 
     /// Fails if a limited queue has dropped a packet.
@@ -101,6 +142,7 @@ impl ManyQueues {
     }
 
     pub fn lift_queue_limits(&self) -> Result<()> {
+        self.full_express_lanes.set(None);
         let default = self.cluster.lab.underlay.netns.sysctl(RECEIVE_BUFFER)?;
         (self.path()?.server).set_sysctl(RECEIVE_BUFFER, &default)?;
         (self.path()?.client).set_sysctl(SEND_BUFFER, "4096 16384 4194304")?;

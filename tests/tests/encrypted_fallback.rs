@@ -64,12 +64,23 @@ fn wait_for_fallback(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Opens enough TCP connections to use several SA lanes. Returns the ESP packets of the sender.
+/// Opens short TCP connections and a long one, which use different SA lanes. Returns the ESP packets of the sender.
 fn send_many_flows(cluster: &Cluster, pair: Pair) -> Result<Vec<Esp>> {
     let lab = &cluster.lab;
     let echo = TcpEcho::start(lab.netns(&container(pair.to))?, pair.destination(cluster)?)?;
     let capture = lab.capture()?;
     echo.check_connections(lab.netns(&container(pair.from))?, 32)?;
+    let (from, to) = (
+        lab.netns(&container(pair.from))?,
+        lab.netns(&container(pair.to))?,
+    );
+    overlay_tests::lab::traffic::transfer(
+        from,
+        to,
+        pair.destination(cluster)?,
+        256 << 10,
+        b"long",
+    )?;
     let ends = (cluster.address(pair.from)?, cluster.address(pair.to)?);
     let wire = capture.stop()?;
     let sent: Vec<Esp> = wire

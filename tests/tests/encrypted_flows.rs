@@ -43,7 +43,7 @@ fn count_slow_path_packets(lab: &Lab) -> Result<u64> {
     Ok(forwarded()? - before)
 }
 
-fn assert_flows_cached(lab: &Lab) -> Result<()> {
+pub(crate) fn assert_flows_cached(lab: &Lab) -> Result<()> {
     let slow_path = count_slow_path_packets(lab)?;
     ensure!(
         slow_path <= MAX_WARMUP_PACKETS,

@@ -11,8 +11,8 @@ use overlay_tests::{
     },
 };
 
-/// Upper limit for the length of an encapsulated SYN, in bytes.
-const MAX_SYN_LEN: usize = 160;
+/// Only GRO produces a packet of this many bytes.
+const MIN_MERGED_LEN: usize = 2000;
 
 /// Runs `work`, and returns the length of the longest packet that node 2 received on its xfrm
 /// interface with GRO and on its xfrm interface without GRO.
@@ -46,11 +46,14 @@ fn only_tcp_goes_through_gro_after_decryption() -> Result<()> {
     );
     let ping = longest_packets(&lab, || lab.wait_for_ping("a", "b", "blue"))?;
     ensure!(matches!(ping, (0, 1..)), "{ping:?}");
-    // The SYN is the only TCP segment that bypasses GRO.
+    // A connection starts on the express lane, which has no GRO either.
     let tcp = longest_packets(&lab, || {
         checks::segments_are_coalesced(&lab, "a", "b", "blue")
     })?;
-    ensure!(matches!(tcp, (1.., 1..=MAX_SYN_LEN)), "{tcp:?}");
+    ensure!(
+        matches!(tcp, (MIN_MERGED_LEN.., 1..MIN_MERGED_LEN)),
+        "{tcp:?}"
+    );
     Ok(())
 }
 

@@ -1,12 +1,14 @@
-//! Tests that a fair queue does not reorder the packets of an SA. A receiver drops the packets that
-//! fall behind its replay window.
+//! Tests that a fair queue reorders the packets of an SA only on the express lane. A receiver drops the
+//! packets that fall behind its replay window.
 
 use std::{collections::BTreeMap, net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_sockets::packet_socket::set_receive_buffer;
 use overlay_tests::lab::{
-    Family, Lab, Netns, NetworkSpec, NodeSpec, Spec, WIRE, eventually,
+    CONTROL_PORT, Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE,
+    checks::fair_queue::{FQ, FQ_CODEL, FullLink, set_rate},
+    eventually,
     wire::{Capture, Direction},
 };
 
@@ -44,10 +46,40 @@ fn fair_queues_keep_the_packets_of_each_sa_in_order() -> Result<()> {
     Ok(())
 }
 
-fn set_rate(host: &Netns, rate: &str) -> Result<()> {
-    let shaper =
-        format!("qdisc replace dev {WIRE} root handle 7: tbf rate {rate} burst 2k limit 1m");
-    host.run("tc", &shaper).map(drop)
+#[test]
+fn light_flows_overtake_a_backlog_without_replay_drops() -> Result<()> {
+    for family in Family::BOTH {
+        let node = |name| NodeSpec::new().family(family).container(name, &["blue"]);
+        let spec = Spec::new()
+            .lanes(4)
+            .network(NetworkSpec::encrypted("blue", 4096));
+        let mut lab = Lab::up(spec.node(node("a")).node(node("b")))?;
+        let check = |lab: &Lab, qdisc, backlog| {
+            lab.wait_for_ping("a", "b", "blue")?;
+            let link = FullLink {
+                host: &lab.node(1)?.netns,
+                sender: lab.netns("a")?,
+                receiver: lab.netns("b")?,
+                address: lab.ip("b", "blue")?,
+            };
+            link.light_flows_overtake(qdisc, backlog)
+        };
+        // The longer backlog exceeds the replay window.
+        let (native, in_udp) = match family {
+            Family::V4 => ((FQ_CODEL, 5000), (FQ, 1000)),
+            Family::V6 => ((FQ, 1000), (FQ_CODEL, 1000)),
+        };
+        check(&lab, native.0, native.1).with_context(|| format!("{family:?}"))?;
+        for node in &mut lab.nodes {
+            node.desired.udp_port = Some(CONTROL_PORT);
+            for peer in &mut node.desired.peers {
+                peer.udp_address = Some((peer.vtep, CONTROL_PORT).into());
+            }
+        }
+        lab.apply()?;
+        check(&lab, in_udp.0, in_udp.1).with_context(|| format!("{family:?} in UDP"))?;
+    }
+    Ok(())
 }
 
 /// Builds a backlog with one connection, and then sends one packet on each quiet connection.

@@ -37,7 +37,7 @@ use overlay_kernel::{
 use overlay_tests::testrun::{sandbox::ip_batch, stub_object};
 
 /// Number of programs that every host loads. The BPF object file has two more, for Docker's bridge.
-const PROGRAM_COUNT: usize = 8;
+const PROGRAM_COUNT: usize = 9;
 
 /// The pause between two reads during a load. Pinning all objects takes far longer.
 const POLL_PAUSE: Duration = Duration::from_micros(200);
@@ -378,6 +378,7 @@ fn bpf_pins_of_release_0_2_are_opened_and_taken_over() {
         ]) {
             fs::remove_file(fixture.pin_dir("maps").join(later)).unwrap();
         }
+        fs::remove_file(fixture.pin_dir("progs").join(program::LOOPBACK_RX)).unwrap();
         assert!(PinnedBpf::open(&fixture.root).unwrap().is_some());
         fixture.load(TcHook::Auto).clear().unwrap();
     });

@@ -27,6 +27,7 @@ mod encrypted_key_lifetime;
 mod encrypted_kubernetes;
 mod encrypted_kubernetes_suite;
 mod encrypted_lanes;
+mod encrypted_loopback;
 mod encrypted_nat;
 mod encrypted_network_change;
 mod encrypted_never_accepted;

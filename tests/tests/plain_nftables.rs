@@ -232,7 +232,9 @@ fn check_against(nft: Nft) {
         tables.install().await;
         tables.has_flowtable = features::flow_table_error().await.is_none();
         if tables.has_flowtable {
-            firewall::set_flow_table().await.unwrap();
+            firewall::set_flow_table(&FlowTable::Installed)
+                .await
+                .unwrap();
         }
         tables.assert_intact("as installed").await;
         let listing = nft.listing();

@@ -181,6 +181,8 @@ pub enum LogFormat {
 #[serde(deny_unknown_fields, default)]
 pub struct DataPlane {
     pub xdp: XdpMode,
+    /// When older kernels get a flowtable on the loopback device.
+    pub loopback_flowtable: desired::LoopbackMode,
     /// Sampling rate for `overlay dataplane events`: one in this many dropped packets is reported.
     /// 0 disables the reports.
     pub event_sample: u32,
@@ -205,6 +207,7 @@ impl Default for DataPlane {
         let defaults = file::SettingsSection::default();
         Self {
             xdp: defaults.xdp,
+            loopback_flowtable: defaults.loopback_flowtable,
             event_sample: defaults.event_sample,
             transport: TransportPolicy::default(),
             public_addresses: Vec::new(),
@@ -440,6 +443,7 @@ impl Config {
     pub fn host_settings(&self) -> HostSettings {
         let DataPlane {
             xdp,
+            loopback_flowtable,
             event_sample,
             transport,
             ref public_addresses,
@@ -448,6 +452,7 @@ impl Config {
         } = self.data_plane;
         let settings = desired::DataPlaneSettings::from(file::SettingsSection {
             xdp,
+            loopback_flowtable,
             event_sample,
             map_sizes,
             ..file::SettingsSection::default()
@@ -457,6 +462,7 @@ impl Config {
             max_key_age: Duration::from_secs(max_key_age_seconds),
             public_addresses: public_addresses.iter().map(PublicAddress::get).collect(),
             xdp: settings.xdp,
+            loopback_flowtable: settings.loopback_flowtable,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,
             veth_only: self.endpoints.device == EndpointDevice::Veth,

@@ -8,8 +8,9 @@ use super::Config;
 
 /// Settings that a running agent applies on reload. Changes to other settings are reported and
 /// ignored.
-pub const RELOADABLE: [&str; 6] = [
+pub const RELOADABLE: [&str; 7] = [
     "data_plane.event_sample",
+    "data_plane.loopback_flowtable",
     "data_plane.public_addresses",
     "data_plane.transport",
     "data_plane.xdp",
@@ -61,6 +62,7 @@ impl Config {
         let (applied, ignored) = changed.partition(|name| RELOADABLE.contains(&name.as_str()));
         let mut config = self.clone();
         config.data_plane.event_sample = next.data_plane.event_sample;
+        config.data_plane.loopback_flowtable = next.data_plane.loopback_flowtable;
         let public_addresses = &next.data_plane.public_addresses;
         config
             .data_plane

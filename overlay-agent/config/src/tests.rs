@@ -104,6 +104,7 @@ fn reload_applies_reloadable_settings_and_lists_the_rest() {
     let next = parse(
         "name = \"other\"\n[log]\nlevel = \"debug\"\nformat = \"json\"\n[control]\nport = 1\n\
          [data_plane]\nxdp = \"off\"\nevent_sample = 7\ntransport = \"udp\"\n\
+         loopback_flowtable = \"off\"\n\
          public_addresses = [\"203.0.113.7\"]\n[data_plane.map_sizes]\npeers = 16\n\
          [dns]\nenabled = false\nupstream = [\"192.0.2.53\"]\n",
     )

@@ -290,8 +290,8 @@ fn check_flow_table(findings: &Findings) -> Check {
         Some(reason @ FlowTableError::NeedsDevice) => passed_check(
             "flowtable",
             format!(
-                "the agent uses no flowtable for encrypted traffic, so small packets take about \
-                 25% longer to process: {reason}"
+                "the agent puts its flowtable on lo, as the setting `loopback_flowtable` allows: \
+                 {reason}"
             ),
         ),
         Some(error) => warning_check(

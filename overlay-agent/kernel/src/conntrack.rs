@@ -49,6 +49,8 @@ const INITIAL_STATUS: u32 = 1 << 1 | 1 << 2 | 1 << 3;
 pub struct Flow {
     pub source: (IpAddr, u16),
     pub destination: (IpAddr, u16),
+    /// Whether the flow's packets re-enter the IP stack through the loopback device.
+    pub is_on_loopback: bool,
 }
 
 /// Creates or refreshes a conntrack entry for each flow, with a timeout of [`ENTRY_TIMEOUT_SECS`].
@@ -80,8 +82,10 @@ fn create_request(flow: Flow) -> Request {
     let Flow {
         source,
         destination,
+        is_on_loopback,
     } = flow;
     let (family, reply) = match (source.0, destination.0) {
+        (IpAddr::V6(_), _) if is_on_loopback => (libc::AF_INET6, tuple(destination, source)),
         (IpAddr::V6(local), IpAddr::V6(peer)) => {
             // No reply ever arrives. The flowtable needs an unspecified reply source to find its
             // input device (see `reentry_route`). Both addresses keep the tuple unique.

@@ -35,6 +35,8 @@ pub(super) async fn gather(
     firewall.foreign.set_egress_paths(&paths);
     let foreign = firewall.foreign.state().await?;
     underlay.foreign_chains = foreign.chains;
+    underlay.loopback_accepts = foreign.loopback_accepts;
+    underlay.has_foreign_nat = foreign.has_nat;
     underlay.owned_tables = foreign.owned_tables;
     if forwards {
         underlay.gateway_accepts = foreign.gateway_accepts;

@@ -23,7 +23,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
             Some(desired) => host.firewall.apply(desired).await?,
             None => host.firewall.remove().await?,
         },
-        Step::FlowTable(Change::Set(..)) => host.set_flow_table().await?,
+        Step::FlowTable(Change::Set((), table)) => host.set_flow_table(table).await?,
         Step::FlowTable(Change::Remove(())) => firewall::remove_flow_table().await?,
         Step::GatewayTable(change) => gateway_table::apply(host, change.value()).await?,
         Step::Unreachable(change) => {

@@ -11,7 +11,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use overlay_dataplane::{
-    objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY_DEVICE},
+    objects::{Firewall, FlowTable, ForeignChain, OwnedTable, PacketMark},
     underlay::KernelFeatures,
 };
 use overlay_nftables::{Family, Query, TableId};
@@ -83,13 +83,13 @@ pub enum FirewallError {
     Shared(Arc<Self>),
 }
 
-/// The reason why the agent does not use a flowtable.
+/// The reason why the agent uses no flowtable on `ovl-in`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FlowTableError {
     /// `nft -f` loads all of a file or nothing, so the host would boot without its firewall.
     #[error(
-        "this kernel would reject a saved ruleset with that flowtable at boot, when the \
-         flowtable's device does not exist yet"
+        "this kernel would reject a saved ruleset with a flowtable on ovl-in at boot, when that \
+         device does not exist yet"
     )]
     NeedsDevice,
     #[error("{0}")]
@@ -245,16 +245,17 @@ pub async fn is_nft_available() -> bool {
 }
 
 /// Installs the table `inet overlay_flows` with its flowtable, replacing an earlier version.
-pub async fn set_flow_table() -> Result<(), FirewallError> {
-    replace_flow_table(Some(REENTRY_DEVICE)).await
+pub async fn set_flow_table(table: &FlowTable) -> Result<(), FirewallError> {
+    replace_flow_table(Some(table)).await
 }
 
 /// Tests whether the kernel accepts the flowtable although its device does not exist, as it must
 /// when a saved ruleset is loaded at boot. The calling thread must be in a new network namespace.
 pub async fn probe_flow_table() -> Result<(), FlowTableError> {
-    let supported = replace_flow_table(Some("lo")).await;
+    let mark = PacketMark { value: 1, mask: 1 };
+    let supported = set_flow_table(&FlowTable::OnLoopback(mark)).await;
     supported.map_err(|error| FlowTableError::Unsupported(error.to_string()))?;
-    match set_flow_table().await {
+    match set_flow_table(&FlowTable::Installed).await {
         Err(FirewallError::Nftables(error)) if error.is_not_found() => {
             Err(FlowTableError::NeedsDevice)
         }
@@ -268,8 +269,8 @@ pub async fn remove_flow_table() -> Result<(), FirewallError> {
 }
 
 /// Replaces the whole table, which also discards the flows that altered rules may have cached.
-async fn replace_flow_table(device: Option<&str>) -> Result<(), FirewallError> {
-    let desired = [(flows::NAME, device.map(flows::contents))];
+async fn replace_flow_table(table: Option<&FlowTable>) -> Result<(), FirewallError> {
+    let desired = [(flows::NAME, table.map(flows::contents))];
     let replace = move |socket: &NftablesSocket| {
         let snapshot = TableSnapshot::read(socket, &[flows::NAME], None)?;
         let batch = TableChanges::new(&snapshot, &desired)?.replace();

@@ -32,24 +32,30 @@ const LEASE_DURATION: Duration = Duration::from_secs(60);
 const _: () = assert!(FLOW_LEASE_RENEWAL_INTERVAL.as_secs() + 15 <= LEASE_DURATION.as_secs());
 
 /// Returns the UDP flows from this node to a peer, one for each SA lane of the current key slot.
-fn peer_flows(peer: &PeerEntry, port: u16) -> impl Iterator<Item = Flow> {
+fn peer_flows(peer: &PeerEntry, port: u16, is_on_loopback: bool) -> impl Iterator<Item = Flow> {
     let [source, destination]: [IpAddr; 2] = [&peer.local_vtep, &peer.vtep].map(from_mapped_bytes);
     let slot = u16::from(peer.tx.slot) << 4;
     (0..u16::from(peer.tx.lanes)).map(move |lane| Flow {
         source: (source, lane_port(slot | lane)),
         destination: (destination, port),
+        is_on_loopback,
     })
 }
 
 /// Returns the VXLAN port if the flowtable is installed.
 fn offloaded_port(objects: &Objects) -> Option<u16> {
     let config = objects.maps.config.as_ref()?;
-    (objects.flow_table == Some(FlowTable::Installed)).then_some(config.port)
+    objects.has_usable_flow_table().then_some(config.port)
 }
 
 /// Creates or refreshes the conntrack entries for `peers`. Returns whether that succeeded.
-async fn create_entries(peers: impl Iterator<Item = &PeerEntry>, port: u16) -> bool {
-    let created = conntrack::create_entries(peers.flat_map(|peer| peer_flows(peer, port))).await;
+async fn create_entries(
+    peers: impl Iterator<Item = &PeerEntry>,
+    port: u16,
+    is_on_loopback: bool,
+) -> bool {
+    let flows = peers.flat_map(|peer| peer_flows(peer, port, is_on_loopback));
+    let created = conntrack::create_entries(flows).await;
     created.inspect_err(|error| tracing::debug!(%error, "failed to create conntrack entries; encrypted traffic bypasses the flowtable"))
         .is_ok()
 }
@@ -66,14 +72,15 @@ impl LeaseRenewal {
     pub async fn prepare(objects: &Objects) -> Option<Self> {
         let (port, peers) = (offloaded_port(objects)?, objects.maps.peers.clone());
         let expiry = bpf::monotonic_now() + LEASE_DURATION;
-        let is_refreshed = create_entries(peers.values(), port).await;
+        let is_on_loopback = objects.has_flow_table_on_loopback();
+        let is_refreshed = create_entries(peers.values(), port, is_on_loopback).await;
         is_refreshed.then_some(Self { peers, expiry })
     }
 }
 
 impl Host {
-    pub(super) async fn set_flow_table(&mut self) -> Result<(), HostError> {
-        let result = firewall::set_flow_table().await;
+    pub(super) async fn set_flow_table(&mut self, table: &FlowTable) -> Result<(), HostError> {
+        let result = firewall::set_flow_table(table).await;
         self.flow_lease.rejected_at = result.is_err().then(Instant::now);
         Ok(result?)
     }
@@ -96,7 +103,8 @@ impl Host {
             return self.revoke_flow_lease();
         };
         let changed = renewal.peers.diff(&objects.maps.peers);
-        match create_entries(changed.filter_map(|it| it.new), port).await {
+        let is_on_loopback = objects.has_flow_table_on_loopback();
+        match create_entries(changed.filter_map(|it| it.new), port, is_on_loopback).await {
             true => self.set_flow_lease(renewal.expiry),
             false => self.revoke_flow_lease(),
         }
@@ -115,7 +123,8 @@ impl Host {
         &mut self,
         peers: impl Iterator<Item = &PeerEntry>,
     ) {
-        if self.flow_lease.leased && !create_entries(peers, self.port).await {
+        let is_on_loopback = self.flow_lease.needs_loopback();
+        if self.flow_lease.leased && !create_entries(peers, self.port, is_on_loopback).await {
             self.revoke_flow_lease();
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::features;
+use super::{features, firewall::FlowTableError};
 
 /// Time to wait before retrying after the kernel has rejected the flowtable.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
@@ -14,6 +14,8 @@ pub(super) struct FlowLeaseState {
     pub(super) rejected_at: Option<Instant>,
     /// Whether a probe has shown that the agent may use the flowtable.
     is_usable: bool,
+    /// Whether the flowtable must be on the loopback device.
+    needs_loopback: bool,
     /// Whether the lease may still be active.
     pub(super) leased: bool,
 }
@@ -23,6 +25,7 @@ impl Default for FlowLeaseState {
         Self {
             rejected_at: None,
             is_usable: false,
+            needs_loopback: false,
             // A previous agent's lease may still be active.
             leased: true,
         }
@@ -32,11 +35,14 @@ impl Default for FlowLeaseState {
 impl FlowLeaseState {
     /// Probes the kernel, unless the result is known. The probe loads the flowtable's modules.
     pub(super) async fn probe(&mut self) {
-        if self.is_usable || self.is_table_rejected() {
+        if self.is_usable || self.was_recently_rejected() {
             return;
         }
         match features::flow_table_error().await {
             None => self.is_usable = true,
+            Some(FlowTableError::NeedsDevice) => {
+                (self.is_usable, self.needs_loopback) = (true, true)
+            }
             Some(error) => {
                 tracing::debug!(%error, "encrypted traffic uses no flowtable");
                 self.rejected_at = Some(Instant::now());
@@ -44,7 +50,20 @@ impl FlowLeaseState {
         }
     }
 
+    /// Whether the flowtable cannot be on `ovl-in`.
     pub(super) fn is_table_rejected(&self) -> bool {
+        self.needs_loopback || self.was_recently_rejected()
+    }
+
+    pub(super) fn may_use_loopback(&self) -> bool {
+        self.needs_loopback && !self.was_recently_rejected()
+    }
+
+    pub(super) const fn needs_loopback(&self) -> bool {
+        self.needs_loopback
+    }
+
+    fn was_recently_rejected(&self) -> bool {
         self.rejected_at
             .is_some_and(|since| since.elapsed() < RETRY_DELAY)
     }

@@ -131,6 +131,7 @@ pub struct Host {
     pub(super) devices: BTreeMap<u32, String>,
     pub(super) xdp_rejections: XdpRejections,
     pub(super) flow_lease: FlowLeaseState,
+    pub(super) loopback: super::loopback::LoopbackSampler,
     /// `None` until the CPU load has been sampled for the first time.
     pub(super) cpu_steering: Option<CpuSteering>,
     /// The VXLAN UDP port.
@@ -182,6 +183,7 @@ impl Host {
             devices: BTreeMap::new(),
             xdp_rejections: XdpRejections::default(),
             flow_lease: FlowLeaseState::default(),
+            loopback: Default::default(),
             cpu_steering: None,
             port: settings.port,
             route_scan: None,

@@ -31,6 +31,7 @@ pub mod interception;
 pub mod links;
 pub mod listeners;
 pub mod load;
+mod loopback;
 mod map_entries;
 pub mod modules;
 pub mod monitor;

@@ -29,7 +29,7 @@ use super::{
     features,
     host::{Host, HostError},
     links::{self, LinkDevice, LinkLayer},
-    neighbours,
+    loopback, neighbours,
     netns::Netns,
     owned_subnets, packet_copies, queued_devices, route_conflicts,
     routes::{self, RouteResolver},
@@ -154,6 +154,8 @@ pub async fn gather_within(
         let routes = RouteResolver::new(&host.rtnl, &all);
         egress::gather(&host.firewall, &routes, desired, &mut underlay).await?;
     }
+    host.loopback.set_devices(&all);
+    underlay.loopback = loopback::update(host, desired, &underlay);
     (
         underlay.xfrm_conflicts,
         underlay.unrelated_xfrm_destinations,
@@ -175,10 +177,12 @@ pub async fn gather_within(
     Ok(underlay)
 }
 
-/// Samples the load of the CPUs, and returns whether that changes [`UnderlayState::steering`].
-pub fn has_steering_changed(host: &mut Host, desired: &DataPlane, known: &UnderlayState) -> bool {
+/// Samples the load, and returns whether that changes [`UnderlayState::steering`] or
+/// [`UnderlayState::loopback`].
+pub fn has_load_changed(host: &mut Host, desired: &DataPlane, known: &UnderlayState) -> bool {
     let can_steer = cpu_steering::is_possible(desired.settings.xdp, known);
     cpu_load::update_steering(host, can_steer) != known.steering
+        || loopback::update(host, desired, known) != known.loopback
 }
 
 /// Computes [`UnderlayState::local_addresses`].

@@ -36,7 +36,7 @@ impl Hook {
 
 /// All programs of the BPF object, roughly in the order in which a packet passes them. A program's
 /// index is part of its clsact filter handle, so only append to this list and never reorder it.
-pub(super) const PROGRAMS: [&str; 10] = [
+pub(super) const PROGRAMS: [&str; 11] = [
     program::ENDPOINT_TX,
     program::REENTRY,
     program::UNDERLAY_RX_XDP,
@@ -47,17 +47,24 @@ pub(super) const PROGRAMS: [&str; 10] = [
     program::UNDERLAY_AUDIT_L3,
     program::BRIDGE_TX,
     program::BRIDGE_RX,
+    program::LOOPBACK_RX,
 ];
 
 /// The programs that every host loads.
-pub(super) const BASE_PROGRAMS: &[&str] = PROGRAMS.split_at(8).0;
+pub(super) const BASE_PROGRAMS: &[&str] = &{
+    let [base @ .., _bridge_tx, _bridge_rx, loopback_rx] = PROGRAMS;
+    let mut programs = [loopback_rx; PROGRAMS.len() - BRIDGE_PROGRAMS.len()];
+    programs.split_at_mut(base.len()).0.copy_from_slice(&base);
+    programs
+};
 /// The programs that are [loaded on first use](super::bridge).
 pub(super) const BRIDGE_PROGRAMS: &[&str] = &[program::BRIDGE_TX, program::BRIDGE_RX];
 
 /// All variants of [`Program`]. The XDP program appears once per mode.
-pub(super) const ATTACHABLE: [Program; 11] = [
+pub(super) const ATTACHABLE: [Program; 12] = [
     Program::EndpointTx,
     Program::Reentry,
+    Program::LoopbackRx,
     Program::UnderlayRxXdpNative,
     Program::UnderlayRxXdpGeneric,
     Program::UnderlayRx,
@@ -74,6 +81,7 @@ pub(super) const fn name(program: Program) -> &'static str {
     match program {
         Program::EndpointTx => program::ENDPOINT_TX,
         Program::Reentry => program::REENTRY,
+        Program::LoopbackRx => program::LOOPBACK_RX,
         Program::UnderlayRxXdpNative | Program::UnderlayRxXdpGeneric => program::UNDERLAY_RX_XDP,
         Program::UnderlayRx => program::UNDERLAY_RX,
         Program::DecryptedRx => program::DECRYPTED_RX,
@@ -89,6 +97,7 @@ pub(super) const fn for_program(program: Program) -> Hook {
     match program {
         Program::EndpointTx
         | Program::Reentry
+        | Program::LoopbackRx
         | Program::UnderlayRx
         | Program::DecryptedRx
         | Program::Sink
@@ -115,8 +124,8 @@ mod tests {
         for program in ATTACHABLE {
             assert!(PROGRAMS.contains(&name(program)), "{program:?}");
         }
-        assert_eq!([BASE_PROGRAMS, BRIDGE_PROGRAMS].concat(), PROGRAMS);
         for name_ in PROGRAMS {
+            assert!(BASE_PROGRAMS.contains(&name_) != BRIDGE_PROGRAMS.contains(&name_));
             assert!(ATTACHABLE.into_iter().any(|p| name(p) == name_), "{name_}");
         }
     }

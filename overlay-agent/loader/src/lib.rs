@@ -36,6 +36,7 @@ mod loader;
 mod lock;
 #[cfg(feature = "aya-log")]
 mod logs;
+mod loopback_stats;
 mod map_spec;
 mod map_watch;
 mod maps;
@@ -80,6 +81,7 @@ pub use self::{
     lane_stats::lane_stats,
     link_watch::WatchedLink,
     loader::{Loader, PreloadedPrograms},
+    loopback_stats::loopback_stats,
     map_watch::WatchedMap,
     maps::{ConfigMap, Maps, ObservedMaps, PeerMap, SmallMaps, peer_underlay_ifindexes},
     netlink::NetlinkError,

@@ -427,7 +427,7 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 69,
+    abi::map::ALL.len() == 72,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

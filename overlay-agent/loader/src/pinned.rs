@@ -78,9 +78,13 @@ impl PinnedBpf {
     }
 
     pub(super) fn from_pins(pins: PinRoot) -> Result<Self, BpfError> {
+        // Releases before 0.8 have no `loopback_rx`.
+        let is_optional = |name: &&str| {
+            BRIDGE_PROGRAMS.contains(name) || *name == overlay_ebpf::abi::program::LOOPBACK_RX
+        };
         let programs = PROGRAMS
             .into_iter()
-            .filter(|name| !BRIDGE_PROGRAMS.contains(name) || pins.program_path(name).exists())
+            .filter(|name| !is_optional(name) || pins.program_path(name).exists())
             .map(|name| Ok((name, open_program(&pins, name)?)))
             .collect::<Result<_, BpfError>>()?;
         Ok(Self {

@@ -678,6 +678,8 @@ impl Reconciler {
         };
         let queued = |known: &KernelSnapshot| known.underlay.queued_devices;
         let queued_before = self.known.as_ref().map(queued);
+        let loopback = |known: &KernelSnapshot| known.underlay.loopback;
+        let loopback_before = self.known.as_ref().map(loopback).unwrap_or_default();
         let uplinks_before = self.known.as_ref().map(uplinks);
         let addresses = |known: &KernelSnapshot| known.underlay.local_addresses.clone();
         let addresses_before = self.known.as_ref().map(addresses);
@@ -710,6 +712,10 @@ impl Reconciler {
             }
         };
         let decided = self.emit_steering_decision(emit);
+        let new_loopback = (self.known.as_ref().map(loopback)).filter(|it| *it != loopback_before);
+        if let Some(state) = new_loopback {
+            emit(DriftEvent::Underlay(state.to_string()));
+        }
         if !first && !self.desired_changed {
             let underlay = self.known.as_ref().map(|known| &known.underlay);
             let shaping_changed = self.known.as_ref().map(shaping) != shaping_before;
@@ -731,6 +737,9 @@ impl Reconciler {
                     Step::Attachment(change)
                         if decided && change.key().program == Program::UnderlayRxXdpNative =>
                     {
+                        DriftEvent::Routine(step.to_string())
+                    }
+                    _ if new_loopback.is_some() && step.may_concern_loopback() => {
                         DriftEvent::Routine(step.to_string())
                     }
                     _ if step.concerns_engine_bridge() => DriftEvent::Routine(step.to_string()),

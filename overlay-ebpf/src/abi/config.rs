@@ -127,6 +127,8 @@ impl ConfigFlags {
     pub const NETKIT: u32 = 1 << 4;
     /// The kernel has not passed the ESP offload probe, so no GSO packet may reach XFRM.
     pub const SEGMENT_BEFORE_ESP: u32 = 1 << 5;
+    /// While the flow lease is valid, encrypted packets without GSO re-enter the IP stack through `lo`.
+    pub const VIA_LOOPBACK: u32 = 1 << 6;
     /// Bit offset of [`Config::udp_port`].
     pub const UDP_PORT_SHIFT: u32 = 16;
 }

@@ -7,7 +7,7 @@ use bytemuck::{Pod, Zeroable};
 ///
 /// While the lease is valid, conntrack has an entry for each key slot and SA lane on which this
 /// node sends. `endpoint_tx` then gives all frames of one slot and lane the same source port, so
-/// that they match the netfilter flowtable on `ovl-in`. After the lease expires, entries may be
+/// that they match the netfilter flowtable. After the lease expires, entries may be
 /// missing, and a full conntrack table would drop packets that need a new entry. The packets are
 /// therefore not tracked without a lease.
 #[repr(C)]

@@ -16,10 +16,12 @@ pub mod counted_flow;
 pub mod drop_reason;
 pub mod endpoint;
 pub mod event;
+pub mod express;
 pub mod flow_cache;
 pub mod flow_lease;
 pub mod ids;
 mod lanes;
+mod loopback;
 pub mod network;
 mod own_fragments;
 pub mod peer;
@@ -53,6 +55,7 @@ pub use flow_cache::{COUNTED_GENERATION, FLOWS, NEXT_HOPS, NextHop, ReceivedFlow
 pub use flow_lease::FlowLease;
 pub use ids::{Epoch, IdError, Lane, MacAddr, ParseMacAddrError, PeerIndex, Slot, Spi, Vni};
 pub use lanes::{LANES, LanePorts, LaneStats};
+pub use loopback::{LOOPBACK_IFINDEX, LoopbackStats};
 pub use network::{
     FLOOD_TARGETS_MAX, FloodKey, FloodTarget, Membership, MembershipKey, Network, NetworkFlags,
     NetworkKey,
@@ -117,7 +120,10 @@ pub mod map {
     pub const SAMPLES: &str = "samples";
     pub const WATCH: &str = "watch";
     pub const CAPTURED: &str = "captured";
+    pub const EXPRESS_FLOWS: &str = "express_flows";
+    pub const EXPRESS_USAGE: &str = "express_usage";
     pub const FLOW_LEASE: &str = "flow_lease";
+    pub const LOOPBACK_STATS: &str = "loopback_stats";
     pub const GENERATION: &str = "generation";
     pub const SENT_FLOWS: &str = "sent_flows";
     pub const RECEIVED_FLOWS: &str = "received_flows";
@@ -168,7 +174,7 @@ pub mod map {
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 69] = [
+    pub const ALL: [&str; 72] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -211,7 +217,10 @@ pub mod map {
         PEERS,
         NEXT_HOPS,
         FLOOD_LISTS,
+        EXPRESS_FLOWS,
+        EXPRESS_USAGE,
         FLOW_LEASE,
+        LOOPBACK_STATS,
         UDP_PATHS,
         LANE_PORTS,
         RELAY_LINKS,
@@ -249,6 +258,9 @@ pub mod program {
     /// Passes encapsulated packets back into the IP stack, where XFRM encrypts them. Attached to TC
     /// ingress of `ovl-in`.
     pub const REENTRY: &str = "reentry";
+    /// Replaces [`REENTRY`] for the packets that re-enter through the loopback device. Attached to TC
+    /// ingress of `lo` while the flowtable is there.
+    pub const LOOPBACK_RX: &str = "loopback_rx";
     /// Handles received packets at the XDP hook of an underlay device.
     pub const UNDERLAY_RX_XDP: &str = "underlay_rx_xdp";
     /// Handles received packets at TC ingress of an underlay device, after GRO.

@@ -63,6 +63,29 @@ pub const fn mix_five([a, b, c, d, e]: [u64; 5]) -> u32 {
     finalize(absorb(absorb(absorb(absorb(absorb(SEED, a), b), c), d), e))
 }
 
+/// Whether [`lane`] treats the flow with this hash as TCP.
+#[inline(always)]
+pub const fn is_tcp(hash: u32) -> bool {
+    hash & TCP_BIT != 0
+}
+
+/// The bits that are set in a packet's hash on the [express lane](crate::abi::express), and clear on
+/// all other lanes. By default, `fq_codel` selects a queue by the upper ten bits, and `fq` by the lower
+/// ten. A light flow therefore never shares a queue with a heavy lane.
+const EXPRESS_BITS: u32 = 1 << 22 | 1 << 9;
+
+/// Returns the hash with which `endpoint_tx` passes a packet of the flow `hash` to `reentry`.
+#[inline(always)]
+pub const fn packet_hash(hash: u32, is_express: bool) -> u32 {
+    finalize((hash | TCP_BIT) as u64) & !EXPRESS_BITS | (EXPRESS_BITS * is_express as u32)
+}
+
+/// Whether a result of [`packet_hash`] belongs to the express lane.
+#[inline(always)]
+pub const fn is_express(packet_hash: u32) -> bool {
+    packet_hash & EXPRESS_BITS == EXPRESS_BITS
+}
+
 /// Returns the flow hash that all packets of one SA share. `peer` is the destination address as
 /// 16-bit words, and `slot_and_lane` is `slot << 4 | lane`.
 ///
@@ -73,7 +96,7 @@ pub fn sa_hash<const N: usize>(peer: &[u16; N], slot_and_lane: u16) -> u32 {
     let folded = peer.iter().fold(lane, |sum, word| {
         sum.wrapping_mul(0x1_003f) ^ u64::from(*word)
     });
-    finalize(folded)
+    finalize(folded) & !EXPRESS_BITS
 }
 
 /// Azure reserves this UDP source port for its hosts, and drops packets that virtual machines send
@@ -118,7 +141,7 @@ pub const DATAGRAM_LANE_BIT: u8 = 4;
 /// as 1. With more than four lanes, TCP and non-TCP flows use separate lanes.
 #[inline(always)]
 pub const fn lane(hash: u32, lanes: u8) -> u8 {
-    let first = if hash & TCP_BIT != 0 || lanes <= DATAGRAM_LANE_BIT {
+    let first = if is_tcp(hash) || lanes <= DATAGRAM_LANE_BIT {
         0
     } else {
         DATAGRAM_LANE_BIT
@@ -231,6 +254,22 @@ mod tests {
             .sum();
         let freedom = (counts.len() - 1) as f64;
         (chi_square - freedom) / (2.0 * freedom).sqrt()
+    }
+
+    #[test]
+    fn light_flow_shares_no_queue_of_a_fair_qdisc_with_a_heavy_lane() {
+        let queues = |hash: u32| [hash >> 22, 1024 + hash % 1024];
+        let mut is_heavy = [false; 2048];
+        for n in 0..4096_u16 {
+            for queue in queues(sa_hash(&[10, n / 16], n % 16)) {
+                is_heavy[queue as usize] = true;
+            }
+        }
+        for flow in (0..FLOWS).map(hash) {
+            let light = packet_hash(flow, true);
+            assert_eq!(queues(light).map(|it| is_heavy[it as usize]), [false; 2]);
+            assert!(is_express(light) && !is_express(packet_hash(flow, false)));
+        }
     }
 
     #[test]

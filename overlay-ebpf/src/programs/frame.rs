@@ -211,6 +211,8 @@ pub trait SkBuffFields {
     /// Payload bytes per segment of a GSO packet, or 0 for other packets.
     fn gso_size(&self) -> u32;
     fn gso_segs(&self) -> u32;
+    fn hash(&self) -> u32;
+    fn ingress_ifindex(&self) -> u32;
     fn queue_mapping(&self) -> u16;
     fn tc_index(&self) -> u16;
     fn set_tc_index(&self, value: u16);
@@ -256,6 +258,18 @@ impl SkBuffFields for TcContext {
     fn gso_segs(&self) -> u32 {
         // SAFETY: `skb` is the program's context.
         unsafe { (*self.skb.skb).gso_segs }
+    }
+
+    #[inline(always)]
+    fn hash(&self) -> u32 {
+        // SAFETY: `skb` is the program's context.
+        unsafe { (*self.skb.skb).hash }
+    }
+
+    #[inline(always)]
+    fn ingress_ifindex(&self) -> u32 {
+        // SAFETY: `skb` is the program's context.
+        unsafe { (*self.skb.skb).ingress_ifindex }
     }
 
     #[inline(always)]

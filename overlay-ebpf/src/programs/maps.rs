@@ -19,13 +19,14 @@ use overlay_ebpf::abi::{
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
     Endpoint, EndpointKey, EvictedConnection, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease,
     GATEWAY_MAC, GSO_PACKETS_LEN, HOST_FRAGMENTS, Ip, LanePorts, LaneStats, LocalPort,
-    LocalPortKey, MAX_POLICY_BLOCKS, Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey,
-    NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey, PeerStats, PolicyBucket,
-    PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket, PolicyPeer, PolicyPorts,
-    PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey, QueuedDevices,
-    Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples, RelayLink, ReportUser, SecurityAssociation,
-    SecurityAssociationKey, SentFlow, Service, ServiceKey, TotalUsage, Translation, UdpPath, Vtep,
-    VtepKey, Watch,
+    LocalPortKey, LoopbackStats, MAX_POLICY_BLOCKS, Membership, MembershipKey, NEXT_HOPS, Network,
+    NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey, PeerStats,
+    PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket, PolicyPeer,
+    PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey,
+    QueuedDevices, Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples, RelayLink, ReportUser,
+    SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey, TotalUsage,
+    Translation, UdpPath, Vtep, VtepKey, Watch,
+    express::{FlowBucket, Usage},
 };
 
 use super::mac::{SERVICE_MAC_WORDS, mac_eq, mac_words};
@@ -146,8 +147,14 @@ static PEERS: HashMap<PeerKey, Peer, 64, NO_PREALLOC> = HashMap::new();
 static NEXT_HOP_CACHE: PerCpuArray<NextHop, NEXT_HOPS> = PerCpuArray::new();
 #[btf_map(name = "flood_lists")]
 static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "express_flows")]
+static EXPRESS_FLOWS: Array<FlowBucket, { FlowBucket::ENTRIES }> = Array::new();
+#[btf_map(name = "express_usage")]
+static EXPRESS_USAGE: Array<u64, { Usage::ENTRIES }> = Array::new();
 #[btf_map(name = "flow_lease")]
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
+#[btf_map(name = "loopback_stats")]
+static LOOPBACK_STATS: PerCpuArray<LoopbackStats, 1> = PerCpuArray::new();
 #[btf_map(name = "udp_paths")]
 static UDP_PATHS: HashMap<VtepKey, UdpPath, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "lane_ports")]
@@ -270,6 +277,7 @@ per_cpu_entry!(sent_flow, SENT_FLOWS, SentFlow);
 per_cpu_entry!(received_flow, RECEIVED_FLOWS, ReceivedFlow);
 per_cpu_entry!(next_hop, NEXT_HOP_CACHE, NextHop);
 per_cpu_entry!(hop_tail, HOP_TAIL, u64);
+per_cpu_entry!(loopback_stats, LOOPBACK_STATS, LoopbackStats);
 per_cpu_entry!(translation, TRANSLATION, Translation);
 per_cpu_entry!(policy_packet, POLICY_PACKET, PolicyPacket);
 per_cpu_entry!(counted_packet, COUNTED_PACKET, CountedPacket);
@@ -301,6 +309,9 @@ shared_entry!(policy_evicted, POLICY_EVICTED, EvictedConnection);
 shared_entry!(policy_ports, POLICY_PORTS, PolicyPorts);
 shared_entry!(policy_fragment, POLICY_FRAGS, u64);
 shared_entry!(host_fragment, HOST_DATAGRAMS, u64);
+shared_entry!(flow_lease, FLOW_LEASE, FlowLease);
+shared_entry!(express_bucket, EXPRESS_FLOWS, FlowBucket);
+shared_entry!(express_usage, EXPRESS_USAGE, u64);
 shared_entry!(counting, COUNTING, Counting);
 
 /// Returns a pointer to the value of `$key` in a hash map, after inserting `$initial` if the key is

@@ -13,6 +13,7 @@
 //!   and [`device_flags`].
 //! - [`udp_tx`] wraps ESP in UDP for the peers that need it, and [`udp_rx`] unwraps it.
 //! - [`relay`] carries ESP through a third node, for a pair without a direct path.
+//! - [`loopback`] replaces `ovl-in` with `lo`, where older kernels can have a flowtable.
 //! - [`detour`] lets [`reentry`] check that the kernel has encrypted a packet.
 //! - [`host_datagram`] lets the host's own fragments pass [`underlay_audit`].
 //! - [`policy`] enforces network policies, and [`bridge`] extends them to Docker's bridge.
@@ -36,6 +37,7 @@ mod gso_copies;
 mod host_datagram;
 mod icmp_error;
 pub mod inner;
+pub mod loopback;
 mod mac;
 pub mod maps;
 pub mod outer;

@@ -73,8 +73,9 @@ extern "C" fn reenter_other(skb: *mut __sk_buff, config: *const Config) -> i32 {
     verdict.unwrap_or_else(|reason| report::dropped(ctx, &Drop::new(reason, Direction::Internal)))
 }
 
+/// Enforces the rules for a packet that has the origin tag of `endpoint_tx`.
 #[inline(always)]
-fn admit_to_xfrm(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
+pub fn admit_to_xfrm(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     if !config.mark.is_ours(ctx.mark()) {
         return Err(DropReason::LocalInjection);
     }

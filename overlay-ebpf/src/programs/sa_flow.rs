@@ -4,6 +4,8 @@
 //! `fq_codel`, multiqueue NICs and bonds select a queue by that hash, and IPv6 routers do so by the
 //! flow label. One connection would overtake another, and the receiver would drop the overtaken
 //! packets as older than its replay window.
+//!
+//! Packets on the [express lane](overlay_ebpf::abi::express) keep the hash from `endpoint_tx`.
 
 use aya_ebpf::{helpers::generated::bpf_set_hash, programs::TcContext};
 use overlay_ebpf::{
@@ -28,9 +30,13 @@ pub fn assign(ctx: &TcContext, config: &Config) -> Option<()> {
         let hash = flow::sa_hash(frame::words::<8>(ctx, V6_L4 - 16)?, slot_and_lane);
         let [_, high, middle, low] = flow::flow_label(hash).to_be_bytes();
         let traffic_class = ctx.bytes::<2>(L3)?[1] & 0xf0;
-        frame::store(ctx, L3 + 1, &[traffic_class | high, middle, low]).then_some(hash)?
+        // `loopback_rx` allows no direct write.
+        (ctx.store(L3 + 1, &[traffic_class | high, middle, low], 0)).ok()?;
+        hash
     };
-    // SAFETY: the context pointer is the one that the kernel passed to this program.
-    unsafe { bpf_set_hash(ctx.skb.skb, hash) };
+    if !flow::is_express(ctx.hash()) {
+        // SAFETY: the context pointer is the one that the kernel passed to this program.
+        unsafe { bpf_set_hash(ctx.skb.skb, hash) };
+    }
     Some(())
 }

@@ -25,7 +25,7 @@ use overlay_ebpf::{
 use super::{
     TC_CONTINUE, detour, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _},
-    gso_copies, host_datagram, maps, origin, outer,
+    gso_copies, host_datagram, loopback, maps, origin, outer,
     report::Drop,
     sequence_wrap, udp_tx,
     words::mapped,
@@ -47,6 +47,7 @@ pub const L3_OFFSET_RAW_IP: usize = 0;
 pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
     frame::make_linear(ctx, outer::MAX_LEN);
     if ctx.tc_index() == origin::ENCRYPT {
+        loopback::confirm(ctx);
         // Clear the tag once the packet is encrypted. The host's own tunnels may encapsulate it
         // again, and the next device must not drop the result.
         if is_esp::<L3>(ctx) {
@@ -68,6 +69,7 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
         return Ok(TC_CONTINUE);
     }
     if ctx.tc_index() == origin::ENCRYPT_FOR_UDP {
+        loopback::confirm(ctx);
         check_nonces::<L3>(ctx, 0)?;
         let drop = |reason| Err(Drop::new(reason, Direction::ToUnderlay));
         return match maps::config() {

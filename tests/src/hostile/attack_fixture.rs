@@ -22,8 +22,8 @@ const NETWORK: &str = "blue";
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a spec for two nodes with an encrypted network between containers `a` and `b`. The spec
-/// has five SA lanes (parallel SAs), so that non-TCP traffic gets a lane in addition to the TCP
-/// lanes.
+/// has five SA lanes (parallel SAs), so that light flows get a lane in addition to the TCP
+/// lanes. Older kernels have the flowtable on `lo`.
 fn two_node_spec(family: Family) -> Spec {
     let node = || NodeSpec::new().family(family);
     Spec::new()
@@ -31,6 +31,7 @@ fn two_node_spec(family: Family) -> Spec {
         .node(node().container("a", &[NETWORK]))
         .node(node().container("b", &[NETWORK]))
         .lanes(5)
+        .setting("loopback_flowtable", "on")
 }
 
 /// Fails if the capture contains unencrypted VXLAN, IP fragments or the plaintext marker, or if the

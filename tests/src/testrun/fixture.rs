@@ -125,11 +125,12 @@ pub const D: TestEndpoint = host(6);
 pub const UNKNOWN_HOST: TestEndpoint = host(99);
 
 /// The IPsec key slot used to transmit to [`PEER4`], which has [`LANES4`] parallel SAs. [`SLOT6`]
-/// and [`LANES6`] are the equivalents for [`PEER6`].
+/// and [`LANES6`] are the equivalents for [`PEER6`]. Neither peer has an express lane, whose choice
+/// depends on earlier packets.
 pub const SLOT4: u8 = 0x12;
-pub const LANES4: u8 = 4;
+pub const LANES4: u8 = 3;
 pub const SLOT6: u8 = 0xfe;
-pub const LANES6: u8 = 16;
+pub const LANES6: u8 = 2;
 /// The SPI of an inbound SA from [`PEER4`].
 pub const SPI4: u32 = PEER4 << 12 | 0x34 << 4 | 1;
 

@@ -7,7 +7,11 @@ use overlay_ebpf::packet::relay::RelayHeader;
 use overlay_tests::{
     cluster::{Cluster, node_name},
     ensure_invariant,
-    lab::{Family, Nat, NodeSpec, SiteSpec, Spec, eventually},
+    lab::{
+        Family, Nat, NodeSpec, SiteSpec, Spec,
+        checks::fair_queue::{FQ_CODEL, FullLink},
+        eventually,
+    },
 };
 use serde_json::Value;
 
@@ -127,6 +131,13 @@ fn pair_behind_symmetric_nat_uses_relays_until_it_has_a_direct_path() -> Result<
             let cleartext = capture.stop()?.count_containing(PAYLOAD);
             ensure_invariant!(cleartext == 0, "the payload is on the wire unencrypted");
             check_forged_request_is_dropped(cluster, pair)?;
+            let link = FullLink {
+                host: &cluster.lab.node(2)?.netns,
+                sender: cluster.lab.netns(&container(2))?,
+                receiver: cluster.lab.netns(&container(3))?,
+                address: cluster.lab.ip(&container(3), "blue")?,
+            };
+            link.light_flows_overtake(FQ_CODEL, 1000)?;
 
             eventually(TIMEOUT, || allow_relays(cluster, &[1, 4]))?;
             // The rule matches the header of a delivery.

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use overlay_dataplane::{
     desired::DataPlaneSettings,
     objects::{
-        Change, GRO_DEVICE, Link, Neighbour, PolicyKey, SHARED_GRO_DEVICE, StateKey, TableNextHop,
-        TableRoute,
+        Change, FlowTable, GRO_DEVICE, Link, Neighbour, PolicyKey, SHARED_GRO_DEVICE, StateKey,
+        TableNextHop, TableRoute,
     },
     reconcile::Kernel as _,
     step::Step,
@@ -124,7 +124,7 @@ fn foreign_table_with_a_reserved_name_is_reported_and_kept() {
         let (view, filter) = (firewall::FirewallView::default(), Default::default());
         for result in [
             view.apply(&desired_firewall(&["10.0.0.1"])).await,
-            firewall::set_flow_table().await,
+            firewall::set_flow_table(&FlowTable::Installed).await,
             firewall::gateway::install(&view, Some(&Default::default())).await,
             firewall::subnets::install(&view, Some(&filter)).await,
         ] {

@@ -133,6 +133,7 @@ fn every_bpf_program_has_test_cases_for_each_of_its_verdicts() {
         (program::DECRYPTED_RX, &[Drop]),
         (program::UNDERLAY_AUDIT, &[Pass, Drop]),
         (program::UNDERLAY_AUDIT_L3, &[Pass, Drop]),
+        (program::LOOPBACK_RX, &[Pass, Drop]),
         (program::SINK, &[Drop]),
     ] {
         for verdict in verdicts {

@@ -121,25 +121,17 @@ pub fn rows() -> Vec<Row> {
     rows
 }
 
-/// With eight lanes, a SYN uses a lane without GRO, and the other segments use a lane with GRO.
+/// The hash that selects the lane treats a SYN as a datagram. The outer flow label shows that hash.
 fn syn_rows() -> Vec<Row> {
     let mut rows = Vec::new();
-    for (segment, ip_len) in [(tcp4(A, C, 7, 9, 0), 20), (tcp6(A, C, 7, 9, 0), 40)] {
+    for (segment, ip_len) in [(tcp4(A, D, 7, 9, 0), 20), (tcp6(A, D, 7, 9, 0), 40)] {
         for flags in [tcp::SYN, tcp::SYN | tcp::ACK, tcp::ACK, tcp::FIN | tcp::ACK] {
             let mut inner = segment.clone();
             inner.frame[14 + ip_len + tcp::FLAGS_OFFSET] = flags;
-            let mark = xfrm_mark(SLOT4, 8, flow::for_tcp_segment(inner.hash, flags));
-            rows.push(
-                tx(
-                    format!("{} with flags {flags:#x}", inner.name),
-                    &inner.frame,
-                )
-                .on_device(device::ENCRYPTED_A)
-                .with_maps(|fixture| fixture.update_peer(PEER4, |peer| peer.tx.lanes = 8))
-                .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
-                .leaves_marked(mark, ORIGIN_ENCRYPT)
-                .sent(PEER4, inner.frame.len()),
-            );
+            inner.hash = flow::for_tcp_segment(inner.hash, flags);
+            let name = format!("{} with flags {flags:#x}", inner.name);
+            let [_, encrypted] = expect_encapsulated(&name, D, &inner);
+            rows.push(encrypted);
         }
     }
     rows
@@ -148,6 +140,11 @@ fn syn_rows() -> Vec<Row> {
 fn lane_rows() -> Vec<Row> {
     let inner = ping4(A, C);
     let with = |slot: u8, lanes: u8| {
+        // From four lanes on, a light flow takes the last one.
+        let mark = match lanes {
+            4.. => xfrm_mark(slot, 1, 0) | u32::from(lanes - 1) << 16,
+            _ => xfrm_mark(slot, lanes, inner.hash),
+        };
         tx(format!("slot {slot} with {lanes} lanes"), &inner.frame)
             .on_device(device::ENCRYPTED_A)
             .with_maps(|fixture| {
@@ -157,12 +154,12 @@ fn lane_rows() -> Vec<Row> {
                 });
             })
             .redirects(outer4(TO_STACK, ENCRYPTED, &inner))
-            .leaves_marked(xfrm_mark(slot, lanes, inner.hash), ORIGIN_ENCRYPT)
+            .leaves_marked(mark, ORIGIN_ENCRYPT)
             .sent(PEER4, inner.frame.len())
     };
     let mut rows: Vec<Row> = [0, 1, 127, 128, 255]
         .into_iter()
-        .flat_map(|slot| [1, 2, 3, 16].map(|lanes| with(slot, lanes)))
+        .flat_map(|slot| [1, 2, 3, 4, 16].map(|lanes| with(slot, lanes)))
         .collect();
     rows.push(
         tx(

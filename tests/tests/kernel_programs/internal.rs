@@ -1,4 +1,4 @@
-//! Tests `reentry` and `sink`, the BPF programs on the overlay's internal devices.
+//! Tests `reentry`, `loopback_rx` and `sink`, the BPF programs on devices that have no wire.
 
 use std::net::Ipv6Addr;
 
@@ -119,6 +119,54 @@ pub fn rows() -> Vec<Row> {
             .drops(Reason::ForeignTraffic)
             .without_event(),
     );
+    rows.extend(loopback_rows(&packet, &over6, &large));
+    rows
+}
+
+fn loopback_rows(over4: &[u8], over6: &[u8], large: &[u8]) -> Vec<Row> {
+    let on_lo = |name: &str, packet: &[u8]| row(name, program::LOOPBACK_RX).packet(packet);
+    let mut rows = vec![
+        on_lo("a packet from `endpoint_tx` passes to XFRM", over4)
+            .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
+            .passes(),
+        on_lo("an IPv6 packet gets the flow label of its SA", over6)
+            .bytes(with_sa_flow_label(over6))
+            .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
+            .passes(),
+        on_lo("a GSO packet without a count would repeat a nonce", large)
+            .marked(OVERLAY_MARK, ORIGIN_ENCRYPT)
+            .gso(1360, 0)
+            .drops(Reason::GsoSegsZero),
+        on_lo("the host's own packet passes", &ping4(A, B).frame).passes(),
+        on_lo(
+            "the host's own packet may have any mark",
+            &ping6(A, B).frame,
+        )
+        .marked(OVERLAY_MARK, 0)
+        .passes(),
+        on_lo(
+            "the host's own packet needs no configuration",
+            &tcp4(A, B, 1, 2, 9).frame,
+        )
+        .with_maps(|fixture| fixture.update_config(|config| config.abi_version = 0))
+        .passes(),
+    ];
+    for (family, packet, l4) in [("IPv4", over4, 34), ("IPv6", over6, 54)] {
+        let mut from_lane = packet.to_vec();
+        from_lane[l4..l4 + 2].copy_from_slice(&flow::lane_port(0x123).to_be_bytes());
+        let [mut to_other_host, mut to_other_port] = [from_lane.clone(), from_lane.clone()];
+        to_other_host[l4 - 1] ^= 0x80;
+        to_other_port[l4 + 3] ^= 1;
+        let named = |name: &str, packet: &[u8]| on_lo(&format!("{name} over {family}"), packet);
+        rows.extend([
+            named("the mark would select an SA", packet)
+                .marked(OVERLAY_MARK, 0)
+                .drops(Reason::LocalInjection),
+            named("the ports would match the flowtable", &from_lane).drops(Reason::LocalInjection),
+            named("the same ports may reach another address", &to_other_host).passes(),
+            named("a lane's port may reach another port", &to_other_port).passes(),
+        ]);
+    }
     rows
 }
 

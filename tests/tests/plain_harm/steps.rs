@@ -84,9 +84,21 @@ pub const OPT_INS: &[Step] = &[
 ];
 
 /// The opt-ins that the tests' package of the previous release lacks.
-pub const NEW_OPT_INS: &[Step] = &[Step::new("install the CNI plugin", |world| {
-    world.on_host("overlay cni install green")
-})];
+pub const NEW_OPT_INS: &[Step] = &[
+    Step::new("install the CNI plugin", |world| {
+        world.on_host("overlay cni install green")
+    }),
+    // This step changes the host only with encryption on an older kernel, as in `encrypted_loopback`.
+    Step::new("put the flowtable on lo", |world| {
+        world.on_host(
+            r#"sed -i 's/^#loopback_flowtable.*/loopback_flowtable = "on"/' /etc/overlay/overlay-agent.toml
+           systemctl reload overlay-agent
+           if overlay doctor | grep -q 'flowtable on lo'; then
+               retry nft list flowtable inet overlay_flows overlay_loopback
+           fi"#,
+        )
+    }),
+];
 
 pub const CRASH: &[Step] = &[
     Step::new("kill the agent", |world| {

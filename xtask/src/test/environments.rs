@@ -84,6 +84,8 @@ const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
             "encrypted_frames::frames_of_any_ethertype_and_length_pass_over_ipv4_and_ipv6",
             // This kernel rejects a flowtable whose device is missing.
             "encrypted_flows::flowtable_is_kept_only_if_a_saved_ruleset_loads_at_boot",
+            "encrypted_loopback::flowtable_on_lo_loses_no_packet_and_leaves_no_trace",
+            "counted_stable::small_packets_need_fewer_instructions_than_with_docker",
             "plain_nftables::tables_equal_those_of_nft_and_survive_save_and_restore",
             // Without TCX, `endpoint_tx` needs a qdisc at the position of the `bandwidth` plugin's.
             "plain_chained_cni::bandwidth_limits_all_traffic_of_an_endpoint",
@@ -148,7 +150,7 @@ const HOST_ONLY: [(&str, &[&str]); 2] = [
 ];
 
 /// The modules that need the newest kernel. Only on that kernel does the agent use netkit and a
-/// flowtable, and only its system calls are fast enough for Kubernetes, Ansible and Docker Swarm.
+/// flowtable on `ovl-in`, and only its system calls are fast enough for Kubernetes, Ansible and Docker Swarm.
 pub const MODULES_FOR_NEWEST: [&str; 8] = [
     "vm_netkit",
     "counted_bridge",
@@ -160,8 +162,12 @@ pub const MODULES_FOR_NEWEST: [&str; 8] = [
     "encrypted_harm",
 ];
 
-/// The modules that need the additions in the recipe of user-mode Linux 6.12.
-const MODULES_FOR_6_12: [&str; 2] = ["vm_offload", "encrypted_underlay_drivers"];
+/// The modules that need the flowtable on `lo`, or the additions in the recipe of user-mode Linux 6.12.
+const MODULES_FOR_6_12: [&str; 3] = [
+    "encrypted_loopback",
+    "vm_offload",
+    "encrypted_underlay_drivers",
+];
 
 /// Returns the names of the tests of `module` that [`EXTRA_RUNS`] lists for `kernel`.
 fn extra_runs(kernel: Kernel, module: &str) -> Vec<&'static str> {

@@ -151,13 +151,14 @@ pub struct DataPlaneSettings {
     /// `None` (unlimited), because nothing replaces the keys of a keys file automatically.
     pub hard_age_limit: Option<u64>,
     pub xdp: XdpMode,
+    pub loopback_flowtable: LoopbackMode,
     /// One in this many dropped packets is reported to the `events` BPF map. 0 disables the
     /// reports.
     pub event_sample: u32,
     pub map_sizes: MapSettings,
 }
 
-pub use crate::map_growth::MapSettings;
+pub use crate::{loopback::LoopbackMode, map_growth::MapSettings};
 
 /// How the XDP program `underlay_rx_xdp` is attached to the underlay devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -521,6 +522,7 @@ impl Default for DataPlaneSettings {
             hard_byte_limit: Some(1 << 46),
             hard_age_limit: None,
             xdp: XdpMode::Auto,
+            loopback_flowtable: LoopbackMode::Auto,
             event_sample: 64,
             map_sizes: MapSettings::default(),
         }

@@ -362,8 +362,8 @@ impl Diff<'_> {
             .desired
             .attachments
             .keys_to_remove(&self.current.attachments);
-        let (audits, others): (Vec<_>, Vec<_>) =
-            surplus.into_iter().partition(|a| a.program.is_audit());
+        let is_guard = |it: &Attachment| it.program.is_audit() || it.program == Program::LoopbackRx;
+        let (guards, others): (Vec<_>, Vec<_>) = surplus.into_iter().partition(is_guard);
         // `endpoint_tx` stays attached until the endpoint's device is deleted, so that the
         // endpoint's traffic is always filtered.
         let (endpoints, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|a| {
@@ -389,7 +389,7 @@ impl Diff<'_> {
         self.remove_all(Step::Sysctl, sysctls);
         self.remove(Step::DeviceAddress, |it| &it.addresses);
         self.remove_all(Step::Link, links);
-        self.remove_all(Step::Attachment, audits);
+        self.remove_all(Step::Attachment, guards);
     }
 
     /// Returns the devices that are deleted with these links, including both ends of each veth

@@ -21,7 +21,7 @@ use super::{
     desired::NetnsRef,
     endpoint_name::{gateway_name, upper_device_name},
     objects::{
-        Attachment, Change, Firewall, HOP_DEVICE, Link, Objects, PacketMark, PeerEntry,
+        Attachment, Change, Firewall, FlowTable, HOP_DEVICE, Link, Objects, PacketMark, PeerEntry,
         PolicyAction, PolicyKey, Program, REENTRY_DEVICE, StateKey, StateMode, XFRM_DEVICE,
         policies_between,
     },
@@ -74,6 +74,12 @@ fn has_block_policy_with(
     is_installed(block_policy_key(vtep, port))
         || shared
             .is_some_and(|shared| is_installed(marked_block_policy_key(vtep, port, shared.mark)))
+}
+
+/// Without its program, `lo` would let local processes inject packets into an encrypted network.
+fn unguarded_loopback(objects: &Objects) -> Option<String> {
+    let is_guarded = objects.attachments.contains(&Attachment::loopback_guard());
+    (!is_guarded).then(|| "loopback_rx is not attached to lo".into())
 }
 
 fn is_attached(objects: &Objects, program: Program, device: &str) -> bool {
@@ -295,6 +301,11 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
                  kernel with nftables and NAT support"
                     .into()
             })
+        }
+        Step::FlowTable(Change::Set((), FlowTable::OnLoopback(_))) => unguarded_loopback(objects),
+        Step::Sysctl(Change::Set(..)) if step.may_concern_loopback() => unguarded_loopback(objects),
+        Step::Attachment(Change::Remove(_)) if step.may_concern_loopback() => {
+            (objects.has_flow_table_on_loopback()).then(|| "the flowtable is still on lo".into())
         }
         Step::Sysctl(Change::Set(path, _)) if is_foreign_forwarding_sysctl(path) => {
             let table = objects.gateway_table.as_ref();

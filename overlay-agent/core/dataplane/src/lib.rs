@@ -42,6 +42,7 @@ pub mod firewall;
 pub mod guard;
 pub mod key_id;
 pub mod load;
+pub mod loopback;
 pub mod map_growth;
 pub mod mtu;
 pub mod objects;

@@ -211,11 +211,26 @@ impl Step {
         }
     }
 
+    /// Whether the step could be part of putting the flowtable on the loopback device, or of removing it.
+    pub fn may_concern_loopback(&self) -> bool {
+        match self {
+            Self::Attachment(change) => *change.key() == Attachment::loopback_guard(),
+            Self::Sysctl(change) => {
+                crate::loopback::LOOPBACK_SYSCTLS.contains(&change.key().as_str())
+            }
+            Self::FlowTable(_) | Self::Firewall(_) | Self::Config(_) => true,
+            _ => false,
+        }
+    }
+
     /// Whether the step is only an optimization, so that traffic still flows if it fails.
-    pub const fn is_optional(&self) -> bool {
+    pub fn is_optional(&self) -> bool {
         match self {
             Self::FlowTable(change) => change.value().is_some(),
-            Self::Attachment(Change::Set(attachment, ())) => attachment.program.is_xdp(),
+            Self::Attachment(Change::Set(attachment, ())) if attachment.program.is_xdp() => true,
+            Self::Attachment(Change::Set(..)) | Self::Sysctl(Change::Set(..)) => {
+                self.may_concern_loopback()
+            }
             _ => false,
         }
     }

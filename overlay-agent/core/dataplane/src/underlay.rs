@@ -85,6 +85,12 @@ pub struct UnderlayState {
     /// Whether the kernel recently rejected the [`FlowTable`](super::objects::FlowTable), or would
     /// reject a saved copy of it at boot.
     pub flow_table_rejected: bool,
+    /// Whether the flowtable belongs on the loopback device instead.
+    pub loopback: crate::loopback::LoopbackState,
+    /// Whether other software has a NAT chain.
+    pub has_foreign_nat: bool,
+    /// The accept rules that the flowtable on the loopback device needs in the chains of other software.
+    pub loopback_accepts: BTreeSet<ForeignChain>,
     /// Whether XDP should steer received ESP packets across CPUs, and why.
     pub steering: SteeringState,
     /// Devices whose drivers can attach and detach an XDP program without resetting the link.

@@ -33,8 +33,8 @@ const NAMES: &str = "\
     action address addresses affinity apiVersion audit_networks availability ca_file call \
     cert_file cidr cluster code container control count counter direction egress encryption \
     endpoint engine epoch except external_members family format from group handshake_failure \
-    hash hidden id interface key key_file key_id kind layer leader level listen mac manager \
-    manager_status map method mode namespace netns network networks node offload open operator \
+    hash hidden id interface key key_file key_id kind layer leader level listen \
+    loopback_flowtable mac manager manager_status map method mode namespace netns network networks node offload open operator \
     outdated packets path peer phase pins plain plain_networks plugins pod policies policy \
     policyTypes port ports prefer prefix program public_addresses published role run service \
     severity shared_with socket software spi state status subnets target to transport type \

@@ -246,7 +246,7 @@ fn destination_port(rule: &Rule) -> Option<u16> {
     })
 }
 
-fn packet_mark(rule: &Rule) -> Option<PacketMark> {
+pub(super) fn packet_mark(rule: &Rule) -> Option<PacketMark> {
     rule.expressions.windows(2).find_map(|pair| match pair {
         [
             Expression::Bitwise { mask, .. },

@@ -31,7 +31,9 @@ impl Ownership for TableName<'_> {
             flows::NAME => {
                 let mut flowtables = found.flowtables.iter();
                 (found.rules()).any(|it| it.comment.as_deref() == Some(flows::ZONE_COMMENT))
-                    || flowtables.any(|it| it.devices == [REENTRY_DEVICE])
+                    || flowtables.any(|it| {
+                        it.devices == [REENTRY_DEVICE] || it.name == flows::LOOPBACK_FLOWS
+                    })
             }
             gateway::NAME => found.chain(gateway_rules::FROM_ENDPOINTS).is_some(),
             subnets::NAME => found.chain(subnets::DIVERTED).is_some(),

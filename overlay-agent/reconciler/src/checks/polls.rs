@@ -32,7 +32,7 @@ impl Reconciler {
         };
         let endpoints_differ = observe::endpoints_differ(&self.host, &known.objects).await;
         endpoints_differ.is_ok_and(|differ| !differ)
-            && !underlay::has_steering_changed(&mut self.host, &self.desired, &known.underlay)
+            && !underlay::has_load_changed(&mut self.host, &self.desired, &known.underlay)
     }
 
     /// Restores the copies that were taken before a pass, unless the pass has touched the kernel.

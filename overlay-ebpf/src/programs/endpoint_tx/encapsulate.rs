@@ -22,11 +22,12 @@ use overlay_ebpf::{
 
 use super::{
     inner_flow::InnerFlow,
+    lane,
     next_hop::{self, Egress, RouteError},
 };
 use crate::programs::{
     frame::{SkBuffFields as _, copy_ethernet, store_words},
-    maps, origin,
+    loopback, maps, origin,
     subprog::{Bool, OptionalVerdict, argument, scratch_mut},
     words,
 };
@@ -136,7 +137,8 @@ pub fn select_egress(
     if tx.lanes == 0 {
         return Err(DropReason::NoOutboundSa);
     }
-    ctx.set_mark(config.mark.mark(tx.slot, flow::lane(flow.hash, tx.lanes)));
+    let lane = lane::select(ctx, peer, flow, length, tx.lanes);
+    ctx.set_mark(config.mark.mark(tx.slot, lane));
     // A branch would need more stack than the kernel allows. `reentry` drops any other result.
     const _: () = assert!(origin::ENCRYPT | TxState::IN_UDP[0] as u16 == origin::ENCRYPT_FOR_UDP);
     ctx.set_tc_index(origin::ENCRYPT | u16::from(tx.reserved[0]));
@@ -145,7 +147,7 @@ pub fn select_egress(
         // transmit path of `ovl-hop` counts the segments again.
         (config.hop_ifindex, 0)
     } else {
-        (config.reentry_ifindex, BPF_F_INGRESS)
+        (loopback::reentry_ifindex(config), BPF_F_INGRESS)
     };
     // SAFETY: `reentry_mac` has 6 bytes and is at an even offset in the map value.
     let mac = unsafe { *(&raw const config.reentry_mac).cast::<[u16; 3]>() };
@@ -296,7 +298,7 @@ pub fn outer_headers(
     flow: &InnerFlow,
     egress: &Egress,
 ) -> OuterHeaders {
-    // With a single source port per SA, one entry of the flowtable behind `ovl-in` matches the
+    // With a single source port per SA, one entry of the flowtable matches the
     // packets of all inner flows.
     let source_port = if flow.encrypted && maps::has_flow_lease() {
         flow::lane_port(config.mark.slot_and_lane(ctx.mark()))

@@ -10,6 +10,7 @@ mod encapsulate;
 mod fast_path;
 mod inner_flow;
 mod jumbo;
+mod lane;
 mod mss;
 mod neighbour;
 mod next_hop;

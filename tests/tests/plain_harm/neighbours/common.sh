@@ -15,7 +15,7 @@ recover() { :; }
 # A server on the Internet. It is an address of the router.
 internet=203.0.113.99
 # The sysctls of the host's interfaces that the overlay may change while it is installed.
-borrowed_sysctls='forwarding|force_forwarding|accept_ra|arp_evict_nocarrier|ndisc_evict_nocarrier'
+borrowed_sysctls='forwarding|force_forwarding|accept_local|accept_ra|arp_evict_nocarrier|ndisc_evict_nocarrier'
 
 # inside NAMESPACE COMMAND...
 inside() {

@@ -12,6 +12,7 @@ mod network_changes;
 mod objects;
 mod restores;
 mod sensor;
+mod settings;
 mod vpn;
 
 use anyhow::Result;
@@ -84,6 +85,8 @@ pub static OPERATIONS: &[Operation] = &[
     action("relays", 2, mesh::change_relays),
     action("vpn", 3, vpn::toggle_vpn),
     action("sensor", 2, sensor::toggle_sensor).only_if(|it| it.encrypted),
+    action("loopback_flowtable", 2, settings::change_loopback_flowtable)
+        .only_if(|it| it.encrypted && !it.mixed_releases),
     action("change_role", 6, membership::change_role),
     action("remove_node", 2, membership::remove_node),
     action("evict_node", 2, membership::evict_node),

@@ -323,6 +323,9 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         engine_bridge: old.engine_bridge.clone(),
         first_rule_priority: old.first_rule_priority.clone(),
         steering: old.steering,
+        loopback: old.loopback,
+        has_foreign_nat: old.has_foreign_nat,
+        loopback_accepts: old.loopback_accepts.clone(),
         queued_devices: old.queued_devices,
         ..new.with_routes_of(old)
     };

@@ -10,10 +10,11 @@ use super::{plan::Plan, replies::ReplyRoutes, routing, shaping};
 use crate::{
     desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
     endpoint_name::{host_device_name, upper_device_name},
+    loopback::{LOOPBACK_SYSCTLS, LoopbackState},
     objects::{
         Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FirewallLayout,
-        FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
-        SHARED_GRO_DEVICE, XFRM_DEVICE,
+        FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, PacketMark, Program,
+        REENTRY_DEVICE, SHARED_GRO_DEVICE, XFRM_DEVICE,
     },
     problem::{Problem, ProblemSubject},
 };
@@ -42,10 +43,27 @@ pub fn compile(
         objects.firewall = Some(compile_firewall(plan));
         let use_flow_table = plan.ipsec && !plan.underlay.flow_table_rejected;
         objects.flow_table = use_flow_table.then_some(FlowTable::Installed);
+        if uses_loopback(plan) {
+            compile_loopback(plan, objects);
+        }
     }
     compile_neighbours(plan, objects);
     compile_endpoints(plan, objects, problems);
     compile_attachments(plan, observed, objects, problems);
+}
+
+fn uses_loopback(plan: &Plan<'_>) -> bool {
+    plan.ipsec && plan.underlay.loopback == LoopbackState::InUse
+}
+
+fn compile_loopback(plan: &Plan<'_>, objects: &mut Objects) {
+    let layout = plan.desired.settings.mark;
+    objects.flow_table = Some(FlowTable::OnLoopback(PacketMark {
+        value: layout.value,
+        mask: layout.fixed_mask(),
+    }));
+    objects.attachments.insert(Attachment::loopback_guard());
+    (objects.sysctls).extend(LOOPBACK_SYSCTLS.map(|path| (path.into(), "1".into())));
 }
 
 fn compile_firewall(plan: &Plan<'_>) -> Firewall {
@@ -54,6 +72,9 @@ fn compile_firewall(plan: &Plan<'_>) -> Firewall {
     } else {
         BTreeSet::new()
     };
+    if uses_loopback(plan) {
+        accepts.extend(plan.underlay.loopback_accepts.iter().cloned());
+    }
     if !plan.desired.routing.forwarded_families().is_empty() {
         accepts.extend(plan.underlay.gateway_accepts.iter().cloned());
     }
@@ -180,7 +201,7 @@ fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
         };
         objects.sysctls.insert(path, "0".into());
     }
-    if objects.flow_table.is_some() {
+    if objects.flow_table == Some(FlowTable::Installed) {
         // Since Linux 7.2, a flowtable accepts a flow only if the reverse path can be resolved
         // (`nft_flow_route`, net/netfilter/nf_flow_table_path.c). That requires a neighbour entry
         // for each local VTEP.

@@ -181,6 +181,9 @@ fn config_entry(desired: &DataPlane, underlay: &UnderlayState, objects: &Objects
     if underlay.shared_port.is_some() {
         flags |= ConfigFlags::SHARED_PORT;
     }
+    if objects.has_flow_table_on_loopback() {
+        flags |= ConfigFlags::VIA_LOOPBACK;
+    }
     ConfigEntry {
         node: desired.node.index.get(),
         flags,

@@ -170,7 +170,7 @@ pub fn is_foreign_forwarding_sysctl(path: &str) -> bool {
     let device = path.split('/').nth(3).unwrap_or_default();
     let mut own = [Family::V4, Family::V6].into_iter();
     own.any(|family| path == forwarding_sysctl(family, device))
-        && device != REENTRY_DEVICE
+        && ![REENTRY_DEVICE, crate::loopback::LOOPBACK_DEVICE].contains(&device)
         && !is_gateway_name(device)
 }
 

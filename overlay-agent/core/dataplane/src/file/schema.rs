@@ -80,6 +80,9 @@ pub struct SettingsSection {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hard_age_limit: Option<u64>,
     pub xdp: XdpMode,
+    /// Omitted if it has the default, so that release 0.7 can read the file.
+    #[serde(skip_serializing_if = "desired::LoopbackMode::is_default")]
+    pub loopback_flowtable: desired::LoopbackMode,
     pub event_sample: u32,
     pub map_sizes: desired::MapSettings,
 }
@@ -416,6 +419,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             hard_byte_limit: (settings.hard_byte_limit != 0).then_some(settings.hard_byte_limit),
             hard_age_limit: settings.hard_age_limit.filter(|seconds| *seconds != 0),
             xdp: settings.xdp,
+            loopback_flowtable: settings.loopback_flowtable,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,
         }

@@ -137,6 +137,7 @@ impl From<&desired::DataPlaneSettings> for SettingsSection {
             hard_byte_limit: settings.hard_byte_limit.unwrap_or(0),
             hard_age_limit: settings.hard_age_limit,
             xdp: settings.xdp,
+            loopback_flowtable: settings.loopback_flowtable,
             event_sample: settings.event_sample,
             map_sizes: settings.map_sizes,
         }

@@ -7,6 +7,7 @@
 use super::{Condition, Rule, Verdict};
 use crate::{
     endpoint_name::GATEWAY_PREFIX,
+    loopback::LOOPBACK_DEVICE,
     objects::{AcceptedTraffic, ESP_MARK, REENTRY_DEVICE},
 };
 
@@ -15,8 +16,9 @@ use crate::{
 /// plugin `portmap` test.
 pub const REPLY_MARK: u32 = 0x6f;
 
-const ALL: [AcceptedTraffic; 5] = [
+const ALL: [AcceptedTraffic; 6] = [
     AcceptedTraffic::Reentered,
+    AcceptedTraffic::ReenteredOnLoopback,
     AcceptedTraffic::Esp,
     AcceptedTraffic::FromGateway,
     AcceptedTraffic::ToGateway,
@@ -26,6 +28,7 @@ const ALL: [AcceptedTraffic; 5] = [
 pub const fn comment(traffic: AcceptedTraffic) -> &'static str {
     match traffic {
         AcceptedTraffic::Reentered => "overlay: re-entered packets",
+        AcceptedTraffic::ReenteredOnLoopback => "overlay: re-entered through lo",
         AcceptedTraffic::Esp => "overlay: ESP from peers",
         AcceptedTraffic::FromGateway => "overlay: from gateways",
         AcceptedTraffic::ToGateway => "overlay: to gateways",
@@ -37,6 +40,9 @@ pub fn conditions(traffic: AcceptedTraffic) -> Vec<Condition> {
     let gateways = || vec![format!("{GATEWAY_PREFIX}*")];
     match traffic {
         AcceptedTraffic::Reentered => vec![Condition::InputInterface(vec![REENTRY_DEVICE.into()])],
+        AcceptedTraffic::ReenteredOnLoopback => {
+            vec![Condition::InputInterface(vec![LOOPBACK_DEVICE.into()])]
+        }
         AcceptedTraffic::Esp => vec![Condition::Mark(ESP_MARK)],
         AcceptedTraffic::FromGateway => vec![Condition::InputInterface(gateways())],
         AcceptedTraffic::ToGateway => vec![Condition::OutputInterface(gateways())],

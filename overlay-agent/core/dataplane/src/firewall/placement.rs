@@ -30,6 +30,9 @@ pub fn position(
     chain: &str,
     traffic: AcceptedTraffic,
 ) -> Result<Option<usize>, UnlistedChain> {
+    if traffic == AcceptedTraffic::ReenteredOnLoopback {
+        return Ok(table.chain(chain)?.is_forward_hook.then_some(0));
+    }
     if !traffic.is_gateway_traffic() {
         return Ok(Some(0));
     }

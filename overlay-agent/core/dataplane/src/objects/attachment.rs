@@ -17,6 +17,7 @@ pub struct Attachment {
 pub enum Program {
     EndpointTx,
     Reentry,
+    LoopbackRx,
     /// `underlay_rx_xdp` in native (driver) mode.
     UnderlayRxXdpNative,
     /// `underlay_rx_xdp` in generic mode.
@@ -56,6 +57,7 @@ impl fmt::Display for Program {
         f.write_str(match self {
             Self::EndpointTx => "endpoint_tx",
             Self::Reentry => "reentry",
+            Self::LoopbackRx => "loopback_rx",
             Self::UnderlayRxXdpNative => "underlay_rx_xdp (native)",
             Self::UnderlayRxXdpGeneric => "underlay_rx_xdp (generic)",
             Self::UnderlayRx => "underlay_rx",

@@ -133,6 +133,9 @@ pub struct ForeignChain {
 pub enum AcceptedTraffic {
     /// Packets that re-enter through [`REENTRY_DEVICE`] in order to be encrypted.
     Reentered,
+    /// Like [`Self::Reentered`], for the loopback device. Only forward chains get this rule, because it
+    /// would exempt the host's own packets from a prerouting chain.
+    ReenteredOnLoopback,
     /// ESP from peers.
     Esp,
     /// Packets that the host forwards from a gateway. The [`GatewayTable`](super::GatewayTable)
@@ -146,7 +149,10 @@ pub enum AcceptedTraffic {
 
 impl AcceptedTraffic {
     pub const fn is_gateway_traffic(self) -> bool {
-        !matches!(self, Self::Reentered | Self::Esp)
+        !matches!(
+            self,
+            Self::Reentered | Self::ReenteredOnLoopback | Self::Esp
+        )
     }
 }
 

@@ -104,7 +104,7 @@ impl Objects {
         if [HOP_DEVICE, REENTRY_DEVICE, XFRM_DEVICE].contains(&device) {
             self.maps.config = None;
         }
-        if device == REENTRY_DEVICE && self.flow_table.is_some() {
+        if device == REENTRY_DEVICE && self.flow_table == Some(FlowTable::Installed) {
             self.flow_table = Some(FlowTable::Altered(format!(
                 "has lost device {REENTRY_DEVICE}"
             )));

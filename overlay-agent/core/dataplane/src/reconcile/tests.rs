@@ -526,6 +526,52 @@ fn blocked_gateway_reports_why_the_kernel_rejected_its_table() {
 }
 
 #[test]
+fn lo_has_the_flowtable_and_forwards_only_while_its_program_is_attached() {
+    use crate::{loopback::LoopbackState, objects::Attachment};
+
+    let desired = example();
+    // Returns the steps that put the flowtable on `lo` and remove it, while one of them fails.
+    let switch_on_and_off = |failing: Option<usize>| {
+        let mut kernel = SimulatedKernel::default();
+        apply(&mut kernel, &desired);
+        let (mut objects, start) = (kernel.objects.clone(), kernel.log.len());
+        kernel
+            .failing
+            .extend(failing.map(|it| kernel.executed + it));
+        for loopback in [LoopbackState::InUse, LoopbackState::Unused] {
+            kernel.underlay = Some(UnderlayState {
+                loopback,
+                flow_table_rejected: true,
+                ..underlay_state(&desired)
+            });
+            apply(&mut kernel, &desired);
+        }
+        for step in &kernel.log[start..] {
+            assert!(
+                step.may_concern_loopback() || matches!(step, Step::Neighbour(_)),
+                "{step}"
+            );
+            objects.apply(step);
+            let is_guarded = objects.attachments.contains(&Attachment::loopback_guard());
+            assert!(
+                is_guarded || !objects.has_flow_table_on_loopback(),
+                "{step}"
+            );
+            assert!(
+                is_guarded || !matches!(step, Step::Sysctl(Change::Set(..))),
+                "{step}"
+            );
+        }
+        kernel.log.len() - start
+    };
+    let steps = switch_on_and_off(None);
+    assert!(steps >= 10, "{steps}");
+    for failing in 0..steps {
+        switch_on_and_off(Some(failing));
+    }
+}
+
+#[test]
 fn failed_sa_keeps_peer_closed_while_other_steps_continue() {
     let mut kernel = SimulatedKernel::default();
     let steps = plan(

@@ -30,7 +30,7 @@ use overlay_cluster::{
     replicated::view::{ClusterView, ViewPeer},
 };
 use overlay_dataplane::desired::{
-    self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSettings, XdpMode,
+    self, DataPlane, DataPlaneSettings, LocalEndpoint, LoopbackMode, MapSettings, XdpMode,
 };
 use overlay_ebpf::{
     abi::PeerIndex,
@@ -47,6 +47,7 @@ use self::{peers::DesiredPeers, subnets::RoutedSubnets};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostSettings {
     pub xdp: XdpMode,
+    pub loopback_flowtable: LoopbackMode,
     /// One in this many dropped packets is reported to the `events` BPF map. 0 disables the
     /// reports.
     pub event_sample: u32,
@@ -65,12 +66,14 @@ impl Default for HostSettings {
     fn default() -> Self {
         let DataPlaneSettings {
             xdp,
+            loopback_flowtable,
             event_sample,
             map_sizes,
             ..
         } = DataPlaneSettings::default();
         Self {
             xdp,
+            loopback_flowtable,
             event_sample,
             map_sizes,
             veth_only: false,
@@ -220,6 +223,7 @@ pub fn data_plane_settings(cluster: &ClusterSettings, host: &HostSettings) -> Da
         hard_byte_limit: cluster.hard_byte_limit,
         hard_age_limit: Some(host.max_key_age.as_secs()),
         xdp: host.xdp,
+        loopback_flowtable: host.loopback_flowtable,
         event_sample: host.event_sample,
         map_sizes: host.map_sizes,
         ..DataPlaneSettings::default()

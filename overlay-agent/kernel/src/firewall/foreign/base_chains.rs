@@ -30,10 +30,17 @@ fn filtered_traffic(table: &TableId, chain: &Chain) -> Option<AcceptedTraffic> {
     }
 }
 
+fn is_foreign_nat(table: &TableId, chain: &Chain) -> bool {
+    chain.base.as_ref().is_some_and(|base| base.kind == "nat")
+        && !is_own_table(table.family, &table.name)
+}
+
 #[derive(Debug, Default)]
 pub(super) struct BaseChains {
     /// The table and name of each known base chain. It may have been deleted or renamed since.
     candidates: BTreeSet<(TableId, String)>,
+    /// Like `candidates`, for NAT chains.
+    nat_candidates: BTreeSet<(TableId, String)>,
     is_complete: bool,
 }
 
@@ -43,6 +50,8 @@ impl BaseChains {
         let is_traversed = filtered_traffic(&table, &chain).is_some();
         if is_traversed {
             self.candidates.insert((table, chain.name));
+        } else if is_foreign_nat(&table, &chain) {
+            self.nat_candidates.insert((table, chain.name));
         }
         is_traversed
     }
@@ -68,6 +77,18 @@ impl BaseChains {
         let names = found.iter().cloned().map(|(table, name, _)| (table, name));
         self.candidates = names.collect();
         Ok(found)
+    }
+
+    /// Returns whether other software has a NAT chain. [`Self::list`] must have run.
+    pub(super) fn has_nat(&mut self, socket: &NftablesSocket) -> Result<bool, NftablesError> {
+        while let Some((table, name)) = self.nat_candidates.first() {
+            let chain = socket.get(&Query::chain(table, name))?;
+            if chain.is_some_and(|it| is_foreign_nat(table, &it)) {
+                return Ok(true);
+            }
+            self.nat_candidates.pop_first();
+        }
+        Ok(false)
     }
 
     /// A dump skips a few chains if earlier chains are deleted while it runs. Waiting for an

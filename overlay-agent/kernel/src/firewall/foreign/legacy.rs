@@ -130,10 +130,12 @@ impl Backend for LegacyIptables {
 
     fn overview(&mut self) -> Result<Overview, FirewallError> {
         let writable = chains()?;
+        let names = FAMILIES.map(|(_, path)| fs::read_to_string(path).unwrap_or_default());
         let unreadable = writable.iter().filter(|it| self.listing(it).has_failed);
         Ok(Overview {
             unreadable: unreadable.cloned().collect(),
             writable,
+            has_nat: names.iter().flat_map(|it| it.lines()).any(|it| it == "nat"),
             ..Overview::default()
         })
     }

@@ -218,7 +218,10 @@ impl Backend for ForeignNftables {
     fn overview(&mut self) -> Result<Overview, FirewallError> {
         self.known.catch_up(self.subscription.socket_ref());
         let bases = self.known.base_chains.list(&self.socket)?;
-        let mut overview = Overview::default();
+        let mut overview = Overview {
+            has_nat: self.known.base_chains.has_nat(&self.socket)?,
+            ..Overview::default()
+        };
         for id in BTreeSet::from_iter(bases.iter().map(|(id, ..)| id)) {
             let family = FAMILIES.iter().find(|it| it.1 == id.family);
             let (Some((family, _)), Some(table)) = (family, self.socket.get(&Query::table(id))?)

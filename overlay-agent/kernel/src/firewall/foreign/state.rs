@@ -25,6 +25,8 @@ pub struct ForeignState {
     pub chains: BTreeSet<ForeignChain>,
     /// The chains that need an accept rule for gateway traffic.
     pub gateway_accepts: BTreeSet<ForeignChain>,
+    /// The chains that need an accept rule while the flowtable is on the loopback device.
+    pub loopback_accepts: BTreeSet<ForeignChain>,
     /// The accept rules that are installed exactly once, and at the correct position.
     pub accepts: BTreeSet<ForeignChain>,
     /// The other accept rules that are installed.
@@ -32,6 +34,8 @@ pub struct ForeignState {
     /// The tables that may drop tunnel traffic, and that only their owner process can change.
     pub owned_tables: BTreeSet<OwnedTable>,
     pub egress_drops: Vec<EgressDrop>,
+    /// Whether other software has a NAT chain.
+    pub has_nat: bool,
 }
 
 /// A chain that drops all traffic on an egress path.
@@ -47,10 +51,12 @@ impl ForeignState {
     pub(super) fn merged(mut self, other: Self) -> Self {
         self.chains.extend(other.chains);
         self.gateway_accepts.extend(other.gateway_accepts);
+        self.loopback_accepts.extend(other.loopback_accepts);
         self.accepts.extend(other.accepts);
         self.displaced.extend(other.displaced);
         self.owned_tables.extend(other.owned_tables);
         self.egress_drops.extend(other.egress_drops);
+        self.has_nat |= other.has_nat;
         self
     }
 }
@@ -66,6 +72,7 @@ pub(super) struct Overview {
     /// The writable chains whose rules could not be listed.
     pub(super) unreadable: BTreeSet<ForeignChain>,
     pub(super) owned_tables: BTreeSet<OwnedTable>,
+    pub(super) has_nat: bool,
 }
 
 /// Access to one kind of firewall. The methods may block.
@@ -115,6 +122,7 @@ pub(super) fn read(
         find_egress_drops(backend, &overview, path, &mut state.egress_drops)?;
     }
     state.owned_tables = overview.owned_tables;
+    state.has_nat = overview.has_nat;
     Ok(state)
 }
 
@@ -127,7 +135,15 @@ fn read_accept_rules(
         ..ForeignState::default()
     };
     for base in &overview.writable {
-        for chain in base.for_gateways().into_iter().chain([base.clone()]) {
+        let on_loopback = ForeignChain {
+            traffic: AcceptedTraffic::ReenteredOnLoopback,
+            ..base.clone()
+        };
+        for chain in base
+            .for_gateways()
+            .into_iter()
+            .chain([on_loopback, base.clone()])
+        {
             let (name, traffic) = (&chain.chain, chain.traffic);
             let (is_installed, in_place, is_needed) = backend.evaluate(base, |table| {
                 Ok((
@@ -142,6 +158,9 @@ fn read_accept_rules(
                 && overview.unreadable.contains(base);
             if traffic.is_gateway_traffic() && (is_needed || may_be_needed) {
                 state.gateway_accepts.insert(chain.clone());
+            }
+            if traffic == AcceptedTraffic::ReenteredOnLoopback && is_needed {
+                state.loopback_accepts.insert(chain.clone());
             }
             if in_place && !backend.is_outdated(&chain) {
                 state.accepts.insert(chain);
@@ -192,7 +211,12 @@ pub(super) fn write(
         let overview = backend.overview()?;
         let state = read_accept_rules(backend, &overview)?;
         // A firewall reload may have deleted a chain, or changed it so that it needs no rule.
-        let needed = [&state.chains, &state.gateway_accepts, &overview.read_only];
+        let needed = [
+            &state.chains,
+            &state.gateway_accepts,
+            &state.loopback_accepts,
+            &overview.read_only,
+        ];
         let missing = desired.difference(&state.accepts);
         let missing = missing.filter(|chain| needed.iter().any(|it| it.contains(*chain)));
         let surplus = state.accepts.difference(desired);

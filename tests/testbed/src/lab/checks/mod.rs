@@ -2,6 +2,7 @@
 //! underlay topology.
 
 mod big_tcp;
+pub mod fair_queue;
 pub mod foreign_vxlan;
 mod frames;
 pub mod netfilter;
