@@ -13,6 +13,10 @@ enum Verb {
     Traffic(bench::TrafficOptions),
     /// Compare same-host traffic, egress and published ports with Docker's bridge network
     Bridge(bench::BridgeOptions),
+    /// Compare the delay of light flows on a link that heavy flows fill
+    FullLink(bench::FullLinkOptions),
+    /// Measure what the flowtable on lo costs the host's own loopback traffic
+    Loopback,
     /// Measure the cost of each BPF program for one packet
     Programs(bench::ProgramsOptions),
     /// Measure the cost per packet as the BPF maps grow
@@ -27,6 +31,8 @@ fn main() -> ExitCode {
         match verb {
             Verb::Traffic(options) => bench::run_traffic(&options)?,
             Verb::Bridge(options) => bench::run_bridge(&options)?,
+            Verb::FullLink(options) => bench::run_full_link(&options)?,
+            Verb::Loopback => bench::run_loopback()?,
             Verb::Programs(options) => bench::run_programs(&options)?,
             Verb::Growth(options) => bench::run_growth(&options)?,
             Verb::Control(options) => bench::run_control(&options)?,

@@ -9,7 +9,9 @@ mod bridge;
 mod cipher;
 mod competitor;
 pub mod control;
+mod full_link;
 mod load;
+mod loopback;
 mod policy_spec;
 mod programs;
 mod rig;
@@ -21,7 +23,12 @@ pub use self::{
     cipher::{Cipher, load_modules},
     competitor::Competitor,
     control::{ControlOptions, run_control},
-    load::{BatchedLoad, Load, LoadPath, Measurement},
+    full_link::{FullLinkOptions, FullLinkResult, run_full_link},
+    load::{
+        BatchedLoad, Load, LoadPath, Measurement,
+        contention::{Contention, HeavyLoad},
+    },
+    loopback::{LoopbackCost, loopback_costs, run_loopback},
     programs::{
         GrowthOptions, ProgramsOptions, UnselectedCost, path_costs, run_growth, run_programs,
         unselected_costs,

@@ -36,6 +36,9 @@ pub struct TrafficOptions {
     /// own default setups and loads, and ignores --duration
     #[arg(long)]
     pub batched: bool,
+    /// Give the link a qdisc, as every NIC has
+    #[arg(long)]
+    pub qdisc: bool,
     /// Number of CPUs on which the loads run (default: all)
     #[arg(long, value_name = "N")]
     pub cpus: Option<usize>,
@@ -51,6 +54,7 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
         wire_mtu,
         duration,
         batched,
+        qdisc,
         cpus,
     } = options;
     let selected: &[Competitor] = match (competitors.is_empty(), *batched) {
@@ -73,6 +77,9 @@ pub fn run_traffic(options: &TrafficOptions) -> Result<()> {
         }
         let rig = Rig::build(competitor, *cipher, *wire_mtu)
             .with_context(|| format!("failed to set up {}", competitor.name()))?;
+        if *qdisc {
+            rig.add_qdiscs()?;
+        }
         rig.wait_for_connectivity()
             .with_context(|| format!("the connectivity check failed for {}", competitor.name()))?;
         rigs.push(rig);

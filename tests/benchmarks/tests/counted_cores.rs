@@ -7,9 +7,8 @@
 use std::{
     collections::BTreeMap,
     fs,
-    io::{Read as _, Write as _, stdout},
-    net::{TcpListener, TcpStream},
-    thread::{self, sleep},
+    io::{Write as _, stdout},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -103,43 +102,6 @@ fn median_round<T>(measure: impl Fn() -> Result<(f64, T)>) -> Result<(f64, T)> {
     Ok(rounds.swap_remove(ROUNDS / 2))
 }
 
-/// Returns the median and the p99 round trip of a small request beside eight bulk streams, on a link
-/// of 20 Mbit/s with `fq_codel`.
-fn round_trips(sender: &Netns, path: &LoadPath<'_>) -> Result<[Duration; 2]> {
-    const CONNECTIONS: usize = 40;
-    const REQUESTS: usize = 5;
-    sender.batch(
-        "tc",
-        &format!(
-            "qdisc replace dev {WIRE} root handle 7: tbf rate 20mbit burst 16k limit 1m\n\
-             qdisc add dev {WIRE} parent 7:1 fq_codel"
-        ),
-    )?;
-    let listener = path
-        .server
-        .enter(|| TcpListener::bind((path.address, 0)))??;
-    let address = listener.local_addr()?;
-    let streams = BulkStreams::start(path, 8, PATTERN)?;
-    sleep(Duration::from_secs(2));
-    let mut times = Vec::new();
-    for _ in 0..CONNECTIONS {
-        let mut client = path.client.enter(|| TcpStream::connect(address))??;
-        let (mut server, mut message) = (listener.accept()?.0, [0; 64]);
-        for _ in 0..REQUESTS {
-            let started = Instant::now();
-            client.write_all(&message)?;
-            server.read_exact(&mut message)?;
-            server.write_all(&message)?;
-            client.read_exact(&mut message)?;
-            times.push(started.elapsed());
-            sleep(Duration::from_millis(2));
-        }
-    }
-    streams.stop()?;
-    times.sort_unstable();
-    Ok([50, 99].map(|percentile| times[times.len() * percentile / 100]))
-}
-
 /// Prints a result, which the test harness would hide if it came from `println!`.
 fn report(setup: &str, cost: f64, docker: f64, details: &str) -> Result<f64> {
     let ratio = docker / cost;
@@ -151,38 +113,19 @@ fn report(setup: &str, cost: f64, docker: f64, details: &str) -> Result<f64> {
     Ok(ratio)
 }
 
-/// The result of one setup.
-#[derive(serde::Serialize)]
-struct SetupResult {
-    /// Instructions per byte on the busiest CPU.
-    cost: f64,
-    /// The median and the p99 of the round trips beside bulk streams, in milliseconds.
-    round_trip_ms: [f64; 2],
-}
-
-impl SetupResult {
-    fn new(cost: f64, round_trips: [Duration; 2]) -> Self {
-        let round_trip_ms = round_trips.map(|it| it.as_micros() as f64 / 1000.0);
-        Self {
-            cost,
-            round_trip_ms,
-        }
-    }
-}
-
-fn measure_docker() -> Result<SetupResult> {
+fn measure_docker() -> Result<f64> {
     let rig = Rig::build(Competitor::Docker, Cipher::AesGcm, WIRE_MTU)?;
     rig.wait_for_connectivity()?;
     let (hosts, path) = (rig.hosts()?, rig.load_path()?);
     let queues = thread_queues(hosts, WIRE)?;
     let (cost, ()) = median_round(|| Ok((Costs::measure(&path)?.busiest(&queues), ())))?;
     report("Docker", cost, cost, "")?;
-    Ok(SetupResult::new(cost, round_trips(hosts[0], &path)?))
+    Ok(cost)
 }
 
 /// WireGuard has two serial stages, the receive queue and the peer's queue. Workers on all CPUs
 /// decrypt between them. The workers of the model also encrypt, which takes as long.
-fn measure_wireguard(docker: f64) -> Result<SetupResult> {
+fn measure_wireguard(docker: f64) -> Result<f64> {
     let rig = Rig::build(Competitor::WireguardRouted, Cipher::AesGcm, WIRE_MTU)?;
     rig.wait_for_connectivity()?;
     let (hosts, path) = (rig.hosts()?, rig.load_path()?);
@@ -193,11 +136,11 @@ fn measure_wireguard(docker: f64) -> Result<SetupResult> {
         Ok((costs.busiest(&stages) + decryption / CPUS, ()))
     })?;
     report("WireGuard", cost, docker, "")?;
-    Ok(SetupResult::new(cost, round_trips(hosts[0], &path)?))
+    Ok(cost)
 }
 
-/// Also returns the busiest queue's share of the bytes.
-fn measure_agents(docker: f64) -> Result<(SetupResult, f64)> {
+/// Returns the cost, and the busiest queue's share of the bytes.
+fn measure_agents(docker: f64) -> Result<(f64, f64)> {
     let model = ManyQueues::start(|_| Ok(()))?;
     let (lab, path) = (&model.cluster.lab, model.path()?);
     let hosts = [&lab.node(1)?.netns, &lab.node(2)?.netns];
@@ -221,10 +164,7 @@ fn measure_agents(docker: f64) -> Result<(SetupResult, f64)> {
     })?;
     let details = format!("settled after {elapsed:.1?}, {shares:.2?}");
     report("ours", cost, docker, &details)?;
-    Ok((
-        SetupResult::new(cost, round_trips(hosts[0], &path)?),
-        shares.queue,
-    ))
+    Ok((cost, shares.queue))
 }
 
 /// XDP passes all lanes to the one thread of the CPU map. The model assumes the worst case, in which
@@ -270,10 +210,10 @@ fn measure_steering(docker: f64) -> Result<f64> {
 fn busiest_cpu_handles_several_times_the_bytes_of_dockers_path() -> Result<()> {
     load_modules();
     let docker = measure_docker()?;
-    let wireguard = measure_wireguard(docker.cost)?;
-    let steered = measure_steering(docker.cost)?;
-    let (ours, share) = measure_agents(docker.cost)?;
-    let ratio = docker.cost / ours.cost;
+    let wireguard = measure_wireguard(docker)?;
+    let steered = measure_steering(docker)?;
+    let (ours, share) = measure_agents(docker)?;
+    let ratio = docker / ours;
     // This is the format of docs/development/benchmarks/cores.json.
     let results = serde_json::json!({
         "kernel": fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),

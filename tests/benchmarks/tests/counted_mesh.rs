@@ -11,7 +11,7 @@ use overlay_benchmarks::{Cipher, Load, MeshRig};
 
 /// Measures both meshes, and checks that this project's rate of each load is at least the given
 /// multiple of Swarm's.
-fn compare_with_swarm(cipher: Cipher, min_ratios: &[(Load, f64)]) -> Result<()> {
+pub fn compare_with_swarm(cipher: Cipher, min_ratios: &[(Load, f64)]) -> Result<()> {
     // Build both meshes before any measurement, because the kernel features that one of them
     // enables also affect the other.
     let (swarm, ours) = (MeshRig::swarm(cipher)?, MeshRig::ours(cipher)?);

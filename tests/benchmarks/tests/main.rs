@@ -9,6 +9,7 @@ mod counted_paths;
 mod counted_policies;
 mod counted_relay;
 mod counted_services;
+mod counted_stable;
 mod kernel_relay;
 mod plain_loads;
 mod plain_policy_scale;

@@ -41,8 +41,14 @@ impl Collector<'_> {
                 record_failure(results, &setting, &error);
             }
         }
+        let (mut native_details, mut counted_details) = (Vec::new(), Vec::new());
         for &detail in &self.plan.details {
-            if let Err(error) = self.measure_detail_on_host(detail, results) {
+            counted_details.extend(detail.counted_arguments().map(|_| detail));
+            if detail == Detail::FullLink && !ipsec::is_supported() {
+                native_details.push(detail);
+            } else if detail != Detail::Loopback
+                && let Err(error) = self.measure_detail_on_host(detail, results)
+            {
                 record_failure(results, &detail.name(), &error);
             }
         }
@@ -63,8 +69,8 @@ impl Collector<'_> {
             });
         let repeat = self.plan.repeat;
         let passes: [(&[Setting], &[Detail], &vm::Options); 5] = [
-            (&native, &[], &native_guest),
-            (&counted, &self.plan.details, &default_guest),
+            (&native, &native_details, &native_guest),
+            (&counted, &counted_details, &default_guest),
             (&newest, &[], &newest_guest),
             (if repeat { &counted } else { &[] }, &[], &default_guest),
             (if repeat { &newest } else { &[] }, &[], &newest_guest),
@@ -96,7 +102,7 @@ impl Collector<'_> {
 
     fn measure_detail_on_host(&self, detail: Detail, results: &mut BenchResults) -> Result<()> {
         ui::step(format_args!("{}, host kernel", detail.title()));
-        let argv = [self.program(), detail.name().to_owned()];
+        let argv = self.detail_argv(detail, false);
         let output = self.run_on_host(&argv)?;
         results.reports.push(DetailReport {
             detail,
@@ -148,19 +154,20 @@ impl Collector<'_> {
     ) -> Result<()> {
         let mut guest = Guest::boot(self.workspace, options)?;
         for &detail in details {
-            let Some(arguments) = detail.counted_arguments() else {
-                continue;
+            let clock = if options.icount {
+                "counted instructions"
+            } else {
+                "wall-clock time"
             };
-            let _timed = ui::timed(format_args!("{}, counted instructions", detail.title()));
-            let mut argv = vec![self.program()];
-            argv.extend(arguments.iter().map(|&word| word.to_owned()));
+            let _timed = ui::timed(format_args!("{}, {clock}", detail.title()));
+            let argv = self.detail_argv(detail, options.icount);
             match self.run_in_guest(&mut guest, &argv).and_then(|output| {
                 let rows = parse_json_lines(&output.stdout)?;
                 Ok((output.kernel, rows))
             }) {
                 Ok((kernel, rows)) => results.reports.push(DetailReport {
                     detail,
-                    counted: true,
+                    counted: options.icount,
                     kernel,
                     command: display_command(&argv),
                     rows,
@@ -218,6 +225,18 @@ impl Collector<'_> {
         self.bench.to_string_lossy().into_owned()
     }
 
+    fn detail_argv(&self, detail: Detail, is_counted: bool) -> Vec<String> {
+        let mut argv = vec![self.program()];
+        match detail.counted_arguments().filter(|_| is_counted) {
+            Some(arguments) => argv.extend(arguments.iter().map(|&word| word.to_owned())),
+            None => argv.push(detail.name().to_owned()),
+        }
+        if detail == Detail::FullLink && !self.plan.competitors.is_empty() {
+            argv.push(format!("--competitors={}", self.plan.competitors.join(",")));
+        }
+        argv
+    }
+
     fn traffic_argv(&self, setting: Setting) -> Vec<String> {
         let BenchPlan {
             loads,
@@ -253,6 +272,9 @@ impl Collector<'_> {
             argv.push(format!("--cpus={cpus}"));
         } else {
             argv.extend(timing);
+        }
+        if matches!(setting, Setting::AesGcmCounted | Setting::AesGcmNewest) {
+            argv.push("--qdisc".to_owned());
         }
         if setting.wire_mtu() != 1500 {
             argv.push(format!("--wire-mtu={}", setting.wire_mtu()));

@@ -1,5 +1,4 @@
-//! Benchmarks that measure only this project: individual BPF programs, scaling with map size, and
-//! the control plane.
+//! The benchmarks whose results are tables instead of rates.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +15,20 @@ pub enum Detail {
     /// The agent's memory use, and its time to attach endpoints, program the kernel, take over
     /// existing state and rotate SAs
     Control,
+    /// The delay of light flows on a full link, compared with Docker and WireGuard
+    FullLink,
+    /// What the flowtable on lo costs the host's own loopback traffic
+    Loopback,
 }
 
 impl Detail {
-    pub const ALL: [Self; 3] = [Self::Programs, Self::Growth, Self::Control];
+    pub const ALL: [Self; 5] = [
+        Self::Programs,
+        Self::Growth,
+        Self::Control,
+        Self::FullLink,
+        Self::Loopback,
+    ];
 
     /// Returns the name of the `overlay-bench` subcommand.
     pub fn name(self) -> &'static str {
@@ -27,6 +36,8 @@ impl Detail {
             Self::Programs => "programs",
             Self::Growth => "growth",
             Self::Control => "control",
+            Self::FullLink => "full-link",
+            Self::Loopback => "loopback",
         }
     }
 
@@ -36,6 +47,8 @@ impl Detail {
             Self::Programs => "Individual BPF programs",
             Self::Growth => "Scaling with map size",
             Self::Control => "Control plane",
+            Self::FullLink => "Light flows on a full link",
+            Self::Loopback => "The host's own loopback traffic",
         }
     }
 
@@ -48,6 +61,8 @@ impl Detail {
         match self {
             Self::Programs => Some(&["programs", "--runs=51"]),
             Self::Growth => Some(&["growth", "--runs=256"]),
+            Self::FullLink => None,
+            Self::Loopback => Some(&["loopback"]),
             // Only the SA measurements run in the VM. They need ESP, which the host kernel may
             // lack.
             Self::Control => Some(&[

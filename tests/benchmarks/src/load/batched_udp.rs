@@ -112,7 +112,7 @@ impl BatchedLoad for UdpLoad {
 }
 
 /// The headers for `sendmmsg` or `recvmmsg`. All messages share one buffer.
-struct Messages {
+pub(super) struct Messages {
     headers: Vec<libc::mmsghdr>,
     /// The one `iovec` to which every header points. It points to `buffer`.
     _iovec: Vec<libc::iovec>,
@@ -120,7 +120,7 @@ struct Messages {
 }
 
 impl Messages {
-    fn new(count: usize, size: usize) -> Self {
+    pub(super) fn new(count: usize, size: usize) -> Self {
         let mut buffer = vec![1_u8; size];
         let mut iovec = vec![libc::iovec {
             iov_base: buffer.as_mut_ptr().cast(),
@@ -138,7 +138,7 @@ impl Messages {
     }
 
     /// Returns the number of messages sent.
-    fn send(&mut self, socket: &UdpSocket) -> io::Result<usize> {
+    pub(super) fn send(&mut self, socket: &UdpSocket) -> io::Result<usize> {
         let count = self.headers.len() as libc::c_uint;
         // SAFETY: there are `count` headers. They point to heap memory that `self` owns and never
         // reallocates.

@@ -5,6 +5,7 @@ mod batched_tcp;
 mod batched_udp;
 mod bulk;
 mod connections;
+pub mod contention;
 mod latency;
 mod mix;
 mod packets;

@@ -84,12 +84,12 @@ pub(super) fn paths() -> Vec<PacketPath> {
         ),
         direct(
             "endpoint_tx encrypted, 64 bytes",
-            tx(small.clone(), device::ENCRYPTED_A),
+            tx(small.clone(), device::ENCRYPTED_A).with_maps(use_default_lanes),
             Verdict::Redirect,
         ),
         direct(
             "endpoint_tx encrypted, 1300 bytes",
-            tx(udp_frame(A, C, 1300), device::ENCRYPTED_A),
+            tx(udp_frame(A, C, 1300), device::ENCRYPTED_A).with_maps(use_default_lanes),
             Verdict::Redirect,
         ),
         direct(
@@ -221,6 +221,13 @@ pub(super) fn vxlan_from(source: Ip4, vni: u32, frame: &[u8]) -> Vec<u8> {
         IPV4,
         &frames::ipv4(source, LOCAL4, UDP, &datagram),
     )
+}
+
+/// With these lanes, `endpoint_tx` also decides on the express lane.
+fn use_default_lanes(fixture: &mut overlay_tests::testrun::fixture::MapFixture) {
+    fixture.update_peer(overlay_tests::testrun::fixture::PEER4, |peer| {
+        peer.tx.lanes = 8
+    });
 }
 
 /// Returns an ESP header followed by filler, with the size of a small encrypted packet.

@@ -55,6 +55,10 @@ impl MeshRig {
             .mtu(WIRE_MTU)
             .node(NodeSpec::new());
         let mut cluster = Cluster::up(spec.node(backend_node))?;
+        for agent in &cluster.agents {
+            // A running agent would choose this under the benchmark's loads.
+            agent.configure_data_plane("loopback_flowtable", "\"on\"")?;
+        }
         let client = ExternalClient::connect(&cluster.lab.node(1)?.netns)?;
         let mut options = vec!["--subnet=10.64.0.0/16"];
         options.extend(cipher.is_encrypted().then_some("--opt=encrypted"));

@@ -164,6 +164,30 @@ impl Rig {
         }
     }
 
+    /// Gives both ends of the link a qdisc, as every NIC has. Without one, a kernel with asynchronous
+    /// ciphers sends this project's ESP on a detour.
+    pub fn add_qdiscs(&self) -> Result<()> {
+        for host in self.hosts()? {
+            host.run("tc", &format!("qdisc add dev {WIRE} root fq_codel"))?;
+        }
+        let RigSetup::Lab(lab) = &self.setup else {
+            return Ok(());
+        };
+        lab.apply()?;
+        (lab.nodes.iter())
+            .try_for_each(|node| overlay_tests::hostile::maps::set_flow_lease(node, u64::MAX))
+    }
+
+    /// Sets `loopback_flowtable` on the client's host.
+    pub fn set_loopback_flowtable(&mut self, mode: &str) -> Result<()> {
+        let RigSetup::Lab(lab) = &mut self.setup else {
+            bail!("{} has no such setting", self.competitor.name());
+        };
+        let settings = &mut lab.node_mut(1)?.desired.settings;
+        settings.insert("loopback_flowtable".into(), mode.into());
+        lab.node(1)?.apply(&lab.keyring).map(drop)
+    }
+
     /// Runs `work` while flow monitoring is enabled on all hosts.
     pub fn with_flow_monitoring<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let RigSetup::Lab(lab) = &self.setup else {

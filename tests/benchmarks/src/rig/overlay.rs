@@ -18,7 +18,7 @@ const QUEUES: u32 = 16;
 
 /// Builds two nodes with the agent's default settings and default number of SA lanes. The lease
 /// that lets the BPF programs cache flows is set never to expire, because no agent runs to renew
-/// it.
+/// it. On older kernels, the flowtable is on `lo`, where an agent would put it under these loads.
 pub(super) fn build(variant: Competitor, cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
     let in_udp = matches!(variant, Competitor::OursUdp | Competitor::OursUdpXdp);
     let network = match (cipher.is_encrypted(), in_udp) {
@@ -41,6 +41,7 @@ pub(super) fn build(variant: Competitor, cipher: Cipher, wire_mtu: u32) -> Resul
         .node(node("a"))
         .node(node("b"));
     spec.settings.clear();
+    spec = spec.setting("loopback_flowtable", "on");
     match variant {
         Competitor::OursUdpXdp => spec = spec.setting("xdp", "native"),
         Competitor::OursQueues => {
