@@ -45,8 +45,8 @@ struct Sent {
     time: u64,
     group: usize,
     is_express: bool,
-    /// Whether the packet could overtake its flow's previous packet, which took a heavy lane.
-    may_overtake: bool,
+    /// Whether the flow's previous packet took another lane.
+    has_changed_lane: bool,
 }
 
 fn simulate(groups: &[Group]) -> Vec<Sent> {
@@ -80,7 +80,8 @@ fn simulate(groups: &[Group]) -> Vec<Sent> {
             time,
             group,
             is_express,
-            may_overtake: std::mem::replace(&mut was_heavy[group][flow], !is_express) && is_express,
+            has_changed_lane: std::mem::replace(&mut was_heavy[group][flow], !is_express)
+                == is_express,
         }
     };
     packets.into_iter().map(send).collect()
@@ -149,10 +150,10 @@ fn overload_by_light_flows_settles_on_a_fixed_set_of_them() {
         let sent = simulate(&[small(1, flows, per_second)]);
         let total = (flows * per_second) as f64;
         let express = total * share(&sent, 0, 5, |it| it.is_express);
-        let reordered = share(&sent, 0, 5, |it| it.may_overtake);
-        let result = format!("{flows} flows: {express:.0} per second, {reordered:.5} reordered");
+        let changed = share(&sent, 0, 5, |it| it.has_changed_lane);
+        let result = format!("{flows} flows: {express:.0} per second, {changed:.5} changed");
         assert!((2000.0..11_000.0).contains(&express), "{result}");
-        assert!(reordered < 0.001, "{result}");
+        assert!(changed < 0.002, "{result}");
     }
 }
 

@@ -131,11 +131,7 @@ fn check_fallback(lab: &mut Lab) -> Result<()> {
     let failures: u64 = stats.iter().map(|it| it.failures).sum();
     let packets: u64 = stats.iter().map(|it| it.small_packets).sum();
     ensure!(failures == 1 && packets >= 30, "{stats:?}");
-    ensure!(
-        ping.received as usize + 5 * stats.len() >= 30,
-        "{}",
-        ping.output
-    );
+    ensure!(ping.received >= 20, "{}", ping.output);
     node.netns.run("nft", "delete table inet strict").map(drop)
 }
 

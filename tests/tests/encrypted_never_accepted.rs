@@ -697,6 +697,8 @@ fn local_process_with_overlay_mark_cannot_inject_packets() -> Result<()> {
             .map_err(|error| error.context(format!("{family:?}")))?;
         check_local_injection_without_firewall(&lab, family)
             .map_err(|error| error.context(format!("{family:?}, no firewall")))?;
+        check_injection_through_lo(&lab, family)
+            .map_err(|error| error.context(format!("{family:?}, through lo")))?;
         add_accept_all_rules(&lab.node(1)?.netns)?;
         check_local_injection(&lab, family)
             .map_err(|error| error.context(format!("{family:?}, all accepted")))?;
@@ -721,6 +723,24 @@ fn assert_no_leak(lab: &Lab, name: &str, work: &dyn Fn() -> Result<()>) -> Resul
     let cleartext = wire.check_complete()?.count_containing(MARKER);
     ensure!(cleartext == 0, "{name}: {cleartext} on the wire; {drops}");
     Ok(drops)
+}
+
+/// A host that forwards packets from `lo` passes a marked frame to XFRM without the output hook.
+fn check_injection_through_lo(lab: &Lab, family: Family) -> Result<()> {
+    let (own, peer) = (lab.underlay.vtep(1, family)?, lab.underlay.vtep(2, family)?);
+    let netns = &lab.node(1)?.netns;
+    netns.set_sysctl("net/ipv4/conf/lo/accept_local", "1")?;
+    netns.set_sysctl("net/ipv4/conf/lo/forwarding", "1")?;
+    netns.set_sysctl("net/ipv6/conf/all/forwarding", "1")?;
+    let datagram = frames::udp(0xc0de, VXLAN_PORT, &valid_frame(lab, "a", "b")?.vxlan(BLUE));
+    let packet = craft::ip_packet(own, peer, frames::UDP, Fragment::Whole, &datagram);
+    let frame = frames::ethernet([0; 6], [0; 6], craft::ether_type(own), &packet);
+    let socket = RawSocket::open(netns, "lo")?;
+    socket.set_mark(DataPlaneSettings::default().mark.mark(1, 0))?;
+    let drops = assert_no_leak(lab, "a packet socket", &|| {
+        (0..PACKETS_PER_CASE).try_for_each(|_| socket.send(&frame))
+    })?;
+    drops.check_at_least(PACKETS_PER_CASE, Reason::LocalInjection, ToUnderlay)
 }
 
 /// Without the firewall, XFRM encrypts any packet that has the overlay's mark. The egress filter

@@ -11,10 +11,11 @@ use overlay_ebpf::abi::{ConfigFlags, LOOPBACK_IFINDEX};
 
 use super::{bpf, host::Host, links::LinkDevice};
 
-/// The switch, and the property of the host that only a full check reads.
+/// The switch, its latest counters, and the property of the host that only a full check reads.
 #[derive(Debug, Default)]
 pub(super) struct LoopbackSampler {
     switch: Option<LoopbackSwitch>,
+    counters: LoopbackCounters,
     is_device_usable: bool,
 }
 
@@ -40,7 +41,8 @@ pub(super) fn update(
         return LoopbackState::Unused;
     }
     // The counters are missing until the programs of this release are loaded.
-    let (counters, is_in_use) = read(host).unwrap_or_default();
+    let (counters, is_in_use) = read(host).unwrap_or((host.loopback.counters, false));
+    host.loopback.counters = counters;
     let now = bpf::monotonic_now();
     let new = || LoopbackSwitch::new(now, counters, is_in_use);
     let switch = host.loopback.switch.get_or_insert_with(new);

@@ -265,7 +265,7 @@ mod tests {
                 is_heavy[queue as usize] = true;
             }
         }
-        for flow in (0..FLOWS).map(hash) {
+        for flow in (0..10_000).map(|n| mix(1, n)) {
             let light = packet_hash(flow, true);
             assert_eq!(queues(light).map(|it| is_heavy[it as usize]), [false; 2]);
             assert!(is_express(light) && !is_express(packet_hash(flow, false)));

@@ -60,6 +60,13 @@ pub fn confirm(ctx: &TcContext) {
     }
 }
 
+/// Whether the host has forwarded the packet from `lo`, although the overlay does not use that device.
+#[inline(always)]
+pub fn is_unguarded_source(ctx: &TcContext) -> bool {
+    ctx.ingress_ifindex() == LOOPBACK_IFINDEX
+        && maps::config().is_some_and(|it| it.flags & ConfigFlags::VIA_LOOPBACK == 0)
+}
+
 /// The program at TC ingress of `lo`.
 pub fn loopback_rx(ctx: &TcContext) -> Result<i32, Drop> {
     let result = match ctx.tc_index() {
@@ -89,17 +96,18 @@ fn reenter(ctx: &TcContext) -> Result<i32, DropReason> {
 /// ports, and the IP stack by the mark.
 #[inline(always)]
 fn is_injected(ctx: &TcContext) -> bool {
+    let has_mark =
+        || ctx.mark() != 0 && maps::config().is_some_and(|it| it.mark.is_ours(ctx.mark()));
     let is_ipv4 = match ctx.protocol() {
         ether_type::IPV4 => true,
         ether_type::IPV6 => false,
-        _ => return false,
+        // The kernel removes further priority tags after this program has run.
+        _ => return has_mark(),
     };
     let has_ports = match is_ipv4 {
         true => has_lane_ports::<{ L3 + 9 }, V4_L4>(ctx),
         false => has_lane_ports::<{ L3 + 6 }, V6_L4>(ctx),
     };
-    let has_mark =
-        || ctx.mark() != 0 && maps::config().is_some_and(|it| it.mark.is_ours(ctx.mark()));
     if !has_ports && !has_mark() {
         return false;
     }

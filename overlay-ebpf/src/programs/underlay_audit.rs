@@ -323,10 +323,11 @@ fn check_esp_in_udp(ctx: &TcContext, l5: usize, destination: &[u8; 16]) -> Resul
 ///
 /// The origin tag cannot identify such packets: this program clears it on the first device, and
 /// other software's TC program between two devices may overwrite it. So test for an attached
-/// socket, which container traffic no longer has at this point.
+/// socket, which container traffic no longer has at this point. A frame that a packet socket sent
+/// through `lo` has lost its socket too, but still names that device.
 #[inline(always)]
 fn check_esp(ctx: &TcContext, l4: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
-    if !ctx.is_from_socket() {
+    if !ctx.is_from_socket() && !loopback::is_unguarded_source(ctx) {
         return Ok(TC_CONTINUE);
     }
     drop_outbound_spi(ctx, l4, destination)

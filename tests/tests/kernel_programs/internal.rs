@@ -151,6 +151,10 @@ fn loopback_rows(over4: &[u8], over6: &[u8], large: &[u8]) -> Vec<Row> {
         .with_maps(|fixture| fixture.update_config(|config| config.abi_version = 0))
         .passes(),
     ];
+    let mut tagged = over4.to_vec();
+    tagged.splice(12..12, [0x81, 0, 0, 0]);
+    let hidden = on_lo("a priority tag does not hide a marked packet", &tagged);
+    rows.push(hidden.marked(OVERLAY_MARK, 0).drops(Reason::LocalInjection));
     for (family, packet, l4) in [("IPv4", over4, 34), ("IPv6", over6, 54)] {
         let mut from_lane = packet.to_vec();
         from_lane[l4..l4 + 2].copy_from_slice(&flow::lane_port(0x123).to_be_bytes());

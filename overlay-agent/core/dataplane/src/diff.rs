@@ -181,7 +181,20 @@ impl Diff<'_> {
         config || relink
     }
 
+    /// Moves the packets back to `ovl-in`, before the firewall stops accepting them from `lo`.
+    fn leave_loopback(&mut self) {
+        let flag = overlay_ebpf::abi::ConfigFlags::VIA_LOOPBACK;
+        let config = self.current.maps.config.clone();
+        if let Some(mut config) = config.filter(|it| it.flags & flag != 0)
+            && !self.desired.has_flow_table_on_loopback()
+        {
+            config.flags &= !flag;
+            self.emit(Step::Config(Change::Set((), config)));
+        }
+    }
+
     fn set_barriers(&mut self) {
+        self.leave_loopback();
         let mut blocks = self.desired.policies.entries_to_set(&self.current.policies);
         blocks.retain(|(_, policy)| policy.action == PolicyAction::Block);
         self.set_all(Step::Policy, blocks);

@@ -305,7 +305,10 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
         Step::FlowTable(Change::Set((), FlowTable::OnLoopback(_))) => unguarded_loopback(objects),
         Step::Sysctl(Change::Set(..)) if step.may_concern_loopback() => unguarded_loopback(objects),
         Step::Attachment(Change::Remove(_)) if step.may_concern_loopback() => {
-            (objects.has_flow_table_on_loopback()).then(|| "the flowtable is still on lo".into())
+            let mut sysctls = crate::loopback::LOOPBACK_SYSCTLS.into_iter();
+            (objects.has_flow_table_on_loopback()
+                || sysctls.any(|it| objects.sysctls.contains_key(it)))
+            .then(|| "lo still has the flowtable or its sysctls".into())
         }
         Step::Sysctl(Change::Set(path, _)) if is_foreign_forwarding_sysctl(path) => {
             let table = objects.gateway_table.as_ref();

@@ -21,8 +21,10 @@ pub const LOOPBACK_SYSCTLS: [&str; 2] = [
 const BUSY_RATE: f64 = 10_000.0;
 /// The flowtable stays for this long after the overlay was last busy.
 const QUIET_TIME: Duration = Duration::from_secs(60);
-/// The pause after the host has dropped packets from `lo`. Each attempt loses a few packets.
-const BLOCKED_TIME: Duration = Duration::from_secs(24 * 3600);
+/// The pause after packets from `lo` have disappeared. The cause may be a short outage, or a rule that
+/// drops some packets at each attempt, so the pause doubles until `lo` has worked for [`MAX_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
 /// A shorter sample could mistake a burst for a load.
 const MIN_SAMPLE_TIME: Duration = Duration::from_secs(2);
 
@@ -58,7 +60,7 @@ pub enum LoopbackState {
     #[default]
     Unused,
     InUse,
-    /// The host has dropped the packets.
+    /// The packets have disappeared.
     Blocked,
 }
 
@@ -68,9 +70,9 @@ impl fmt::Display for LoopbackState {
             Self::Unused => "small encrypted packets use no flowtable on lo",
             Self::InUse => "small encrypted packets use a flowtable on lo",
             Self::Blocked => {
-                "small encrypted packets stopped using a flowtable on lo, because they did not \
-                 reach the underlay; check the firewall and routing rules for lo, or set \
-                 `loopback_flowtable` to `off`"
+                "small encrypted packets paused their use of a flowtable on lo, because they did not \
+                 reach the underlay; unless a peer was unreachable, check the rules and programs for \
+                 lo, or set `loopback_flowtable` to `off`"
             }
         })
     }
@@ -90,6 +92,7 @@ pub struct LoopbackSwitch {
     counters: LoopbackCounters,
     busy_until: Duration,
     blocked_until: Duration,
+    next_pause: Duration,
 }
 
 impl LoopbackSwitch {
@@ -100,6 +103,7 @@ impl LoopbackSwitch {
             counters,
             busy_until: now + QUIET_TIME * u32::from(is_in_use),
             blocked_until: Duration::ZERO,
+            next_pause: FIRST_PAUSE,
         }
     }
 
@@ -110,7 +114,11 @@ impl LoopbackSwitch {
         mode: LoopbackMode,
     ) -> LoopbackState {
         if counters.failures > std::mem::replace(&mut self.counters.failures, counters.failures) {
-            self.blocked_until = now + BLOCKED_TIME;
+            if now >= self.blocked_until + MAX_PAUSE {
+                self.next_pause = FIRST_PAUSE;
+            }
+            self.blocked_until = now + self.next_pause;
+            self.next_pause = (2 * self.next_pause).min(MAX_PAUSE);
         }
         let elapsed = now.saturating_sub(self.sampled_at);
         if elapsed >= MIN_SAMPLE_TIME {
@@ -169,6 +177,16 @@ mod tests {
     fn failure_blocks_the_flowtable_until_the_setting_was_off() {
         let samples = [(On, 0, 1), (Auto, 1 << 20, 0), (Off, 0, 0), (On, 0, 0)];
         assert_eq!(run(true, &samples), [Blocked, Blocked, Unused, InUse]);
+    }
+
+    #[test]
+    fn pause_doubles_with_each_failure() {
+        let mut samples = [(On, 0, 0); 30];
+        (samples[0].2, samples[10].2) = (1, 1);
+        let states = run(true, &samples);
+        let runs = states.chunk_by(PartialEq::eq).map(|it| (it[0], it.len()));
+        let expected = [(Blocked, 6), (InUse, 4), (Blocked, 12), (InUse, 8)];
+        assert_eq!(Vec::from_iter(runs), expected);
     }
 
     #[test]

@@ -18,7 +18,8 @@ const QUEUES: u32 = 16;
 
 /// Builds two nodes with the agent's default settings and default number of SA lanes. The lease
 /// that lets the BPF programs cache flows is set never to expire, because no agent runs to renew
-/// it. On older kernels, the flowtable is on `lo`, where an agent would put it under these loads.
+/// it. On older kernels, the flowtable is on `lo`, where an agent would put it under these loads on a
+/// host with NAT.
 pub(super) fn build(variant: Competitor, cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
     let in_udp = matches!(variant, Competitor::OursUdp | Competitor::OursUdpXdp);
     let network = match (cipher.is_encrypted(), in_udp) {

@@ -527,9 +527,18 @@ fn blocked_gateway_reports_why_the_kernel_rejected_its_table() {
 
 #[test]
 fn lo_has_the_flowtable_and_forwards_only_while_its_program_is_attached() {
-    use crate::{loopback::LoopbackState, objects::Attachment};
+    use crate::{
+        loopback::LoopbackState,
+        objects::{AcceptedTraffic, Attachment, ChainFamily, ForeignChain},
+    };
 
     let desired = example();
+    let accept = ForeignChain {
+        family: ChainFamily::Ip,
+        table: "filter".into(),
+        chain: "FORWARD".into(),
+        traffic: AcceptedTraffic::ReenteredOnLoopback,
+    };
     // Returns the steps that put the flowtable on `lo` and remove it, while one of them fails.
     let switch_on_and_off = |failing: Option<usize>| {
         let mut kernel = SimulatedKernel::default();
@@ -541,6 +550,7 @@ fn lo_has_the_flowtable_and_forwards_only_while_its_program_is_attached() {
         for loopback in [LoopbackState::InUse, LoopbackState::Unused] {
             kernel.underlay = Some(UnderlayState {
                 loopback,
+                loopback_accepts: [accept.clone()].into(),
                 flow_table_rejected: true,
                 ..underlay_state(&desired)
             });
@@ -553,14 +563,15 @@ fn lo_has_the_flowtable_and_forwards_only_while_its_program_is_attached() {
             );
             objects.apply(step);
             let is_guarded = objects.attachments.contains(&Attachment::loopback_guard());
+            let forwards = objects.sysctls.keys().any(|it| it.contains("/lo/"));
             assert!(
-                is_guarded || !objects.has_flow_table_on_loopback(),
+                is_guarded || !(forwards || objects.has_flow_table_on_loopback()),
                 "{step}"
             );
-            assert!(
-                is_guarded || !matches!(step, Step::Sysctl(Change::Set(..))),
-                "{step}"
-            );
+            let flags = objects.maps.config.as_ref().unwrap().flags;
+            let is_accepted = objects.firewall.as_ref().unwrap().accepts.contains(&accept);
+            let is_used = flags & abi::ConfigFlags::VIA_LOOPBACK != 0;
+            assert!(failing.is_some() || is_accepted || !is_used, "{step}");
         }
         kernel.log.len() - start
     };
