@@ -17,7 +17,7 @@ pub enum Detail {
     Control,
     /// The delay of light flows on a full link, compared with Docker and WireGuard
     FullLink,
-    /// What the flowtable on lo costs the host's own loopback traffic
+    /// The cost of the flowtable on lo for the host's own loopback traffic
     Loopback,
 }
 

@@ -85,7 +85,6 @@ const EXTRA_RUNS: [(Kernel, &[&str]); 3] = [
             // This kernel rejects a flowtable whose device is missing.
             "encrypted_flows::flowtable_is_kept_only_if_a_saved_ruleset_loads_at_boot",
             "encrypted_loopback::flowtable_on_lo_loses_no_packet_and_leaves_no_trace",
-            "counted_stable::small_packets_need_fewer_instructions_than_with_docker",
             "plain_nftables::tables_equal_those_of_nft_and_survive_save_and_restore",
             // Without TCX, `endpoint_tx` needs a qdisc at the position of the `bandwidth` plugin's.
             "plain_chained_cni::bandwidth_limits_all_traffic_of_an_endpoint",

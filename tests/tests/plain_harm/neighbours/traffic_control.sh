@@ -6,8 +6,8 @@ qdisc add dev virbr0 root handle 1: tbf rate 100mbit burst 64k latency 50ms
 qdisc add dev wire0 clsact
 filter add dev wire0 ingress priority 1 handle 1 bpf bytecode '1,6 0 0 0'
 filter add dev wire0 egress priority 1 handle 1 bpf bytecode '1,6 0 0 0'
-qdisc add dev lo clsact
-filter add dev lo ingress priority 1 handle 1 bpf bytecode '1,6 0 0 0'
+qdisc replace dev lo clsact
+filter replace dev lo ingress priority 1 handle 1 bpf bytecode '1,6 0 0 0'
 END
 }
 
