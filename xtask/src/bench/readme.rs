@@ -3,25 +3,17 @@
 use std::fs;
 use std::path::PathBuf;
 
+use super::load;
 use super::results::{BenchResults, BenchRun};
 use super::setting::Setting;
-use super::{load, statistics};
 
-/// One run of the test `counted_cores`.
+/// One run of the test `counted_cores`, in instructions per byte on the busiest CPU.
 #[derive(serde::Deserialize)]
 struct ModelRun {
     kernel: String,
-    docker: ModelResult,
-    wireguard: ModelResult,
-    ours: ModelResult,
-}
-
-#[derive(serde::Deserialize)]
-struct ModelResult {
-    /// Instructions per byte on the busiest CPU.
-    cost: f64,
-    /// The median and the p99.
-    round_trip_ms: [f64; 2],
+    docker: f64,
+    wireguard: f64,
+    ours: f64,
 }
 
 fn result_path(name: &str) -> PathBuf {
@@ -55,8 +47,7 @@ fn wall_clock_claims() -> Vec<String> {
     };
     vec![
         format!(
-            "On {linux}, it carries {:.1} times as many small packets as Docker's encrypted data \
-             path, and {:.1} times WireGuard's TCP throughput",
+            "On {linux}, it carries {:.1} times as many, and has {:.1} times WireGuard's TCP throughput",
             ratio(run, "udp-64", "docker"),
             ratio(run, "tcp-1", "wireguard-routed"),
         ),
@@ -75,7 +66,7 @@ fn counted_claims() -> Vec<String> {
         |(linux, ratio): &(String, f64)| format!("64-byte UDP, {linux} | 1 | {:.2} |", 1.0 / ratio);
     let (linux, ratio) = &stable;
     vec![
-        format!("On {linux}, as in Debian 13, its small-packet rate is only {ratio:.2} times"),
+        format!("On {linux}, as in Debian 13, it carries {ratio:.2} times as many small packets"),
         row(&oldest),
         row(&stable),
     ]
@@ -85,28 +76,31 @@ fn model_claims() -> Vec<String> {
     let runs = fs::read(result_path("cores.json")).unwrap();
     let runs: Vec<ModelRun> = serde_json::from_slice(&runs).unwrap();
     let linux = linux(&runs[0].kernel);
-    let least_favourable = |other: fn(&ModelRun) -> &ModelResult| {
-        let ratios = runs.iter().map(|it| it.ours.cost / other(it).cost);
+    let least_favourable = |other: fn(&ModelRun) -> f64| {
+        let ratios = runs.iter().map(|it| it.ours / other(it));
         ratios.fold(0.0, f64::max)
     };
-    let p99 = |setup: fn(&ModelRun) -> &ModelResult| {
-        let times = runs.iter().map(|it| setup(it).round_trip_ms[1]);
-        statistics::summarize(times).unwrap().median
-    };
-    vec![
-        format!(
-            "eight CPUs, {linux} | 1 | {:.2} | Not measured | {:.2} |",
-            least_favourable(|it| &it.docker),
-            least_favourable(|it| &it.wireguard),
-        ),
-        format!(
-            "On {linux} and a full 20 Mbit/s link with `fq_codel`, the p99 latency of small \
-             requests is {:.0} ms, against {:.0} ms with Docker and {:.0} ms with WireGuard",
-            p99(|it| &it.ours),
-            p99(|it| &it.docker),
-            p99(|it| &it.wireguard),
-        ),
-    ]
+    vec![format!(
+        "eight CPUs, {linux} | 1 | {:.2} | Not measured | {:.2} |",
+        least_favourable(|it| it.docker),
+        least_favourable(|it| it.wireguard),
+    )]
+}
+
+fn latency_claim() -> String {
+    let saved = results("full-link.json");
+    let (link, report) = ("20 Mbit/s, fq_codel", &saved.reports[0]);
+    let [ours, docker, wireguard] = ["ours", "docker", "wireguard-routed"].map(|setup| {
+        let mut rows = report.rows.iter();
+        let row =
+            rows.find(|it| it["link"] == link && it["load"] == "tcp-8" && it["setup"] == setup);
+        row.unwrap()["p99_us"].as_f64().unwrap() / 1000.0
+    });
+    format!(
+        "on a full 20 Mbit/s link with `fq_codel`, {} | {ours:.1} ms | {docker:.1} ms | Not measured | \
+         {wireguard:.1} ms |",
+        linux(&report.kernel)
+    )
 }
 
 fn build_time_claim() -> String {
@@ -146,7 +140,10 @@ fn every_measurement_in_the_readme_comes_from_a_result_file() {
         .flat_map(str::split_whitespace);
     let mut rest = Vec::from_iter(prose).join(" ");
     let claims = [wall_clock_claims(), counted_claims(), model_claims()].concat();
-    for claim in claims.into_iter().chain([build_time_claim()]) {
+    for claim in claims
+        .into_iter()
+        .chain([latency_claim(), build_time_claim()])
+    {
         assert!(rest.contains(&claim), "the README must say: {claim}");
         rest = rest.replacen(&claim, "", 1);
     }
