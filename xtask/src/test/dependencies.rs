@@ -71,7 +71,7 @@ const DEPENDENCIES: &[Dependency] = &[
             "plain_harm",
             PLAYBOOK_TEST,
         ],
-        long_tests: &["*ansible", "encrypted_harm"],
+        long_tests: &["*ansible", "encrypted_harm", "encrypted_loopback"],
         prepare: |it| build::plugin(it, false).map(|()| Vec::new()),
         ..NONE
     },
@@ -158,7 +158,7 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         tests: &["plain_harm", PLAYBOOK_TEST],
-        long_tests: &["*ansible", "encrypted_harm"],
+        long_tests: &["*ansible", "encrypted_harm", "encrypted_loopback"],
         prepare: |it| {
             Ok(vec![(
                 "OVERLAY_ANSIBLE_DEBIAN",
@@ -169,7 +169,7 @@ const DEPENDENCIES: &[Dependency] = &[
     },
     Dependency {
         tests: &["plain_harm", "plain_package", PLAYBOOK_TEST],
-        long_tests: &["*ansible", "encrypted_harm"],
+        long_tests: &["*ansible", "encrypted_harm", "encrypted_loopback"],
         prepare: packages::pack_current,
         ..NONE
     },
