@@ -5,9 +5,9 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use overlay_cli::pages;
 use overlay_config::{Config, DEFAULT_PATH, reload_remedy};
-use overlay_daemon::{logging::Logging, restore_routes};
+use overlay_environment::{arguments, memory};
+use overlay_handlers::{logging::Logging, restore_routes};
 use overlay_kernel::modules::offload;
-use overlay_program::{arguments, memory};
 
 /// The daemon that runs the encrypted overlay network on each host.
 #[derive(Debug, Parser)]
@@ -211,7 +211,7 @@ fn run(path: Option<PathBuf>, config: Config) -> ExitCode {
         Ok(logging) => logging,
         Err(error) => return fail(error),
     };
-    if let Err(error) = overlay_program::file_limit::raise() {
+    if let Err(error) = overlay_environment::file_limit::raise() {
         tracing::warn!(%error, "failed to raise the limit of open files; a manager needs one for each node");
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread()

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use overlay_cluster::key::rotation;
 use overlay_config::{Config, EndpointDevice};
-use overlay_daemon::{
+use overlay_dns::Dns;
+use overlay_docker::{DockerPlugin, integration::DockerIntegration};
+use overlay_handlers::{
     agent::{Agent, AgentBackend, Options},
     integration::{Integration, Integrations},
     metrics::MetricsCollector,
     service::{ServiceLifecycle, ServiceSignal},
 };
-use overlay_dns::Dns;
-use overlay_docker::{DockerPlugin, integration::DockerIntegration};
-use overlay_kernel::endpoint_link;
-use overlay_listener::{caller::AccessPolicy, socket::Socket};
+use overlay_kernel::devices::endpoint_link;
+use overlay_key_rotation as rotation;
+use overlay_server_sockets::{caller::AccessPolicy, socket::Socket};
 use overlay_storage::Directories;
 
 use crate::command::DaemonContext;
@@ -57,7 +57,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     let metrics = config.metrics.listen.map(|listen| {
         let collector = MetricsCollector::new(agent.current.clone(), agent.status.clone());
         let problems = agent.problems.clone();
-        let metrics = overlay_daemon::metrics::serve(
+        let metrics = overlay_handlers::metrics::serve(
             collector,
             problems,
             listen.get(),

@@ -5,7 +5,7 @@
 
 // These macros replace the standard `print!` family.
 #[macro_use]
-extern crate overlay_program;
+extern crate overlay_environment;
 
 pub mod command;
 mod daemon;

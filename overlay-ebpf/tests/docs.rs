@@ -129,6 +129,7 @@ fn abi_page_lists_key_and_value_sizes() {
             size_of::<abi::PeerStats>(),
         ),
         ("queued_devices", 4, size_of::<abi::QueuedDevices>()),
+        ("split_device", 4, 4),
         ("policy_state", 4, size_of::<abi::PolicyState>()),
         (
             "policy_targets",

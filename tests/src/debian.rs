@@ -10,15 +10,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use rustix::{
-    mount::{UnmountFlags, mount_bind, mount_bind_recursive, mount_move, unmount},
-    process::{chdir, pivot_root},
-};
+use rustix::mount::{mount_bind, mount_move};
 
 use crate::{
     cluster::{self, Cluster},
     container_hosts::host::{self, Host},
     lab::command,
+    new_root::NewRoot,
 };
 
 /// Time limit for a command such as dpkg, long enough for a busy machine.
@@ -135,35 +133,15 @@ fn collect_files(root: &Path, relative: &Path, files: &mut BTreeMap<String, Stri
 /// Switches the current thread's mount namespace to a private, writable overlay of the Debian root
 /// directory.
 fn change_root(disk: &Path, debian: &Path, packages: &Path) -> Result<()> {
-    // Use tmpfs, because the temporary directory's file system may not work as an overlayfs upper
-    // layer.
-    host::mount_fs("tmpfs", disk, "mode=755")?;
-    let [root, upper, work] = ["root", "written", "work"].map(|name| disk.join(name));
-    for directory in [&root, &upper, &work] {
-        fs::create_dir(directory).with_context(|| format!("create {}", directory.display()))?;
-    }
-    let options = format!(
-        "lowerdir={},upperdir={},workdir={}",
-        debian.display(),
-        upper.display(),
-        work.display()
-    );
-    host::mount_fs("overlay", &root, &options)?;
-    for name in ["dev", "proc", "sys"] {
-        mount_bind_recursive(Path::new("/").join(name), root.join(name))
-            .with_context(|| format!("mount /{name}"))?;
-    }
+    let root = NewRoot::writable(debian, disk)?;
+    root.inherit(&["dev", "proc", "sys"])?;
     // Move `/run` instead of binding it. It is a shared mount, so unmounting the old root would
     // propagate to a bind mount.
-    mount_move("/run", root.join("run")).context("move /run")?;
+    mount_move("/run", root.path("run")).context("move /run")?;
     // Use a private BPF file system, because the installed agents of all hosts use the same pin
     // path.
-    host::mount_fs("bpf", root.join("sys/fs/bpf"), "mode=700")?;
-    mount_bind(packages, root.join(PACKAGES_MOUNT))
+    host::mount_fs("bpf", root.path("sys/fs/bpf"), "mode=700")?;
+    mount_bind(packages, root.path(PACKAGES_MOUNT))
         .with_context(|| format!("mount {}", packages.display()))?;
-    chdir(&root)?;
-    // `pivot_root(".", ".")` stacks the old root on top of the new one, and the unmount then
-    // removes it.
-    pivot_root(".", ".").context("change the root directory")?;
-    unmount(".", UnmountFlags::DETACH).context("leave this machine's root directory")
+    root.switch()
 }

@@ -16,17 +16,12 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use aya::maps::{Array, Map, MapData};
-use overlay_dataplane::step::to_mapped_bytes;
-use overlay_ebpf::abi::{
-    LANES,
-    express::{Packet, Usage},
-    map,
-};
+use overlay_ebpf::abi::LANES;
 use overlay_kernel::bpf;
 
 use crate::{
     cluster::{Cluster, spec_with_containers},
+    express_lanes::FullExpressLanes,
     lab::{Node, eventually, traffic::Trickle},
     load_path::LoadPath,
     testrun::nic_model::{self, QUEUES},
@@ -36,13 +31,13 @@ pub const NETWORK: &str = "blue";
 const SEND_BUFFER: &str = "net/ipv4/tcp_wmem";
 const RECEIVE_BUFFER: &str = "net/ipv4/tcp_rmem";
 const RECEIVER_PORT: &str = "port2";
+const QUEUE_KBIT: u32 = 2000;
 
 /// A cluster in which the container `a` on node 1 sends to `b` on node 2.
 pub struct ManyQueues {
     pub cluster: Cluster,
     _cpus: FakeCpus,
-    /// Keeps the express lanes full until it is dropped.
-    full_express_lanes: Cell<Option<Sender<()>>>,
+    full_express_lanes: Cell<Option<FullExpressLanes>>,
 }
 
 impl ManyQueues {
@@ -80,54 +75,26 @@ impl ManyQueues {
         })
     }
 
-    /// Limits each receive queue to a rate that one real CPU can serve eight times. On a busy machine,
-    /// the guest must still serve it four times, or one queue could carry over a quarter of the bytes.
+    /// Limits each receive queue to a rate that one idle CPU can serve eight times.
     ///
     /// A full queue delays packets by 2.4 s, so two drops would stall a connection for over 15 s. Small
     /// receive windows keep the queues from filling. Small send buffers alone do not, because a
     /// socket can exceed its buffer by one GSO packet.
     pub fn limit_queues(&self) -> Result<()> {
         self.full_express_lanes
-            .set(Some(self.fill_express_lanes()?));
+            .set(Some(FullExpressLanes::start(&self.cluster.lab)?));
         (self.path()?.client).set_sysctl(SEND_BUFFER, "4096 6144 6144")?;
         (self.path()?.server).set_sysctl(RECEIVE_BUFFER, "4096 12288 12288")?;
         let mut lines = vec![format!("qdisc add dev {RECEIVER_PORT} root handle 1: mq")];
-        lines.extend((1..=QUEUES).map(|queue| {
-            format!(
-                "qdisc add dev {RECEIVER_PORT} parent 1:{queue} tbf rate 2mbit burst 16k limit 600k"
-            )
-        }));
+        lines.extend(shapers("add", QUEUE_KBIT));
         (self.cluster.lab.underlay.netns).batch("tc", &lines.join("\n"))
     }
 
-    /// At the model's low rates, the streams would count as light flows. Real streams leave the express
-    /// lane within milliseconds, so the model reports that lane as full until the result is dropped.
-    fn fill_express_lanes(&self) -> Result<Sender<()>> {
-        let mut counters = Vec::new();
-        for (node, peer) in [(1, 2), (2, 1)] {
-            let path = self.cluster.lab.node(node)?.map_path(map::EXPRESS_USAGE);
-            // The previous release has no express lane.
-            if !path.exists() {
-                continue;
-            }
-            let vtep = to_mapped_bytes(self.cluster.address(peer)?);
-            let index = Usage::index(Usage::peer_id(bytemuck::cast(vtep)), 0);
-            let array = Array::<_, u64>::try_from(Map::from_map_data(MapData::from_pin(path)?)?)?;
-            counters.push((array, index));
-        }
-        let (stop, stopped) = mpsc::channel();
-        thread::spawn(move || {
-            let mut pause = Duration::ZERO;
-            while stopped.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
-                let now = bpf::monotonic_now().as_nanos() as u64;
-                let full = Usage::default().at(Packet::new(0, now, 0, 0, false).tick).0 | 1 << 30;
-                for (array, index) in &mut counters {
-                    array.set(*index, full, 0).expect("the index is in range");
-                }
-                pause = Duration::from_millis(200);
-            }
-        });
-        Ok(stop)
+    /// Reduces the limits to a quarter. A guest that has passed the agents' trial then fills four queues,
+    /// however busy the machine is. The shares of the queues would otherwise depend on its scheduler.
+    pub fn tighten_queue_limits(&self) -> Result<()> {
+        let lines = Vec::from_iter(shapers("change", QUEUE_KBIT / 4));
+        (self.cluster.lab.underlay.netns).batch("tc", &lines.join("\n"))
     }
 
     /// Fails if a limited queue has dropped a packet.
@@ -161,6 +128,15 @@ impl ManyQueues {
             Ok(found.map(ToString::to_string).unwrap_or_default())
         })
     }
+}
+
+/// Returns the `tc` commands that limit each receive queue to `kbit` kbit/s.
+fn shapers(verb: &str, kbit: u32) -> impl Iterator<Item = String> {
+    (1..=QUEUES).map(move |queue| {
+        format!(
+            "qdisc {verb} dev {RECEIVER_PORT} parent 1:{queue} tbf rate {kbit}kbit burst 16k limit 600k"
+        )
+    })
 }
 
 /// TCP connections that send as fast as they can. Every received byte is verified.

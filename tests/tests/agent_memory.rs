@@ -25,7 +25,6 @@ use overlay_cluster::{
     identity::{authority::Validity, node_key::NodeKey},
     key::{
         epochs::{NewEpoch, RotationPolicy, RotationReason},
-        rotation::{self, KernelEvent, Keying, LogView, Rotation, RotationIdentity, Sa, SlotKey},
         schedule::{EphemeralRecord, EpochSecrets},
     },
     log::settings,
@@ -52,6 +51,9 @@ use overlay_endpoint::{attach, identity_row, row::EndpointAttributes};
 use overlay_gossip::{
     envelope::BootNonce,
     record::{EndpointRecord, NodeRecord, RecordBody},
+};
+use overlay_key_rotation::{
+    self as rotation, KernelEvent, Keying, LogView, Rotation, RotationIdentity, Sa, SlotKey,
 };
 use overlay_node::{
     NodeAction, NodeMachine, NodeMachineConfig,
@@ -330,7 +332,7 @@ fn exchange_messages(
             _ => {}
         }
     }
-    let records: Vec<_> = machine.rotation().records().collect();
+    let records: Vec<_> = machine.keys().rotation().records().collect();
     for other in peers {
         for record in &records {
             other.rotation.handle_record(own, record, now)?;

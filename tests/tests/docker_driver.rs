@@ -296,13 +296,8 @@ fn container_without_its_endpoint_is_restarted_or_reported() -> Result<()> {
 
     cluster.overlay(2, &["leave", "--force", "--yes"])?;
     cluster.join(2, 1, "worker")?;
-    eventually(Duration::from_secs(60), || {
-        let status = cluster.overlay_allowing_problems(2, &["status"])?;
-        let is_reported =
-            status.contains("container web is running without its interface in network blue");
-        ensure!(is_reported, "{status}");
-        Ok(())
-    })?;
+    let text = "container web is running without its interface in network blue";
+    cluster.wait_for_status_text(2, text, Duration::from_secs(60))?;
     hosts.docker(2, &["restart", "-t0", "web"])?;
     wait_for_ping(&hosts, 1, "db", "web")
 }

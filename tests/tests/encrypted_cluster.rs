@@ -688,11 +688,7 @@ fn removed_node_that_joins_again_gets_the_addresses_of_its_containers_back() -> 
     })?;
     cluster.agent_mut(2)?.start()?;
     eventually(SETTLE_TIMEOUT, || cluster.join(2, 1, "worker"))?;
-    eventually(SETTLE_TIMEOUT, || {
-        let problems = cluster.status(2)?["problems"].to_string();
-        ensure!(problems.contains("endpoint_address_unleased"), "{problems}");
-        Ok(())
-    })?;
+    cluster.wait_for_problem_text(2, "endpoint_address_unleased")?;
     eventually(SETTLE_TIMEOUT, || cluster.overlay(2, &["status"]))?;
     let log = cluster.agent(1)?.log_text();
     ensure!(

@@ -11,10 +11,7 @@ use overlay_tests::{
     quick_start::QuickStart,
 };
 
-use crate::{
-    docker_driver::one_cluster_swarm::{docker, wait_for_problem},
-    encrypted_network_change::update,
-};
+use crate::{docker_driver::one_cluster_swarm::docker, encrypted_network_change::update};
 
 const PAYLOAD: &str = "the launch code is 0451";
 
@@ -146,7 +143,7 @@ fn check_egress_default(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
     ensure!(!has_egress()?);
     let (_, text) = hosts.docker_expect_failure(1, &Vec::from_iter(publish.split(' ')))?;
     ensure!(text.contains("overlay network egress-default on"), "{text}");
-    wait_for_problem(cluster, 1, "overlay network egress-default on")?;
+    cluster.wait_for_problem_text(1, "overlay network egress-default on")?;
     // The reminder does not make the command fail.
     eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &["status"]))?;
 

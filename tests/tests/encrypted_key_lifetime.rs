@@ -47,12 +47,12 @@ fn check_stopped_agent(cluster: &mut Cluster) -> Result<()> {
     })?;
     let rotated = cluster.overlay(1, &["keys", "rotate", "--wait"])?;
     ensure!(rotated.contains("old keys: node-3."), "{rotated}");
-    wait_for_problem(cluster, "sa_overdue")?;
+    cluster.wait_for_problem_text(SENDER, "sa_overdue")?;
 
     cluster.agent_mut(SENDER)?.kill()?;
     cluster.agent(SENDER)?.enable_metrics()?;
     cluster.agent_mut(SENDER)?.start()?;
-    wait_for_problem(cluster, "sa_overdue")?;
+    cluster.wait_for_problem_text(SENDER, "sa_overdue")?;
     eventually(SETTLE_TIMEOUT, || {
         cluster.overlay(SENDER, &["status"])?;
         let metrics = cluster.scrape(SENDER)?;
@@ -87,7 +87,7 @@ fn check_aged_keys(cluster: &Cluster) -> Result<()> {
     expect_new_sas(cluster, || {
         cluster.agent(RECEIVER)?.set_paused(true)?;
         set_counters(cluster, SENDER, 1 << 31, 0)?;
-        let reported = wait_for_problem(cluster, "sa_near_limit");
+        let reported = cluster.wait_for_problem_text(SENDER, "sa_near_limit");
         cluster.agent(RECEIVER)?.set_paused(false).and(reported)
     })?;
     stream.stop()?.expect_no_loss()?;
@@ -106,7 +106,7 @@ fn check_regressions(cluster: &Cluster) -> Result<()> {
     // Only the sender's counters show it.
     expect_new_sas(cluster, || set_counters(cluster, SENDER, 1 << 20, 1 << 21))?;
     ensure!(has_logged("went back")?);
-    wait_for_problem(cluster, "node_resumed")?;
+    cluster.wait_for_problem_text(SENDER, "node_resumed")?;
     let doctor = cluster.overlay_allowing_problems(SENDER, &["doctor"])?;
     ensure!(doctor.contains("resumed from a snapshot"), "{doctor}");
 
@@ -147,12 +147,4 @@ fn expect_new_sas(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Resu
         Ok(())
     })?;
     cluster.wait_for_ping("a", "b", "blue")
-}
-
-fn wait_for_problem(cluster: &Cluster, code: &str) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
-        let problems = cluster.status(SENDER)?["problems"].to_string();
-        ensure!(problems.contains(code), "no {code}: {problems}");
-        Ok(())
-    })
 }

@@ -1,11 +1,17 @@
 //! Tests the flowtable on `lo`, which replaces the one on `ovl-in` on older kernels.
 //! `encrypted_no_cleartext` tests that it leaks no cleartext.
 
-use std::{collections::BTreeSet, net::UdpSocket, thread, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, UdpSocket},
+    thread,
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_ebpf::{abi::map, packet::flow::lane_port};
-use overlay_kernel::{bpf, features, firewall::FlowTableError};
+use overlay_firewall::FlowTableError;
+use overlay_kernel::{bpf, probes::features};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, spec_with_containers},
     hostile::{faults, maps},
@@ -31,6 +37,9 @@ const NAT: &str = "table ip engine { chain out { type nat hook postrouting prior
 const BLOCK_LOOPBACK: &str = "table inet strict {
     chain prerouting { type filter hook prerouting priority 0; iif lo udp dport 4789 drop; }
 }";
+/// Another program's filter, at the priority that the agent uses on kernels without TCX.
+const FOREIGN_FILTER: &str = "qdisc add dev lo clsact
+    filter add dev lo ingress priority 1 handle 1 bpf bytecode '1,6 0 0 0'";
 
 fn is_skipped(netns: &Netns) -> Result<bool> {
     let error = netns.block_on(async || Ok(features::flow_table_error().await))?;
@@ -51,6 +60,7 @@ fn describe_host(host: &Netns) -> Result<BTreeSet<String>> {
         host.run("sysctl", "-a -r ^net\\.ipv[46]\\.conf\\.lo\\.")?,
         host.run("bpftool", "net show dev lo")?,
         host.run("tc", "qdisc show dev lo")?,
+        host.run("tc", "filter show dev lo ingress")?,
     ];
     // The agent never deletes this qdisc, because other software may have started to use it.
     let is_compared = |line: &&str| !line.starts_with("qdisc clsact");
@@ -70,23 +80,36 @@ fn set_mode(lab: &mut Lab, mode: &str) -> Result<()> {
 
 #[test]
 fn flowtable_on_lo_loses_no_packet_and_leaves_no_trace() -> Result<()> {
-    for family in Family::BOTH {
-        let node = |name| NodeSpec::new().family(family).container(name, &[NETWORK]);
-        let spec = Spec::new().network(NetworkSpec::encrypted(NETWORK, 4096));
-        let mut lab = Lab::new(spec.node(node("a")).node(node("b")))?;
-        if is_skipped(&lab.node(1)?.netns)? {
-            return Ok(());
-        }
-        nft(&lab.node(1)?.netns, FIREWALL)?;
-        lab.apply()?;
-        lab.wait_for_ping("a", "b", NETWORK)?;
-        let before = describe_host(&lab.node(1)?.netns)?;
-        ensure!(!before.iter().any(|it| it.contains("flowtable")));
-        check_life_cycle(&mut lab).with_context(|| format!("{family:?}"))?;
-        let after = describe_host(&lab.node(1)?.netns)?;
-        let changed = Vec::from_iter(before.symmetric_difference(&after));
-        ensure!(changed.is_empty(), "{changed:#?}");
+    check_flowtable(Family::V4)
+}
+
+#[test]
+fn flowtable_on_lo_works_over_ipv6() -> Result<()> {
+    check_flowtable(Family::V6)
+}
+
+fn check_flowtable(family: Family) -> Result<()> {
+    let node = |name| NodeSpec::new().family(family).container(name, &[NETWORK]);
+    let spec = Spec::new().network(NetworkSpec::encrypted(NETWORK, 4096));
+    let mut lab = Lab::new(spec.node(node("a")).node(node("b")))?;
+    if is_skipped(&lab.node(1)?.netns)? {
+        return Ok(());
     }
+    let host = &lab.node(1)?.netns;
+    nft(host, FIREWALL)?;
+    host.batch("tc", FOREIGN_FILTER)?;
+    // The overlay must restore this setting in one run, and keep the administrator's value in the other.
+    if family == Family::V6 {
+        host.set_sysctl("net/ipv4/conf/lo/accept_local", "1")?;
+    }
+    lab.apply()?;
+    lab.wait_for_ping("a", "b", NETWORK)?;
+    let before = describe_host(&lab.node(1)?.netns)?;
+    ensure!(!before.iter().any(|it| it.contains("flowtable")));
+    check_life_cycle(&mut lab)?;
+    let after = describe_host(&lab.node(1)?.netns)?;
+    let changed = Vec::from_iter(before.symmetric_difference(&after));
+    ensure!(changed.is_empty(), "{changed:#?}");
     Ok(())
 }
 
@@ -94,6 +117,9 @@ fn check_life_cycle(lab: &mut Lab) -> Result<()> {
     check_fallback(lab).context("with a rule that blocks lo")?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", NETWORK)?, 7)?;
     let stream = Stream::start(lab.netns("a")?, echo.address, 50, 300, MARKER)?;
+    let host = &lab.node(1)?.netns;
+    let local_echo = UdpEcho::start(host, Ipv4Addr::LOCALHOST.into(), 7)?;
+    let local_stream = Stream::start(host, local_echo.address, 50, 300, MARKER)?;
     let pause = || thread::sleep(Duration::from_millis(100));
     for fault in [faults::flush_conntrack, faults::delete_flow_table] {
         set_mode(lab, "on")?;
@@ -110,6 +136,7 @@ fn check_life_cycle(lab: &mut Lab) -> Result<()> {
     set_mode(lab, "off")?;
     set_mode(lab, "on")?;
     (stream.stop()?.expect_no_loss()).with_context(|| checks::drop_summary(lab))?;
+    (local_stream.stop()?.expect_no_loss()).context("the host's own loopback traffic")?;
     assert_flows_cached(lab)?;
     check_own_packets(lab)?;
     check_fallback_without_lo(lab).context("while lo is down")?;

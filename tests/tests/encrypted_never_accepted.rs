@@ -884,7 +884,18 @@ fn check_local_injection(lab: &Lab, family: Family) -> Result<()> {
             Some((Reason::UnderlayFragment, ToUnderlay)),
         ),
     ];
-    for (device, to, packet, expected) in cases {
+    let netkit_cases = [
+        (
+            "ovl-split",
+            hop_mac,
+            &blue,
+            Some((Reason::LocalInjection, Internal)),
+        ),
+        ("ovl-wrap", hop_mac, &blue, None),
+    ];
+    let has_netkit = netns.ip("link show ovl-split").is_ok();
+    let netkit_cases = netkit_cases.into_iter().filter(|_| has_netkit);
+    for (device, to, packet, expected) in cases.into_iter().chain(netkit_cases) {
         let socket = RawSocket::open(netns, device)?;
         socket.set_mark(mark)?;
         let frame = frames::ethernet(to, reentry_mac, craft::ether_type(own), packet);

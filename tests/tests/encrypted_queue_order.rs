@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_sockets::packet_socket::set_receive_buffer;
+use overlay_syscalls::packet_socket::set_receive_buffer;
 use overlay_tests::lab::{
     CONTROL_PORT, Family, Lab, NetworkSpec, NodeSpec, Spec, WIRE,
     checks::fair_queue::{FQ, FQ_CODEL, FullLink, set_rate},

@@ -74,6 +74,7 @@ fn limited_pair_spreads_across_queues_and_returns_to_native_esp() -> Result<()> 
     cluster.lab.netns("a")?.run("nft", drop_icmp)?;
     let streams = start_spreading(&model)?;
     model.wait_for_event("moved to other UDP ports", TIMEOUT)?;
+    model.tighten_queue_limits()?;
     rotate(cluster)?;
     expect_lanes(cluster, 16)?;
     let share = busiest_queue(cluster)?;

@@ -4,7 +4,7 @@
 use std::{net::UdpSocket, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_sockets::packet_socket::set_receive_buffer;
+use overlay_syscalls::packet_socket::set_receive_buffer;
 use overlay_tests::lab::{
     CONTROL_PORT, Counters, Family, Lab, NetworkSpec, NodeSpec, Spec, set_option,
 };
@@ -15,7 +15,7 @@ const SEGMENT_BYTES: usize = 1000;
 #[test]
 fn datagrams_in_esp_in_udp_keep_their_length_and_order() -> Result<()> {
     for family in Family::BOTH {
-        let lab = start(family)?;
+        let lab = start(Spec::new().cabled(), family)?;
         for (from, to) in [("a", "b"), ("b", "a")] {
             let context = || format!("{family:?}, from {from}");
             let (sender, receiver) = connect(&lab, from, to)?;
@@ -31,10 +31,10 @@ fn datagrams_in_esp_in_udp_keep_their_length_and_order() -> Result<()> {
 }
 
 /// Starts two nodes that send ESP in UDP. The first receives it in TC, and the second in XDP.
-fn start(family: Family) -> Result<Lab> {
+pub fn start(spec: Spec, family: Family) -> Result<Lab> {
     let node = |name| NodeSpec::new().family(family).container(name, &[NETWORK]);
     let network = NetworkSpec::encrypted(NETWORK, 4096).mtu(1300);
-    let spec = Spec::new().cabled().lanes(8).network(network);
+    let spec = spec.lanes(8).network(network);
     let mut lab = Lab::new(spec.node(node("a")).node(node("b")))?;
     for (node, xdp) in lab.nodes.iter_mut().zip(["off", "native"]) {
         node.desired.settings.insert("xdp".into(), xdp.into());
@@ -64,7 +64,7 @@ fn connect(lab: &Lab, from: &str, to: &str) -> Result<(UdpSocket, UdpSocket)> {
 /// UDP length is wrong.
 fn check_lengths(lab: &Lab, sender: &UdpSocket, receiver: &UdpSocket) -> Result<()> {
     let detours = || {
-        let count = |node| Counters::read(&lab.node(node)?.netns)?.get("ovl-hop tx_packets");
+        let count = |node| Counters::read(&lab.node(node)?.netns)?.detour_packets();
         anyhow::Ok(count(1)? + count(2)?)
     };
     // The first single datagram after a GSO packet may still take the detour.
@@ -75,7 +75,7 @@ fn check_lengths(lab: &Lab, sender: &UdpSocket, receiver: &UdpSocket) -> Result<
         ensure!(received.ok() == Some(length), "{length} bytes were lost");
     }
     let taken = detours()? - before;
-    ensure!(taken <= allowed, "{taken} packets passed through ovl-hop");
+    ensure!(taken <= allowed, "{taken} packets took the detour");
     Ok(())
 }
 

@@ -32,7 +32,7 @@ use overlay_ebpf::abi::{
 use overlay_kernel::{
     bpf::{self, Bpf, BpfError, Loader, PinnedBpf, TcHook},
     bpf_object::BPF_OBJECT,
-    redirect_peer,
+    probes::redirect_peer,
 };
 use overlay_tests::testrun::{sandbox::ip_batch, stub_object};
 

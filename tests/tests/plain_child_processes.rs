@@ -3,7 +3,7 @@
 use std::{env, fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
-use overlay_process::{Limits, Output, RunError};
+use overlay_subprocess::{Limits, Output, RunError};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},
     lab::{NodeSpec, Spec, command, eventually},
@@ -18,7 +18,7 @@ const LIMITS: Limits = Limits {
 };
 
 fn shell(script: &str, input: &[u8], limits: Limits) -> Result<Output, RunError> {
-    overlay_process::run(Command::new("sh").args(["-c", script]), input, limits)
+    overlay_subprocess::run(Command::new("sh").args(["-c", script]), input, limits)
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn crashed_child_is_distinguished_from_missing_program() -> Result<()> {
         crashed.starts_with("crashed") && crashed.contains("SIGSEGV"),
         "{crashed}"
     );
-    let missing = overlay_process::run(&mut Command::new("/nonexistent"), b"", LIMITS);
+    let missing = overlay_subprocess::run(&mut Command::new("/nonexistent"), b"", LIMITS);
     ensure!(matches!(missing, Err(RunError::NotInstalled)));
     Ok(())
 }
@@ -139,12 +139,8 @@ fn blocked_iptables_delays_no_endpoint_and_crashes_are_reported() -> Result<()> 
 
     fs::write(&crash, "")?;
     iptables("-A FORWARD -d 192.0.2.3 -j DROP")?;
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.overlay_allowing_problems(1, &["status"])?;
-        let is_reported = status.contains("`iptables-legacy` crashed with signal: 11");
-        ensure!(is_reported, "{status}");
-        Ok(())
-    })?;
+    let message = "`iptables-legacy` crashed with signal: 11";
+    cluster.wait_for_status_text(1, message, SETTLE_TIMEOUT)?;
     container.call_ok("ADD", &port)?;
     container.call_ok("DEL", &port)?;
     fs::remove_file(&crash)?;

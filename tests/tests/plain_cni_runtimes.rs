@@ -4,7 +4,7 @@
 use std::{fs, os::unix::fs::symlink, path::PathBuf, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_kernel::endpoint_link;
+use overlay_kernel::devices::endpoint_link;
 use overlay_tests::{
     cluster::{COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
     lab::{

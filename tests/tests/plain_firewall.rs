@@ -105,12 +105,8 @@ impl Fixture {
 
     /// Waits until `overlay status` reports that `chain` blocks the subnet.
     fn assert_chain_reported(&self, chain: &str, family: &Addresses) -> Result<()> {
-        eventually(TIMEOUT, || {
-            let status = self.0.overlay_allowing_problems(1, &["status"])?;
-            let expected = format!("{chain} blocks egress from {}", family.subnet);
-            ensure!(status.contains(&expected), "{status}");
-            Ok(())
-        })
+        let expected = format!("{chain} blocks egress from {}", family.subnet);
+        self.0.wait_for_status_text(1, &expected, TIMEOUT)
     }
 
     fn assert_healthy(&self) -> Result<()> {

@@ -406,11 +406,7 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
     }
     // Node 2 is cut off. The stopped agent of node 1 may still return.
     let expected = format!("no response from node-2 at {}:", cluster.address(2)?);
-    eventually(SETTLE_TIMEOUT, || {
-        let problems = cluster.status(3)?["problems"].to_string();
-        ensure!(problems.contains(&expected), "{problems}");
-        Ok(())
-    })
+    cluster.wait_for_problem_text(3, &expected)
 }
 
 /// Ends `overlay top` with a key and with a signal. Both must leave the terminal as it was.

@@ -16,7 +16,6 @@ use overlay_tests::{
 };
 
 use crate::{
-    plain_etcd::wait_for_problem,
     plain_manual::{check_promotion, procedure, run_inline},
     plain_reverted_disks::clone_disk,
 };
@@ -137,7 +136,7 @@ fn cloned_disk_does_not_take_over_the_running_original() -> Result<()> {
         rule(&cluster, "add")?;
         cluster.agent_mut(COPY)?.start()?;
         rule(&cluster, "del")?;
-        let remedy = wait_for_problem(&cluster, COPY, "node_cloned")?;
+        let remedy = cluster.wait_for_remedy(COPY, "node_cloned")?;
         ensure!(remedy.contains("`overlay leave --force`"), "{remedy}");
         if original == 1 {
             let (_, error) = cluster.expect_failure(COPY, &["restore", "--yes"])?;
@@ -254,14 +253,8 @@ fn large_clock_skew_is_reported() -> Result<()> {
     cluster.agent_mut(2)?.stop()?;
     cluster.agent_mut(2)?.set_clock_offset(400 * 24 * 3600);
     cluster.agent_mut(2)?.start()?;
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.overlay_allowing_problems(2, &["status"])?;
-        ensure!(
-            status.contains("set the clock if it is wrong; otherwise the node renews"),
-            "{status}"
-        );
-        Ok(())
-    })
+    let remedy = "set the clock if it is wrong; otherwise the node renews";
+    cluster.wait_for_status_text(2, remedy, SETTLE_TIMEOUT)
 }
 
 #[test]

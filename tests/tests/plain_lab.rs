@@ -63,7 +63,8 @@ fn capture_sees_every_frame_once_and_finds_payloads() -> Result<()> {
     let file = lab.directory().join("wire.pcap");
     wire.save(&file)?;
     let mut tcpdump = std::process::Command::new("tcpdump");
-    tcpdump.args(["-nn", "-c", "3", "-r"]).arg(&file);
+    // The first frames can be multicast listener reports of the new links.
+    tcpdump.args(["-nn", "-c", "3", "-r"]).arg(&file).arg("udp");
     let output = overlay_tests::lab::command::capture(&mut tcpdump, Duration::from_secs(10))?;
     ensure!(
         output.contains("VXLAN") && output.contains("4097"),

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_kernel::nftables::NftablesSocket;
+use overlay_firewall::nftables::NftablesSocket;
 use overlay_nftables::{Batch, Chain, Expression, Family, Generation, Position, Rule, TableId};
 use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT},

@@ -79,14 +79,6 @@ fn assert_fails(cluster: &Cluster, line: &str, message: &str) -> Result<()> {
     Ok(())
 }
 
-fn wait_for_status(cluster: &Cluster, node: u32, text: &str) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.overlay_allowing_problems(node, &["status"])?;
-        ensure!(status.contains(text), "{status}");
-        Ok(())
-    })
-}
-
 fn nft(netns: &Netns, script: &str) -> Result<()> {
     command::capture_with_input(netns.command("nft").args(["-f", "-"]), script).map(drop)
 }
@@ -182,7 +174,7 @@ fn backend_sees_external_clients_of_every_node() -> Result<()> {
         echo()?;
         connect(self::outside(&cluster), "198.18.1.1:8000")?;
         cluster.agent_mut(node)?.start()?;
-        wait_for_status(&cluster, node, "8000:80/tcp")?;
+        cluster.wait_for_status_text(node, "8000:80/tcp", SETTLE_TIMEOUT)?;
         echo()?;
     }
     cluster.wait_until_healthy()?;
@@ -399,7 +391,7 @@ fn published_ports_follow_labels_and_addresses_and_never_take_a_used_port() -> R
         &cluster,
         "service update web --port=70-89 --publish=7780-7799:70-89",
     )?;
-    wait_for_status(&cluster, 2, "7780-7799:70-89/tcp")?;
+    cluster.wait_for_status_text(2, "7780-7799:70-89/tcp", SETTLE_TIMEOUT)?;
     eventually(SETTLE_TIMEOUT, || cluster.check_healthy(2))?;
 
     // A range forwards each port by its position.
@@ -462,7 +454,7 @@ fn check_used_ports_stay_with_their_users(cluster: &Cluster) -> Result<()> {
         "service update web --publish-add=8001:80 --publish-add=8002:80",
     )?;
     assert_accepts(&early, "198.18.1.1:8001")?;
-    wait_for_status(cluster, 1, "a process listens on 8001/tcp")?;
+    cluster.wait_for_status_text(1, "a process listens on 8001/tcp", SETTLE_TIMEOUT)?;
     connect(outside, "198.18.3.1:8001")?;
     connect(outside, "[2001:db8:0:1::1]:8001")?;
     drop(early);
@@ -470,11 +462,15 @@ fn check_used_ports_stay_with_their_users(cluster: &Cluster) -> Result<()> {
 
     // After a boot, a server can start later than the agent.
     let late = listen(one, "198.18.1.1:8002")?;
-    wait_for_status(cluster, 1, "a process listens on 198.18.1.1:8002/tcp")?;
+    cluster.wait_for_status_text(
+        1,
+        "a process listens on 198.18.1.1:8002/tcp",
+        SETTLE_TIMEOUT,
+    )?;
     eventually(TRAFFIC_TIMEOUT, || assert_accepts(&late, "198.18.1.1:8002"))?;
     connect(one, "127.0.0.1:8002")?;
 
-    wait_for_status(cluster, 3, "an endpoint publishes 8002:80/tcp")?;
+    cluster.wait_for_status_text(3, "an endpoint publishes 8002:80/tcp", SETTLE_TIMEOUT)?;
     let endpoint = listen(cluster.lab.netns("e")?, "0.0.0.0:80")?;
     assert_accepts(&endpoint, "198.18.3.1:8002").map(drop)
 }
@@ -545,9 +541,9 @@ fn check_full_external_table(
     );
     cluster.lab.netns("b")?.enter(|| Session::open(service))??;
     connect(outside(cluster), "198.18.1.1:8001")?;
-    wait_for_status(cluster, 1, DropReason::ExternalTableFull.name())?;
-    wait_for_status(cluster, 1, "service web in network blue holds")?;
-    wait_for_status(cluster, 1, "map_sizes.external_connections")?;
+    cluster.wait_for_status_text(1, DropReason::ExternalTableFull.name(), SETTLE_TIMEOUT)?;
+    cluster.wait_for_status_text(1, "service web in network blue holds", SETTLE_TIMEOUT)?;
+    cluster.wait_for_status_text(1, "map_sizes.external_connections", SETTLE_TIMEOUT)?;
     // Only the ingress node counts an external client's connection.
     let counted = |node| {
         let shown = cluster.json(node, &["service", "inspect", "web"])?;
@@ -560,14 +556,7 @@ fn check_full_external_table(
         "{counts:?}"
     );
     drop(sessions);
-    eventually(TRAFFIC_TIMEOUT, || {
-        let status = cluster.overlay_allowing_problems(1, &["status"])?;
-        ensure!(
-            !status.contains("map_sizes.external_connections"),
-            "{status}"
-        );
-        Ok(())
-    })
+    cluster.wait_until_status_lacks(1, "map_sizes.external_connections", TRAFFIC_TIMEOUT)
 }
 
 #[test]

@@ -13,11 +13,12 @@ use std::{
 use overlay_dataplane::objects::{
     Firewall, FirewallLayout, FlowTable, GatewayTable, PacketMark, SharedFirewall, SubnetFilter,
 };
-use overlay_kernel::{
-    features,
-    firewall::{self, FirewallView, gateway, subnets},
+use overlay_firewall::{
+    self as firewall, FirewallView, gateway,
     nftables::{NftablesError, NftablesSocket},
+    subnets,
 };
+use overlay_kernel::probes::features;
 use overlay_nftables::{Batch, Chain, Family, Position, RuleBuilder, TableId, Verdict};
 use overlay_storage::{filtered_subnets, gateways};
 

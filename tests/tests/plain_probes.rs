@@ -40,11 +40,7 @@ fn blocked_vxlan_is_reported_until_unblocked() -> Result<()> {
     check_path_mtu_discovery(&cluster)?;
     cluster.assert_blocked_path_is_reported("plain", &["udp dport 4789"], "UDP 4789", || {
         // TCP passes to the same address, so the remedy names the tunnel's port.
-        eventually(SETTLE_TIMEOUT, || {
-            let problems = cluster.status(1)?["problems"].to_string();
-            ensure!(problems.contains("allow UDP 4789"), "{problems}");
-            Ok(())
-        })?;
+        cluster.wait_for_problem_text(1, "allow UDP 4789")?;
         // While the path is blocked, DNS returns only the reachable endpoint.
         wait_for_dns(&cluster, &web[..1])
     })?;

@@ -92,15 +92,6 @@ fn publishers(cluster: &Cluster) -> Result<Vec<String>> {
         .collect())
 }
 
-fn wait_for_warning(cluster: &Cluster, is_expected: bool) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.overlay_allowing_problems(1, &["status"])?;
-        let warning = "port 8080:80/tcp of container web in network back is not published";
-        ensure!(status.contains(warning) == is_expected, "{status}");
-        Ok(())
-    })
-}
-
 /// Connects two namespaces with a veth pair named `name`. They get the addresses 1 and 2 of
 /// 198.19.`number`.0/24 and 2001:db8:19:`number`::/64.
 pub fn connect(first: &Netns, second: &Netns, name: &str, number: u8) -> Result<()> {
@@ -167,7 +158,8 @@ fn container_in_several_networks_publishes_its_ports_once() -> Result<()> {
             .try_for_each(|host| check_ports(outside, host, a))
     };
     netavark(&cluster, "setup", "back")?;
-    wait_for_warning(&cluster, true)?;
+    let warning = "port 8080:80/tcp of container web in network back is not published";
+    cluster.wait_for_status_text(1, warning, SETTLE_TIMEOUT)?;
     netavark(&cluster, "setup", "blue")?;
     check(&cluster, "blue")?;
 
@@ -181,7 +173,7 @@ fn container_in_several_networks_publishes_its_ports_once() -> Result<()> {
         check_udp(outside, &format!("{address}:8053"), a, 4000)?;
     }
     check_no_drift(&cluster)?;
-    wait_for_warning(&cluster, false)?;
+    cluster.wait_until_status_lacks(1, warning, SETTLE_TIMEOUT)?;
 
     // A runtime's bridge takes over the default route, and a client on it uses the published port.
     connect(host, a, "bridge", 1)?;
@@ -276,10 +268,7 @@ fn podman_routes_that_reject_traffic_last_as_long_as_their_network() -> Result<(
     cluster.agent_mut(1)?.kill()?;
     cluster.lab.netns("a")?.ip("link delete red")?;
     cluster.agent_mut(1)?.start()?;
-    eventually(SETTLE_TIMEOUT, || {
-        ensure!(cluster.overlay(1, &["status"])?.contains("red was deleted"));
-        Ok(())
-    })?;
+    cluster.wait_for_warning(1, "red was deleted")?;
     expect(&cluster, 2)?;
     for (network, remaining) in [("red", 1), ("blue", 0)] {
         netavark_with_routes(&cluster, "teardown", network, &routes)?;

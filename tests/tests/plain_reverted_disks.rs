@@ -10,7 +10,7 @@ use overlay_tests::{
 };
 
 use crate::{
-    plain_etcd::{NETWORK, check_stays_out, evict, has_peer, wait_for_problem},
+    plain_etcd::{NETWORK, check_stays_out, evict, has_peer},
     plain_managers::network_names,
     plain_manual::{check_promotion, perform, procedure},
 };
@@ -77,7 +77,7 @@ fn commit(cluster: &Cluster, manager: u32, network: &str, witness: u32) -> Resul
 
 /// Checks that a manager reports its outdated state with the remedy, and refuses changes.
 pub(crate) fn check_outdated(cluster: &Cluster, manager: u32) -> Result<()> {
-    let remedy = wait_for_problem(cluster, manager, OUTDATED)?;
+    let remedy = cluster.wait_for_remedy(manager, OUTDATED)?;
     ensure!(remedy.contains("`overlay restore`"), "{remedy}");
     let (_, stderr) = cluster.expect_failure(manager, &["network", "create", "refused"])?;
     ensure!(stderr.contains("overlay restore"), "{stderr}");
@@ -121,7 +121,7 @@ fn reverted_manager_that_overtakes_a_stopped_worker_is_rejected_until_a_restore(
         cluster.agent_mut(node)?.start()?;
     }
     check_stays_out(&cluster, "b", "c")?;
-    wait_for_problem(&cluster, 2, OUTDATED)?;
+    cluster.wait_for_remedy(2, OUTDATED)?;
     let networks = Vec::from_iter(network_names(&cluster, 2)?);
     ensure_invariant!(networks == [NETWORK, "later"], "{networks:?}");
     wait_for_eviction(&cluster, 1, 3)?;
@@ -198,7 +198,7 @@ fn reverted_follower_and_worker_catch_up_but_three_reverted_managers_need_a_rest
     cluster.wait_for_network(2, "recovered")?;
     // Node 3 never sees itself as a worker, and still has its old Raft log.
     cluster.overlay(1, &["node", "promote", "node-2", "node-3"])?;
-    let remedy = wait_for_problem(&cluster, 1, "manager_not_replicating")?;
+    let remedy = cluster.wait_for_remedy(1, "manager_not_replicating")?;
     ensure!(remedy.contains("`overlay status`"), "{remedy}");
     cluster.agent_mut(3)?.start()?;
     (1..=3).try_for_each(|node| cluster.wait_for_voters(node, 3))?;
@@ -231,7 +231,7 @@ fn eviction_survives_the_restore_of_an_older_backup() -> Result<()> {
     // A new host knows neither the eviction nor, as a manager, the node that signed its notice.
     cluster.agent_mut(1)?.kill()?;
     cluster.overlay(4, &[&restore[..], &["--advertise", "192.0.2.4"]].concat())?;
-    wait_for_problem(&cluster, 2, "managers_unreachable")?;
+    cluster.wait_for_remedy(2, "managers_unreachable")?;
     // The rejoin stores the new membership, but the node cannot start until it can raise its
     // generation. The agent must then repeat the start.
     let obstacle = cluster.agent(2)?.state_dir().join("cluster/generation.new");
@@ -244,9 +244,9 @@ fn eviction_survives_the_restore_of_an_older_backup() -> Result<()> {
             .is_err_and(|it| it.to_string().contains("generation.new")),
         "{rejoined:?}"
     );
-    let remedy = wait_for_problem(&cluster, 4, "rejoin_pending")?;
+    let remedy = cluster.wait_for_remedy(4, "rejoin_pending")?;
     ensure!(remedy.contains("`overlay node rm NODE`"), "{remedy}");
-    let remedy = wait_for_problem(&cluster, 2, "eviction_lost")?;
+    let remedy = cluster.wait_for_remedy(2, "eviction_lost")?;
     ensure_invariant!(!has_peer(&cluster, 2, 3)?, "the worker readmitted node 3");
     let command = remedy
         .split('`')
@@ -288,15 +288,8 @@ fn manager_reverted_to_before_a_restore_recovers_with_one_restore() -> Result<()
     recover(&cluster, 2)?;
 
     // The restored state lacks node 3, so the manager rejects its certificate.
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.overlay_allowing_problems(3, &["status"])?;
-        ensure!(
-            status.contains("rejects this node's certificate"),
-            "{status}"
-        );
-        Ok(())
-    })?;
-    let remedy = wait_for_problem(&cluster, 3, "managers_unreachable")?;
+    cluster.wait_for_status_text(3, "rejects this node's certificate", SETTLE_TIMEOUT)?;
+    let remedy = cluster.wait_for_remedy(3, "managers_unreachable")?;
     ensure!(remedy.contains("`overlay leave --force`"), "{remedy}");
     perform("operation.md", "Join a host again", &[], &mut cluster)?;
     cluster.wait_until_healthy()

@@ -65,7 +65,9 @@ impl StoredCluster {
 
     fn unpack_archive(archive: &Path, containers: &[&str]) -> Result<Self> {
         // With pins, an agent would read the other nodes' endpoints from the maps and not from the disk.
-        let cluster = Cluster::new(spec_with_containers(containers).without_spare_programs())?;
+        // The tests check that on one manager and on the worker.
+        let spec = spec_with_containers(containers).without_spare_programs(&[1, 3]);
+        let cluster = Cluster::new(spec)?;
         let files = cluster.lab.directory().join("stored");
         fs::create_dir(&files)?;
         command::capture(
@@ -200,9 +202,19 @@ fn fixture_lines(name: &str) -> Result<Vec<String>> {
 /// and arrays may be reordered.
 fn is_superset(now: &Value, recorded: &Value) -> bool {
     match (now, recorded) {
-        (Value::Object(now), Value::Object(recorded)) => recorded
-            .iter()
-            .all(|(name, recorded)| now.get(name).is_some_and(|now| is_superset(now, recorded))),
+        (Value::Object(now), Value::Object(recorded)) => {
+            recorded
+                .iter()
+                .all(|(name, recorded)| match (now.get(name), recorded) {
+                    // A running agent leases further address blocks before it needs them.
+                    (Some(Value::Array(now)), Value::Array(blocks))
+                        if name == "blocks" && blocks.first().is_some_and(Value::is_string) =>
+                    {
+                        blocks.iter().all(|it| now.contains(it))
+                    }
+                    (now, _) => now.is_some_and(|now| is_superset(now, recorded)),
+                })
+        }
         (Value::Array(now), Value::Array(recorded)) => {
             now.len() == recorded.len()
                 && recorded

@@ -34,15 +34,6 @@ fn wait_for_check(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `overlay status` succeeds on node 1, and contains `text`.
-fn wait_for_warning(cluster: &Cluster, text: &str) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.overlay(1, &["status"])?;
-        ensure!(status.contains(text), "{status}");
-        Ok(())
-    })
-}
-
 fn wait_for_output(netns: &Netns, line: &str, text: &str, is_present: bool) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         let output = netns.ip(line)?;
@@ -117,7 +108,7 @@ fn vpn_pod_never_gets_its_default_route_back() -> Result<()> {
         );
         ensure!(pod.ip("link show eth0")?.contains(" mtu 1340 "));
         wait_for_source(pod, "10.0.9.3:80", b, "10.0.9.2")?;
-        wait_for_warning(cluster, "lacks the route 0.0.0.0/0 via 10.0.9.1")
+        cluster.wait_for_warning(1, "lacks the route 0.0.0.0/0 via 10.0.9.1")
     };
     ensure_no_leak(&cluster)?;
     runtime.call_ok("CHECK", &result)?;
@@ -174,7 +165,7 @@ fn virtual_machine_keeps_the_interface_that_it_has_bridged() -> Result<()> {
         wait_for_source(cluster.lab.netns("c")?, "10.0.9.2:80", &guest, "10.0.9.4")?;
         wait_for_source(&guest, OUTSIDE, outside, "198.18.1.1")?;
         transfer(b, &guest, "10.0.9.2".parse()?, 1 << 20, b"guest")?;
-        wait_for_warning(cluster, "eth0 was renamed to eth0-nic")?;
+        cluster.wait_for_warning(1, "eth0 was renamed to eth0-nic")?;
         runtime.call_ok("CHECK", &result)?;
         snapshot(pod)
     };
@@ -214,7 +205,7 @@ fn deleted_interface_stays_deleted_and_its_traffic_takes_no_other() -> Result<()
             pod.ip("route get 10.0.9.3").is_err(),
             "overlay traffic follows the default route"
         );
-        wait_for_warning(cluster, "its interface eth0 was deleted")?;
+        cluster.wait_for_warning(1, "its interface eth0 was deleted")?;
         runtime.assert_fails("CHECK", &result, 100, "was deleted")
     };
     check(&cluster)?;
@@ -250,14 +241,14 @@ fn upgrade_keeps_the_changes_made_while_no_agent_ran() -> Result<()> {
     cluster.agent_mut(1)?.set_release(overlay_binary()?);
     cluster.agent_mut(1)?.start()?;
     wait_for_check(&cluster)?;
-    wait_for_warning(&cluster, "in vpn, eth0 lacks the route")?;
+    cluster.wait_for_warning(1, "in vpn, eth0 lacks the route")?;
     let plain = cluster.lab.netns("plain")?;
     wait_for_source(&guest, "10.0.9.4:80", plain, "10.0.9.3")?;
     ensure!(plain.ip("route")?.contains("default"));
 
     // The agent has adopted the unchanged interface too.
     plain.ip("link delete eth0")?;
-    wait_for_warning(&cluster, "its interface eth0 was deleted")?;
+    cluster.wait_for_warning(1, "its interface eth0 was deleted")?;
     ensure!(!cluster.lab.netns("vpn")?.ip("route")?.contains("default"));
     Ok(())
 }

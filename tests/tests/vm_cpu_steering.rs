@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_kernel::bpf::PinnedBpf;
 use overlay_tests::{
     ensure_invariant,
+    express_lanes::FullExpressLanes,
     hostile::{AttackFixture, VNI, check_no_cleartext, faults, maps},
     lab::{
         Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually,
@@ -25,6 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// total.
 fn busiest_cpu(lab: &Lab) -> Result<(usize, f64)> {
     let pinned = PinnedBpf::open(lab.node(2)?.pins())?.context("no data plane")?;
+    let _heavy_flows = FullExpressLanes::start(lab)?;
     let before = pinned.maps().cpus.decrypted_per_cpu()?;
     let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000)?;
     lab.netns("a")?.enter(|| {

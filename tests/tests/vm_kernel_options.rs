@@ -8,7 +8,7 @@ use std::{fs, path::PathBuf, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     cluster::Cluster,
-    lab::{NodeSpec, Spec, command, eventually},
+    lab::{NodeSpec, Spec, command},
 };
 
 use super::vm_modules::{require_vm, unload_when_released};
@@ -101,11 +101,7 @@ pub(super) fn check_reported_without(module: &str, option: &str, text: &str) -> 
         "{doctor}"
     );
     ensure!(connected.is_ok() || outcome.contains(text), "{outcome}");
-    eventually(REPORT_TIMEOUT, || {
-        let status = cluster.overlay_allowing_problems(1, &["status"])?;
-        ensure!(status.contains(text), "{status}");
-        Ok(())
-    })
+    cluster.wait_for_status_text(1, text, REPORT_TIMEOUT)
 }
 
 /// Checks each pair of a module and its option, and reports all failures together.

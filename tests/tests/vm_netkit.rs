@@ -4,17 +4,21 @@
 use std::{thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_dataplane::objects::{SPLIT_DEVICE, WRAP_DEVICE};
 use overlay_tests::{
     cluster::previous_release,
     ensure_invariant,
-    hostile::{AttackFixture, faults, maps},
+    hostile::{AttackFixture, MARKER, faults, maps},
     lab::{
-        Family, Lab, Netns, NetworkSpec, Node, NodeSpec, RawSocket, Spec, checks, command,
-        overlay_binary,
+        Counters, Family, Lab, Netns, NetworkSpec, Node, NodeSpec, RawSocket, Spec, checks,
+        command, overlay_binary,
+        traffic::transfer,
         wire::{Capture, Direction},
     },
 };
 use serde_json::Value;
+
+use crate::encrypted_udp_transport;
 
 /// Returns the names of the host-side endpoint devices of link type `kind`.
 fn endpoint_devices(node: &Node, kind: &str) -> Result<Vec<String>> {
@@ -63,6 +67,42 @@ fn deleting_kernel_state_with_netkit_leaks_nothing_to_the_wire_or_the_host() -> 
     });
     fixture.inject_fault("SAs", |fixture| faults::flush_states(fixture.lab.node(1)?));
     fixture.finish()
+}
+
+/// Sends a TCP stream from node 1, and returns whether its segments have passed `ovl-split`.
+fn uses_netkit_detour(lab: &Lab) -> Result<bool> {
+    let count = || Counters::read(&lab.node(1)?.netns)?.get("ovl-split tx_packets");
+    let (before, address) = (count()?, lab.ip("b", "blue")?);
+    transfer(lab.netns("a")?, lab.netns("b")?, address, 128 << 10, MARKER)?;
+    Ok(count()? > before)
+}
+
+#[test]
+fn netkit_detour_of_esp_in_udp_fails_closed_and_avoids_tunnels() -> Result<()> {
+    type Fault = fn(&Node) -> Result<()>;
+    let cases: [(&str, Fault); 7] = [
+        ("device", |it| faults::delete_device(it, SPLIT_DEVICE)),
+        ("link state", |it| {
+            (it.netns.ip(&format!("link set {WRAP_DEVICE} down"))).map(drop)
+        }),
+        ("program", |it| faults::unpin(it, "reentry").map(drop)),
+        ("map", maps::corrupt_split_device),
+        ("policies", faults::flush_policies),
+        ("SAs", faults::flush_states),
+        ("firewall", faults::flush_firewall),
+    ];
+    let lab = encrypted_udp_transport::start(Spec::new(), Family::V4)?;
+    let mut fixture = AttackFixture::from_lab(lab)?;
+    for (name, fault) in cases {
+        fixture.inject_fault(name, |fixture| fault(fixture.lab.node(1)?));
+        fixture.finish()?;
+        ensure!(uses_netkit_detour(&fixture.lab)?, "{name}: not repaired");
+    }
+    let node = fixture.lab.node(1)?;
+    (node.netns).ip("link add tunnel up type vxlan id 7 dstport 4999")?;
+    fixture.lab.apply()?;
+    ensure!(!uses_netkit_detour(&fixture.lab)?, "the host has a tunnel");
+    Ok(())
 }
 
 /// Replaces node 1's only endpoint device with a veth pair. Release 0.3 created veth pairs, and

@@ -22,7 +22,7 @@ pub struct Provenance {
     pub sources: String,
 }
 
-/// Returns the path of the checked-in object in the repository at `root`. `loader/build.rs`
+/// Returns the path of the checked-in object in the repository at `root`. `host/loader/build.rs`
 /// must use the same path.
 pub fn checked_in_path(root: &Path) -> PathBuf {
     root.join("overlay-agent/bpf/overlay.o")

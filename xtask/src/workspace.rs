@@ -68,7 +68,7 @@ impl Workspace {
         self.target.join("xtask")
     }
 
-    /// Returns the path of the BPF object that the agent embeds. `loader/build.rs` must use
+    /// Returns the path of the BPF object that the agent embeds. `host/loader/build.rs` must use
     /// the same path.
     pub fn bpf_object(&self) -> PathBuf {
         self.build.join("bpf").join("overlay.o")
@@ -128,9 +128,14 @@ pub fn is_sans_io(path: &Path) -> bool {
         let directory = Path::new("overlay-agent").join(name);
         path.ancestors().any(|it| it.ends_with(&directory))
     };
-    ["core", "diagnostics", "manifests", "nftables"]
-        .iter()
-        .any(is_in)
+    [
+        "core",
+        "host/nftables",
+        "protocols/diagnostics",
+        "protocols/manifests",
+    ]
+    .iter()
+    .any(is_in)
 }
 
 /// Returns the Rust files in `directory` and below. A missing directory has none.

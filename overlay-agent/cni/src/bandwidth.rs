@@ -3,7 +3,7 @@
 
 use std::{path::PathBuf, process::Command, time::Duration};
 
-use overlay_process::Limits;
+use overlay_subprocess::Limits;
 use serde_json::{Value, json};
 
 use crate::{
@@ -92,8 +92,11 @@ impl Delegate {
         let mut plugin = Command::new(&self.program);
         plugin.env("CNI_COMMAND", command);
         let program = self.program.display();
-        let message = match overlay_process::run(&mut plugin, input.to_string().as_bytes(), LIMITS)
-        {
+        let message = match overlay_subprocess::run(
+            &mut plugin,
+            input.to_string().as_bytes(),
+            LIMITS,
+        ) {
             Ok(output) if output.status.success() => return Ok(()),
             Ok(output) => {
                 let error: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();

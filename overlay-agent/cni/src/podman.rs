@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_process::Limits;
+use overlay_subprocess::Limits;
 use serde_json::Value;
 
 use crate::{files, podman_arguments};
@@ -73,7 +73,7 @@ pub fn inspect_servers(podman: &[String], container: &str) -> Result<Value, Stri
         "--",
         container,
     ]);
-    match overlay_process::run(&mut command, b"", INSPECT_LIMITS) {
+    match overlay_subprocess::run(&mut command, b"", INSPECT_LIMITS) {
         Ok(output) if output.status.success() => serde_json::from_slice(&output.stdout)
             .map_err(|error| format!("{executable} printed invalid JSON: {error}")),
         Ok(output) => Err(format!("{executable} failed: {}", output.failure_reason())),

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use std::{env, fs};
 
 /// The BPF object in the repository, which `cargo xtask build --keep` updates.
-const CHECKED_IN_OBJECT: &str = "../bpf/overlay.o";
+const CHECKED_IN_OBJECT: &str = "../../bpf/overlay.o";
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");

@@ -9,11 +9,10 @@ use overlay_dataplane::{
     objects::REENTRY_DEVICE,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_kernel::links;
+use overlay_kernel::devices::links;
 use overlay_storage::Directories;
 
-use crate::command;
-use crate::docs;
+use crate::{command, docs};
 
 fn read_systemd_file(name: &str) -> String {
     fs::read_to_string(super::crate_path("packaging/systemd").join(name)).unwrap()

@@ -1,7 +1,7 @@
 //! Decides which packets take a peer's *express lane*, with the maps `express_flows` and
 //! `express_usage`.
 //!
-//! A qdisc sees each other lane as one flow. On the express lane, it sees each inner flow, so a light
+//! To a qdisc, a heavy lane is one flow. On the express lane, each inner flow keeps its hash, so a light
 //! flow need not wait behind a backlog. The packets of that SA can then overtake each other. The lane's
 //! rate is therefore limited, so that they stay within the receiver's replay window.
 //!
@@ -112,7 +112,7 @@ impl Load {
     /// Whether `cost` fits for a flow whose own counter is `used`, even if its endpoint sent `margin`
     /// times as much.
     ///
-    /// An endpoint may use half of what the other endpoints leave, so it cannot take the lane from them.
+    /// An endpoint may use half of the capacity that its neighbours leave free, so it cannot displace them.
     /// The flow's counter is part of the demand, so the heaviest flows leave the lane first.
     #[inline(always)]
     const fn admits(self, cost: u32, used: u32, margin: u32) -> bool {

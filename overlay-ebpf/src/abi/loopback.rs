@@ -1,4 +1,4 @@
-//! The `loopback_stats` map, which tells the agent whether the flowtable on `lo` is needed, and whether
+//! The `loopback_stats` map, from which the agent decides whether the flowtable on `lo` is needed, and whether
 //! it works.
 
 use bytemuck::{Pod, Zeroable};

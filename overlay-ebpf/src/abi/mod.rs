@@ -169,12 +169,13 @@ pub mod map {
     pub const POLICY_PACKET: &str = "policy_packet";
     pub const GSO_PACKETS: &str = "gso_packets";
     pub const QUEUED_DEVICES: &str = "queued_devices";
+    pub const SPLIT_DEVICE: &str = "split_device";
     pub const HOP_TAIL: &str = "hop_tail";
     pub const HOST_FRAGMENTS: &str = "host_fragments";
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 72] = [
+    pub const ALL: [&str; 73] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -226,6 +227,7 @@ pub mod map {
         RELAY_LINKS,
         GSO_PACKETS,
         QUEUED_DEVICES,
+        SPLIT_DEVICE,
         HOP_TAIL,
         HOST_FRAGMENTS,
         PROCESSORS,

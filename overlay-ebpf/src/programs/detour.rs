@@ -6,6 +6,9 @@
 //! asynchronous cipher, from any SA in any namespace. A qdisc then tries again later. Without a
 //! qdisc, `__dev_queue_xmit` transmits the cleartext. `ovl-hop` has no qdisc either, but `reentry` can
 //! drop such a packet.
+//!
+//! ESP in UDP uses the netkit device `ovl-split` instead, if the host has it. `reentry` then runs in
+//! that device's transmit path, which saves a queue and a receive pass for each segment.
 
 use core::{mem::MaybeUninit, ptr};
 
@@ -21,7 +24,7 @@ use overlay_ebpf::{
 
 use super::{
     frame::{self, Frame as _, SkBuffFields as _},
-    maps,
+    maps, origin,
     subprog::Bool,
     udp_tx::{V4_L4, V6_L4},
 };
@@ -42,15 +45,19 @@ pub fn may_skip_encryption(ctx: &TcContext) -> bool {
     !maps::is_queued_device(ctx.ifindex()) && frame::xfrm_spi(ctx).0
 }
 
-/// Redirects an ESP packet from an underlay device to `ovl-hop`, with the origin tag `tag`. The packet
+/// Redirects an ESP packet from an underlay device to the detour, with the origin tag `tag`. The packet
 /// must have an Ethernet header. `is_raw_ip` is true if the device itself uses none.
 #[inline(always)]
 pub fn start(ctx: &TcContext, config: &Config, tag: u16, is_raw_ip: bool) -> i32 {
     let needs_route = is_raw_ip || has_tunnel_key(ctx.skb.skb).is_true();
     ctx.set_mark(ctx.ifindex() | if needs_route { NEEDS_ROUTE } else { 0 });
     ctx.set_tc_index(tag);
+    let ifindex = match tag {
+        origin::ADD_UDP => maps::split_device().unwrap_or(config.hop_ifindex),
+        _ => config.hop_ifindex,
+    };
     // SAFETY: the helper has no preconditions.
-    unsafe { bpf_redirect(config.hop_ifindex, 0) as i32 }
+    unsafe { bpf_redirect(ifindex, 0) as i32 }
 }
 
 /// Global function that tests whether the packet's route has a destination for an `external` tunnel.

@@ -165,6 +165,8 @@ static RELAY_LINKS: HashMap<PeerKey, RelayLink, 64, NO_PREALLOC> = HashMap::new(
 static GSO_PACKETS: LruHashMap<[u32; 3], u64, GSO_PACKETS_LEN> = LruHashMap::new();
 #[btf_map(name = "queued_devices")]
 static QUEUED_DEVICES: Array<QueuedDevices, 1> = Array::new();
+#[btf_map(name = "split_device")]
+static SPLIT_DEVICE: Array<u32, 1> = Array::new();
 #[btf_map(name = "hop_tail")]
 static HOP_TAIL: PerCpuArray<u64, 1> = PerCpuArray::new();
 #[btf_map(name = "host_fragments")]
@@ -234,6 +236,12 @@ pub fn config() -> Option<&'static Config> {
 #[inline(always)]
 pub fn is_queued_device(ifindex: u32) -> bool {
     QUEUED_DEVICES.get(0).is_some_and(|it| it.contains(ifindex))
+}
+
+/// Returns the ifindex of `ovl-split`, if ESP in UDP takes its detour through that device.
+#[inline(always)]
+pub fn split_device() -> Option<u32> {
+    SPLIT_DEVICE.get(0).copied().filter(|it| *it != 0)
 }
 
 /// Whether the flow lease is valid, which means that conntrack has an entry for every key slot and

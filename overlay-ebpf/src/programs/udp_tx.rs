@@ -6,8 +6,8 @@
 //! At TC egress, a packet has its ESP header, but the kernel segments and encrypts it only when it
 //! reaches a device (`validate_xmit_xfrm` in net/xfrm/xfrm_device.c). Encryption starts at the skb's
 //! transport header, so `underlay_audit` can insert the UDP header in front of it. Segmentation
-//! follows the IP header's protocol instead. `underlay_audit` therefore diverts a GSO packet through
-//! `ovl-hop`, and `reentry` adds the UDP header to each segment.
+//! follows the IP header's protocol instead. `underlay_audit` therefore sends a GSO packet on the
+//! [`detour`], and `reentry` adds the UDP header to each segment.
 
 use aya_ebpf::{
     bindings::{__sk_buff, bpf_adj_room_mode::BPF_ADJ_ROOM_NET},

@@ -139,8 +139,8 @@ fn measure_wireguard(docker: f64) -> Result<f64> {
     Ok(cost)
 }
 
-/// Returns the cost, and the busiest queue's share of the bytes.
-fn measure_agents(docker: f64) -> Result<(f64, f64)> {
+/// Returns the cost and its details. Fails if the busiest queue has over a quarter of the bytes.
+fn measure_agents() -> Result<(f64, String)> {
     let model = ManyQueues::start(|_| Ok(()))?;
     let (lab, path) = (&model.cluster.lab, model.path()?);
     let hosts = [&lab.node(1)?.netns, &lab.node(2)?.netns];
@@ -163,8 +163,8 @@ fn measure_agents(docker: f64) -> Result<(f64, f64)> {
         Ok((cost, shares))
     })?;
     let details = format!("settled after {elapsed:.1?}, {shares:.2?}");
-    report("ours", cost, docker, &details)?;
-    Ok((cost, shares.queue))
+    ensure!(shares.queue <= 0.25, "one queue is too busy: {details}");
+    Ok((cost, details))
 }
 
 /// XDP passes all lanes to the one thread of the CPU map. The model assumes the worst case, in which
@@ -212,8 +212,8 @@ fn busiest_cpu_handles_several_times_the_bytes_of_dockers_path() -> Result<()> {
     let docker = measure_docker()?;
     let wireguard = measure_wireguard(docker)?;
     let steered = measure_steering(docker)?;
-    let (ours, share) = measure_agents(docker)?;
-    let ratio = docker / ours;
+    let (ours, details) = measure_agents()?;
+    let ratio = report("ours", ours, docker, &details)?;
     // This is the format of docs/development/benchmarks/cores.json.
     let results = serde_json::json!({
         "kernel": fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),
@@ -222,11 +222,22 @@ fn busiest_cpu_handles_several_times_the_bytes_of_dockers_path() -> Result<()> {
         "ours": ours,
     });
     writeln!(stdout(), "{results:#}")?;
-    ensure!(share <= 0.25, "the busiest queue has {share:.2}");
     ensure!(ratio >= 3.0, "UDP reaches {ratio:.2} times Docker's path");
     ensure!(
         steered >= 2.5,
         "XDP reaches {steered:.2} times Docker's path"
     );
     Ok(())
+}
+
+/// The lanes and ports are random, so this part of the benchmark is worth repeating on its own.
+#[test]
+#[ignore = "a benchmark: `cargo xtask test counted_cores --long`"]
+fn busiest_queue_has_at_most_a_quarter_of_the_bytes() -> Result<()> {
+    load_modules();
+    let (cost, details) = measure_agents()?;
+    Ok(writeln!(
+        stdout(),
+        "{cost:.2} instructions per byte; {details}"
+    )?)
 }

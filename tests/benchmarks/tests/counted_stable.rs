@@ -1,4 +1,4 @@
-//! Holds the figures for Debian's stable kernels against their goals. Runs in a VM whose clock counts
+//! Checks that Debian's stable kernels reach the performance goals. Runs in a VM whose clock counts
 //! instructions.
 
 use std::{

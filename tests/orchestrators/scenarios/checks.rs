@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use anyhow::{Context as _, Result, ensure};
 use overlay_api::endpoint::EndpointAttach;
 use overlay_api_server::Backend as _;
-use overlay_cluster::key::rotation::{Direction, SlotKey};
+use overlay_key_rotation::{Direction, SlotKey};
 use overlay_tests::ensure_invariant;
 use serde_json::{Value, json};
 

@@ -13,12 +13,12 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow};
 use futures_util::future::BoxFuture;
-use overlay_cluster::key::rotation::RotationSettings;
 use overlay_config::Config;
-use overlay_daemon::{
+use overlay_handlers::{
     agent::{Agent, AgentBackend, Options},
     integration::Integration,
 };
+use overlay_key_rotation::RotationSettings;
 use overlay_primitives::diagnostic::Message;
 use overlay_reconciler::{
     ReconcilerJob, ReconcilerThread, Started, SubstituteKernel,

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::FutureExt as _;
 use overlay_api::ApiError;
-use overlay_daemon::agent::AgentBackend;
+use overlay_handlers::agent::AgentBackend;
 use overlay_reconciler::testing::FakeKernel;
 use overlay_tests::lab::{Netns, command, remove_leftovers, unique_prefix};
 use parking_lot::Mutex;

@@ -158,7 +158,7 @@ impl Simulation {
             {
                 continue;
             }
-            let accepted = machine.accepted_endpoints();
+            let accepted = machine.remote().accepted();
             let mut known = 0;
             for (owner, endpoint) in accepted.endpoints() {
                 let body = RecordBody::Endpoint(endpoint.clone());

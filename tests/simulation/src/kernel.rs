@@ -10,15 +10,10 @@ use std::{
     time::Duration,
 };
 
-use overlay_cluster::{
-    id::Generation,
-    key::{
-        rotation::{AdoptedSa, Direction, SlotKey, Transmit},
-        sas::InstalledSa,
-    },
-};
+use overlay_cluster::id::Generation;
 use overlay_dataplane::desired::{DataPlane, Keying, Peer};
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Vni};
+use overlay_key_rotation::{AdoptedSa, Direction, SlotKey, Transmit, sas::InstalledSa};
 use overlay_primitives::{shared_map::SharedSet, time::Instant};
 
 /// The first eight bytes of a key, which are enough to distinguish keys.

@@ -150,7 +150,10 @@ impl Simulation {
                 })
             }
             Purpose::Reservation(request) => {
-                match machine.reserve(request.clone(), reuse_quarantined, now) {
+                match machine
+                    .addresses()
+                    .reserve(request.clone(), reuse_quarantined, now)
+                {
                     Ok(_) => {
                         let reserved = machine.endpoints().reservations().cloned();
                         host.disk.reservations = reserved.collect();
@@ -277,7 +280,9 @@ impl Simulation {
             return self.send_handover_response(*handover, false);
         };
         let command = match is_kernel_current {
-            true => machine.yield_address(&handover.request, true, now),
+            true => machine
+                .addresses()
+                .yield_address(&handover.request, true, now),
             false => None,
         };
         match command {
@@ -324,7 +329,7 @@ impl Simulation {
             return;
         };
         let due = is_kernel_current
-            .then(|| machine.next_lease_command(now))
+            .then(|| machine.addresses().next_lease_command(now))
             .flatten();
         // Poll again soon after a lease change, because changes often come in a series.
         let next = if due.is_some() {
@@ -366,7 +371,9 @@ impl Simulation {
         if let Some(machine) = &mut host.machine {
             let reserved: Vec<_> = machine.endpoints().reservations().cloned().collect();
             for reserved in reserved {
-                let released = machine.unreserve(DEFAULT_NETWORK, reserved.address);
+                let released = machine
+                    .addresses()
+                    .unreserve(DEFAULT_NETWORK, reserved.address);
                 released.expect("the address was reserved");
             }
         }

@@ -25,6 +25,7 @@ mod losses;
 mod managers;
 mod measure;
 mod network_changes;
+mod recovery;
 mod relocation;
 mod report;
 mod resume;

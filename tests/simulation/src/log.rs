@@ -7,7 +7,6 @@ use overlay_cluster::{
     id::{EpochName, NodeId},
     key::{
         epochs::{NewEpoch, RotationPhase, RotationReason},
-        rotation::schedule,
         schedule::EpochSecrets,
     },
     replicated::{
@@ -16,6 +15,7 @@ use overlay_cluster::{
     },
 };
 use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
+use overlay_key_rotation::schedule;
 use rand::RngExt as _;
 
 use crate::{
@@ -158,7 +158,7 @@ impl Simulation {
                 result.expect("the secrets match the epoch's name");
                 self.process_actions(number);
             }
-            None if machine.epochs().live.contains(&name) => {
+            None if machine.keys().epochs(machine.view()).live.contains(&name) => {
                 self.schedule(seconds(1), Event::PullSecrets(number, name));
                 if manager.is_none() {
                     self.fetch_secrets_from_members(number);

@@ -3,8 +3,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use overlay_cluster::key::rotation::{Direction, SlotKey};
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_key_rotation::{Direction, SlotKey};
 use rand::RngExt as _;
 
 use crate::{
@@ -106,7 +106,7 @@ impl Simulation {
         if let (Some(machine), None) = (&host.machine, &host.pending_plan) {
             vacated.retain(|other| {
                 let other = &self.hosts[*other];
-                !machine.accepted_endpoints().endpoints().any(|(owner, it)| {
+                !machine.remote().accepted().endpoints().any(|(owner, it)| {
                     *owner == other.id && other.containers.contains(&(it.vni, it.name.to_string()))
                 })
             });

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 
 use overlay_cluster::{
     id::NodeId,
-    key::rotation::RotationDigest,
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
@@ -17,6 +16,7 @@ use overlay_cluster::{
     },
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_key_rotation::RotationDigest;
 use overlay_primitives::time::Timestamp;
 
 /// The reason why a proposal did not succeed.
@@ -56,6 +56,15 @@ impl Managers {
         managers.replicas.insert(first, Replica::default());
         managers.commit(at, genesis).expect("a cluster");
         managers
+    }
+
+    /// Starts a new log from a recovered state, with `manager` as the only manager.
+    pub fn recovered(manager: NodeId, state: LogState) -> Self {
+        Self {
+            replicas: [(manager, Replica { state, applied: 0 })].into(),
+            leader: Some(manager),
+            ..Self::default()
+        }
     }
 
     /// Returns the replica that has applied the most log entries.

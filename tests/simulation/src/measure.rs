@@ -3,11 +3,9 @@
 
 use std::time::Duration;
 
-use overlay_cluster::key::{
-    epochs::RotationPhase,
-    rotation::schedule::{self, RotationStep},
-};
+use overlay_cluster::key::epochs::RotationPhase;
 use overlay_ebpf::abi::Vni;
+use overlay_key_rotation::schedule::{self, RotationStep};
 use overlay_primitives::time::Instant;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
@@ -78,7 +76,7 @@ pub fn measure_gossip(hosts: usize, seed: u64, loss: f64) -> GossipReport {
 fn count_remote_endpoints(sim: &Simulation) -> usize {
     let machines = sim.hosts.iter().filter_map(|host| host.machine.as_ref());
     machines
-        .map(|machine| machine.accepted_endpoints().len())
+        .map(|machine| machine.remote().accepted().len())
         .sum()
 }
 

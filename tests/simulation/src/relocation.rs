@@ -9,6 +9,7 @@ use std::{
 use overlay_cluster::{member::Contact, replicated::command::Command};
 use overlay_dataplane::underlay::AddressAssignment;
 use overlay_node::{
+    RouteInput,
     relocation::{HostAddresses, NodeLocation, RelocationDetector},
     route_changes::RouteChangeDetector,
 };
@@ -83,7 +84,7 @@ impl Simulation {
             source_addresses: [assigned].into_iter().collect(),
         };
         if host.history.routes.poll(&addresses, None) {
-            machine.on_host_routes_changed(self.now, &mut self.rng);
+            machine.update_routes(RouteInput::HostRoutesChanged, self.now, &mut self.rng);
         }
         let is_shared = |address: IpAddr| {
             let others = peers.iter().filter(|(other, _)| **other != node);
@@ -117,7 +118,7 @@ impl Simulation {
         let mut handover = Vec::new();
         if let Some(machine) = &mut self.hosts[number].machine {
             machine.leave(self.now);
-            let all = machine.rotation().secrets();
+            let all = machine.keys().rotation().secrets();
             handover.extend(all.filter_map(|(name, secrets)| Some((name, secrets?.clone()))));
         }
         self.process_actions(number);

@@ -10,7 +10,7 @@ impl Simulation {
         let Some(machine) = &self.hosts[number].machine else {
             return;
         };
-        if machine.missing_secrets().is_empty() {
+        if machine.keys().missing_secrets().is_empty() {
             return;
         }
         let mut responses = Vec::new();
@@ -22,7 +22,8 @@ impl Simulation {
                 && self.can_reach(number, member)
                 && let Some(member) = &self.hosts[member].machine
             {
-                responses.push(member.share_secrets(&self.hosts[number].id));
+                let caller = &self.hosts[number].id;
+                responses.push(member.share_secrets(caller));
             }
         }
         self.deliver_shared_secrets(number, &responses);

@@ -14,7 +14,6 @@ use overlay_cluster::{
     identity::authority::{Authority, Validity},
     key::{
         epochs::{NewEpoch, RotationPolicy},
-        rotation::{Acknowledgement, Alarm, RotationDigest, RotationSettings, SlotKey, schedule},
         schedule::EpochSecrets,
     },
     log::{
@@ -29,9 +28,14 @@ use overlay_cluster::{
         view::ViewUpdate,
     },
 };
-use overlay_ebpf::abi::{PeerIndex, Vni};
-use overlay_ebpf::packet::relay::{self, RelayHeader};
+use overlay_ebpf::{
+    abi::{PeerIndex, Vni},
+    packet::relay::{self, RelayHeader},
+};
 use overlay_gossip::{engine::SyncSession, envelope::BootNonce};
+use overlay_key_rotation::{
+    Acknowledgement, Alarm, RotationDigest, RotationSettings, SlotKey, schedule,
+};
 use overlay_node::{NodeAction, NodeMachine, NodeMachineConfig};
 use overlay_paths::traversal::internet::{Arrival, Internet};
 use overlay_primitives::{
@@ -439,7 +443,9 @@ impl Simulation {
             .adopt_endpoints(endpoints.clone(), now)
             .expect("the stored endpoints are valid");
         assert_eq!(invalid, []);
-        machine.adopt_reservations(host.disk.reservations.clone(), now);
+        machine
+            .addresses()
+            .adopt_reservations(host.disk.reservations.clone(), now);
         machine.restore_remote_endpoints(host.restored_endpoints(), now);
         if host.uplink.is_some() {
             let (uplink, defaults) = (host.uplink, overlay_node::RestoredState::default());

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_cluster::identity::Role;
 use overlay_ebpf::{abi::PeerIndex, packet::relay::RelayHeader};
+use overlay_node::RouteInput;
 use overlay_paths::traversal::{OutgoingProbe, internet::Arrival, message::is_route_probe};
 
 use crate::{
@@ -60,8 +61,13 @@ impl Simulation {
             && let Some(machine) = &mut host.machine
         {
             let (now, rng) = (self.now, &mut self.rng);
+            let probe = RouteInput::Probe {
+                from: arrival.from,
+                avoids_uplink,
+                bytes,
+            };
             match is_route_probe(bytes) {
-                true => machine.handle_route_probe(arrival.from, avoids_uplink, bytes, now, rng),
+                true => machine.update_routes(probe, now, rng),
                 false => machine.handle_datagram(arrival.from, bytes, now, rng),
             }
             self.process_actions(arrival.host);
@@ -117,7 +123,8 @@ impl Simulation {
             let is_online = internet.routers[&internet.hosts[&number].0].is_online;
             let mut found = internet.resolve(name);
             found.retain(|_| is_online);
-            machine.handle_lookup(name, &found, self.now, &mut self.rng);
+            let found = &found;
+            machine.update_routes(RouteInput::Lookup { name, found }, self.now, &mut self.rng);
             self.process_actions(number);
         }
     }

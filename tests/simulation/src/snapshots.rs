@@ -1,9 +1,6 @@
-//! Reverts hosts to snapshots of their disks, and recovers managers that are outdated afterwards.
+//! Reverts hosts to snapshots of their disks, and detects managers that are outdated afterwards.
 
-use overlay_cluster::{
-    key::epochs::NewEpoch,
-    replicated::{command::Command, history::BranchId},
-};
+use overlay_cluster::replicated::history::BranchId;
 
 use crate::{host::Disk, managers::Managers, simulation::Simulation};
 
@@ -68,14 +65,5 @@ impl Simulation {
                 self.evict(evicted);
             }
         }
-    }
-
-    /// Starts the next incarnation, as `overlay restore` does on the only manager.
-    pub fn restore(&mut self) {
-        let (log, clock) = (self.managers.cluster(), self.clock());
-        let number = log.epochs().newest() + (1 << 16);
-        let next = NewEpoch::random(log.version().incarnation + 1, number, &mut self.rng);
-        let tokens = log.tokens().regenerate(clock, &mut self.rng);
-        self.commit(Command::Restore { next, tokens });
     }
 }

@@ -11,7 +11,7 @@ const CATCH_UP_TIMEOUT: Duration = seconds(3);
 
 fn is_synced(sim: &Simulation, host: usize) -> bool {
     let machine = sim.hosts[host].machine.as_ref();
-    machine.is_some_and(|machine| machine.is_synced())
+    machine.is_some_and(|machine| machine.remote().is_synced())
 }
 
 /// Waits until `host` is synced, and checks that it knows `names` remote containers at that moment.
@@ -20,7 +20,7 @@ fn assert_catches_up(sim: &mut Simulation, host: usize, names: usize) {
     let synced = sim.run_until(CATCH_UP_TIMEOUT, ms(1), |sim| is_synced(sim, host));
     assert!(synced, "host {host} has not caught up");
     let machine = sim.hosts[host].machine.as_ref().expect("runs");
-    let endpoints = machine.accepted_endpoints().endpoints();
+    let endpoints = machine.remote().accepted().endpoints();
     let named = endpoints.filter(|(_, endpoint)| !endpoint.name.is_empty());
     assert_eq!(named.count(), names, "host {host}");
 }

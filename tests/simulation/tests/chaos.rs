@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use overlay_cluster::{
-    key::rotation::{Alarm, SlotKey},
-    replicated::command::Command,
-};
+use overlay_cluster::replicated::command::Command;
+use overlay_key_rotation::{Alarm, SlotKey};
 use overlay_simulation::{
     DiskSnapshot, NetworkConditions, Simulation, container_request, ms, seconds,
 };
@@ -122,7 +120,7 @@ fn workers_keep_their_traffic_and_the_eviction_when_the_manager_is_reverted() {
         assert!(sim.cluster().outdated().is_some(), "seed {seed}");
         assert!(views(&sim) == before, "seed {seed}");
 
-        sim.restore();
+        sim.restore(0, &sim.managers.snapshot());
         sim.run(seconds(90));
         sim.attach(0, container_request("web-0".to_owned()));
         sim.run(seconds(10));

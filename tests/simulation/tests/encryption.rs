@@ -253,11 +253,10 @@ fn stopped_node_delays_success_until_it_is_cut_off() {
 fn restored_older_state_returns_no_node_to_cleartext() {
     for phase in [Enforcing, Done] {
         let mut run = Run::new(3, 1, NetworkConditions::default());
-        let backup = run.sim.managers.clone();
+        let backup = run.sim.managers.snapshot();
         run.request(|_| {});
         run.reach(phase);
-        run.sim.managers = backup;
-        run.sim.restore();
+        run.sim.restore(0, &backup);
         assert!(!run.is_listed_as_encrypted());
         run.interrupt(WORKER, ms(100));
         // The manager has seen the encryption itself, so it repeats the change.
@@ -275,7 +274,7 @@ fn workers_keep_encrypting_but_cannot_make_the_managers_encrypt() {
     (run.has_encrypted[0], run.excused) = (false, Some(0));
     run.sim.start(0);
     run.run(seconds(10));
-    run.sim.restore();
+    run.sim.restore(0, &run.sim.managers.snapshot());
     run.run(seconds(60));
     let worker = run.sim.hosts[WORKER].machine.as_ref().unwrap();
     let view = worker.view();

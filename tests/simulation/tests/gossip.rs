@@ -128,7 +128,7 @@ fn endpoint_reaches_thousand_nodes_within_seconds() {
     let known = |host: &Host| {
         host.machine
             .as_ref()
-            .map_or(0, |it| it.accepted_endpoints().len())
+            .map_or(0, |it| it.remote().accepted().len())
     };
     let propagated = sim.run_until(seconds(3), ms(250), |sim| {
         sim.hosts.iter().map(known).sum::<usize>() == 3 * (hosts - 1)

@@ -17,7 +17,7 @@ fn seconds_until_up(sim: &mut Simulation, up: usize) -> u32 {
     let is_done = |_: &u32| {
         sim.run_resume_checks(1);
         let mut machines = sim.hosts.iter().filter_map(|host| host.machine.as_ref());
-        machines.all(|it| it.up_nodes().len() == up)
+        machines.all(|it| it.reachability().up_nodes().len() == up)
     };
     (1..60).find(is_done).expect("the hosts agree")
 }

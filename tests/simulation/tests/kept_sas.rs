@@ -28,7 +28,7 @@ fn assert_traffic(sim: &Simulation, context: &str) {
 fn is_overdue(sim: &Simulation, host: usize, peer: usize) -> bool {
     let machine = sim.hosts[host].machine.as_ref().expect("a running agent");
     let peer = sim.hosts[peer].index.expect("joined");
-    machine.rotation().is_overdue(peer)
+    machine.keys().rotation().is_overdue(peer)
 }
 
 /// Checks that the first three hosts end up with one key slot per peer and direction, without loss.

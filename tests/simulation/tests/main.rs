@@ -11,6 +11,7 @@ mod hostile;
 mod kept_sas;
 mod membership;
 mod months;
+mod recovery;
 mod restarts;
 mod resume;
 mod rotation;

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use overlay_cluster::key::{
-    epochs::{Readiness, RotationPhase},
-    rotation::{Alarm, schedule::RotationStep},
-};
+use overlay_cluster::key::epochs::{Readiness, RotationPhase};
+use overlay_key_rotation::{Alarm, schedule::RotationStep};
 use overlay_simulation::{
     FrameVerdict, NetworkConditions, Simulation, container_request, ms, seconds,
 };
@@ -48,6 +46,7 @@ fn evict_last_host(hosts: usize, after: Option<u64>, conditions: NetworkConditio
     );
     let machine = sim.hosts[victim].machine.as_ref().expect("alive");
     let newest = machine
+        .keys()
         .rotation()
         .records()
         .map(|record| record.epoch.number)
@@ -109,7 +108,7 @@ fn node_removes_its_keys_on_learning_of_eviction() {
     assert!(sim.hosts[2].kernel.peers.is_empty());
     let machine = sim.hosts[2].machine.as_ref().expect("alive");
     assert_eq!(
-        machine.rotation().records().count(),
+        machine.keys().rotation().records().count(),
         0,
         "the node kept its keys"
     );

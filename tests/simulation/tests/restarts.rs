@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use overlay_cluster::key::{epochs::RotationPhase, rotation::Alarm};
+use overlay_cluster::key::epochs::RotationPhase;
 use overlay_dataplane::desired::DataPlane;
+use overlay_key_rotation::Alarm;
 use overlay_simulation::{NetworkConditions, Simulation, container_request, ms, seconds};
 
 use crate::{assert_no_loss_or_alarms, sized, start_encrypted_cluster};

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use overlay_cluster::{checkpoint::Checkpoint, id::Generation, key::rotation::Direction};
+use overlay_cluster::{checkpoint::Checkpoint, id::Generation};
 use overlay_gossip::envelope::BootNonce;
+use overlay_key_rotation::Direction;
 use overlay_simulation::{NetworkConditions, Simulation, seconds};
 
 use crate::{assert_no_loss_or_alarms, heartbeats::idle_cluster, start_encrypted_cluster};
@@ -78,8 +79,12 @@ fn resumed_host_replaces_its_data_and_gossip_keys_within_seconds() {
         sim.run_resume_checks(30);
         let running = sim.running_hosts().count();
         for machine in sim.hosts.iter().filter_map(|host| host.machine.as_ref()) {
-            assert_eq!(machine.rotation().alarms().next(), None, "{case}");
-            assert_eq!(machine.up_nodes().len(), running - 1, "{case}");
+            assert_eq!(machine.keys().rotation().alarms().next(), None, "{case}");
+            assert_eq!(
+                machine.reachability().up_nodes().len(),
+                running - 1,
+                "{case}"
+            );
         }
     }
 }
@@ -105,8 +110,8 @@ fn clock_step_replaces_all_keys_without_loss() {
     for _ in 0..30 {
         sim.run_resume_checks(1);
         for machine in sim.hosts.iter().filter_map(|host| host.machine.as_ref()) {
-            assert_eq!(machine.up_nodes().len(), 4);
-            assert_eq!(machine.last_nonce_exposure(), None);
+            assert_eq!(machine.reachability().up_nodes().len(), 4);
+            assert_eq!(machine.keys().last_nonce_exposure(), None);
         }
     }
     assert_replaced(&sim, &old, "clock step");

@@ -3,14 +3,11 @@
 use std::time::Duration;
 
 use overlay_cluster::{
-    key::{
-        epochs::{RotationPhase, RotationPolicy},
-        rotation::{Direction, SaUsage, SlotKey, schedule::RotationStep},
-    },
+    key::epochs::{RotationPhase, RotationPolicy},
     replicated::command::Command,
 };
 use overlay_ebpf::abi::PeerIndex;
-use overlay_node::BusyPairs;
+use overlay_key_rotation::{Direction, SaUsage, SlotKey, schedule::RotationStep};
 use overlay_simulation::{NetworkConditions, Simulation, ms, seconds};
 
 use crate::{assert_no_loss_or_alarms, sized, start_encrypted_cluster};
@@ -299,6 +296,7 @@ fn busy_pair_has_all_lanes_across_rotations_and_other_pairs_stay_small() {
             [(1, 2), (2, 1), (0, 2)].map(|(from, to)| {
                 let machine = sim.hosts[from].machine.as_ref().expect("alive");
                 machine
+                    .keys()
                     .rotation()
                     .transmit(index(sim, to))
                     .map(|it| it.lanes)
@@ -311,7 +309,7 @@ fn busy_pair_has_all_lanes_across_rotations_and_other_pairs_stay_small() {
             sim.run(Duration::from_millis(200 * seed));
             let requests = [(index(&sim, 1), is_busy.then(Default::default))].into();
             let machine = sim.hosts[2].machine.as_mut().expect("alive");
-            BusyPairs(machine).request(&requests, sim.now, &mut sim.rng);
+            machine.request_spreading(&requests, sim.now, &mut sim.rng);
             sim.process_actions(2);
             let expected = [
                 if is_busy { Some(16) } else { usual[0] },

@@ -7,7 +7,7 @@ use overlay_cluster::{
         epochs::{NewEpoch, RotationPhase},
         schedule::EpochSecrets,
     },
-    replicated::shared_secrets::SharedSecrets,
+    replicated::{shared_secrets::SharedSecrets, view::EpochsView},
 };
 use overlay_node::NodeMachine;
 use overlay_simulation::{
@@ -25,9 +25,15 @@ fn machine(sim: &Simulation, host: usize) -> &NodeMachine {
     sim.hosts[host].machine.as_ref().expect("a running agent")
 }
 
+fn epochs(sim: &Simulation, host: usize) -> &EpochsView {
+    let machine = machine(sim, host);
+    machine.keys().epochs(machine.view())
+}
+
 /// Returns the response of `giver` to a request from `caller`.
 fn response(sim: &Simulation, giver: usize, caller: usize) -> SharedSecrets {
-    machine(sim, giver).share_secrets(&sim.hosts[caller].id)
+    let giver = machine(sim, giver);
+    giver.share_secrets(&sim.hosts[caller].id)
 }
 
 /// Reboots a host or switches it on, and starts its container.
@@ -72,7 +78,7 @@ fn hosts_of_a_cut_off_site_reboot_in_turn_and_regain_traffic() {
     (1..4).for_each(|host| sim.lose_power(host));
     (1..4).for_each(|host| boot(&mut sim, host));
     sim.run(seconds(20));
-    assert_eq!(machine(&sim, 1).missing_secrets().len(), 1);
+    assert_eq!(machine(&sim, 1).keys().missing_secrets().len(), 1);
     assert!(!has_traffic(&sim, 1, 2));
 
     (1..4).for_each(|host| sim.set_partition(host, 0));
@@ -91,9 +97,9 @@ fn rebooted_host_asks_its_neighbours_first_and_finds_a_distant_member() {
     let sources = machine(&sim, 28).reachability().secret_sources(0);
     assert_eq!(sources[0].0, sim.hosts[27].id);
     assert_eq!(sources[1].0, sim.hosts[29].id);
-    assert_eq!(machine(&sim, 28).missing_secrets().len(), 1);
+    assert_eq!(machine(&sim, 28).keys().missing_secrets().len(), 1);
     sim.run(seconds(10));
-    assert_eq!(machine(&sim, 28).missing_secrets(), []);
+    assert_eq!(machine(&sim, 28).keys().missing_secrets(), []);
 }
 
 #[test]
@@ -113,7 +119,7 @@ fn hosts_that_were_off_during_rotations_adopt_the_signed_epoch() {
     boot(&mut sim, 1);
     rotate(&mut sim);
     sim.wait_for_convergence(seconds(90));
-    assert_eq!(machine(&sim, 3).epochs(), &machine(&sim, 3).view().epochs);
+    assert_eq!(epochs(&sim, 3), &machine(&sim, 3).view().epochs);
 }
 
 #[test]
@@ -164,7 +170,7 @@ fn member_that_a_statement_omits_returns_if_a_reverted_manager_lists_it() {
         machine(sim, 2).view().peers.contains_key(&omitted)
     });
     assert!(has_returned);
-    assert_eq!(machine(&sim, 2).epochs(), &machine(&sim, 2).view().epochs);
+    assert_eq!(epochs(&sim, 2), &machine(&sim, 2).view().epochs);
 }
 
 #[test]
@@ -172,7 +178,7 @@ fn worker_cannot_invent_a_secret_or_an_epoch_or_bring_back_an_old_one() {
     let mut sim = start(4, 3);
     let old = response(&sim, 1, 2);
     rotate(&mut sim);
-    let own = machine(&sim, 2).epochs().current;
+    let own = epochs(&sim, 2).current;
     sim.lose_power(2);
     rotate(&mut sim);
     let genuine = response(&sim, 1, 2);
@@ -201,12 +207,12 @@ fn worker_cannot_invent_a_secret_or_an_epoch_or_bring_back_an_old_one() {
         },
     ];
     sim.deliver_shared_secrets(2, &forged);
-    assert_eq!(machine(&sim, 2).missing_secrets(), [own]);
+    assert_eq!(machine(&sim, 2).keys().missing_secrets(), [own]);
     assert_eq!(machine(&sim, 2).view().peers.len(), 3);
 
     sim.deliver_shared_secrets(2, &[genuine]);
-    assert_eq!(machine(&sim, 2).missing_secrets(), []);
-    assert_eq!(machine(&sim, 2).epochs().current, later);
+    assert_eq!(machine(&sim, 2).keys().missing_secrets(), []);
+    assert_eq!(epochs(&sim, 2).current, later);
 }
 
 #[test]
@@ -238,7 +244,7 @@ fn evicted_node_gets_no_later_secret_from_any_member() {
         sim.start(3);
         sim.run(seconds(3));
         assert!(response(&sim, 1, 3).secrets[0].0.number > known);
-        assert!(machine(&sim, 3).epochs().current.number > known);
+        assert!(epochs(&sim, 3).current.number > known);
         let members = &machine(&sim, 3).view().peers;
         assert!(!members.contains_key(&sim.hosts[VICTIM].id));
         check_victim(&sim, VICTIM, known);

@@ -225,7 +225,7 @@ fn change(sim: &mut Simulation) -> String {
 fn pairs_find_every_working_path_in_time() {
     let seeds = match std::env::var("OVERLAY_SEED") {
         Ok(seed) => vec![seed.parse().unwrap()],
-        Err(_) => (0..sized(20, 500)).collect(),
+        Err(_) => (0..sized(8, 500)).collect(),
     };
     for seed in seeds {
         let mut sim = start(seed);

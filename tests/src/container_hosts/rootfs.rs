@@ -12,15 +12,12 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use rustix::{
-    mount::{
-        MountFlags, MountPropagationFlags, UnmountFlags, mount_bind, mount_bind_recursive,
-        mount_change, mount_remount, unmount,
-    },
-    process::{chdir, pivot_root},
+    mount::{MountPropagationFlags, mount_bind, mount_change},
     thread::{UnshareFlags, unshare_unsafe},
 };
 
 use super::host::{self, Host};
+use crate::new_root::NewRoot;
 
 /// The directories that the Docker daemon shares with its host. Mounts under `/run` propagate in
 /// both directions.
@@ -48,23 +45,16 @@ pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
         // SAFETY: `NEWNS` does not unshare the file descriptor table, so all threads keep sharing
         // it.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.context("create a mount namespace")?;
-        let root = disk.join("root");
-        fs::create_dir_all(&root)?;
-        mount_bind(packages, &root).with_context(|| format!("mount {}", packages.display()))?;
-        mount_remount(&root, MountFlags::BIND | MountFlags::RDONLY, c"")
-            .context("remount the packages read-only")?;
-        for name in HOST_MOUNTS {
-            mount_bind_recursive(Path::new("/").join(name), root.join(name))
-                .with_context(|| format!("mount /{name} for dockerd"))?;
-        }
+        let root = NewRoot::read_only(packages, disk)?;
+        root.inherit(&HOST_MOUNTS)?;
         for (name, at) in PERSISTENT_DIRS {
             let directory = disk.join(at);
             fs::create_dir_all(&directory)?;
-            mount_bind(&directory, root.join(name))
+            mount_bind(&directory, root.path(name))
                 .with_context(|| format!("mount /{name} for dockerd"))?;
         }
         for name in TMPFS_DIRS {
-            host::mount_fs("tmpfs", root.join(name), "mode=755")?;
+            host::mount_fs("tmpfs", root.path(name), "mode=755")?;
         }
         if host::is_user_mode_linux() {
             wrap_runc(&root).context("install the wrapper for runc")?;
@@ -76,19 +66,15 @@ pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {
             MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
         )
         .context("stop sharing the old /run")?;
-        chdir(&root)?;
-        // `pivot_root(".", ".")` stacks the old root on top of the new one, and the unmount then
-        // removes it.
-        pivot_root(".", ".").context("change the root directory of dockerd")?;
-        unmount(".", UnmountFlags::DETACH).context("leave this machine's root directory")?;
+        root.switch()?;
         File::open("/proc/thread-self/ns/mnt").context("open the mount namespace")
     })
 }
 
 /// Copies runc to `/opt`, and replaces it with [`host::RUNC_WITHOUT_IPC`].
-fn wrap_runc(root: &Path) -> Result<()> {
-    let (real, wrapper) = (root.join("opt/runc"), root.join("opt/runc-wrapper"));
-    let installed = root.join("usr/sbin/runc");
+fn wrap_runc(root: &NewRoot) -> Result<()> {
+    let (real, wrapper) = (root.path("opt/runc"), root.path("opt/runc-wrapper"));
+    let installed = root.path("usr/sbin/runc");
     // A bind mount would not do, because runc executes itself through an overlay of its directory.
     fs::copy(&installed, &real)?;
     fs::write(&wrapper, host::RUNC_WITHOUT_IPC)?;

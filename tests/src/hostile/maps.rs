@@ -111,6 +111,11 @@ pub fn clear_queued_devices(node: &Node) -> Result<()> {
     update_values(node, "queued_devices", |value| value.fill(0))
 }
 
+/// Writes the ifindex of no device into `split_device`.
+pub fn corrupt_split_device(node: &Node) -> Result<()> {
+    update_values(node, "split_device", |value| value.fill(0x7f))
+}
+
 fn update_values(node: &Node, map: &str, change: impl Fn(&mut [u8])) -> Result<()> {
     let path = node.map_path(map);
     let lines: Vec<String> = dump_entries(node, map)?

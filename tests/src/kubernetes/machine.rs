@@ -9,19 +9,14 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use rustix::{
-    mount::{
-        MountPropagationFlags, UnmountFlags, mount_bind, mount_bind_recursive, mount_change,
-        unmount,
-    },
-    process::{chdir, pivot_root},
-};
+use rustix::mount::{MountPropagationFlags, mount_bind, mount_bind_recursive, mount_change};
 
 use super::{KubernetesRelease, dir_from_env};
 use crate::{
     container_hosts::host::{self, Host, Process},
     lab::{Netns, command},
     log_tail::last_lines,
+    new_root::NewRoot,
 };
 
 const SHELL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -173,44 +168,31 @@ impl KubernetesHost {
 }
 
 fn mount(packages: &Path, shared: &[(PathBuf, &str)], directory: &Path) -> Result<()> {
-    host::mount_fs("tmpfs", directory, "mode=755")?;
     let create_dir = |path: PathBuf| fs::create_dir_all(&path).map(|()| path);
-    let [upper, work, root] =
-        ["upper", "work", "root"].map(|name| create_dir(directory.join(name)));
-    let (upper, work, root) = (upper?, work?, root?);
-    let [lower, upper, work] = [packages, &upper, &work].map(Path::display);
-    host::mount_fs(
-        "overlay",
-        &root,
-        &format!("lowerdir={lower},upperdir={upper},workdir={work}"),
-    )?;
-    for name in ["dev", "proc", "sys"] {
-        mount_bind_recursive(Path::new("/").join(name), root.join(name))?;
-    }
-    host::mount_fs("bpf", root.join("sys/fs/bpf"), "mode=700")?;
+    let root = NewRoot::writable(packages, directory)?;
+    root.inherit(&["dev", "proc", "sys"])?;
+    host::mount_fs("bpf", root.path("sys/fs/bpf"), "mode=700")?;
     // containerd cannot store its snapshots on overlayfs.
     for name in ["run", "tmp", "var/lib/containerd", "var/lib/kubelet"] {
-        host::mount_fs("tmpfs", create_dir(root.join(name))?, "mode=755")?;
+        host::mount_fs("tmpfs", create_dir(root.path(name))?, "mode=755")?;
     }
     let modules = Some(PathBuf::from("/lib/modules")).filter(|it| it.exists());
     let modules = modules.map(|modules| (modules, "usr/lib/modules"));
-    create_dir(root.join("usr/lib/modules"))?;
+    create_dir(root.path("usr/lib/modules"))?;
     for (from, at) in shared.iter().chain(&modules) {
-        mount_bind_recursive(from, create_dir(root.join(at))?)?;
+        mount_bind_recursive(from, create_dir(root.path(at))?)?;
     }
     for (name, value) in SYSCTLS {
         let (file, at) = (
             directory.join(name.replace('/', ".")),
-            root.join("proc/sys").join(name),
+            root.path("proc/sys").join(name),
         );
         fs::write(&file, value)?;
         if at.exists() {
             mount_bind(&file, &at)?;
         }
     }
-    chdir(&root)?;
-    pivot_root(".", ".").context("change the root directory of a host")?;
-    unmount(".", UnmountFlags::DETACH)?;
+    root.switch()?;
     mount_change(
         "/",
         MountPropagationFlags::SHARED | MountPropagationFlags::REC,

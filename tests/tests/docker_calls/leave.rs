@@ -6,7 +6,7 @@ use std::{thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_dataplane::{desired::NetnsRef, endpoint_name};
-use overlay_kernel::endpoint_link;
+use overlay_kernel::devices::endpoint_link;
 use overlay_storage::interfaces::InterfaceRecords;
 use overlay_tests::{
     cluster::SETTLE_TIMEOUT,

@@ -11,8 +11,8 @@ use overlay_tests::{
 };
 
 use super::{
-    container_ip, create_network, one_cluster_swarm::wait_for_problem, ping, policies,
-    run_container, start_and_stop_concurrently, two_hosts, wait_for_ping,
+    container_ip, create_network, ping, policies, run_container, start_and_stop_concurrently,
+    two_hosts, wait_for_ping,
 };
 use crate::{plain_diagnostics::trace::check_trace, plain_managers::network_names};
 
@@ -576,7 +576,7 @@ fn status_reports_a_subnet_that_another_hosts_gateway_bridge_has() -> Result<()>
         let subnet = "--subnet=172.30.0.0/16";
         hosts.docker(2, &["network", "create", subnet, "docker_gwbridge"])?;
         create_network(hosts, &[subnet], "blue")?;
-        wait_for_problem(cluster, 2, "bridge docker_gwbridge has the same subnet")?;
+        cluster.wait_for_problem_text(2, "bridge docker_gwbridge has the same subnet")?;
         hosts
             .docker(2, &["network", "rm", "docker_gwbridge"])
             .map(drop)

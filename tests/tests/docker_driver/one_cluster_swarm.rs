@@ -91,14 +91,6 @@ pub fn get(cluster: &Cluster, (from, to): (u32, u32), path: &str) -> Result<Stri
     Ok(body.context("the response is empty")?.to_owned())
 }
 
-pub fn wait_for_problem(cluster: &Cluster, node: u32, text: &str) -> Result<()> {
-    eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.status(node)?["problems"].to_string();
-        ensure!(status.contains(text), "{status}");
-        Ok(())
-    })
-}
-
 #[test]
 fn both_docker_releases_keep_the_contract_of_the_fake_swarm() -> Result<()> {
     with_swarm(|_, hosts| (1..=2).try_for_each(|node| hosts.check_swarm_contract(node)))
@@ -335,7 +327,7 @@ fn refused_networks_are_reported_and_join_no_other_network() -> Result<()> {
             ),
         ] {
             for node in [1, 2] {
-                wait_for_problem(cluster, node, &format!("Swarm network {name}: {reason}"))?;
+                cluster.wait_for_problem_text(node, &format!("Swarm network {name}: {reason}"))?;
             }
             let create = "service create -d --no-resolve-image --restart-condition=none --name";
             docker(hosts, 2, create, &[name, "--network", name, "box"])?;

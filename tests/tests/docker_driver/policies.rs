@@ -10,10 +10,7 @@ use overlay_tests::{
     lab::eventually,
 };
 
-use super::{
-    container_ip,
-    one_cluster_swarm::{docker, wait_for_problem},
-};
+use super::{container_ip, one_cluster_swarm::docker};
 use crate::plain_policies::fixture::{apply, manifest};
 
 const PROJECT: &str = r#"
@@ -208,7 +205,7 @@ pub fn check_bridge(cluster: &mut Cluster, hosts: &DockerHosts) -> Result<()> {
 
     // An upgraded cluster starts in this mode.
     cluster.overlay(1, &["policy", "mode", "audit", "--host-paths"])?;
-    wait_for_problem(cluster, 2, "only audited on docker_gwbridge")?;
+    cluster.wait_for_problem_text(2, "only audited on docker_gwbridge")?;
     eventually(SETTLE_TIMEOUT, || {
         check(&outside, &[(2, "exec db", 8081, true)])?;
         check(&inside, &[(1, "exec outside", 8081, true)])?;

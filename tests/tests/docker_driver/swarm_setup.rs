@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     followed_swarm::world::Load,
-    one_cluster_swarm::{SERVER, docker, wait_for_problem},
+    one_cluster_swarm::{SERVER, docker},
     run_container, two_hosts, wait_for_ping, wait_for_published_port,
 };
 use crate::{plain_managers::network_names, plain_manual::procedure};
@@ -42,13 +42,13 @@ fn swarm_recovers_from_a_late_plugin_and_a_missing_manager() -> Result<()> {
     set_paused(false)?;
     // Any change of a swarm node now repairs its network, so check both nodes first.
     for node in [1, 2] {
-        wait_for_problem(&cluster, node, "docker_swarm_ingress_down")?;
+        cluster.wait_for_problem_text(node, "docker_swarm_ingress_down")?;
     }
     for node in [1, 2] {
         hosts.enable_swarm(&cluster, node)?;
     }
     docker(&hosts, 2, "node demote node-1", &[])?;
-    wait_for_problem(&cluster, 2, "docker_swarm_unmanaged")?;
+    cluster.wait_for_problem_text(2, "docker_swarm_unmanaged")?;
     docker(&hosts, 2, "node promote node-1", &[])?;
     // Docker creates its ingress network without a restart, and before any task needs it.
     cluster.wait_until_healthy()?;

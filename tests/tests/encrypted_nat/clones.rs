@@ -5,9 +5,7 @@ use std::fs;
 use anyhow::Result;
 use overlay_tests::lab::Nat;
 
-use super::fixture::{
-    TIMEOUT, connect, public_node_and_sites, run, wait_for_nat_routes, wait_for_problem,
-};
+use super::fixture::{TIMEOUT, connect, public_node_and_sites, run, wait_for_nat_routes};
 use crate::plain_reverted_disks::clone_disk;
 
 #[test]
@@ -31,7 +29,7 @@ fn copy_in_another_site_runs_only_after_the_original_has_stopped() -> Result<()>
                     fs::write(state.join("cluster/routes.json"), "{}")?;
                 }
                 cluster.agent_mut(copy)?.start()?;
-                wait_for_problem(cluster, copy, "node_cloned")?;
+                cluster.wait_for_problem(copy, "node_cloned", TIMEOUT)?;
                 pairs[0].wait_for_traffic(cluster, TIMEOUT)?;
             }
 

@@ -8,8 +8,7 @@ use overlay_tests::{
 };
 
 use super::fixture::{
-    TIMEOUT, connect, container, in_site, run, settle, wait_for_nat_routes, wait_for_problem,
-    with_nodes,
+    TIMEOUT, connect, container, in_site, run, settle, wait_for_nat_routes, with_nodes,
 };
 
 #[test]
@@ -40,7 +39,7 @@ fn rebooted_host_gets_the_epoch_secret_from_its_neighbour() -> Result<()> {
         // Without its neighbour, the node has no source for the secret.
         cluster.agent_mut(2)?.kill()?;
         reboot(cluster, 3)?;
-        wait_for_problem(cluster, 3, "epoch_secrets_unavailable")?;
+        cluster.wait_for_problem(3, "epoch_secrets_unavailable", TIMEOUT)?;
         let status = cluster.overlay_allowing_problems(3, &["status"])?;
         ensure!(
             status.contains("no reachable node has the secret of key epoch")

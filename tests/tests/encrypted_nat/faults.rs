@@ -13,7 +13,7 @@ use overlay_tests::{
 
 use super::fixture::{
     KEEPALIVE_INTERVAL, TIMEOUT, check_capture, check_guarantees, connect, container,
-    public_node_and_sites, run, settle, wait_for_nat_routes, wait_for_problem, without_loss,
+    public_node_and_sites, run, settle, wait_for_nat_routes, without_loss,
 };
 
 #[test]
@@ -134,7 +134,9 @@ fn replayed_and_forged_datagrams_from_another_address_do_not_move_the_route() ->
 /// Waits until `overlay status` on `node` reports `peer` at its public address, and blames no
 /// firewall.
 fn check_cut_is_reported(cluster: &Cluster, node: u32, peer: u32) -> Result<()> {
-    let problem = wait_for_problem(cluster, node, "node_unreachable")?.to_string();
+    let problem = cluster
+        .wait_for_problem(node, "node_unreachable", TIMEOUT)?
+        .to_string();
     let tried = format!("node-{peer} at {}:", cluster.address_seen_by(node, peer)?);
     ensure!(problem.contains(&tried), "{problem}");
     let (code, _) = cluster.expect_failure(node, &["status"])?;

@@ -20,7 +20,6 @@ use overlay_tests::{
         wire::{CapturedFrames, FrameKind},
     },
 };
-use serde_json::Value;
 
 use crate::encrypted_cluster::PAYLOAD;
 
@@ -179,18 +178,6 @@ pub fn settle(cluster: &Cluster, pairs: &[Pair]) -> Result<()> {
         eventually(TIMEOUT, || cluster.check_healthy(agent.node))?;
     }
     Ok(())
-}
-
-/// Waits until `node` reports the problem with `code`, and returns the problem.
-pub fn wait_for_problem(cluster: &Cluster, node: u32, code: &str) -> Result<Value> {
-    eventually(TIMEOUT, || {
-        let status = cluster.status(node)?;
-        let problems = &status["problems"];
-        let mut all = problems.as_array().into_iter().flatten();
-        all.find(|problem| problem["code"] == code)
-            .cloned()
-            .with_context(|| format!("node {node} does not report {code}: {problems}"))
-    })
 }
 
 /// Rotates the keys, and waits until every node has completed the rotation.

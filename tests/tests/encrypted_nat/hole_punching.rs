@@ -11,7 +11,7 @@ use overlay_tests::{
 use super::{
     fixture::{
         Pair, TIMEOUT, check_capture, connect, in_site, settle, wait_for_nat_routes,
-        wait_for_problem, wait_for_route, with_nodes,
+        wait_for_route, with_nodes,
     },
     names::{NAME, NameRecord, run_with_name},
 };
@@ -37,7 +37,7 @@ fn check_connects(cluster: &Cluster, pair: Pair, deadline: Duration) -> Result<(
 /// Checks that both nodes of `pair` report each other as unreachable, with the remedy.
 fn check_reports_remedy(cluster: &Cluster, pair: Pair) -> Result<()> {
     for Pair { from, to, .. } in pair.directions() {
-        let problem = wait_for_problem(cluster, from, "peer_behind_nat")?;
+        let problem = cluster.wait_for_problem(from, "peer_behind_nat", TIMEOUT)?;
         let remedy = problem["remedy"].as_str().unwrap_or_default();
         ensure!(
             remedy.contains("forward UDP port 7790")

@@ -18,8 +18,7 @@ use overlay_tests::{
 };
 
 use super::fixture::{
-    Pair, TIMEOUT, check_capture, connect, in_site, run, settle, wait_for_nat_routes,
-    wait_for_problem, with_nodes,
+    Pair, TIMEOUT, check_capture, connect, in_site, run, settle, wait_for_nat_routes, with_nodes,
 };
 use crate::encrypted_cluster::PAYLOAD;
 
@@ -190,7 +189,9 @@ fn lose_carrier(cluster: &Cluster) -> Result<()> {
     );
     step(cluster, &commands, || {
         host.batch("ip", &commands)?;
-        let problem = wait_for_problem(cluster, 2, "uplink_no_carrier")?.to_string();
+        let problem = cluster
+            .wait_for_problem(2, "uplink_no_carrier", TIMEOUT)?
+            .to_string();
         let sysctl = "net/ipv4/conf/dead0/ignore_routes_with_linkdown";
         ensure!(
             problem.contains(BACKUP) && problem.contains(sysctl),

@@ -9,7 +9,7 @@ use overlay_tests::{
 
 use super::fixture::{
     TIMEOUT, check_guarantees, connect, create_network, in_site, public_node_and_sites, rotate,
-    run, wait_for_nat_routes, wait_for_problem, wait_for_route, with_nodes, without_loss,
+    run, wait_for_nat_routes, wait_for_route, with_nodes, without_loss,
 };
 
 #[test]
@@ -22,7 +22,7 @@ fn two_hidden_nodes_report_the_remedy_and_connect_once_a_port_is_forwarded() -> 
         let (with_manager, hidden) = (&pairs[..2], pairs[2]);
         wait_for_nat_routes(cluster, with_manager)?;
         for (node, peer) in [(2, 3), (3, 2)] {
-            let problem = wait_for_problem(cluster, node, "peer_behind_nat")?;
+            let problem = cluster.wait_for_problem(node, "peer_behind_nat", TIMEOUT)?;
             let remedy = problem["remedy"].as_str().unwrap_or_default();
             ensure!(
                 remedy.contains("forward UDP port 7790")
@@ -101,7 +101,7 @@ fn plain_network_works_within_a_site_and_is_refused_across_nat() -> Result<()> {
         for pair in refused.directions() {
             // Also send while the nodes may not yet know that NAT separates them.
             pair.ping(cluster)?.run()?;
-            wait_for_problem(cluster, pair.from, "plain_network_across_nat")?;
+            cluster.wait_for_problem(pair.from, "plain_network_across_nat", TIMEOUT)?;
             let ping = pair.ping(cluster)?.run()?;
             ensure!(ping.received == 0, "{pair:?} has traffic: {}", ping.output);
         }

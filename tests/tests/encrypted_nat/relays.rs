@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::fixture::{
     KEEPALIVE_INTERVAL, Pair, TIMEOUT, connect, container, in_site, rotate, run, settle,
-    wait_for_problem, with_nodes, without_loss,
+    with_nodes, without_loss,
 };
 use crate::encrypted_cluster::PAYLOAD;
 
@@ -56,7 +56,7 @@ fn check_relayed(cluster: &Cluster, pair: Pair, relay: u32) -> Result<()> {
 
 /// Waits until `node` reports no other problem than its relayed peer.
 fn check_status(cluster: &Cluster, node: u32) -> Result<()> {
-    let problem = wait_for_problem(cluster, node, "peer_relayed")?;
+    let problem = cluster.wait_for_problem(node, "peer_relayed", TIMEOUT)?;
     ensure!(problem["severity"] == "warning", "{problem}");
     eventually(TIMEOUT, || {
         let problems = &cluster.status(node)?["problems"];

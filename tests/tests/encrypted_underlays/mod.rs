@@ -142,7 +142,7 @@ fn check_underlay(lab: &mut Lab, kind: Kind, old: u8, has_new_device: bool) -> R
         .count(1)
         .expect_no_loss()?;
     if matches!(kind, Kind::Bridge | Kind::Tun | Kind::WireGuard) {
-        check_detour(lab).context("the detour through ovl-hop")?;
+        check_detour(lab).context("the detour")?;
     }
 
     let mut seen = BTreeSet::new();
@@ -190,7 +190,7 @@ fn exchange(lab: &Lab, network: &str, payload: &[u8]) -> Result<()> {
 /// Checks both transports on a device that could skip encryption. The next apply restores the map.
 fn check_detour(lab: &Lab) -> Result<()> {
     lab.nodes.iter().try_for_each(maps::clear_queued_devices)?;
-    let count = |node| Counters::read(&lab.node(node)?.netns)?.get("ovl-hop tx_packets");
+    let count = |node| Counters::read(&lab.node(node)?.netns)?.detour_packets();
     let before = [count(1)?, count(2)?];
     lab.ping("a", "b", "blue")?.count(3).expect_no_loss()?;
     let taken = [count(1)? - before[0], count(2)? - before[1]];
@@ -201,7 +201,7 @@ fn check_detour(lab: &Lab) -> Result<()> {
     };
     ensure!(
         !Path::new(module).exists() || taken.iter().all(|it| *it >= 3),
-        "packets through ovl-hop, by node: {taken:?}"
+        "packets on the detour, by node: {taken:?}"
     );
     exchange(lab, "blue", MARKER)
 }

@@ -15,7 +15,7 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_kernel::{
-    endpoint_link::{self, EndpointLinkError},
+    devices::endpoint_link::{self, EndpointLinkError},
     rtnl::Handle,
 };
 use overlay_primitives::address::port::Protocol;

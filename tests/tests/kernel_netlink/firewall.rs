@@ -12,11 +12,8 @@ use overlay_dataplane::objects::{
     AcceptedTraffic, ChainFamily, Firewall, ForeignChain, GRO_DEVICE, Link, PacketMark,
     SharedFirewall,
 };
-use overlay_kernel::{
-    firewall::{self, FirewallCounters},
-    links,
-    rtnl::Handle,
-};
+use overlay_firewall::{self as firewall, FirewallCounters};
+use overlay_kernel::{devices::links, rtnl::Handle};
 
 use super::namespace::{Namespace, command, in_new_netns, try_command};
 

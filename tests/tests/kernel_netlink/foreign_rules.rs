@@ -8,7 +8,7 @@ use std::{
 };
 
 use overlay_dataplane::objects::{Firewall, ForeignChain};
-use overlay_kernel::{firewall::FirewallView, nftables::NftablesSocket};
+use overlay_firewall::{FirewallView, nftables::NftablesSocket};
 use overlay_nftables::{
     Expression, Family, Query, Set, TableId,
     listing::nftables::{self, Resolver},

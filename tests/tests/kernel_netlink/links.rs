@@ -6,9 +6,11 @@ use overlay_dataplane::objects::{
     DeviceAddress, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, XFRM_DEVICE,
 };
 use overlay_kernel::{
-    addresses,
-    links::{self, LinkError},
-    routing_watch::RoutingWatch,
+    devices::{
+        addresses,
+        links::{self, LinkError},
+    },
+    routing::routing_watch::RoutingWatch,
     rtnl::Handle,
     sysctl,
 };

@@ -12,8 +12,9 @@ use overlay_dataplane::{
     step::Step,
 };
 use overlay_ebpf::abi::Spi;
-use overlay_kernel::{firewall, links, removal, rtnl::Handle, sysctl};
-use overlay_sockets::udp_source::{source_address_for, stable_source_address_for};
+use overlay_firewall as firewall;
+use overlay_kernel::{devices::links, removal, rtnl::Handle, sysctl};
+use overlay_syscalls::udp_source::{source_address_for, stable_source_address_for};
 
 use super::{
     firewall::{desired_firewall, nft},

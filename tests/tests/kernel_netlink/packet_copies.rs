@@ -5,8 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_kernel::{
-    firewall::FirewallView,
+use overlay_firewall::{
+    FirewallView,
     packet_copies::{CopySource, find},
 };
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};

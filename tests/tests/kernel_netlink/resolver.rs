@@ -18,8 +18,8 @@ use hickory_proto::{
 use overlay_dataplane::desired::NetnsRef;
 use overlay_dns::{ADDRESS, Dns, DnsError, ResolverMode, names::DnsNamesBuilder};
 use overlay_ebpf::abi::Vni;
-use overlay_kernel::netns::Netns;
-use overlay_sockets::udp_sockets;
+use overlay_kernel::namespaces::netns::Netns;
+use overlay_syscalls::udp_sockets;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

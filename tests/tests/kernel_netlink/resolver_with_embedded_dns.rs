@@ -12,7 +12,7 @@ use hickory_proto::{
 };
 use overlay_dataplane::desired::NetnsRef;
 use overlay_dns::{ADDRESS, Dns, ResolverMode, forward::ForwardLimits, serve::DnsLimits};
-use overlay_kernel::netns::Netns;
+use overlay_kernel::namespaces::netns::Netns;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     task::JoinHandle,

@@ -4,8 +4,8 @@ use std::{net::IpAddr, time::Duration};
 
 use overlay_dataplane::{objects::Neighbour, underlay::UnderlayRoute};
 use overlay_kernel::{
-    links, neighbours,
-    routes::{self, RouteError, RouteResolver},
+    devices::{links, neighbours},
+    routing::routes::{self, RouteError, RouteResolver},
     rtnl::Handle,
 };
 

@@ -11,7 +11,7 @@ use overlay_tests::{
 
 use super::{
     NETWORK, Traffic, changes::Changes, check_accepts_changes, start, wait_for_networks,
-    wait_for_problem, wait_for_store,
+    wait_for_store,
 };
 
 #[test]
@@ -101,7 +101,7 @@ fn manager_follows_the_name_of_etcd_to_a_new_address() -> Result<()> {
 
     // The open connection is not reset, as when a host loses power.
     cluster.block_traffic(&format!("ip daddr {OLD_ADDRESS}"))?;
-    wait_for_problem(&cluster, 1, "store_unavailable")?;
+    cluster.wait_for_remedy(1, "store_unavailable")?;
     fs::write(&hosts, format!("{ADDRESS} {HOST_NAME}\n"))?;
     check_accepts_changes(&cluster, 1, "moved")
 }
@@ -124,7 +124,7 @@ fn managers_follow_etcd_when_its_old_address_is_gone() -> Result<()> {
     cluster.unblock_traffic()?;
 
     cluster.block_traffic(&old)?;
-    wait_for_problem(&cluster, 2, "store_unavailable")?;
+    cluster.wait_for_remedy(2, "store_unavailable")?;
     let (_, stderr) = cluster.expect_failure(1, &arguments(&["store", "move"], &empty))?;
     ensure!(stderr.contains("the prefix is empty"), "{stderr}");
     cluster.overlay(1, &follow)?;

@@ -59,20 +59,6 @@ impl Traffic {
     }
 }
 
-/// Waits until `node` has a problem with `code`, and returns the problem's remedy.
-pub(crate) fn wait_for_problem(cluster: &Cluster, node: u32, code: &str) -> Result<String> {
-    let problem = eventually(SETTLE_TIMEOUT, || {
-        let status = cluster.status(node)?;
-        let mut problems = status["problems"].as_array().into_iter().flatten();
-        let found = problems.find(|problem| problem["code"] == code).cloned();
-        found.with_context(|| format!("node {node} does not report {code}: {status}"))
-    })
-    .with_context(|| cluster.diagnostics())?;
-    let remedy = problem["remedy"].as_str().unwrap_or_default();
-    ensure!(!remedy.is_empty(), "{problem} has no remedy");
-    Ok(remedy.to_owned())
-}
-
 /// Waits until `manager` reports no problem with its store, and commits a new network through it.
 fn check_accepts_changes(cluster: &Cluster, manager: u32, network: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {

@@ -9,7 +9,7 @@ use overlay_tests::{
 
 use super::{
     NETWORK, Traffic, changes::Changes, check_accepts_changes, check_refuses_changes, start,
-    wait_for_networks, wait_for_problem,
+    wait_for_networks,
 };
 
 #[test]
@@ -70,7 +70,7 @@ fn changes_continue_after_the_leader_loses_its_lease() -> Result<()> {
 }
 
 fn check_outage_is_reported(cluster: &Cluster) -> Result<()> {
-    wait_for_problem(cluster, 1, "store_unavailable")?;
+    cluster.wait_for_remedy(1, "store_unavailable")?;
     let status = cluster.status(1)?;
     ensure!(status["managers"]["quorum"] == false, "{status}");
     check_refuses_changes(cluster, 1)
@@ -113,7 +113,7 @@ fn cluster_recovers_from_a_compacted_or_full_etcd() -> Result<()> {
 
         // The compaction removes the revisions that manager 2 has missed.
         cluster.lab.underlay.partition(&[2])?;
-        wait_for_problem(&cluster, 2, "store_unavailable")?;
+        cluster.wait_for_remedy(2, "store_unavailable")?;
         for network in ["missed", "also-missed"] {
             check_accepts_changes(&cluster, 1, network)?;
         }
@@ -126,7 +126,7 @@ fn cluster_recovers_from_a_compacted_or_full_etcd() -> Result<()> {
 
         etcd.fill()?;
         check_refuses_changes(&cluster, 1)?;
-        let remedy = wait_for_problem(&cluster, 1, "store_full")?;
+        let remedy = cluster.wait_for_remedy(1, "store_full")?;
         ensure!(remedy.contains("disarm"), "{remedy}");
 
         // A full etcd grants no lease, so the restarted managers have no leader.
@@ -134,7 +134,7 @@ fn cluster_recovers_from_a_compacted_or_full_etcd() -> Result<()> {
             cluster.agent_mut(node)?.stop()?;
             cluster.agent_mut(node)?.start()?;
         }
-        wait_for_problem(&cluster, 1, "store_full")?;
+        cluster.wait_for_remedy(1, "store_full")?;
         check_refuses_changes(&cluster, 2)?;
         etcd.free_and_disarm()?;
         check_accepts_changes(&cluster, 1, "freed")?;

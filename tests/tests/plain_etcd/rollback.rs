@@ -13,7 +13,7 @@ use overlay_tests::{
 
 use super::{
     NETWORK, Traffic, check_accepts_changes, check_refuses_changes, check_stays_out, evict,
-    has_peer, restore_from_etcd, start, wait_for_networks, wait_for_problem,
+    has_peer, restore_from_etcd, start, wait_for_networks,
 };
 use crate::{
     plain_manual::{check_promotion, procedure},
@@ -27,7 +27,7 @@ const HEAD: &str = "/overlay/.head";
 /// Checks that a manager reports the rollback with a remedy that contains `command`, and refuses
 /// changes.
 fn check_detected(cluster: &Cluster, manager: u32, command: &str) -> Result<()> {
-    let remedy = wait_for_problem(cluster, manager, ROLLED_BACK)?;
+    let remedy = cluster.wait_for_remedy(manager, ROLLED_BACK)?;
     ensure!(remedy.contains(command), "{remedy}");
     check_refuses_changes(cluster, manager)
 }
@@ -207,7 +207,7 @@ fn worker_reveals_a_rollback_to_a_manager_that_missed_the_eviction() -> Result<(
     cluster.agent_mut(2)?.start()?;
     // The manager must not accept a change before it has heard from the workers either.
     cluster.expect_failure(2, &["network", "create", "early"])?;
-    wait_for_problem(&cluster, 2, ROLLED_BACK)?;
+    cluster.wait_for_remedy(2, ROLLED_BACK)?;
     check_refuses_changes(&cluster, 2)?;
     cluster.expect_failure(2, &REPAIR)?;
     check_stays_out(&cluster, "c", "d")?;
@@ -298,7 +298,8 @@ fn modified_deleted_and_replayed_values_are_detected_and_repaired() -> Result<()
         cluster.agent_mut(2)?.stop()?;
         damage.apply(&etcd, &old_head)?;
         cluster.agent_mut(2)?.start()?;
-        wait_for_problem(&cluster, 2, ROLLED_BACK)
+        cluster
+            .wait_for_remedy(2, ROLLED_BACK)
             .and_then(|_| eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &REPAIR)))
             .and_then(|_| check_accepts_changes(&cluster, 2, &format!("after-{}", networks.len())))
             .and_then(|()| wait_for_networks(&cluster, 2, &networks))

@@ -100,7 +100,7 @@ fn assert_layout_ok(browser: &Browser) -> Result<()> {
 fn web_ui_scripts_pass_format_lint_and_type_checks() -> Result<()> {
     let deno = std::env::var_os("OVERLAY_DENO")
         .context("deno is missing: run `cargo xtask test plain_web`")?;
-    let page = crate_directory().join("../overlay-agent/cli/src/web/page");
+    let page = crate_directory().join("../overlay-agent/tools/cli/src/web/page");
     for arguments in [&["fmt", "--check"][..], &["lint"], &["check", "main.js"]] {
         let mut check = Command::new(&deno);
         check.args(arguments).current_dir(&page);

@@ -15,10 +15,7 @@ use overlay_tests::{
 };
 
 use super::swarm::{DOCKER, FAILS, OURS, Run, Task, with_drivers};
-use crate::{
-    docker_driver::one_cluster_swarm::{get, wait_for_problem},
-    plain_manual::procedure,
-};
+use crate::{docker_driver::one_cluster_swarm::get, plain_manual::procedure};
 
 const BOTH: [&str; 2] = [DOCKER, OURS];
 const API: &str = include_str!("stacks/api.yml");
@@ -289,7 +286,8 @@ fn documented_migration_loses_no_request() -> Result<()> {
                 Ok(())
             })
         })?;
-        wait_for_problem(run.cluster, 1, "shop_default (unencrypted)")?;
+        run.cluster
+            .wait_for_problem_text(1, "shop_default (unencrypted)")?;
         // The hosts cannot reach a registry.
         let offline = [("-c stack.yml", "--resolve-image=never -c /run/stack.yml")];
         let [deploy, list, remove] = procedure("swarm.md", "Migrate a running stack", &offline)?;

@@ -89,7 +89,7 @@ fn model_claims() -> Vec<String> {
 
 fn latency_claim() -> String {
     let saved = results("full-link.json");
-    let (link, report) = ("20 Mbit/s, fq_codel", &saved.reports[0]);
+    let (link, report) = ("20 Mbit/s, fq", &saved.reports[0]);
     let [ours, docker, wireguard] = ["ours", "docker", "wireguard-routed"].map(|setup| {
         let mut rows = report.rows.iter();
         let row =
@@ -97,7 +97,7 @@ fn latency_claim() -> String {
         row.unwrap()["p99_us"].as_f64().unwrap() / 1000.0
     });
     format!(
-        "on a full 20 Mbit/s link with `fq_codel`, {} | {ours:.1} ms | {docker:.1} ms | Not measured | \
+        "on a full 20 Mbit/s link with `fq`, {} | {ours:.1} ms | {docker:.1} ms | Not measured | \
          {wireguard:.1} ms |",
         linux(&report.kernel)
     )

@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn image_has_every_iptables_program_that_the_agent_runs() {
-        let source = include_str!("../../../overlay-agent/kernel/src/firewall/foreign/legacy.rs");
+        let source = include_str!("../../../overlay-agent/host/firewall/src/foreign/legacy.rs");
         let is_program = |word: &&str| word.starts_with("ip") && word.contains("tables-");
         let programs: BTreeSet<&str> = source.split('"').filter(is_program).collect();
         let in_image = FILES.iter().filter_map(|it| it.strip_prefix("usr/sbin/"));

@@ -12,6 +12,15 @@ use crate::workspace::{self, source_files};
 const MAX_PRODUCT_LINES: usize = 25_000;
 /// The largest permitted number of inherent methods of a type.
 const MAX_METHODS: usize = 100;
+/// The folders in `overlay-agent`, in the rows of the diagram in `architecture.md`.
+const LAYERS: [&[&str]; 6] = [
+    &["integrations"],
+    &["daemon", "tools"],
+    &["cluster", "host"],
+    &["support"],
+    &["protocols"],
+    &["core"],
+];
 
 impl Package {
     fn is_in(&self, directory: &str) -> bool {
@@ -80,12 +89,12 @@ fn crates_stay_small() {
 }
 
 #[test]
-fn cli_links_no_part_of_the_daemon() {
+fn cli_links_no_cluster_protocol() {
     let packages = packages();
     let linked = linked_by(&packages, "overlay-cli");
     assert!(linked.contains("overlay-primitives"), "{linked:?}");
-    for part in ["api-server", "daemon", "managers", "runtime", "transport"] {
-        assert!(!linked.contains(&*format!("overlay-{part}")), "{part}");
+    for name in linked {
+        assert!(!packages[name].is_in("overlay-agent/cluster"), "{name}");
     }
 }
 
@@ -104,13 +113,22 @@ fn each_integration_has_one_user() {
 }
 
 #[test]
-fn core_crates_link_only_core_crates() {
+fn crates_link_only_their_own_folder_and_lower_layers() {
     let packages = packages();
-    let is_core = |name: &str| packages[name].is_in("overlay-agent/core");
-    assert!(is_core("overlay-node"));
-    for name in packages.keys().filter(|it| is_core(it)) {
-        let linked = linked_by(&packages, name);
-        assert!(linked.iter().all(|it| is_core(it)), "{name}: {linked:?}");
+    let place = |package: &Package| {
+        let folders = LAYERS.iter().enumerate();
+        let mut folders = folders.flat_map(|(row, it)| it.iter().map(move |it| (row, *it)));
+        folders.find(|(_, it)| package.is_in(&format!("overlay-agent/{it}")))
+    };
+    let binaries = packages.values().filter(|it| place(it).is_none());
+    let binaries = Vec::from_iter(binaries.map(|it| &it.name));
+    assert_eq!(binaries, ["overlay-agent", "overlay-cni"]);
+    for (name, package) in &packages {
+        let Some(own) = place(package) else { continue };
+        for linked in linked_by(&packages, name) {
+            let is_allowed = place(&packages[linked]).is_some_and(|it| it == own || it.0 > own.0);
+            assert!(is_allowed, "{name} links {linked}");
+        }
     }
 }
 
@@ -173,7 +191,7 @@ fn first_segments_skip_nested_groups() {
 fn top_level_modules_have_no_import_cycle() {
     for name in [
         "overlay-agent/core/cluster",
-        "overlay-agent/daemon",
+        "overlay-agent/daemon/handlers",
         "xtask",
     ] {
         let mut imports = module_imports(&workspace::root_in_tests().join(name).join("src"));
@@ -277,7 +295,7 @@ fn general_crates_define_nothing_for_one_orchestrator() {
         "without_swarm_sockets",
     ];
     let is_general = |it: &&Package| {
-        let directories = ["core", "runtime", "daemon"];
+        let directories = ["core", "daemon/handlers", "daemon/node-runtime"];
         directories
             .iter()
             .any(|name| it.is_in(&format!("overlay-agent/{name}")))
@@ -313,14 +331,33 @@ fn architecture_page_describes_each_crate() {
     let page = workspace::root_in_tests().join("docs/development/architecture.md");
     let page = fs::read_to_string(page).unwrap();
     for package in packages().values() {
-        let directory = package.manifest_path.parent().unwrap().file_name().unwrap();
-        let prefix = if package.is_in("overlay-agent/core") {
-            "core/"
-        } else {
-            ""
+        let directory = package.manifest_path.parent().unwrap().to_str().unwrap();
+        let name = match package.name.as_str() {
+            name @ "overlay-agent" => name,
+            _ => directory.rsplit_once("/overlay-agent/").unwrap().1,
         };
-        let row = format!("\n| `{prefix}{}` |", directory.display());
+        let row = format!("\n| `{name}` |");
         assert!(page.contains(&row), "no row for {}", package.name);
+    }
+}
+
+#[test]
+fn guide_for_new_features_names_existing_paths() {
+    let root = workspace::root_in_tests();
+    let page = workspace::read_doc("development/add.md");
+    let quoted = page.split('`').skip(1).step_by(2);
+    let paths = Vec::from_iter(quoted.filter(|it| it.contains("/src") || it.starts_with("tests/")));
+    assert!(paths.len() > 30, "{paths:?}");
+    for path in paths {
+        let (start, rest) = path.split_once('{').unwrap_or((path, "}"));
+        let (choices, end) = rest.split_once('}').unwrap();
+        for choice in choices.split(',') {
+            let path = format!("{start}{choice}{end}");
+            // A name in capitals is a placeholder.
+            let path = path.split(char::is_uppercase).next().unwrap();
+            let exists = ["", "overlay-agent"].map(|it| root.join(it).join(path).exists());
+            assert!(exists.contains(&true), "{path} does not exist");
+        }
     }
 }
 
@@ -329,7 +366,9 @@ fn architecture_page_describes_each_crate() {
 fn new_api_types_are_non_exhaustive() {
     const RELEASED_EXHAUSTIVE_TYPES: usize = 183;
     let mut count = 0;
-    for (_, text) in product_sources(&workspace::root_in_tests().join("overlay-agent/api/src")) {
+    for (_, text) in
+        product_sources(&workspace::root_in_tests().join("overlay-agent/protocols/api/src"))
+    {
         for item in text.split("\n\n") {
             let is_type = item.contains("pub struct ") || item.contains("pub enum ");
             count += usize::from(is_type && !item.contains("#[non_exhaustive]"));

@@ -97,7 +97,7 @@ mod tests {
             )]);
             tasks.push(task);
         }
-        let keywords = Keywords::from_paths(["overlay-agent/docker/src/lib.rs"]);
+        let keywords = Keywords::from_paths(["overlay-agent/integrations/docker/src/lib.rs"]);
         sort(&mut tasks, &costs, &keywords, |it| {
             it.name().starts_with("edited")
         });

@@ -91,7 +91,10 @@ impl Task {
             return Some(1);
         }
         // These tests wait for Raft elections, and leave the CPUs idle.
-        let is_waiting = self.binary.directory.ends_with("overlay-agent/managers");
+        let is_waiting = self
+            .binary
+            .directory
+            .ends_with("overlay-agent/cluster/managers");
         is_waiting.then_some(6)
     }
 

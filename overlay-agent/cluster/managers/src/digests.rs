@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_cluster::{id::NodeId, key::rotation::RotationDigest, replicated::state::ClusterState};
+use overlay_cluster::{id::NodeId, replicated::state::ClusterState};
 use overlay_control::raft::{MAX_DIGESTS, ReportedDigest};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_key_rotation::RotationDigest;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

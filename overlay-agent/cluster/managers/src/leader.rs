@@ -6,10 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_cluster::{
-    key::{
-        epochs::{NewEpoch, RotationReason},
-        rotation::schedule::{self, RotationStep, ScheduleInput},
-    },
+    key::epochs::{NewEpoch, RotationReason},
     network::edit::LastNetworkEdit,
     replicated::{
         command::Command,
@@ -23,6 +20,7 @@ use overlay_control::{
 };
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
+use overlay_key_rotation::schedule::{self, RotationStep, ScheduleInput};
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{sync::watch, time::sleep};
 

@@ -60,12 +60,14 @@ use std::{
 
 use overlay_cluster::{
     id::NodeId,
-    key::rotation::{RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus},
     replicated::{
         history::BranchId,
         state::{ClusterState, LogState},
         store::StoreRow,
     },
+};
+use overlay_key_rotation::{
+    RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus,
 };
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_service::index::ServiceIndex;

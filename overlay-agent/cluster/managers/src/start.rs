@@ -6,10 +6,10 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
 use overlay_cluster::{
     identity::Role,
-    key::epochs::NewEpoch,
     log::tokens::Tokens,
     replicated::{
         command::{Command, Genesis},
+        recovery::RestoreCommit,
         state::LogState,
         store::EtcdLocation,
         view::ClusterView,
@@ -47,10 +47,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to wait for a previous openraft instance to release the store file after its shutdown.
 const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Number of epoch numbers that a restore skips. The nodes' kernels may still have SAs of epochs
-/// that are newer than the backup, and those numbers must not be reused.
-const EPOCH_GAP: u32 = 1 << 16;
 
 fn raft_config(timing: &Timing, enable_elect: bool) -> Result<Arc<Config>, ClusterManagerError> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -313,13 +309,8 @@ pub async fn restore(
     if !log.member_list().managers().any(is_own) {
         return Err(ClusterManagerError::NotInBackup(setup.index));
     }
-    let next = epoch_after_restore(log, &setup)?;
-    let others: Vec<_> = log
-        .member_list()
-        .managers()
-        .map(|(node, _)| *node)
-        .filter(|node| *node != setup.node)
-        .collect();
+    let mut rng = setup.random.rng().map_err(ClusterManagerError::Random)?;
+    let commit = RestoreCommit::new(log, setup.node, tokens, &mut rng);
     let address: ManagerAddress = setup.address();
     store::restore(
         &setup.store,
@@ -332,7 +323,7 @@ pub async fn restore(
     let path = setup.store.clone();
     let result = async {
         let (manager, log) = start(setup).await?;
-        let done = commit_restore(&manager.0, &log, next, tokens, others).await;
+        let done = commit_restore(&manager.0, &log, commit).await;
         manager.or_shutdown(done).await
     };
     let result = result.await;
@@ -343,8 +334,8 @@ pub async fn restore(
     result
 }
 
-/// Starts the only manager of a state that [`take_over`](overlay_cluster::replicated::takeover::take_over)
-/// has prepared. The Raft store must be empty.
+/// Starts the only manager of a state that a [takeover](overlay_cluster::replicated::recovery) has
+/// prepared. The Raft store must be empty.
 pub async fn open_taken_over(
     setup: ManagerSetup,
     state: &LogState,
@@ -360,30 +351,18 @@ pub async fn open_taken_over(
     manager.or_shutdown(result).await
 }
 
-fn epoch_after_restore(
-    log: &overlay_cluster::replicated::state::ClusterState,
-    setup: &ManagerSetup,
-) -> Result<NewEpoch, ClusterManagerError> {
-    let mut rng = setup.random.rng().map_err(ClusterManagerError::Random)?;
-    let incarnation = log.epochs().current().incarnation.saturating_add(1);
-    let number = log.epochs().newest().saturating_add(EPOCH_GAP);
-    Ok(NewEpoch::random(incarnation, number, &mut rng))
-}
-
 async fn commit_restore(
     inner: &Inner,
     log: &RaftLog,
-    next: NewEpoch,
-    tokens: Tokens,
-    others: Vec<overlay_cluster::id::NodeId>,
+    commit: RestoreCommit,
 ) -> Result<(), ClusterManagerError> {
     // Block voter changes. Otherwise the leader would replicate the Raft log to the backup's other
     // managers before they are demoted.
     let _changing = inner.voter_change_lock.lock().await;
     log.elect_if_sole_voter().await?;
     wait_for_leadership(inner, log).await?;
-    inner.write(Command::Restore { next, tokens }).await?;
-    for node in others {
+    inner.write(commit.command).await?;
+    for node in commit.former_managers {
         // A full table of rows must not prevent the restore.
         if let Some(record) = inner.with_log(|log| log?.record_former_manager(&node))
             && let Err(error) = inner.write(record).await

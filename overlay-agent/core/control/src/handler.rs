@@ -13,10 +13,7 @@ use overlay_cluster::{
         csr::CertificateRequest,
         trust::TrustBundle,
     },
-    key::{
-        epochs::EpochError,
-        rotation::{Acknowledgement, RotationDigest},
-    },
+    key::epochs::EpochError,
     member::{ClusterMember, MemberKey},
     member_list::{JoinCandidate, MemberListError},
     names::SoftwareVersion,
@@ -30,6 +27,7 @@ use overlay_cluster::{
         view::{ViewUpdate, ViewVersion},
     },
 };
+use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_primitives::time::Timestamp;
 
 use super::{

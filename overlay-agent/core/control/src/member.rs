@@ -7,10 +7,7 @@ use std::net::SocketAddr;
 
 use overlay_cluster::{
     id::{ClusterId, EpochName, NodeId},
-    key::{
-        epochs::EpochError,
-        rotation::{Acknowledgement, RotationDigest},
-    },
+    key::epochs::EpochError,
     log::wire,
     member_list::{MemberList, MemberListError},
     network::blocks::AddressReleaseRequest,
@@ -23,6 +20,7 @@ use overlay_cluster::{
     },
 };
 use overlay_gossip::anti_entropy;
+use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_primitives::diagnostic::{self, REMEDY};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;

@@ -27,8 +27,5 @@ macro_rules! nested {
     };
 }
 
-nested!(
-    acknowledgement,
-    overlay_cluster::key::rotation::Acknowledgement
-);
-nested!(digest, overlay_cluster::key::rotation::RotationDigest);
+nested!(acknowledgement, overlay_key_rotation::Acknowledgement);
+nested!(digest, overlay_key_rotation::RotationDigest);

@@ -9,13 +9,13 @@ use std::fmt;
 
 use overlay_cluster::{
     id::{ClusterId, NodeId},
-    key::rotation::RotationDigest,
     replicated::{
         state::ClusterState,
         store::message::{self as store, StoreRequest, StoreResponse},
     },
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_key_rotation::RotationDigest;
 use overlay_primitives::time::Timestamp;
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,

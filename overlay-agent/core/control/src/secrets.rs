@@ -4,11 +4,9 @@ use std::fmt;
 
 use overlay_cluster::{
     id::EpochName,
-    key::{
-        rotation::LogView,
-        schedule::{EpochSecrets, SecretsMismatchError},
-    },
+    key::schedule::{EpochSecrets, SecretsMismatchError},
 };
+use overlay_key_rotation::LogView;
 use overlay_primitives::diagnostic::REMEDY;
 use serde::{Deserialize, Serialize};
 

@@ -3,10 +3,7 @@
 use overlay_cluster::{
     id::{ClusterId, EpochName, Generation, NodeId},
     identity::{Role, certificate, token::JoinToken, trust::RootDigest},
-    key::{
-        epochs::RotationReason,
-        rotation::{Acknowledgement, RotationDigest},
-    },
+    key::epochs::RotationReason,
     log::tokens::JoinTokenError,
     member_list::MemberListError,
     names::NodeName,
@@ -19,6 +16,7 @@ use overlay_cluster::{
     },
 };
 use overlay_ebpf::abi::Vni;
+use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_primitives::address::family::Family;
 use proptest::prelude::*;
 

@@ -24,10 +24,8 @@ use super::{
     chained::ChainedPlugins, path::PathKind, path_mtu::PathMtu, routing::Routing,
     stand_in::is_stand_in, underlay::WireAddresses,
 };
-pub use overlay_cluster::{
-    key::rotation::{Direction, Keying, Transmit},
-    names::Labels,
-};
+pub use overlay_cluster::names::Labels;
+pub use overlay_key_rotation::{Direction, Keying, Transmit};
 pub use overlay_primitives::address::list::Addresses;
 
 /// The networks, peers and endpoints that one node's kernel should be configured for.

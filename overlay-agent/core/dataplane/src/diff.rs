@@ -405,15 +405,11 @@ impl Diff<'_> {
         self.remove_all(Step::Attachment, guards);
     }
 
-    /// Returns the devices that are deleted with these links, including both ends of each veth
-    /// pair.
+    /// Returns the devices that are deleted with these links, including both ends of each pair.
     fn devices_of_links(&self, links: &[String]) -> BTreeSet<String> {
         let peers = links
             .iter()
-            .filter_map(|name| match &self.current.links[name] {
-                Link::Veth { peer, .. } => Some(peer),
-                _ => None,
-            });
+            .filter_map(|name| self.current.links[name].peer());
         links.iter().chain(peers).cloned().collect()
     }
 
@@ -443,6 +439,7 @@ fn needs_recreation(current: &Link, desired: Option<&Link>) -> bool {
     match (current, desired) {
         (Link::Altered(_), _) => false,
         (Link::Veth { mtu: old, .. }, Some(Link::Veth { mtu: new, .. })) => old != new,
+        (Link::Netkit { .. }, Some(Link::Netkit { .. })) => false,
         _ => desired != Some(current),
     }
 }

@@ -407,6 +407,24 @@ mod tests {
     }
 
     #[test]
+    fn deleted_netkit_detour_is_used_again_after_its_program_and_closes_no_peer() {
+        let mut kernel = applied();
+        let underlay = kernel.underlay.insert(underlay_state(&example()));
+        underlay.features.netkit = true;
+        repair(&mut kernel);
+        let expected = kernel.objects.clone();
+        let removal = Step::Link(Change::Remove(crate::objects::WRAP_DEVICE.into()));
+        kernel.objects.apply(&removal);
+        let done = repair(&mut kernel).done;
+        let is_ordered = matches!(
+            done[..],
+            [Step::Link(_), Step::Attachment(_), Step::Config(_)]
+        );
+        assert!(is_ordered, "{done:?}");
+        assert_eq!(kernel.objects, expected);
+    }
+
+    #[test]
     fn removed_sas_are_not_reinstalled_with_the_same_key() {
         for (outbound, text) in [(true, "reuse nonces"), (false, "allow replayed packets")] {
             let mut kernel = applied();

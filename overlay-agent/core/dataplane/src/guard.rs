@@ -78,8 +78,7 @@ fn has_block_policy_with(
 
 /// Without its program, `lo` would let local processes inject packets into an encrypted network.
 fn unguarded_loopback(objects: &Objects) -> Option<String> {
-    let is_guarded = objects.attachments.contains(&Attachment::loopback_guard());
-    (!is_guarded).then(|| "loopback_rx is not attached to lo".into())
+    (!objects.has_loopback_guard()).then(|| "loopback_rx is not attached to lo".into())
 }
 
 fn is_attached(objects: &Objects, program: Program, device: &str) -> bool {

@@ -51,6 +51,10 @@ pub struct UnderlayState {
     pub unsupported_link_layers: BTreeMap<String, String>,
     /// The devices on which the kernel cannot skip the encryption of an ESP packet.
     pub queued_devices: QueuedDevices,
+    /// Whether one of `devices` is a tunnel that transmits within its caller. The kernel limits how
+    /// deeply such transmissions nest, and [`UdpDetour::Netkit`](super::objects::UdpDetour::Netkit)
+    /// adds two levels.
+    pub has_tunnel: bool,
     /// Base chains of other software through which packets of the overlay pass
     /// ([`Firewall::accepts`](super::objects::Firewall::accepts)).
     pub foreign_chains: BTreeSet<ForeignChain>,

@@ -7,13 +7,12 @@
 //! The enclosing transport authenticates the sender. The body also identifies the cluster and both
 //! nodes, so that a message cannot be replayed to a different node.
 
-use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
-use serde::{Deserialize, Serialize};
-
-use crate::{
+use overlay_cluster::{
     id::{ClusterId, EpochName, Generation, NodeId},
     key::schedule::PublicKey,
 };
+use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
+use serde::{Deserialize, Serialize};
 
 /// A node's complete key rotation state towards one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +76,7 @@ pub struct StagedSas {
     /// The number of installed SA lanes, which are numbered from 0.
     pub lanes: u8,
     /// The unique number of this set of SAs, an input to their keys. See
-    /// [`crate::key::schedule::pair`].
+    /// [`overlay_cluster::key::schedule::pair`].
     pub session: u64,
 }
 

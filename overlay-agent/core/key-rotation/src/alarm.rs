@@ -3,14 +3,14 @@
 
 use std::fmt;
 
+use overlay_cluster::{
+    id::{EpochName, Generation},
+    key::schedule::PublicKey,
+};
 use overlay_ebpf::abi::{PeerIndex, Slot};
 use overlay_primitives::diagnostic::REMEDY;
 
 use super::sa::Direction;
-use crate::{
-    id::{EpochName, Generation},
-    key::schedule::PublicKey,
-};
 
 /// A key rotation fault to report to the operator.
 ///

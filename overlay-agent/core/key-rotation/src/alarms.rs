@@ -58,8 +58,9 @@ impl Alarms {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::key::schedule::PublicKey;
+
     use super::*;
-    use crate::key::schedule::PublicKey;
 
     #[test]
     fn alarms_are_deduplicated_per_peer_and_kind() {

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use overlay_ebpf::abi::{Epoch, PeerIndex};
-
-use super::log_view::EpochRole;
-use crate::{
+use overlay_cluster::{
     id::{EpochName, Generation},
     key::schedule::{EphemeralKey, EpochSecrets},
 };
+use overlay_ebpf::abi::{Epoch, PeerIndex};
+
+use super::log_view::EpochRole;
 
 /// This node's state for an epoch that has not been retired.
 #[derive(Debug)]

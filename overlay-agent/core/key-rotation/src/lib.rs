@@ -26,7 +26,7 @@
 //! - Inbound SAs exist before traffic is sent, because the sender learns the slot only from the
 //!   acknowledgement.
 //! - An outbound key is never used twice. Session numbers are unique (see
-//!   [`crate::key::schedule::pair`]), and each key is emitted in only one
+//!   [`overlay_cluster::key::schedule::pair`]), and each key is emitted in only one
 //!   [`RotationAction::Apply`], after which the state machine keeps no copy.
 //! - A slot number is not reused while either node has SAs in it. The receiver skips such numbers,
 //!   and a sender removes its old SAs before it installs new ones in the same slot.
@@ -45,13 +45,13 @@
 mod acknowledgement;
 mod alarm;
 mod alarms;
-mod digest;
 mod epochs;
 mod log_view;
 mod machine;
 mod peer;
 mod progress;
 mod sa;
+pub mod sas;
 pub mod schedule;
 mod settings;
 mod slots;
@@ -62,9 +62,9 @@ pub use acknowledgement::{
     Acknowledgement, AcknowledgementError, EpochState, MessageId, RejectedStaging, StagedSas,
 };
 pub use alarm::Alarm;
-pub use digest::{DigestError, LagReason, RotationDigest};
 pub use log_view::{EpochRole, LogView, RotationMember};
 pub use machine::{Rotation, RotationAction, RotationError, RotationIdentity};
+pub use overlay_cluster::key::digest::{DigestError, LagReason, RotationDigest};
 pub use sa::{AdoptedSa, Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey, Transmit};
 pub use settings::RotationSettings;
 pub use usage::{LaneCounters, SaUsage, UsageHistory};

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use overlay_ebpf::abi::PeerIndex;
-use overlay_primitives::shared_map::SharedMap;
-
-use crate::{
+use overlay_cluster::{
     id::{EpochName, NodeId},
     key::epochs::RotationPhase,
 };
+use overlay_ebpf::abi::PeerIndex;
+use overlay_primitives::shared_map::SharedMap;
 
 /// The role of a live epoch in the key rotation. Variants are ordered by increasing preference for
 /// transmitting.

@@ -6,6 +6,13 @@ use std::{
     time::Duration,
 };
 
+use overlay_cluster::{
+    id::{ClusterId, EpochName, Generation, NodeId},
+    key::{
+        digest::{LagReason, RotationDigest},
+        schedule::{EphemeralKey, EphemeralRecord, EpochSecrets, SecretsMismatchError},
+    },
+};
 use overlay_ebpf::abi::{Epoch, PeerIndex};
 use overlay_primitives::{shared_map::SharedMap, time::Instant};
 use rand::CryptoRng;
@@ -14,7 +21,6 @@ use super::{
     acknowledgement::Acknowledgement,
     alarm::Alarm,
     alarms::Alarms,
-    digest::{LagReason, RotationDigest},
     epochs::{EpochKeyMaterial, LiveEpoch, LiveEpochs},
     log_view::{EpochRole, LogView, RotationMember},
     peer::{PeerContext, PeerRotation},
@@ -22,10 +28,6 @@ use super::{
     sa::{AdoptedSa, KernelEvent, PeerSas, SlotKey, Transmit},
     settings::RotationSettings,
     usage::SaUsage,
-};
-use crate::{
-    id::{ClusterId, EpochName, Generation, NodeId},
-    key::schedule::{EphemeralKey, EphemeralRecord, EpochSecrets, SecretsMismatchError},
 };
 
 /// The identifiers of the local node that the key rotation uses in messages and key derivation.

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use overlay_cluster::key::digest::{LagReason, RotationDigest};
 use overlay_ebpf::abi::{Epoch, PeerIndex};
 
-use super::{
-    digest::{LagReason, RotationDigest},
-    peer::PeerRotation,
-};
+use super::peer::PeerRotation;
 
 #[derive(Debug, Default)]
 pub(crate) struct Progress {

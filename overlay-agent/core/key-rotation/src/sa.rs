@@ -1,11 +1,10 @@
 //! The types that describe one peer's desired SAs to the data plane, and the results that the data
 //! plane reports back.
 
+use overlay_cluster::id::Generation;
 use overlay_ebpf::abi::{Epoch, Lane, Slot};
 use overlay_primitives::secret::KeyMaterial;
 use serde::{Deserialize, Serialize};
-
-use crate::id::Generation;
 
 /// The direction of an SA, as seen from this node. `In` sorts before `Out`, because inbound SAs are
 /// installed first.

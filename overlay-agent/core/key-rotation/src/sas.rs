@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use overlay_ebpf::abi::{Lane, PeerIndex, Slot};
 use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
-use super::rotation::{Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey};
+use crate::{Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey};
 
 /// Identifies an SA that is installed in the kernel.
 pub type InstalledSa = (PeerIndex, SlotKey, Lane);
@@ -178,11 +178,11 @@ fn is_same_sa(a: &Sa, b: &Sa) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use overlay_cluster::id::Generation;
     use overlay_ebpf::abi::Epoch;
     use overlay_primitives::secret::KeyMaterial;
 
     use super::*;
-    use crate::id::Generation;
 
     fn peer() -> PeerIndex {
         PeerIndex::new(2).unwrap()

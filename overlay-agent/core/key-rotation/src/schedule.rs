@@ -10,14 +10,17 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
+use overlay_cluster::{
+    id::EpochName,
+    key::{
+        digest::is_exhausted,
+        epochs::{EpochAction, Epochs, Readiness, RotationPhase, RotationReason},
+    },
+};
 use overlay_ebpf::abi::PeerIndex;
 use overlay_primitives::time::Timestamp;
 
 use super::RotationDigest;
-use crate::{
-    id::EpochName,
-    key::epochs::{EpochAction, Epochs, Readiness, RotationPhase, RotationReason},
-};
 
 /// The inputs from which the next key rotation step is computed.
 #[derive(Debug, Clone, Copy)]
@@ -84,14 +87,6 @@ pub fn is_between_rotations(epochs: &Epochs, now: Timestamp) -> bool {
         (epochs.phase(), epochs.due_action(now)),
         (RotationPhase::Stable, EpochAction::Wait { .. })
     )
-}
-
-/// Returns whether any node reports that an SA of the current epoch is approaching its byte limit.
-pub(crate) fn is_exhausted(epochs: &Epochs, digests: &BTreeMap<PeerIndex, RotationDigest>) -> bool {
-    let current = epochs.current().number;
-    let exhausted =
-        |digest: &RotationDigest| digest.exhausted.is_some_and(|epoch| epoch.get() == current);
-    digests.values().any(exhausted)
 }
 
 /// The reason why a node is not ready for the newest epoch.

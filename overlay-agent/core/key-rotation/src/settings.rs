@@ -36,7 +36,7 @@ pub struct RotationSettings {
     /// repeated after ten times this interval even if nothing has changed.
     pub digest_interval: Duration,
     /// The sequence number at which a pair of nodes replaces its SAs. The default is a quarter of
-    /// [`HARD_PACKET_LIMIT`](crate::key::HARD_PACKET_LIMIT), which leaves time for an agent outage.
+    /// [`HARD_PACKET_LIMIT`](overlay_cluster::key::HARD_PACKET_LIMIT), which leaves time for an agent outage.
     pub sequence_limit: u64,
     /// The number of bytes carried by an SA at which a key rotation is requested. The default is
     /// half of the data plane's hard limit.
@@ -75,7 +75,7 @@ impl Default for RotationSettings {
             digest_interval: Duration::from_millis(500),
             sequence_limit: 1 << 30,
             byte_limit: 1 << 45,
-            max_age: crate::key::DEFAULT_MAX_AGE,
+            max_age: overlay_cluster::key::DEFAULT_MAX_AGE,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tracks the key slots of one peer, each of which holds one set of IPsec SAs. There are never more
 //! than four slots per direction.
 
+use overlay_cluster::id::{EpochName, Generation};
 use overlay_ebpf::abi::{Epoch, Slot};
 use overlay_primitives::{secret::KeyMaterial, time::Instant};
 
@@ -8,7 +9,6 @@ use super::{
     acknowledgement::Acknowledgement,
     sa::{Direction, SlotKey},
 };
-use crate::id::{EpochName, Generation};
 
 /// The installation state of a slot's SAs.
 #[derive(Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use overlay_cluster::{id::EpochName, key::epochs::RotationPhase};
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 use overlay_primitives::time::{Instant, Timestamp};
 
@@ -10,7 +11,6 @@ use super::{
     LagReason, Rotation, SaUsage,
     schedule::{self, Laggard, ScheduleInput},
 };
-use crate::{id::EpochName, key::epochs::RotationPhase};
 
 /// The cluster-wide progress of key rotation, as seen by a manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub struct TransmitStatus {
 impl TransmitStatus {
     /// Returns the fraction of the packet limit that has been used, from 0 to 1.
     pub fn sequence_share(&self) -> f64 {
-        (self.sequence as f64 / crate::key::HARD_PACKET_LIMIT as f64).min(1.0)
+        (self.sequence as f64 / overlay_cluster::key::HARD_PACKET_LIMIT as f64).min(1.0)
     }
 }
 
@@ -137,15 +137,14 @@ pub fn peers(
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::*;
-    use crate::{
+    use overlay_cluster::{
         id::Generation,
-        key::{
-            epochs::{Epochs, Readiness, RotationPolicy, RotationReason},
-            rotation::RotationDigest,
-        },
+        key::epochs::{Epochs, Readiness, RotationPolicy, RotationReason},
         replicated::fixtures,
     };
+
+    use super::*;
+    use crate::RotationDigest;
 
     #[test]
     fn key_rotation_status_lists_lagging_nodes_with_reasons() {

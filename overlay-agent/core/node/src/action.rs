@@ -2,12 +2,10 @@
 
 use std::net::SocketAddr;
 
-use overlay_cluster::{
-    id::{EpochName, Generation, NodeId},
-    key::rotation::{Acknowledgement, Alarm, RotationDigest},
-};
+use overlay_cluster::id::{EpochName, Generation, NodeId};
 use overlay_dataplane::desired::DataPlane;
 use overlay_endpoint::claims::RejectedEndpoint;
+use overlay_key_rotation::{Acknowledgement, Alarm, RotationDigest};
 use overlay_paths::traversal::{OutgoingProbe, StoredRoutes};
 
 /// An action that the caller of [`NodeMachine`](super::NodeMachine) must perform.
@@ -18,8 +16,8 @@ pub enum NodeAction {
     /// Send a route probe, and pass its reply to
     /// [`NodeMachine::handle_datagram`](super::NodeMachine::handle_datagram).
     SendProbe(OutgoingProbe),
-    /// Look up this DNS name, and pass its addresses to
-    /// [`NodeMachine::handle_lookup`](super::NodeMachine::handle_lookup).
+    /// Look up this DNS name, and return its addresses as
+    /// [`RouteInput::Lookup`](super::RouteInput::Lookup).
     LookUp {
         name: String,
         /// Whether this is a join name or the name of a manager, which has its own lookup queue.

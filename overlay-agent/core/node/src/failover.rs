@@ -117,8 +117,8 @@ impl Reachability<'_> {
                 continue;
             }
             // A worker without a route of its own gets no probes, so it is never known as silent.
-            let is_probed =
-                member.role == Role::Manager || self.routes.traversal.routes().contains_key(node);
+            let is_probed = member.role == Role::Manager
+                || self.routes.traversal.table().routes().contains_key(node);
             let sample = if routed.is_none()
                 || silent.contains(node)
                 || !self.shared.up_nodes.contains(node)

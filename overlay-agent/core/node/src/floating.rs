@@ -174,7 +174,11 @@ fn claim_path(view: &ClusterView, claim: &FloatingClaim) -> Option<PathId> {
     })
 }
 
-impl EndpointLookup<'_> {
+impl<'a> EndpointLookup<'a> {
+    pub const fn floating(self) -> &'a FloatingClaims {
+        &self.floating.claims
+    }
+
     /// Returns all claims, sorted by network and address. The holder is first among the claims to
     /// an address.
     pub fn floating_claims(self) -> Vec<FloatingClaim> {

@@ -4,16 +4,10 @@ pub(crate) mod shared_secrets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_cluster::{
-    id::EpochName,
-    key::{
-        rotation::{self, Rotation, RotationError},
-        sas::SaTracker,
-        schedule::EpochSecrets,
-    },
-};
+use overlay_cluster::{id::EpochName, key::schedule::EpochSecrets};
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::record::{RecordBody, RecordKey};
+use overlay_key_rotation::{self as rotation, Rotation, RotationError, sas::SaTracker};
 use overlay_primitives::{secret::Secret, shared_map::SharedMap, time::Instant};
 use rand::CryptoRng;
 
@@ -22,10 +16,10 @@ use super::{
     NodeAction,
     plan::{epochs, topology::TopologyPeer},
 };
-use crate::{plan::PeerTopology, shared::SharedState};
+use crate::{plan::PeerTopology, resume::ResumeEvidence, shared::SharedState};
 
 /// The key rotation, with its secrets and its SAs.
-pub(crate) struct Keys {
+pub struct Keys {
     pub(crate) rotation: Rotation,
     pub(crate) sas: SaTracker,
     /// The gossip secrets that this node has fetched for the live epochs.
@@ -37,6 +31,8 @@ pub(crate) struct Keys {
     paired: SharedMap<PeerIndex, rotation::RotationMember>,
     /// A counter that numbers the cluster views that are passed to the key rotation.
     revision: u64,
+    /// The latest proven resume that affected encrypted traffic.
+    exposure: Option<(Instant, ResumeEvidence)>,
 }
 
 impl Keys {
@@ -48,7 +44,28 @@ impl Keys {
             relayed_epochs: None,
             paired: SharedMap::new(),
             revision: 0,
+            exposure: None,
         }
+    }
+
+    pub const fn rotation(&self) -> &Rotation {
+        &self.rotation
+    }
+
+    /// Returns when and how this node last found that its encrypted traffic may have reused nonces.
+    pub const fn last_nonce_exposure(&self) -> Option<(Instant, ResumeEvidence)> {
+        self.exposure
+    }
+
+    /// Stops using the outbound SAs if `evidence` proves that this host has resumed from a snapshot.
+    pub(crate) fn on_resume(&mut self, evidence: ResumeEvidence, now: Instant) {
+        if evidence == ResumeEvidence::ClockStep {
+            return;
+        }
+        if self.rotation.peers().any(|(_, sends, _)| sends.is_some()) {
+            self.exposure = Some((now, evidence));
+        }
+        self.rotation.release_outbound_sas(now);
     }
 
     pub(crate) fn handle_secrets(

@@ -5,6 +5,10 @@
 //! from [`NodeMachine::take_actions`]. It also calls [`NodeMachine::advance`] at
 //! [`NodeMachine::deadline`].
 //!
+//! The caller reads a part directly, for example through [`NodeMachine::keys`]. A change that affects
+//! the data plane goes through a method of [`NodeMachine`], which then recomputes the derived state.
+//! The release of a reserved address takes effect at the next recomputation.
+//!
 //! | Part | State |
 //! |---|---|
 //! | `shared` | The view and the gossip records, which all other parts read |
@@ -51,13 +55,16 @@ pub use self::{
     address_use::AddressUse,
     floating::FloatingCandidate,
     ingress::PublishedPorts,
+    keys::Keys,
     local_endpoints::{
-        NodeAttachError, NodeDetachError, OwnEndpoints, identity::IdentityPublishError,
-        readiness::LocalBackend,
+        NodeAttachError, NodeDetachError, OwnEndpoints, addresses::LocalAddresses,
+        identity::IdentityPublishError, readiness::LocalBackend,
     },
-    machine::{BusyPairs, NodeMachine, NodeMachineConfig, NodeMachineError, RestoredState},
-    policies::{EndpointLookup, OrchestratorPolicies, PolicyEndpoint},
+    machine::{NodeMachine, NodeMachineConfig, NodeMachineError, RestoredState},
+    policies::{EndpointLookup, OrchestratorPolicies, PolicyEndpoint, PolicyTracker},
     reachability::Reachability,
+    remote_endpoints::RemoteEndpoints,
     resume::{RESUME_CHECK_INTERVAL, ResumeEvidence},
-    services::{BackendLookup, BackendPathInputs},
+    routes::input::RouteInput,
+    services::{BackendLookup, BackendPathInputs, Services},
 };

@@ -1,5 +1,6 @@
 //! Attaches, detaches and renames this node's endpoints, and manages their addresses.
 
+pub(crate) mod addresses;
 pub(crate) mod attributes;
 pub(crate) mod identity;
 pub(crate) mod readiness;

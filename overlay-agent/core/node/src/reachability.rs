@@ -1,6 +1,7 @@
 //! Answers how this node reaches the other members.
 
 mod absence;
+mod busy_pairs;
 
 use std::{
     collections::BTreeSet,
@@ -14,7 +15,7 @@ use overlay_paths::{
     probe::{PathKind, cause::WireProtocol},
     traversal::{Delivery, PeerRoute, RelayedRoute, RouteReason, Transport},
 };
-use overlay_primitives::shared_map::SharedMap;
+use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use crate::{plan::PeerTopology, routes::PeerRoutes, shared::SharedState};
 
@@ -27,6 +28,11 @@ pub struct Reachability<'a> {
 }
 
 impl<'a> Reachability<'a> {
+    /// Returns the other nodes that gossip reports as up, as a set that is cheap to clone.
+    pub const fn up_nodes(self) -> &'a SharedSet<NodeId> {
+        &self.shared.up_nodes
+    }
+
     /// Returns how this node reaches `node`, or `None` if `node` is not a member.
     pub fn peer_route(self, node: &NodeId) -> Option<PeerRoute> {
         let mut route = self.routes.traversal.route(node)?;
@@ -48,7 +54,7 @@ impl<'a> Reachability<'a> {
     /// Returns the peers that this node reaches through a relay. [`Self::peer_route`] describes their
     /// direct paths, which do not work.
     pub const fn relayed_routes(self) -> &'a SharedMap<NodeId, RelayedRoute> {
-        self.routes.traversal.relayed_routes()
+        self.routes.traversal.relays().routes()
     }
 
     /// Returns the contents of `datagram` if an allowed relay has delivered it.
@@ -79,7 +85,7 @@ impl<'a> Reachability<'a> {
 
     /// Returns this host's address if the member list has a different one.
     pub const fn private_address(self) -> Option<SocketAddr> {
-        self.routes.traversal.private_address()
+        self.routes.traversal.members().private_address()
     }
 
     /// Whether `node` may be behind NAT. The first such node sends probes for about a second before
@@ -90,7 +96,11 @@ impl<'a> Reachability<'a> {
 
     /// Whether a peer has proved that it is at `address`, which the member list may lack.
     pub fn is_routed_address(self, address: SocketAddr) -> bool {
-        self.routes.traversal.listed_source(address).is_some()
+        self.routes
+            .traversal
+            .table()
+            .listed_source(address)
+            .is_some()
     }
 
     /// Returns the peers that are up and share a network with this node, but respond at no address.
@@ -112,7 +122,7 @@ impl<'a> Reachability<'a> {
 
     /// Returns the peers for which to test whether native ESP passes again.
     pub fn esp_trial_peers(self) -> BTreeSet<PeerIndex> {
-        let members = self.routes.traversal.esp_blocked_peers();
+        let members = self.routes.traversal.table().esp_blocked_peers();
         let members = members.filter_map(|node| self.shared.view.peers.get(&node));
         members.map(|member| member.index).collect()
     }
@@ -127,6 +137,7 @@ impl<'a> Reachability<'a> {
     pub fn moved_managers(self) -> impl Iterator<Item = (NodeId, SocketAddr)> + 'a {
         self.routes
             .traversal
+            .members()
             .managers()
             .iter()
             .filter_map(move |node| {

@@ -26,7 +26,7 @@ use overlay_endpoint::{
     aliases::RemoteAliases,
     assigned::{AssignedContext, absence::Absences, may_skip_lease},
     attach::LocalEndpoints,
-    claims::{AcceptedEndpoints, endpoint_key},
+    claims::{AcceptedEndpoints, RejectedEndpoint, endpoint_key},
     pending_rejections::PendingRejections,
     scope::{Scope, Scopes},
     superseded::superseded,
@@ -46,29 +46,44 @@ use crate::{
 
 /// The endpoints of the other nodes, and the state of their validation.
 #[derive(Debug, Default)]
-pub(crate) struct RemoteEndpoints {
-    pub accepted: AcceptedEndpoints,
-    pub aliases: RemoteAliases,
-    pub rejections: PendingRejections,
-    pub spare_addresses: SpareAddresses,
-    pub validation: PendingValidation,
+pub struct RemoteEndpoints {
+    pub(crate) accepted: AcceptedEndpoints,
+    pub(crate) aliases: RemoteAliases,
+    pub(crate) rejections: PendingRejections,
+    pub(crate) spare_addresses: SpareAddresses,
+    pub(crate) validation: PendingValidation,
     /// The nodes that have an accepted endpoint with an address that is not leased to them.
-    pub unleased_owners: BTreeSet<NodeId>,
-    pub absences: Absences,
+    pub(crate) unleased_owners: BTreeSet<NodeId>,
+    pub(crate) absences: Absences,
     /// The records of each node that a newer record has replaced at the same address.
     superseded: BTreeMap<NodeId, BTreeSet<(Vni, MacAddr)>>,
-    pub restored: RestoredEndpoints,
+    pub(crate) restored: RestoredEndpoints,
     /// The members for which a restored endpoint is in use, because its record has not arrived.
-    pub restored_owners: BTreeSet<NodeId>,
+    pub(crate) restored_owners: BTreeSet<NodeId>,
     /// Whether an anti-entropy exchange has succeeded since the agent started, or the node has been
     /// the only member.
-    pub has_synced: bool,
-    /// The value of [`NodeMachine::is_synced`](crate::NodeMachine::is_synced).
-    pub is_synced: bool,
+    pub(crate) has_synced: bool,
+    /// The value of [`Self::is_synced`].
+    pub(crate) is_synced: bool,
 }
 
 impl RemoteEndpoints {
-    pub fn deadline(&self) -> Option<Instant> {
+    pub const fn accepted(&self) -> &AcceptedEndpoints {
+        &self.accepted
+    }
+
+    /// Returns the rejected endpoints that have been reported to the operator.
+    pub fn rejected(&self) -> impl Iterator<Item = &RejectedEndpoint> {
+        self.rejections.reported()
+    }
+
+    /// Whether [`Self::accepted`] reflects everything that other nodes had published when this agent
+    /// started. Once true, the value never changes.
+    pub const fn is_synced(&self) -> bool {
+        self.is_synced
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let deadlines = [
             self.validation.deadline(),
             self.restored.deadline(),
@@ -79,7 +94,11 @@ impl RemoteEndpoints {
 
     /// Sets `is_synced` once all records have arrived and have been validated. Returns whether this
     /// call has set it.
-    pub fn update_synced(&mut self, shared: &SharedState, managers: &BTreeSet<NodeId>) -> bool {
+    pub(crate) fn update_synced(
+        &mut self,
+        shared: &SharedState,
+        managers: &BTreeSet<NodeId>,
+    ) -> bool {
         if self.is_synced
             || self.validation.deadline().is_some()
             || (self.restored.is_starting() && !self.restored_owners.is_empty())
@@ -91,7 +110,7 @@ impl RemoteEndpoints {
     }
 
     /// Handles a new version of an endpoint record whose content is unchanged.
-    pub fn on_renewed(&mut self, owner: NodeId, key: RecordKey, now: Instant) {
+    pub(crate) fn on_renewed(&mut self, owner: NodeId, key: RecordKey, now: Instant) {
         if self.superseded.contains_key(&owner) {
             self.validation.schedule_record(owner, key, now);
         }
@@ -99,7 +118,7 @@ impl RemoteEndpoints {
 
     /// Validates the endpoints in `scopes`. Then calls `on_owner` with the rows of each owner, one
     /// owner at a time, because the rows of all nodes would need much memory.
-    pub fn validate(
+    pub(crate) fn validate(
         &mut self,
         shared: &SharedState,
         local: &LocalEndpoints,

@@ -56,8 +56,6 @@ pub(super) struct ResumeDetector {
     limiter: DatagramLimiter,
     /// Both clocks at the previous check.
     clocks: Option<(Instant, Timestamp)>,
-    /// The latest proven resume that affected encrypted traffic.
-    pub exposure: Option<(Instant, ResumeEvidence)>,
 }
 
 impl ResumeDetector {
@@ -69,7 +67,6 @@ impl ResumeDetector {
             held: BTreeMap::new(),
             limiter: DatagramLimiter::new(now),
             clocks: None,
-            exposure: None,
         }
     }
 
@@ -174,7 +171,10 @@ pub(crate) fn witnesses(shared: &SharedState, traversal: &Traversal) -> Vec<(Nod
     let able = ring.filter(|(node, member)| {
         shared.up_nodes.contains(*node)
             && member.contact.software.release() >= Some(WITNESS_RELEASE)
-            && traversal.destination(member.contact.control).is_some()
+            && traversal
+                .table()
+                .destination(member.contact.control)
+                .is_some()
     });
     let able = able.map(|(node, member)| (*node, member.contact.control));
     able.take(WITNESSES).collect()

@@ -1,5 +1,6 @@
 //! Connects the choice of the peers' addresses to gossip and to the data plane.
 
+pub(crate) mod input;
 mod missed_records;
 
 use std::net::{IpAddr, SocketAddr};
@@ -64,7 +65,7 @@ impl PeerRoutes {
         self.has_outdated_address_row = !stored.routes.is_empty();
         self.sync_members(shared, host, now);
         // The node's connections already use the stored routes.
-        self.traversal.take_moved();
+        self.traversal.changes().take_moved();
     }
 
     /// Returns the action that sends a datagram to the member with this listed address, if it has a
@@ -92,13 +93,13 @@ impl PeerRoutes {
         actions: &mut Vec<NodeAction>,
         now: Instant,
     ) -> Vec<NodeId> {
-        if self.traversal.take_changed() {
+        if self.traversal.changes().take_stored() {
             self.publish_addresses(shared, now);
             actions.push(NodeAction::Routes(self.traversal.stored()));
         }
-        let moved = self.traversal.take_moved().into_iter();
+        let moved = self.traversal.changes().take_moved().into_iter();
         actions.extend(moved.filter_map(|peer| reconnect(shared, peer)));
-        let recovered = Vec::from_iter(self.traversal.take_recovered());
+        let recovered = Vec::from_iter(self.traversal.changes().take_recovered());
         for &peer in &recovered {
             self.catch_up_with(shared, peer, actions, now);
         }
@@ -118,7 +119,7 @@ impl PeerRoutes {
         self.traversal.set_members(&shared.view.peers, now);
         self.sync_relays(shared, now);
         if let Some(own) = shared.own() {
-            self.local_node = plan::local_node_at(own, self.traversal.private_address());
+            self.local_node = plan::local_node_at(own, self.traversal.members().private_address());
         }
     }
 
@@ -143,8 +144,11 @@ impl PeerRoutes {
     /// Passes the routes and the relays to `topology`.
     pub fn update_topology(&self, topology: &mut PeerTopology) {
         let traversal = &self.traversal;
-        topology.set_routes(traversal.private_address(), traversal.routes());
-        topology.set_relays(traversal.relays(), traversal.relayed_routes());
+        topology.set_routes(
+            traversal.members().private_address(),
+            traversal.table().routes(),
+        );
+        topology.set_relays(traversal.relays().allowed(), traversal.relays().routes());
     }
 
     /// Passes the row `key` of `owner` to the route search if it announces addresses. Returns
@@ -237,7 +241,8 @@ mod tests {
         let (mut member, mut rng) = (machine(view()), StdRng::seed_from_u64(1));
         member.recompute(NOW, &mut rng);
         member.take_actions();
-        member.add_join_hosts(&["203.0.113.7".parse().unwrap()], NOW, &mut rng);
+        let hosts = ["203.0.113.7".parse().unwrap()];
+        member.update_routes(input::RouteInput::JoinHosts(&hosts), NOW, &mut rng);
         let actions = member.take_actions();
         assert!(actions.iter().any(|it| matches!(it, NodeAction::Routes(_))));
         assert!(

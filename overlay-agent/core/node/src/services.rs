@@ -42,16 +42,24 @@ pub struct BackendPathInputs {
 
 /// The services that this node balances.
 #[derive(Debug, Default)]
-pub(crate) struct Services {
-    /// The services in the cluster state, with their backends.
-    pub backends: ServiceBackends,
-    pub orchestrated: Option<OrchestratorServices>,
+pub struct Services {
+    pub(crate) backends: ServiceBackends,
+    pub(crate) orchestrated: Option<OrchestratorServices>,
     /// Whether the local backends, or the set of backends that receive new connections, may have
     /// changed.
-    pub is_outdated: bool,
+    pub(crate) is_outdated: bool,
 }
 
 impl Services {
+    /// Returns the services in the cluster state, with their backends.
+    pub const fn backends(&self) -> &ServiceBackends {
+        &self.backends
+    }
+
+    pub const fn orchestrated(&self) -> Option<&OrchestratorServices> {
+        self.orchestrated.as_ref()
+    }
+
     /// Selects service backends among the accepted endpoints in `scope` of the remote node `owner`.
     /// Must be called whenever the accepted endpoints or the `rows` of `owner` have changed,
     /// including when the node has been removed.

@@ -1,13 +1,11 @@
 //! Fixtures for the tests of this crate and of its users.
 
 use ed25519_dalek::SigningKey;
-use overlay_cluster::{
-    id::Generation, key::rotation::RotationSettings, names::Labels, replicated::view::ClusterView,
-    testing,
-};
+use overlay_cluster::{id::Generation, names::Labels, replicated::view::ClusterView, testing};
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_ebpf::abi::MacAddr;
 use overlay_gossip::envelope::BootNonce;
+use overlay_key_rotation::RotationSettings;
 use overlay_primitives::time::Instant;
 use rand::{SeedableRng as _, rngs::StdRng};
 

@@ -12,7 +12,7 @@ use axum::{
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use overlay_api::{ApiError, Code, calls::CALLS};
-use overlay_listener::{
+use overlay_server_sockets::{
     caller::{AccessPolicy, PeerCredentials},
     socket::Socket,
 };

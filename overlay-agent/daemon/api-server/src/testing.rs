@@ -61,9 +61,9 @@ use overlay_cluster::{
     names::{Labels, NodeName},
 };
 use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
-use overlay_listener::{caller::AccessPolicy, socket::Socket};
 use overlay_paths::traversal::{PeerRoute, RouteReason, Transport};
 use overlay_primitives::diagnostic::{EventCode, ProblemCode, Subject};
+use overlay_server_sockets::{caller::AccessPolicy, socket::Socket};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -17,7 +17,7 @@ use overlay_api::{
     node::{NodeUpdate, RemoveQuery},
     path::fill,
 };
-use overlay_listener::{
+use overlay_server_sockets::{
     caller::AccessPolicy,
     socket::{Socket, SocketError},
 };
@@ -36,7 +36,7 @@ use super::{
 };
 
 /// Valid request bodies for the API calls, shared with the random-input tests.
-#[path = "../../../tests/parsers/tests/random_input/api_seeds.rs"]
+#[path = "../../../../tests/parsers/tests/random_input/api_seeds.rs"]
 mod api_seeds;
 
 fn owner_only_access() -> AccessPolicy {
@@ -328,7 +328,7 @@ async fn unauthorized_caller_gets_forbidden() {
     // Root is always authorized. When running as root, check the policy with made-up credentials
     // instead of a real connection.
     if rustix::process::geteuid().is_root() {
-        let outsider = overlay_listener::caller::PeerCredentials {
+        let outsider = overlay_server_sockets::caller::PeerCredentials {
             uid: 1000,
             gid: 1000,
             groups: vec![],

@@ -15,7 +15,7 @@ use std::{
     sync::Arc,
 };
 
-use overlay_kernel::{
+use overlay_kernel::namespaces::{
     dns_redirect::{AllowedNames, DnsRedirect, DnsRedirectSpec},
     netns::{Netns, NetnsError},
     netns_worker::NetnsWorker,

@@ -45,8 +45,8 @@ use std::{
 use hickory_proto::rr::Name;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_environment::ticks::until_tick;
 pub use overlay_node::dns_names as names;
-use overlay_program::ticks::until_tick;
 use parking_lot::Mutex;
 use tokio::{
     sync::Mutex as AsyncMutex,
@@ -55,7 +55,7 @@ use tokio::{
 };
 
 pub use self::own_servers::RequestedServers;
-use overlay_kernel::{
+use overlay_kernel::namespaces::{
     dns_redirect,
     netns::{self, Netns, NetnsId},
     netns_worker::NetnsWorker,

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, atomic::AtomicUsize},
 };
 
-use overlay_kernel::{netns::Netns, netns_worker::NetnsWorker};
+use overlay_kernel::namespaces::{netns::Netns, netns_worker::NetnsWorker};
 use socket2::{Domain, Socket, Type};
 use tokio::{
     net::{TcpSocket, UdpSocket},

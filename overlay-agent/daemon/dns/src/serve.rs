@@ -12,8 +12,8 @@ use std::{
 
 use hickory_proto::{op::ResponseCode, rr::Name};
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_kernel::dns_redirect::DnsRedirect;
-use overlay_sockets::udp_source::send_from;
+use overlay_kernel::namespaces::dns_redirect::DnsRedirect;
+use overlay_syscalls::udp_source::send_from;
 use parking_lot::Mutex;
 use rustix::net::{Shutdown, shutdown};
 use tokio::{

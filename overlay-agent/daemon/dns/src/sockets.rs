@@ -7,9 +7,9 @@ use std::{
 };
 
 use overlay_dataplane::desired::NetnsRef;
-use overlay_kernel::netns::Netns;
+use overlay_kernel::namespaces::netns::Netns;
 use overlay_primitives::diagnostic::REMEDY;
-use overlay_sockets::udp_sockets;
+use overlay_syscalls::udp_sockets;
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, bind, listen, socket_with,
     sockopt::{set_ip_freebind, set_socket_reuseaddr},

@@ -3,7 +3,7 @@
 
 pub mod agent;
 #[cfg(test)]
-#[path = "../../../tests/src/docs.rs"]
+#[path = "../../../../tests/src/docs.rs"]
 mod docs;
 pub mod integration;
 pub mod logging;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use overlay_config::{Log, LogFormat, LogLevel};
-use overlay_program::{log_layer::EscapingLayer, log_targets::TargetFilter};
+use overlay_environment::{log_layer::EscapingLayer, log_targets::TargetFilter};
 use tracing::Subscriber;
 use tracing_subscriber::{
     Layer, Registry,

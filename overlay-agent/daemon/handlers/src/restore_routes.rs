@@ -5,11 +5,8 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use overlay_config::Config;
-use overlay_kernel::{
-    firewall::{self, FirewallView},
-    rtnl::Handle,
-    unreachable,
-};
+use overlay_firewall::{self as firewall, FirewallView};
+use overlay_kernel::{routing::unreachable, rtnl::Handle};
 use overlay_storage::{self as state, Directories};
 
 /// Restores as many routes as possible, and returns the errors.

@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
-use overlay_cluster::{id::Generation, key::rotation::RotationDigest};
+use overlay_cluster::id::Generation;
+use overlay_key_rotation::RotationDigest;
 use overlay_paths::traversal::{OutgoingProbe, StoredRoutes};
 use overlay_reconciler::PendingChanges;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::{calls::PeerCallQueue, lookups::LookupQueues, outbox::Outbox};
+use crate::{
+    gossip::{calls::PeerCallQueue, outbox::Outbox},
+    paths::lookups::LookupQueues,
+};
 
 /// The queues for the state machine's actions. Adding to them never blocks, because actions are
 /// queued while the state machine is locked.

@@ -6,7 +6,7 @@ use overlay_control::member::{CommandProposalError, MemberRequestError};
 use overlay_node as node;
 use overlay_primitives::diagnostic::Message;
 
-use crate::{AttachError, StartError, UpstreamError, listeners::ListenError};
+use crate::{AttachError, StartError, UpstreamError, gossip::listeners::ListenError};
 
 /// Converts `error` to an API error whose remedy is the error's own, if any, followed by `advice`.
 pub fn with_advice(code: Code, error: &impl std::fmt::Display, advice: &str) -> ApiError {

@@ -11,7 +11,7 @@ use overlay_primitives::diagnostic::{Message, REMEDY};
 use overlay_storage::{StateError, manager::ManagerFilesError};
 use overlay_transport::tls::TlsIdentityError;
 
-use super::upstream::UpstreamError;
+use crate::cluster::upstream::UpstreamError;
 
 /// Maximum time to wait for the reconciler to apply an endpoint change to the kernel.
 pub(super) const KERNEL_TIMEOUT: Duration = Duration::from_secs(90);

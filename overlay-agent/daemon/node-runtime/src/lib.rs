@@ -43,56 +43,24 @@
 
 mod action_queues;
 pub mod api_errors;
-mod attach;
-pub mod autolock;
-mod backends;
-pub mod call_back;
-mod calls;
 pub mod clock;
-mod datagrams;
-mod denials;
-mod drains;
-mod drops;
+pub mod cluster;
+pub(crate) mod endpoint;
 mod error;
-pub mod events;
-mod evidence;
-mod floating;
-mod freshness;
-mod gossip_sockets;
-mod handover;
-mod key_safety;
-mod key_sync;
-mod leases;
-pub mod listeners;
-mod lockout;
-mod lookups;
+pub mod gossip;
+pub(crate) mod key_rotation;
 mod machine;
-mod manager;
 mod network_changes;
 mod node_files;
-mod node_tls;
 mod operations;
-mod outbox;
-pub mod overview_fanout;
-mod peer_sync;
-pub mod probing;
-mod quic_socket;
-mod readiness;
-mod reply_routes;
-mod reporter;
+pub mod paths;
 mod restored;
-mod role;
-mod routes;
-mod spreading;
+pub(crate) mod service;
 mod start;
 pub mod status;
 mod stop_signal;
-mod superseded;
-mod tcp_checks;
 #[cfg(test)]
 mod tests;
-pub mod upstream;
-mod views;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -107,27 +75,37 @@ use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::timeout};
 
 pub use self::{
-    attach::provisional_name,
-    backends::ConnectionCounts,
-    denials::DenialMonitor,
+    cluster::{
+        freshness::StaleReason,
+        manager::{ManagerRole, ManagerStart, ManagerState},
+        upstream::{Upstream, UpstreamError},
+    },
+    endpoint::attach::provisional_name,
     error::{AttachError, DetachError, LeaveError, ReleaseError, StartError},
-    events::{DropSummary, NodeEvent, NodeEventKind, ServiceAction},
-    freshness::StaleReason,
-    handover::Handover,
-    manager::{ManagerRole, ManagerStart, ManagerState},
-    overview_fanout::OverviewError,
-    probing::PathPingResult,
+    key_rotation::handover::Handover,
+    paths::probing::PathPingResult,
+    service::backends::ConnectionCounts,
     start::NodeSetup,
-    status::RuntimeStatus,
-    upstream::{Upstream, UpstreamError},
-};
-use self::{
-    backends::BackendMonitor, datagrams::GossipLoop, events::NodeEvents, leases::AddressLeaser,
-    machine::SharedMachine, manager::RunningNode, node_files::StateWriter,
-    overview_fanout::OverviewFanout, peer_sync::PeerSync, probing::Probing, reporter::Reporter,
-    role::RoleController, stop_signal::StopSignal, views::ViewSync,
+    status::{
+        RuntimeStatus,
+        denials::DenialMonitor,
+        events::{DropSummary, NodeEvent, NodeEventKind, ServiceAction},
+        overview_fanout::OverviewError,
+    },
 };
 use overlay_reconciler::{PendingChanges, ReconcilerThread};
+
+use self::{
+    cluster::{manager::RunningNode, role::RoleController, views::ViewSync},
+    endpoint::leases::AddressLeaser,
+    gossip::{datagrams::GossipLoop, peer_sync::PeerSync},
+    machine::SharedMachine,
+    node_files::StateWriter,
+    paths::probing::Probing,
+    service::backends::BackendMonitor,
+    status::{events::NodeEvents, overview_fanout::OverviewFanout, reporter::Reporter},
+    stop_signal::StopSignal,
+};
 
 /// Time that the node's tasks get to finish at shutdown before they are aborted.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,7 +10,6 @@ use std::{
 
 use overlay_cluster::{
     id::NodeId,
-    key::rotation::{SaUsage, SlotKey},
     replicated::{history::EpochStatementError, shared_secrets::SharedSecrets, view::ClusterView},
 };
 use overlay_dataplane::desired::LocalEndpoint;
@@ -18,6 +17,7 @@ use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::anti_entropy::SyncError;
+use overlay_key_rotation::{SaUsage, SlotKey};
 use overlay_node::{NodeAction, NodeMachine};
 use overlay_primitives::{diagnostic::Message, time::Instant};
 use overlay_reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent};
@@ -25,13 +25,14 @@ use overlay_transport::{members::LiveMembers, random::KernelRng};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::{
-    action_queues::ActionQueues,
-    calls::PeerCall,
-    clock::MonotonicClock,
-    events::{self, NodeEventKind},
-    reporter::Reporter,
-    upstream::Upstream,
+use super::{action_queues::ActionQueues, clock::MonotonicClock};
+use crate::{
+    cluster::upstream::Upstream,
+    gossip::calls::PeerCall,
+    status::{
+        events::{self, NodeEventKind},
+        reporter::Reporter,
+    },
 };
 
 /// Serializes access to the state machine, dispatches its actions, and publishes its cluster view.

@@ -7,7 +7,11 @@ use overlay_node::network_change::{ChangeDriver, InstalledNetworks, LocalChanges
 use overlay_paths::probe::{PathId, PathKind};
 use tokio::time::sleep;
 
-use super::{machine::SharedMachine, manager::ManagerRole, probing::Probing, upstream::Upstream};
+use super::machine::SharedMachine;
+use crate::{
+    cluster::{manager::ManagerRole, upstream::Upstream},
+    paths::probing::Probing,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay after a failed proposal, and between checks whether a new manager has started Raft.

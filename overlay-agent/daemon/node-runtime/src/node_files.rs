@@ -12,8 +12,11 @@ use std::{
     time::Duration,
 };
 
-use overlay_cluster::replicated::view::{ClusterView, ViewVersion};
-use overlay_cluster::{network_change::NetworkChange, rows::RowValue as _};
+use overlay_cluster::{
+    network_change::NetworkChange,
+    replicated::view::{ClusterView, ViewVersion},
+    rows::RowValue as _,
+};
 use overlay_dataplane::{desired::LocalEndpoint, path_mtu::MeasuredMtus};
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_node::network_change::LocalChanges;
@@ -27,7 +30,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
+use super::{action_queues::ActionQueues, machine::SharedMachine};
+use crate::status::reporter::Reporter;
 
 /// Delay between a change of the view and writing it to disk, so that one write covers several
 /// changes.

@@ -21,7 +21,8 @@ use overlay_reconciler::ApplyOutcome;
 use overlay_transport::random::KernelRng;
 use tokio::sync::watch;
 
-use super::{NodeRuntime, error::StartError, upstream::UpstreamError};
+use super::{NodeRuntime, error::StartError};
+use crate::cluster::upstream::UpstreamError;
 
 /// Access to the state machine, the cluster view and the manager role.
 impl NodeRuntime {
@@ -83,7 +84,7 @@ impl NodeRuntime {
                     visit(machine, &view.node, &endpoint);
                 }
             }
-            for (node, endpoint) in machine.accepted_endpoints().endpoints() {
+            for (node, endpoint) in machine.remote().accepted().endpoints() {
                 visit(machine, node, endpoint);
             }
         });

@@ -12,9 +12,6 @@ use std::{
     time::Instant,
 };
 
-use parking_lot::RwLock;
-
-use crate::listeners::NodeSockets;
 use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
 use overlay_cluster::{
@@ -28,7 +25,6 @@ use overlay_cluster::{
     },
     key::{
         epochs::{NewEpoch, Readiness, RotationPolicy, RotationReason},
-        rotation::{Acknowledgement, Direction, RotationDigest, RotationSettings, SlotKey},
         schedule::EpochSecrets,
     },
     log::{
@@ -51,6 +47,7 @@ use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::attach;
 use overlay_gossip::anti_entropy::SyncError;
 use overlay_kernel::testing::in_namespace;
+use overlay_key_rotation::{Acknowledgement, Direction, RotationDigest, RotationSettings, SlotKey};
 use overlay_node::{
     NodeAction, NodeMachine,
     dns_names::{DnsNames, NameLookup},
@@ -75,12 +72,14 @@ use overlay_transport::{
     members::LiveMembers,
     tls::{Tls, TlsIdentity},
 };
+use parking_lot::RwLock;
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tempfile::TempDir;
 use tokio::{sync::watch, task::JoinHandle, time::sleep};
 
 use super::*;
+use crate::gossip::listeners::NodeSockets;
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 /// Timeout for each awaited condition. It is generous so that the tests pass on a loaded machine.
@@ -600,7 +599,8 @@ fn encrypted_endpoints_propagate_and_survive_agent_restart() {
 fn restarted_node_inherits_secrets_unless_its_view_is_older() {
     in_namespace(async {
         let mut cluster = NodeTestCluster::new(2).await;
-        let has_secrets = |node: &NodeRuntime| node.read(NodeMachine::missing_secrets).is_empty();
+        let has_secrets =
+            |node: &NodeRuntime| node.read(|it| it.keys().missing_secrets()).is_empty();
         eventually("node 2 has the secrets", || has_secrets(cluster.node(2))).await;
         let older = cluster.node(2).view();
         let command = create_network("red", "10.8.0.0/16");

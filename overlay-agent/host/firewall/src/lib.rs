@@ -16,15 +16,15 @@ use overlay_dataplane::{
 };
 use overlay_nftables::{Family, Query, TableId};
 use overlay_primitives::diagnostic::REMEDY;
-use overlay_process::RunError;
+use overlay_subprocess::RunError;
 
 pub use self::foreign::has_prerouting_rules as has_legacy_prerouting_rules;
 use self::{
     foreign::{ForeignFirewalls, ForeignState, port_drops},
+    nftables::{Nftables, NftablesError, NftablesSocket, TableSnapshot},
     own::{OwnSnapshot, OwnTables},
     table_changes::TableChanges,
 };
-use super::nftables::{Nftables, NftablesError, NftablesSocket, TableSnapshot};
 
 mod address_sets;
 mod conditions;
@@ -33,8 +33,10 @@ pub mod flows;
 mod foreign;
 pub mod gateway;
 mod gateway_rules;
+pub mod nftables;
 mod own;
 mod owned_rules;
+pub mod packet_copies;
 pub mod probe;
 mod published_rules;
 mod routed_rules;
@@ -130,7 +132,7 @@ fn hint(stderr: &str) -> &'static str {
 #[derive(Debug, Default)]
 pub struct FirewallView {
     own: OwnTables,
-    pub(super) foreign: ForeignFirewalls,
+    pub foreign: ForeignFirewalls,
 }
 
 impl FirewallView {
@@ -212,7 +214,7 @@ fn observed_firewall(own: &OwnSnapshot, foreign: ForeignState) -> Option<Firewal
 
 /// Returns the state of the overlay's firewall and flowtable. Both are `None` on a host without
 /// nftables.
-pub(super) async fn observe(
+pub async fn observe(
     view: &FirewallView,
     features: Option<KernelFeatures>,
 ) -> Result<(Option<Firewall>, Option<FlowTable>), FirewallError> {

@@ -9,13 +9,13 @@
 use std::{fmt, io};
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-use overlay_netlink::{
+use overlay_syscalls::netlink::{
     query::{DUMP, QuerySocket},
     wire::{Request, append_attribute, attribute, attributes, u32_at},
 };
 use parking_lot::Mutex;
 
-use crate::firewall::FirewallView;
+use crate::FirewallView;
 
 /// The sizes of `struct tcmsg` and `struct tcamsg` (linux/rtnetlink.h).
 const QDISC_HEADER_LEN: usize = 20;

@@ -26,7 +26,7 @@ pub enum NftFeature {
 impl NftFeature {
     /// Installs a rule that uses the feature. The calling thread must be in a temporary network
     /// namespace.
-    pub(crate) fn probe(self) -> Result<(), NftablesError> {
+    pub fn probe(self) -> Result<(), NftablesError> {
         let mut table = TableContents::default();
         let prerouting = filter(Hook::PREROUTING, 0);
         let (chain, test) = match self {

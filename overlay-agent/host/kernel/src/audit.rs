@@ -11,11 +11,12 @@ use overlay_dataplane::{desired::DataPlane, objects::MapEntries, reconcile::Kern
 use super::{
     bpf::PinnedBpf,
     host::{Host, HostError},
-    links,
-    map_entries::LargeMaps,
-    neighbours,
-    routes::RouteResolver,
     rtnl, underlay, xfrm,
+};
+use crate::{
+    devices::{links, neighbours},
+    programs::map_entries::LargeMaps,
+    routing::routes::RouteResolver,
 };
 
 /// Read access to the large BPF maps of a [`Host`]. Each method replaces a part of the known state

@@ -6,13 +6,19 @@ use overlay_dataplane::{
     objects::{Change, StateKey, XfrmState},
     step::Step,
 };
+use overlay_firewall as firewall;
 use overlay_storage::filtered_subnets;
 
 use super::{
-    addresses, attachments, endpoint_link, firewall, gateway_table,
     host::{Host, HostError},
-    links, map_entries, neighbours, policy_routing, return_paths, sysctl_overrides, unreachable,
+    sysctl_overrides,
     xfrm::{self, single_result},
+};
+use crate::{
+    devices::{addresses, endpoint_link, links, neighbours},
+    netfilter::gateway_table,
+    programs::{attachments, map_entries},
+    routing::{policy_routing, return_paths, unreachable},
 };
 
 pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {

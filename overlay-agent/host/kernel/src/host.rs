@@ -7,6 +7,7 @@ use overlay_dataplane::{
     desired::{DataPlaneSettings, MapSizes},
     underlay::KernelFeatures,
 };
+use overlay_firewall as firewall;
 use overlay_primitives::diagnostic::Message;
 use overlay_storage::{
     Directories, StateError, interfaces::InterfaceRecords, original_sysctls::OriginalSysctls,
@@ -15,15 +16,14 @@ use overlay_storage::{
 
 use super::{
     bpf::{self, Bpf, BpfError, Maps, PinnedBpf, PolicyMaps},
-    endpoint_link, firewall,
-    flow_state::FlowLeaseState,
-    links,
     modules::support::SupportCache,
-    route_conflicts, routes, rtnl,
-    stored_routes::RouteFile,
-    sysctl,
-    xdp_rejections::XdpRejections,
-    xfrm,
+    rtnl, sysctl, xfrm,
+};
+use crate::{
+    devices::{endpoint_link, links},
+    netfilter::flow_state::FlowLeaseState,
+    programs::xdp_rejections::XdpRejections,
+    routing::{route_conflicts, routes, stored_routes::RouteFile},
 };
 
 /// An error from an operation on the kernel. The messages name the failed operation and, where
@@ -131,7 +131,7 @@ pub struct Host {
     pub(super) devices: BTreeMap<u32, String>,
     pub(super) xdp_rejections: XdpRejections,
     pub(super) flow_lease: FlowLeaseState,
-    pub(super) loopback: super::loopback::LoopbackSampler,
+    pub(super) loopback: crate::netfilter::loopback::LoopbackSampler,
     /// `None` until the CPU load has been sampled for the first time.
     pub(super) cpu_steering: Option<CpuSteering>,
     /// The VXLAN UDP port.

@@ -4,16 +4,11 @@
 //! module. The host's modprobe rules therefore apply even when the agent runs in a pod. Only
 //! [`offload`] runs modprobe itself, after checking those rules.
 
-use std::{
-    cell::LazyCell,
-    collections::BTreeSet,
-    fs,
-    io::{self, BufRead, BufReader},
-    path::Path,
-};
+use std::{cell::LazyCell, collections::BTreeSet, fs, path::Path};
 
 use overlay_dataplane::underlay::ForbiddenModule;
 use overlay_primitives::address::family::Family;
+use overlay_syscalls::symbols::any_symbol;
 
 use crate::modprobe::Rule;
 
@@ -272,47 +267,9 @@ fn kernel_symbols(modules: &[Module]) -> BTreeSet<&'static str> {
     found
 }
 
-/// Returns whether `is_match` accepts the name of a symbol of the kernel or of a module. Fails if the
-/// symbols are hidden.
-pub(crate) fn any_symbol(is_match: impl FnMut(&str) -> bool) -> io::Result<bool> {
-    any_listed_symbol(BufReader::new(fs::File::open("/proc/kallsyms")?), is_match)
-}
-
-/// Stops at the symbols of BPF programs, which come last. The kernel needs quadratic time to list them.
-fn any_listed_symbol(
-    mut list: impl BufRead,
-    mut is_match: impl FnMut(&str) -> bool,
-) -> io::Result<bool> {
-    let (mut line, mut result) = (String::new(), Err(io::ErrorKind::UnexpectedEof.into()));
-    while list.read_line(&mut line)? > 0 && !line.ends_with("[bpf]\n") {
-        // The name follows the address and the type.
-        if line
-            .split_ascii_whitespace()
-            .nth(2)
-            .is_some_and(&mut is_match)
-        {
-            return Ok(true);
-        }
-        result = Ok(false);
-        line.clear();
-    }
-    result
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn search_for_a_symbol_ends_at_the_bpf_programs() {
-        let list = "0 T own\n0 t loaded\t[esp4]\n0 t bpf_prog_1\t[bpf]\n0 t later\n";
-        let has = |list: &str, name| any_listed_symbol(list.as_bytes(), |it| it == name).ok();
-        assert_eq!(
-            ["own", "loaded", "later"].map(|it| has(list, it)),
-            [true, true, false].map(Some)
-        );
-        assert_eq!(has("", "own"), None);
-    }
 
     #[test]
     fn module_names_are_parsed_from_file_paths() {

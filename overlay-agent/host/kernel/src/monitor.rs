@@ -17,10 +17,10 @@ use netlink_sys::{
 use overlay_dataplane::endpoint_name::ENDPOINT_PREFIX;
 
 use super::{
-    neighbours,
     netlink_filter::{self, HeaderField},
     xfrm::XfrmError,
 };
+use crate::devices::neighbours;
 
 /// Size of `struct nlmsghdr` in bytes (include/uapi/linux/netlink.h).
 const HEADER_LEN: usize = 16;

@@ -2,11 +2,16 @@
 
 use overlay_dataplane::{audit::CheckScope, objects::Objects};
 
+use overlay_firewall as firewall;
+
 use super::{
-    addresses, attachments, endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
-    links, map_entries, neighbours, policy_routing, return_paths, routing_rules, rule_upgrade,
-    sysctl, unreachable, xfrm,
+    sysctl, xfrm,
+};
+use crate::{
+    devices::{addresses, endpoint_link, links, neighbours},
+    programs::{attachments, map_entries},
+    routing::{policy_routing, return_paths, routing_rules, rule_upgrade, unreachable},
 };
 
 /// Reads the overlay's kernel objects, and takes those outside `scope` from `known`. Collections

@@ -9,11 +9,13 @@ use overlay_storage::{
 };
 
 use super::{
-    bpf, dns_redirect,
+    bpf,
     host::{Host, HostError},
-    links,
-    netns::Netns,
     rtnl,
+};
+use crate::{
+    devices::links,
+    namespaces::{dns_redirect, netns::Netns},
 };
 
 /// An error that prevented the removal of the data plane.

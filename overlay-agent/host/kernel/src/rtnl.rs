@@ -17,7 +17,7 @@ use rtnetlink::{
     },
 };
 
-use super::netns::Netns;
+use crate::namespaces::netns::Netns;
 
 /// Maximum number of attempts at a dump that concurrent changes keep interrupting.
 const DUMP_ATTEMPTS: usize = 10;

@@ -6,9 +6,9 @@ use overlay_storage::original_sysctls::OriginalSysctls;
 
 use super::{
     host::HostError,
-    links,
     sysctl::{IPV4_FORWARDING, overwritten_by, read, write},
 };
+use crate::devices::links;
 
 /// Sets a sysctl after saving its original value.
 pub(super) fn set(originals: &OriginalSysctls, path: &str, value: &str) -> Result<(), HostError> {

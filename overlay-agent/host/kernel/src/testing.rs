@@ -4,7 +4,7 @@ use std::process::Command;
 
 use rustix::mount::{FsOpenFlags, fsconfig_create, fsopen};
 
-use crate::probe_thread::unshare_network;
+use crate::probes::probe_thread::unshare_network;
 
 /// Runs `test` in a new network namespace in which every address in 192.0.2.0/24 is local. Skips
 /// the test if the process lacks the privileges or `ip`.

@@ -20,23 +20,35 @@ use overlay_dataplane::{
     unreachable::lan_fallbacks,
 };
 use overlay_primitives::{address::family::Family, shared_map::SharedMap};
-use overlay_sockets::udp_sockets;
+use overlay_syscalls::udp_sockets;
 
 pub use self::new_peers::add_routes;
+use overlay_firewall::packet_copies;
+
 use super::{
-    addresses, bpf, cpu_load, egress,
-    endpoint_link::deleted,
-    features,
+    bpf,
     host::{Host, HostError},
-    links::{self, LinkDevice, LinkLayer},
-    loopback, neighbours,
-    netns::Netns,
-    owned_subnets, packet_copies, queued_devices, route_conflicts,
-    routes::{self, RouteResolver},
-    rtnl, shaping, shared_port, sysctl, unreachable, uplinks,
+    rtnl, sysctl,
     xfrm::{self, ConflictSeverity},
 };
-use crate::engine_bridge;
+use crate::{
+    counters::cpu_load,
+    devices::{
+        addresses,
+        endpoint_link::deleted,
+        engine_bridge,
+        links::{self, LinkDevice, LinkLayer},
+        neighbours, queued_devices, shaping, shared_port,
+    },
+    namespaces::netns::Netns,
+    netfilter::{egress, loopback},
+    probes::features,
+    routing::{
+        owned_subnets, route_conflicts,
+        routes::{self, RouteResolver},
+        unreachable, uplinks,
+    },
+};
 
 /// The devices to which kube-proxy and kube-router assign every ClusterIP in IPVS mode. No process
 /// listens on those addresses.
@@ -122,6 +134,7 @@ pub async fn gather_within(
     let qdiscs = bpf::configured_qdiscs()?;
     if features.ipsec {
         underlay.queued_devices = queued_devices::find(&candidates, &qdiscs.noqueue);
+        underlay.has_tunnel = candidates.iter().any(|it| it.up && it.may_be_tunnel());
     }
     if desired.needs_local_addresses() {
         underlay.local_addresses = local_addresses(host, &all).await?;

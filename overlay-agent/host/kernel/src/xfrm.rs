@@ -13,8 +13,8 @@ use overlay_dataplane::{
     desired::{DataPlaneSettings, Keying},
     objects::{Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
 };
-use overlay_netlink::wire::{Request, Truncated};
 use overlay_primitives::{diagnostic::REMEDY, ownership::Owned, shared_map::SharedMap};
+use overlay_syscalls::netlink::wire::{Request, Truncated};
 use tokio::sync::Mutex;
 
 use self::{

@@ -136,14 +136,18 @@ impl Bpf {
         let name = hook::name(attachment.program);
         let fd = self.fd(name)?;
         let link = match attachment.program {
-            // On a netkit device, this program runs when the container transmits. Other devices
+            // On a netkit device, these programs run when the peer transmits. Other devices
             // lack the netkit hook, so fall back to TC ingress.
-            Program::EndpointTx => match sys::link_create(fd, ifindex, Hook::Netkit) {
-                Err(error) if matches!(error.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) => {
-                    sys::link_create(fd, ifindex, hook)
+            Program::EndpointTx | Program::Reentry => {
+                match sys::link_create(fd, ifindex, Hook::Netkit) {
+                    Err(error)
+                        if matches!(error.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) =>
+                    {
+                        sys::link_create(fd, ifindex, hook)
+                    }
+                    link => link,
                 }
-                link => link,
-            },
+            }
             _ => sys::link_create(fd, ifindex, hook),
         };
         let link = link.map_err(|source| BpfError::Attach {

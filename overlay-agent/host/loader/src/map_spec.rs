@@ -75,6 +75,7 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::RECEIVED_FLOWS => cache::<abi::ReceivedFlow>(),
         map::GSO_PACKETS => (LRU_HASH, size_of::<[u32; 3]>(), size_of::<u64>()),
         map::QUEUED_DEVICES => (ARRAY, size_of::<u32>(), size_of::<abi::QueuedDevices>()),
+        map::SPLIT_DEVICE => (ARRAY, size_of::<u32>(), size_of::<u32>()),
         map::HOP_TAIL => cache::<u64>(),
         map::NEXT_HOPS => cache::<abi::NextHop>(),
         // The value is a `struct bpf_cpumap_val`: a queue size and a program.
@@ -336,6 +337,7 @@ mod tests {
                 map::GSO_PACKETS,
                 // A device that does not fit is only slower.
                 map::QUEUED_DEVICES,
+                map::SPLIT_DEVICE,
                 map::HOP_TAIL,
                 map::HOST_FRAGMENTS,
                 map::PROCESSORS,

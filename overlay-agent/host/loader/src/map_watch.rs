@@ -17,7 +17,7 @@ use super::{
 };
 
 /// The maps that [`super::Maps::read_small`] reads.
-const SMALL_MAPS: [&str; 10] = [
+const SMALL_MAPS: [&str; 11] = [
     map::CONFIG,
     map::LOCAL_PORTS,
     map::NETWORKS,
@@ -28,6 +28,7 @@ const SMALL_MAPS: [&str; 10] = [
     map::POLICY_STATE,
     map::BRIDGE_PORTS,
     map::QUEUED_DEVICES,
+    map::SPLIT_DEVICE,
 ];
 
 /// The maps that `Host::large_maps_differ` in `overlay-kernel` reads.

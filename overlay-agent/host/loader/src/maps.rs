@@ -60,6 +60,8 @@ pub struct Maps {
     bridge_ports: Option<table!(LocalPortKey => BridgePort)>,
     /// `None` for a data plane of release 0.5 or earlier.
     queued_devices: Option<SingleEntryMap<[u32; QueuedDevices::SLOTS]>>,
+    /// `None` for a data plane of release 0.7 or earlier.
+    split_device: Option<SingleEntryMap<u32>>,
     backend_flags: InPlaceWriter,
 }
 
@@ -76,6 +78,7 @@ pub struct SmallMaps {
     has_stale_revision: bool,
     bridge_ports: BTreeMap<LocalPortKey, BridgePort>,
     queued_devices: QueuedDevices,
+    split_device: u32,
 }
 
 /// A snapshot of the maps' contents. Devices appear as raw ifindexes.
@@ -140,6 +143,7 @@ impl Maps {
                 .then(|| open_table(pins, map::BRIDGE_PORTS))
                 .transpose()?,
             queued_devices: SingleEntryMap::open_optional(pins, map::QUEUED_DEVICES)?,
+            split_device: SingleEntryMap::open_optional(pins, map::SPLIT_DEVICE)?,
             backend_flags: InPlaceWriter::new(offset_of!(Address, reserved)),
         })
     }
@@ -173,6 +177,7 @@ impl Maps {
             policy,
             bridge_ports: _,
             queued_devices: _,
+            split_device: _,
             // `map_entries::LargeMaps` reads these maps.
             addresses: _,
             endpoints: _,
@@ -207,6 +212,7 @@ impl Maps {
             has_stale_revision,
             bridge_ports: self.read_bridge_ports()?,
             queued_devices: self.read_queued_devices()?,
+            split_device: self.read_split_device()?,
         })
     }
 
@@ -292,6 +298,17 @@ impl Maps {
         let missing = BpfError::missing_map(map::QUEUED_DEVICES);
         let map = self.queued_devices.as_mut().ok_or(missing)?;
         map.set(devices.ifindexes)
+    }
+
+    /// Returns the ifindex in `split_device`, which is 0 if ESP in UDP passes `ovl-hop`.
+    pub fn read_split_device(&self) -> Result<u32, BpfError> {
+        self.split_device.as_ref().map_or(Ok(0), |it| it.get())
+    }
+
+    /// Writes `split_device`. See [`Self::service_maps_mut`].
+    pub fn set_split_device(&mut self, ifindex: u32) -> Result<(), BpfError> {
+        let missing = BpfError::missing_map(map::SPLIT_DEVICE);
+        self.split_device.as_mut().ok_or(missing)?.set(ifindex)
     }
 
     /// Sets the lease's expiry time, in nanoseconds of `CLOCK_MONOTONIC`. A value of 0 expires the
@@ -427,7 +444,7 @@ fn can_update_in_place(current: &Config, desired: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 72,
+    abi::map::ALL.len() == 73,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

@@ -33,8 +33,8 @@ use rtnetlink::{
 };
 
 use super::hook::{Hook, XdpMode};
-pub use overlay_netlink::response::NetlinkError;
-use overlay_netlink::response::{Next, Response};
+pub use overlay_syscalls::netlink::response::NetlinkError;
+use overlay_syscalls::netlink::response::{Next, Response};
 
 const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
 

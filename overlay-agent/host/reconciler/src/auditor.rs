@@ -8,7 +8,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_cluster::key::rotation::{LaneCounters, SaUsage, SlotKey, UsageHistory};
 use overlay_dataplane::{
     audit::{self, Audit, AuditScheduler, CheckScope},
     reconcile::{self, Kernel as _, KernelSnapshot},
@@ -16,11 +15,12 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::PeerIndex;
 use overlay_kernel::{
     audit::{MapReader, drop_former_routes, read_routes, read_xfrm},
-    flow_lease::LeaseRenewal,
     host::HostError,
-    probe_thread::run_on_named_thread,
+    netfilter::flow_lease::LeaseRenewal,
+    probes::probe_thread::run_on_named_thread,
     xfrm,
 };
+use overlay_key_rotation::{LaneCounters, SaUsage, SlotKey, UsageHistory};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinHandle;
 

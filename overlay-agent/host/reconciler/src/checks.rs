@@ -44,16 +44,14 @@ use overlay_primitives::{
 pub use self::scoped::changes_host_objects;
 use overlay_diagnostics::finding::Finding;
 use overlay_kernel::{
-    endpoint_link::find_namespace_process,
-    engine_bridge,
+    devices::{endpoint_link::find_namespace_process, engine_bridge, links},
     host::{Host, HostError},
-    links,
-    netns::{Netns, NetnsId},
+    namespaces::netns::{Netns, NetnsId},
     observe,
     polled_state::{MapCopies, PolledState},
     underlay::{self, add_routes},
-    work_timer::WorkTimer,
 };
+use overlay_syscalls::work_timer::WorkTimer;
 
 /// Minimum interval between polls of the kernel state that has no change notifications.
 pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -676,7 +674,9 @@ impl Reconciler {
                 underlay.overlapping_routes.clone(),
             )
         };
-        let queued = |known: &KernelSnapshot| known.underlay.queued_devices;
+        let queued = |KernelSnapshot { underlay, .. }: &KernelSnapshot| {
+            (underlay.queued_devices, underlay.has_tunnel)
+        };
         let queued_before = self.known.as_ref().map(queued);
         let loopback = |known: &KernelSnapshot| known.underlay.loopback;
         let loopback_before = self.known.as_ref().map(loopback).unwrap_or_default();

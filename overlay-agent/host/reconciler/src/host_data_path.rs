@@ -25,7 +25,7 @@ use overlay_dataplane::{
 };
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
-use overlay_kernel::{bpf, host::Host, monitor::NetlinkMonitor, neighbours};
+use overlay_kernel::{bpf, devices::neighbours, host::Host, monitor::NetlinkMonitor};
 use overlay_policy::PolicySet;
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
 use overlay_storage::{

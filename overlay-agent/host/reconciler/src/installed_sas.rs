@@ -3,13 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_cluster::{
-    id::Generation,
-    key::{
-        rotation::{AdoptedSa, Direction, LaneCounters, SlotKey, Transmit},
-        sas::InstalledSa,
-    },
-};
+use overlay_cluster::id::Generation;
 use overlay_dataplane::{
     desired::DataPlane,
     objects::{Objects, StateKey, StateMode, XfrmState},
@@ -20,6 +14,9 @@ use overlay_ebpf::abi::{
     Vtep, VtepKey, VtepRole,
 };
 use overlay_kernel::xfrm;
+use overlay_key_rotation::{
+    AdoptedSa, Direction, LaneCounters, SlotKey, Transmit, sas::InstalledSa,
+};
 use overlay_primitives::shared_map::{SharedMap, SharedSet};
 
 use super::InheritedSas;
@@ -355,7 +352,7 @@ mod tests {
                 lane_counters(&objects, *key, used)
             })
             .collect();
-        let usage = overlay_cluster::key::rotation::UsageHistory::default().update(&lanes);
+        let usage = overlay_key_rotation::UsageHistory::default().update(&lanes);
         for ((peer, slot), usage) in &usage {
             let sas = desired.peers[peer].sas.iter();
             let lanes = sas

@@ -15,7 +15,7 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::{MacAddr, NetworkFlags, SaDirection};
 use overlay_kernel::{
-    drops::{self as kernel_drops, KernelDropCounter},
+    counters::drops::{self as kernel_drops, KernelDropCounter},
     host::Host,
     xfrm::Usage,
 };

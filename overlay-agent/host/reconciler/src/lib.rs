@@ -32,13 +32,7 @@ use futures_util::{
     FutureExt as _,
     future::{BoxFuture, LocalBoxFuture},
 };
-use overlay_cluster::{
-    encryption::EncryptionStage,
-    key::{
-        rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
-        sas::InstalledSa,
-    },
-};
+use overlay_cluster::encryption::EncryptionStage;
 use overlay_dataplane::{
     desired::{DataPlane, LocalEndpoint, NetnsRef},
     path::PathId,
@@ -47,6 +41,7 @@ use overlay_dataplane::{
 };
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{PeerIndex, Vni};
+use overlay_key_rotation::{AdoptedSa, SaUsage, SlotKey, Transmit, sas::InstalledSa};
 use overlay_policy::PolicySet;
 use overlay_primitives::{
     diagnostic::Message,

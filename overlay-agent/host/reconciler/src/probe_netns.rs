@@ -7,8 +7,8 @@ use std::{io, net::UdpSocket, sync::Arc};
 
 use overlay_dataplane::{desired::NetnsRef, path_mtu::MeasuredMtus};
 use overlay_kernel::{
-    netns::{Netns, NetnsError},
-    probe_thread::{run_on_thread, unshare_network},
+    namespaces::netns::{Netns, NetnsError},
+    probes::probe_thread::{run_on_thread, unshare_network},
     sysctl,
 };
 use rustix::net::{

@@ -7,18 +7,13 @@ use std::{
     time::Duration,
 };
 
-use overlay_cluster::{
-    id::Generation,
-    key::{
-        rotation::{AdoptedSa, Direction, SlotKey, Transmit},
-        sas::InstalledSa,
-    },
-};
+use overlay_cluster::id::Generation;
 use overlay_dataplane::{
     desired::{DataPlane, Keying, Peer, SecurityAssociation},
     endpoint_name::host_device_name,
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_key_rotation::{AdoptedSa, Direction, SlotKey, Transmit, sas::InstalledSa};
 use overlay_primitives::{diagnostic::Message, secret::KeyMaterial};
 use overlay_storage::last_desired::DesiredRecord;
 use parking_lot::Mutex;

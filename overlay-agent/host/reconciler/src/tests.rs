@@ -18,7 +18,7 @@ use overlay_dataplane::{
     endpoint_name::host_device_name,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-use overlay_kernel::{probe_thread::unshare_network, testing::in_namespace};
+use overlay_kernel::{probes::probe_thread::unshare_network, testing::in_namespace};
 use overlay_storage::{Directories, last_desired::LastDesired};
 use tempfile::TempDir;
 

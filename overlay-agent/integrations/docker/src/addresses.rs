@@ -11,8 +11,8 @@ use overlay_api::{
 };
 use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_control::prepare::placeholder::is_unnamed;
-use overlay_daemon::agent::check_outside_engine_range;
 use overlay_ebpf::abi::Vni;
+use overlay_handlers::agent::check_outside_engine_range;
 use overlay_primitives::address::family::Family;
 use parking_lot::Mutex;
 use serde_json::Value;

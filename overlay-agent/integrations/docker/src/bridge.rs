@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use overlay_cluster::network::{connectivity::ConnectivityOptions, networks::ClusterNetwork};
 use overlay_dataplane::engine_bridge::ENGINE_BRIDGE;
-use overlay_kernel::endpoint_link::interface_exists;
+use overlay_kernel::devices::endpoint_link::interface_exists;
 use serde_json::json;
 use tokio::{sync::Mutex, time::timeout};
 

@@ -27,11 +27,11 @@ use overlay_cluster::{
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach::to_dns_label;
+use overlay_node_runtime::provisional_name;
 use overlay_primitives::{
     address::{family::Family, port::PublishedPort},
     diagnostic::{ProblemCode, Subject},
 };
-use overlay_runtime::provisional_name;
 use overlay_service::readiness::RuntimeHealth;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};

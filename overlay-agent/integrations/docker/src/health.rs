@@ -1,48 +1,44 @@
 //! Follows the health status of Docker's containers, so that services avoid the unhealthy ones.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use overlay_environment::ticks::until_tick;
 use overlay_service::readiness::RuntimeHealth;
-use tokio::{sync::watch, time::sleep};
+use tokio::time::{sleep, timeout};
 
 use super::Driver;
-use crate::{client::DockerClientError, protocol::DockerId};
+use crate::{client::DockerClientError, protocol::DockerId, tasks::retry};
 
 /// Interval between reads of the status when Docker reports no event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before the status is read after an event. It coalesces bursts of events, and gives Docker
 /// time to update its container list.
 const EVENT_DELAY: Duration = Duration::from_millis(200);
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Interval between reads while the event stream is closed, and the maximum delay after a failed read.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reads the health of all containers after each change, until `stop` becomes true.
-pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
-    let follow = async {
-        loop {
-            // Docker replays the events since this time, so none is lost between subscriptions.
-            let since = SystemTime::now();
-            let waited = async {
-                driver.sync_health().await?;
-                tokio::select! {
-                    result = driver.docker.wait_for_health_change(since) => result,
-                    () = driver.health_outdated.notified() => Ok(()),
-                    () = sleep(RESYNC_INTERVAL) => Ok(()),
-                }
-            };
-            if let Err(error) = waited.await {
-                tracing::debug!(%error, "failed to watch the health of Docker's containers");
-                driver.docker.wait_for_retry(RETRY_DELAY).await;
-            }
+/// Reads the health of all containers after each change.
+pub async fn run(driver: Arc<Driver>) {
+    let sync = || async {
+        let result = driver.sync_health().await;
+        result
+            .inspect_err(
+                |error| tracing::debug!(%error, "failed to read the health of Docker's containers"),
+            )
+            .ok()
+    };
+    loop {
+        retry(&driver.docker, POLL_INTERVAL, sync).await;
+        let pause = match driver.event_stream.is_open() {
+            true => RESYNC_INTERVAL,
+            false => until_tick(POLL_INTERVAL),
+        };
+        if timeout(pause, driver.health_outdated.notified())
+            .await
+            .is_ok()
+        {
             sleep(EVENT_DELAY).await;
         }
-    };
-    tokio::select! {
-        _ = stop.wait_for(|stop| *stop) => {}
-        () = follow => {}
     }
 }
 

@@ -5,9 +5,9 @@ use std::{path::Path, sync::Arc};
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following, status::Problem};
 use overlay_cluster::id::NodeId;
-use overlay_daemon::integration::{Integration, Orchestrator};
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_kernel::netns_sandbox::is_sandbox;
+use overlay_handlers::integration::{Integration, Orchestrator};
+use overlay_kernel::namespaces::netns_sandbox::is_sandbox;
 use overlay_policy::EndpointIdentity;
 use overlay_transport::control::request_handler::JoinPolicy;
 

@@ -23,6 +23,8 @@
 //! | [`restarts`] | Starts containers that failed because the driver was unavailable |
 //! | [`renames`] | Applies `docker rename` to endpoints |
 //! | [`refusals`] | Reports the refused calls that Docker hides |
+//! | [`events`] | Keeps one subscription to Docker's events, and wakes the tasks that they concern |
+//! | [`tasks`] | Retries and stops the background tasks |
 //! | [`client`] | Calls the Docker API, for example to get container names |
 //! | [`id_store`] | Persists the mapping from Docker's IDs to networks and endpoints |
 
@@ -33,6 +35,7 @@ mod client;
 pub mod commands;
 mod egress;
 mod endpoints;
+mod events;
 mod follow;
 mod health;
 mod id_files;
@@ -53,6 +56,7 @@ mod resync;
 mod server;
 mod socket;
 mod swarm;
+mod tasks;
 mod translate;
 
 use std::{
@@ -66,9 +70,9 @@ use std::{
 };
 
 use overlay_api::{ApiError, Code, status::Problem};
-use overlay_daemon::agent::Agent;
 use overlay_ebpf::abi::Vni;
-use overlay_program::ticks::until_tick;
+use overlay_environment::ticks::until_tick;
+use overlay_handlers::agent::Agent;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -78,7 +82,8 @@ use tokio::{
 };
 
 use self::{
-    addresses::AddressTracker, id_store::DockerIdStore, refusals::Refusals, swarm::SwarmSignals,
+    addresses::AddressTracker, events::StreamState, id_store::DockerIdStore, refusals::Refusals,
+    swarm::SwarmSignals, tasks::until_stopped,
 };
 pub use self::{
     client::{
@@ -122,6 +127,9 @@ pub struct Driver {
     wake: Arc<Notify>,
     /// Makes the health task read the status of all containers again.
     health_outdated: Arc<Notify>,
+    /// Makes [`renames`] read the names of all containers again.
+    names_outdated: Arc<Notify>,
+    event_stream: Arc<StreamState>,
     addresses: Arc<AddressTracker>,
     swarm: Arc<SwarmSignals>,
     refusals: Arc<Refusals>,
@@ -148,7 +156,9 @@ impl Driver {
         let agent = &Arc::new(DockerHandle(agent.clone()));
         let ids = Arc::new(DockerIdStore::load(agent));
         let (wake, addresses) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
-        let health_outdated = Arc::<Notify>::default();
+        let (health_outdated, names_outdated) =
+            (Arc::<Notify>::default(), Arc::<Notify>::default());
+        let event_stream = Arc::<StreamState>::default();
         let (signals, refusals) = (Arc::<SwarmSignals>::default(), Arc::<Refusals>::default());
         let may_have_failed_containers = Arc::new(AtomicBool::new(true));
         scopes.map(|scope| {
@@ -159,6 +169,8 @@ impl Driver {
                 scope,
                 wake: wake.clone(),
                 health_outdated: health_outdated.clone(),
+                names_outdated: names_outdated.clone(),
+                event_stream: event_stream.clone(),
                 addresses: addresses.clone(),
                 swarm: signals.clone(),
                 refusals: refusals.clone(),
@@ -301,19 +313,19 @@ impl DockerPlugin {
                 serve(swarm, agent.directories().run.join(SWARM_SOCKET)),
                 tokio::spawn(plugin_repair::run(local.clone(), stopped.clone())),
                 tokio::spawn(run_network_sync(local.clone(), stopped.clone())),
-                tokio::spawn(resync::run(local.clone(), stopped.clone())),
-                tokio::spawn(health::run(local.clone(), stopped.clone())),
-                tokio::spawn(renames::run(local.clone(), stopped.clone())),
-                tokio::spawn(swarm::run(local.clone(), stopped.clone())),
+                tokio::spawn(until_stopped(stopped.clone(), events::run(local.clone()))),
+                tokio::spawn(until_stopped(stopped.clone(), resync::run(local.clone()))),
+                tokio::spawn(until_stopped(stopped.clone(), health::run(local.clone()))),
+                tokio::spawn(until_stopped(stopped.clone(), renames::run(local.clone()))),
+                tokio::spawn(until_stopped(stopped.clone(), swarm::run(local.clone()))),
                 tokio::spawn(follow::early_driver::run(
                     local.clone(),
                     directory.to_path_buf(),
                     stopped.clone(),
                 )),
-                tokio::spawn(follow::run(
-                    local.clone(),
-                    integration.admission.clone(),
+                tokio::spawn(until_stopped(
                     stopped.clone(),
+                    follow::run(local.clone(), integration.admission.clone()),
                 )),
             ]);
         }
@@ -418,8 +430,9 @@ async fn wait_for_network_change(
 
 #[cfg(test)]
 mod tests {
-    use overlay_cluster::{DEFAULT_PORT, key::rotation::RotationSettings};
-    use overlay_daemon::agent::Options;
+    use overlay_cluster::DEFAULT_PORT;
+    use overlay_handlers::agent::Options;
+    use overlay_key_rotation::RotationSettings;
     use overlay_node::plan::HostSettings;
     use overlay_storage::Directories;
 

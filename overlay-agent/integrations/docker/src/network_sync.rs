@@ -73,7 +73,7 @@ impl Driver {
                     self.sync_network(network, &networks, &docker_networks)
                         .await,
                 );
-            } else if Time(network.created).age(overlay_program::clock::now())
+            } else if Time(network.created).age(overlay_environment::clock::now())
                 > UNNAMED_NETWORK_TIMEOUT
             {
                 // Ignore errors: every node attempts this removal, but workers may not remove
@@ -218,7 +218,7 @@ impl Driver {
         let Some(docker_network) = choose_name_source(
             listed.map(|it| (it.id.as_str(), it)),
             unnamed.labels.get(UNNAMED_LABEL),
-            Time(unnamed.created).age(overlay_program::clock::now()),
+            Time(unnamed.created).age(overlay_environment::clock::now()),
         ) else {
             return Ok(false);
         };

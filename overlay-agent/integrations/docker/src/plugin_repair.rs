@@ -4,8 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_api::status::{Problem, Severity};
+use overlay_environment::ticks::until_tick;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_program::ticks::until_tick;
 use tokio::{sync::watch, time::sleep};
 
 use super::{Driver, POLL_INTERVAL};

@@ -39,7 +39,7 @@ impl Driver {
         let Ok(runtime) = self.agent.current.runtime() else {
             return Vec::new();
         };
-        let set = runtime.read(|machine| machine.policy_set().clone());
+        let set = runtime.read(|machine| machine.policies().set().clone());
         if set.policies.is_empty() {
             return Vec::new();
         }

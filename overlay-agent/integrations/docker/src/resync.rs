@@ -12,12 +12,9 @@ use std::{
 use overlay_api::status::{Problem, Severity};
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
+use overlay_environment::ticks::until_tick;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_program::ticks::until_tick;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{
     Driver,
@@ -29,6 +26,7 @@ use crate::{
     client::DockerNetwork,
     id_files::StoredDockerEndpoint,
     protocol::{DockerId, EndpointRef},
+    tasks::retry,
 };
 
 /// Interval between scans. An endpoint or address is treated as orphaned only if two consecutive
@@ -60,48 +58,44 @@ fn is_orphan(listed: &Listings, network: &str, endpoint: &str) -> bool {
     }
 }
 
-/// Runs the periodic resync with Docker until `stop` becomes true.
-pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
-    let resync = async {
-        while driver.agent.membership().is_none() || driver.docker.containers().await.is_err() {
-            driver.docker.wait_for_retry(RETRY_DELAY).await;
-        }
-        let mut orphans = Orphans::default();
-        let mut membership = MembershipHandle::default();
-        let may_have_failed = &driver.may_have_failed_containers;
-        let mut pauses = INITIAL_DELAYS.into_iter();
-        let mut image_count = 0;
-        loop {
-            let now = driver.agent.membership().unwrap_or_default();
-            if !now.ptr_eq(&membership) {
-                driver.clone().resume_endpoints();
-                membership = now;
-                may_have_failed.store(true, Ordering::Relaxed);
-                pauses = INITIAL_DELAYS.into_iter();
-            }
-            if !driver.agent.current.accepts_endpoints()
-                || (may_have_failed.swap(false, Ordering::Relaxed)
-                    && !driver.restart_failed_containers().await)
-            {
-                may_have_failed.store(true, Ordering::Relaxed);
-            }
-            let pause = pauses.next().unwrap_or(RESYNC_INTERVAL);
-            driver
-                .sleep_unless_membership_changes(pause, &membership)
-                .await;
-            orphans = driver.remove_orphans(&orphans).await;
-            // Listing all images is expensive, so only a new record triggers it.
-            if driver.ids.recorded_images().len() > image_count {
-                if let Err(error) = driver.prune_image_records().await {
-                    tracing::debug!(%error, "failed to remove the records of deleted images");
-                }
-                image_count = driver.ids.recorded_images().len();
-            }
-        }
+/// Runs the periodic resync with Docker.
+pub async fn run(driver: Arc<Driver>) {
+    let both_running = || async {
+        driver.agent.membership()?;
+        driver.docker.containers().await.ok()
     };
-    tokio::select! {
-        _ = stop.wait_for(|stop| *stop) => {}
-        () = resync => {}
+    retry(&driver.docker, RETRY_DELAY, both_running).await;
+    let mut orphans = Orphans::default();
+    let mut membership = MembershipHandle::default();
+    let may_have_failed = &driver.may_have_failed_containers;
+    let mut pauses = INITIAL_DELAYS.into_iter();
+    let mut image_count = 0;
+    loop {
+        let now = driver.agent.membership().unwrap_or_default();
+        if !now.ptr_eq(&membership) {
+            driver.clone().resume_endpoints();
+            membership = now;
+            may_have_failed.store(true, Ordering::Relaxed);
+            pauses = INITIAL_DELAYS.into_iter();
+        }
+        if !driver.agent.current.accepts_endpoints()
+            || (may_have_failed.swap(false, Ordering::Relaxed)
+                && !driver.restart_failed_containers().await)
+        {
+            may_have_failed.store(true, Ordering::Relaxed);
+        }
+        let pause = pauses.next().unwrap_or(RESYNC_INTERVAL);
+        driver
+            .sleep_unless_membership_changes(pause, &membership)
+            .await;
+        orphans = driver.remove_orphans(&orphans).await;
+        // Listing all images is expensive, so only a new record triggers it.
+        if driver.ids.recorded_images().len() > image_count {
+            if let Err(error) = driver.prune_image_records().await {
+                tracing::debug!(%error, "failed to remove the records of deleted images");
+            }
+            image_count = driver.ids.recorded_images().len();
+        }
     }
 }
 

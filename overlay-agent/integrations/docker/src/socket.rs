@@ -11,7 +11,7 @@ use std::{
     sync::Once,
 };
 
-use overlay_listener::{
+use overlay_server_sockets::{
     caller::AccessPolicy,
     socket::{Socket, SocketError},
 };

@@ -18,15 +18,18 @@ use overlay_control::roster::MemberInfo;
 use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use serde_json::json;
 
-use super::{
-    api_request, context::Context, events::EventUpdate, informer::Informer,
-    manager_client::ManagerClient, membership::Membership, node_sync::NodeController,
-    objects::NETWORK_UNAVAILABLE, ownership, problem_error, selector::Selector,
-};
-use crate::decisions::{
-    conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
-    members::{self, KubernetesNode},
-    node_marks::NodeCondition,
+use super::{api_request, context::Context, events::EventUpdate, problem_error};
+use crate::{
+    cluster::{membership::Membership, node_sync::NodeController},
+    decisions::{
+        conditions::{AgentEvidence, AgentPod, ConditionPlanner, ConditionUpdate},
+        members::{self, KubernetesNode},
+        node_marks::NodeCondition,
+    },
+    kube_api::{
+        informer::Informer, manager_client::ManagerClient, objects::NETWORK_UNAVAILABLE, ownership,
+        selector::Selector,
+    },
 };
 
 /// The name of the agents' DaemonSet and of their service account.

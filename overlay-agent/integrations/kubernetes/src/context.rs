@@ -11,13 +11,14 @@ use overlay_api::{
 };
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
 use overlay_config::{Config, Kubernetes, Port};
-use overlay_daemon::agent::{Agent, AgentBackend, roster::MembershipState};
+use overlay_handlers::agent::{Agent, AgentBackend, cluster::roster::MembershipState};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    POLL_INTERVAL, ProblemError, RETRY_DELAY, admission::Admission, agent::KubernetesHandle,
-    informer::Informer, objects::LocalKubernetesNode, selector::Selector,
-    state_secrets::StateSecrets,
+    POLL_INTERVAL, ProblemError, RETRY_DELAY,
+    agent::KubernetesHandle,
+    cluster::{admission::Admission, state_secrets::StateSecrets},
+    kube_api::{informer::Informer, objects::LocalKubernetesNode, selector::Selector},
 };
 
 pub(super) struct Context {

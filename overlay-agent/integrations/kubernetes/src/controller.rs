@@ -9,22 +9,24 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
 use crate::{
+    cluster::{
+        join_secret::JoinSecretStore, leader_tasks::LeaderTasks, membership::Membership,
+        node_sync::NodeController,
+    },
     context::Context,
     decisions::health::Health,
+    endpoint::{
+        pod_events::PodEventReporter, pod_labels::PodIdentities, pod_repair::PodRepair,
+        pods::PodSetup,
+    },
     health::HealthMonitor,
-    informer::Informer,
-    join_secret::JoinSecretStore,
-    leader_tasks::LeaderTasks,
-    membership::Membership,
-    node_sync::NodeController,
-    pod_events::PodEventReporter,
-    pod_labels::PodIdentities,
-    pod_repair::PodRepair,
-    pods::PodSetup,
+    kube_api::{
+        informer::Informer,
+        raw_object::{self, RawObject},
+        selector::Selector,
+    },
     policies::PolicyWatch,
     policy_events::PolicyEventReporter,
-    raw_object::{self, RawObject},
-    selector::Selector,
     services::ServiceSync,
 };
 

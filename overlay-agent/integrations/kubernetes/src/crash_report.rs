@@ -12,13 +12,12 @@ use tokio::time::sleep;
 
 use super::{
     api_request,
-    client::connect,
     conditions::{agent_pods, parse_agent_pod, write_update},
-    manager_client::ManagerClient,
-    objects,
-    selector::Selector,
 };
-use crate::decisions::conditions::{AgentEvidence, ConditionPlanner};
+use crate::{
+    decisions::conditions::{AgentEvidence, ConditionPlanner},
+    kube_api::{client::connect, manager_client::ManagerClient, objects, selector::Selector},
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 

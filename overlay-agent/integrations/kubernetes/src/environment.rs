@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use futures_util::future::BoxFuture;
 use kube::Client;
 
-use crate::{NODE_NAME_ENV, client};
+use crate::{NODE_NAME_ENV, kube_api::client};
 
 /// A simulation has one of these for each agent in its process.
 pub trait PodEnvironment: Send + Sync {

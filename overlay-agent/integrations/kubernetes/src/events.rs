@@ -11,7 +11,8 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{api_request, manager_client::ManagerClient};
+use super::api_request;
+use crate::kube_api::manager_client::ManagerClient;
 
 const EVENT_SOURCE: &str = "overlay";
 

@@ -11,7 +11,10 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::{API_TIMEOUT, informer::Informer, manager_client::ManagerClient};
+use crate::{
+    API_TIMEOUT,
+    kube_api::{informer::Informer, manager_client::ManagerClient},
+};
 
 #[derive(Clone)]
 pub struct FakeApi {

@@ -9,7 +9,7 @@ use overlay_api::{
     status::{Problem, Severity},
 };
 use overlay_cni_host::plugin::{DEFAULT_CONF_DIR, POD_LIST};
-use overlay_daemon::agent::roster::MembershipState;
+use overlay_handlers::agent::cluster::roster::MembershipState;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use overlay_cluster::identity::Role;
 use overlay_config::Config;
-use overlay_daemon::logging::Logging;
+use overlay_handlers::logging::Logging;
 use overlay_storage::atomic_file;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -20,13 +20,16 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::{
-    NODE_NAME_ENV, RETRY_DELAY, api_request,
-    client::connect,
-    crash_report::report_crashes,
-    founding::find_manager_node,
-    manager_client::{ManagerClient, TOKEN_FILE},
-    objects::parse_node,
+    NODE_NAME_ENV, RETRY_DELAY, api_request, crash_report::report_crashes,
     test_pod::adopt_test_pods,
+};
+use crate::{
+    cluster::founding::find_manager_node,
+    kube_api::{
+        client::connect,
+        manager_client::{ManagerClient, TOKEN_FILE},
+        objects::parse_node,
+    },
 };
 
 /// Where kubelet mounts, and periodically replaces, the token of a pod.

@@ -13,26 +13,23 @@ use overlay_api::{
 use overlay_cluster::names::NodeName;
 use overlay_cni_host::{AddRequest, labels::pod_of};
 use overlay_config::Config;
-use overlay_daemon::{
+use overlay_dataplane::desired::LocalEndpoint;
+use overlay_handlers::{
     agent::Agent,
     integration::{CommandHost, Integration},
 };
-use overlay_dataplane::desired::LocalEndpoint;
 use overlay_managers::saved::ObjectStore;
 use overlay_policy::EndpointIdentity;
 use overlay_transport::control::request_handler::JoinPolicy;
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
-    admission::Admission,
+    cluster::{admission::Admission, state_secrets::StateSecrets},
     context::Context,
     controller::Controller,
+    endpoint::{new_pods::policies_unknown, pod_labels::PodIdentities},
     environment::{OwnPod, PodEnvironment},
-    health, kubectl,
-    new_pods::policies_unknown,
-    pod_labels::PodIdentities,
-    problem, readiness_probe,
-    state_secrets::StateSecrets,
+    health, kubectl, problem, readiness_probe,
 };
 
 #[derive(Debug)]

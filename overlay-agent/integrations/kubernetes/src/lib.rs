@@ -42,53 +42,29 @@
 //! | [`pod_repair`], [`pod_events`] | Restore the lost interfaces of running pods, or report those pods |
 //! | [`services`] | Passes ClusterIP Services to the data plane |
 
-mod admission;
 mod agent;
-mod client;
+pub(crate) mod cluster;
 mod conditions;
 mod context;
 mod controller;
 mod crash_report;
 mod decisions;
+pub(crate) mod endpoint;
 mod environment;
 mod events;
 #[cfg(test)]
 mod fake_api;
-mod founding;
 mod health;
 pub mod helper_pod;
-mod informer;
 mod integration;
-mod join_secret;
+pub mod kube_api;
 mod kubectl;
-mod leader_tasks;
-pub mod list_response;
-mod manager_client;
-mod membership;
-mod mismatch;
-mod new_pods;
-mod node_address;
-mod node_sync;
-mod objects;
-mod ownership;
-mod pod_events;
-mod pod_labels;
-mod pod_network;
-mod pod_repair;
-mod pods;
+pub(crate) mod network;
 mod policies;
 mod policy_events;
-mod public_addresses;
-mod raw_object;
 pub mod readiness_probe;
-mod reconfigure;
-mod reflector;
-mod replace_network;
-mod selector;
 mod services;
 mod settings;
-mod state_secrets;
-mod takeover;
 mod test_pod;
 
 use std::{fmt::Display, time::Duration};
@@ -101,7 +77,7 @@ pub use self::{
     decisions::{health::Health, pod_events::DisconnectedPods, policy_overflows::PolicyOverflows},
     environment::PodEnvironment,
     integration::KubernetesIntegration,
-    raw_object::{parse_namespace, parse_pod, parse_policy},
+    kube_api::raw_object::{parse_namespace, parse_pod, parse_policy},
 };
 
 /// The environment variable that holds the name of this host's Kubernetes Node.
@@ -168,7 +144,7 @@ async fn api_request<T>(
     match timeout(API_TIMEOUT, request).await {
         Ok(Ok(response)) => Ok(Some(response)),
         Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => Ok(None),
-        Ok(Err(error)) => Err(api_server_error(&informer::root_cause(&error))),
+        Ok(Err(error)) => Err(api_server_error(&kube_api::informer::root_cause(&error))),
         Err(elapsed) => Err(api_server_error(&elapsed)),
     }
 }

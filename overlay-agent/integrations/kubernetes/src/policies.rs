@@ -15,15 +15,15 @@ use overlay_storage::atomic_file;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{
-    MIN_SYNC_INTERVAL, POLL_INTERVAL,
-    context::Context,
-    informer::Informer,
-    problem_error,
-    raw_object::{self, RawObject},
-    selector::Selector,
+use super::{MIN_SYNC_INTERVAL, POLL_INTERVAL, context::Context, problem_error};
+use crate::{
+    decisions::policy_tracker::{PolicyInfo, PolicyTracker},
+    kube_api::{
+        informer::Informer,
+        raw_object::{self, RawObject},
+        selector::Selector,
+    },
 };
-use crate::decisions::policy_tracker::{PolicyInfo, PolicyTracker};
 
 pub(super) struct PolicyWatch {
     context: Arc<Context>,

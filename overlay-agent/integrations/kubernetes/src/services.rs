@@ -16,14 +16,14 @@ use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use super::{
-    MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, context::Context, informer::Informer, objects,
-    problem_error, selector::Selector,
-};
-use crate::decisions::{
-    service_cidr::ServiceCidrEvidence,
-    service_tracker::ServiceTracker,
-    services::{EndpointSliceInfo, ServiceInfo},
+use super::{MIN_SYNC_INTERVAL, POLL_INTERVAL, api_request, context::Context, problem_error};
+use crate::{
+    decisions::{
+        service_cidr::ServiceCidrEvidence,
+        service_tracker::ServiceTracker,
+        services::{EndpointSliceInfo, ServiceInfo},
+    },
+    kube_api::{informer::Informer, objects, selector::Selector},
 };
 
 struct ServiceInformers {

@@ -10,8 +10,12 @@ use kube::{
 use overlay_api::{Time, network::Network, status::Severity};
 use overlay_primitives::diagnostic::ProblemCode;
 
-use super::{api_request, context::Context, objects, pods::PodSetup, problem_error};
-use crate::{mismatch, pod_network};
+use super::{api_request, context::Context, problem_error};
+use crate::{
+    endpoint::pods::PodSetup,
+    kube_api::objects,
+    network::{mismatch, pod_network},
+};
 
 /// The properties of the Kubernetes cluster that reveal whether the pod network was created for it.
 pub(super) struct ClusterOrigin {

@@ -15,13 +15,15 @@ use overlay_primitives::ownership::Owned;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{
-    RETRY_DELAY, api_request,
-    client::connect,
-    informer::Informer,
-    ownership::{TEST_POD, TestPod},
-    reconfigure::CONFIG_MAP,
-    selector::Selector,
+use super::{RETRY_DELAY, api_request};
+use crate::{
+    kube_api::{
+        client::connect,
+        informer::Informer,
+        ownership::{TEST_POD, TestPod},
+        selector::Selector,
+    },
+    network::reconfigure::CONFIG_MAP,
 };
 
 /// Runs until it is cancelled.

@@ -1,17 +1,12 @@
 //! API types for key rotation: the current epoch, a rotation's progress, and the nodes that delay
 //! it.
 
-use overlay_cluster::{
-    id::EpochName,
-    key::{
-        epochs::RotationPhase as LogPhase,
-        rotation::{
-            schedule::Laggard as Lagging,
-            status::{ClusterRotationStatus, PeerRotationStatus},
-        },
-    },
-};
+use overlay_cluster::{id::EpochName, key::epochs::RotationPhase as LogPhase};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_key_rotation::{
+    schedule::Laggard as Lagging,
+    status::{ClusterRotationStatus, PeerRotationStatus},
+};
 use serde::{Deserialize, Serialize};
 
 use super::Time;
@@ -236,10 +231,8 @@ pub struct Policy {
 mod tests {
     use std::{collections::BTreeMap, time::Duration};
 
-    use overlay_cluster::key::{
-        epochs::RotationReason,
-        rotation::{LagReason, status::LagReport},
-    };
+    use overlay_cluster::key::epochs::RotationReason;
+    use overlay_key_rotation::{LagReason, status::LagReport};
     use overlay_primitives::time::Timestamp;
 
     use super::*;

@@ -42,7 +42,7 @@ pub mod connectivity;
 mod deprecated;
 pub mod diagnostics;
 #[cfg(test)]
-#[path = "../../../tests/src/docs.rs"]
+#[path = "../../../../tests/src/docs.rs"]
 mod docs;
 pub mod dry_run;
 pub mod endpoint;

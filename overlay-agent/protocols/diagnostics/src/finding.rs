@@ -4,9 +4,10 @@
 use std::fmt;
 
 use overlay_api::status::{Problem, Severity};
-use overlay_cluster::{key::rotation::Alarm, replicated::view::ClusterView};
+use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane as dataplane;
 use overlay_endpoint::claims::RejectedEndpoint;
+use overlay_key_rotation::Alarm;
 use overlay_paths::probe::cause::PathProblem;
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject};
 

@@ -4,7 +4,7 @@
 //! Every setting has a default, which `docs/overlay-agent.toml` shows.
 
 #[cfg(test)]
-#[path = "../../../tests/src/docs.rs"]
+#[path = "../../../../tests/src/docs.rs"]
 mod docs;
 mod load;
 mod public_address;

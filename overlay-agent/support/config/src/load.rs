@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use overlay_cluster::names::NodeName;
-use overlay_program::text_file::{self, FileSpec, TextFileError};
+use overlay_environment::text_file::{self, FileSpec, TextFileError};
 
 use crate::{Config, ConfigError, GroupName, MAX_CONFIG_BYTES};
 

@@ -18,22 +18,37 @@ const TREES: &[(&str, &str)] = &[
     ("agent::command", "daemon::command"),
     ("api_server", "daemon::api"),
     ("cli", "cli"),
+    ("cli::dataplane", "cli"),
     ("cni_host::plugin", "plugin"),
-    ("daemon", "daemon"),
     ("dataplane", "dataplane"),
     ("dns", "daemon::dns"),
     ("docker", "daemon::docker"),
     ("doctor", "doctor"),
     ("etcd", "daemon::etcd"),
+    ("firewall", "kernel"),
+    ("firewall::foreign", "kernel::firewall::foreign"),
+    ("handlers", "daemon"),
+    ("handlers::agent::endpoint", "daemon::agent"),
+    ("handlers::agent::recovery", "daemon::agent"),
     ("kernel", "kernel"),
+    ("kernel::devices", "kernel"),
+    ("kernel::netfilter", "kernel"),
+    ("kernel::probes", "kernel"),
     ("kubernetes", "daemon::kubernetes"),
-    ("listener::http_server", "http_server"),
-    ("listener::socket", "daemon::api::socket"),
+    ("kubernetes::cluster", "daemon::kubernetes"),
+    ("kubernetes::endpoint", "daemon::kubernetes"),
     ("managers", "daemon::managers"),
     ("managers::store", "daemon::store"),
+    ("node_runtime", "daemon::node"),
+    ("node_runtime::cluster", "daemon::node"),
+    ("node_runtime::endpoint", "daemon::node"),
+    ("node_runtime::gossip::listeners", "daemon::listeners"),
+    ("node_runtime::paths", "daemon::node"),
+    ("node_runtime::service", "daemon::node"),
+    ("node_runtime::status", "daemon::node"),
     ("reconciler", "reconciler"),
-    ("runtime", "daemon::node"),
-    ("runtime::listeners", "daemon::listeners"),
+    ("server_sockets::http_server", "http_server"),
+    ("server_sockets::socket", "daemon::api::socket"),
     ("storage", "state"),
     ("transport", "daemon"),
 ];
@@ -41,26 +56,46 @@ const TREES: &[(&str, &str)] = &[
 /// Single modules whose targets do not follow from [`TREES`].
 #[rustfmt::skip]
 const MODULES: &[(&str, &str)] = &[
-    ("daemon::agent::exited_containers", "daemon::agent::ended"),
-    ("daemon::agent::lifecycle", "daemon::agent"),
-    ("daemon::agent::problems", "daemon::agent"),
-    ("daemon::agent::resolvers", "daemon::agent::endpoints"),
-    ("daemon::agent::roster", "daemon::kubernetes::node_sync"),
-    ("daemon::agent::supervisor", "daemon::agent::keep_running"),
-    ("daemon::metrics::collector", "daemon::agent::metrics"),
     ("docker::agent", "daemon::agent::engine_endpoints"),
     ("docker::id_store", "daemon::docker::known"),
     ("docker::network_sync", "daemon::docker::follow_networks"),
     ("docker::resync", "daemon::docker::lost"),
-    ("kernel::cpu_load", "kernel::processors"),
-    ("kernel::dns_redirect", "kernel::query_redirect"),
-    ("kernel::gateway_table", "kernel::firewall::gateway"),
-    ("kernel::netns_worker", "kernel::netns_visitor"),
-    ("kernel::route_conflicts", "kernel::clashes"),
+    ("handlers::agent::cluster::membership", "daemon::agent::membership"),
+    ("handlers::agent::cluster::roster", "daemon::kubernetes::node_sync"),
+    ("handlers::agent::dns::name_store", "daemon::agent::dns_name_store"),
+    ("handlers::agent::dns::resolvers", "daemon::agent::endpoints"),
+    ("handlers::agent::endpoint::api", "daemon::agent::endpoints"),
+    ("handlers::agent::endpoint::exited_containers", "daemon::agent::ended"),
+    ("handlers::agent::node::lifecycle", "daemon::agent"),
+    ("handlers::agent::node::supervisor", "daemon::agent::keep_running"),
+    ("handlers::agent::recovery::executor", "daemon::agent::backup"),
+    ("handlers::agent::status::overview::sampler", "daemon::agent::overview::sampler"),
+    ("handlers::agent::status::problems", "daemon::agent"),
+    ("handlers::metrics::collector", "daemon::agent::metrics"),
+    ("kernel::counters::cpu_load", "kernel::processors"),
+    ("kernel::namespaces::dns_redirect", "kernel::query_redirect"),
+    ("kernel::namespaces::netns_worker", "kernel::netns_visitor"),
+    ("kernel::netfilter::gateway_table", "kernel::firewall::gateway"),
+    ("kernel::routing::route_conflicts", "kernel::clashes"),
     ("kernel::underlay", "kernel::facts"),
     ("kernel::underlay::new_peers", "kernel::facts"),
     ("kubernetes::agent", "daemon::agent::orchestrator"),
     ("kubernetes::integration", "daemon::kubernetes"),
+    ("kubernetes::network::replace_network", "daemon::kubernetes::replace_network"),
+    ("node_runtime::cluster::autolock", "daemon::agent::running"),
+    ("node_runtime::cluster::manager", "daemon::agent::running"),
+    ("node_runtime::cluster::role", "daemon::agent::running"),
+    ("node_runtime::cluster::views", "daemon::node::tasks"),
+    ("node_runtime::endpoint::attach", "daemon::node::attaching"),
+    ("node_runtime::endpoint::leases", "daemon::node::leasing"),
+    ("node_runtime::gossip::outbox", "daemon::node::shared"),
+    ("node_runtime::gossip::peer_sync", "daemon::node::tasks"),
+    ("node_runtime::key_rotation::handover", "daemon::node::handover"),
+    ("node_runtime::key_rotation::key_sync", "daemon::node::tasks"),
+    ("node_runtime::machine", "daemon::node::shared"),
+    ("node_runtime::node_files", "daemon::node::attaching"),
+    ("node_runtime::restored", "daemon::node"),
+    ("node_runtime::start", "daemon::agent::running"),
     ("reconciler", "daemon::node::applier"),
     ("reconciler::auditor", "daemon::node::applier::path"),
     ("reconciler::checks", "kernel::keeper"),
@@ -68,19 +103,6 @@ const MODULES: &[(&str, &str)] = &[
     ("reconciler::host_data_path", "daemon::node::applier::path"),
     ("reconciler::host_data_path::periodic", "daemon::node::applier::path"),
     ("reconciler::probe_netns", "kernel::probe_space"),
-    ("runtime::attach", "daemon::node::attaching"),
-    ("runtime::autolock", "daemon::agent::running"),
-    ("runtime::key_sync", "daemon::node::tasks"),
-    ("runtime::leases", "daemon::node::leasing"),
-    ("runtime::machine", "daemon::node::shared"),
-    ("runtime::manager", "daemon::agent::running"),
-    ("runtime::node_files", "daemon::node::attaching"),
-    ("runtime::outbox", "daemon::node::shared"),
-    ("runtime::peer_sync", "daemon::node::tasks"),
-    ("runtime::restored", "daemon::node"),
-    ("runtime::role", "daemon::agent::running"),
-    ("runtime::start", "daemon::agent::running"),
-    ("runtime::views", "daemon::node::tasks"),
     ("transport::control::request_handler", "daemon::control::desk"),
 ];
 
@@ -178,9 +200,14 @@ mod tests {
 
     /// Returns the directory of each crate in `overlay-agent`, with the crate's name after `overlay_`.
     fn crates() -> Vec<(String, PathBuf)> {
-        let agent = Path::new(&env::var("CARGO_MANIFEST_DIR").unwrap()).join("..");
-        let entries = [agent.clone(), agent.join("core")].map(|it| fs::read_dir(it).unwrap());
-        let directories = entries.into_iter().flatten().map(|it| it.unwrap().path());
+        let agent = Path::new(&env::var("CARGO_MANIFEST_DIR").unwrap()).join("../..");
+        let list = |it: &Path| {
+            fs::read_dir(it)
+                .into_iter()
+                .flatten()
+                .map(|it| it.unwrap().path())
+        };
+        let directories = list(&agent).flat_map(|it| list(&it).chain([it]));
         let named = directories
             .filter(|it| it.join("Cargo.toml").exists())
             .map(|it| {
@@ -246,10 +273,10 @@ mod tests {
                 Some("overlay_agent::daemon::store::seal"),
             ),
             (
-                "overlay_runtime::leases",
+                "overlay_node_runtime::endpoint::leases",
                 Some("overlay_agent::daemon::node::leasing"),
             ),
-            ("overlay_process", None),
+            ("overlay_subprocess", None),
             ("overlay_agent::daemon", None),
             ("openraft::core", None),
         ] {

@@ -6,7 +6,7 @@ pub mod atomic_file;
 mod copies;
 mod directories;
 #[cfg(test)]
-#[path = "../../../tests/src/docs.rs"]
+#[path = "../../../../tests/src/docs.rs"]
 mod docs;
 pub mod endpoints;
 pub mod filtered_subnets;

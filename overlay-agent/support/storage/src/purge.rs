@@ -222,7 +222,7 @@ mod tests {
 
     fn read_postrm() -> String {
         let directory = std::env::var("CARGO_MANIFEST_DIR").unwrap();
-        fs::read_to_string(format!("{directory}/../packaging/debian/postrm")).unwrap()
+        fs::read_to_string(format!("{directory}/../../packaging/debian/postrm")).unwrap()
     }
 
     /// Runs the package's script with `directory` as both its state and its run directory.

@@ -3,8 +3,10 @@
 use std::net::IpAddr;
 
 use overlay_kernel::{
-    addresses,
-    links::{self, LinkLayer},
+    devices::{
+        addresses,
+        links::{self, LinkLayer},
+    },
     rtnl,
 };
 

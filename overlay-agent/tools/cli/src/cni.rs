@@ -24,8 +24,8 @@ use super::{CliError, Context, Outcome};
 /// directory, and netavark's directory.
 const PLUGIN_PATHS: [&str; 3] = ["opt/cni/bin/ovl", "usr/lib/cni/ovl", "usr/lib/netavark/ovl"];
 /// The CNI configuration that the package ships for the network `ovl`.
-const CONFLIST_TEMPLATE: &str = include_str!("../../packaging/cni/99-ovl.conflist");
-const PODMAN_NETWORK_TEMPLATE: &str = include_str!("../../packaging/cni/ovl.json");
+const CONFLIST_TEMPLATE: &str = include_str!("../../../packaging/cni/99-ovl.conflist");
+const PODMAN_NETWORK_TEMPLATE: &str = include_str!("../../../packaging/cni/ovl.json");
 
 #[derive(Debug, Subcommand)]
 pub enum CniCommand {

@@ -16,7 +16,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         &format!(
             "This host's clock reads {}. If that time is in the future, keys will not rotate \
              until it is reached.",
-            overlay_program::clock::now()
+            overlay_environment::clock::now()
         ),
     )?;
     let confirmed = context.client.confirm_time().await?;

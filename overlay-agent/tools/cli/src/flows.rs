@@ -218,7 +218,7 @@ fn print_changes(
             flow.handshake_failure,
         )
     };
-    let time = overlay_program::clock::now();
+    let time = overlay_environment::clock::now();
     for flow in now {
         if before.get(&flow_id(flow)).map(state) == Some(state(flow)) {
             continue;

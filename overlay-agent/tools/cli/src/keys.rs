@@ -83,7 +83,7 @@ pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome
 async fn status(context: &mut Context, arguments: &FormatArguments) -> Result<Outcome, CliError> {
     let keys = context.client.keys().await?;
     context.print(arguments.format, &keys, || {
-        render(&keys, overlay_program::clock::now())
+        render(&keys, overlay_environment::clock::now())
     })?;
     let open = keys.peers.iter().all(|peer| peer.sends.is_some());
     Ok(Outcome::success_if(open && keys.cluster.is_some()))

@@ -3,17 +3,15 @@
 
 // These macros replace the standard `print!` family.
 #[macro_use]
-extern crate overlay_program;
+extern crate overlay_environment;
 
 mod address;
 mod advertise;
-mod apply;
 mod backup;
 mod backup_warnings;
 mod by_name;
 mod capture;
 mod causes;
-mod clear;
 mod cluster_events;
 pub mod cluster_file;
 mod cluster_status;
@@ -21,13 +19,13 @@ mod cni;
 mod complete;
 mod confirm_time;
 mod connectivity_test;
+pub(crate) mod dataplane;
 pub mod docker;
 #[cfg(test)]
-#[path = "../../../tests/src/docs.rs"]
+#[path = "../../../../tests/src/docs.rs"]
 mod docs;
 mod doctor;
 mod endpoint;
-mod events;
 mod eviction;
 mod examples;
 mod failure;
@@ -38,13 +36,9 @@ mod flows;
 mod help;
 mod history;
 mod human;
-mod keygen;
 mod keys;
 mod listing;
-mod load;
 mod lock;
-#[cfg_attr(not(feature = "aya-log"), path = "no_log.rs")]
-mod log;
 mod membership;
 mod network;
 mod node;
@@ -55,10 +49,8 @@ mod ping;
 mod ping_all;
 mod policy;
 mod relays;
-mod report;
 mod secret_file;
 mod service;
-mod show;
 mod status;
 mod stop;
 mod store;
@@ -75,8 +67,6 @@ mod top;
 mod trace;
 mod uninstall;
 mod values;
-mod verify;
-mod watch;
 mod web;
 
 use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode};
@@ -89,8 +79,8 @@ use overlay_api::{
     client::ApiClient,
     status::{Problem, Severity},
 };
+use overlay_environment::{arguments, log_layer::EscapingLayer, log_targets::TargetFilter};
 use overlay_kernel::bpf::PinnedBpf;
-use overlay_program::{arguments, log_layer::EscapingLayer, log_targets::TargetFilter};
 use overlay_storage::{DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories};
 use serde::Serialize;
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
@@ -287,34 +277,34 @@ enum Command {
 enum DataplaneCommand {
     /// Set up the networks, peers and endpoints that a configuration file (the data-plane file)
     /// describes
-    Apply(apply::Arguments),
+    Apply(dataplane::apply::Arguments),
     /// Apply a data-plane file, then keep running and revert changes made by other software
     ///
     /// SIGHUP reloads the file. SIGINT and SIGTERM stop the command and leave the data plane in
     /// place.
-    Watch(watch::Arguments),
+    Watch(dataplane::watch::Arguments),
     /// Show the overlay's current configuration in the kernel and how it differs from the last
     /// applied configuration
     Show(FormatArguments),
     /// Print a sample of dropped packets. The `event_sample` setting determines how many drops
     /// there are for each printed one
-    Events(events::Arguments),
+    Events(dataplane::events::Arguments),
     /// Print a line for every dropped packet until interrupted. Requires BPF programs built with
     /// `cargo xtask build --log`
     Log,
     /// Remove all of the overlay's interfaces, BPF programs and keys from the kernel, which stops
     /// overlay traffic on this host
-    Clear(clear::Arguments),
+    Clear(dataplane::clear::Arguments),
     /// Generate random encryption keys for every pair of nodes, for use with a data-plane file
-    Keygen(keygen::Arguments),
+    Keygen(dataplane::keygen::Arguments),
     /// Load the overlay's BPF programs and attach them to a host network interface, without
     /// configuring any networks. They stay loaded after the command exits
-    Load(load::Arguments),
+    Load(dataplane::load::Arguments),
     /// Undo `load` (same as `clear --yes`)
     Unload,
     /// Check that this kernel accepts the overlay's BPF programs: load each one and print the
     /// result of the kernel's safety check (the verifier)
-    Verify(verify::Arguments),
+    Verify(dataplane::verify::Arguments),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -581,16 +571,20 @@ async fn run_dataplane_command(
     command: DataplaneCommand,
 ) -> Result<Outcome, CliError> {
     match command {
-        DataplaneCommand::Apply(arguments) => apply::run(directories, &arguments).await,
-        DataplaneCommand::Watch(arguments) => watch::run(directories, &arguments).await,
-        DataplaneCommand::Events(arguments) => events::run(&directories, &arguments).await,
-        DataplaneCommand::Log => log::run(&directories).await,
-        DataplaneCommand::Show(arguments) => show::run(directories, &arguments).await,
-        DataplaneCommand::Clear(arguments) => clear::run(directories, &arguments).await,
-        DataplaneCommand::Unload => clear::run(directories, &clear::ASSUME_YES).await,
-        DataplaneCommand::Keygen(arguments) => keygen::run(&arguments),
-        DataplaneCommand::Load(arguments) => load::run(&directories, &arguments).await,
-        DataplaneCommand::Verify(arguments) => verify::run(&arguments),
+        DataplaneCommand::Apply(arguments) => dataplane::apply::run(directories, &arguments).await,
+        DataplaneCommand::Watch(arguments) => dataplane::watch::run(directories, &arguments).await,
+        DataplaneCommand::Events(arguments) => {
+            dataplane::events::run(&directories, &arguments).await
+        }
+        DataplaneCommand::Log => dataplane::log::run(&directories).await,
+        DataplaneCommand::Show(arguments) => dataplane::show::run(directories, &arguments).await,
+        DataplaneCommand::Clear(arguments) => dataplane::clear::run(directories, &arguments).await,
+        DataplaneCommand::Unload => {
+            dataplane::clear::run(directories, &dataplane::clear::ASSUME_YES).await
+        }
+        DataplaneCommand::Keygen(arguments) => dataplane::keygen::run(&arguments),
+        DataplaneCommand::Load(arguments) => dataplane::load::run(&directories, &arguments).await,
+        DataplaneCommand::Verify(arguments) => dataplane::verify::run(&arguments),
     }
 }
 

@@ -16,7 +16,7 @@ use overlay_cluster::{
     names::NodeName,
 };
 use overlay_config::HostPort;
-use overlay_kernel::shared_port;
+use overlay_kernel::devices::shared_port;
 
 use super::{
     CliError, Context, Format, Outcome, advertise::warn_about_tunnels, secret_file,

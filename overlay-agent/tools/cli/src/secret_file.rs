@@ -9,8 +9,8 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
+use overlay_environment::text_file::{self, FileSpec};
 use overlay_primitives::text::mistake::find_mistake;
-use overlay_program::text_file::{self, FileSpec};
 use overlay_storage::private_file;
 use zeroize::Zeroizing;
 

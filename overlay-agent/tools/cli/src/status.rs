@@ -32,7 +32,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         .detailed_status()
         .await?;
     context.print(arguments.format, &status, || {
-        render(&status, overlay_program::clock::now())
+        render(&status, overlay_environment::clock::now())
     })?;
     let healthy = status.problems.iter().all(Problem::is_reminder)
         && status.encryption.closed.is_empty()

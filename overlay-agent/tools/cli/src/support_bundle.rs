@@ -25,7 +25,7 @@ use overlay_api::{
 use overlay_cluster::identity::Role;
 use overlay_diagnostics::redaction::Redactor;
 use overlay_primitives::text::visible::escape_line;
-use overlay_process::Limits;
+use overlay_subprocess::Limits;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -53,7 +53,7 @@ pub struct Arguments {
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let mut signals = ExitSignals::watch()?;
-    let name = format!("overlay-support-{}", overlay_program::clock::now()).replace(':', "");
+    let name = format!("overlay-support-{}", overlay_environment::clock::now()).replace(':', "");
     let path = arguments
         .out
         .clone()
@@ -202,7 +202,7 @@ fn read_journal() -> Option<String> {
         "--quiet",
         "--no-pager",
     ]);
-    let output = overlay_process::run(&mut command, &[], JOURNAL_LIMITS).ok()?;
+    let output = overlay_subprocess::run(&mut command, &[], JOURNAL_LIMITS).ok()?;
     (!output.stdout.is_empty()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -238,7 +238,7 @@ impl<'a> Archive<'a> {
         header.set_mode(0o600);
         header.set_mtime(
             Time::from_secs(0)
-                .age(overlay_program::clock::now())
+                .age(overlay_environment::clock::now())
                 .as_secs(),
         );
         let path = format!("{}/{path}", self.directory);

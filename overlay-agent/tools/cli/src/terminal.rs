@@ -7,8 +7,8 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use overlay_api::status::Problem;
+use overlay_environment::{output, text_file};
 use overlay_primitives::text::visible::escape_line;
-use overlay_program::{output, text_file};
 use zeroize::Zeroizing;
 
 use super::failure::CliError;

@@ -68,7 +68,7 @@ fn print_token(
         }
         let instructions = join_instructions(token.role, &token.token, &token.managers);
         let expires = token.expires.map_or(String::new(), |expires| {
-            let left = human::duration_lowercase(expires.until(overlay_program::clock::now()));
+            let left = human::duration_lowercase(expires.until(overlay_environment::clock::now()));
             format!("The token expires in {left} ({expires}).\n")
         });
         format!("{prefix}{}\n{expires}", instructions.trim_end_matches('\n'))

@@ -1,7 +1,7 @@
 //! Converts the host's [`Findings`] into verdicts and remedies, without accessing the system.
 
 use overlay_ebpf::packet::mtu::{Encapsulation, Family, MIN_INNER_MTU_IPV6, inner_mtu};
-use overlay_kernel::firewall::FlowTableError;
+use overlay_firewall::FlowTableError;
 
 use super::{
     Check, Findings, Jit, Verdict,
@@ -10,6 +10,9 @@ use super::{
     modules::{check_esp_offload, check_ipsec, check_modules},
     tuning::advise,
 };
+
+const NO_LOOPBACK_FLOW_TABLE: &str =
+    "small encrypted packets are slower: the agent cannot put its flowtable on lo";
 
 /// Evaluates all checks, in the order in which their problems would affect loading a data plane.
 pub fn evaluate(findings: &Findings) -> Vec<Check> {
@@ -286,6 +289,16 @@ fn check_flow_table(findings: &Findings) -> Check {
             "not checked: the kernel's nftables is not available",
             "run as root, on a kernel with the module nf_tables",
         ),
+        Some(FlowTableError::NeedsDevice) if !findings.is_loopback_usable => warning_check(
+            "flowtable",
+            format!("{NO_LOOPBACK_FLOW_TABLE}, because lo is down or has been renamed"),
+            "name the loopback interface lo, and run `ip link set lo up`",
+        ),
+        Some(FlowTableError::NeedsDevice) if !findings.owned_tables.is_empty() => warning_check(
+            "flowtable",
+            format!("{NO_LOOPBACK_FLOW_TABLE}, because it cannot change a firewall table"),
+            "see the check FORWARD",
+        ),
         // Most distributions have such a kernel, so this is no reason for a warning.
         Some(reason @ FlowTableError::NeedsDevice) => passed_check(
             "flowtable",
@@ -506,6 +519,7 @@ mod tests {
             bpffs: true,
             jit: Jit::On,
             tcx: true,
+            is_loopback_usable: true,
             modules: MODULES
                 .map(|module| ModuleStatus {
                     module,
@@ -583,7 +597,7 @@ mod tests {
     #[test]
     fn each_host_problem_is_reported_with_a_remedy() {
         type Mutation = fn(&mut Findings);
-        let cases: [(&str, Verdict, Mutation); 28] = [
+        let cases: [(&str, Verdict, Mutation); 31] = [
             ("privileges", Verdict::Fail, |f| f.capabilities = 1 << 12),
             ("privileges", Verdict::Warn, |f| f.capabilities = 0),
             ("module", Verdict::Warn, |f| {
@@ -641,6 +655,17 @@ mod tests {
             }),
             ("flowtable", Verdict::Warn, |f| {
                 f.flow_table_error = Some(FlowTableError::Unsupported("No such file".into()));
+            }),
+            ("flowtable", Verdict::Ok, |f| {
+                f.flow_table_error = Some(FlowTableError::NeedsDevice);
+            }),
+            ("flowtable", Verdict::Warn, |f| {
+                f.flow_table_error = Some(FlowTableError::NeedsDevice);
+                f.is_loopback_usable = false;
+            }),
+            ("flowtable", Verdict::Warn, |f| {
+                f.flow_table_error = Some(FlowTableError::NeedsDevice);
+                f.owned_tables.push(Default::default());
             }),
             ("FORWARD", Verdict::Warn, |f| {
                 let table = ("table firewalld".into(), "tell it".into());

@@ -8,10 +8,17 @@ use std::{
 };
 
 use overlay_dataplane::{desired::DataPlaneSettings, objects::Attachment};
+use overlay_firewall as firewall;
 use overlay_kernel::{
-    bpf, ethtool, features, firewall, links,
+    bpf,
+    devices::{
+        links::{self, LinkDevice},
+        shared_port,
+    },
+    ethtool,
     modules::{self, ModulePresence},
-    rtnl, shared_port, sysctl,
+    probes::features,
+    rtnl, sysctl,
     xfrm::{self, ConflictSeverity},
 };
 use overlay_primitives::address::family::Family;
@@ -37,7 +44,8 @@ pub async fn gather(
     let view = firewall::FirewallView::default();
     let nft = view.is_nft_available().await;
     let ipv6_underlay = !vteps.is_empty() && vteps.iter().all(std::net::IpAddr::is_ipv6);
-    let devices = underlay_devices(ipv6_underlay).await;
+    let all_devices = list_devices().await;
+    let devices = underlay_devices(&all_devices, ipv6_underlay);
     let disable_xfrm = std::iter::once("all")
         .chain(devices.keys().map(String::as_str))
         .filter(|device| read_sysctl_u8(&format!("net/ipv4/conf/{device}/disable_xfrm")) > 0)
@@ -135,6 +143,7 @@ pub async fn gather(
         nft,
         flow_table_error,
         flow_table_skipped,
+        is_loopback_usable: links::is_loopback_usable(&all_devices),
         firewall_error,
         volatile_state_dir: is_volatile(&directories.state)
             .then(|| directories.state.display().to_string()),
@@ -249,11 +258,18 @@ fn aes_gcm_driver(crypto: &str) -> Option<String> {
         .map(|(_, driver)| driver.to_owned())
 }
 
-async fn underlay_devices(ipv6_underlay: bool) -> BTreeMap<String, DoctorDevice> {
+async fn list_devices() -> BTreeMap<String, LinkDevice> {
     let Ok(rtnl) = rtnl::Handle::open() else {
         return BTreeMap::new();
     };
-    links::underlay_candidates(&links::list(&rtnl).await.unwrap_or_default())
+    links::list(&rtnl).await.unwrap_or_default()
+}
+
+fn underlay_devices(
+    devices: &BTreeMap<String, LinkDevice>,
+    ipv6_underlay: bool,
+) -> BTreeMap<String, DoctorDevice> {
+    links::underlay_candidates(devices)
         .map(|device| {
             let name = &device.name;
             let hardware = Path::new("/sys/class/net")

@@ -6,7 +6,7 @@
 
 pub mod check;
 #[cfg(test)]
-#[path = "../../../tests/src/docs.rs"]
+#[path = "../../../../tests/src/docs.rs"]
 mod docs;
 pub mod evaluate;
 pub mod gather;
@@ -81,10 +81,12 @@ pub struct Findings {
     pub owned_tables: Vec<(String, String)>,
     pub nft: bool,
     /// The error from creating a test flowtable, which accelerates encrypted traffic.
-    pub flow_table_error: Option<overlay_kernel::firewall::FlowTableError>,
+    pub flow_table_error: Option<overlay_firewall::FlowTableError>,
     /// Whether the flowtable probe was skipped, because it would load modules that no network
     /// needs.
     pub flow_table_skipped: bool,
+    /// Whether the loopback device is up and is named `lo`.
+    pub is_loopback_usable: bool,
     /// The problem with the overlay's nftables table, if any. Checked only while a data plane is
     /// loaded.
     pub firewall_error: Option<String>,

@@ -2,18 +2,19 @@
 //!
 //! Each option is tried in a temporary network namespace, because vendors backport features and
 //! omit options regardless of the version. Encryption and flowtables have their own probes, in
-//! [`overlay_kernel::features`].
+//! [`overlay_kernel::probes::features`].
 
 use std::{io, path::Path};
 
 use overlay_dataplane::underlay::ForbiddenModule;
+use overlay_firewall::{self as firewall, nftables::module, probe::NftFeature};
 use overlay_kernel::{
     bpf,
-    firewall::{self, probe::NftFeature},
     modules::inventory::Inventory,
-    nftables::module,
-    option_probe::Probe,
-    probe_thread::{run_on_thread, unshare_network},
+    probes::{
+        option_probe::Probe,
+        probe_thread::{run_on_thread, unshare_network},
+    },
 };
 use overlay_nftables::Component;
 use overlay_primitives::address::{family::Family, port::Protocol};

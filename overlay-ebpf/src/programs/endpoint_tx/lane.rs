@@ -88,8 +88,8 @@ fn admit(ctx: &TcContext, peer: u64, packet: &Packet) -> Option<()> {
     })
 }
 
-/// Advances a counter to `tick`, and returns its value. Heavy flows write it once per tick, so their
-/// CPUs do not contend for it.
+/// Advances a counter to `tick`, and returns its value. Heavy flows write the counter once per tick, which
+/// avoids contention between CPUs.
 #[inline(always)]
 fn current_units(word: &mut u64, tick: u32) -> u32 {
     let stored = Usage(atomic::load(word));

@@ -3,13 +3,16 @@
 use std::{
     io::{Read as _, Write as _},
     net::{Shutdown, TcpListener, TcpStream, UdpSocket},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     thread::{self, sleep},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result};
-use overlay_tests::lab::Counters;
+use overlay_tests::lab::{Counters, set_option};
 use rustix::net::{RecvFlags, recv, sockopt};
 
 use super::{
@@ -23,6 +26,9 @@ const MAX_REQUEST_PAUSE: Duration = Duration::from_millis(200);
 /// Each of these flows sends 50 datagrams per second on average.
 const LIGHT_FLOWS: usize = 16;
 const MAX_DATAGRAM_PAUSE: Duration = Duration::from_millis(40);
+/// One thread reads all streams at this interval. A thread for each stream would wake up for nearly every
+/// packet, and those system calls would saturate a guest's only CPU.
+const DRAIN_PAUSE: Duration = Duration::from_millis(20);
 const MESSAGE_LEN: usize = 64;
 const FLOOD_LEN: usize = 1200;
 const FLOOD_BATCH: usize = 16;
@@ -58,6 +64,8 @@ struct Run {
     end: Instant,
     is_over: AtomicBool,
     heavy_bytes: AtomicU64,
+    /// The kernel writes nothing into this buffer, but its length limits each read.
+    discarded: Mutex<Vec<u8>>,
 }
 
 impl HeavyLoad {
@@ -89,6 +97,7 @@ impl Run {
             end: start + duration,
             is_over: AtomicBool::new(false),
             heavy_bytes: AtomicU64::new(0),
+            discarded: Mutex::new(vec![0; 16 << 20]),
         }
     }
 
@@ -96,6 +105,19 @@ impl Run {
     fn pause(&self, limit: Duration) -> Option<Instant> {
         sleep(limit.mul_f64(rand::random()));
         Some(Instant::now()).filter(|now| *now < self.end)
+    }
+
+    /// Discards the data that the servers of `streams` have received. Returns the run's total.
+    fn drain(&self, streams: &[(TcpStream, TcpStream)]) -> u64 {
+        let (mut buffer, flags) = (
+            self.discarded.lock().expect("no panic"),
+            RecvFlags::TRUNC | RecvFlags::DONTWAIT,
+        );
+        for (_, server) in streams {
+            let len = recv(server, &mut buffer[..], flags).map_or(0, |it| it.1);
+            self.heavy_bytes.fetch_add(len as u64, Relaxed);
+        }
+        self.heavy_bytes.load(Relaxed)
     }
 
     /// Returns the growth of `bytes` during the measurement, in kbit/s.
@@ -156,22 +178,26 @@ fn connect(path: &LoadPath<'_>, count: usize) -> Result<Vec<(TcpStream, TcpStrea
 
 fn beside_streams(path: &LoadPath<'_>, streams: usize, duration: Duration) -> Result<Contention> {
     let (light, heavy) = (connect(path, CONNECTIONS)?, connect(path, streams)?);
+    for (_, server) in &heavy {
+        // TCP would otherwise delay its ACKs until the next read, and the streams would send bursts.
+        set_option(server, libc::SOL_SOCKET, libc::SO_RCVLOWAT, 1 << 20)?;
+    }
     let run = &Run::new(duration);
     thread::scope(|scope| {
-        for (client, server) in &heavy {
+        for (client, _) in &heavy {
             scope.spawn(move || {
                 lower_priority();
                 let (mut client, data) = (client, vec![0; 1 << 16]);
                 while client.write_all(&data).is_ok() {}
             });
-            scope.spawn(move || {
-                lower_priority();
-                let mut buffer = vec![0; 1 << 20];
-                while let Ok((_, len @ 1..)) = recv(server, &mut buffer[..], RecvFlags::TRUNC) {
-                    run.heavy_bytes.fetch_add(len as u64, Relaxed);
-                }
-            });
         }
+        scope.spawn(|| {
+            lower_priority();
+            while !run.is_over.load(Relaxed) {
+                run.drain(&heavy);
+                sleep(DRAIN_PAUSE);
+            }
+        });
         let mut clients = Vec::new();
         for (client, server) in &light {
             scope.spawn(move || {
@@ -182,9 +208,10 @@ fn beside_streams(path: &LoadPath<'_>, streams: usize, duration: Duration) -> Re
             });
             clients.push(scope.spawn(move || send_requests(client, run)));
         }
-        let kbit = run.kbit(|| Ok(run.heavy_bytes.load(Relaxed)));
+        let kbit = run.kbit(|| Ok(run.drain(&heavy)));
         let times = clients.into_iter().map(|it| it.join().expect("no panic"));
         let times = Vec::from_iter(times);
+        run.is_over.store(true, Relaxed);
         for end in heavy.iter().chain(&light).flat_map(|it| [&it.0, &it.1]) {
             // This ends the threads. A connection that has failed needs no shutdown.
             let _ = end.shutdown(Shutdown::Both);

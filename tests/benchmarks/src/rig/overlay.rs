@@ -1,14 +1,14 @@
 //! The benchmark setup for this project's overlay: lab nodes that the `overlay` command configures.
 
 use anyhow::Result;
-use overlay_cluster::key::rotation::RotationSettings;
-
-use super::{ENCRYPTED_OVERHEAD, VNI};
-use crate::{Cipher, Competitor, cipher};
+use overlay_key_rotation::RotationSettings;
 use overlay_tests::{
     hostile::maps,
     lab::{CONTROL_PORT, Family, Lab, NetworkSpec, NodeSpec, Spec},
 };
+
+use super::{ENCRYPTED_OVERHEAD, VNI};
+use crate::{Cipher, Competitor, cipher};
 
 pub(super) const NETWORK: &str = "net";
 /// Bytes that ESP in UDP adds to native ESP.

@@ -70,7 +70,8 @@ fn restore_of_etcd_and_takeover_repeat_no_key_and_readmit_no_evicted_node() -> R
 #[test]
 fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()> {
     let token = |world: &World, role: Role| -> Result<Value> {
-        let call = |api: overlay_daemon::agent::AgentBackend| async move { api.token(role).await };
+        let call =
+            |api: overlay_handlers::agent::AgentBackend| async move { api.token(role).await };
         Ok(world.simulation.call(3, call)?["token"].take())
     };
     let wait_for_standby = |world: &World, expected: &[&str]| {

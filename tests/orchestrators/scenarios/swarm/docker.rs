@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use super::event_log::EventLog;
 use crate::{
     host,
     request::{Request, text},
@@ -18,11 +19,10 @@ pub struct Daemon {
     /// The position of the daemon's swarm in [`Docker::swarms`], and the ID of its node.
     pub membership: Option<(usize, String)>,
     pub volumes: BTreeMap<String, Value>,
-    networks: BTreeMap<String, Value>,
+    pub networks: BTreeMap<String, Value>,
     /// The number of tasks that the daemon rejects before it has created their volumes.
     pub early_rejections: u32,
-    /// The types of all events so far.
-    pub events: Vec<&'static str>,
+    pub events: EventLog,
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl Docker {
         );
         let daemon = self.daemons.entry(host).or_default();
         daemon.membership = Some((swarm, id));
-        daemon.events.push("network");
+        daemon.events.push("network", "create");
         self.notify_managers();
         swarm
     }
@@ -99,7 +99,7 @@ impl Docker {
                 .entry(node.host)
                 .or_default()
                 .events
-                .push("node");
+                .push("node", "update");
         }
     }
 
@@ -177,13 +177,13 @@ impl Docker {
             }
             ("POST", "networks", "create") => {
                 let mut network = request.body.clone();
+                // The agent recognizes a Swarm network by the length of its ID.
+                let (scope, id) = match network["Driver"] == "overlay" {
+                    true => ("swarm", id),
+                    false => ("local", format!("{id:0>64}")),
+                };
                 network["Id"] = id.as_str().into();
-                network["Scope"] = if network["Driver"] == "overlay" {
-                    "swarm"
-                } else {
-                    "local"
-                }
-                .into();
+                network["Scope"] = scope.into();
                 daemon.networks.insert(id.clone(), network);
                 (201, json!({"Id": id}))
             }
@@ -319,7 +319,7 @@ impl Docker {
             .volumes
             .entry(text(&mount["Source"]).to_owned())
             .or_insert(volume);
-        daemon.events.push("volume");
+        daemon.events.push("volume", "create");
         json!({"State": "rejected", "Err": format!("No such image: {}", text(&container["Image"]))})
     }
 }

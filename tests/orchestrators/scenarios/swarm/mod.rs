@@ -1,6 +1,8 @@
 //! Tests a cluster that follows a swarm, with only Docker's operations after `overlay init --swarm`.
 
 mod docker;
+mod event_log;
+mod events;
 mod refusals;
 mod socket;
 mod world;

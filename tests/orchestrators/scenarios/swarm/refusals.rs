@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use overlay_api_server::Backend as _;
+use overlay_tests::cluster::check_problem_text;
 use serde_json::{Value, from_value, json};
 
 use super::world::{Operation::*, SETTLE_TIME, World};
@@ -17,9 +18,7 @@ pub fn expect_refusal(result: Result<Value>, text: &str) -> Result<()> {
 
 fn wait_for_problem(world: &World, host: u8, text: &str, is_expected: bool) -> Result<()> {
     world.simulation.wait_until(SETTLE_TIME, || {
-        let problems = world.simulation.status(host)?["problems"].to_string();
-        ensure!(problems.contains(text) == is_expected, "{text}: {problems}");
-        Ok(())
+        check_problem_text(&world.simulation.status(host)?, text, is_expected)
     })
 }
 

@@ -7,6 +7,7 @@ use axum::{body::Body, http::Response};
 use futures_util::stream;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use serde_json::json;
 use tokio::{net::UnixListener, sync::watch};
 
 use super::docker::Docker;
@@ -31,11 +32,7 @@ pub fn serve(docker: SharedDocker, host: u8, path: PathBuf) -> Result<()> {
         async move {
             let request = Request::read(request).await?;
             match request.path.as_str() {
-                "/events" => Ok(events(
-                    &docker,
-                    host,
-                    request.parameter("filters").to_owned(),
-                )),
+                "/events" => events(&docker, host, &request),
                 _ => json_response(handle(&docker, host, &request)),
             }
         }
@@ -50,26 +47,33 @@ pub fn serve(docker: SharedDocker, host: u8, path: PathBuf) -> Result<()> {
     Ok(())
 }
 
-/// Streams the later events whose type occurs in `filters`.
-fn events(docker: &SharedDocker, host: u8, filters: String) -> Response<Body> {
-    let start = (
-        docker.subscribe(),
-        docker.borrow().daemons[&host].events.len(),
-        filters,
-    );
-    let lines = stream::unfold(start, move |(mut changes, seen, filters)| async move {
-        let next = |it: &Docker| {
-            let mut later = it.daemons[&host]
-                .events
-                .iter()
-                .copied()
-                .enumerate()
-                .skip(seen);
-            later.find(|(_, kind)| filters.contains(kind))
-        };
-        let (position, kind) = next(&*changes.wait_for(|it| next(it).is_some()).await.ok()?)?;
-        let line = format!("{{\"Type\":\"{kind}\"}}\n");
-        Some((Ok::<_, Infallible>(line), (changes, position + 1, filters)))
+/// Streams the events that `request` selects, until the daemon's event stream is down.
+fn events(docker: &SharedDocker, host: u8, request: &Request) -> Result<Response<Body>> {
+    let mut subscription = Ok(None);
+    docker.send_modify(|it| {
+        subscription = it
+            .daemons
+            .entry(host)
+            .or_default()
+            .events
+            .subscribe(request)
     });
-    Response::new(Body::from_stream(lines))
+    let Some(subscription) = subscription? else {
+        return json_response((503, json!({"message": "the event stream is down"})));
+    };
+    let start = (docker.subscribe(), subscription);
+    let lines = stream::unfold(start, move |(mut changes, mut subscription)| async move {
+        loop {
+            let next = {
+                let docker = changes.borrow_and_update();
+                let log = &docker.daemons[&host].events;
+                (!log.is_down).then(|| subscription.next_line(log))?
+            };
+            match next {
+                Some(line) => return Some((Ok::<_, Infallible>(line), (changes, subscription))),
+                None => changes.changed().await.ok()?,
+            }
+        }
+    });
+    Ok(Response::new(Body::from_stream(lines)))
 }

@@ -13,7 +13,7 @@ use crate::{
     simulation::Simulation,
 };
 
-const NETWORK: &str = "payroll";
+pub const NETWORK: &str = "payroll";
 /// This limit is shorter than the five minutes after which a manager repeats an invitation.
 pub const SETTLE_TIME: Duration = Duration::from_secs(180);
 
@@ -124,6 +124,11 @@ impl<'a> World<'a> {
             .send_modify(|it| it.daemons.entry(host).or_default().is_running = true);
         self.disks.insert(host, disk);
         self.simulation.boot(host, software)
+    }
+
+    /// Returns the socket on which the agent of `host` serves Docker's plugin calls.
+    pub fn driver_socket(&self, host: u8) -> PathBuf {
+        self.disks[&host].join("plugins/ovl.sock")
     }
 
     pub fn wait_for_voters(&self, host: u8, voters: usize) -> Result<()> {

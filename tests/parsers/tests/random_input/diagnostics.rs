@@ -10,7 +10,7 @@ use overlay_diagnostics::{
     lookup::{Lookup, decode_response, encode_query},
     redaction::Redactor,
 };
-use overlay_sockets::proc_net::find_counter;
+use overlay_syscalls::proc_net::find_counter;
 
 pub fn lookup_response(bytes: &[u8]) -> bool {
     let lookup = decode_response(7, bytes);

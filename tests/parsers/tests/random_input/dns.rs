@@ -6,12 +6,12 @@ use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query as Question},
     rr::{Name, RData, Record, RecordType, rdata},
 };
-use overlay_daemon::agent::host_dns::properties::{GlobalSettings, LinkSettings};
 use overlay_dns::{
     answer::{ForwardTarget, MAX_UDP_PAYLOAD, Query, QueryVerdict, Transport, handle_query},
     upstream::{self, parse_resolvers, search_domains},
 };
 use overlay_ebpf::abi::Vni;
+use overlay_handlers::agent::dns::host_dns::properties::{GlobalSettings, LinkSettings};
 use overlay_node::dns_names::{DnsNames, DnsNamesBuilder};
 
 fn vni() -> Vni {

@@ -5,8 +5,8 @@ mod podman_arguments;
 
 use std::net::IpAddr;
 
-use overlay_kernel::{announcement::announced_address, conntrack::entry};
-use overlay_sockets::proc_net;
+use overlay_kernel::{devices::announcement::announced_address, netfilter::conntrack::entry};
+use overlay_syscalls::proc_net;
 
 pub fn announcement(frame: &[u8]) -> bool {
     let octets = match announced_address(frame) {

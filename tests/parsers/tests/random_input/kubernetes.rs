@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use overlay_cluster::rows::{RowFields, RowValue};
 use overlay_kubernetes::{
-    DisconnectedPods, Health, PolicyOverflows, list_response, parse_namespace, parse_pod,
+    DisconnectedPods, Health, PolicyOverflows, kube_api::list_response, parse_namespace, parse_pod,
     parse_policy,
 };
 use serde_json::Value;

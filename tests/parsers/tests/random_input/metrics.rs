@@ -1,6 +1,6 @@
 //! The fuzz target for the HTTP `Accept` header of a metrics request.
 
-use overlay_daemon::metrics::format::TextFormat;
+use overlay_handlers::metrics::format::TextFormat;
 
 /// Returns whether OpenMetrics is selected, and checks that this happens only if the header lists it.
 pub fn accept(bytes: &[u8]) -> bool {

@@ -19,6 +19,7 @@
 
 mod agent;
 mod data_path;
+mod problems;
 mod reset;
 mod resources;
 mod routes;
@@ -35,7 +36,10 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
-pub use self::{agent::Agent, resources::KernelObjects, routes::Route, scrape::METRICS_ADDRESS};
+pub use self::{
+    agent::Agent, problems::check_problem_text, resources::KernelObjects, routes::Route,
+    scrape::METRICS_ADDRESS,
+};
 use crate::lab::{
     Attachment, Family, Lab, NodeSpec, Spec, WIRE, command, eventually, overlay_binary,
     traffic::{Stream, UdpEcho},

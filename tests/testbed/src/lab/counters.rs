@@ -49,6 +49,13 @@ impl Counters {
         value.with_context(|| format!("this kernel does not count {name}"))
     }
 
+    /// Returns the packets that have entered the detour, on the veth pair or on the netkit pair.
+    pub fn detour_packets(&self) -> Result<u64> {
+        // Only kernels with netkit have `ovl-split`.
+        let split = self.get("ovl-split tx_packets").unwrap_or(0);
+        Ok(self.get("ovl-hop tx_packets")? + split)
+    }
+
     /// Returns the counters that have increased since `before`, with the amount of the increase.
     pub fn since(&self, before: &Self) -> Self {
         let added = self.0.iter().map(|(name, value)| {

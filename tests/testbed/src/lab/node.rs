@@ -77,7 +77,10 @@ impl Node {
             release: overlay_binary()?,
             netns,
             directory,
-            spare_programs: Arc::new(SparePrograms::new(&pins, lab.spec.has_spare_programs)),
+            spare_programs: Arc::new(SparePrograms::new(
+                &pins,
+                !lab.spec.without_spare_programs.contains(&index),
+            )),
             pins,
         })
     }

@@ -24,8 +24,8 @@ pub struct Spec {
     pub offloads: bool,
     /// Number of queues on each end of a node's link, if it has more than one.
     pub link_queues: Option<u32>,
-    /// Whether the nodes may borrow [`super::SparePrograms`].
-    pub has_spare_programs: bool,
+    /// The nodes that must not borrow [`super::SparePrograms`].
+    pub without_spare_programs: Vec<u32>,
 }
 
 /// The way in which the underlay connects the nodes.
@@ -132,7 +132,7 @@ impl Spec {
             settings,
             offloads: false,
             link_queues: None,
-            has_spare_programs: true,
+            without_spare_programs: Vec::new(),
         }
     }
 
@@ -183,9 +183,9 @@ impl Spec {
         self
     }
 
-    /// Makes each node start without pins, and load its BPF programs itself.
-    pub fn without_spare_programs(mut self) -> Self {
-        self.has_spare_programs = false;
+    /// Makes `nodes` start without pins, and load their BPF programs themselves.
+    pub fn without_spare_programs(mut self, nodes: &[u32]) -> Self {
+        self.without_spare_programs = nodes.into();
         self
     }
 

@@ -5,7 +5,6 @@ use overlay_tests::{cluster::SETTLE_TIMEOUT, lab::eventually};
 use serde_json::json;
 
 use super::{Host, objects};
-use crate::docker_driver::one_cluster_swarm::wait_for_problem;
 
 fn wait_for_log(host: &Host, text: &str) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
@@ -74,7 +73,8 @@ fn ingress_network_that_found_the_port_in_use_is_reported_until_it_exists() -> R
         .create_connected_network("red", &options, &["a"])?;
     host.docker.state().is_outside_swarm = false;
     host.add([("nodes", objects::node(super::OWN_NODE, "manager"))], true);
-    wait_for_problem(&host.cluster, 1, "docker_swarm_ingress_down")?;
+    host.cluster
+        .wait_for_problem_text(1, "docker_swarm_ingress_down")?;
 
     let containers = json!({"ingress-sbox": {"Name": "ingress-endpoint", "EndpointID": "e1"}});
     let ingress = json!({"Id": "n1", "Name": "ingress", "Ingress": true, "Containers": containers});

@@ -17,7 +17,7 @@ use self::world::{
     Role::{Manager, Worker},
     SWARM_TIMEOUT, World,
 };
-use super::one_cluster_swarm::{docker, wait_for_problem};
+use super::one_cluster_swarm::docker;
 use crate::plain_manual::procedure;
 
 const INIT: [&str; 2] = ["init", "--swarm"];
@@ -54,12 +54,12 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
     world.cluster.init(2, &[])?;
     world.apply(Join(2, Worker))?;
     expect_refusal(&world, 2, "on a manager of the swarm")?;
-    wait_for_problem(&world.cluster, 2, "if this host should change clusters")?;
-    wait_for_problem(
-        &world.cluster,
-        1,
-        "run no task of an overlay network: node-2",
-    )?;
+    world
+        .cluster
+        .wait_for_problem_text(2, "if this host should change clusters")?;
+    world
+        .cluster
+        .wait_for_problem_text(1, "run no task of an overlay network: node-2")?;
 
     // The invitation waits for an agent that is installed later.
     world.cluster.overlay(2, &["leave", "--force", "--yes"])?;
@@ -93,7 +93,9 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
 
     // The swarm keeps the state of a locked manager only while it is locked itself.
     world.manage("swarm update --autolock")?;
-    wait_for_problem(&world.cluster, 2, "docker_swarm_keys_unlocked")?;
+    world
+        .cluster
+        .wait_for_problem_text(2, "docker_swarm_keys_unlocked")?;
     world.cluster.overlay(2, &["autolock", "on"])?;
     world.cluster.wait_until_healthy()?;
     ensure!(world.manage("config ls")?.contains("ovl-state-"));
@@ -228,7 +230,9 @@ fn check_invalid_option_keeps_abandoned_cluster(world: &mut World) -> Result<()>
     world.apply(Destroy(3))?;
     docker(&world.hosts, 2, "swarm leave --force", &[])?;
     world.create_swarm(2)?;
-    wait_for_problem(&world.cluster, 2, "managers_unreachable")?;
+    world
+        .cluster
+        .wait_for_problem_text(2, "managers_unreachable")?;
     for (option, cause) in [
         ("--vxlan-port=7790", "both VXLAN and gossip"),
         ("--listen=203.0.113.9:7790", "203.0.113.9"),

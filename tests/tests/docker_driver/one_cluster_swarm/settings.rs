@@ -10,7 +10,7 @@ use overlay_tests::{
 };
 use serde_json::{Value, json};
 
-use super::{SERVER, docker, get, wait_for_problem, with_swarm};
+use super::{SERVER, docker, get, with_swarm};
 use crate::{
     plain_managers::network_names,
     plain_policies::fixture::{apply, manifest},
@@ -138,7 +138,7 @@ fn ingress_policy_closes_published_sctp_ports() -> Result<()> {
         wait_for_rules(3)?;
         let idle = "--name=signal --replicas=0 -p 8001:80/sctp box";
         docker(hosts, 2, &format!("{CREATE} {idle}"), &[])?;
-        wait_for_problem(cluster, 1, "closed 8001/sctp of Swarm service signal")?;
+        cluster.wait_for_problem_text(1, "closed 8001/sctp of Swarm service signal")?;
         cluster.overlay(1, &["policy", "rm", "deny"])?;
         wait_for_rules(2)
     })
@@ -303,7 +303,7 @@ fn status_lists_the_networks_of_dockers_driver_and_succeeds() -> Result<()> {
         let create = "network create -d overlay old \
                       -o com.docker.network.driver.overlay.vxlanid_list=9999";
         docker(hosts, 2, create, &[])?;
-        wait_for_problem(cluster, 1, "own overlay driver: old (unencrypted)\"")?;
+        cluster.wait_for_problem_text(1, "own overlay driver: old (unencrypted)\"")?;
         eventually(SETTLE_TIMEOUT, || cluster.overlay(1, &["status"]))?;
         docker(hosts, 2, "network rm old", &[]).map(drop)
     })

@@ -24,7 +24,6 @@ use overlay_cluster::{
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
-        rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
     log::{
@@ -45,6 +44,7 @@ use overlay_control::{
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::anti_entropy::SyncError;
+use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_node::AddressUse;
 use overlay_primitives::time::Timestamp;
 use overlay_transport::{

@@ -16,7 +16,7 @@ use overlay_cluster::{
         csr::{CertificateRequest, CsrError},
         trust::{RootDigest, TrustBundle},
     },
-    key::{rotation::Acknowledgement, schedule::EpochSecrets},
+    key::schedule::EpochSecrets,
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
@@ -30,6 +30,7 @@ use overlay_control::{
     renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
     secrets::SecretsResponseError,
 };
+use overlay_key_rotation::Acknowledgement;
 use overlay_primitives::diagnostic::REMEDY;
 use rustls::{
     AlertDescription, ClientConfig,

@@ -13,7 +13,6 @@ use futures_util::future::BoxFuture;
 use overlay_cluster::{
     id::NodeId,
     identity::Role,
-    key::rotation::{Acknowledgement, RotationDigest},
     member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
     replicated::{
@@ -36,6 +35,7 @@ use overlay_control::{
     renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
 };
 use overlay_gossip::anti_entropy::SyncError;
+use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_primitives::{diagnostic::REMEDY, time::Timestamp};
 use tokio::{
     sync::watch,

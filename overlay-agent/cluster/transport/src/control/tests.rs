@@ -22,7 +22,6 @@ use overlay_cluster::{
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
-        rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
     log::{
@@ -45,6 +44,7 @@ use overlay_control::{
     permission::PermissionError,
 };
 use overlay_gossip::anti_entropy::SyncError;
+use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_paths::traversal::{PeerRoute, RouteReason, StoredRoutes};
 use overlay_primitives::time::Timestamp;
 use parking_lot::{Mutex, RwLock};

@@ -1,11 +1,12 @@
 //! The progress report ("digest") that each node sends to the managers about an epoch: how many of
 //! its peers are ready, and why the others are not.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use overlay_ebpf::abi::{Epoch, PeerIndex};
 use serde::{Deserialize, Serialize};
 
+use super::epochs::Epochs;
 use crate::id::{EpochName, Generation};
 
 /// The reason why this node's SAs with a peer are not ready in an epoch.
@@ -57,6 +58,14 @@ pub struct RotationDigest {
     pub oldest: Option<Epoch>,
     /// The newest epoch in which an SA is approaching its packet or byte limit, if any.
     pub exhausted: Option<Epoch>,
+}
+
+/// Returns whether any node reports that an SA of the current epoch is approaching its byte limit.
+pub fn is_exhausted(epochs: &Epochs, digests: &BTreeMap<PeerIndex, RotationDigest>) -> bool {
+    let current = epochs.current().number;
+    let exhausted =
+        |digest: &RotationDigest| digest.exhausted.is_some_and(|epoch| epoch.get() == current);
+    digests.values().any(exhausted)
 }
 
 /// An error from decoding a [`RotationDigest`].

@@ -1,9 +1,8 @@
-//! Key management: the cluster's epochs, the derivation of IPsec keys, and key rotation without
-//! packet loss.
+//! Key management: the cluster's epochs and the derivation of IPsec keys. The crate `key-rotation`
+//! replaces the keys.
 
+pub mod digest;
 pub mod epochs;
-pub mod rotation;
-pub mod sas;
 pub mod schedule;
 
 use std::time::Duration;

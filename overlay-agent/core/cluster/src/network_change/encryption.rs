@@ -112,9 +112,8 @@ impl ClusterView {
     }
 
     /// Keeps encrypting the networks that the view `previous` encrypts, even if this view comes from
-    /// an older backup.
-    pub(crate) fn inherit_encryption(&mut self, previous: &Self) {
-        let is_restored = self.version.incarnation != previous.version.incarnation;
+    /// an older backup. If `is_restored`, a missing network has been lost instead of removed.
+    pub(crate) fn inherit_encryption(&mut self, previous: &Self, is_restored: bool) {
         let of_swarm = previous.rows.iter().filter(|(key, row)| {
             key.kind == SeenEncryption::KIND
                 && row.fields.read::<SeenEncryption>().created.is_none()

@@ -7,7 +7,9 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
     command::{Command, CommandOutcome, Genesis},
+    history::ViewSigner,
     state::LogState,
+    view::{ClusterView, ViewUpdate},
 };
 pub use crate::testing::{CLUSTER, id as node, key};
 use crate::{
@@ -25,6 +27,7 @@ use crate::{
     member_list::JoinCandidate,
     names::{Labels, NetworkName, NodeName, SoftwareVersion},
     network::networks::NetworkRequest,
+    testing::signing_key,
 };
 
 /// Returns the timestamp that is `seconds` after the fixtures' fixed start time.
@@ -159,4 +162,15 @@ pub fn join(state: &mut LogState, n: u8) -> CommandOutcome {
         applicant: applicant(n),
     };
     apply(state, 0, command)
+}
+
+/// Returns the full view that node `n` receives from node 1, including the eviction notices.
+pub fn view_of(state: &LogState, n: u8) -> ClusterView {
+    let log = state.cluster().expect("a cluster");
+    let mut update = log.view_update(&node(n), None).expect("a member");
+    ViewSigner::new(signing_key(1)).sign(log, &node(n), None, &mut update);
+    match update {
+        ViewUpdate::Full(view) => *view,
+        ViewUpdate::Delta(_) => unreachable!("a node without a view gets a full one"),
+    }
 }

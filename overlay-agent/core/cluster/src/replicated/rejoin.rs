@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{command::Command, state::ClusterState, takeover};
 use crate::{
-    key::rotation::{RotationDigest, schedule::is_exhausted},
+    key::digest::{RotationDigest, is_exhausted},
     rows::{
         ManagerRowValue, RowSubject, RowValue,
         log::{RowWrite, read},
@@ -47,9 +47,9 @@ impl RowValue for Rejoin {
 
 impl ManagerRowValue for Rejoin {}
 
-/// Returns the command that makes the leader wait for the nodes after the next restore of `log`.
-pub(super) fn expect_rejoins_command(log: &ClusterState) -> Command {
-    let incarnation = log.epochs().current().incarnation.saturating_add(1);
+/// Returns the command that makes the leader wait for the nodes after the restore of `log` that
+/// starts `incarnation`.
+pub(super) fn expect_rejoins_command(log: &ClusterState, incarnation: u32) -> Command {
     let managers = log.member_list().managers();
     let row = Rejoin {
         incarnation,
@@ -128,13 +128,14 @@ impl RejoinWait {
 #[cfg(test)]
 mod tests {
     use overlay_ebpf::abi::Epoch;
+    use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
     use crate::{
         id::Generation,
         replicated::{
-            fixtures::{applicant, apply, epoch, initial_state, join, node, now, tokens},
-            recovery::admit_manager,
+            fixtures::{applicant, apply, epoch, initial_state, join, node, now, tokens, view_of},
+            recovery::{Recovery, RecoverySource},
             state::LogState,
         },
     };
@@ -151,9 +152,16 @@ mod tests {
             let mut state = initial_state();
             join(&mut state, 2);
             join(&mut state, 3);
-            if host != 1 {
-                admit_manager(&mut state, applicant(host), tokens(40).manager).unwrap();
-            }
+            let view = (host == 1).then(|| view_of(&state, host));
+            let recovery = Recovery {
+                source: RecoverySource::Backup,
+                state,
+                host: applicant(host),
+                view: view.as_ref(),
+                proven_incarnation: None,
+            };
+            let rng = &mut StdRng::seed_from_u64(1);
+            let mut state = recovery.plan(now(0), rng).unwrap().state;
             let (next, tokens) = (epoch(1, 2), tokens(30));
             apply(&mut state, 0, Command::Restore { next, tokens });
             let mut fixture = Self {

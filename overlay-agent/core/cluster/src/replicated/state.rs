@@ -88,10 +88,14 @@ impl LogState {
         self.cluster.as_deref()
     }
 
-    /// Skips `count` node indices. Only a state that no manager runs yet may be changed in this way.
-    pub(super) fn skip_indices(&mut self, count: u32) {
+    /// Skips node indices, and `vni_gaps` times the VNIs that a restore skips. Only a state that no
+    /// manager runs yet may be changed in this way.
+    pub(super) fn skip_identifiers(&mut self, indices: u32, vni_gaps: u32) {
         if let Some(cluster) = &mut self.cluster {
-            cluster.member_list.skip_indices(count);
+            cluster.member_list.skip_indices(indices);
+            for _ in 0..vni_gaps {
+                cluster.networks.skip_vnis_after_restore();
+            }
         }
     }
 
@@ -102,7 +106,6 @@ impl LogState {
         let cluster = cluster.ok_or(LogCommandError::NotInitialised)?;
         cluster.epochs.mark_compromised();
         cluster.epochs.start_incarnation(cluster.time, next)?;
-        cluster.networks.skip_vnis_after_restore();
         cluster.record_change(LogChange::Epochs);
         cluster.recent_times.push(cluster.time);
         cluster.revision += 1;

@@ -1,4 +1,5 @@
-//! Makes a host the only manager of a [saved](super::saved) state, without an administrator.
+//! The parts of a [recovery](super::recovery) that only a takeover has. A takeover makes a host the
+//! only manager of a [saved](super::saved) state, without an administrator.
 //!
 //! The saved state normally has every join and every lease. It lacks some if the orchestrator's
 //! database was restored from a backup, and nothing in the state shows that. A takeover therefore
@@ -12,49 +13,33 @@
 use std::time::Duration;
 
 use overlay_primitives::time::Timestamp;
-use rand::{CryptoRng, RngExt as _};
+use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 
 use super::{
     command::Command,
     error::LogCommandError,
-    recovery::admit_manager,
+    recovery::{RecoveryError, apply, cluster, other_managers},
     state::{ClusterState, LogState},
 };
 use crate::{
     id::NodeId,
     identity::{
         Role,
-        authority::{Authority, AuthorityError, Validity},
+        authority::{Authority, Validity},
     },
-    key::epochs::NewEpoch,
-    log::tokens::Token,
-    member_list::JoinCandidate,
     rows::{
         ManagerRowValue, RowSubject, RowValue,
         log::{RowWrite, read},
     },
 };
 
-/// The start of 2026, in seconds since the Unix epoch. Incarnations count from here.
-const CLOCK_ORIGIN: u64 = 1_767_225_600;
-/// A takeover skips at most this fraction of the remaining node indices, so the indices last for
-/// thousands of takeovers.
-const INDEX_GAP_DIVISOR: u32 = 1024;
 /// The time that the nodes of a small cluster get to claim their blocks.
 const CLAIM_TIME: Duration = Duration::from_secs(15);
 /// The additional time for each member.
 const CLAIM_TIME_PER_MEMBER: Duration = Duration::from_millis(10);
 /// How long the leader accepts eviction notices that it cannot verify.
 const NOTICE_TIME: Duration = Duration::from_secs(3600);
-
-#[derive(Debug, thiserror::Error)]
-pub enum TakeoverError {
-    #[error(transparent)]
-    Command(#[from] LogCommandError),
-    #[error(transparent)]
-    Authority(#[from] AuthorityError),
-}
 
 /// The row that records the last takeover.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -73,60 +58,36 @@ impl RowValue for Takeover {
 
 impl ManagerRowValue for Takeover {}
 
-/// Returns the incarnation for a takeover at `now`. `known` is the newest one that the host has seen.
-pub fn next_incarnation(known: u32, now: Timestamp) -> u32 {
-    known.saturating_add(1).max(seconds(now))
-}
-
-fn seconds(now: Timestamp) -> u32 {
-    let seconds = (now.as_millis() / 1000).saturating_sub(CLOCK_ORIGIN);
-    // A clock that is far ahead must leave numbers for later takeovers and rotations.
-    u32::try_from(seconds).map_or(u32::MAX / 2, |it| it.min(u32::MAX / 2))
-}
-
-fn cluster(state: &LogState) -> Result<&ClusterState, LogCommandError> {
-    state.cluster().ok_or(LogCommandError::NotInitialised)
-}
-
-/// Starts `incarnation` with `host` as the only manager. The other managers become workers, and
-/// the root CA is replaced, because they know its key.
-pub fn take_over(
+/// Demotes all managers but `own`, and replaces the root CA, because they know its key.
+pub(super) fn replace_managers(
     state: &mut LogState,
-    host: JoinCandidate,
-    incarnation: u32,
-    clock: Timestamp,
+    own: NodeId,
     rng: &mut impl CryptoRng,
-) -> Result<(), TakeoverError> {
-    // The cluster may have had no node for longer than a command may advance the time.
-    state.apply(clock, Command::ConfirmTime)?;
-    let (now, own) = (cluster(state)?.time(), host.key.id());
-    let gap = cluster(state)?.member_list().remaining_indices() / INDEX_GAP_DIVISOR;
-    state.skip_indices(rng.random_range(gap / 4..=gap));
-    admit_manager(state, host, Token::random(now, None, rng))?;
-
-    let managers = cluster(state)?.member_list().managers();
-    for node in Vec::from_iter(managers.map(|it| *it.0).filter(|it| *it != own)) {
+) -> Result<(), RecoveryError> {
+    for node in other_managers(cluster(state)?, own) {
         let role = Role::Worker;
-        state.apply(now, Command::SetRole { node, role })?;
+        apply(state, Command::SetRole { node, role })?;
     }
-    replace_roots(state, rng)?;
+    replace_roots(state, rng)
+}
 
-    let number = next_incarnation(cluster(state)?.epochs().newest(), now);
-    state.start_incarnation(NewEpoch::random(incarnation, number, rng))?;
+/// Records that `manager` has started the current incarnation with a takeover.
+pub(super) fn record(state: &mut LogState, manager: NodeId) -> Result<(), LogCommandError> {
+    let log = cluster(state)?;
     let row = Takeover {
-        incarnation,
-        at: now.as_millis(),
-        manager: Some(own),
+        incarnation: log.version().incarnation,
+        at: log.time().as_millis(),
+        manager: Some(manager),
     };
-    let write = RowWrite::set(cluster(state)?.rows(), RowSubject::Cluster, "", &row);
+    let write = RowWrite::set(log.rows(), RowSubject::Cluster, "", &row);
     // A full table of rows must not prevent the takeover.
-    let _unwritten = state.apply(now, Command::WriteRows(write));
+    let _unwritten = apply(state, Command::WriteRows(write));
     Ok(())
 }
 
 /// Issues certificates and join tokens under a new root. Only the previous issuer stays trusted.
 /// Members accept each other's certificates from any root, so no member is locked out.
-fn replace_roots(state: &mut LogState, rng: &mut impl CryptoRng) -> Result<(), TakeoverError> {
+fn replace_roots(state: &mut LogState, rng: &mut impl CryptoRng) -> Result<(), RecoveryError> {
     let log = cluster(state)?;
     let (now, expected, force) = (log.time(), log.trust().issuer().digest(), true);
     let authority = Authority::generate(log.id(), &Validity::default(), now, rng)?;
@@ -188,19 +149,25 @@ mod tests {
     use super::*;
     use crate::{
         identity::trust::MAX_ROOTS,
+        member_list::JoinCandidate,
         replicated::{
             fixtures::{applicant, apply, initial_state, join, node, now, tokens},
+            recovery::{Recovery, RecoverySource},
             rejoin::RejoinWait,
         },
     };
 
     fn take(state: &mut LogState, host: u8, at: u64) -> ClusterState {
-        let known = state.cluster().unwrap().version().incarnation;
-        let (incarnation, rng) = (
-            next_incarnation(known, now(at)),
-            &mut StdRng::seed_from_u64(at),
-        );
-        take_over(state, applicant(host), incarnation, now(at), rng).unwrap();
+        let head = state.cluster().unwrap().version();
+        let recovery = Recovery {
+            source: RecoverySource::Saved { head },
+            state: state.clone(),
+            host: applicant(host),
+            view: None,
+            proven_incarnation: None,
+        };
+        let rng = &mut StdRng::seed_from_u64(at);
+        *state = recovery.plan(now(at), rng).unwrap().state;
         assert_eq!(state.find_inconsistency(), None);
         LogState::decode(&state.encode())
             .unwrap()

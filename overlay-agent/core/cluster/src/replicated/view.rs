@@ -322,7 +322,7 @@ impl ClusterState {
             .map(|(key, row)| (key.clone(), row.clone()))
     }
 
-    fn view(&self, node: &NodeId, member: &ClusterMember) -> ClusterView {
+    pub(super) fn view(&self, node: &NodeId, member: &ClusterMember) -> ClusterView {
         let networks: BTreeMap<_, _> = self
             .networks()
             .iter()

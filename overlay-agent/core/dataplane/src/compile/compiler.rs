@@ -327,6 +327,7 @@ fn has_same_host(old: &UnderlayState, new: &UnderlayState) -> bool {
         has_foreign_nat: old.has_foreign_nat,
         loopback_accepts: old.loopback_accepts.clone(),
         queued_devices: old.queued_devices,
+        has_tunnel: old.has_tunnel,
         ..new.with_routes_of(old)
     };
     old == new

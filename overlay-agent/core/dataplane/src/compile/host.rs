@@ -14,7 +14,7 @@ use crate::{
     objects::{
         Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FirewallLayout,
         FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, PacketMark, Program,
-        REENTRY_DEVICE, SHARED_GRO_DEVICE, XFRM_DEVICE,
+        REENTRY_DEVICE, SHARED_GRO_DEVICE, SPLIT_DEVICE, WRAP_DEVICE, XFRM_DEVICE,
     },
     problem::{Problem, ProblemSubject},
 };
@@ -119,6 +119,10 @@ fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
     ] {
         let mtu = DEVICE_MTU;
         objects.links.insert(name.into(), Link::Xfrm { if_id, mtu });
+    }
+    if plan.underlay.features.netkit {
+        let (peer, mtu) = (SPLIT_DEVICE.into(), DEVICE_MTU);
+        (objects.links).insert(WRAP_DEVICE.into(), Link::Netkit { peer, mtu });
     }
     if has_vtep_family(plan, true) {
         objects.addresses.insert(DeviceAddress {
@@ -302,6 +306,9 @@ fn compile_attachments(
     }
     attach(Program::Sink, HOP_DEVICE);
     attach(Program::Reentry, REENTRY_DEVICE);
+    if objects.links.contains_key(WRAP_DEVICE) {
+        attach(Program::Reentry, WRAP_DEVICE);
+    }
     if plan.ipsec {
         attach(Program::DecryptedRx, XFRM_DEVICE);
         attach(Program::DecryptedRx, DATAGRAM_DEVICE);

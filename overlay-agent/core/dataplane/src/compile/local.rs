@@ -17,7 +17,7 @@ use super::{
 use crate::{
     desired::{DataPlane, XdpMode},
     endpoint_name::host_device_name,
-    objects::{Attachment, ConfigEntry, Objects, Program},
+    objects::{Attachment, ConfigEntry, Objects, Program, UdpDetour, WRAP_DEVICE},
     path::PathKind,
     problem::{Problem, ProblemSubject},
     routing::Routing,
@@ -193,5 +193,9 @@ fn config_entry(desired: &DataPlane, underlay: &UnderlayState, objects: &Objects
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
         steering_cpus: if native { underlay.steering.cpus } else { 0 },
         queued_devices: Arc::new(underlay.queued_devices),
+        udp_detour: match objects.links.contains_key(WRAP_DEVICE) && !underlay.has_tunnel {
+            true => UdpDetour::Netkit,
+            false => UdpDetour::Veth,
+        },
     }
 }

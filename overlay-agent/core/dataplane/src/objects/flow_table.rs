@@ -38,11 +38,14 @@ impl Objects {
         match self.flow_table {
             Some(FlowTable::Installed) => true,
             Some(FlowTable::OnLoopback(_)) => {
-                self.attachments.contains(&Attachment::loopback_guard())
-                    && LOOPBACK_SYSCTLS.iter().all(is_set)
+                self.has_loopback_guard() && LOOPBACK_SYSCTLS.iter().all(is_set)
             }
             Some(FlowTable::Altered(_)) | None => false,
         }
+    }
+
+    pub(crate) fn has_loopback_guard(&self) -> bool {
+        self.attachments.contains(&Attachment::loopback_guard())
     }
 
     pub const fn has_flow_table_on_loopback(&self) -> bool {

@@ -9,13 +9,17 @@
 
 use std::{cmp::Ordering, fmt};
 
-use super::{Change, Drift, FlowTable, Objects};
+use super::{Change, Drift, FlowTable, Objects, UdpDetour};
 
 /// The veth device to which `endpoint_tx` redirects GSO packets, because its transmit path
 /// recomputes `gso_segs`.
 pub const HOP_DEVICE: &str = "ovl-hop";
 /// The veth peer of [`HOP_DEVICE`], where encapsulated packets re-enter the host's IP stack.
 pub const REENTRY_DEVICE: &str = "ovl-in";
+/// The netkit device that splits GSO packets of ESP in UDP into encrypted segments.
+pub const SPLIT_DEVICE: &str = "ovl-split";
+/// The netkit peer of [`SPLIT_DEVICE`], whose program adds the UDP header to each segment.
+pub const WRAP_DEVICE: &str = "ovl-wrap";
 /// The xfrm interface on which decrypted packets appear.
 pub const XFRM_DEVICE: &str = "ovl-xfrm";
 /// The xfrm interface for decrypted packets of the SA lanes that [carry non-TCP
@@ -49,6 +53,9 @@ pub enum Link {
         /// offload is turned off. A size limit would let small GSO packets pass.
         segments_all: bool,
     },
+    /// A netkit pair with both ends up and without addresses. The primary device is its key in
+    /// [`Objects`]. The pair drops every packet that no BPF program redirects.
+    Netkit { peer: String, mtu: u32 },
     /// An xfrm interface in the up state.
     Xfrm { if_id: u32, mtu: u32 },
     /// A VXLAN device in the up state, as created by `vxlan external dstport PORT udp6zerocsumrx`.
@@ -58,6 +65,16 @@ pub enum Link {
     /// A device that other software has changed, as the string describes. This variant occurs only
     /// in observed state. Setting the device again repairs it.
     Altered(String),
+}
+
+impl Link {
+    /// Returns the other end of a pair.
+    pub const fn peer(&self) -> Option<&String> {
+        match self {
+            Self::Veth { peer, .. } | Self::Netkit { peer, .. } => Some(peer),
+            _ => None,
+        }
+    }
 }
 
 impl fmt::Display for Change<String, Link> {
@@ -82,8 +99,7 @@ impl Objects {
                 }
             }
             Change::Remove(name) => {
-                if let Some(Link::Veth { peer, .. }) = current {
-                    let peer = peer.clone();
+                if let Some(peer) = current.and_then(Link::peer).cloned() {
                     self.remove_device_dependents(&peer);
                 }
                 self.remove_device_dependents(name);
@@ -103,6 +119,12 @@ impl Objects {
         }
         if [HOP_DEVICE, REENTRY_DEVICE, XFRM_DEVICE].contains(&device) {
             self.maps.config = None;
+        }
+        if device == WRAP_DEVICE
+            && let Some(config) = &mut self.maps.config
+            && config.udp_detour == UdpDetour::Netkit
+        {
+            config.udp_detour = UdpDetour::Stale;
         }
         if device == REENTRY_DEVICE && self.flow_table == Some(FlowTable::Installed) {
             self.flow_table = Some(FlowTable::Altered(format!(

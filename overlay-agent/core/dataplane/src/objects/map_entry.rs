@@ -54,6 +54,19 @@ pub struct ConfigEntry {
     pub steering_cpus: u16,
     /// The value of the map `queued_devices`, which is written together with `config`.
     pub queued_devices: Arc<abi::QueuedDevices>,
+    /// The meaning of the map `split_device`, which is written together with `config` too.
+    pub udp_detour: UdpDetour,
+}
+
+/// The device that segments GSO packets of ESP in UDP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UdpDetour {
+    /// [`HOP_DEVICE`](super::HOP_DEVICE).
+    Veth,
+    /// [`SPLIT_DEVICE`](super::SPLIT_DEVICE).
+    Netkit,
+    /// The map has the ifindex of a deleted device. This variant occurs only in observed state.
+    Stale,
 }
 
 /// [`abi::Endpoint`] and [`abi::FloodTarget`] with the name of the device instead of its index.

@@ -53,9 +53,9 @@ pub use self::{
     gateway::{GatewayTable, UnreachableRoute, UnreachableState},
     link::{
         DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, SHARED_GRO_DEVICE,
-        XFRM_DEVICE,
+        SPLIT_DEVICE, WRAP_DEVICE, XFRM_DEVICE,
     },
-    map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry, RelayLinkEntry},
+    map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry, RelayLinkEntry, UdpDetour},
     neighbour::Neighbour,
     policy::{Policy, PolicyAction, PolicyKey, policies_between},
     policy_entries::PolicyEntries,

@@ -192,7 +192,9 @@ impl Edit {
                 0..4 => underlay.missing_endpoints = [device].into(),
                 4..6 => _ = underlay.devices.insert(format!("veth{host}")),
                 6..8 => underlay.disable_xfrm = [format!("eth{}", host % 3)].into(),
-                8..10 => underlay.foreign_chains.clear(),
+                8 => underlay.foreign_chains.clear(),
+                9 if host % 2 == 0 => underlay.features.netkit ^= true,
+                9 => underlay.has_tunnel ^= true,
                 _ => underlay.local_addresses = [address(host)].into(),
             },
             _ => {}

@@ -539,7 +539,7 @@ fn lo_has_the_flowtable_and_forwards_only_while_its_program_is_attached() {
         chain: "FORWARD".into(),
         traffic: AcceptedTraffic::ReenteredOnLoopback,
     };
-    // Returns the steps that put the flowtable on `lo` and remove it, while one of them fails.
+    // Returns the steps that put the flowtable on `lo` and remove the flowtable, while one step fails.
     let switch_on_and_off = |failing: Option<usize>| {
         let mut kernel = SimulatedKernel::default();
         apply(&mut kernel, &desired);

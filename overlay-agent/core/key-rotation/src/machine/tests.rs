@@ -8,7 +8,7 @@ use overlay_ebpf::abi::Slot;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::key::rotation::{Direction, Keying, RotationMember, Sa};
+use crate::{Direction, Keying, RotationMember, Sa};
 
 struct Pair {
     rng: StdRng,
@@ -550,7 +550,7 @@ fn rotation_is_requested_at_half_of_the_lowest_hard_byte_limit() {
 /// pair, and all messages between the pair.
 #[test]
 fn third_node_with_all_cluster_secrets_cannot_derive_the_key_of_a_pair() {
-    use crate::key::schedule::{PairSecret, SaParty, SaTranscript};
+    use overlay_cluster::key::schedule::{PairSecret, SaParty, SaTranscript};
 
     let mut pair = Pair::new();
     let (sas, _) = pair.actions(0);

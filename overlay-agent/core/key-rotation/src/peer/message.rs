@@ -3,7 +3,7 @@
 use overlay_primitives::time::Instant;
 
 use super::{PeerContext, PeerRotation};
-use crate::key::rotation::{
+use crate::{
     acknowledgement::{Acknowledgement, EpochState, MessageId, RejectedStaging, StagedSas},
     alarm::Alarm,
     log_view::EpochRole,

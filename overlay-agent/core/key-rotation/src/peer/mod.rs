@@ -7,6 +7,13 @@ mod retire;
 
 use std::{collections::BTreeSet, time::Duration};
 
+use overlay_cluster::{
+    id::{ClusterId, EpochName, Generation, NodeId},
+    key::{
+        digest::LagReason,
+        schedule::{EphemeralRecord, PairSecret, PublicKey},
+    },
+};
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
 use overlay_primitives::time::Instant;
 
@@ -14,16 +21,11 @@ use super::{
     acknowledgement::{MessageId, StagedSas},
     alarm::Alarm,
     alarms::Alarms,
-    digest::LagReason,
     epochs::LiveEpochs,
     log_view::EpochRole,
     sa::{AdoptedSa, Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey, Transmit},
     settings::RotationSettings,
     slots::{SlotProgress, SlotState, Slots},
-};
-use crate::{
-    id::{ClusterId, EpochName, Generation, NodeId},
-    key::schedule::{EphemeralRecord, PairSecret, PublicKey},
 };
 
 /// The node-wide state of [`Rotation`](super::Rotation) that the per-peer logic needs.

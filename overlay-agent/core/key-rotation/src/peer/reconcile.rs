@@ -3,23 +3,21 @@
 //! [`PeerRotation::reconcile`] is idempotent, and runs after every input and at every deadline. Its
 //! rules therefore do not depend on the order in which inputs arrive.
 
+use overlay_cluster::{
+    id::EpochName,
+    key::schedule::{PairError, PairSecret, SaParty, SaTranscript},
+};
 use overlay_ebpf::abi::{Epoch, Lane};
 use overlay_primitives::{secret::KeyMaterial, time::Instant};
 
 use super::{PeerContext, PeerRotation};
 use crate::{
-    id::EpochName,
-    key::{
-        rotation::{
-            alarm::Alarm,
-            epochs::StagingId,
-            log_view::EpochRole,
-            sa::{Direction, SlotKey},
-            settings::RotationSettings,
-            slots::{SlotProgress, SlotState},
-        },
-        schedule::{PairError, PairSecret, SaParty, SaTranscript},
-    },
+    alarm::Alarm,
+    epochs::StagingId,
+    log_view::EpochRole,
+    sa::{Direction, SlotKey},
+    settings::RotationSettings,
+    slots::{SlotProgress, SlotState},
 };
 
 impl PeerRotation {
@@ -307,7 +305,7 @@ impl PeerRotation {
         &self,
         name: EpochName,
         ctx: &PeerContext<'_>,
-    ) -> Option<(&PairSecret, crate::key::schedule::PublicKey, u8)> {
+    ) -> Option<(&PairSecret, overlay_cluster::key::schedule::PublicKey, u8)> {
         let remote = self
             .peer_epochs
             .iter()

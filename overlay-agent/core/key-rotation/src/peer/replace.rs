@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{PeerContext, PeerRotation};
-use crate::key::rotation::{
+use crate::{
     sa::{Direction, SlotKey},
     settings::RotationSettings,
 };

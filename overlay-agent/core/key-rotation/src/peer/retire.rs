@@ -7,7 +7,7 @@
 use overlay_primitives::time::Instant;
 
 use super::{PeerContext, PeerRotation};
-use crate::key::rotation::{sa::Direction, slots::SlotState};
+use crate::{sa::Direction, slots::SlotState};
 
 impl PeerRotation {
     /// Releases the key slots that were replaced or whose epoch has retired, once they have drained.

@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
+use overlay_cluster::{id::Generation, key::epochs::RotationPolicy, replicated::fixtures};
 use overlay_ebpf::abi::Epoch;
 
 use super::*;
-use crate::{
-    id::Generation,
-    key::{epochs::RotationPolicy, rotation::LagReason},
-    replicated::fixtures,
-};
+use crate::LagReason;
 
 const START: u64 = 1_800_000_000;
 

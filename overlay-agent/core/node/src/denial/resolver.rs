@@ -67,12 +67,13 @@ impl DenialResolver {
         let local = machine.endpoints().iter().filter(|it| it.has_policies());
         Self {
             pod_network: machine
-                .orchestrator_services()
+                .services()
+                .orchestrated()
                 .map(|it| it.cluster_ip_rules.vni),
             local: local
                 .map(|it| ((it.vni, it.mac), it.name.clone()))
                 .collect(),
-            ..Self::new(view, machine.policy_set().clone())
+            ..Self::new(view, machine.policies().set().clone())
         }
     }
 
@@ -85,7 +86,7 @@ impl DenialResolver {
                     name: it.name,
                     mac: it.mac,
                 }),
-                None => machine.orchestrator_services().and_then(|state| {
+                None => machine.services().orchestrated().and_then(|state| {
                     let service = state.services.at((vni, address)).next()?;
                     // A node and several Services can share an external address.
                     let is_cluster_ip = !state.is_external_address((vni, address));

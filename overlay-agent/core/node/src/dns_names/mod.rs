@@ -172,18 +172,18 @@ impl DnsNames {
         Self {
             networks: local_zones(view, local, machine.local.aliases.iter()),
             cluster: ClusterNames {
-                endpoints: machine.accepted_endpoints().clone(),
+                endpoints: machine.remote().accepted().clone(),
                 attaching: attaching.clone(),
                 aliases: machine.remote.aliases.clone(),
-                services: SelectedBackends::clone(machine.services()),
+                services: SelectedBackends::clone(machine.services().backends()),
                 local_node: Some(view.node),
                 members: view.peers.clone(),
-                up: machine.up_nodes().clone(),
+                up: machine.reachability().up_nodes().clone(),
                 failing_paths,
                 is_client_migrating: false,
             },
-            policies: machine.policy_set().clone(),
-            incomplete: !machine.is_synced(),
+            policies: machine.policies().set().clone(),
+            incomplete: !machine.remote().is_synced(),
             former: FormerNames::default(),
             revision: 0,
         }

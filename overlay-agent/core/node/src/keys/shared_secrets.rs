@@ -58,7 +58,7 @@ impl Keys {
 
     /// Returns the secrets for `caller`, which the control connection must have authenticated. The
     /// result is empty unless both nodes are members in this node's view.
-    pub fn share_secrets(&self, view: &ClusterView, caller: &NodeId) -> SharedSecrets {
+    pub(crate) fn share_secrets(&self, view: &ClusterView, caller: &NodeId) -> SharedSecrets {
         let members = &view.peers;
         if !members.contains_key(caller) || !members.contains_key(&view.node) {
             return SharedSecrets::default();
@@ -93,7 +93,7 @@ impl Keys {
     }
 
     /// Returns the missing secrets that a member's response has, if they match their hashes.
-    pub fn usable_secrets(
+    pub(crate) fn usable_secrets(
         &self,
         view: &ClusterView,
         shared: &SharedSecrets,
@@ -111,7 +111,7 @@ impl Keys {
 
     /// See [`NodeMachine::adopt_shared_epochs`](crate::NodeMachine::adopt_shared_epochs). If this
     /// node has moved to later epochs, returns `view` without the nodes that are no longer members.
-    pub fn adopt_epochs(
+    pub(crate) fn adopt_epochs(
         &mut self,
         view: &ClusterView,
         shared: &SharedSecrets,

@@ -1,16 +1,11 @@
 //! The inputs that change this node's endpoints and their addresses.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
-use overlay_cluster::{
-    id::NodeId, names::Labels, network::blocks::AddressReleaseRequest, replicated::command::Command,
-};
+use overlay_cluster::{id::NodeId, names::Labels};
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::attach::{
-    self, Allocation,
-    reservation::{Reservation, ReservationNotFound, ReservationRequest},
-};
+use overlay_endpoint::attach::{self, Allocation};
 use overlay_endpoint::host::HostOptions;
 use overlay_gossip::engine::PublishError;
 use overlay_policy::Identity;
@@ -20,7 +15,7 @@ use rand::CryptoRng;
 
 use super::NodeMachine;
 use crate::{
-    local_endpoints::{NodeAttachError, NodeDetachError},
+    local_endpoints::{NodeAttachError, NodeDetachError, addresses::LocalAddresses},
     policies::fresh_mac::fresh_mac,
     shared::SharedState,
 };
@@ -120,17 +115,12 @@ impl NodeMachine {
         }
     }
 
-    /// Reserves an address, so that it is assigned only on explicit request. Handle errors as for
-    /// [`Self::attach`].
-    pub fn reserve(
-        &mut self,
-        request: ReservationRequest,
-        reuse_quarantined: bool,
-        now: Instant,
-    ) -> Result<Reservation, attach::EndpointError> {
-        self.local
-            .endpoints
-            .reserve(&self.shared.view, request, reuse_quarantined, now)
+    pub const fn addresses(&mut self) -> LocalAddresses<'_> {
+        LocalAddresses {
+            view: &self.shared.view,
+            endpoints: &mut self.local.endpoints,
+            is_plan_outdated: &mut self.outdated.plan,
+        }
     }
 
     /// Stores the host's options. Call it after every change of the gateway's reservations.
@@ -144,39 +134,6 @@ impl NodeMachine {
         self.local.endpoints.set_host_options(vni, options);
         self.outdated.plan = true;
         self.recompute(now, rng);
-    }
-
-    pub fn unreserve(
-        &mut self,
-        network: &str,
-        address: IpAddr,
-    ) -> Result<Reservation, ReservationNotFound> {
-        // The reservation may have held the host's options.
-        self.outdated.plan = true;
-        self.local
-            .endpoints
-            .unreserve(&self.shared.view, network, address)
-    }
-
-    /// Returns the command for the next due change of this node's leases, if any. See
-    /// [`LocalEndpoints::next_lease_command`](attach::LocalEndpoints::next_lease_command).
-    pub fn next_lease_command(&mut self, now: Instant) -> Option<Command> {
-        self.local
-            .endpoints
-            .next_lease_command(&self.shared.view, now)
-    }
-
-    /// Returns the command to propose in order to free a spare address for another node. See
-    /// [`LocalEndpoints::yield_address`](attach::LocalEndpoints::yield_address).
-    pub fn yield_address(
-        &mut self,
-        request: &AddressReleaseRequest,
-        split: bool,
-        now: Instant,
-    ) -> Option<Command> {
-        self.local
-            .endpoints
-            .yield_address(&self.shared.view, request, split, now)
     }
 
     /// Records the result of a connection to one of the

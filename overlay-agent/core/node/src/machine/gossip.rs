@@ -49,7 +49,7 @@ impl NodeMachine {
             Some(it) => (self.shared.control_address(&it.sender), it.payload),
             // The sender or the relay is not known to this node yet.
             None if bytes.first_chunk().and_then(RelayHeader::parse).is_some() => return,
-            None => (traversal.listed_source(from), bytes),
+            None => (traversal.table().listed_source(from), bytes),
         };
         let listed = listed.unwrap_or(from);
         if is_route_probe(bytes) {

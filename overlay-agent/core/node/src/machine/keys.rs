@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 
 use overlay_cluster::{
     id::{EpochName, Generation, NodeId},
-    key::{
-        rotation::{
-            Acknowledgement, AdoptedSa, Direction, RotationError, SaUsage, SlotKey, Transmit,
-        },
-        sas::InstalledSa,
-        schedule::EpochSecrets,
-    },
+    key::schedule::EpochSecrets,
     replicated::{history::EpochStatementError, shared_secrets::SharedSecrets},
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::envelope::BootNonce;
+use overlay_key_rotation::{
+    Acknowledgement, AdoptedSa, Direction, RotationError, SaUsage, SlotKey, Transmit,
+    sas::InstalledSa,
+};
 use overlay_primitives::{
     shared_map::SharedSet,
     time::{Instant, Timestamp},
@@ -28,6 +26,12 @@ use crate::{
 };
 
 impl NodeMachine {
+    /// Returns the secrets for the authenticated member `caller`. Only the current view may decide
+    /// whether that node is still a member.
+    pub fn share_secrets(&self, caller: &NodeId) -> SharedSecrets {
+        self.keys.share_secrets(self.view(), caller)
+    }
+
     /// Processes the secrets of an epoch, which another node has returned.
     pub fn handle_secrets(
         &mut self,
@@ -187,19 +191,9 @@ impl NodeMachine {
         if self.shared.own().is_none() {
             return;
         }
-        if evidence != ResumeEvidence::ClockStep {
-            if self
-                .keys
-                .rotation
-                .peers()
-                .any(|(_, sends, _)| sends.is_some())
-            {
-                self.resume.exposure = Some((now, evidence));
-            }
-            self.keys.rotation.release_outbound_sas(now);
-        }
+        self.keys.on_resume(evidence, now);
         let boot = BootNonce::from_bytes(rng.random());
-        let current = self.epochs().current;
+        let current = self.keys.epochs(&self.shared.view).current;
         let epoch = self
             .keys
             .secrets

@@ -1,7 +1,6 @@
 //! [`NodeMachine`] passes each input to the parts that it concerns, and then recomputes what depends
 //! on them. The parts own the state and make the decisions.
 
-mod busy_pairs;
 mod endpoints;
 mod gossip;
 mod keys;
@@ -16,17 +15,17 @@ use ed25519_dalek::SigningKey;
 use overlay_cluster::{
     id::{EpochName, Generation, NodeId},
     identity::Role,
-    key::rotation::{self, Rotation},
     replicated::view::ClusterView,
 };
 use overlay_gossip::{
     engine::{Gossip, GossipSettings},
     envelope::BootNonce,
 };
+use overlay_key_rotation::{self as rotation, Rotation};
 use overlay_paths::traversal::{Traversal, TraversalConfig};
 use overlay_primitives::{diagnostic::REMEDY, shared_map::SharedSet, time::Instant};
 
-pub use self::{busy_pairs::BusyPairs, restore::RestoredState};
+pub use self::restore::RestoredState;
 use crate::{
     NodeAction,
     attaching::AttachingEndpoints,

@@ -1,39 +1,27 @@
-//! Read-only access to the parts of the state machine.
-
-use std::collections::BTreeSet;
+//! Read-only access to the parts of the state machine, and the queries that combine several parts.
 
 use overlay_cluster::{
-    id::{EpochName, NodeId},
-    key::rotation::Rotation,
-    replicated::{
-        row_error::OwnedSubnetError,
-        shared_secrets::SharedSecrets,
-        view::{ClusterView, EpochsView},
-    },
+    id::NodeId,
+    replicated::{row_error::OwnedSubnetError, view::ClusterView},
     rows::NodeRowValue,
 };
-use overlay_dataplane::routing::OrchestratorServices;
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{
     attach::{LocalEndpoints, leases::lacks_lease},
-    claims::{AcceptedEndpoints, RejectedEndpoint},
-    floating::claims::FloatingClaims,
     owned::SubnetGrant,
 };
 use overlay_gossip::engine::Gossip;
 use overlay_paths::probe::PathId;
-use overlay_policy::PolicySet;
-use overlay_primitives::{shared_map::SharedSet, time::Instant};
-use overlay_service::backends::ServiceBackends;
 
 use super::NodeMachine;
 use crate::{
     ingress::PublishedPorts,
+    keys::Keys,
     local_endpoints::OwnEndpoints,
-    policies::{EndpointLookup, has_policies},
+    policies::{EndpointLookup, PolicyTracker},
     reachability::Reachability,
-    resume::ResumeEvidence,
-    services::BackendLookup,
+    remote_endpoints::RemoteEndpoints,
+    services::{BackendLookup, Services},
     shared::Members,
 };
 
@@ -44,11 +32,6 @@ impl NodeMachine {
 
     pub const fn gossip(&self) -> &Gossip<Members> {
         &self.shared.gossip
-    }
-
-    /// Returns the other nodes that gossip reports as up, as a set that is cheap to clone.
-    pub const fn up_nodes(&self) -> &SharedSet<NodeId> {
-        &self.shared.up_nodes
     }
 
     /// Returns the row that `node` has published about itself.
@@ -98,79 +81,29 @@ impl NodeMachine {
         &self.local.endpoints
     }
 
-    /// Returns the networks in which this node has endpoints.
-    pub fn hosted_networks(&self) -> BTreeSet<Vni> {
-        self.local.hosted_networks(&self.shared.view)
+    pub const fn remote(&self) -> &RemoteEndpoints {
+        &self.remote
     }
 
-    pub const fn accepted_endpoints(&self) -> &AcceptedEndpoints {
-        &self.remote.accepted
+    pub const fn services(&self) -> &Services {
+        &self.services
     }
 
-    /// Returns the rejected remote endpoints that have been reported to the operator.
-    pub fn rejected_endpoints(&self) -> impl Iterator<Item = &RejectedEndpoint> {
-        self.remote.rejections.reported()
-    }
-
-    /// Whether [`Self::accepted_endpoints`] reflects everything that other nodes had published when
-    /// this agent started. Once true, the value never changes.
-    pub const fn is_synced(&self) -> bool {
-        self.remote.is_synced
-    }
-
-    pub const fn services(&self) -> &ServiceBackends {
-        &self.services.backends
-    }
-
-    pub const fn orchestrator_services(&self) -> Option<&OrchestratorServices> {
-        self.services.orchestrated.as_ref()
-    }
-
-    pub const fn floating(&self) -> &FloatingClaims {
-        &self.floating.claims
-    }
-
-    /// Returns the policies and modes that this node applies. The set has identities only while it
-    /// has a policy, and only for the networks in which this node has endpoints.
-    pub const fn policy_set(&self) -> &PolicySet {
-        &self.policies.set
+    pub const fn policies(&self) -> &PolicyTracker {
+        &self.policies
     }
 
     /// Returns the network for which an orchestrator supplies policies and services, if any.
     pub fn pod_network(&self) -> Option<Vni> {
         let of_services = self
-            .orchestrator_services()
+            .services
+            .orchestrated()
             .map(|it| it.cluster_ip_rules.vni);
         self.policies.pod_network.or(of_services)
     }
 
-    /// Whether any policy applies to network `vni`.
-    pub fn has_policies(&self, vni: Vni) -> bool {
-        has_policies(&self.policies.set, vni)
-    }
-
-    pub const fn rotation(&self) -> &Rotation {
-        &self.keys.rotation
-    }
-
-    /// Returns the epochs that this node uses. They can be newer than those in its view.
-    pub fn epochs(&self) -> &EpochsView {
-        self.keys.epochs(&self.shared.view)
-    }
-
-    /// Returns the epochs whose secrets this node needs but lacks, oldest first.
-    pub fn missing_secrets(&self) -> Vec<EpochName> {
-        self.keys.missing_secrets()
-    }
-
-    /// Returns the secrets for `caller`, which the control connection must have authenticated.
-    pub fn share_secrets(&self, caller: &NodeId) -> SharedSecrets {
-        self.keys.share_secrets(&self.shared.view, caller)
-    }
-
-    /// Returns when and how this node last found that its encrypted traffic may have reused nonces.
-    pub const fn last_nonce_exposure(&self) -> Option<(Instant, ResumeEvidence)> {
-        self.resume.exposure
+    pub const fn keys(&self) -> &Keys {
+        &self.keys
     }
 
     /// Whether `path`'s peer rejects all endpoints of this node in the networks that use the path. The

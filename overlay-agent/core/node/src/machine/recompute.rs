@@ -1,6 +1,6 @@
 //! Runs the timers, and recomputes the desired data plane when one of its inputs has changed.
 
-use std::{collections::BTreeMap, mem::take};
+use std::mem::take;
 
 use overlay_dataplane::{desired::DataPlane, routing::OrchestratorServices};
 use overlay_endpoint::floating::claims;
@@ -28,7 +28,7 @@ impl NodeMachine {
         (self.routes.traversal).advance(now, |node| self.shared.up_nodes.contains(node));
         if let Some(peer) = self.routes.poll_records(&self.shared, now) {
             let mut actions = vec![GossipAction::RequestSync { peer }];
-            if self.routes.traversal.managers().contains(&peer) {
+            if self.routes.traversal.members().managers().contains(&peer) {
                 actions.extend(self.shared.gossip.request_live_members(now, peer));
             }
             self.handle_gossip_actions(actions, now);
@@ -75,10 +75,10 @@ impl NodeMachine {
         } = self;
         (remote.spare_addresses).update(&shared.view, &remote.accepted);
         // The agent rebuilds its DNS names after each data plane.
-        outdated.plan |= remote.update_synced(shared, routes.traversal.managers());
+        outdated.plan |= remote.update_synced(shared, routes.traversal.members().managers());
         let rejections = remote.rejections.take_due(now).into_iter();
         actions.extend(rejections.map(NodeAction::ReportRejected));
-        if routes.traversal.take_routes_changed() {
+        if routes.traversal.changes().take_routes() {
             routes.update_topology(topology);
             outdated.topology = true;
         }
@@ -114,7 +114,9 @@ impl NodeMachine {
             // A removed node gets an empty data plane. The key rotation has already raised an alarm
             // about the removal.
             let data_plane = self.data_plane();
-            let data_plane = data_plane.unwrap_or_else(|| self.closed_data_plane());
+            let data_plane = data_plane.unwrap_or_else(|| {
+                plan::closed_data_plane(&self.shared.view, &self.routes.local_node, &self.host)
+            });
             self.actions
                 .retain(|action| !matches!(action, NodeAction::Apply { .. }));
             let attempt = self.keys.sas.start_attempt();
@@ -191,32 +193,12 @@ impl NodeMachine {
             gateway.resolves_names = options.is_some_and(|it| it.dns);
         }
         routing.floating = self.floating.hosted(view, &self.local);
-        let is_hosted =
-            |it: &OrchestratorServices| self.hosted_networks().contains(&it.cluster_ip_rules.vni);
+        let is_hosted = |it: &OrchestratorServices| {
+            self.lookup()
+                .hosted_networks()
+                .contains(&it.cluster_ip_rules.vni)
+        };
         routing.orchestrated = self.services.orchestrated.clone().filter(is_hosted);
         Some(data_plane)
-    }
-
-    /// The data plane of a node that is not a member: every network is closed.
-    fn closed_data_plane(&self) -> DataPlane {
-        DataPlane {
-            node: self.routes.local_node.clone(),
-            settings: plan::data_plane_settings(&self.shared.view.settings, &self.host),
-            networks: BTreeMap::new(),
-            peers: Default::default(),
-            local_endpoints: Vec::new(),
-            remote_endpoints: Default::default(),
-            probes: BTreeMap::new(),
-            path_mtus: BTreeMap::new(),
-            spans_sites: false,
-            relay_links: Default::default(),
-            policies: Default::default(),
-            // Processes on the host may keep sending to container addresses, so the `unreachable`
-            // routes stay until the node leaves the cluster.
-            routing: overlay_dataplane::routing::Routing {
-                gateway_subnets: plan::subnets::gateway_subnets(&self.shared.view),
-                ..Default::default()
-            },
-        }
     }
 }

@@ -9,7 +9,6 @@ use overlay_dataplane::{
     routing::{FloatingClaim, OrchestratorServices},
     validate::ValidationError,
 };
-use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::{engine::PublishError, record::EndpointRecord};
 use overlay_policy::PolicySet;
 use overlay_primitives::time::Instant;
@@ -50,13 +49,6 @@ impl NodeMachine {
         let invalid = self.local.adopt(&mut self.shared, endpoints, now)?;
         self.remote.request_validation(&self.shared.view);
         Ok(invalid)
-    }
-
-    /// Takes over the address reservations of the previous agent process.
-    pub fn adopt_reservations(&mut self, reservations: Vec<Reservation>, now: Instant) {
-        self.local
-            .endpoints
-            .adopt_reservations(&self.shared.view, reservations, now);
     }
 
     /// Restores the remote endpoints that the previous agent process accepted. They stay in effect

@@ -1,22 +1,16 @@
 //! The inputs that change how this node reaches the other members.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::owned_limits::DirectSubnets;
-use overlay_paths::{
-    probe::EspEvent,
-    traversal::{HostPort, StoredRoutes},
-};
+use overlay_paths::traversal::{SpreadRequest, StoredRoutes};
 use overlay_primitives::time::Instant;
 use rand::CryptoRng;
 
 use super::NodeMachine;
-use crate::routes;
+use crate::routes::input::RouteInput;
 
 impl NodeMachine {
     /// Continues with the routes of the previous agent process. Call it before [`Self::announce`].
@@ -32,68 +26,32 @@ impl NodeMachine {
         self.routes.update_topology(&mut self.topology);
     }
 
-    /// Processes a route probe that has not crossed a relay. `avoids_uplink` is whether the host has
-    /// an uplink, but reaches `from` from its VTEP.
-    pub fn handle_route_probe(
+    pub fn update_routes(&mut self, input: RouteInput<'_>, now: Instant, rng: &mut impl CryptoRng) {
+        (self.routes).handle_input(input, &self.shared, &self.topology, &mut self.actions, now);
+        self.recompute(now, rng);
+    }
+
+    /// Passes the [requests for busy pairs](overlay_paths::spreading::Decisions::requests) to the key
+    /// rotation and to the peers.
+    pub fn request_spreading(
         &mut self,
-        from: SocketAddr,
-        avoids_uplink: bool,
-        bytes: &[u8],
+        requests: &BTreeMap<PeerIndex, Option<SpreadRequest>>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        (self.routes.traversal).handle_probe(from, avoids_uplink, bytes, now);
-        self.recompute(now, rng);
-    }
-
-    /// Tests all addresses of all peers and replaces the connections to them, because this host's
-    /// addresses or routes have changed.
-    pub fn on_host_routes_changed(&mut self, now: Instant, rng: &mut impl CryptoRng) {
-        self.routes.traversal.recheck_all(now);
-        let peers = self.shared.view.peers.keys();
-        self.actions
-            .extend(peers.filter_map(|peer| routes::reconnect(&self.shared, *peer)));
-        self.recompute(now, rng);
-    }
-
-    /// Adds names and addresses at which to look for the managers when their paths fail.
-    pub fn add_join_hosts(&mut self, hosts: &[HostPort], now: Instant, rng: &mut impl CryptoRng) {
-        self.routes.traversal.add_join_hosts(hosts, now);
-        self.recompute(now, rng);
-    }
-
-    /// Processes the result of [`crate::NodeAction::LookUp`]. It is empty if the lookup has failed.
-    pub fn handle_lookup(
-        &mut self,
-        name: &str,
-        found: &[IpAddr],
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        self.routes.traversal.handle_lookup(name, found, now);
+        for (peer, request) in requests {
+            self.keys.rotation.set_busy(*peer, request.is_some(), now);
+            if let Some(node) = self.reachability().busy_peer(*peer) {
+                let request = request.unwrap_or_default();
+                self.routes.traversal.request_spreading(node, request, now);
+            }
+        }
         self.recompute(now, rng);
     }
 
     /// Sets the time since the Unix epoch, by which two hidden nodes synchronize their probes.
     pub const fn set_wall_clock(&mut self, wall: Duration, now: Instant) {
         self.routes.traversal.set_wall_clock(wall, now);
-    }
-
-    /// Processes the results of probes on the encrypted paths.
-    pub fn handle_esp_events(
-        &mut self,
-        events: &[(PeerIndex, EspEvent)],
-        now: Instant,
-        rng: &mut impl CryptoRng,
-    ) {
-        for (peer, event) in events {
-            if let Some(member) = self.topology.encrypted_peers().get(peer) {
-                self.routes
-                    .traversal
-                    .handle_esp_event(member.node, *event, now);
-            }
-        }
-        self.recompute(now, rng);
     }
 
     /// Records and publishes the subnets that this host reaches without a router.

@@ -86,7 +86,8 @@ impl ChangeDriver {
             if machine.view().has_lost_encryption(&state.network) && !state.change.is_encrypting() {
                 return Some(resume(state, machine.view()));
             }
-            let has_gossip = machine.is_synced() || now.since(timers.started) >= GOSSIP_TIMEOUT;
+            let has_gossip =
+                machine.remote().is_synced() || now.since(timers.started) >= GOSSIP_TIMEOUT;
             has_gossip.then(|| timers.next_command(state, machine, now))?
         });
         commands.collect()

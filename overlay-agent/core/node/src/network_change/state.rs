@@ -126,7 +126,8 @@ impl ChangeState {
     pub fn pending_nodes(&self, machine: &NodeMachine) -> Vec<PendingNode> {
         let (change, vni) = (&self.change, self.network.vni);
         let obstacle = |node: NodeId, holds_addresses: bool| {
-            let is_up = node == machine.view().node || machine.up_nodes().contains(&node);
+            let is_up =
+                node == machine.view().node || machine.reachability().up_nodes().contains(&node);
             // The reasons come from other nodes.
             let clean = |reason: &str| shorten(&escape_line(reason));
             match self.progress_of(node, machine) {

@@ -1,6 +1,7 @@
 //! Extracts the parts of the cluster view that the key rotation needs.
 
-use overlay_cluster::{key::rotation::LogView, replicated::view::ClusterView};
+use overlay_cluster::replicated::view::ClusterView;
+use overlay_key_rotation::LogView;
 
 use super::topology::PeerTopology;
 

@@ -24,7 +24,7 @@ use std::{
 use overlay_cluster::{
     encryption::EncryptionStage,
     id::NodeId,
-    key::{DEFAULT_MAX_AGE, rotation::PeerSas},
+    key::DEFAULT_MAX_AGE,
     log::settings::{ClusterSettings, MtuPolicy},
     network::{connectivity::LINK_MTU_LABEL, networks::ClusterNetwork},
     replicated::view::{ClusterView, ViewPeer},
@@ -37,6 +37,7 @@ use overlay_ebpf::{
     packet::mtu::{Encapsulation, Family, inner_mtu},
 };
 use overlay_endpoint::gateway::has_network;
+use overlay_key_rotation::PeerSas;
 use overlay_paths::traversal::{HostPort, TransportPolicy};
 use overlay_primitives::shared_map::SharedMap;
 
@@ -227,6 +228,33 @@ pub fn data_plane_settings(cluster: &ClusterSettings, host: &HostSettings) -> Da
         event_sample: host.event_sample,
         map_sizes: host.map_sizes,
         ..DataPlaneSettings::default()
+    }
+}
+
+/// Returns the data plane of a node that is not a member: every network is closed.
+pub(crate) fn closed_data_plane(
+    view: &ClusterView,
+    node: &desired::LocalNode,
+    host: &HostSettings,
+) -> DataPlane {
+    DataPlane {
+        node: node.clone(),
+        settings: data_plane_settings(&view.settings, host),
+        networks: BTreeMap::new(),
+        peers: Default::default(),
+        local_endpoints: Vec::new(),
+        remote_endpoints: Default::default(),
+        probes: BTreeMap::new(),
+        path_mtus: BTreeMap::new(),
+        spans_sites: false,
+        relay_links: Default::default(),
+        policies: Default::default(),
+        // Processes on the host may keep sending to container addresses, so the `unreachable`
+        // routes stay until the node leaves the cluster.
+        routing: overlay_dataplane::routing::Routing {
+            gateway_subnets: subnets::gateway_subnets(view),
+            ..Default::default()
+        },
     }
 }
 

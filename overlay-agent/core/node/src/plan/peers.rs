@@ -1,8 +1,8 @@
 //! Combines the topology's peers with their SAs into the peers of the data plane.
 
-use overlay_cluster::key::rotation::{self, PeerSas};
 use overlay_dataplane::desired::{Peer, SecurityAssociation};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_key_rotation::{self as rotation, PeerSas};
 use overlay_primitives::shared_map::SharedMap;
 
 use super::topology::{PeerTopology, TopologyPeer};

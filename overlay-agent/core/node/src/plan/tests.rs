@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_cluster::{
     id::{EpochName, Generation},
-    key::{epochs::RotationPhase, rotation},
+    key::epochs::RotationPhase,
     member::Vteps,
     testing::*,
 };
@@ -14,6 +14,7 @@ use overlay_endpoint::claims::{
     self, AcceptedEndpoints, RejectedEndpoint, RejectionReason, validate_claims,
 };
 use overlay_gossip::record::EndpointRecord;
+use overlay_key_rotation as rotation;
 use overlay_primitives::secret::KeyMaterial;
 use proptest::prelude::*;
 

@@ -8,7 +8,6 @@ use std::{
 use overlay_cluster::{
     encryption::EncryptionStage,
     id::NodeId,
-    key::rotation::RotationMember,
     member::Vteps,
     names::NodeName,
     replicated::view::{ClusterView, ViewPeer},
@@ -24,6 +23,7 @@ use overlay_endpoint::{
     owner_table::{OwnerLists, missing_from},
 };
 use overlay_gossip::record::EndpointRecord;
+use overlay_key_rotation::RotationMember;
 use overlay_paths::traversal::{
     PeerRoute, RelayedRoute, RouteReason, Transport, is_stand_in, stand_in_vtep,
 };

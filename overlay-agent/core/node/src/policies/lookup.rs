@@ -56,6 +56,11 @@ pub struct EndpointLookup<'a> {
 }
 
 impl<'a> EndpointLookup<'a> {
+    /// Returns the networks in which this node has endpoints.
+    pub fn hosted_networks(self) -> BTreeSet<Vni> {
+        self.local.hosted_networks(&self.shared.view)
+    }
+
     /// Returns the identity of a local or remote endpoint, even if no policy exists.
     pub fn identity(self, vni: Vni, mac: MacAddr) -> Option<Arc<Identity>> {
         if self.policies.identities.covers(vni) {

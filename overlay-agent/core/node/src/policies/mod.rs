@@ -45,23 +45,34 @@ struct RestoredPolicies {
 
 /// The inputs of the [`PolicySet`], and its latest value.
 #[derive(Debug, Default)]
-pub(super) struct PolicyTracker {
-    pub set: PolicySet,
+pub struct PolicyTracker {
+    pub(crate) set: PolicySet,
     stored: StoredPolicies,
     /// Takes the place of `stored` while the view is older than `origin`.
     restored: Option<RestoredPolicies>,
     origin: Option<PolicyOrigin>,
     orchestrated: Policies,
     namespaces: SharedMap<CompactString, Arc<LabelSet>>,
-    pub pod_network: Option<Vni>,
+    pub(crate) pod_network: Option<Vni>,
     /// The stored policies and those of Kubernetes, as they were last merged into `set`.
     merged: [Policies; 2],
-    pub identities: IdentityTable,
+    pub(crate) identities: IdentityTable,
 }
 
 impl PolicyTracker {
+    /// Returns the policies and modes that this node applies. The set has identities only while it
+    /// has a policy, and only for the networks in which this node has endpoints.
+    pub const fn set(&self) -> &PolicySet {
+        &self.set
+    }
+
+    /// Whether any policy applies to network `vni`.
+    pub fn apply_to(&self, vni: Vni) -> bool {
+        has_policies(&self.set, vni)
+    }
+
     /// Replaces the policies and namespaces of the orchestrator. Returns whether they have changed.
-    pub fn set_orchestrated(&mut self, new: OrchestratorPolicies) -> bool {
+    pub(crate) fn set_orchestrated(&mut self, new: OrchestratorPolicies) -> bool {
         let has_changed = self.pod_network != Some(new.vni)
             || self.orchestrated != new.policies
             || self.namespaces != new.namespaces;
@@ -76,7 +87,7 @@ impl PolicyTracker {
     /// The stored policies and modes stay until the view is at least as new as their origin.
     /// The policies and namespaces of Kubernetes stay until the API server has been read. Remote
     /// identities stay until gossip replaces them, and at most as long as the restored endpoints.
-    pub fn restore(&mut self, restored: PolicySet) {
+    pub(crate) fn restore(&mut self, restored: PolicySet) {
         self.origin = restored.origin;
         if self.origin.is_some() {
             let mut policies = restored.policies.clone();
@@ -94,7 +105,7 @@ impl PolicyTracker {
 
     /// Applies the changes of all inputs, and returns the policy set for the data plane. That set has
     /// only its origin while there is no policy.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         shared: &SharedState,
         local: &LocalEndpoints,
@@ -121,7 +132,7 @@ impl PolicyTracker {
     /// Discards the policy set, so that the next data plane computes it from all inputs. Remote
     /// identities stay, because they are an input while the rows of a new version are incomplete.
     #[cfg(test)]
-    pub fn discard_set(&mut self, view: &ClusterView) {
+    pub(crate) fn discard_set(&mut self, view: &ClusterView) {
         self.set = PolicySet::default();
         self.stored = StoredPolicies::default();
         self.stored.sync_with_view(view);

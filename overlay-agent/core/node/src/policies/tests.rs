@@ -198,13 +198,13 @@ fn stored_and_kubernetes_policies_are_merged_and_removed_separately() {
     assert_eq!(fixture.applied.namespaces.len(), 1);
     fixture.set_policies(0);
     assert_eq!(Vec::from_iter(fixture.applied.policies.keys()), [&stored]);
-    assert!(fixture.node.has_policies(vni(GREEN)));
+    assert!(fixture.node.policies().apply_to(vni(GREEN)));
     fixture.store(|write| {
         write.remove_policy(&stored);
     });
     assert!(fixture.applied.origin.take().is_some());
     assert_eq!(fixture.applied, PolicySet::default());
-    assert!(!fixture.node.has_policies(vni(BLUE)));
+    assert!(!fixture.node.policies().apply_to(vni(BLUE)));
 }
 
 #[test]
@@ -241,6 +241,6 @@ fn service_state_alone_identifies_the_pod_network() {
         details: Default::default(),
     });
     fixture.wait(Duration::ZERO);
-    let modes = &fixture.node.policy_set().modes;
+    let modes = &fixture.node.policies().set().modes;
     assert_eq!(modes.of(vni(BLUE), None), PolicyMode::Audit);
 }

@@ -32,7 +32,7 @@ impl<'a> Reachability<'a> {
         }
         // Gossip through other members keeps a peer without a route up.
         let hidden = BTreeSet::from_iter(self.unreachable_peers());
-        for (node, route) in self.routes.traversal.routes().iter() {
+        for (node, route) in self.routes.traversal.table().routes().iter() {
             if route.address.is_none()
                 && !hidden.contains(node)
                 && !self.relayed_routes().contains_key(node)

@@ -48,7 +48,7 @@ impl RestoredEndpoints {
 
 impl RemoteEndpoints {
     /// See [`NodeMachine::restore_remote_endpoints`](crate::NodeMachine::restore_remote_endpoints).
-    pub fn restore(
+    pub(crate) fn restore(
         &mut self,
         view: &ClusterView,
         endpoints: Vec<(NodeId, EndpointRecord)>,
@@ -140,7 +140,7 @@ impl RemoteEndpoints {
 
     /// Runs the timers of the restored state that have expired at `now`. If one expires after
     /// the start-up period, returns the remaining endpoints, which belong to the members that are down.
-    pub fn expire_restored(
+    pub(crate) fn expire_restored(
         &mut self,
         shared: &SharedState,
         now: Instant,

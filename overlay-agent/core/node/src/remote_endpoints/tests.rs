@@ -588,7 +588,7 @@ fn assert_unleased_addresses_are_listed(node: &NodeMachine) {
 /// Checks the identities of the data plane against the rows, without the node's own bookkeeping.
 /// `previous` holds the state before the last changes.
 fn assert_identities_follow_rows(node: &NodeMachine, previous: &(AcceptedEndpoints, PolicySet)) {
-    let (set, hosted) = (node.policy_set(), node.hosted_networks());
+    let (set, hosted) = (node.policies().set(), node.lookup().hosted_networks());
     if set.policies.is_empty() {
         assert!(set.identities.is_empty());
         return;
@@ -636,7 +636,7 @@ proptest! {
             fixture.apply(Event::ToggleLocal, Sample::honest(1, BLUE));
         }
         for (changes, (event, sample)) in steps {
-            let previous_set = fixture.node.policy_set().clone();
+            let previous_set = fixture.node.policies().set().clone();
             let previous = fixture.node.remote.accepted.clone();
             let expires = matches!(event, Event::ExpireRestored);
             let deadline = fixture.node.remote.restored.deadline();

@@ -31,7 +31,7 @@ impl PeerRoutes {
         now: Instant,
     ) {
         let is_routed =
-            self.traversal.watches_paths() || self.traversal.routes().contains_key(&peer);
+            self.traversal.watches_paths() || self.traversal.table().routes().contains_key(&peer);
         let Some(member) = shared.view.peers.get(&peer).filter(|_| is_routed) else {
             return;
         };
@@ -54,9 +54,13 @@ impl PeerRoutes {
         let responds = |node: &&NodeId| self.traversal.responds(node);
         // Each node has its own order of the managers, which spreads the load.
         let own = shared.view.node.as_bytes();
-        let managers = self.traversal.managers().iter().filter(responds);
+        let managers = self.traversal.members().managers().iter().filter(responds);
         let manager = managers.min_by_key(|it| it.as_bytes()[0] ^ own[0]);
-        let is_manager = self.traversal.managers().contains(&shared.view.node);
+        let is_manager = self
+            .traversal
+            .members()
+            .managers()
+            .contains(&shared.view.node);
         let mut workers = shared.up_nodes.iter().filter(|_| !is_manager);
         let peer = *manager.or_else(|| workers.find(responds))?;
         let members = u32::try_from(shared.view.peers.len()).unwrap_or(u32::MAX);

@@ -6,12 +6,12 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use overlay_primitives::{
-    time::Instant,
-    token_bucket::{Rate, TokenBucket},
-};
+use overlay_primitives::time::Instant;
 
-use super::{PeerRoute, RouteReason, Transport, fallback::Fallback};
+use super::{
+    PeerRoute, RouteReason, TransportPolicy, fallback::Fallback, punch::HolePunch,
+    spread::SpreadNegotiation,
+};
 
 /// The delay before the first repetition of an unanswered request. It doubles after two attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -19,18 +19,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PENDING: usize = 64;
 const MAX_LEARNED: usize = 4;
-/// Limits how often changed addresses restart hole punching. A member that keeps changing this
-/// node's row could otherwise hold back every attempt.
-const RESTART_RATE: Rate = Rate {
-    interval: Duration::from_secs(10),
-    burst: 11,
-};
 /// How long the current or the private address may take to respond after another address has.
 const SWITCH_DELAY: Duration = Duration::from_secs(1);
-/// The interval at which a pair in UDP tests its other candidates and unsolicited requests again.
+/// The interval at which a pair in UDP tests its other candidates again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// A peer counts as closed to unsolicited requests after this many got no reply.
-const MAX_UNSOLICITED_MISSES: u32 = 3;
 /// A peer that is up counts as unreachable if no address has responded for this long.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 /// Two dual-stack nodes move their tunnels to IPv6 after this many rounds in which only IPv6 worked.
@@ -96,9 +88,7 @@ pub(super) struct PeerSearch {
     pub has_failed: bool,
     /// Whether both nodes can move their tunnels to the other IP family.
     pub is_dual_stack: bool,
-    /// When the path last failed, or either node's addresses last changed.
-    pub attempt_start: Instant,
-    restart_limit: TokenBucket,
+    pub punch: HolePunch,
     started: Instant,
     /// The number of rounds that have tested IPv4 since a direct IPv6 address was selected.
     ipv4_rounds: u8,
@@ -107,9 +97,7 @@ pub(super) struct PeerSearch {
     /// The number of rounds since the selected address last responded.
     misses: u32,
     pub fallback: Fallback,
-    /// Whether the peer, and this node, have answered an unsolicited request of the other.
-    pub peer_is_open: bool,
-    pub self_is_open: bool,
+    pub spreading: SpreadNegotiation,
     last_sequence: (u64, u64),
     last_reply: Option<Instant>,
     /// An address that has responded, and when it replaces a selection that stays silent.
@@ -119,8 +107,6 @@ pub(super) struct PeerSearch {
     pending: Vec<Request>,
     next_round: Option<Instant>,
     next_recheck: Instant,
-    next_unsolicited: Instant,
-    unsolicited_misses: u32,
 }
 
 impl PeerSearch {
@@ -128,8 +114,7 @@ impl PeerSearch {
     pub fn new(start: Instant) -> Self {
         Self {
             started: start,
-            attempt_start: start,
-            restart_limit: TokenBucket::full(RESTART_RATE, start),
+            punch: HolePunch::new(start),
             next_round: Some(start),
             ..Self::default()
         }
@@ -138,7 +123,6 @@ impl PeerSearch {
     /// Continues with the route that the previous agent process used.
     pub fn restored(route: PeerRoute, start: Instant) -> Self {
         let is_translated = route.reason == RouteReason::Nat;
-        let is_open = route.transport == Transport::Udp && route.spreads_lanes;
         Self {
             selected: (route.address).map(|address| Selection {
                 address,
@@ -149,8 +133,7 @@ impl PeerSearch {
             fallback: Fallback::restored(route.reason),
             ipv4_rounds: ROUNDS_UNTIL_IPV6 * u8::from(route.is_ipv6_only),
             has_failed: route.is_ipv6_only,
-            peer_is_open: is_open,
-            self_is_open: is_open,
+            spreading: SpreadNegotiation::restored(route),
             ..Self::new(start)
         }
     }
@@ -168,9 +151,7 @@ impl PeerSearch {
     /// Tests all candidates at `at`, because they have changed.
     pub fn recheck(&mut self, at: Instant) {
         self.next_recheck = at;
-        if self.restart_limit.try_acquire(at) {
-            self.attempt_start = at;
-        }
+        self.punch.on_addresses_changed(at);
         self.misses = self.misses.min(2);
         self.probe_by(at);
     }
@@ -193,6 +174,12 @@ impl PeerSearch {
     /// Whether no address has responded for 2 s.
     pub const fn is_lost(&self) -> bool {
         self.is_silent || (self.selected.is_none() && self.misses > 3)
+    }
+
+    /// Returns why the pair wants UDP even without NAT, or `None` if it wants native ESP.
+    pub fn udp_reason(&self, policy: TransportPolicy) -> Option<RouteReason> {
+        let spreads = self.spreading.wants_udp(policy);
+        (self.fallback.reason(policy)).or(spreads.then_some(RouteReason::Throughput))
     }
 
     /// Whether the tunnels must use IPv6, although both nodes have an IPv4 address.
@@ -283,14 +270,7 @@ impl PeerSearch {
         if is_recheck {
             self.next_recheck = now + RECHECK_INTERVAL;
         }
-        let unsolicited = uses_udp && self.misses == 0 && self.next_unsolicited <= now;
-        if unsolicited {
-            self.unsolicited_misses += 1;
-            if self.unsolicited_misses > MAX_UNSOLICITED_MISSES {
-                self.peer_is_open = false;
-                self.next_unsolicited = now + RECHECK_INTERVAL;
-            }
-        }
+        let unsolicited = uses_udp && self.misses == 0 && self.spreading.start_test(now);
         let tests_ipv4 = compares_families && self.awaits_ipv4();
         self.ipv4_rounds += u8::from(tests_ipv4 && self.misses == 0);
         let round = Round {
@@ -302,7 +282,8 @@ impl PeerSearch {
             has_just_failed: self.selected.is_some() && self.misses == 2 && !self.is_silent,
         };
         if round.has_just_failed {
-            (self.attempt_start, self.has_failed) = (now, true);
+            self.has_failed = true;
+            self.punch.on_path_failed(now);
         }
         self.is_silent |= self.selected.is_some() && self.misses > 2;
         let delay = RETRY_DELAY * (1 << self.misses.saturating_sub(1).min(8));
@@ -334,12 +315,9 @@ impl PeerSearch {
     }
 
     pub fn on_unsolicited_reply(&mut self, from: SocketAddr, now: Instant) {
-        if self.selected.is_some_and(|it| it.address == from) {
-            self.unsolicited_misses = 0;
-            self.next_unsolicited = now + RECHECK_INTERVAL;
-            if !std::mem::replace(&mut self.peer_is_open, true) {
-                self.probe_by(now);
-            }
+        let is_selected = self.selected.is_some_and(|it| it.address == from);
+        if is_selected && self.spreading.on_unsolicited_reply(now) {
+            self.probe_by(now);
         }
     }
 
@@ -397,27 +375,14 @@ impl PeerSearch {
         self.ipv4_rounds = ROUNDS_UNTIL_IPV6 * u8::from(is_ipv4_ruled_out);
         self.is_silent = false;
         (self.is_unreachable, self.challenger, self.misses) = (false, None, 0);
-        (self.peer_is_open, self.unsolicited_misses) = (false, 0);
-        (self.next_unsolicited, self.next_round) = (now, Some(now));
+        self.spreading.on_address_selected(now);
+        self.next_round = Some(now);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn changed_addresses_restart_hole_punching_at_a_limited_rate() {
-        let at = |millis| Instant::from_start(Duration::from_millis(millis));
-        let mut search = PeerSearch::new(at(0));
-        for millis in 1..100 {
-            search.recheck(at(millis));
-        }
-        assert_eq!(search.attempt_start, at(RESTART_RATE.burst.into()));
-        search.recheck(at(10_100));
-        search.recheck(at(10_200));
-        assert_eq!(search.attempt_start, at(10_100));
-    }
 
     #[test]
     fn reply_does_not_postpone_a_round_that_is_due() {

@@ -11,12 +11,13 @@ use overlay_api::{
 };
 use overlay_api_server::{ApiFuture, Backend, EventStream};
 use overlay_cluster::identity::Role;
-use overlay_runtime::api_errors as errors;
+use overlay_node_runtime::api_errors as errors;
 use tokio::task::JoinError;
 
 use super::{
-    Agent, handlers,
-    manager_access::{confirm_state_for, require_manager, wait_for_promotion},
+    Agent,
+    cluster::manager_access::{confirm_state_for, require_manager, wait_for_promotion},
+    handlers,
 };
 
 /// Implements the local API's [`Backend`] by forwarding each call to the [`Agent`].

@@ -8,9 +8,9 @@ use overlay_api::{
 };
 use overlay_cluster::{key::epochs::RotationReason, replicated::command::Command};
 use overlay_ebpf::abi::PeerIndex;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 
-use super::manager_access::{no_cluster_state, require_manager};
+use super::cluster::manager_access::{no_cluster_state, require_manager};
 
 /// Handles one API call about key epochs.
 pub struct KeyApi {

@@ -14,85 +14,29 @@
 //! | [`Gateways`], [`SubnetGrants`], [`Resolvers`] | Provide gateways, owned subnets and DNS |
 //! | [`NamespaceWatcher`] | Detaches containers that have exited |
 //! | [`CniHandler`] | Serves Podman and containerd |
-//! | [`roster::Roster`] | Makes the members follow an outside list of nodes |
+//! | [`cluster::roster::Roster`] | Makes the members follow an outside list of nodes |
 //! | [`StatusReporter`], [`ReportedProblems`] | Report the status of this host |
-//! | [`counters::CounterReader`] | Reads the packet counters for all reports |
+//! | [`status::counters::CounterReader`] | Reads the packet counters for all reports |
 //! | [`OverviewClient`] | Queries all nodes |
 //! | [`OverviewResponder`], [`OverviewSampler`] | Respond to overview requests |
 //! | [`DiagnosticResponder`], [`TestRunner`], [`BundleCollector`] | Serve the history, traces, connectivity tests and support bundles |
 
-mod address_mismatch;
-pub mod addresses;
 mod backend;
-mod backup;
-mod clone_check;
-mod cluster;
-mod cni;
-mod connection_shortages;
-pub(crate) mod counters;
-pub mod current_node;
-mod default_route;
+pub mod cluster;
 mod diagnostics;
-mod disconnected_endpoints;
-mod dns_name_store;
-mod drop_history;
-pub mod dry_run;
-mod empty_services;
-mod endpoint_listing;
-pub mod endpoints;
-mod engine_range;
-mod etcd_restore;
-mod event;
-mod exited_containers;
-mod exposed;
-mod floating;
-mod floating_conflicts;
-pub mod gateways;
-pub mod gossip_unreachable;
+pub mod dns;
+pub mod endpoint;
 mod handlers;
-pub mod host_addresses;
-mod host_assignments;
-pub mod host_dns;
-mod host_endpoints;
-mod host_ports;
-mod host_reader;
-mod identities;
-mod ingress;
-mod keys;
-mod lifecycle;
-pub mod lookup;
-mod manager_access;
-mod manager_state;
-mod membership;
-pub mod network_changes;
-pub mod network_use;
-pub mod networks;
-mod node_changes;
-mod nodes;
+mod key_rotation;
+pub mod network;
+pub mod node;
 mod options;
-mod orchestrator;
-mod overview;
-mod owned_limits;
-mod paths;
-pub mod policies;
-mod policy_shortages;
-mod private_address;
-mod problems;
-pub mod rejoin;
-mod relays;
-mod report_shortages;
-pub mod resolvers;
-mod restore_preview;
-pub mod roster;
-mod route_conflicts;
-mod service_drains;
-pub mod services;
-mod status;
-mod store;
-mod supervisor;
+pub mod paths;
+pub mod policy;
+pub mod recovery;
+pub mod service;
+pub(crate) mod status;
 mod system;
-pub mod takeover;
-mod unpublished_ports;
 
 use std::sync::Arc;
 
@@ -102,29 +46,31 @@ use overlay_node::plan::HostSettings;
 use overlay_paths::traversal::HostPort;
 use parking_lot::Mutex;
 
-use self::{
-    addresses::AddressApi,
-    cni::CniHandler,
-    diagnostics::{BundleCollector, DiagnosticResponder, TestRunner},
-    endpoints::EndpointApi,
-    exited_containers::NamespaceWatcher,
-    exposed::SubnetGrants,
-    gateways::Gateways,
-    lifecycle::{NodeLifecycle, StartHook},
-    networks::NetworkApi,
-    overview::{OverviewClient, OverviewResponder, OverviewSampler},
-    resolvers::Resolvers,
-    services::ServiceApi,
-};
 pub use self::{
-    backend::AgentBackend, current_node::CurrentNode, engine_range::check_outside_engine_range,
-    options::Options, problems::ReportedProblems, route_conflicts::host_routes,
-    status::StatusReporter,
+    backend::AgentBackend,
+    endpoint::engine_range::check_outside_engine_range,
+    network::route_conflicts::host_routes,
+    node::current_node::CurrentNode,
+    options::Options,
+    status::{StatusReporter, problems::ReportedProblems},
 };
 use overlay_cluster::names::NodeName;
 use overlay_config::Config;
 use overlay_dns::Dns;
 use overlay_storage::Directories;
+
+use self::{
+    diagnostics::{BundleCollector, DiagnosticResponder, TestRunner},
+    dns::resolvers::Resolvers,
+    endpoint::{
+        addresses::AddressApi, api::EndpointApi, cni::CniHandler,
+        exited_containers::NamespaceWatcher, exposed::SubnetGrants, gateways::Gateways,
+    },
+    network::api::NetworkApi,
+    node::lifecycle::{NodeLifecycle, StartHook},
+    service::api::ServiceApi,
+    status::overview::{OverviewClient, OverviewResponder, OverviewSampler},
+};
 
 /// The agent of this host. It runs until [`Self::stop`].
 pub struct Agent {
@@ -244,11 +190,13 @@ impl Agent {
                 namespaces.spawn_exit_watcher(runtime);
                 gateways.spawn_gateway_sync(runtime);
                 endpoints.spawn_host_sync(runtime);
-                ingress::spawn_port_check(runtime);
+                service::ingress::spawn_port_check(runtime);
                 grants.spawn_grant_sync(runtime);
-                runtime.spawn(owned_limits::track_direct_subnets(runtime.clone()));
+                runtime.spawn(endpoint::owned_limits::track_direct_subnets(
+                    runtime.clone(),
+                ));
                 cni.spawn_pending_delete_task(runtime);
-                unpublished_ports::spawn_port_check(problems.clone(), runtime);
+                endpoint::problems::unpublished_ports::spawn_port_check(problems.clone(), runtime);
                 responder.start_overview_responder(runtime);
                 test_runner.spawn_leftover_removal(runtime);
             })

@@ -2,7 +2,8 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use overlay_cluster::{key::rotation, names::NodeName};
+use overlay_cluster::names::NodeName;
+use overlay_key_rotation as rotation;
 use overlay_managers::saved::ObjectStore;
 use overlay_node::plan::HostSettings;
 use overlay_reconciler::SubstituteKernel;

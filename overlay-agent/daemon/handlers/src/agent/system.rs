@@ -2,7 +2,7 @@
 
 use overlay_api::{ApiError, Code};
 use overlay_managers::{Clock as _, HostClock, HostRandom, RngSource as _};
-use overlay_runtime::api_errors as errors;
+use overlay_node_runtime::api_errors as errors;
 
 pub(super) fn now() -> Result<overlay_primitives::time::Timestamp, ApiError> {
     HostClock

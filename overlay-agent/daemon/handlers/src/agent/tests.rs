@@ -7,7 +7,8 @@ use overlay_api_server::{
     ApiLimits,
     testing::{calls_failing_with, calls_for, serve},
 };
-use overlay_cluster::{DEFAULT_PORT, key::rotation};
+use overlay_cluster::DEFAULT_PORT;
+use overlay_key_rotation as rotation;
 use overlay_node::plan::HostSettings;
 use overlay_storage::Directories;
 

@@ -11,27 +11,27 @@ use overlay_api::{
     Time,
     status::{DetailedStatus, Drop, Layer, Severity, State},
 };
-use overlay_cluster::{
-    key::{epochs::RotationPhase, rotation::status::PeerRotationStatus},
-    replicated::view::ClusterView,
-};
+use overlay_cluster::{key::epochs::RotationPhase, replicated::view::ClusterView};
 use overlay_dataplane::endpoint_name::host_device_name;
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerIndex, PeerKey, PeerStats, Vni};
 use overlay_kernel::{
-    drops::{BLOCK_POLICY, CLEARTEXT, LOCAL_INJECTION, STRAY},
-    endpoint_counters::{self, EndpointCounters, InterfaceCounters},
+    counters::{
+        drops::{BLOCK_POLICY, CLEARTEXT, LOCAL_INJECTION, STRAY},
+        endpoint_counters::{self, EndpointCounters, InterfaceCounters},
+    },
     rtnl::RtnlError,
 };
+use overlay_key_rotation::status::PeerRotationStatus;
 use overlay_managers::status::{RaftStatus, VotingRole};
+use overlay_node_runtime::{ConnectionCounts, NodeRuntime, RuntimeStatus};
 use overlay_paths::probe::PathKind;
 use overlay_primitives::{diagnostic::Message, time::Timestamp};
-use overlay_runtime::{ConnectionCounts, NodeRuntime, RuntimeStatus};
 use parking_lot::Mutex;
 
 use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
 use crate::agent::{
     CurrentNode, StatusReporter,
-    counters::{Detail, gossip_rejections, read_kernel_drops},
+    status::counters::{Detail, gossip_rejections, read_kernel_drops},
 };
 
 /// State that persists between scrapes.
@@ -129,7 +129,7 @@ async fn service_readings(runtime: Arc<NodeRuntime>) -> (Vec<ServiceReading>, Co
             tracing::warn!(%error, "failed to count service connections; the metrics are incomplete");
             Default::default()
         });
-        let hosted = runtime.read(|machine| machine.hosted_networks());
+        let hosted = runtime.read(|machine| machine.lookup().hosted_networks());
         let services = runtime
             .backends
             .services(&counters, |service| hosted.contains(&service.network));
@@ -327,7 +327,7 @@ fn key_readings(
     view: &ClusterView,
     raft: Option<&RaftStatus>,
 ) -> KeyReadings {
-    let now = overlay_program::clock::now();
+    let now = overlay_environment::clock::now();
     let since = |time: Timestamp| Time(time).age(now);
     // Only the leader receives key rotation reports from all nodes.
     let leader = runtime

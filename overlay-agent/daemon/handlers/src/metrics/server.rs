@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use hyper::{Method, Request, StatusCode, body::Body, header};
 use overlay_config::METRICS_CACHE_TTL;
-use overlay_listener::http_server::{
+use overlay_server_sockets::http_server::{
     self, HttpResponse, error_response, method_not_allowed, response,
 };
 use tokio::{
@@ -90,7 +90,7 @@ mod tests {
         sync::atomic::{AtomicU32, Ordering},
     };
 
-    use overlay_listener::http_server::{HEADER_READ_TIMEOUT, MAX_CONNECTIONS};
+    use overlay_server_sockets::http_server::{HEADER_READ_TIMEOUT, MAX_CONNECTIONS};
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
         net::TcpStream,

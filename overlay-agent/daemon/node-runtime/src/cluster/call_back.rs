@@ -11,7 +11,8 @@ use overlay_storage::membership::StoredMembership;
 use overlay_transport::control::client::ControlClient;
 use tokio::time::timeout;
 
-use super::{NodeRuntime, node_tls::NodeTls};
+use super::node_tls::NodeTls;
+use crate::NodeRuntime;
 
 /// The old address of a host that has moved does not respond, so its agent's start waits this long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -12,17 +12,17 @@ use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
 use tokio::time::sleep;
 
 use super::{
-    machine::SharedMachine,
     upstream::{RETRY_BACKOFF, Upstream, UpstreamError},
     views::ViewSync,
 };
+use crate::machine::SharedMachine;
 
 /// Minimum interval between two reports of this node's position.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends the signed positions to the leader whenever a manager offers a state that lacks one. If the
 /// leader confirms that its state is outdated, also sends all eviction notices.
-pub(super) async fn prove_position(
+pub(crate) async fn prove_position(
     machine: Arc<SharedMachine>,
     upstream: Arc<Upstream>,
     views: Arc<ViewSync>,
@@ -39,7 +39,7 @@ pub(super) async fn prove_position(
 }
 
 /// Sends the notices of evicted nodes to the leader for as long as the managers list those nodes.
-pub(super) async fn prove_evictions(machine: Arc<SharedMachine>, upstream: Arc<Upstream>) {
+pub(crate) async fn prove_evictions(machine: Arc<SharedMachine>, upstream: Arc<Upstream>) {
     let (mut views, mut backoff) = (machine.subscribe_views(), RETRY_BACKOFF);
     loop {
         let view = views.borrow_and_update().clone();
@@ -82,7 +82,7 @@ async fn send(upstream: &Upstream, evidence: Evidence) -> Result<(), UpstreamErr
 }
 
 /// Returns a finding for each evicted node that the managers list as a member.
-pub(super) fn findings(view: &ClusterView) -> Vec<Finding> {
+pub(crate) fn findings(view: &ClusterView) -> Vec<Finding> {
     let findings = view.excluded_nodes().map(|(node, name)| {
         let text = format_args!(
             "the managers list node {name} as a member, but this node has seen its eviction and \

@@ -15,7 +15,7 @@ use overlay_primitives::{diagnostic::ProblemCode, time::Instant};
 use overlay_transport::control::request_handler::{LONG_POLL_MARGIN, LONG_POLL_TIMEOUT};
 use tokio::time::{sleep, timeout};
 
-use super::NodeRuntime;
+use crate::NodeRuntime;
 
 /// Maximum duration of a successful long poll.
 const POLL_TIMEOUT: Duration = LONG_POLL_TIMEOUT.saturating_add(LONG_POLL_MARGIN);
@@ -46,7 +46,7 @@ impl StaleReason {
 
 /// The results of a node's latest long polls for its view.
 #[derive(Debug, Default)]
-pub(super) struct PollHistory {
+pub(crate) struct PollHistory {
     /// The time of the last successful poll, counted from the node's start.
     last_success: Duration,
     has_failed: bool,
@@ -84,7 +84,7 @@ impl PollHistory {
     }
 }
 
-pub(super) fn managers_in(view: &ClusterView) -> impl Iterator<Item = NodeId> {
+pub(crate) fn managers_in(view: &ClusterView) -> impl Iterator<Item = NodeId> {
     let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
     managers.map(|(node, _)| *node)
 }

@@ -79,7 +79,7 @@ impl Authentication {
 
 /// The latest authentication with each remote manager.
 #[derive(Debug, Default)]
-pub(super) struct LockoutDetector(BTreeMap<NodeId, Authentication>);
+pub(crate) struct LockoutDetector(BTreeMap<NodeId, Authentication>);
 
 impl LockoutDetector {
     /// Records the result of a connection to `manager`. `error` is `None` after a response.

@@ -18,7 +18,6 @@ use overlay_cluster::{
         authority::Validity,
         unlock::{DataKey, LockKind, UnlockKey},
     },
-    key::rotation::{Acknowledgement, RotationDigest},
     log::tokens::Tokens,
     member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
@@ -39,6 +38,7 @@ use overlay_control::{
 };
 use overlay_endpoint::owned_limits::HostNetworks;
 use overlay_gossip::anti_entropy::SyncError;
+use overlay_key_rotation::{Acknowledgement, RotationDigest};
 use overlay_managers::{
     self as managers, Clock as _, ClusterManager, ClusterManagerError, HostClock, HostRandom,
     Liveness, ManagerSetup, RngSource as _, Timing, saved::ObjectStore, store::seal::ManagerSeal,
@@ -50,7 +50,7 @@ use overlay_transport::control::{client::ControlClient, request_handler::Control
 use parking_lot::{Mutex, RwLock};
 use tokio::{sync::watch, time::Instant};
 
-use super::{error::StartError, machine::SharedMachine};
+use crate::{error::StartError, machine::SharedMachine};
 
 /// Log target for requests from other nodes. Users filter on this name.
 const PEER_LOG_TARGET: &str = "overlay_agent::daemon::agent::office";
@@ -93,7 +93,7 @@ enum State {
 }
 
 /// The parts of the running node that serve requests from other nodes.
-pub(super) trait RunningNode: Send + Sync {
+pub(crate) trait RunningNode: Send + Sync {
     fn machine(&self) -> &SharedMachine;
 
     /// Releases an address that another node requests. Returns whether one was released.
@@ -117,26 +117,26 @@ pub struct ManagerRole {
     /// A weak reference to the running node, and the time at which the node started.
     runtime: OnceLock<(Weak<dyn RunningNode>, Instant)>,
     /// Serializes starting, unlocking and stopping the manager role, and changing its keys.
-    pub(super) transition_lock: tokio::sync::Mutex<()>,
+    pub(crate) transition_lock: tokio::sync::Mutex<()>,
     /// The key from [`Self::prepare_unlock_key`], and the time of that call.
-    pub(super) prepared_key: Mutex<Option<(UnlockKey, Instant)>>,
+    pub(crate) prepared_key: Mutex<Option<(UnlockKey, Instant)>>,
     /// The key from before a restart of the node or of Raft, until the manager has started or the
     /// node is a worker.
-    pub(super) inherited_key: Mutex<Option<DataKey>>,
+    pub(crate) inherited_key: Mutex<Option<DataKey>>,
     /// The cluster incarnation for which [`Self::discard_superseded_state`] has last succeeded.
-    pub(super) incarnation: Mutex<Option<u32>>,
+    pub(crate) incarnation: Mutex<Option<u32>>,
     /// This node's demotions in the view that was last passed to that method.
-    pub(super) demotions: Mutex<Option<Demotions>>,
+    pub(crate) demotions: Mutex<Option<Demotions>>,
     /// The reason why this node cannot run in its assigned role, if any.
     problem: Mutex<Option<Message>>,
     /// A counter that is incremented when the view, the cluster state or the [`ManagerState`]
     /// changes.
-    pub(super) changed: watch::Sender<u64>,
+    pub(crate) changed: watch::Sender<u64>,
 }
 
 impl ManagerRole {
     /// Creates the role in the worker state. [`Self::open`] starts the manager.
-    pub(super) fn new(
+    pub(crate) fn new(
         files: ManagerFiles,
         client: ControlClient,
         node_key: SigningKey,
@@ -160,7 +160,7 @@ impl ManagerRole {
     }
 
     /// Registers the running node, so that requests from other nodes can be passed to it.
-    pub(super) fn set_runtime(&self, node: &Arc<impl RunningNode + 'static>) {
+    pub(crate) fn set_runtime(&self, node: &Arc<impl RunningNode + 'static>) {
         let node = Arc::downgrade(node);
         // Only the first call has an effect.
         let _already = self.runtime.set((node, Instant::now()));
@@ -183,7 +183,7 @@ impl ManagerRole {
     }
 
     /// Returns the seal that encrypts the manager state, or `None` on a worker or a locked manager.
-    pub(super) fn seal(&self) -> Option<Arc<ManagerSeal>> {
+    pub(crate) fn seal(&self) -> Option<Arc<ManagerSeal>> {
         match &*self.state.read() {
             State::Running { seal, .. } => Some(seal.clone()),
             State::Worker | State::Locked => None,
@@ -192,7 +192,7 @@ impl ManagerRole {
 
     /// Starts the first manager of a new or restored cluster, and returns this node's view. Returns
     /// `None` if the node starts from its stored state.
-    pub(super) async fn bootstrap_or_restore(
+    pub(crate) async fn bootstrap_or_restore(
         self: &Arc<Self>,
         start: ManagerStart,
         view: &ClusterView,
@@ -231,7 +231,7 @@ impl ManagerRole {
 
     /// Opens or creates the manager state and starts Raft. If the state is locked, only enters
     /// [`ManagerState::Locked`].
-    pub(super) async fn open(self: &Arc<Self>, view: &ClusterView) -> Result<(), StartError> {
+    pub(crate) async fn open(self: &Arc<Self>, view: &ClusterView) -> Result<(), StartError> {
         let files = &self.files;
         let opened = if files.exists()? {
             files.open()?
@@ -257,7 +257,7 @@ impl ManagerRole {
     }
 
     /// Starts the manager on the store that `view` names.
-    pub(super) async fn start(
+    pub(crate) async fn start(
         self: &Arc<Self>,
         view: &ClusterView,
         key: DataKey,
@@ -298,7 +298,7 @@ impl ManagerRole {
     }
 
     /// Replaces the running manager if `view` names another store.
-    pub(super) async fn follow_move(
+    pub(crate) async fn follow_move(
         self: &Arc<Self>,
         view: &ClusterView,
     ) -> Result<(), StartError> {
@@ -320,7 +320,7 @@ impl ManagerRole {
     }
 
     /// Shuts down Raft and returns to the worker state. The manager files stay on disk.
-    pub(super) async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         let before = std::mem::replace(&mut *self.state.write(), State::Worker);
         if let State::Running { manager, .. } = before {
             manager.shutdown().await;
@@ -328,7 +328,7 @@ impl ManagerRole {
     }
 
     /// Like [`Self::stop`], but returns the data key if the manager state was unlocked.
-    pub(super) async fn stop_and_take_key(&self) -> Option<DataKey> {
+    pub(crate) async fn stop_and_take_key(&self) -> Option<DataKey> {
         // A change of the lock replaces the data key.
         let _guard = self.transition_lock.lock().await;
         let inherited = self.inherited_key.lock().take();
@@ -338,7 +338,7 @@ impl ManagerRole {
     }
 
     /// Like [`Self::stop`], but the next start needs no unlock key.
-    pub(super) async fn stop_and_keep_key(&self) {
+    pub(crate) async fn stop_and_keep_key(&self) {
         let _guard = self.transition_lock.lock().await;
         if let Some(seal) = self.seal() {
             *self.inherited_key.lock() = Some(seal.key());
@@ -359,7 +359,7 @@ impl ManagerRole {
 
     /// Sets or clears the role's current problem. Returns the problem if it differs from the
     /// previous one, so that the caller logs it only once.
-    pub(super) fn set_problem(&self, problem: Option<Message>) -> Option<Message> {
+    pub(crate) fn set_problem(&self, problem: Option<Message>) -> Option<Message> {
         let mut current = self.problem.lock();
         let new_problem = problem.clone().filter(|_| *current != problem);
         *current = problem;
@@ -402,7 +402,7 @@ impl ManagerRole {
     }
 }
 
-pub(super) fn rng() -> Result<rand::rngs::StdRng, StartError> {
+pub(crate) fn rng() -> Result<rand::rngs::StdRng, StartError> {
     HostRandom.rng().map_err(StartError::Random)
 }
 

@@ -10,10 +10,10 @@ use overlay_transport::{
     tls::{Tls, TlsIdentity},
 };
 
-use super::error::StartError;
+use crate::error::StartError;
 
 /// A control client, and the parts of its TLS configuration that change while the node runs.
-pub(super) struct NodeTls {
+pub(crate) struct NodeTls {
     pub identity: Arc<TlsIdentity>,
     pub members: Arc<LiveMembers>,
     pub client: ControlClient,

@@ -9,20 +9,16 @@ use overlay_cluster::{
     replicated::{command::Command, state::ClusterState},
 };
 use overlay_control::renew::RenewedCertificate;
+use overlay_environment::ticks::until_tick;
 use overlay_managers::{Clock as _, ClusterManager, HostClock, HostRandom, RngSource as _};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_program::ticks::until_tick;
 use overlay_transport::{
     control::request_handler::ControlBackend as _, members::LiveMembers, renewal::RenewalContext,
 };
 use tokio::time::{sleep, timeout};
 
-use super::{
-    error::StartError,
-    machine::SharedMachine,
-    manager::{ManagerRole, ManagerState},
-    reporter::Reporter,
-};
+use super::manager::{ManagerRole, ManagerState};
+use crate::{error::StartError, machine::SharedMachine, status::reporter::Reporter};
 
 /// Log target for Raft failures. Users filter on this name, so it does not follow the module path.
 const SUPERVISOR_LOG_TARGET: &str = "overlay_agent::daemon::agent::keep_manager";
@@ -34,7 +30,7 @@ const ROOT_RETRY_DELAY: Duration = Duration::from_secs(5);
 const SUPERVISOR_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts, stops and supervises the [`ManagerRole`] as the node's assigned role requires.
-pub(super) struct RoleController {
+pub(crate) struct RoleController {
     pub machine: Arc<SharedMachine>,
     pub manager: Arc<ManagerRole>,
     pub members: Arc<LiveMembers>,
@@ -66,7 +62,7 @@ impl RoleController {
     }
 
     /// Starts or stops the manager role to match this node's role in the cluster view.
-    pub(super) async fn reconcile_role(&self) {
+    pub(crate) async fn reconcile_role(&self) {
         let manager_role = &self.manager;
         let _guard = manager_role.transition_lock.lock().await;
         let view = self.machine.view();
@@ -99,7 +95,7 @@ impl RoleController {
         }
     }
 
-    pub(super) async fn watch_role(self: Arc<Self>) {
+    pub(crate) async fn watch_role(self: Arc<Self>) {
         let mut views = self.machine.subscribe_views();
         loop {
             views.mark_unchanged();
@@ -113,7 +109,7 @@ impl RoleController {
 
     /// On a manager, keeps [`LiveMembers`] in sync with the full cluster state. Unlike a view, that
     /// state lists the removed and evicted nodes.
-    pub(super) async fn watch_log(self: Arc<Self>) {
+    pub(crate) async fn watch_log(self: Arc<Self>) {
         let mut role = self.manager.changed.subscribe();
         loop {
             let Some(manager) = self.manager.cluster_manager() else {
@@ -142,7 +138,7 @@ impl RoleController {
 
     /// While this manager is the leader, proposes the steps that replace the root CA: before it
     /// expires, after a manager's eviction, and at an operator's request.
-    pub(super) async fn drive_root_rotation(self: Arc<Self>) {
+    pub(crate) async fn drive_root_rotation(self: Arc<Self>) {
         let mut changed = self.manager.changed.subscribe();
         loop {
             if let Some(manager) = self
@@ -167,7 +163,7 @@ impl RoleController {
     /// Restarts the manager role after a failed start or a fatal Raft error, such as a full disk.
     /// Also persists the index of the last applied Raft entry, to detect an outdated copy of the
     /// Raft log later.
-    pub(super) async fn supervise_manager(self: Arc<Self>) {
+    pub(crate) async fn supervise_manager(self: Arc<Self>) {
         let manager_role = &self.manager;
         let mut applied = None;
         let mut persisted = None;

@@ -16,20 +16,19 @@ use overlay_control::member::MemberRequest;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    error::StartError,
     freshness::managers_in,
-    machine::SharedMachine,
     manager::{ManagerRole, ManagerState},
     upstream::Upstream,
     views::ViewSync,
 };
+use crate::{error::StartError, machine::SharedMachine};
 
 /// Interval between requests to a manager that takes no part in this manager's log.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// On a manager, asks the managers that are silent in the log whether they have restored the cluster.
-pub(super) async fn watch_for_restore(
+pub(crate) async fn watch_for_restore(
     machine: Arc<SharedMachine>,
     role: Arc<ManagerRole>,
     upstream: Arc<Upstream>,
@@ -71,7 +70,7 @@ async fn adopt_later_incarnation(
 impl ManagerRole {
     /// Deletes the manager's files if `view` shows that they are obsolete. The role in `view` is not
     /// sufficient, because the node may have been promoted again.
-    pub(super) async fn discard_superseded_state(
+    pub(crate) async fn discard_superseded_state(
         &self,
         view: &ClusterView,
     ) -> Result<(), StartError> {

@@ -12,7 +12,7 @@ use futures_util::{StreamExt as _, future::select_ok, stream::FuturesUnordered};
 use overlay_cluster::{
     id::{EpochName, NodeId},
     identity::Role,
-    key::{rotation::RotationDigest, schedule::EpochSecrets},
+    key::schedule::EpochSecrets,
     member_list::MemberListError,
     replicated::{
         command::{Command, CommandOutcome},
@@ -25,6 +25,7 @@ use overlay_control::{
     member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
     secrets::SecretsResponseError,
 };
+use overlay_key_rotation::RotationDigest;
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, REMEDY};
 use overlay_transport::control::{
     client::{ClientError, ControlClient, ControlConnection},
@@ -37,7 +38,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{clock::Backoff, lockout::LockoutDetector};
+use super::lockout::LockoutDetector;
+use crate::clock::Backoff;
 
 /// Maximum number of concurrent requests to remote managers, excluding long polls.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
@@ -54,11 +56,11 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCAL_MANAGER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// Backoff between attempts to reach the managers.
-pub(super) const RETRY_BACKOFF: Backoff =
+pub(crate) const RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// Retry delay after the managers report that this node was removed. Retries continue because a
 /// node that has left may join again with the same key.
-pub(super) const EVICTED_RETRY_DELAY: Duration = Duration::from_secs(60);
+pub(crate) const EVICTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The reason why a request to the managers failed.
 #[derive(Debug, thiserror::Error)]
@@ -237,13 +239,13 @@ impl Upstream {
 
     /// Closes the connections to the managers, and repeats the requests in progress on new ones. Call
     /// this when the host's addresses or routes, or the path to a manager, have changed.
-    pub(super) fn reconnect(&self) {
+    pub(crate) fn reconnect(&self) {
         self.state.lock().idle.clear();
         self.host_changed.notify_waiters();
     }
 
     /// Waits for `delay`, or until [`Self::reconnect`] is called.
-    pub(super) async fn wait_before_retry(&self, delay: Duration) {
+    pub(crate) async fn wait_before_retry(&self, delay: Duration) {
         let _timed_out = timeout(delay, self.host_changed.notified()).await;
     }
 
@@ -262,7 +264,7 @@ impl Upstream {
     }
 
     /// Describes the rejected certificates if they keep this node from all managers.
-    pub(super) fn lockout(&self) -> Option<Message> {
+    pub(crate) fn lockout(&self) -> Option<Message> {
         let state = self.state.lock();
         let lockout = (state.lockouts).lockout(state.managers.iter().map(|it| it.0));
         drop(state);
@@ -308,7 +310,7 @@ impl Upstream {
     }
 
     /// Sends a request for the view to the other manager `node`, and to no further one.
-    pub(super) async fn request_view_from(
+    pub(crate) async fn request_view_from(
         &self,
         node: NodeId,
         request: &MemberRequest,

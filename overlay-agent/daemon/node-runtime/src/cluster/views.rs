@@ -20,12 +20,10 @@ use tokio::{
 };
 
 use super::{
-    action_queues::ActionQueues,
     freshness::PollHistory,
-    machine::SharedMachine,
-    reporter::Reporter,
     upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
 };
+use crate::{action_queues::ActionQueues, machine::SharedMachine, status::reporter::Reporter};
 
 /// Minimum interval between view fetches that gossip hints trigger. The rate is limited because a
 /// hint may be false.
@@ -36,7 +34,7 @@ const NO_QUORUM_DELAY: Duration = Duration::from_millis(200);
 const MAX_GAP_RETRIES: usize = 3;
 
 /// Fetches view updates from the managers and applies them to the state machine.
-pub(super) struct ViewSync {
+pub(crate) struct ViewSync {
     machine: Arc<SharedMachine>,
     upstream: Arc<Upstream>,
     queues: Arc<ActionQueues>,
@@ -126,7 +124,7 @@ impl ViewSync {
         })
     }
 
-    pub(super) fn apply_update(&self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
+    pub(crate) fn apply_update(&self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
         let (view, offered) = (self.machine.view(), update.version());
         // Either nothing has changed, or a concurrent request has already delivered this version.
         if offered == view.version {
@@ -171,7 +169,7 @@ impl ViewSync {
     }
 
     /// Long-polls the managers and applies each view update, until the node stops.
-    pub(super) async fn watch_view(self: Arc<Self>) {
+    pub(crate) async fn watch_view(self: Arc<Self>) {
         let mut backoff = RETRY_BACKOFF;
         loop {
             let have = self.machine.view().version;
@@ -229,7 +227,7 @@ impl ViewSync {
     }
 
     /// Fetches the view whenever gossip indicates that a newer version exists.
-    pub(super) async fn pull_view_on_hints(self: Arc<Self>) {
+    pub(crate) async fn pull_view_on_hints(self: Arc<Self>) {
         loop {
             self.queues.pull_requested.notified().await;
             if let Err(error) = self.pull_view().await {
@@ -241,7 +239,7 @@ impl ViewSync {
 
     /// Updates this node's software version in the member list whenever the recorded version
     /// differs from the running one.
-    pub(super) async fn report_release(self: Arc<Self>) {
+    pub(crate) async fn report_release(self: Arc<Self>) {
         let mut views = self.machine.subscribe_views();
         let mut backoff = RETRY_BACKOFF;
         loop {

@@ -19,17 +19,17 @@ use overlay_endpoint::{
     },
     host::HostOptions,
 };
-use overlay_kernel::{links, rtnl::Handle};
+use overlay_kernel::{devices::links, rtnl::Handle};
 use overlay_policy::Identity;
 use overlay_reconciler::ApplyOutcome;
 use overlay_storage::{StateError, endpoints};
 use tokio::time::timeout;
 
-use super::{
+use crate::{
     NodeRuntime,
     error::{AttachError, DetachError, KERNEL_TIMEOUT, ReleaseError},
-    events::NodeEventKind,
     machine::SharedMachine,
+    status::events::NodeEventKind,
 };
 
 /// Returns the temporary name that a Docker endpoint has until its container's name is known. `id`
@@ -137,7 +137,9 @@ impl NodeRuntime {
             .leaser
             .allocate_with_lease(false, |machine, allocation, now, _| {
                 let skip_cooldown = allocation == Allocation::Quarantined;
-                Ok(machine.reserve(request.clone(), skip_cooldown, now)?)
+                Ok(machine
+                    .addresses()
+                    .reserve(request.clone(), skip_cooldown, now)?)
             })
             .await?;
         if let Err(error) = self.writer.persist_reservations().await {
@@ -146,9 +148,9 @@ impl NodeRuntime {
                 .any(|known| (known.vni, known.address) == (reservation.vni, reservation.address))
             {
                 let network = &request.network;
-                let _rolled_back = self
-                    .machine
-                    .update(|machine, _, _| machine.unreserve(network, reservation.address));
+                let _rolled_back = self.machine.update(|machine, _, _| {
+                    machine.addresses().unreserve(network, reservation.address)
+                });
             }
             return Err(error.into());
         }
@@ -158,7 +160,7 @@ impl NodeRuntime {
     /// Releases a reserved IP address and persists the change.
     pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
         self.machine
-            .update(|machine, _, _| machine.unreserve(network, address))?;
+            .update(|machine, _, _| machine.addresses().unreserve(network, address))?;
         Ok(self.writer.persist_reservations().await?)
     }
 

@@ -7,7 +7,7 @@
 
 mod announcement_listener;
 mod interfaces;
-pub(super) mod moved_hosts;
+pub(crate) mod moved_hosts;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use std::{
 use overlay_dataplane::{endpoint_name::host_device_name, routing::floating_holders};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::floating::claims::Assignment;
-use overlay_kernel::netns_worker::NetnsWorker;
+use overlay_kernel::namespaces::netns_worker::NetnsWorker;
 use overlay_node::FloatingCandidate;
 use tokio::{
     task::spawn_blocking,
@@ -27,7 +27,7 @@ use tokio::{
 };
 
 use self::{announcement_listener::AnnouncementListener, interfaces::Announcement};
-use super::machine::SharedMachine;
+use crate::machine::SharedMachine;
 
 /// Minimum interval between two reads of the candidates' addresses. It adds to the failover time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,13 +46,13 @@ type Listeners = BTreeMap<(Vni, MacAddr), (AnnouncementListener, BTreeSet<IpAddr
 
 /// Reports the floating addresses on the local endpoints' interfaces to the state machine, until the
 /// node stops. Also reports the gratuitous ARP with which an endpoint takes an address back.
-pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
+pub(crate) async fn watch_assignments(machine: Arc<SharedMachine>) {
     let mut views = machine.subscribe_views();
     let mut outcomes = machine.outcomes();
     let (mut worker, mut reported) = (None, None);
     let mut listeners = Listeners::new();
     loop {
-        if machine.read(|machine| machine.floating().is_empty()) {
+        if machine.read(|machine| machine.lookup().floating().is_empty()) {
             worker = None;
             close(std::mem::take(&mut listeners));
             if views.changed().await.is_err() {
@@ -107,7 +107,7 @@ pub(super) async fn watch_assignments(machine: Arc<SharedMachine>) {
         if candidates.is_empty() {
             worker = None;
             let has_other_endpoints = machine.read(|machine| {
-                let all = machine.floating().all();
+                let all = machine.lookup().floating().all();
                 let mut endpoints = machine.endpoints().iter();
                 endpoints.any(|endpoint| all.iter().any(|it| it.network == endpoint.vni))
             });
@@ -140,7 +140,7 @@ fn close(listeners: Listeners) {
 ///
 /// The holder's own announcement is not enough. It is sent before the nodes accept the address from
 /// that endpoint, and most networks do not deliver broadcasts.
-pub(super) async fn announce_holders(machine: Arc<SharedMachine>) {
+pub(crate) async fn announce_holders(machine: Arc<SharedMachine>) {
     let mut outcomes = machine.outcomes();
     let (mut announced, mut to_repeat) = (Holders::new(), Holders::new());
     loop {

@@ -30,6 +30,7 @@ use overlay_endpoint::{
         leases::{PROPAGATION_DELAY, view_reflects_outcome},
     },
 };
+use overlay_environment::ticks::until_tick;
 use overlay_node::{
     NodeAttachError, NodeMachine,
     address_search::{AddressSearch, SearchStep},
@@ -38,7 +39,6 @@ use overlay_primitives::{
     address::family::Family,
     diagnostic::{Message, ProblemCode},
 };
-use overlay_program::ticks::until_tick;
 use overlay_transport::random::KernelRng;
 use tokio::{
     sync::Mutex as AsyncMutex,
@@ -46,15 +46,17 @@ use tokio::{
 };
 
 use self::assigned::HANDOVER_TIMEOUT;
-use super::{
+use crate::{
     clock::Backoff,
+    cluster::{
+        role::RoleController,
+        upstream::{Upstream, UpstreamError},
+        views::ViewSync,
+    },
     error::AttachError,
     machine::SharedMachine,
-    reporter::Reporter,
-    role::RoleController,
+    status::reporter::Reporter,
     stop_signal::StopSignal,
-    upstream::{Upstream, UpstreamError},
-    views::ViewSync,
 };
 
 /// Maximum time to spend on obtaining a lease for one address allocation.
@@ -107,7 +109,7 @@ pub struct AddressLeaser {
 }
 
 impl AddressLeaser {
-    pub(super) fn new(
+    pub(crate) fn new(
         machine: Arc<SharedMachine>,
         upstream: Arc<Upstream>,
         views: Arc<ViewSync>,
@@ -131,7 +133,7 @@ impl AddressLeaser {
     /// If `is_assigned` is set, `attempt` may do without a lease when none is available. Returns the
     /// result of `attempt`, and the number of the reconciler pass that applies the change to the
     /// kernel.
-    pub(super) async fn allocate_with_lease<T>(
+    pub(crate) async fn allocate_with_lease<T>(
         &self,
         is_assigned: bool,
         attempt: impl Fn(
@@ -304,7 +306,7 @@ impl AddressLeaser {
     }
 
     /// Runs the periodic work on leases until the task is cancelled.
-    pub(super) async fn maintain_leases(self: Arc<Self>) {
+    pub(crate) async fn maintain_leases(self: Arc<Self>) {
         tokio::join!(
             self.maintain_blocks(),
             self.take_over_leases(),
@@ -338,7 +340,7 @@ impl AddressLeaser {
         for _family in 0..2 {
             if let Some(command @ Command::LeaseBlock { .. }) = self
                 .machine
-                .update(|machine, now, _| machine.next_lease_command(now))
+                .update(|machine, now, _| machine.addresses().next_lease_command(now))
             {
                 self.propose_lease_change(&command).await?;
             }
@@ -358,7 +360,10 @@ impl AddressLeaser {
                 self.reporter
                     .set_problem(ProblemCode::ENDPOINT_ADDRESS_UNLEASED, it)
             };
-            let Some(command) = self.machine.update(|it, now, _| it.next_lease_command(now)) else {
+            let Some(command) = self
+                .machine
+                .update(|it, now, _| it.addresses().next_lease_command(now))
+            else {
                 report(None);
                 break;
             };
@@ -380,9 +385,9 @@ impl AddressLeaser {
         let mut split = true;
         while started.elapsed() < YIELD_TIMEOUT && !self.stop.is_stopped() {
             let command = match self.is_kernel_in_sync() {
-                true => self
-                    .machine
-                    .update(|machine, now, _| machine.yield_address(&request, split, now)),
+                true => self.machine.update(|machine, now, _| {
+                    machine.addresses().yield_address(&request, split, now)
+                }),
                 false => None,
             };
             let Some(command) = command else {

@@ -5,7 +5,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_kernel::{endpoint_link::follow_container_routes, netns_worker::NetnsWorker};
+use overlay_kernel::{
+    devices::endpoint_link::follow_container_routes, namespaces::netns_worker::NetnsWorker,
+};
 use overlay_reconciler::ApplyOutcome;
 use tokio::{sync::watch, time::sleep};
 
@@ -14,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const NAMESPACE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Polls the containers' routes until the node stops.
-pub(super) async fn follow(mut outcomes: watch::Receiver<Arc<ApplyOutcome>>) {
+pub(crate) async fn follow(mut outcomes: watch::Receiver<Arc<ApplyOutcome>>) {
     let has_work = |it: &Arc<ApplyOutcome>| !it.reply_namespaces.is_empty();
     while outcomes.wait_for(has_work).await.is_ok() {
         match NetnsWorker::start() {

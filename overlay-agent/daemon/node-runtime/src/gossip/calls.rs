@@ -18,12 +18,13 @@ use std::{
     time::Duration,
 };
 
-use overlay_cluster::{id::NodeId, key::rotation::Acknowledgement};
+use overlay_cluster::id::NodeId;
+use overlay_key_rotation::Acknowledgement;
 use overlay_transport::control::client::ControlConnection;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::clock::Backoff;
+use crate::clock::Backoff;
 
 /// Maximum number of idle connections that are kept for reuse, each for up to [`IDLE_TIMEOUT`].
 /// Both limits are small, because peers also limit the connections that they accept.

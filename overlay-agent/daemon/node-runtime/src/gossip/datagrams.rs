@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use overlay_node::RouteInput;
 use overlay_paths::traversal::{message::is_route_probe, relayed_address};
 use overlay_transport::control::quic::is_quic;
 use tokio::{
@@ -10,10 +11,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::{
-    gossip_sockets::GossipSockets, machine::SharedMachine, outbox::Outbox, quic_socket::QuicInbox,
-    stop_signal::StopSignal,
-};
+use super::{outbox::Outbox, quic_socket::QuicInbox, sockets::GossipSockets};
+use crate::{machine::SharedMachine, stop_signal::StopSignal};
 
 /// Maximum number of datagrams handled in a row before the task yields and checks its timers.
 const MAX_RECEIVE_BURST: usize = 64;
@@ -23,7 +22,7 @@ const MIN_TICK_INTERVAL: Duration = Duration::from_millis(1);
 const RECV_BUFFER_LEN: usize = 2048;
 
 /// Feeds received datagrams and timer expirations to the state machine, and drains the outbox.
-pub(super) struct GossipLoop {
+pub(crate) struct GossipLoop {
     pub machine: Arc<SharedMachine>,
     pub outbox: Arc<Outbox>,
     pub quic: QuicInbox,
@@ -32,7 +31,7 @@ pub(super) struct GossipLoop {
 
 impl GossipLoop {
     /// Exchanges datagrams and runs the timers until the node stops. Then it closes the sockets.
-    pub(super) async fn run_gossip(self: Arc<Self>, sockets: Arc<GossipSockets>) {
+    pub(crate) async fn run_gossip(self: Arc<Self>, sockets: Arc<GossipSockets>) {
         tokio::select! {
             biased;
             () = self.stop.stopped() => {}
@@ -102,8 +101,12 @@ impl GossipLoop {
                     let source = relayed_address(delivery.sender);
                     let _dropped_if_full = self.quic.try_send((source, delivery.payload.to_vec()));
                 } else if is_route_probe(datagram) {
-                    let avoids_uplink = sockets.avoids_uplink(source);
-                    machine.handle_route_probe(source, avoids_uplink, datagram, now, rng);
+                    let probe = RouteInput::Probe {
+                        from: source,
+                        avoids_uplink: sockets.avoids_uplink(source),
+                        bytes: datagram,
+                    };
+                    machine.update_routes(probe, now, rng);
                 } else {
                     machine.handle_datagram(source, datagram, now, rng);
                 }

@@ -12,18 +12,19 @@ use std::{
 use overlay_paths::traversal::{
     OutgoingProbe, RelayedRoute, StoredRoutes, is_stand_in, relayed_address,
 };
-use overlay_sockets::{socket_drops, udp_source};
+use overlay_syscalls::{socket_drops, udp_source};
 use parking_lot::Mutex;
 use tokio::{net::UdpSocket, sync::Notify};
 
-use super::{gossip_sockets::GossipSockets, stop_signal::StopSignal};
+use super::sockets::GossipSockets;
+use crate::stop_signal::StopSignal;
 
 /// Maximum number of datagrams queued while the socket's send buffer is full. A further datagram
 /// evicts the oldest one.
 const OUTBOX_CAPACITY: usize = 1024;
 
 /// Sends datagrams without blocking, and queues them while the socket's send buffer is full.
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     /// The gossip task owns the sockets. A request that outlives the node must not keep its port.
     sockets: Weak<GossipSockets>,
     stop: StopSignal,
@@ -47,7 +48,7 @@ impl Outbox {
         }
     }
 
-    pub(super) fn set_relayed_routes(&self, routes: &StoredRoutes) {
+    pub(crate) fn set_relayed_routes(&self, routes: &StoredRoutes) {
         let relayed = routes.relayed.iter();
         *self.relayed.lock() = relayed
             .map(|(node, route)| (relayed_address(*node), *route))
@@ -55,7 +56,7 @@ impl Outbox {
     }
 
     /// Sends a datagram of QUIC, whose destination may stand for a relayed peer.
-    pub(super) fn send_quic(&self, to: SocketAddr, bytes: &[u8]) {
+    pub(crate) fn send_quic(&self, to: SocketAddr, bytes: &[u8]) {
         let relayed = self.relayed.lock().get(&to).copied();
         match relayed {
             Some(route) => self.send_datagram(route.address, route.wrap(bytes)),
@@ -65,7 +66,7 @@ impl Outbox {
     }
 
     /// Sends a datagram immediately, or queues it if the socket's send buffer is full.
-    pub(super) fn send_datagram(&self, to: SocketAddr, bytes: Vec<u8>) {
+    pub(crate) fn send_datagram(&self, to: SocketAddr, bytes: Vec<u8>) {
         let Some(sockets) = self.sockets.upgrade() else {
             return;
         };
@@ -83,7 +84,7 @@ impl Outbox {
     }
 
     /// Returns the address from which the host must send `probe`.
-    pub(super) fn source_of(&self, probe: &OutgoingProbe) -> IpAddr {
+    pub(crate) fn source_of(&self, probe: &OutgoingProbe) -> IpAddr {
         let uplink = self
             .sockets
             .upgrade()
@@ -93,7 +94,7 @@ impl Outbox {
 
     /// Sends a route probe, which must have the same source address as the node's ESP packets. A
     /// failure is not counted, because many candidate addresses are expected to be unreachable.
-    pub(super) fn send_probe(&self, probe: &OutgoingProbe) {
+    pub(crate) fn send_probe(&self, probe: &OutgoingProbe) {
         let Some(sockets) = self.sockets.upgrade() else {
             return;
         };
@@ -111,7 +112,7 @@ impl Outbox {
 
     /// Sends queued datagrams as the socket becomes writable. Returns when the socket fails, or
     /// when the node has stopped and the queue is empty.
-    pub(super) async fn send_queued(&self, sockets: &GossipSockets) {
+    pub(crate) async fn send_queued(&self, sockets: &GossipSockets) {
         loop {
             let Some((to, bytes)) = self.queue.lock().front().cloned() else {
                 if self.stop.is_stopped() {

@@ -10,11 +10,8 @@ use parking_lot::Mutex;
 use rand::RngExt as _;
 use tokio::time::timeout;
 
-use super::{
-    calls::{CallBatch, PeerCall, PeerCallQueue},
-    machine::SharedMachine,
-    tcp_checks,
-};
+use super::calls::{CallBatch, PeerCall, PeerCallQueue};
+use crate::{machine::SharedMachine, paths::tcp_checks};
 
 /// Number of peers with which a node runs anti-entropy at startup to catch up on gossip records.
 const INITIAL_SYNC_PEERS: usize = 3;
@@ -25,7 +22,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends the queued calls to peers, and tests whether the peers that gossip cannot reach are
 /// reachable over TCP.
-pub(super) struct PeerSync {
+pub(crate) struct PeerSync {
     machine: Arc<SharedMachine>,
     calls: Arc<PeerCallQueue>,
     client: ControlClient,
@@ -49,7 +46,7 @@ impl PeerSync {
     /// Queues anti-entropy exchanges with a few random peers, to fetch the records that this node
     /// missed while it was stopped. Unlike gossip datagrams, control connections need no epoch
     /// secret.
-    pub(super) fn queue_initial_syncs(&self) {
+    pub(crate) fn queue_initial_syncs(&self) {
         let view = self.machine.view();
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         let mut others: Vec<_> = others
@@ -68,13 +65,13 @@ impl PeerSync {
 
     /// Periodically connects over TCP to the absent members, to distinguish a blocked UDP port, a
     /// stopped agent and a host that is cut off.
-    pub(super) async fn check_down_nodes(self: Arc<Self>) {
+    pub(crate) async fn check_down_nodes(self: Arc<Self>) {
         let absent = || self.machine.read(|it| it.reachability().absent_members());
         tcp_checks::run(&self.machine, &self.client, &self.absent, absent).await;
     }
 
     /// Runs one worker, which repeatedly takes a peer's batch from the call queue and sends it.
-    pub(super) async fn run_call_worker(self: Arc<Self>) {
+    pub(crate) async fn run_call_worker(self: Arc<Self>) {
         loop {
             let batch = self.calls.next_batch().await;
             let peer = batch.peer;

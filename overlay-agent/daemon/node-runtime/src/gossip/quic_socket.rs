@@ -22,10 +22,10 @@ use super::outbox::Outbox;
 const QUEUE_CAPACITY: usize = 1024;
 
 /// The queue through which the gossip task passes on QUIC datagrams with their sources.
-pub(super) type QuicInbox = mpsc::Sender<(SocketAddr, Vec<u8>)>;
+pub(crate) type QuicInbox = mpsc::Sender<(SocketAddr, Vec<u8>)>;
 
 /// A dual-stack socket, as QUIC sees it.
-pub(super) struct QuicSocket {
+pub(crate) struct QuicSocket {
     /// Weak, because QUIC's tasks can outlive the node, and the next node needs the port.
     outbox: Weak<Outbox>,
     received: Mutex<mpsc::Receiver<(SocketAddr, Vec<u8>)>>,

@@ -9,11 +9,11 @@ use std::{
 };
 
 use overlay_primitives::address::scope::{is_public, is_public_uplink};
-use overlay_sockets::udp_source::source_address_for;
+use overlay_syscalls::udp_source::source_address_for;
 use tokio::{io::ReadBuf, net::UdpSocket};
 
 /// One socket for each address on which the node listens.
-pub(super) struct GossipSockets {
+pub(crate) struct GossipSockets {
     /// The sockets with their bound addresses. The list is never empty.
     all: Vec<(IpAddr, UdpSocket)>,
     /// The address of the host's public NIC, or of the uplink to which the host has failed over.

@@ -5,7 +5,7 @@ use overlay_cluster::{
     replicated::view::ViewVersion,
 };
 
-use super::{ManagerStart, NodeRuntime};
+use crate::{ManagerStart, NodeRuntime};
 
 /// The secrets of a stopped node. They exist only in memory, and are zeroized when dropped.
 pub struct Handover {
@@ -45,7 +45,7 @@ impl NodeRuntime {
         self.shutdown().await;
         let data_key = self.manager.stop_and_take_key().await;
         let epoch_secrets = self.read(|machine| {
-            let all = machine.rotation().secrets();
+            let all = machine.keys().rotation().secrets();
             Vec::from_iter(all.filter_map(|(name, secrets)| Some((name, secrets?.clone()))))
         });
         Handover {

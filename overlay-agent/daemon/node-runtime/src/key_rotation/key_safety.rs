@@ -3,25 +3,25 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_cluster::key::rotation::status::PeerRotationStatus;
 use overlay_diagnostics::finding::Finding;
+use overlay_environment::ticks::until_tick;
+use overlay_key_rotation::status::PeerRotationStatus;
 use overlay_node::{NodeMachine, RESUME_CHECK_INTERVAL};
 use overlay_primitives::{
     diagnostic::{ProblemCode, REMEDY, Subject},
     text::name_list::{MAX_LISTED_NODES, abbreviate},
     time::Instant,
 };
-use overlay_program::ticks::until_tick;
 use tokio::time::sleep;
 
-use super::{machine::SharedMachine, reporter::Reporter};
+use crate::{machine::SharedMachine, status::reporter::Reporter};
 
 /// How long the status reports a resume.
 const RESUME_REPORT_TIME: Duration = Duration::from_secs(3600);
 /// The used fraction of the packet limit at which the status reports a key.
 const NEAR_LIMIT_SHARE: f64 = 0.5;
 
-pub(super) async fn check_for_resume(machine: Arc<SharedMachine>, reporter: Arc<Reporter>) {
+pub(crate) async fn check_for_resume(machine: Arc<SharedMachine>, reporter: Arc<Reporter>) {
     loop {
         machine
             .update(|machine, now, rng| machine.check_for_resume(reporter.wall_time(), now, rng));
@@ -30,12 +30,12 @@ pub(super) async fn check_for_resume(machine: Arc<SharedMachine>, reporter: Arc<
 }
 
 /// Returns warnings about a recent resume, and about the `peers` whose keys were not replaced.
-pub(super) fn findings(
+pub(crate) fn findings(
     machine: &NodeMachine,
     peers: &[PeerRotationStatus],
     now: Instant,
 ) -> Vec<Finding> {
-    let exposure = machine.last_nonce_exposure();
+    let exposure = machine.keys().last_nonce_exposure();
     let recent = exposure.filter(|(at, _)| now.since(*at) < RESUME_REPORT_TIME);
     let resumed = recent.map(|(_, evidence)| {
         let text = format_args!(

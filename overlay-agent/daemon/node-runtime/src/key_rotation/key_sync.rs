@@ -12,12 +12,12 @@ use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{
+use crate::{
     action_queues::ActionQueues,
     clock::Backoff,
+    cluster::upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
     machine::SharedMachine,
-    reporter::Reporter,
-    upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
+    status::reporter::Reporter,
 };
 
 /// Time after which a node also asks other members. It does not wait for the managers' requests to
@@ -34,7 +34,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(6);
 
 /// Fetches the epoch secrets that the state machine lacks. Retries until they arrive or their epochs
 /// have been retired.
-pub(super) async fn pull_secrets(
+pub(crate) async fn pull_secrets(
     machine: Arc<SharedMachine>,
     upstream: Arc<Upstream>,
     queues: Arc<ActionQueues>,
@@ -68,7 +68,8 @@ struct SecretSearch<'a> {
 
 impl SecretSearch<'_> {
     fn missing(&self) -> Vec<EpochName> {
-        self.machine.read(|machine| machine.missing_secrets())
+        self.machine
+            .read(|machine| machine.keys().missing_secrets())
     }
 
     async fn fetch_from_managers(&self) {
@@ -204,7 +205,7 @@ fn describe_missing(
 
 /// Sends each new key rotation digest to a manager, and retries until the digest is accepted or
 /// superseded.
-pub(super) async fn report_digests(upstream: Arc<Upstream>, queues: Arc<ActionQueues>) {
+pub(crate) async fn report_digests(upstream: Arc<Upstream>, queues: Arc<ActionQueues>) {
     let mut backoff = RETRY_BACKOFF;
     loop {
         let Some(digest) = queues.pending().digest.clone() else {

@@ -8,10 +8,11 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use overlay_node::RouteInput;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use super::{action_queues::ActionQueues, machine::SharedMachine};
+use crate::{action_queues::ActionQueues, machine::SharedMachine};
 
 /// Maximum number of running lookups of each queue.
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
@@ -21,7 +22,7 @@ const MAX_PENDING_LOOKUPS: usize = 256;
 /// The names that wait for a lookup. The managers' names have their own queue, because a compromised
 /// worker can announce names whose lookups are slow.
 #[derive(Default)]
-pub(super) struct LookupQueues {
+pub(crate) struct LookupQueues {
     managers: LookupQueue,
     workers: LookupQueue,
 }
@@ -79,14 +80,18 @@ impl LookupQueue {
 }
 
 /// Looks up each queued name, and passes its addresses to the state machine.
-pub(super) async fn run(machine: Arc<SharedMachine>, queues: Arc<ActionQueues>) {
+pub(crate) async fn run(machine: Arc<SharedMachine>, queues: Arc<ActionQueues>) {
     let look_up = move |name: String| resolve_and_record(machine.clone(), name);
     queues.lookups.serve(look_up).await;
 }
 
 async fn resolve_and_record(machine: Arc<SharedMachine>, name: String) -> String {
     let (name, found) = resolve(name).await;
-    machine.update(|it, now, rng| it.handle_lookup(&name, &found, now, rng));
+    let input = RouteInput::Lookup {
+        name: &name,
+        found: &found,
+    };
+    machine.update(|it, now, rng| it.update_routes(input, now, rng));
     name
 }
 

@@ -8,13 +8,13 @@ use std::{
 };
 
 use overlay_cluster::id::NodeId;
+use overlay_environment::ticks::until_tick;
 use overlay_node::NodeMachine;
 use overlay_paths::traversal::{OutgoingProbe, RouteReason, message::is_route_probe};
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     text::name_list,
 };
-use overlay_program::ticks::until_tick;
 use overlay_transport::control::client::ControlClient;
 use tokio::{
     net::UdpSocket,
@@ -22,7 +22,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
+use crate::{action_queues::ActionQueues, machine::SharedMachine, status::reporter::Reporter};
 
 /// How long a temporary port waits for its reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_LISTED_NODES: usize = 3;
 
 /// Sends each queued probe from a port of its own, and passes the reply to the state machine.
-pub(super) async fn send_unsolicited_probes(
+pub(crate) async fn send_unsolicited_probes(
     machine: Arc<SharedMachine>,
     queues: Arc<ActionQueues>,
 ) {
@@ -66,7 +66,7 @@ async fn exchange(probe: OutgoingProbe) -> io::Result<(SocketAddr, Vec<u8>)> {
 }
 
 /// Logs the changes of the routes, and reports the peers that respond at no address.
-pub(super) async fn report_routes(
+pub(crate) async fn report_routes(
     machine: Arc<SharedMachine>,
     client: ControlClient,
     reporter: Arc<Reporter>,

@@ -5,17 +5,19 @@ use std::{
     sync::Arc,
 };
 
-use overlay_kernel::{bpf, cpu_load, ethtool};
-use overlay_node::BusyPairs;
+use overlay_environment::ticks::until_tick;
+use overlay_kernel::{bpf, counters::cpu_load, ethtool};
 use overlay_paths::spreading::{Counters, Decisions, IDLE_INTERVAL, ReceivingHost, Spreading};
-use overlay_program::ticks::until_tick;
 use overlay_reconciler::ApplyOutcome;
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
+use crate::{
+    machine::SharedMachine,
+    status::{events::NodeEventKind, reporter::Reporter},
+};
 
 /// Runs until the node stops.
-pub(super) async fn run(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) {
+pub(crate) async fn run(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) {
     let task = SpreadingTask {
         machine,
         reporter,
@@ -73,18 +75,18 @@ impl SpreadingTask {
     fn decide(&self, spreading: &mut Spreading, counters: Counters, queues: Option<usize>) {
         let may_steer = self.machine.outcome().may_steer;
         let texts = self.machine.update(|machine, now, rng| {
-            let mut pairs = BusyPairs(machine);
+            let paths = machine.reachability();
             let host = ReceivingHost {
                 queues,
-                may_try_udp: !may_steer && pairs.may_choose_transport(),
+                may_try_udp: !may_steer && paths.may_choose_transport(),
             };
             let Decisions { requests, events } =
-                spreading.update(now, counters, host, |peer| pairs.route(peer));
+                spreading.update(now, counters, host, |peer| paths.busy_route(peer));
             let texts = Vec::from_iter(events.iter().filter_map(|(peer, event)| {
-                let peer = pairs.0.view().peers.get(&pairs.node(*peer)?)?;
+                let peer = machine.view().peers.get(&paths.busy_peer(*peer)?)?;
                 Some(format!("underlay: traffic from {}: {event}", peer.name))
             }));
-            pairs.request(&requests, now, rng);
+            machine.request_spreading(&requests, now, rng);
             texts
         });
         for text in texts {

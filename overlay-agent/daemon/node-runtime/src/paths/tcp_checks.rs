@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, io::ErrorKind, net::SocketAddr, time::Duration};
 
 use overlay_cluster::id::NodeId;
+use overlay_environment::ticks::until_tick;
 use overlay_node::tcp_checks::{MAX_CONCURRENT_CHECKS, TcpChecks};
 use overlay_paths::{probe::ConnectOutcome, traversal::PeerRoute};
-use overlay_program::ticks::until_tick;
 use overlay_transport::control::client::{ClientError, ControlClient};
 use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::sleep};
 
-use super::machine::SharedMachine;
+use crate::machine::SharedMachine;
 
 /// Interval between the passes that start the due checks and collect the results.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,7 +19,7 @@ const PASS_INTERVAL: Duration = Duration::from_secs(1);
 struct Rejected;
 
 /// Checks the nodes that `suspects` returns, each on its route, until the node stops.
-pub(super) async fn run(
+pub(crate) async fn run(
     machine: &SharedMachine,
     client: &ControlClient,
     checks: &Mutex<TcpChecks>,

@@ -14,7 +14,7 @@ use overlay_service::{
     selection::{AssessedBackend, BackendReason, BackendStatus, statuses},
 };
 
-use super::{machine::SharedMachine, reporter::Reporter};
+use crate::{machine::SharedMachine, status::reporter::Reporter};
 
 mod changes;
 mod cluster_ips;
@@ -58,9 +58,9 @@ fn backend_stats_keys(
 
 /// Counts the connections of service backends, and reports their changes.
 pub struct BackendMonitor {
-    pub(super) machine: Arc<SharedMachine>,
-    pub(super) reporter: Arc<Reporter>,
-    pub(super) pins: PathBuf,
+    pub(crate) machine: Arc<SharedMachine>,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) pins: PathBuf,
 }
 
 impl BackendMonitor {
@@ -101,12 +101,15 @@ impl BackendMonitor {
 
     /// Returns the backends and the view, for use without the state machine's lock.
     fn snapshot(&self) -> (SelectedBackends, ClusterView) {
-        (self.machine).read(|it| (SelectedBackends::clone(it.services()), it.view().clone()))
+        (self.machine).read(|it| {
+            let selected = SelectedBackends::clone(it.services().backends());
+            (selected, it.view().clone())
+        })
     }
 }
 
 fn has_services(machine: &NodeMachine) -> bool {
-    !machine.services().is_empty() || machine.orchestrator_services().is_some()
+    !machine.services().backends().is_empty() || machine.services().orchestrated().is_some()
 }
 
 /// Describes a service with its backends. Returns `None` if `view` lacks the service's network.

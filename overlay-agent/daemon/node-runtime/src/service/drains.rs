@@ -6,7 +6,10 @@ use overlay_cluster::{identity::Role, replicated::command::Command, rows::log::R
 use overlay_service::{drain::all_drains, row::ClusterService};
 use tokio::time::sleep;
 
-use super::{machine::SharedMachine, manager::ManagerRole, upstream::Upstream};
+use crate::{
+    cluster::{manager::ManagerRole, upstream::Upstream},
+    machine::SharedMachine,
+};
 
 /// Interval between scans. A drain is deleted only if two consecutive scans find it obsolete,
 /// because the records of a node arrive through gossip in any order.
@@ -14,7 +17,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of rows that one command deletes.
 const MAX_DELETIONS: usize = 256;
 
-pub(super) async fn prune_drains(
+pub(crate) async fn prune_drains(
     machine: Arc<SharedMachine>,
     role: Arc<ManagerRole>,
     upstream: Arc<Upstream>,

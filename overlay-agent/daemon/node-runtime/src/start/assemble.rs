@@ -6,8 +6,7 @@ use overlay_cluster::{
     identity::node_key::NodeKey, member::Contact, replicated::view::ClusterView,
 };
 use overlay_node::NodeMachine;
-use overlay_reconciler::ReconcilerThread;
-use overlay_reconciler::probe_netns::ProbeNetns;
+use overlay_reconciler::{ReconcilerThread, probe_netns::ProbeNetns};
 use overlay_storage::{Directories, membership::MembershipFiles};
 use overlay_transport::{control::quic, members::LiveMembers};
 use parking_lot::Mutex;
@@ -16,28 +15,23 @@ use tokio::task::JoinSet;
 use crate::{
     NodeRuntime,
     action_queues::ActionQueues,
-    backends::BackendMonitor,
-    calls::PeerCallQueue,
     clock::MonotonicClock,
-    datagrams::GossipLoop,
-    denials::DenialMonitor,
+    cluster::{manager::ManagerRole, role::RoleController, upstream::Upstream, views::ViewSync},
+    endpoint::leases::AddressLeaser,
     error::StartError,
-    events::NodeEvents,
-    gossip_sockets::GossipSockets,
-    leases::AddressLeaser,
+    gossip::{
+        calls::PeerCallQueue, datagrams::GossipLoop, outbox::Outbox, peer_sync::PeerSync,
+        quic_socket::QuicSocket, sockets::GossipSockets,
+    },
     machine::SharedMachine,
-    manager::ManagerRole,
     node_files::{NodeFiles, StateWriter},
-    outbox::Outbox,
-    overview_fanout::OverviewFanout,
-    peer_sync::PeerSync,
-    probing::Probing,
-    quic_socket::QuicSocket,
-    reporter::Reporter,
-    role::RoleController,
+    paths::probing::Probing,
+    service::backends::BackendMonitor,
+    status::{
+        denials::DenialMonitor, events::NodeEvents, overview_fanout::OverviewFanout,
+        reporter::Reporter,
+    },
     stop_signal::StopSignal,
-    upstream::Upstream,
-    views::ViewSync,
 };
 
 /// The inputs of a [`NodeRuntime`].

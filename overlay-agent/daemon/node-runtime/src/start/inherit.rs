@@ -5,16 +5,15 @@ use std::net::SocketAddr;
 use ipnet::IpNet;
 use overlay_cluster::{
     id::{EpochName, Generation, NodeId},
-    key::rotation::AdoptedSa,
     member::Contact,
 };
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_endpoint::owned::grant_node;
 use overlay_gossip::{envelope::BootNonce, record::EndpointRecord};
+use overlay_key_rotation::AdoptedSa;
 use overlay_node::{NodeMachine, NodeMachineConfig, NodeMachineError, RestoredState};
 use overlay_paths::traversal::StoredRoutes;
-use overlay_reconciler::InheritedState;
-use overlay_reconciler::probe_netns::ProbeNetns;
+use overlay_reconciler::{InheritedState, probe_netns::ProbeNetns};
 use overlay_service::backends::RestoredBackends;
 use overlay_storage::{endpoints, membership::MembershipFiles};
 use overlay_transport::random::KernelRng;
@@ -57,7 +56,7 @@ impl StoredState {
         let mut direct_subnets = Vec::new();
         if view.rows.keys().any(|it| grant_node(it).is_some()) {
             // The periodic scan reports a failure.
-            direct_subnets = overlay_kernel::direct_subnets::list()
+            direct_subnets = overlay_kernel::routing::direct_subnets::list()
                 .await
                 .unwrap_or_default();
         }
@@ -114,7 +113,9 @@ impl StoredState {
         for (endpoint, fault) in machine.adopt_endpoints(self.local_endpoints, clock.now())? {
             tracing::error!(target: "overlay_agent::daemon::node", endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
         }
-        machine.adopt_reservations(membership.reservations()?, clock.now());
+        machine
+            .addresses()
+            .adopt_reservations(membership.reservations()?, clock.now());
         let restored = RestoredState {
             policies: inherited.policies,
             backends: self.backends,
@@ -127,7 +128,7 @@ impl StoredState {
         machine.restore(restored, clock.now());
         if machine.ports().publishes_ports() {
             // The periodic check reports a failure.
-            machine.restore_host_sockets(overlay_sockets::host_sockets::list().ok().as_deref());
+            machine.restore_host_sockets(overlay_syscalls::host_sockets::list().ok().as_deref());
         }
         machine.announce(clock.now(), &mut rng)?;
         Ok(machine)

@@ -12,10 +12,9 @@ use std::{
     time::Duration,
 };
 
-use overlay_cluster::{
-    identity::Role, key::rotation::RotationSettings, replicated::view::ClusterView,
-};
+use overlay_cluster::{identity::Role, replicated::view::ClusterView};
 use overlay_dataplane::desired::{DataPlane, LocalEndpoint};
+use overlay_key_rotation::RotationSettings;
 use overlay_managers::saved::ObjectStore;
 use overlay_node::{
     NodeMachineError,
@@ -46,14 +45,15 @@ use tokio::{
 };
 
 use self::{assemble::NodeParts, inherit::StoredState};
-use super::{
-    NodeRuntime, attach,
-    clock::MonotonicClock,
-    error::StartError,
-    gossip_sockets::GossipSockets,
-    manager::{self, ManagerRole, ManagerStart},
-    node_tls::NodeTls,
-    upstream::{Upstream, UpstreamError},
+use super::{NodeRuntime, clock::MonotonicClock, error::StartError};
+use crate::{
+    cluster::{
+        manager::{self, ManagerRole, ManagerStart},
+        node_tls::NodeTls,
+        upstream::{Upstream, UpstreamError},
+    },
+    endpoint::attach,
+    gossip::sockets::GossipSockets,
 };
 
 /// Maximum time that a starting node waits for the managers to send the current cluster view.
@@ -144,7 +144,7 @@ impl NodeRuntime {
         node.spawn(renewer.run(manager.changed.subscribe()));
         node.spawn(node.role.clone().watch_role());
         node.spawn(node.role.clone().watch_log());
-        node.spawn(super::superseded::watch_for_restore(
+        node.spawn(crate::cluster::superseded::watch_for_restore(
             node.machine.clone(),
             manager.clone(),
             node.upstream.clone(),
@@ -341,7 +341,7 @@ fn refresh_timeout(view: &ClusterView) -> Duration {
 }
 
 fn is_sole_manager(view: &ClusterView) -> bool {
-    super::freshness::managers_in(view).eq([view.node])
+    crate::cluster::freshness::managers_in(view).eq([view.node])
 }
 
 #[cfg(test)]

@@ -2,15 +2,22 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_program::ticks::until_tick;
+use overlay_environment::ticks::until_tick;
 use overlay_storage::Directories;
 use tokio::time::sleep;
 
 use crate::{
-    NodeRuntime, action_queues::ActionQueues, calls::PeerCallQueue, drains::prune_drains,
-    drops::emit_drop_events, evidence, floating, gossip_sockets::GossipSockets, key_safety,
-    key_sync, machine::SharedMachine, network_changes, overview_fanout::OverviewFanout,
-    readiness::ReadinessChecker, routes, upstream::Upstream,
+    NodeRuntime,
+    action_queues::ActionQueues,
+    cluster::{evidence, upstream::Upstream},
+    endpoint::{floating, readiness::ReadinessChecker},
+    gossip::{calls::PeerCallQueue, sockets::GossipSockets},
+    key_rotation::{key_safety, key_sync},
+    machine::SharedMachine,
+    network_changes,
+    paths::routes,
+    service::drains::prune_drains,
+    status::{drops::emit_drop_events, overview_fanout::OverviewFanout},
 };
 
 /// Number of worker tasks that send queued calls to peers. Each worker serves one peer at a time.
@@ -89,11 +96,13 @@ impl NodeRuntime {
             self.upstream.clone(),
         ));
         self.spawn(self.peers.clone().check_down_nodes());
-        self.spawn(crate::reply_routes::follow(self.machine.outcomes()));
+        self.spawn(crate::endpoint::reply_routes::follow(
+            self.machine.outcomes(),
+        ));
         self.spawn(floating::watch_assignments(self.machine.clone()));
         self.spawn(floating::announce_holders(self.machine.clone()));
         self.spawn(floating::moved_hosts::announce_moves(self.machine.clone()));
-        self.spawn(crate::spreading::run(
+        self.spawn(crate::paths::spreading::run(
             self.machine.clone(),
             self.reporter.clone(),
             directories.pins.clone(),
@@ -108,7 +117,10 @@ impl NodeRuntime {
             self.spawn(self.peers.clone().run_call_worker());
         }
         self.spawn(ReadinessChecker::new(self.machine.clone(), directories.run).run());
-        self.spawn(crate::lookups::run(self.machine.clone(), queues.clone()));
+        self.spawn(crate::paths::lookups::run(
+            self.machine.clone(),
+            queues.clone(),
+        ));
         self.spawn(routes::send_unsolicited_probes(
             self.machine.clone(),
             queues,

@@ -10,6 +10,7 @@ use std::{
 };
 
 use overlay_ebpf::abi::{AddressKey, PolicyDenialKey, ReportTable, Vni};
+use overlay_environment::ticks::until_tick;
 use overlay_kernel::bpf::{self, BpfError, PolicyDenials, ReportUsage};
 use overlay_node::denial::{
     batch::{DenialBatch, DenialKey, decode_key},
@@ -18,11 +19,11 @@ use overlay_node::denial::{
     throttle::DenialThrottle,
     totals::{DenialSeries, DenialTotals},
 };
-use overlay_program::ticks::until_tick;
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
+use super::{events::NodeEventKind, reporter::Reporter};
+use crate::machine::SharedMachine;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the largest sender is reported after a reading of a nearly full map.
@@ -58,7 +59,7 @@ impl DenialState {
 }
 
 impl DenialMonitor {
-    pub(super) fn new(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) -> Self {
+    pub(crate) fn new(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) -> Self {
         Self {
             machine,
             reporter,
@@ -67,7 +68,7 @@ impl DenialMonitor {
         }
     }
 
-    pub(super) async fn report_denials(self: Arc<Self>) {
+    pub(crate) async fn report_denials(self: Arc<Self>) {
         let mut has_failed = false;
         loop {
             if self.has_policies() || !self.state.lock().is_idle() {
@@ -85,7 +86,7 @@ impl DenialMonitor {
     }
 
     pub fn has_policies(&self) -> bool {
-        (self.machine).read(|machine| !machine.policy_set().policies.is_empty())
+        (self.machine).read(|machine| !machine.policies().set().policies.is_empty())
     }
 
     /// Returns the number of denials in each time series.

@@ -5,17 +5,17 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::dropped::{self, Flow, is_routine};
 use overlay_ebpf::abi::{DroppedPacket, PeerIndex};
+use overlay_environment::ticks::until_tick;
 use overlay_kernel::bpf::{self, RingBufReader};
 use overlay_node::denial::denying_direction;
 use overlay_primitives::time::Timestamp;
-use overlay_program::ticks::until_tick;
 use tokio::time::sleep;
 
 use super::{
     events::{DropSummary, NodeEventKind},
-    machine::SharedMachine,
     reporter::Reporter,
 };
+use crate::machine::SharedMachine;
 
 /// Interval between reads of the ring buffer. It is short because the buffer holds only about 200
 /// packets, and because clients that stream events see a drop only after the next read.
@@ -26,7 +26,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLLS_PER_REOPEN: u32 = 60;
 
 /// Turns the samples of dropped packets in the BPF ring buffer into events.
-pub(super) async fn emit_drop_events(
+pub(crate) async fn emit_drop_events(
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
     pins: PathBuf,

@@ -1,5 +1,11 @@
 //! Collects a snapshot of a running node's status.
 
+pub(crate) mod denials;
+pub(crate) mod drops;
+pub mod events;
+pub mod overview_fanout;
+pub(crate) mod reporter;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -7,15 +13,15 @@ use std::{
 
 use overlay_cluster::{
     id::NodeId,
-    key::rotation::{
-        Direction, SlotKey,
-        status::{PeerRotationStatus, peers},
-    },
     replicated::view::{EpochsView, ViewVersion},
 };
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::engine::GossipCounters;
+use overlay_key_rotation::{
+    Direction, SlotKey,
+    status::{PeerRotationStatus, peers},
+};
 use overlay_node::NodeMachine;
 use overlay_paths::probe::cause::PathProblem;
 use overlay_primitives::{
@@ -24,7 +30,8 @@ use overlay_primitives::{
 };
 use overlay_reconciler::ApplyOutcome;
 
-use super::{NodeRuntime, freshness::managers_in, key_safety, machine::NodeState};
+use super::{NodeRuntime, machine::NodeState};
+use crate::{cluster::freshness::managers_in, key_rotation::key_safety};
 
 /// Maximum number of alarms in the status.
 const MAX_ALARMS: usize = 64;
@@ -146,7 +153,7 @@ impl NodeRuntime {
         let view = machine.view();
         let mut problems = self.reporter.unresolved();
         let sends = |peer: PeerIndex| {
-            let slot = machine.rotation().transmit(peer)?.slot;
+            let slot = machine.keys().rotation().transmit(peer)?.slot;
             let slot = SlotKey {
                 direction: Direction::Out,
                 slot,
@@ -154,6 +161,7 @@ impl NodeRuntime {
             Some((peer, *state.usage.get(&(peer, slot))?))
         };
         let usage = machine
+            .keys()
             .rotation()
             .peers()
             .filter_map(|(peer, ..)| sends(peer))
@@ -163,9 +171,13 @@ impl NodeRuntime {
             *sas.entry(*peer).or_default() += 1;
         }
         let membership = machine.gossip().membership();
-        let peers = peers(machine.rotation(), &usage, now);
+        let peers = peers(machine.keys().rotation(), &usage, now);
         let key_findings = key_safety::findings(machine, &peers, now);
-        let alarms = machine.rotation().alarms().filter(|_| !state.is_leaving);
+        let alarms = machine
+            .keys()
+            .rotation()
+            .alarms()
+            .filter(|_| !state.is_leaving);
         RuntimeStatus {
             node: view.node,
             name: view.own_name(),
@@ -208,7 +220,8 @@ impl NodeRuntime {
                 .map(|it| Finding::from_alarm(it, view))
                 .collect(),
             rejected: machine
-                .rejected_endpoints()
+                .remote()
+                .rejected()
                 .map(|it| Finding::from_rejected_endpoint(it, view))
                 .collect(),
             problems: problems
@@ -228,7 +241,7 @@ impl NodeRuntime {
             address_problem.map(|reason| Finding::error(ProblemCode::NODE_ADDRESS_STALE, reason));
         let role = self.manager.problem();
         let role = role.map(|reason| Finding::error(ProblemCode::MANAGER_ROLE_FAILED, reason));
-        let evictions = super::evidence::findings(&self.view());
+        let evictions = crate::cluster::evidence::findings(&self.view());
         [role, address_problem]
             .into_iter()
             .flatten()

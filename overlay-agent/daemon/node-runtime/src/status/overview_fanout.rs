@@ -17,7 +17,8 @@ use overlay_transport::control::client::{ClientError, ControlClient, ControlConn
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::{machine::SharedMachine, reporter::Reporter};
+use super::reporter::Reporter;
+use crate::machine::SharedMachine;
 
 /// Timeout for a node's response to an overview request. It allows for the first response, which
 /// the node delays while it measures traffic rates.
@@ -101,7 +102,7 @@ impl LastUp {
 }
 
 impl OverviewFanout {
-    pub(super) fn new(
+    pub(crate) fn new(
         machine: Arc<SharedMachine>,
         client: ControlClient,
         reporter: Arc<Reporter>,
@@ -121,7 +122,7 @@ impl OverviewFanout {
         let _already = self.handler.set(handler);
     }
 
-    pub(super) async fn handle_request(
+    pub(crate) async fn handle_request(
         &self,
         caller: Caller,
         request: Vec<u8>,
@@ -261,7 +262,7 @@ impl OverviewFanout {
 
     /// Records which nodes are up, closes idle connections, and drops the state of nodes that have
     /// left the cluster.
-    pub(super) fn prune_overview(&self) {
+    pub(crate) fn prune_overview(&self) {
         let (view, time) = (self.machine.view(), self.reporter.wall_time());
         let now_up = self
             .machine

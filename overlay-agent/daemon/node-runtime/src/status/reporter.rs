@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::events::{NodeEventKind, NodeEvents};
 
 /// Logs and records events, and tracks the agent's unresolved problems.
-pub(super) struct Reporter {
+pub(crate) struct Reporter {
     client: ControlClient,
     pub events: Arc<NodeEvents>,
     problems: Mutex<BTreeMap<ProblemCode, Message>>,
@@ -29,12 +29,12 @@ impl Reporter {
     }
 
     /// Returns the host's wall-clock time, or the Unix epoch if the clock cannot be read.
-    pub(super) fn wall_time(&self) -> Timestamp {
+    pub(crate) fn wall_time(&self) -> Timestamp {
         let clock = self.client.tls().now();
         clock.unwrap_or(Timestamp::from_millis(0))
     }
 
-    pub(super) fn emit(&self, kind: NodeEventKind) {
+    pub(crate) fn emit(&self, kind: NodeEventKind) {
         kind.log();
         self.events.push(self.wall_time(), kind);
     }

@@ -10,8 +10,8 @@ use overlay_dataplane::objects::AcceptedTraffic;
 use overlay_nftables::{Chain, Family, Hook, Query, TableId};
 
 use crate::{
-    firewall::own::is_own_table,
     nftables::{NftablesError, NftablesSocket},
+    own::is_own_table,
 };
 
 const FAMILIES: [Family; 3] = [Family::INET, Family::IPV4, Family::IPV6];

@@ -8,12 +8,12 @@ use std::{future::pending, io, path::Path, sync::LazyLock, time::Duration};
 
 use overlay_nftables::{Notification, Query, RuleKind, Subject, TableId};
 use overlay_primitives::text::visible;
+use overlay_syscalls::work_timer::WorkTimer;
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
     nftables::{NftablesError, NftablesSocket},
     packet_copies::CopySource,
-    work_timer::WorkTimer,
 };
 
 /// The kernel modules that implement copying rules, each with a function that identifies the module.
@@ -149,7 +149,7 @@ fn may_have_modules() -> bool {
 
 fn has_symbols() -> io::Result<bool> {
     // The compiler may have added a suffix to a name.
-    crate::modules::any_symbol(|name| {
+    overlay_syscalls::symbols::any_symbol(|name| {
         name.starts_with("nf") && MODULES.iter().any(|it| name.starts_with(it.1))
     })
 }

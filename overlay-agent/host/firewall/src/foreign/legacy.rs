@@ -17,7 +17,7 @@ use overlay_dataplane::{
     objects::{AcceptedTraffic, ChainFamily, ForeignChain},
 };
 use overlay_nftables::listing::iptables;
-use overlay_process::{Limits, RunError};
+use overlay_subprocess::{Limits, RunError};
 use tokio::sync::Notify;
 
 use super::{
@@ -25,7 +25,7 @@ use super::{
     legacy_size::{self, FAMILIES, TableVersion},
     state::{Backend, Overview},
 };
-use crate::{firewall::FirewallError, packet_copies::CopySource};
+use crate::{FirewallError, packet_copies::CopySource};
 
 /// The kernel sends no notifications for legacy iptables, so the table versions are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -265,7 +265,7 @@ fn run(
     let path = find_program(program).ok_or(FirewallError::IptablesMissing(program))?;
     let mut command = Command::new(path);
     command.args(arguments).env("LC_ALL", "C");
-    match overlay_process::run(&mut command, b"", LIMITS) {
+    match overlay_subprocess::run(&mut command, b"", LIMITS) {
         Ok(output) if output.status.success() => Ok(output.stdout),
         Ok(output) => Err(FirewallError::CommandFailed {
             program,

@@ -49,7 +49,7 @@ use crate::packet_copies::CopySource;
 /// The firewalls of other software. The workers start on first use, in the network namespace of the
 /// calling thread, and exit when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct ForeignFirewalls {
+pub struct ForeignFirewalls {
     nftables: Worker,
     legacy: Worker,
     legacy_names: Mutex<TableNames>,
@@ -75,7 +75,7 @@ impl Default for ForeignFirewalls {
 
 impl ForeignFirewalls {
     /// Makes later calls use the latest known state instead of waiting for the workers.
-    pub(crate) const fn stop_waiting(&mut self) {
+    pub const fn stop_waiting(&mut self) {
         self.wait = Wait::OnlyIfNeeded;
     }
 
@@ -86,19 +86,19 @@ impl ForeignFirewalls {
     }
 
     /// Makes the worker read the legacy tables if one has appeared or disappeared.
-    pub(crate) fn poll_legacy_tables(&self) {
+    pub fn poll_legacy_tables(&self) {
         if self.legacy_names.lock().have_changed() {
             self.legacy.read_again();
         }
     }
 
     /// Selects the paths for [`ForeignState::egress_drops`].
-    pub(crate) fn set_egress_paths(&self, paths: &[EgressPath]) {
+    pub fn set_egress_paths(&self, paths: &[EgressPath]) {
         self.nftables.set_egress_paths(paths);
         self.legacy.set_egress_paths(paths);
     }
 
-    pub(crate) async fn state(&self) -> Result<ForeignState, FirewallError> {
+    pub async fn state(&self) -> Result<ForeignState, FirewallError> {
         let (nftables, legacy) =
             tokio::join!(self.nftables.state(self.wait), self.legacy.state(self.wait));
         Ok(nftables?.merged(legacy?))
@@ -119,7 +119,7 @@ impl ForeignFirewalls {
     }
 
     /// Returns whether a source of copies has appeared since the last [`Self::copy_source`].
-    pub(crate) fn has_new_copy_source(&self) -> bool {
+    pub fn has_new_copy_source(&self) -> bool {
         self.had_no_copy_source.load(Ordering::Relaxed)
             && (self.nftables.reports_copy_source() || self.legacy.reports_copy_source())
     }

@@ -27,8 +27,9 @@ use super::{
     state::{Backend, Overview},
 };
 use crate::{
-    firewall::{FirewallError, own::is_own_table},
+    FirewallError,
     nftables::{NftablesError, NftablesSocket},
+    own::is_own_table,
     packet_copies::CopySource,
 };
 

@@ -11,16 +11,13 @@ use overlay_primitives::text::visible::escape_line;
 
 use super::rule_cache::KernelResolver;
 use crate::{
-    firewall::own::is_own_table,
     nftables::{NftablesError, NftablesSocket},
+    own::is_own_table,
 };
 
 /// Describes each such rule by its handle, chain and table. Only the chains that filter the host's
 /// own packets are read, which excludes kube-proxy's many NAT chains.
-pub(in crate::firewall) fn find(
-    socket: &NftablesSocket,
-    port: u16,
-) -> Result<Vec<String>, NftablesError> {
+pub(crate) fn find(socket: &NftablesSocket, port: u16) -> Result<Vec<String>, NftablesError> {
     let mut pending = base_chains(socket)?;
     let mut seen = pending.clone();
     let mut found = Vec::new();

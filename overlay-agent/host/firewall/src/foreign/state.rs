@@ -12,7 +12,7 @@ use overlay_dataplane::{
 };
 use tokio::sync::Notify;
 
-use crate::{firewall::FirewallError, packet_copies::CopySource};
+use crate::{FirewallError, packet_copies::CopySource};
 
 /// Maximum number of times that the accept rules are repaired for one request. More than one is
 /// needed only if another program changes the same chain.

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::state::{self, Backend, ForeignState};
-use crate::{firewall::FirewallError, packet_copies::CopySource};
+use crate::{FirewallError, packet_copies::CopySource};
 
 /// Interval at which the rules are read again without a detected change.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);

@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, io, thread, time::Duration};
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
-use overlay_netlink::{
-    response::{DATAGRAM_BYTES, NLMSG_ERROR, NetlinkError, Response, status},
-    wire::messages,
-};
 use overlay_nftables::{
     Batch, Component, Decode, Element, Generation, Malformed, Query, Set, TableId,
+};
+use overlay_syscalls::netlink::{
+    response::{DATAGRAM_BYTES, NLMSG_ERROR, NetlinkError, Response, status},
+    wire::messages,
 };
 use rustix::net::sockopt;
 

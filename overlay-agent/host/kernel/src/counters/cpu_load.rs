@@ -8,11 +8,11 @@ use overlay_dataplane::{
 };
 use procfs_core::{CpuTime, ExplicitSystemInfo, FromReadSI as _, KernelStats};
 
-use super::{bpf, host::Host};
+use crate::{bpf, host::Host};
 
 /// Samples the CPU load and returns the updated steering state. If sampling fails, steering is
 /// disabled.
-pub(super) fn update_steering(host: &mut Host, is_possible: bool) -> SteeringState {
+pub(crate) fn update_steering(host: &mut Host, is_possible: bool) -> SteeringState {
     try_update_steering(host, is_possible).unwrap_or_else(|error| {
         tracing::debug!(%error, "failed to read the CPU state; ESP is not steered across CPUs");
         SteeringState::default()
@@ -50,7 +50,7 @@ pub fn softirq_times_by_cpu() -> anyhow::Result<BTreeMap<usize, Duration>> {
 }
 
 /// Returns the time that each online CPU has spent in softirqs, from `/proc/stat`.
-pub(super) fn softirq_times() -> anyhow::Result<Vec<Duration>> {
+pub(crate) fn softirq_times() -> anyhow::Result<Vec<Duration>> {
     let times = cpu_times()?;
     let times = times.iter().map(CpuTime::softirq_duration);
     Ok(times.map(Option::unwrap_or_default).collect())

@@ -3,12 +3,10 @@
 
 use std::{collections::BTreeMap, io};
 
+use overlay_firewall::{self as firewall, FirewallCounters};
 use serde::Serialize;
 
-use super::{
-    firewall::{self, FirewallCounters},
-    xfrm,
-};
+use crate::xfrm;
 
 /// Name of the kernel's counter of packets dropped by an XFRM block policy
 /// (Documentation/networking/xfrm_proc.rst).

@@ -12,7 +12,7 @@ use rtnetlink::packet_route::{
     link::{LinkAttribute, LinkMessage},
 };
 
-use super::rtnl::{Handle, RtnlError, Tolerate as _};
+use crate::rtnl::{Handle, RtnlError, Tolerate as _};
 
 /// The traffic counters of an endpoint, from the container's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

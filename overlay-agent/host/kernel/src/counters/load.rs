@@ -10,7 +10,8 @@ use rtnetlink::packet_route::{
     tc::{TcAttribute, TcHandle, TcMessage},
 };
 
-use super::{bpf, cpu_load, ethtool, rtnl::Handle};
+use super::cpu_load;
+use crate::{bpf, ethtool, rtnl::Handle};
 
 /// Reads the load counters. The underlay devices are taken from the data plane pinned at `pins`.
 pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, net::IpAddr};
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-use overlay_netlink::{
+use overlay_syscalls::netlink::{
     query::{DUMP, QuerySocket},
     wire::{Request, attribute},
 };
@@ -42,7 +42,7 @@ fn parse(message: &[u8], interface: u32) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_netlink::wire::append_attribute;
+    use overlay_syscalls::netlink::wire::append_attribute;
     use proptest::prelude::*;
 
     use super::{IFA_ADDRESS, IFA_F_DADFAILED, IFA_LOCAL, IpAddr, parse};

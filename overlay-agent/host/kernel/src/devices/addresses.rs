@@ -17,9 +17,9 @@ use rtnetlink::packet_route::{
     },
 };
 
-use super::{
-    links::{self, LinkError},
-    routes,
+use super::links::{self, LinkError};
+use crate::{
+    routing::routes,
     rtnl::{Handle, Tolerate as _},
 };
 
@@ -94,7 +94,7 @@ pub async fn host_addresses(
 }
 
 /// Returns the addresses of the devices whose ifindex satisfies `is_selected`.
-pub(super) async fn on_devices(
+pub(crate) async fn on_devices(
     handle: &Handle,
     is_selected: impl Fn(u32) -> bool,
 ) -> Result<BTreeSet<IpAddr>, LinkError> {
@@ -128,7 +128,7 @@ pub async fn vtep_devices(
 
 /// Returns the addresses, with prefix lengths, that the agent added to the device with this
 /// ifindex.
-pub(super) async fn list_owned(
+pub(crate) async fn list_owned(
     handle: &Handle,
     index: u32,
 ) -> Result<BTreeSet<(IpAddr, u8)>, LinkError> {
@@ -142,7 +142,7 @@ pub(super) async fn list_owned(
 
 /// Adds or replaces an address, without duplicate address detection. The detection probes would
 /// never get a reply, and would leave the address unusable for a second.
-pub(super) async fn add_by_index(
+pub(crate) async fn add_by_index(
     handle: &Handle,
     index: u32,
     device: &str,
@@ -176,7 +176,7 @@ pub(super) async fn add_by_index(
 }
 
 /// Removes an address if it carries the agent's mark.
-pub(super) async fn remove_by_index(
+pub(crate) async fn remove_by_index(
     handle: &Handle,
     index: u32,
     device: &str,
@@ -187,7 +187,7 @@ pub(super) async fn remove_by_index(
 
 /// Removes an address if it carries the agent's mark, or is among the addresses that the cluster has
 /// `assigned` to the device.
-pub(super) async fn remove_if_own(
+pub(crate) async fn remove_if_own(
     handle: &Handle,
     index: u32,
     device: &str,

@@ -12,7 +12,11 @@ use rtnetlink::packet_route::{
     route::{RouteMessage, RouteType},
 };
 
-use super::{links::LinkDevice, routes, routing_rules, rtnl::Handle};
+use super::links::LinkDevice;
+use crate::{
+    routing::{routes, routing_rules},
+    rtnl::Handle,
+};
 
 /// A device without a carrier.
 #[derive(Debug)]

@@ -24,9 +24,9 @@ use self::{
     container_side::{Inspection, Origin},
     gateway_side::GatewaySide,
 };
-use super::{
-    links::{self, Configurable, LinkClaim, LinkDevice},
-    netns::{self, Netns},
+use super::links::{self, Configurable, LinkClaim, LinkDevice};
+use crate::{
+    namespaces::netns::{self, Netns},
     rtnl::{self, Handle},
     sysctl,
 };
@@ -116,7 +116,7 @@ pub async fn observe(
 }
 
 /// Stores which routes the workloads have deleted, so that they stay deleted if the pairs are recreated.
-pub(super) async fn withhold_deleted_routes(
+pub(crate) async fn withhold_deleted_routes(
     handle: &Handle,
     records: &InterfaceRecords,
 ) -> Result<(), EndpointLinkError> {
@@ -204,7 +204,7 @@ impl NamespaceScan {
     }
 
     /// Discards the next `count` results in rotation, so that their namespaces are inspected again.
-    pub(super) fn expire(&mut self, count: usize) {
+    pub(crate) fn expire(&mut self, count: usize) {
         for _ in 0..count {
             let later = self.results.keys().find(|it| **it > self.last_expired);
             let Some(name) = later.or_else(|| self.results.keys().next()) else {
@@ -216,7 +216,7 @@ impl NamespaceScan {
     }
 
     /// Discards the cached result for one endpoint.
-    pub(super) fn invalidate(&mut self, device: &str) {
+    pub(crate) fn invalidate(&mut self, device: &str) {
         self.results.remove(device);
     }
 }
@@ -478,7 +478,7 @@ fn host_side_drift(device: &LinkDevice, mtu: u32) -> Option<String> {
     (device.mtu != mtu).then(|| format!("{name} has MTU {}", device.mtu))
 }
 
-pub(super) async fn apply_change(
+pub(crate) async fn apply_change(
     handle: &Handle,
     records: &InterfaceRecords,
     scan: &mut NamespaceScan,

@@ -7,10 +7,8 @@ use overlay_dataplane::{
     engine_bridge::{ENGINE_BRIDGE, EngineBridge, Port},
 };
 
-use super::{
-    links::{self, LinkDevice, LinkError},
-    rtnl::Handle,
-};
+use super::links::{self, LinkDevice, LinkError};
+use crate::rtnl::Handle;
 
 type Devices = BTreeMap<String, LinkDevice>;
 
@@ -68,7 +66,7 @@ mod tests {
     use rtnetlink::packet_route::link::LinkMessage;
 
     use super::*;
-    use crate::links::LinkKind;
+    use crate::devices::links::LinkKind;
 
     #[test]
     fn bridge_ports_are_matched_with_the_endpoints_of_their_namespace() {

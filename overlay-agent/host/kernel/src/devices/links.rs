@@ -5,12 +5,13 @@ use std::{borrow::Borrow, collections::BTreeMap};
 use futures_util::TryStreamExt as _;
 use overlay_dataplane::{
     endpoint_name,
+    loopback::LOOPBACK_DEVICE,
     objects::{
         DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, SHARED_GRO_DEVICE,
-        XFRM_DEVICE,
+        SPLIT_DEVICE, WRAP_DEVICE, XFRM_DEVICE,
     },
 };
-use overlay_ebpf::abi::MacAddr;
+use overlay_ebpf::abi::{LOOPBACK_IFINDEX, MacAddr};
 use overlay_primitives::{
     diagnostic::REMEDY,
     ownership::{Owned, Ownership as _},
@@ -20,8 +21,8 @@ use rtnetlink::{
     packet_route::{
         RouteNetlinkMessage,
         link::{
-            AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoVeth, LinkAttribute, LinkInfo,
-            LinkMessage,
+            AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoKind, InfoNetkit, InfoVeth,
+            LinkAttribute, LinkInfo, LinkMessage, NetkitMode, NetkitPolicy,
         },
     },
 };
@@ -30,7 +31,7 @@ pub use self::device::{LinkDevice, LinkKind, LinkLayer};
 pub(crate) use self::ownership::{
     BandwidthQueue, Configurable, ENDPOINT_ALIAS_PREFIX, LinkClaim, endpoint_mac,
 };
-use super::{
+use crate::{
     ethtool,
     rtnl::{self, Handle, Tolerate as _},
 };
@@ -39,9 +40,11 @@ mod device;
 mod ownership;
 
 /// Names of the overlay's devices in the host's namespace, excluding endpoint devices.
-pub const OWN_DEVICES: [&str; 6] = [
+pub const OWN_DEVICES: [&str; 8] = [
     HOP_DEVICE,
     REENTRY_DEVICE,
+    WRAP_DEVICE,
+    SPLIT_DEVICE,
     XFRM_DEVICE,
     DATAGRAM_DEVICE,
     GRO_DEVICE,
@@ -55,7 +58,7 @@ const SEGMENTING_GSO_SIZE: u32 = 512;
 const DEFAULT_GSO_SIZE: u32 = 65_536;
 
 /// A request that changes a device.
-pub(super) type Settings = LinkMessageBuilder<LinkUnspec>;
+pub(crate) type Settings = LinkMessageBuilder<LinkUnspec>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
@@ -113,7 +116,7 @@ pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, Link>, LinkErro
 
 /// Fails if a device of other software has one of the names in [`OWN_DEVICES`]. The agent configures
 /// those devices by name, so it must not apply a data plane then.
-pub(super) fn check_reserved_names(
+pub(crate) fn check_reserved_names(
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Result<(), LinkError> {
     let mut reserved = OWN_DEVICES.iter().filter_map(|name| devices.get(*name));
@@ -141,11 +144,11 @@ fn linked_device<'a>(
 }
 
 /// Like [`observe`], but uses an existing device list, and skips the devices of other software.
-pub(super) fn own_links(devices: &BTreeMap<String, LinkDevice>) -> BTreeMap<String, Link> {
+pub(crate) fn own_links(devices: &BTreeMap<String, LinkDevice>) -> BTreeMap<String, Link> {
     let observe = |name: &str| {
         let device = devices.get(name)?;
         let linked = linked_device(devices, device);
-        if name == REENTRY_DEVICE || !device.is_ours(linked) {
+        if [REENTRY_DEVICE, SPLIT_DEVICE].contains(&name) || !device.is_ours(linked) {
             return None;
         }
         let (link, drift) = match &device.kind {
@@ -158,6 +161,10 @@ pub(super) fn own_links(devices: &BTreeMap<String, LinkDevice>) -> BTreeMap<Stri
                     segments_all: ethtool::has_udp_tunnel_offload(name).is_ok_and(|is_on| !is_on),
                 };
                 (link, describe_drift(linked?))
+            }
+            LinkKind::Netkit { .. } => {
+                let (peer, mtu) = (SPLIT_DEVICE.to_owned(), device.mtu.min(linked?.mtu));
+                (Link::Netkit { peer, mtu }, describe_drift(linked?))
             }
             &LinkKind::Xfrm { if_id } => {
                 let mtu = device.mtu;
@@ -225,6 +232,14 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                     error,
                 }
             })?;
+            for end in [name, peer] {
+                bring_up(handle, &get_own(handle, end).await?, Some(*mtu)).await?;
+            }
+        }
+        Link::Netkit { peer, mtu } => {
+            if existing.is_none() {
+                add(handle, name, closed_netkit_pair(name, peer)?).await?;
+            }
             for end in [name, peer] {
                 bring_up(handle, &get_own(handle, end).await?, Some(*mtu)).await?;
             }
@@ -310,10 +325,30 @@ async fn bring_up_vxlan(handle: &Handle, name: &str, port: u16) -> Result<(), Li
     }
 }
 
+/// Returns the request for a netkit pair that drops the packets of both ends by default.
+fn closed_netkit_pair(name: &str, peer: &str) -> Result<LinkMessage, LinkError> {
+    let peer = LinkMessageBuilder::<LinkUnspec>::new()
+        .name(peer)
+        .address(random_mac(peer)?.0.to_vec());
+    let attributes = vec![
+        InfoNetkit::Mode(NetkitMode::L2),
+        InfoNetkit::Policy(NetkitPolicy::Drop),
+        InfoNetkit::PeerPolicy(NetkitPolicy::Drop),
+        InfoNetkit::Peer(peer.build()),
+    ];
+    Ok(
+        LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Netkit)
+            .set_info_data(InfoData::Netkit(attributes))
+            .name(name)
+            .address(random_mac(name)?.0.to_vec())
+            .build(),
+    )
+}
+
 /// Generates a random, locally administered MAC address for a new device. If the device were
 /// created without one, udev would change the address after the agent has recorded it
 /// (`MACAddressPolicy=persistent`).
-pub(super) fn random_mac(name: &str) -> Result<MacAddr, LinkError> {
+pub(crate) fn random_mac(name: &str) -> Result<MacAddr, LinkError> {
     let mut mac = [0; 6];
     getrandom::fill(&mut mac).map_err(|error| LinkError::Random {
         name: name.to_owned(),
@@ -345,7 +380,7 @@ async fn limit_gso(handle: &Handle, name: &str, segments_ipv6: bool) -> Result<(
     .await
 }
 
-pub(super) async fn add(
+pub(crate) async fn add(
     handle: &Handle,
     name: &str,
     message: LinkMessage,
@@ -370,7 +405,7 @@ pub(super) async fn add(
 
 /// Disables IPv6 address generation, then sets the MTU and brings the device up. A device that came
 /// up first would already have a link-local address.
-pub(super) async fn bring_up(
+pub(crate) async fn bring_up(
     handle: &Handle,
     device: &Owned<Configurable>,
     mtu: Option<u32>,
@@ -409,7 +444,7 @@ async fn disable_ipv6_addr_gen(
 }
 
 /// Overwrites the device's settings with those that `settings` adds to the request.
-pub(super) async fn change(
+pub(crate) async fn change(
     handle: &Handle,
     device: &Owned<Configurable>,
     action: String,
@@ -423,7 +458,7 @@ pub(super) async fn change(
 
 /// Brings a device up, and changes none of its settings. Use this only in a probe's private
 /// namespace, or for the loopback device during an attach. `netns` names the namespace in errors.
-pub(super) async fn set_up(handle: &Handle, name: &str, netns: &str) -> Result<(), LinkError> {
+pub(crate) async fn set_up(handle: &Handle, name: &str, netns: &str) -> Result<(), LinkError> {
     let up = LinkUnspec::new_with_index(index(handle, name).await?).up();
     let changed = handle.inner().link().change(up.build()).execute().await;
     changed.tolerate(|| format!("bring {name} up in {netns}"), &[])?;
@@ -461,7 +496,7 @@ pub async fn delete(handle: &Handle, name: &str) -> Result<(), LinkError> {
 }
 
 /// Deletes the ifb device of the container in a stored endpoint, if it has one.
-pub(super) async fn delete_bandwidth_queue(
+pub(crate) async fn delete_bandwidth_queue(
     handle: &Handle,
     network: &str,
     container: &str,
@@ -539,6 +574,12 @@ pub async fn list(handle: &Handle) -> Result<BTreeMap<String, LinkDevice>, LinkE
         .into_iter()
         .map(|device| (device.name.clone(), device))
         .collect())
+}
+
+/// Returns whether the loopback device is up and has its usual name. An administrator can change both.
+pub fn is_loopback_usable(devices: &BTreeMap<String, LinkDevice>) -> bool {
+    let device = devices.get(LOOPBACK_DEVICE);
+    device.is_some_and(|it| it.up && it.index == LOOPBACK_IFINDEX)
 }
 
 /// Returns the devices that could carry underlay traffic: all except loopback, the overlay's own

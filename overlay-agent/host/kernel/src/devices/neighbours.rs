@@ -31,9 +31,9 @@ use rtnetlink::{
     },
 };
 
-use super::{
-    links::{self, LinkDevice, LinkError},
-    reentry_route, routes,
+use super::links::{self, LinkDevice, LinkError};
+use crate::{
+    routing::{reentry_route, routes},
     rtnl::{Handle, Tolerate as _},
 };
 
@@ -70,7 +70,7 @@ pub async fn resolutions(
 }
 
 /// Computes [`UnderlayState::static_next_hops`].
-pub(super) async fn static_next_hops(
+pub(crate) async fn static_next_hops(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     underlay: &UnderlayState,
@@ -135,7 +135,7 @@ fn selector(index: u32, address: IpAddr) -> NeighbourMessage {
 
 /// Returns whether a netlink notification reports the deletion of one of the agent's neighbour
 /// entries.
-pub(super) fn is_own_entry_deleted(message: &[u8]) -> bool {
+pub(crate) fn is_own_entry_deleted(message: &[u8]) -> bool {
     match NetlinkMessage::<RouteNetlinkMessage>::deserialize(message) {
         Ok(NetlinkMessage {
             payload: NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNeighbour(message)),

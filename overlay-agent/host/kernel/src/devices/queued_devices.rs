@@ -11,7 +11,7 @@ use super::links::LinkDevice;
 const MAX_DEPTH: u8 = 8;
 
 /// `noqueue` has the devices on which at least one transmit queue lacks a qdisc.
-pub(super) fn find(devices: &[&LinkDevice], noqueue: &BTreeSet<u32>) -> QueuedDevices {
+pub(crate) fn find(devices: &[&LinkDevice], noqueue: &BTreeSet<u32>) -> QueuedDevices {
     let algorithms = fs::read_to_string("/proc/crypto").ok();
     select(devices, noqueue, algorithms.as_deref())
 }
@@ -67,7 +67,7 @@ mod tests {
     use rtnetlink::packet_route::link::LinkMessage;
 
     use super::*;
-    use crate::links::LinkKind;
+    use crate::devices::links::LinkKind;
 
     #[test]
     fn asynchronous_cipher_leaves_only_devices_that_lead_to_a_qdisc() {

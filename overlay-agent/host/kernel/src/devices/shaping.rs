@@ -11,14 +11,14 @@ use overlay_dataplane::{
 };
 
 use super::{
-    bpf::ConfiguredQdiscs,
     endpoint_link,
     links::{LinkDevice, LinkKind},
 };
+use crate::bpf::ConfiguredQdiscs;
 
 /// Sets [`UnderlayState::shaping`] and [`UnderlayState::lacks_macvlan`]. The latter is probed only
 /// if `may_load_modules` is set.
-pub(super) async fn gather(
+pub(crate) async fn gather(
     devices: &BTreeMap<String, LinkDevice>,
     qdiscs: &ConfiguredQdiscs,
     desired: &DataPlane,

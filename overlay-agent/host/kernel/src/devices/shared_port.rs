@@ -9,17 +9,17 @@ use overlay_dataplane::{
     objects::{GRO_DEVICE, SHARED_GRO_DEVICE},
     underlay::SharedPort,
 };
-use overlay_sockets::udp_sockets;
 use overlay_storage::shared_ports::SharedPorts;
+use overlay_syscalls::udp_sockets;
 
-use super::{
+use super::links::{self, LinkDevice, LinkKind};
+use crate::{
     host::{Host, HostError},
-    links::{self, LinkDevice, LinkKind},
     rtnl,
 };
 
 /// Returns the other VXLAN devices on `port` if the port is or was shared, and `None` otherwise.
-pub(super) async fn detect(
+pub(crate) async fn detect(
     host: &Host,
     devices: &BTreeMap<String, LinkDevice>,
     port: u16,

@@ -22,10 +22,8 @@ use super::{
     addresses,
     endpoint_link::EndpointLinkError,
     links::{self, Configurable, LinkClaim, LinkError},
-    netns::Netns,
-    probe_thread,
-    rtnl::Handle,
 };
+use crate::{namespaces::netns::Netns, probes::probe_thread, rtnl::Handle};
 
 /// A device in the calling thread's namespace. Dropping this value deletes the device.
 #[derive(Debug)]

@@ -10,16 +10,14 @@ use std::{
 };
 
 use overlay_dataplane::esp_offload::EspOffload;
+use overlay_firewall::packet_copies::{self, CopySource};
 use overlay_primitives::address::family::Family;
-use overlay_process::{Limits, RunError};
+use overlay_subprocess::{Limits, RunError};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::{Module, ModuleRole, built_in_modules, host_rules, is_loaded, is_modular, modprobe};
-use crate::{
-    offload_probe,
-    packet_copies::{self, CopySource},
-};
+use crate::probes::offload_probe;
 
 /// The probe's SA holds its module until the kernel has destroyed the probe's namespace.
 const UNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -145,7 +143,7 @@ async fn unload(module: &Module) {
 /// Runs a command and only logs a failure. Encrypted networks work without offload, and
 /// `overlay doctor` reports the missing module.
 fn run(command: &mut Command) {
-    let result = overlay_process::run(command.env_remove("NOTIFY_SOCKET"), b"", LIMITS);
+    let result = overlay_subprocess::run(command.env_remove("NOTIFY_SOCKET"), b"", LIMITS);
     let program = command.get_program().display();
     let arguments: Vec<_> = command.get_args().collect();
     match result {

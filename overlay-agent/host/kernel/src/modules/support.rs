@@ -7,7 +7,7 @@ use overlay_dataplane::{desired::DataPlane, esp_offload::EspOffload, underlay::F
 use overlay_primitives::address::family::Family;
 
 use super::{MODULES, Module, host_rules, is_loaded, offload};
-use crate::features;
+use crate::probes::features;
 
 /// The kernel's support for a data plane, taking the host's modprobe rules into account.
 #[derive(Debug, Clone, Default)]

@@ -17,14 +17,13 @@
 
 use std::{collections::BTreeSet, io, net::SocketAddrV4};
 
+use overlay_firewall::nftables::NftablesSocket;
 use overlay_nftables::{
     BaseChain, Batch, CtKey, Expression, Family, Header, Hook, MetaKey, Position, Register,
     RuleBuilder, Side, TCP, Table, TableId, UDP, Verdict,
 };
 use overlay_primitives::address::family::Family as IpFamily;
 use tokio::task::spawn_blocking;
-
-use super::nftables::NftablesSocket;
 
 const REDIRECT_TABLE: &str = "overlay_dns";
 const NAMES_TABLE: &str = "overlay_names";

@@ -7,12 +7,11 @@
 use std::{io, net::Ipv4Addr};
 
 use overlay_ebpf::packet::ip_protocol::SCTP;
+use overlay_firewall::nftables::NftablesSocket;
 use overlay_nftables::{
     BaseChain, Batch, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP, Verdict,
 };
 use overlay_primitives::address::family::Family as IpFamily;
-
-use super::nftables::NftablesSocket;
 
 const TABLE: &str = "overlay_ingress";
 const INPUT: &str = "input";

@@ -8,18 +8,20 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-use overlay_netlink::{
-    query::{DUMP, MAX_DATAGRAMS, QuerySocket},
-    wire::{Request, attribute},
-};
-use overlay_nftables::{Expression, Family, Hook, Query, Rule};
-use overlay_sockets::proc_net::has_socket_for_all_frames;
-
-use super::{
-    address_query::assigned_addresses,
-    firewall::has_legacy_prerouting_rules,
+use overlay_firewall::{
+    has_legacy_prerouting_rules,
     nftables::{NftablesError, NftablesSocket},
 };
+use overlay_nftables::{Expression, Family, Hook, Query, Rule};
+use overlay_syscalls::{
+    netlink::{
+        query::{DUMP, MAX_DATAGRAMS, QuerySocket},
+        wire::{Request, attribute},
+    },
+    proc_net::has_socket_for_all_frames,
+};
+
+use crate::devices::address_query::assigned_addresses;
 
 /// Maximum number of prerouting chains whose rules are read.
 const MAX_CHAINS: usize = 16;

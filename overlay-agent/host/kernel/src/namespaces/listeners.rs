@@ -10,11 +10,11 @@ use std::{
 };
 
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
-use overlay_netlink::{
+use overlay_primitives::address::port::Protocol;
+use overlay_syscalls::netlink::{
     query::{DUMP, QuerySocket},
     wire::Request,
 };
-use overlay_primitives::address::port::Protocol;
 use rustix::net::netdevice::name_to_index;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;

@@ -104,7 +104,7 @@ pub fn refers_to(netns: &NetnsRef, id: NetnsId) -> bool {
 }
 
 /// Iterates over the IDs of all visible processes.
-pub(super) fn process_ids() -> impl Iterator<Item = u32> {
+pub(crate) fn process_ids() -> impl Iterator<Item = u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
@@ -198,7 +198,7 @@ impl Netns {
     }
 
     /// Moves the calling thread into the namespace.
-    pub(super) fn enter(&self) -> Result<(), NetnsError> {
+    pub(crate) fn enter(&self) -> Result<(), NetnsError> {
         enter(self.file.as_fd(), &self.name)
     }
 

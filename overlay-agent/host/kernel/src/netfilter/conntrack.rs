@@ -13,20 +13,18 @@ use std::{
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use overlay_dataplane::compile::owned_egress;
-use overlay_netlink::wire::Request;
+use overlay_firewall::flows::ZONE;
 use overlay_primitives::{
     address::port::PublishedPort,
     ownership::{Owned, Ownership},
 };
+use overlay_syscalls::netlink::wire::Request;
 
 use self::entry::{
     ATTRIBUTE_STATUS, ATTRIBUTE_TIMEOUT, ATTRIBUTE_ZONE, Entry, TUPLE_ORIGINAL, TUPLE_REPLY, tuple,
 };
-use super::{
-    firewall::flows::ZONE,
-    xfrm::socket::{
-        ACKNOWLEDGE, DUMP_ATTEMPTS, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket,
-    },
+use crate::xfrm::socket::{
+    ACKNOWLEDGE, DUMP_ATTEMPTS, MAX_BATCH_REQUESTS, NetlinkRequestError, NetlinkSocket,
 };
 
 pub mod entry;
@@ -108,7 +106,7 @@ fn create_request(flow: Flow) -> Request {
 /// original destination, and whether DNAT has replaced it. Without this, a client that never pauses
 /// would keep reaching the port's previous target. A flow that DNAT has sent elsewhere than to one of
 /// `targets` belongs to other software.
-pub(super) async fn flush_udp_flows(
+pub(crate) async fn flush_udp_flows(
     targets: &BTreeSet<IpAddr>,
     is_stale: impl Fn(SocketAddr, bool) -> bool + Sync + Send,
 ) -> io::Result<()> {
@@ -121,7 +119,7 @@ pub(super) async fn flush_udp_flows(
 
 /// Deletes the conntrack entries of the TCP connections that these published ports have forwarded
 /// to their destination addresses. The host then resets those connections.
-pub(super) async fn flush_forwarded(ports: &[(PublishedPort, IpAddr)]) -> io::Result<()> {
+pub(crate) async fn flush_forwarded(ports: &[(PublishedPort, IpAddr)]) -> io::Result<()> {
     let targets = ports.iter().map(|(_, to)| *to).collect();
     flush_entries(Claim::PublishedPorts(&targets), |entry| {
         let is_match = |(port, to): &(PublishedPort, IpAddr)| {
@@ -134,7 +132,7 @@ pub(super) async fn flush_forwarded(ports: &[(PublishedPort, IpAddr)]) -> io::Re
 
 /// Deletes the conntrack entries of the connections that machines in these owned subnets have opened
 /// through a gateway.
-pub(super) async fn flush_owned_egress(subnets: &[ipnet::IpNet]) -> io::Result<()> {
+pub(crate) async fn flush_owned_egress(subnets: &[ipnet::IpNet]) -> io::Result<()> {
     let is_stale = |entry: &Entry<'_>| subnets.iter().any(|it| it.contains(&entry.source));
     flush_entries(Claim::OwnedEgress, is_stale).await
 }
@@ -207,7 +205,7 @@ fn delete_request(entry: &Owned<Entry<'_>>) -> Request {
 #[cfg(test)]
 mod tests {
     use netlink_sys::{Socket, protocols::NETLINK_USERSOCK};
-    use overlay_netlink::{
+    use overlay_syscalls::netlink::{
         response::NLMSG_ERROR,
         wire::{append_attribute, messages},
     };

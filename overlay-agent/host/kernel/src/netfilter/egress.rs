@@ -9,11 +9,9 @@ use overlay_dataplane::{
     underlay::{EgressBlock, UnderlayState},
 };
 use overlay_ebpf::abi::Vni;
+use overlay_firewall::{FirewallError, FirewallView};
 
-use super::{
-    firewall::{FirewallError, FirewallView},
-    routes::RouteResolver,
-};
+use crate::routing::routes::RouteResolver;
 
 /// Documentation addresses (RFC 5737, RFC 3849) that represent the Internet in route lookups. No
 /// packet is sent to them.
@@ -21,7 +19,7 @@ const EXTERNAL_ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 201);
 const EXTERNAL_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xfffe, 0, 0, 0, 0, 1);
 
 /// Sets the fields of `underlay` that describe other software's firewall rules.
-pub(super) async fn gather(
+pub(crate) async fn gather(
     firewall: &FirewallView,
     routes: &RouteResolver<'_>,
     desired: &DataPlane,

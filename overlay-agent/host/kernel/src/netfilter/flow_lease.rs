@@ -16,12 +16,12 @@ use overlay_dataplane::{
     step::from_mapped_bytes,
 };
 use overlay_ebpf::{abi::PeerKey, packet::flow::lane_port};
+use overlay_firewall as firewall;
 use overlay_primitives::shared_map::SharedMap;
 
-use super::{
+use super::conntrack::{self, Flow};
+use crate::{
     bpf,
-    conntrack::{self, Flow},
-    firewall,
     host::{BpfAccess, Host, HostError},
 };
 
@@ -79,7 +79,7 @@ impl LeaseRenewal {
 }
 
 impl Host {
-    pub(super) async fn set_flow_table(&mut self, table: &FlowTable) -> Result<(), HostError> {
+    pub(crate) async fn set_flow_table(&mut self, table: &FlowTable) -> Result<(), HostError> {
         let result = firewall::set_flow_table(table).await;
         self.flow_lease.rejected_at = result.is_err().then(Instant::now);
         Ok(result?)
@@ -119,7 +119,7 @@ impl Host {
 
     /// Creates the conntrack entries for peers to which this node is about to send encrypted
     /// traffic. Revokes the flow lease if that fails.
-    pub(super) async fn create_conntrack_entries(
+    pub(crate) async fn create_conntrack_entries(
         &mut self,
         peers: impl Iterator<Item = &PeerEntry>,
     ) {

@@ -2,22 +2,24 @@
 
 use std::time::{Duration, Instant};
 
-use super::{features, firewall::FlowTableError};
+use overlay_firewall::FlowTableError;
+
+use crate::probes::features;
 
 /// Time to wait before retrying after the kernel has rejected the flowtable.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Tracks whether the kernel rejected the flowtable and whether a flow lease may be active.
 #[derive(Debug)]
-pub(super) struct FlowLeaseState {
+pub(crate) struct FlowLeaseState {
     /// Time at which the kernel last rejected the flowtable.
-    pub(super) rejected_at: Option<Instant>,
+    pub(crate) rejected_at: Option<Instant>,
     /// Whether a probe has shown that the agent may use the flowtable.
     is_usable: bool,
     /// Whether the flowtable must be on the loopback device.
     needs_loopback: bool,
     /// Whether the lease may still be active.
-    pub(super) leased: bool,
+    pub(crate) leased: bool,
 }
 
 impl Default for FlowLeaseState {
@@ -34,7 +36,7 @@ impl Default for FlowLeaseState {
 
 impl FlowLeaseState {
     /// Probes the kernel, unless the result is known. The probe loads the flowtable's modules.
-    pub(super) async fn probe(&mut self) {
+    pub(crate) async fn probe(&mut self) {
         if self.is_usable || self.was_recently_rejected() {
             return;
         }
@@ -51,15 +53,15 @@ impl FlowLeaseState {
     }
 
     /// Whether the flowtable cannot be on `ovl-in`.
-    pub(super) fn is_table_rejected(&self) -> bool {
+    pub(crate) fn is_table_rejected(&self) -> bool {
         self.needs_loopback || self.was_recently_rejected()
     }
 
-    pub(super) fn may_use_loopback(&self) -> bool {
+    pub(crate) fn may_use_loopback(&self) -> bool {
         self.needs_loopback && !self.was_recently_rejected()
     }
 
-    pub(super) const fn needs_loopback(&self) -> bool {
+    pub(crate) const fn needs_loopback(&self) -> bool {
         self.needs_loopback
     }
 

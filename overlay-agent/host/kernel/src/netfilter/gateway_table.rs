@@ -4,17 +4,19 @@
 use std::{collections::BTreeSet, io, net::IpAddr};
 
 use overlay_dataplane::objects::GatewayTable;
+use overlay_firewall as firewall;
 use overlay_primitives::address::port::{Protocol, PublishedPort};
 use overlay_storage::gateways;
 
-use super::{
-    addresses, conntrack, firewall,
+use super::conntrack;
+use crate::{
+    devices::addresses,
     host::{Host, HostError},
 };
 
 /// Updates the gateway table in one transaction. Established connections are unaffected, because
 /// conntrack keeps their NAT state.
-pub(super) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
+pub(crate) async fn apply(host: &Host, desired: Option<&GatewayTable>) -> Result<(), HostError> {
     let before = gateways::read_table(&host.directories.run);
     let owned = before.iter().flat_map(|table| &table.owned_egress);
     let ended = owned.filter(|it| desired.is_none_or(|table| !table.owned_egress.contains(*it)));

@@ -4,31 +4,33 @@ use std::collections::BTreeMap;
 
 use overlay_dataplane::{
     desired::DataPlane,
-    loopback::{LOOPBACK_DEVICE, LoopbackCounters, LoopbackState, LoopbackSwitch},
+    loopback::{LoopbackCounters, LoopbackState, LoopbackSwitch},
     underlay::UnderlayState,
 };
-use overlay_ebpf::abi::{ConfigFlags, LOOPBACK_IFINDEX};
+use overlay_ebpf::abi::ConfigFlags;
 
-use super::{bpf, host::Host, links::LinkDevice};
+use crate::{
+    bpf,
+    devices::links::{self, LinkDevice},
+    host::Host,
+};
 
 /// The switch, its latest counters, and the property of the host that only a full check reads.
 #[derive(Debug, Default)]
-pub(super) struct LoopbackSampler {
+pub(crate) struct LoopbackSampler {
     switch: Option<LoopbackSwitch>,
     counters: LoopbackCounters,
     is_device_usable: bool,
 }
 
 impl LoopbackSampler {
-    /// An administrator can rename the loopback device, or take it down.
-    pub(super) fn set_devices(&mut self, devices: &BTreeMap<String, LinkDevice>) {
-        let device = devices.get(LOOPBACK_DEVICE);
-        self.is_device_usable = device.is_some_and(|it| it.up && it.index == LOOPBACK_IFINDEX);
+    pub(crate) fn set_devices(&mut self, devices: &BTreeMap<String, LinkDevice>) {
+        self.is_device_usable = links::is_loopback_usable(devices);
     }
 }
 
 /// Takes a sample, and returns the new value of [`UnderlayState::loopback`].
-pub(super) fn update(
+pub(crate) fn update(
     host: &mut Host,
     desired: &DataPlane,
     underlay: &UnderlayState,

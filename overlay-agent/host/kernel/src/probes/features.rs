@@ -7,15 +7,19 @@ use overlay_dataplane::{
     objects::{Link, StateMode, XFRM_DEVICE},
     underlay::KernelFeatures,
 };
+use overlay_firewall::{self as firewall, FlowTableError};
 use overlay_primitives::address::family::Family;
 use tokio::sync::OnceCell;
 
 use super::{
-    bpf, endpoint_link,
-    firewall::{self, FlowTableError},
-    links, probe_sa,
+    probe_sa,
     probe_thread::{run_on_thread, unshare_network},
-    redirect_peer, rtnl, xfrm,
+    redirect_peer,
+};
+use crate::{
+    bpf,
+    devices::{endpoint_link, links},
+    rtnl, xfrm,
 };
 
 /// Probes the kernel's features, running the slow probes concurrently. A probe that fails is

@@ -28,10 +28,14 @@ use overlay_ebpf::packet::{
     ipv4::{self, Ipv4},
     tcp,
 };
-use overlay_sockets::packet_socket;
+use overlay_syscalls::packet_socket;
 use rtnetlink::{LinkVeth, LinkVxlan, packet_route::address::AddressScope};
 
-use super::{addresses, links, probe_sa, probe_thread, rtnl, xfrm};
+use super::{probe_sa, probe_thread};
+use crate::{
+    devices::{addresses, links},
+    rtnl, xfrm,
+};
 
 const WIRE: &str = "wire";
 const WIRE_PEER: &str = "wire-peer";

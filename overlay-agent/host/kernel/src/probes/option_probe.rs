@@ -5,17 +5,17 @@ use std::net::Ipv4Addr;
 use anyhow::{Result, ensure};
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
 use overlay_dataplane::objects::{Neighbour, routing_rule::RoutingRule};
+use overlay_firewall::probe::NftFeature;
 use overlay_primitives::address::{family::Family, port::Protocol};
-use overlay_sockets::packet_socket;
+use overlay_syscalls::packet_socket;
 use rtnetlink::{LinkVeth, LinkVxlan};
 
 use crate::{
     bpf::{self, BpfError},
-    conntrack, endpoint_link,
-    firewall::probe::NftFeature,
-    links,
-    listeners::Listeners,
-    neighbours, routing_rules,
+    devices::{endpoint_link, links, neighbours},
+    namespaces::listeners::Listeners,
+    netfilter::conntrack,
+    routing::routing_rules,
     rtnl::Handle,
     xfrm,
 };

@@ -11,7 +11,7 @@ use overlay_ebpf::abi::{Lane, PeerIndex, Slot, Spi};
 use overlay_primitives::secret::KeyMaterial;
 
 /// Returns an SA that has the parameters of the overlay's SAs and a random key.
-pub(super) fn generate(
+pub(crate) fn generate(
     settings: &DataPlaneSettings,
     source: IpAddr,
     destination: IpAddr,

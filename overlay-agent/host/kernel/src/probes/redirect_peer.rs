@@ -13,17 +13,18 @@ use std::{
     time::Duration,
 };
 
-use overlay_sockets::packet_socket;
+use overlay_syscalls::packet_socket;
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec, LinkVeth,
     packet_route::link::{InfoData, InfoVeth},
 };
 
-use super::{
+use super::probe_thread;
+use crate::{
     bpf::{self, BpfError},
-    links,
-    netns::{self, Netns},
-    probe_thread, rtnl,
+    devices::links,
+    namespaces::netns::{self, Netns},
+    rtnl,
 };
 
 /// The name of both veth devices, which are in different namespaces.

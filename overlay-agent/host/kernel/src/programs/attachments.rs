@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 
 use overlay_dataplane::objects::{Attachment, Change};
 
-use super::{
+use crate::{
+    devices::links,
     host::{BpfAccess, Host, HostError, map_sizes},
-    links,
 };
 
 /// Returns the attached BPF programs. If this process owns the data plane, it also unpins the links
 /// of deleted devices.
-pub(super) fn observe(host: &mut Host) -> Result<BTreeSet<Attachment>, HostError> {
+pub(crate) fn observe(host: &mut Host) -> Result<BTreeSet<Attachment>, HostError> {
     Ok(match &mut host.programs {
         BpfAccess::Owned(bpf) => bpf.observe_attachments()?,
         BpfAccess::ReadOnly(pinned) => pinned.observe_attachments()?,
@@ -22,7 +22,7 @@ pub(super) fn observe(host: &mut Host) -> Result<BTreeSet<Attachment>, HostError
     })
 }
 
-pub(super) async fn apply_change(
+pub(crate) async fn apply_change(
     host: &mut Host,
     change: &Change<Attachment>,
 ) -> Result<(), HostError> {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, convert::identity, sync::Arc, time::Duration};
 use bytemuck::{CheckedBitPattern, NoUninit};
 use overlay_dataplane::objects::{
     Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
-    RelayLinkEntry, StaleRevision, XFRM_DEVICE,
+    RelayLinkEntry, SPLIT_DEVICE, StaleRevision, UdpDetour, XFRM_DEVICE,
 };
 use overlay_ebpf::abi::{
     self, BackendKey, BridgePort, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, Ip,
@@ -14,14 +14,14 @@ use overlay_ebpf::abi::{
 };
 use overlay_primitives::shared_map::SharedMap;
 
-use super::{
+use crate::{
     bpf::{BpfError, Maps, Table, monotonic_now},
+    devices::links::{self, LinkDevice},
     host::{Host, HostError},
-    links::{self, LinkDevice},
 };
 
 /// Reads the map entries. The large maps are taken from `known` unless `read_large` is set.
-pub(super) fn observe(
+pub(crate) fn observe(
     host: &Host,
     known: &MapEntries,
     devices: &BTreeMap<String, LinkDevice>,
@@ -32,7 +32,7 @@ pub(super) fn observe(
     };
     let maps = pinned.maps();
     let own = OwnDevices::from_devices(devices);
-    let queued = maps.read_queued_devices()?;
+    let (queued, split) = (maps.read_queued_devices()?, maps.read_split_device()?);
     let large = LargeMaps::new(maps, &host.devices);
     let ports = maps.local_ports.read()?.into_iter();
     let ports = ports.map(|(key, value)| (large.name(key.ifindex), value));
@@ -40,7 +40,7 @@ pub(super) fn observe(
         config: maps
             .config
             .get()?
-            .and_then(|config| own.to_entry(&config, &queued)),
+            .and_then(|config| own.to_entry(&config, &queued, split)),
         networks: maps.networks.read()?,
         local_ports: ports.collect(),
         prefixes: maps.prefixes.read()?,
@@ -67,19 +67,19 @@ pub(super) fn observe(
 }
 
 /// Reads the maps that grow with the cluster.
-pub(super) struct LargeMaps<'a> {
+pub(crate) struct LargeMaps<'a> {
     maps: &'a Maps,
     devices: &'a BTreeMap<u32, String>,
 }
 
 impl<'a> LargeMaps<'a> {
     /// `devices` holds the device names by ifindex.
-    pub(super) const fn new(maps: &'a Maps, devices: &'a BTreeMap<u32, String>) -> Self {
+    pub(crate) const fn new(maps: &'a Maps, devices: &'a BTreeMap<u32, String>) -> Self {
         Self { maps, devices }
     }
 
     /// Replaces the tables `peers`, `vteps` and `udp_paths` in `entries` with the kernel's.
-    pub(super) fn read_peers(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
+    pub(crate) fn read_peers(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
         let peers = self.maps.peers.table();
         entries.peers = peers.read_reusing(&entries.peers, |it| self.peer(it))?;
         entries.vteps = self.maps.vteps.read_reusing(&entries.vteps, identity)?;
@@ -89,7 +89,7 @@ impl<'a> LargeMaps<'a> {
 
     /// Replaces the large tables of the network policies in `entries` with the kernel's. Two of them
     /// are tries, which take two system calls per entry and are too slow for a poll.
-    pub(super) fn read_policies(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
+    pub(crate) fn read_policies(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
         match &self.maps.policy {
             Some(maps) => maps.read_large(&mut entries.policy),
             None => Ok(()),
@@ -98,7 +98,7 @@ impl<'a> LargeMaps<'a> {
 
     /// Replaces all large tables in `entries` with the kernel's, except for those of
     /// [`Self::read_policies`].
-    pub(super) fn read_all(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
+    pub(crate) fn read_all(&self, entries: &mut MapEntries) -> Result<(), BpfError> {
         self.read_peers(entries)?;
         let maps = self.maps;
         entries.lane_ports = read_optional(&maps.lane_ports, &entries.lane_ports, identity)?;
@@ -125,7 +125,7 @@ impl<'a> LargeMaps<'a> {
     }
 
     /// Applies [`Table::differs`] to each map.
-    pub(super) fn differ(&self, all: [&MapEntries; 3]) -> Result<bool, BpfError> {
+    pub(crate) fn differ(&self, all: [&MapEntries; 3]) -> Result<bool, BpfError> {
         let maps = self.maps;
         let services_differ = match &maps.service_maps {
             Some(maps) => {
@@ -239,6 +239,7 @@ struct OwnDevices {
     hop: u32,
     reentry: u32,
     xfrm: u32,
+    split: u32,
     reentry_mac: [u8; 6],
 }
 
@@ -250,6 +251,7 @@ impl OwnDevices {
             hop: index(HOP_DEVICE),
             reentry: index(REENTRY_DEVICE),
             xfrm: index(XFRM_DEVICE),
+            split: index(SPLIT_DEVICE),
             reentry_mac: reentry_mac.map_or([0; 6], |mac| mac.0),
         }
     }
@@ -273,7 +275,7 @@ impl OwnDevices {
 
     /// Converts the `config` map's value into the reconciler's entry. Returns `None` if the value
     /// does not refer to the current devices.
-    fn to_entry(&self, config: &Config, queued: &QueuedDevices) -> Option<ConfigEntry> {
+    fn to_entry(&self, config: &Config, queued: &QueuedDevices, split: u32) -> Option<ConfigEntry> {
         let entry = ConfigEntry {
             node: config.node,
             flags: config.flags,
@@ -283,12 +285,17 @@ impl OwnDevices {
             esp_in_udp_port: config.esp_in_udp_port,
             steering_cpus: config.processors,
             queued_devices: Arc::new(*queued),
+            udp_detour: match split {
+                0 => UdpDetour::Veth,
+                _ if split == self.split => UdpDetour::Netkit,
+                _ => UdpDetour::Stale,
+            },
         };
         (self.to_config(&entry) == *config).then_some(entry)
     }
 }
 
-pub(super) async fn apply_config(
+pub(crate) async fn apply_config(
     host: &mut Host,
     change: &Change<(), ConfigEntry>,
 ) -> Result<(), HostError> {
@@ -298,19 +305,24 @@ pub(super) async fn apply_config(
         return Ok(());
     };
     let mut devices = BTreeMap::new();
-    for name in [HOP_DEVICE, REENTRY_DEVICE, XFRM_DEVICE] {
+    for name in [HOP_DEVICE, REENTRY_DEVICE, XFRM_DEVICE, SPLIT_DEVICE] {
         let device = links::find(&host.rtnl, name).await?;
         devices.extend(device.map(|device| (name.to_owned(), device)));
     }
-    let config = OwnDevices::from_devices(&devices).to_config(entry);
+    let own = OwnDevices::from_devices(&devices);
+    let config = own.to_config(entry);
     host.change_maps(|maps| {
         maps.cpus.enable_cpus(config.processors)?;
         maps.set_queued_devices(&entry.queued_devices)?;
+        maps.set_split_device(match entry.udp_detour {
+            UdpDetour::Netkit => own.split,
+            UdpDetour::Veth | UdpDetour::Stale => 0,
+        })?;
         maps.config.put(&config)
     })
 }
 
-pub(super) async fn apply_local_port(
+pub(crate) async fn apply_local_port(
     host: &mut Host,
     change: &Change<String, LocalPort>,
 ) -> Result<(), HostError> {
@@ -327,7 +339,7 @@ pub(super) async fn apply_local_port(
     host.change_maps(|maps| maps.local_ports.apply_change(&change))
 }
 
-pub(super) async fn apply_relay_link(
+pub(crate) async fn apply_relay_link(
     host: &mut Host,
     change: &Change<PeerKey, RelayLinkEntry>,
 ) -> Result<(), HostError> {
@@ -342,7 +354,7 @@ pub(super) async fn apply_relay_link(
 }
 
 /// Changes an entry of `bridge_ports`. Writing the bridge's own entry starts its hold.
-pub(super) fn apply_bridge_port(
+pub(crate) fn apply_bridge_port(
     host: &mut Host,
     change: &Change<LocalPortKey, BridgePort>,
 ) -> Result<(), HostError> {
@@ -378,7 +390,7 @@ async fn resolve_location<K: Copy, V>(
     })
 }
 
-pub(super) async fn apply_endpoint(
+pub(crate) async fn apply_endpoint(
     host: &mut Host,
     change: &Change<EndpointKey, EndpointEntry>,
 ) -> Result<(), HostError> {
@@ -391,7 +403,7 @@ pub(super) async fn apply_endpoint(
     host.change_maps(|maps| maps.endpoints.apply_change(&change))
 }
 
-pub(super) async fn apply_flood_target(
+pub(crate) async fn apply_flood_target(
     host: &mut Host,
     change: &Change<FloodKey, EndpointEntry>,
 ) -> Result<(), HostError> {
@@ -405,7 +417,7 @@ pub(super) async fn apply_flood_target(
 }
 
 /// Writes all peers, then invalidates the flow caches once. Returns one result per peer, in order.
-pub(super) async fn put_peers(
+pub(crate) async fn put_peers(
     host: &mut Host,
     peers: &[(&PeerKey, &PeerEntry)],
 ) -> Vec<Result<(), HostError>> {
@@ -423,7 +435,7 @@ pub(super) async fn put_peers(
 
 /// Applies all changes, then invalidates the flow caches once. Returns one result per change, in
 /// order.
-pub(super) fn apply_backends(
+pub(crate) fn apply_backends(
     host: &mut Host,
     changes: Vec<&Change<BackendKey, Ip>>,
 ) -> Vec<Result<(), HostError>> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::links::LinkDevice;
+use crate::devices::links::LinkDevice;
 
 /// The observable device attributes that can affect whether a driver accepts an XDP program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,23 +25,23 @@ impl DeviceFingerprint {
 
 /// The devices that rejected the XDP program, keyed by name, with the error message.
 #[derive(Debug, Default)]
-pub(super) struct XdpRejections(BTreeMap<String, (DeviceFingerprint, String)>);
+pub(crate) struct XdpRejections(BTreeMap<String, (DeviceFingerprint, String)>);
 
 impl XdpRejections {
-    pub(super) fn record(&mut self, device: &LinkDevice, reason: String) {
+    pub(crate) fn record(&mut self, device: &LinkDevice, reason: String) {
         let rejection = (DeviceFingerprint::from_device(device), reason);
         self.0.insert(device.name.clone(), rejection);
     }
 
     /// Returns the reason for which the device rejected the program, unless the device has changed
     /// since.
-    pub(super) fn reason_for(&self, device: &LinkDevice) -> Option<&str> {
+    pub(crate) fn reason_for(&self, device: &LinkDevice) -> Option<&str> {
         let (fingerprint, reason) = self.0.get(&device.name)?;
         (*fingerprint == DeviceFingerprint::from_device(device)).then_some(reason)
     }
 
     /// Returns the rejection reasons that still apply to `devices`, keyed by device name.
-    pub(super) fn current_reasons(
+    pub(crate) fn current_reasons(
         &self,
         devices: &BTreeMap<String, LinkDevice>,
     ) -> BTreeMap<String, String> {

@@ -13,11 +13,11 @@ use super::{
     route_writer::{self, RouteWriter},
     routes,
     routing_rules::{address_family, ip_family},
-    rtnl::{Handle, RtnlError},
 };
+use crate::rtnl::{Handle, RtnlError};
 
 /// Returns the routes of one IP family, for all devices.
-pub(super) async fn list(
+pub(crate) async fn list(
     handle: &Handle,
     family: Family,
 ) -> Result<BTreeSet<DeviceRoute>, RtnlError> {
@@ -27,7 +27,7 @@ pub(super) async fn list(
 }
 
 /// Returns `None` for any route that [`set`] did not add.
-pub(super) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
+pub(crate) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
     let header = &message.header;
     if !is_own_route(message) || header.destination_prefix_length != 0 {
         return None;
@@ -38,7 +38,7 @@ pub(super) fn parse(message: &RouteMessage) -> Option<DeviceRoute> {
 }
 
 /// Adds the route, or replaces the overlay's route in its device's table.
-pub(super) async fn set(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
+pub(crate) async fn set(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
     let mut message = message(route);
     if let Some(via) = route.hop.via {
         set_router(&mut message, via);
@@ -47,7 +47,7 @@ pub(super) async fn set(handle: &Handle, route: &DeviceRoute) -> Result<(), Rtnl
     RouteWriter::new(handle).set(message, action).await
 }
 
-pub(super) async fn remove(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
+pub(crate) async fn remove(handle: &Handle, route: &DeviceRoute) -> Result<(), RtnlError> {
     let action = || format!("remove the route of table {}", table_of(route.hop.ifindex));
     route_writer::remove(handle, message(route), action).await
 }
@@ -63,7 +63,7 @@ fn message(&DeviceRoute { family, hop }: &DeviceRoute) -> RouteMessage {
     message
 }
 
-pub(super) fn set_router(message: &mut RouteMessage, via: IpAddr) {
+pub(crate) fn set_router(message: &mut RouteMessage, via: IpAddr) {
     // The router of an uplink is not always in one of the device's subnets.
     message.header.flags = RouteFlags::Onlink;
     message.attributes.push(match via {

@@ -9,8 +9,14 @@ use rtnetlink::packet_route::{
     route::{RouteAttribute, RouteMessage, RouteType},
 };
 
-use super::{addresses, links, routes, rtnl::Handle};
-use crate::links::LinkError;
+use super::routes;
+use crate::{
+    devices::{
+        addresses,
+        links::{self, LinkError},
+    },
+    rtnl::Handle,
+};
 
 /// Returns the subnets of the host's addresses and of the on-link routes in its main table, except
 /// those on the overlay's own devices.

@@ -16,15 +16,17 @@ use overlay_primitives::address::family::nets_overlap;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
 use super::{
-    links::LinkDevice,
     route_ownership::{PROTOCOL, is_own_route},
     routes,
+};
+use crate::{
+    devices::links::LinkDevice,
     rtnl::{Handle, RtnlError},
 };
 
 /// Maps each owned subnet that may get egress or a route to the destination of a conflicting route, if
 /// there is one. For the LAN of another host, the routes in the tables of other software count too.
-pub(super) async fn find_conflicts(
+pub(crate) async fn find_conflicts(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,

@@ -16,24 +16,26 @@ use rtnetlink::packet_route::{
 
 use super::{
     device_routes,
-    host::HostError,
-    links::{self, LinkDevice},
     route_ownership::{is_own_route, is_own_rule},
     route_writer::{self, RouteWriter},
     routes,
     routing_rules::{self, address_family, ip_family},
+};
+use crate::{
+    devices::links::{self, LinkDevice},
+    host::HostError,
     rtnl::{Handle, RtnlError},
 };
 
 /// Returns the rules in `listed` that [`apply_rule`] added.
-pub(super) fn observe_rules(listed: &[RuleMessage]) -> BTreeSet<MarkRule> {
+pub(crate) fn observe_rules(listed: &[RuleMessage]) -> BTreeSet<MarkRule> {
     listed.iter().filter_map(parse_rule).collect()
 }
 
 /// Returns the routes that the agent added to the tables of its mark rules and of the hosts that are
 /// backends. Without such rules in `listed`, the route dump is skipped, because a host may have a
 /// million routes.
-pub(super) async fn observe_routes(
+pub(crate) async fn observe_routes(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     listed: &[RuleMessage],
@@ -59,7 +61,7 @@ pub(super) async fn observe_routes(
     Ok(found)
 }
 
-pub(super) async fn apply_rule(
+pub(crate) async fn apply_rule(
     handle: &Handle,
     change: &Change<MarkRule>,
 ) -> Result<(), RtnlError> {
@@ -71,7 +73,7 @@ pub(super) async fn apply_rule(
 }
 
 /// Returns one result per change, in order. The changes must concern different routes.
-pub(super) async fn apply_routes(
+pub(crate) async fn apply_routes(
     handle: &Handle,
     changes: &[&Change<TableRoute, TableNextHop>],
 ) -> Vec<Result<(), HostError>> {

@@ -4,7 +4,7 @@
 //! net/netfilter/nf_flow_table_path.c). The source of a re-entered packet is a local address. IPv4
 //! then uses the device that the lookup names, but IPv6 returns the loopback device. IPv6 insists on
 //! the named device only in a lookup without a source address, which the conntrack entries of
-//! [`crate::conntrack`] arrange. That lookup finds this route. All others find the kernel's local
+//! [`crate::netfilter::conntrack`] arrange. That lookup finds this route. All others find the kernel's local
 //! route, which has a lower metric.
 //!
 //! The address may move to another host while the agent is down. A `throw` route with a metric between
@@ -21,11 +21,11 @@ use rtnetlink::{
 use super::{
     route_ownership::{METRIC, PERSISTENT_PROTOCOL},
     route_writer,
-    rtnl::{Handle, RtnlError, Tolerate as _},
 };
+use crate::rtnl::{Handle, RtnlError, Tolerate as _};
 
 /// Adds the routes unless they exist. `index` is the ifindex of [`REENTRY_DEVICE`].
-pub(super) async fn add(handle: &Handle, index: u32, vtep: Ipv6Addr) -> Result<(), RtnlError> {
+pub(crate) async fn add(handle: &Handle, index: u32, vtep: Ipv6Addr) -> Result<(), RtnlError> {
     for message in [throw_route(vtep), device_route(index, vtep)] {
         let request = handle.inner().route().add(message);
         let action = || format!("add a route for {vtep} to {REENTRY_DEVICE}");
@@ -35,7 +35,7 @@ pub(super) async fn add(handle: &Handle, index: u32, vtep: Ipv6Addr) -> Result<(
 }
 
 /// Removes the routes if they exist. `index` is `None` if [`REENTRY_DEVICE`] has been deleted.
-pub(super) async fn remove(
+pub(crate) async fn remove(
     handle: &Handle,
     index: Option<u32>,
     vtep: Ipv6Addr,

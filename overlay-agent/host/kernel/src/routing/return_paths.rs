@@ -9,15 +9,13 @@ use overlay_dataplane::objects::return_paths::ReturnPaths;
 use overlay_primitives::address::family::Family;
 use rtnetlink::packet_route::rule::RuleMessage;
 
-use super::{
-    device_routes, routing_rules,
-    rtnl::{Handle, RtnlError},
-};
+use super::{device_routes, routing_rules};
+use crate::rtnl::{Handle, RtnlError};
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
 /// `listed` contains the host's routing rules of both IP families.
-pub(super) async fn observe(
+pub(crate) async fn observe(
     handle: &Handle,
     listed: &[RuleMessage],
 ) -> Result<Option<ReturnPaths>, RtnlError> {
@@ -31,7 +29,7 @@ pub(super) async fn observe(
 }
 
 /// Installs `desired`, or removes all rules and routes if it is `None`.
-pub(super) async fn apply(handle: &Handle, desired: Option<&ReturnPaths>) -> Result<(), RtnlError> {
+pub(crate) async fn apply(handle: &Handle, desired: Option<&ReturnPaths>) -> Result<(), RtnlError> {
     let ReturnPaths { rules, routes } = desired.cloned().unwrap_or_default();
     let (mut installed_rules, mut installed_routes) = (Vec::new(), BTreeSet::new());
     for family in FAMILIES {

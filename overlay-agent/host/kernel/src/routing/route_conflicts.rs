@@ -12,8 +12,10 @@ use overlay_dataplane::{
     underlay::Fallbacks,
 };
 use overlay_primitives::address::subnet::{self, RouteConflict};
+use overlay_syscalls::work_timer::WorkTimer;
 
-use super::{links::LinkDevice, routes, rtnl::Handle, work_timer::WorkTimer};
+use super::routes;
+use crate::{devices::links::LinkDevice, rtnl::Handle};
 
 /// The result of a routing table scan stays valid for the scan's CPU time multiplied by this
 /// factor. This limits the share of time spent reading routes, because a host may have a million
@@ -22,7 +24,7 @@ const SCAN_INTERVAL_FACTOR: u32 = 20;
 
 /// The cached result of the last routing table scan.
 #[derive(Debug)]
-pub(super) struct RouteScan {
+pub(crate) struct RouteScan {
     subnets: BTreeSet<IpNet>,
     expires_at: Instant,
     /// The destination and the device of each route that overlaps one of `subnets`.
@@ -31,11 +33,11 @@ pub(super) struct RouteScan {
 
 /// The routes of the main table that overlap the overlay's subnets.
 #[derive(Debug, Default)]
-pub(super) struct Overlaps {
+pub(crate) struct Overlaps {
     /// One route for each subnet of a local endpoint or gateway that has a conflict.
-    pub(super) conflicts: Vec<RouteConflict>,
+    pub(crate) conflicts: Vec<RouteConflict>,
     /// The destinations of all routes that forward packets.
-    pub(super) forwarded: BTreeSet<IpNet>,
+    pub(crate) forwarded: BTreeSet<IpNet>,
 }
 
 impl Overlaps {
@@ -58,7 +60,7 @@ impl RouteScan {
     }
 }
 
-pub(super) async fn find(
+pub(crate) async fn find(
     handle: &Handle,
     cached: &mut Option<RouteScan>,
     devices: &BTreeMap<String, LinkDevice>,

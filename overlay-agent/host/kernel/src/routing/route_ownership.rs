@@ -15,7 +15,7 @@ use super::routes;
 
 /// The route protocol that distinguishes the agent's routes from those of other software. The
 /// number is unassigned in `/etc/iproute2/rt_protos`.
-pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x6f);
+pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x6f);
 
 /// The metric of the overlay's `unreachable` routes. It is very high so that any other route to the
 /// same subnet takes precedence.
@@ -25,24 +25,24 @@ pub const METRIC: u32 = 1 << 30;
 /// `unreachable` routes. systemd-networkd deletes the routes and rules of every other protocol
 /// whenever it configures a link (`ManageForeignRoutes=`, `ManageForeignRoutingPolicyRules=`).
 /// Earlier releases used [`PROTOCOL`] instead.
-pub(super) const PERSISTENT_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
+pub(crate) const PERSISTENT_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 
 /// The attributes that identify the overlay's routing rules. No device is in this group, so the rules
 /// suppress no route.
-pub(super) const RULE_MARKER: [RuleAttribute; 2] = [
+pub(crate) const RULE_MARKER: [RuleAttribute; 2] = [
     RuleAttribute::Protocol(PERSISTENT_PROTOCOL),
     RuleAttribute::SuppressIfGroup(0x006f_766c),
 ];
 
 /// The attribute that identifies the routing rules of release 0.6 and earlier.
-pub(super) const OLD_RULE_MARKER: RuleAttribute = RuleAttribute::Protocol(PROTOCOL);
+pub(crate) const OLD_RULE_MARKER: RuleAttribute = RuleAttribute::Protocol(PROTOCOL);
 
 fn has_own_protocol(route: &RouteMessage) -> bool {
     [PERSISTENT_PROTOCOL, PROTOCOL].contains(&route.header.protocol)
 }
 
 /// Returns the metric that the kernel gives a route without one.
-pub(super) fn default_metric(route: &RouteMessage) -> u32 {
+pub(crate) fn default_metric(route: &RouteMessage) -> u32 {
     match route.header.address_family {
         AddressFamily::Inet6 => 1024,
         _ => 0,
@@ -50,7 +50,7 @@ pub(super) fn default_metric(route: &RouteMessage) -> u32 {
 }
 
 /// Whether this is an `unreachable` route of the overlay, or a route in an overlay table.
-pub(super) fn is_own_route(route: &RouteMessage) -> bool {
+pub(crate) fn is_own_route(route: &RouteMessage) -> bool {
     const LOCAL_TABLE: u32 = libc::RT_TABLE_LOCAL as u32;
     let (kind, metric) = (route.header.kind, routes::metric(route));
     let has_own_form = match routes::table(route) {
@@ -73,14 +73,14 @@ pub(super) fn is_own_route(route: &RouteMessage) -> bool {
     has_own_form && has_own_protocol(route)
 }
 
-pub(super) fn is_own_rule(rule: &RuleMessage) -> bool {
+pub(crate) fn is_own_rule(rule: &RuleMessage) -> bool {
     let has = |attribute| rule.attributes.contains(attribute);
     RULE_MARKER.iter().all(has) || rule.attributes.contains(&OLD_RULE_MARKER)
 }
 
 /// A listed route, or a request to delete one. The kernel deletes only a route that has the
 /// request's table, protocol and metric, so it compares the mark itself.
-pub(super) struct Route(pub(super) RouteMessage);
+pub(crate) struct Route(pub(crate) RouteMessage);
 
 impl Ownership for Route {
     type Evidence<'a> = ();
@@ -92,7 +92,7 @@ impl Ownership for Route {
 
 /// A listed routing rule, or a request to delete one. The kernel deletes only a rule that has all
 /// attributes of the request, so it compares the mark itself.
-pub(super) struct Rule(pub(super) RuleMessage);
+pub(crate) struct Rule(pub(crate) RuleMessage);
 
 impl Ownership for Rule {
     type Evidence<'a> = ();

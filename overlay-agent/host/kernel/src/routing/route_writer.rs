@@ -10,28 +10,28 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 use super::{
     route_ownership::{PERSISTENT_PROTOCOL, PROTOCOL, Route, default_metric},
     routes,
-    rtnl::{Handle, RtnlError, Tolerate as _},
 };
+use crate::rtnl::{Handle, RtnlError, Tolerate as _};
 
 /// The routes that share an address family, a table and a metric, by destination.
 type Listing = BTreeMap<Option<IpNet>, RouteMessage>;
 
 /// Installs routes with different destinations. It lists a table at most once, and only if one of
 /// the destinations already has a route.
-pub(super) struct RouteWriter<'a> {
+pub(crate) struct RouteWriter<'a> {
     handle: &'a Handle,
     listings: BTreeMap<(u8, u32, u32), Listing>,
 }
 
 impl<'a> RouteWriter<'a> {
-    pub(super) fn new(handle: &'a Handle) -> Self {
+    pub(crate) fn new(handle: &'a Handle) -> Self {
         let listings = BTreeMap::new();
         Self { handle, listings }
     }
 
     /// Adds `route`, or atomically replaces the overlay's route with the same destination and metric.
     /// Fails with [`RtnlError::ForeignRoute`] if other software has such a route.
-    pub(super) async fn set(
+    pub(crate) async fn set(
         &mut self,
         mut route: RouteMessage,
         action: impl Fn() -> String,
@@ -87,7 +87,7 @@ fn listing_key(route: &RouteMessage) -> (u8, u32, u32) {
 }
 
 /// Overwrites `_existing` with `route`, which has the same table, destination and metric.
-pub(super) async fn replace(
+pub(crate) async fn replace(
     handle: &Handle,
     _existing: &Owned<Route>,
     route: RouteMessage,
@@ -99,7 +99,7 @@ pub(super) async fn replace(
 
 /// Deletes the overlay's route that matches `route`, whichever release has added it. Succeeds if
 /// there is none.
-pub(super) async fn remove(
+pub(crate) async fn remove(
     handle: &Handle,
     mut route: RouteMessage,
     action: impl Fn() -> String,

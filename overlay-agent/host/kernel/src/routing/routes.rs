@@ -19,9 +19,9 @@ use rtnetlink::packet_route::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{
-    links::{self, LinkDevice},
-    route_ownership, routing_rules,
+use super::{route_ownership, routing_rules};
+use crate::{
+    devices::links::{self, LinkDevice},
     rtnl::{self, Handle},
 };
 
@@ -162,7 +162,7 @@ pub async fn next_hop(handle: &Handle, destination: IpAddr, source: IpAddr) -> O
 /// The kernel adds an IPv6 address's local route from a work queue that all namespaces share, even
 /// without duplicate address detection (`addrconf_dad_start` in net/ipv6/addrconf.c). A timeout is no
 /// error, because a workload's routing rule can hide that route.
-pub(super) async fn wait_until_local(handle: &Handle, added: impl IntoIterator<Item = IpAddr>) {
+pub(crate) async fn wait_until_local(handle: &Handle, added: impl IntoIterator<Item = IpAddr>) {
     const TIMEOUT: Duration = Duration::from_secs(2);
     const POLL_INTERVAL: Duration = Duration::from_millis(1);
     let is_local = async |address| {
@@ -180,7 +180,7 @@ pub(super) async fn wait_until_local(handle: &Handle, added: impl IntoIterator<I
 
 /// Where the host sends its own packets for a subnet.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum SubnetLookup {
+pub(crate) enum SubnetLookup {
     /// Through the device with this ifindex.
     Device(u32),
     Rejected,
@@ -188,7 +188,7 @@ pub(super) enum SubnetLookup {
 }
 
 /// Looks up the route to one of the first addresses of `subnet` that do not belong to the host.
-pub(super) async fn lookup_subnet(handle: &Handle, subnet: IpNet) -> SubnetLookup {
+pub(crate) async fn lookup_subnet(handle: &Handle, subnet: IpNet) -> SubnetLookup {
     for address in subnet.hosts().skip(1).take(3) {
         let request = lookup_request_without_source(address);
         let mut routes = pin!(handle.inner().route().get(request).execute());
@@ -261,7 +261,7 @@ fn describe_lookup_error(error: rtnetlink::Error) -> String {
 }
 
 /// Stands for the device of a route that has none. No device can have this name.
-pub(super) const NO_DEVICE: &str = "no device";
+pub(crate) const NO_DEVICE: &str = "no device";
 
 /// Lists the IPv4 and IPv6 routes of the main table whose destination passes `filter`, each with
 /// its device. Default routes and the overlay's own routes are omitted.
@@ -294,7 +294,7 @@ pub async fn list_main_table(
 /// Lists the routes of the main table that have a next hop on an overlay gateway, each with the
 /// gateway's interface. Default routes are omitted, as are the agent's routes, the routes that the
 /// kernel has learned, and routes that the overlay's `unreachable` routes would override.
-pub(super) async fn list_via_gateways(
+pub(crate) async fn list_via_gateways(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Result<Vec<(IpNet, String)>, RouteError> {
@@ -325,7 +325,7 @@ fn is_learned(route: &RouteMessage) -> bool {
     [RouteProtocol::Ra, RouteProtocol::IcmpRedirect].contains(&route.header.protocol)
 }
 
-pub(super) const fn family(address: IpAddr) -> AddressFamily {
+pub(crate) const fn family(address: IpAddr) -> AddressFamily {
     match address {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,
@@ -333,7 +333,7 @@ pub(super) const fn family(address: IpAddr) -> AddressFamily {
 }
 
 /// Returns the ID of the table that holds a route.
-pub(super) fn table(route: &RouteMessage) -> u32 {
+pub(crate) fn table(route: &RouteMessage) -> u32 {
     let mut attributes = route.attributes.iter();
     let table = attributes.find_map(|attribute| match attribute {
         RouteAttribute::Table(table) => Some(*table),
@@ -342,7 +342,7 @@ pub(super) fn table(route: &RouteMessage) -> u32 {
     table.unwrap_or_else(|| route.header.table.into())
 }
 
-pub(super) fn metric(route: &RouteMessage) -> u32 {
+pub(crate) fn metric(route: &RouteMessage) -> u32 {
     let mut attributes = route.attributes.iter();
     let metric = attributes.find_map(|attribute| match attribute {
         RouteAttribute::Priority(metric) => Some(*metric),
@@ -352,13 +352,13 @@ pub(super) fn metric(route: &RouteMessage) -> u32 {
 }
 
 /// Returns the next hops of a route, except those whose device is down.
-pub(super) fn hops(route: &RouteMessage) -> Vec<RouteHop> {
+pub(crate) fn hops(route: &RouteMessage) -> Vec<RouteHop> {
     RouteInfo::from_message(route).next_hops
 }
 
 /// Returns a route's destination prefix, or `None` for default routes and routes outside the main
 /// table.
-pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
+pub(crate) fn destination(route: &RouteMessage) -> Option<IpNet> {
     let main = u32::from(RouteHeader::RT_TABLE_MAIN);
     if table(route) != main || route.header.destination_prefix_length == 0 {
         return None;
@@ -367,7 +367,7 @@ pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
 }
 
 /// Returns the destination prefix of a route in any table, or `None` for a default route.
-pub(super) fn prefix(route: &RouteMessage) -> Option<IpNet> {
+pub(crate) fn prefix(route: &RouteMessage) -> Option<IpNet> {
     let mut attributes = route.attributes.iter();
     let address = attributes.find_map(|attribute| match attribute {
         RouteAttribute::Destination(address) => to_ip_addr(address),
@@ -376,7 +376,7 @@ pub(super) fn prefix(route: &RouteMessage) -> Option<IpNet> {
     IpNet::new(address, route.header.destination_prefix_length).ok()
 }
 
-pub(super) fn to_ip_addr(address: &RouteAddress) -> Option<IpAddr> {
+pub(crate) fn to_ip_addr(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(v4) => Some((*v4).into()),
         RouteAddress::Inet6(v6) => Some((*v6).into()),

@@ -13,24 +13,22 @@ use rtnetlink::{
     },
 };
 
-use super::{
-    route_ownership::{OLD_RULE_MARKER, RULE_MARKER, Rule, is_own_rule},
-    rtnl::{Handle, RtnlError, Tolerate as _},
-};
+use super::route_ownership::{OLD_RULE_MARKER, RULE_MARKER, Rule, is_own_rule};
+use crate::rtnl::{Handle, RtnlError, Tolerate as _};
 
 /// `FIB_RULE_FIND_SADDR` from linux/fib_rules.h.
 const FIND_SOURCE: RuleFlags = RuleFlags::from_bits_retain(0x1_0000);
 /// `FRA_SPORT_MASK` and `FRA_DPORT_MASK`, which Linux 6.15 and later add to a rule for one port.
 const PORT_MASK_ATTRIBUTES: [u16; 2] = [28, 29];
 
-pub(super) const fn address_family(family: Family) -> AddressFamily {
+pub(crate) const fn address_family(family: Family) -> AddressFamily {
     match family {
         Family::V4 => AddressFamily::Inet,
         Family::V6 => AddressFamily::Inet6,
     }
 }
 
-pub(super) const fn ip_family(family: AddressFamily) -> Option<Family> {
+pub(crate) const fn ip_family(family: AddressFamily) -> Option<Family> {
     match family {
         AddressFamily::Inet => Some(Family::V4),
         AddressFamily::Inet6 => Some(Family::V6),
@@ -39,7 +37,7 @@ pub(super) const fn ip_family(family: AddressFamily) -> Option<Family> {
 }
 
 /// Returns all rules of one IP family, in the order in which the kernel evaluates them.
-pub(super) async fn list(handle: &Handle, family: Family) -> Result<Vec<RuleMessage>, RtnlError> {
+pub(crate) async fn list(handle: &Handle, family: Family) -> Result<Vec<RuleMessage>, RtnlError> {
     let mut request = RuleMessage::default();
     request.header.family = address_family(family);
     let rule = |object| match object {
@@ -59,7 +57,7 @@ pub(super) async fn list(handle: &Handle, family: Family) -> Result<Vec<RuleMess
 }
 
 /// Returns the rules of both IP families.
-pub(super) async fn list_all(handle: &Handle) -> Result<Vec<RuleMessage>, RtnlError> {
+pub(crate) async fn list_all(handle: &Handle) -> Result<Vec<RuleMessage>, RtnlError> {
     let mut rules = list(handle, Family::V4).await?;
     rules.extend(list(handle, Family::V6).await?);
     Ok(rules)
@@ -67,7 +65,7 @@ pub(super) async fn list_all(handle: &Handle) -> Result<Vec<RuleMessage>, RtnlEr
 
 /// Like [`list`], but returns only the rules that [`update`] added. A rule that selects by mark
 /// alone belongs to `policy_routing`.
-pub(super) async fn list_own(
+pub(crate) async fn list_own(
     handle: &Handle,
     family: Family,
 ) -> Result<Vec<RoutingRule>, RtnlError> {
@@ -75,7 +73,7 @@ pub(super) async fn list_own(
 }
 
 /// Like [`list_own`], but takes the rules from an existing listing.
-pub(super) fn parse_own(all: &[RuleMessage]) -> Vec<RoutingRule> {
+pub(crate) fn parse_own(all: &[RuleMessage]) -> Vec<RoutingRule> {
     let own = all.iter().filter(|rule| is_own_rule(rule));
     let own = own.filter_map(parse);
     own.filter(|it| it.mark.is_none() || it.input_device.is_some())
@@ -84,7 +82,7 @@ pub(super) fn parse_own(all: &[RuleMessage]) -> Vec<RoutingRule> {
 
 /// Changes the rules from `installed` to `chains`. The rules of each chain end up in the order
 /// given. Rules that are already in place are not touched, so their traffic is not interrupted.
-pub(super) async fn update(
+pub(crate) async fn update(
     handle: &Handle,
     mut installed: Vec<RoutingRule>,
     chains: &[Vec<RoutingRule>],
@@ -118,7 +116,7 @@ async fn add(handle: &Handle, rule: &RoutingRule) -> Result<(), RtnlError> {
 }
 
 /// Adds the rule in `message`, marked as the overlay's.
-pub(super) async fn add_own(
+pub(crate) async fn add_own(
     handle: &Handle,
     mut message: RuleMessage,
     action: impl Fn() -> String,
@@ -131,7 +129,7 @@ pub(super) async fn add_own(
 }
 
 /// Removes the first of the overlay's rules that matches `message`, whichever release has added it.
-pub(super) async fn remove_own(
+pub(crate) async fn remove_own(
     handle: &Handle,
     message: RuleMessage,
     action: impl Fn() -> String,
@@ -149,7 +147,7 @@ pub(super) async fn remove_own(
 }
 
 /// Returns whether the rule existed.
-pub(super) async fn delete(
+pub(crate) async fn delete(
     handle: &Handle,
     rule: Owned<Rule>,
     action: impl FnOnce() -> String,
@@ -160,7 +158,7 @@ pub(super) async fn delete(
 
 /// Removes the first rule that has all of the selectors of `rule`. That rule may have further
 /// selectors, so remove rules in the order in which the kernel lists them.
-pub(super) async fn remove(handle: &Handle, rule: &RoutingRule) -> Result<(), RtnlError> {
+pub(crate) async fn remove(handle: &Handle, rule: &RoutingRule) -> Result<(), RtnlError> {
     let action = || format!("remove a routing rule with priority {}", rule.priority);
     remove_own(handle, message(rule), action).await
 }
@@ -192,7 +190,7 @@ fn message(rule: &RoutingRule) -> RuleMessage {
 }
 
 /// Returns `None` for a rule with an action or a selector that [`RoutingRule`] cannot express.
-pub(super) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
+pub(crate) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
     let header = &message.header;
     if !matches!(header.action, RuleAction::ToTable | RuleAction::Goto)
         || header.flags.contains(RuleFlags::Invert)

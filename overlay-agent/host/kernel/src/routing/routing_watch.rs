@@ -7,7 +7,7 @@ use std::{
 
 use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
 
-use super::monitor::ROUTE_GROUPS;
+use crate::monitor::ROUTE_GROUPS;
 
 /// The kernel does not announce every change, such as a failed next hop of a multipath route.
 const MAX_AGE: Duration = Duration::from_secs(30);

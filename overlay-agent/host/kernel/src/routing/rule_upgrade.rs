@@ -12,15 +12,15 @@ use super::{
     route_ownership::{OLD_RULE_MARKER, PERSISTENT_PROTOCOL, PROTOCOL, Route, Rule},
     route_writer, routes,
     routing_rules::{self, address_family},
-    rtnl::{Handle, RtnlError},
 };
+use crate::rtnl::{Handle, RtnlError};
 
-pub(super) fn is_needed(rules: &[RuleMessage]) -> bool {
+pub(crate) fn is_needed(rules: &[RuleMessage]) -> bool {
     (rules.iter()).any(|it| it.attributes.contains(&OLD_RULE_MARKER))
 }
 
 /// No packet misses a rule meanwhile, because all new rules exist before an old one is removed.
-pub(super) async fn run(handle: &Handle) -> Result<(), RtnlError> {
+pub(crate) async fn run(handle: &Handle) -> Result<(), RtnlError> {
     let action = || "convert a routing rule or route of an earlier release".to_owned();
     for family in [Family::V4, Family::V6] {
         let mut rules = routing_rules::list(handle, family).await?;

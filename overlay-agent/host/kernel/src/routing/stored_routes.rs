@@ -20,7 +20,7 @@ const SAVE_DELAY: Duration = Duration::from_secs(2);
 type Routes = BTreeMap<IpNet, Option<IpNet>>;
 
 #[derive(Debug, Default)]
-pub(super) struct RouteFile {
+pub(crate) struct RouteFile {
     /// The routes that the file held when it was last read or written.
     known: Mutex<Routes>,
     /// The routes that were deleted from the file after the last [`Self::read_for_plan`].
@@ -30,7 +30,7 @@ pub(super) struct RouteFile {
 impl RouteFile {
     /// Returns the stored routes. If a route is missing since the last access, the file is read
     /// again after [`SAVE_DELAY`].
-    pub(super) async fn read(&self, state_dir: &Path) -> Routes {
+    pub(crate) async fn read(&self, state_dir: &Path) -> Routes {
         let mut routes = self.read_now(state_dir);
         if !self.known.lock().keys().all(|to| routes.contains_key(to)) {
             tokio::time::sleep(SAVE_DELAY).await;
@@ -43,7 +43,7 @@ impl RouteFile {
     }
 
     /// Like [`Self::read`], for deciding which routes to keep.
-    pub(super) async fn read_for_plan(&self, state_dir: &Path) -> Routes {
+    pub(crate) async fn read_for_plan(&self, state_dir: &Path) -> Routes {
         let routes = self.read(state_dir).await;
         self.deleted.lock().clear();
         routes
@@ -57,7 +57,7 @@ impl RouteFile {
 
     /// Omits the fallback routes that an administrator has deleted since the plan was made. The next
     /// plan adds such a route again if it is still needed.
-    pub(super) fn write(&self, state_dir: &Path, mut routes: Routes) -> Result<(), StateError> {
+    pub(crate) fn write(&self, state_dir: &Path, mut routes: Routes) -> Result<(), StateError> {
         routes.retain(|to, network| network.is_none() || !self.deleted.lock().contains(to));
         unreachable::write(state_dir, &routes)?;
         *self.known.lock() = routes;

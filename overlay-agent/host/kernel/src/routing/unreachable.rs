@@ -20,11 +20,13 @@ use rtnetlink::{
 };
 
 use super::{
-    host::{Host, HostError},
-    links::LinkDevice,
     route_ownership::{METRIC, PERSISTENT_PROTOCOL, is_own_route},
     route_writer::{self, RouteWriter},
     routes::{self, destination, family},
+};
+use crate::{
+    devices::links::LinkDevice,
+    host::{Host, HostError},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -46,7 +48,7 @@ async fn read_stored(host: &Host) -> BTreeMap<IpNet, Option<IpNet>> {
 }
 
 /// Observes the routes that are installed, stored, or both.
-pub(super) async fn observe(
+pub(crate) async fn observe(
     host: &Host,
 ) -> Result<BTreeMap<UnreachableRoute, UnreachableState>, HostError> {
     let stored = read_stored(host).await;
@@ -67,7 +69,7 @@ pub(super) async fn observe(
 
 /// Returns the subnets that need an `unreachable` fallback because the administrator routes, or
 /// previously routed, them through a gateway, and the fallbacks in `lans`.
-pub(super) async fn fallbacks(
+pub(crate) async fn fallbacks(
     host: &Host,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
@@ -114,7 +116,7 @@ pub async fn add(handle: &Handle, subnet: IpNet) -> Result<(), RtnlError> {
 ///
 /// The kernel is changed even if the file cannot be written, so that a full disk cannot cause a
 /// packet leak.
-pub(super) async fn apply_changes(
+pub(crate) async fn apply_changes(
     host: &Host,
     changes: &[&Change<UnreachableRoute, UnreachableState>],
 ) -> Vec<Result<(), HostError>> {

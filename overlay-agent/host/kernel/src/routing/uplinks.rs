@@ -17,11 +17,13 @@ use rtnetlink::packet_route::{
 };
 
 use super::{
-    host::HostError,
-    links::LinkDevice,
     route_ownership::is_own_rule,
     routes::{self, SubnetLookup},
     routing_rules,
+};
+use crate::{
+    devices::links::LinkDevice,
+    host::HostError,
     rtnl::Handle,
     sysctl::{self, SysctlError},
 };
@@ -30,7 +32,7 @@ use super::{
 /// lower number for every other table.
 const DEFAULT_TABLE: u8 = 253;
 
-pub(super) async fn gather(
+pub(crate) async fn gather(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
     family: Family,

@@ -8,13 +8,12 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use crate::{
-    host::{Host, HostError},
-    links,
-    routes::RouteResolver,
-};
-
 use super::wire_routes;
+use crate::{
+    devices::links,
+    host::{Host, HostError},
+    routing::routes::RouteResolver,
+};
 
 /// Resolves the routes to `peers` and of their relay links. Returns `false` if a route uses a device that `underlay` does not
 /// describe, or if another program's XFRM policy starts to matter, in which case the caller must gather the whole state.

@@ -12,8 +12,10 @@ use overlay_primitives::address::family::Family;
 use rtnetlink::packet_route::rule::RuleAttribute;
 
 use crate::{
-    routes::{RouteError, RouteResolver},
-    routing_rules,
+    routing::{
+        routes::{RouteError, RouteResolver},
+        routing_rules,
+    },
     rtnl::{Handle, RtnlError},
 };
 
@@ -93,7 +95,7 @@ pub(super) async fn first_rule_priorities(
         let rules = routing_rules::list(handle, family).await?;
         let foreign = rules
             .iter()
-            .filter(|it| !crate::route_ownership::is_own_rule(it));
+            .filter(|it| !crate::routing::route_ownership::is_own_rule(it));
         let priorities = foreign
             .flat_map(|it| &it.attributes)
             .filter_map(|it| match it {

@@ -8,8 +8,8 @@ use netlink_packet_xfrm::{
 };
 use overlay_dataplane::objects::{Policy, PolicyAction, PolicyKey};
 use overlay_ebpf::abi::Spi;
-use overlay_netlink::wire::{Request, attributes, u32_at};
 use overlay_primitives::ownership::{self, Owned, Ownership as _};
+use overlay_syscalls::netlink::wire::{Request, attributes, u32_at};
 use rtnetlink::packet_core::Emitable;
 
 use super::{
@@ -301,7 +301,7 @@ mod tests {
         };
         let mut request = labelled.request;
         let bytes = request.bytes_with_sequence(0);
-        KernelPolicy::parse(&bytes[overlay_netlink::wire::HEADER_LEN..]).unwrap()
+        KernelPolicy::parse(&bytes[overlay_syscalls::netlink::wire::HEADER_LEN..]).unwrap()
     }
 
     fn encrypt_policy() -> (PolicyKey, Policy) {

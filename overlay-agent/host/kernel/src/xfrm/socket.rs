@@ -4,7 +4,7 @@
 use std::{fmt, io, slice};
 
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
-use overlay_netlink::{
+use overlay_syscalls::netlink::{
     response::{NLMSG_ERROR, NetlinkError, Next, Response, status},
     wire::{Message, Request, messages},
 };
@@ -360,7 +360,7 @@ pub(crate) const ACKNOWLEDGE: u16 = NLM_F_ACK;
 mod tests {
     use netlink_sys::protocols::NETLINK_XFRM;
     use overlay_dataplane::objects::PolicyKey;
-    use overlay_netlink::{
+    use overlay_syscalls::netlink::{
         response::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NLMSGERR_ATTR_MSG},
         wire,
     };

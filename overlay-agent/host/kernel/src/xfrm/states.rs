@@ -11,11 +11,11 @@ use overlay_dataplane::{
     objects::{Encap, StateKey, StateMode, XfrmState},
 };
 use overlay_ebpf::abi::Spi;
-use overlay_netlink::wire::{Request, attributes, u32_at};
 use overlay_primitives::{
     ownership::{self, Owned, Ownership as _},
     secret::KeyMaterial,
 };
+use overlay_syscalls::netlink::wire::{Request, attributes, u32_at};
 
 use super::{LabelledRequest, Ownership, XfrmError, malformed, socket::ACKNOWLEDGE};
 
@@ -409,7 +409,7 @@ fn sa_id(key: &StateKey) -> UserSaId {
 
 #[cfg(test)]
 mod tests {
-    use overlay_netlink::wire::HEADER_LEN;
+    use overlay_syscalls::netlink::wire::HEADER_LEN;
 
     use super::*;
 

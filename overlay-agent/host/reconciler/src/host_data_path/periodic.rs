@@ -7,8 +7,9 @@ use std::{
 };
 
 use overlay_dataplane::{audit::Audit, check_priority::Priority};
-use overlay_kernel::{monitor::ChangeSource, work_timer::WorkTimer};
-use overlay_program::memory;
+use overlay_environment::memory;
+use overlay_kernel::monitor::ChangeSource;
+use overlay_syscalls::work_timer::WorkTimer;
 
 use super::HostDataPath;
 use crate::{

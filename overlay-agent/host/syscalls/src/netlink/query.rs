@@ -4,7 +4,7 @@ use std::io;
 
 use netlink_sys::{Socket, SocketAddr};
 
-use crate::{
+use super::{
     response::{DATAGRAM_BYTES, Response},
     wire::Request,
 };

@@ -4,7 +4,7 @@ use std::{fmt, io};
 
 use netlink_sys::Socket;
 
-use crate::wire::{HEADER_LEN, Message, attribute, messages, u32_at};
+use super::wire::{HEADER_LEN, Message, attribute, messages, u32_at};
 
 const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
 pub const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
@@ -182,7 +182,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::wire::{Request, append_attribute};
+    use crate::netlink::wire::{Request, append_attribute};
 
     const DATA: u16 = 20;
 

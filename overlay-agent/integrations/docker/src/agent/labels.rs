@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use overlay_api::ApiError;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
+use overlay_node_runtime::api_errors as errors;
 use overlay_policy::Identity;
-use overlay_runtime::api_errors as errors;
 
 use super::DockerHandle;
 
@@ -26,7 +26,7 @@ impl DockerHandle {
     /// Whether any policy applies to network `vni`.
     pub fn has_policies(&self, vni: Vni) -> bool {
         let runtime = self.current.runtime();
-        runtime.is_ok_and(|runtime| runtime.read(|machine| machine.has_policies(vni)))
+        runtime.is_ok_and(|runtime| runtime.read(|machine| machine.policies().apply_to(vni)))
     }
 }
 

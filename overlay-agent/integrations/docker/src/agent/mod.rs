@@ -25,17 +25,19 @@ use overlay_cluster::{
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork, pool::PoolError},
     replicated::{error::LogCommandError, row_error::RowWriteError, view::ClusterView},
 };
-use overlay_daemon::agent::{Agent, current_node::HostState, gateways, lookup};
 use overlay_dataplane::{
     desired::{Exposure, LocalEndpoint, NetnsRef},
     endpoint_name::{host_device_name, pending_device_name},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_endpoint::attach::{self, EndpointError};
-use overlay_kernel::{endpoint_link, netns::Netns};
+use overlay_handlers::agent::{
+    Agent, cluster::lookup, endpoint::gateways, node::current_node::HostState,
+};
+use overlay_kernel::{devices::endpoint_link, namespaces::netns::Netns};
 use overlay_node::NodeAttachError;
+use overlay_node_runtime::{AttachError, NodeRuntime, api_errors as errors};
 use overlay_policy::EndpointIdentity;
-use overlay_runtime::{AttachError, NodeRuntime, api_errors as errors};
 use tokio::{sync::watch, time::timeout};
 
 /// Maximum time that a Docker request waits for the reconciler to release an interface.

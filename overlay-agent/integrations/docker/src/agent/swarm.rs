@@ -9,12 +9,12 @@ use overlay_api::ApiError;
 use overlay_cluster::{
     names::Labels, network::origin::is_orchestrated, replicated::row_error::check_min_release,
 };
-use overlay_daemon::agent::lookup;
 use overlay_dataplane::{
     desired::LocalEndpoint, objects::GRO_DEVICE, routing::service_table::ServiceId,
 };
-use overlay_kernel::endpoint_link;
-use overlay_runtime::api_errors as errors;
+use overlay_handlers::agent::cluster::lookup;
+use overlay_kernel::devices::endpoint_link;
+use overlay_node_runtime::api_errors as errors;
 use overlay_service::row::{ClusterService, SWARM_SERVICE_LABEL};
 use overlay_storage::shared_ports::SharedPorts;
 use tokio::time::{sleep, timeout};
@@ -63,7 +63,7 @@ impl DockerHandle {
         };
         let (view, services) = (
             runtime.view(),
-            runtime.read(|it| it.services().index().clone()),
+            runtime.read(|it| it.services().backends().index().clone()),
         );
         let networks = view.networks.values().filter(|it| is_orchestrated(it));
         let all = networks.flat_map(|network| services.in_network(network.vni));

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{
-    BodyMode, DockerClient, DockerClientError, JSON, Result, filter_query,
+    DockerClient, DockerClientError, JSON, Result, filter_query,
     ownership::{MESSAGE_LABEL, owned},
     parse_response,
     swarm_queries::{SwarmService, SwarmTask},
@@ -152,10 +152,7 @@ impl DockerClient {
         let filters = filter_query(&json!({"driver": ["local"], "label": [MESSAGE_LABEL]}));
         let path = format!("/volumes?{filters}");
         let content = (JSON, Bytes::new());
-        let response = timeout(
-            VOLUMES_TIMEOUT,
-            self.exchange(Method::GET, &path, content, BodyMode::Complete),
-        );
+        let response = timeout(VOLUMES_TIMEOUT, self.exchange(Method::GET, &path, content));
         let listing: Listing =
             parse_response(response.await.map_err(|_| DockerClientError::Timeout)??)?;
         let volumes = listing.volumes.unwrap_or_default();

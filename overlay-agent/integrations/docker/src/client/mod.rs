@@ -3,6 +3,7 @@
 //! Each request that deletes or changes an object takes the proof of [`ownership`], and the result of
 //! each filtered listing is checked again.
 
+pub mod event_stream;
 pub mod follow_queries;
 pub mod ownership;
 pub mod plugin;
@@ -15,17 +16,16 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     str::FromStr,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Collected, Full, Limited};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{Method, Request, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use overlay_api::REMEDY;
 use overlay_primitives::{address::family::nets_overlap, ownership::Owned};
-use overlay_program::ticks::until_tick;
 use overlay_service::readiness::RuntimeHealth;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
@@ -367,15 +367,8 @@ where
     Ok(text.and_then(|text| text.parse().ok()))
 }
 
-/// How much of a response body to read.
-#[derive(Clone, Copy)]
-enum BodyMode<'a> {
-    Complete,
-    /// Read only the first chunk. Used for event streams, which never end.
-    FirstFrame,
-    /// Pass an empty chunk for the headers, and then each chunk until the stream ends.
-    Follow(&'a (dyn Fn(&[u8]) + Sync)),
-}
+type Sender = http1::SendRequest<Full<Bytes>>;
+type Connection = http1::Connection<TokioIo<UnixStream>, Full<Bytes>>;
 
 /// Client for this host's Docker daemon. It opens a new connection for each request.
 #[derive(Debug, Clone)]
@@ -387,14 +380,6 @@ impl DockerClient {
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into(),
-        }
-    }
-
-    /// Waits for `delay`, and then until Docker's socket exists.
-    pub async fn wait_for_retry(&self, delay: Duration) {
-        tokio::time::sleep(delay).await;
-        while !self.socket.exists() {
-            tokio::time::sleep(until_tick(delay)).await;
         }
     }
 
@@ -515,38 +500,6 @@ impl DockerClient {
         self.inspect(&path).await
     }
 
-    /// Subscribes to Docker's events and waits until any container is renamed.
-    pub async fn wait_for_rename(&self) -> Result<()> {
-        let filters = filter_query(&json!({"event": ["rename"], "type": ["container"]}));
-        self.wait_for_event(&format!("/events?{filters}")).await
-    }
-
-    /// Waits until the health of any container has changed after `since`.
-    pub async fn wait_for_health_change(&self, since: SystemTime) -> Result<()> {
-        let filters =
-            json!({"event": ["health_status", "pause", "unpause"], "type": ["container"]});
-        let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let (seconds, nanos) = (since.as_secs(), since.subsec_nanos());
-        let filters = filter_query(&filters);
-        let path = format!("/events?since={seconds}.{nanos:09}&{filters}");
-        self.wait_for_event(&path).await
-    }
-
-    async fn wait_for_event(&self, path: &str) -> Result<()> {
-        let content = (JSON, Bytes::new());
-        let (status, event) = self
-            .exchange(Method::GET, path, content, BodyMode::FirstFrame)
-            .await?;
-        match event.is_empty() {
-            true => Err(DockerClientError::Transport(
-                "the event stream ended".to_owned(),
-            )),
-            // The first chunk may hold several events, or part of one.
-            false if status == 200 => Ok(()),
-            false => parse_response::<Value>((status, event)).map(drop),
-        }
-    }
-
     pub async fn start_container(&self, container: &Owned<ContainerDetails>) -> Result<()> {
         let path = format!("/containers/{}/start", container.id);
         self.request::<Option<Value>>(Method::POST, &path, None)
@@ -581,9 +534,7 @@ impl DockerClient {
         path: &str,
         content: (&str, Bytes),
     ) -> Result<()> {
-        let response = self
-            .exchange(method, path, content, BodyMode::Complete)
-            .await?;
+        let response = self.exchange(method, path, content).await?;
         parse_response::<Option<Value>>(response).map(drop)
     }
 
@@ -594,67 +545,62 @@ impl DockerClient {
         body: Option<&Value>,
     ) -> Result<T> {
         let content = body.map_or_else(Bytes::new, |body| body.to_string().into());
-        let response = self.exchange(method, path, (JSON, content), BodyMode::Complete);
+        let response = self.exchange(method, path, (JSON, content));
         let response = timeout(REQUEST_TIMEOUT, response).await;
         parse_response(response.map_err(|_| DockerClientError::Timeout)??)
+    }
+
+    /// The returned connection performs the I/O, so it must be polled while a response is read.
+    async fn connect(&self) -> Result<(Sender, Connection)> {
+        let stream = UnixStream::connect(&self.socket).await;
+        let stream = stream.map_err(|source| DockerClientError::Connect {
+            path: self.socket.clone(),
+            source,
+        })?;
+        http1::handshake(TokioIo::new(stream)).await.map_err(broken)
     }
 
     async fn exchange(
         &self,
         method: Method,
         path: &str,
-        (kind, content): (&str, Bytes),
-        mode: BodyMode<'_>,
+        content: (&str, Bytes),
     ) -> Result<(u16, Bytes)> {
-        let broken =
-            |error: &dyn std::fmt::Display| DockerClientError::Transport(error.to_string());
-        let stream = UnixStream::connect(&self.socket).await;
-        let stream = stream.map_err(|source| DockerClientError::Connect {
-            path: self.socket.clone(),
-            source,
-        })?;
-        let handshake = http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = handshake.map_err(|error| broken(&error))?;
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::HOST, "docker")
-            .header(header::CONTENT_TYPE, kind)
-            .body(Full::new(content))
-            .map_err(|error| broken(&error))?;
+        let (mut sender, connection) = self.connect().await?;
+        let request = build_request(method, path, content)?;
         let read = async {
-            let response = sender
-                .send_request(request)
-                .await
-                .map_err(|error| broken(&error))?;
+            let response = sender.send_request(request).await.map_err(broken)?;
             let status = response.status().as_u16();
-            let mut body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
-            let bytes = match mode {
-                BodyMode::Complete => body.collect().await.map(Collected::to_bytes),
-                BodyMode::Follow(on_chunk) => {
-                    on_chunk(&[]);
-                    while let Some(Ok(frame)) = body.frame().await {
-                        on_chunk(&frame.into_data().unwrap_or_default());
-                    }
-                    Ok(Bytes::new())
-                }
-                BodyMode::FirstFrame => match body.frame().await {
-                    Some(frame) => frame.map(|frame| frame.into_data().unwrap_or_default()),
-                    None => Ok(Bytes::new()),
-                },
-            };
-            Ok((status, bytes.map_err(|error| broken(&error))?))
+            let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
+            Ok((status, body.collect().await.map_err(broken)?.to_bytes()))
         };
         let mut read = std::pin::pin!(read);
-        // The connection future performs the I/O, so it must be polled while the response is read.
         tokio::select! {
             read = &mut read => return read,
             result = connection => if let Err(error) = result {
-                return Err(broken(&error));
+                return Err(broken(error));
             },
         }
         read.await
     }
+}
+
+fn build_request(
+    method: Method,
+    path: &str,
+    (kind, content): (&str, Bytes),
+) -> Result<Request<Full<Bytes>>> {
+    Request::builder()
+        .method(method)
+        .uri(path)
+        .header(header::HOST, "docker")
+        .header(header::CONTENT_TYPE, kind)
+        .body(Full::new(content))
+        .map_err(broken)
+}
+
+fn broken(error: impl std::fmt::Display) -> DockerClientError {
+    DockerClientError::Transport(error.to_string())
 }
 
 /// Returns the query that limits a container list to the names that contain `name`. It is empty if
@@ -680,17 +626,7 @@ fn ids(all: Vec<ContainerSummary>) -> Vec<String> {
 /// Deserializes a JSON response body, or converts a non-2xx status into [`DockerClientError::Api`].
 fn parse_response<T: DeserializeOwned>((status, bytes): (u16, Bytes)) -> Result<T> {
     if !(200..300).contains(&status) {
-        #[derive(Deserialize)]
-        struct ErrorBody {
-            message: String,
-        }
-        let body = serde_json::from_slice::<ErrorBody>(&bytes);
-        return Err(DockerClientError::Api {
-            status,
-            message: body
-                .map(|body| body.message)
-                .unwrap_or_else(|_| format!("HTTP status {status}")),
-        });
+        return Err(api_error(status, &bytes));
     }
     // Some API calls return an empty body. Treat it as JSON `null`.
     let content: &[u8] = if bytes.trim_ascii().is_empty() {
@@ -699,6 +635,16 @@ fn parse_response<T: DeserializeOwned>((status, bytes): (u16, Bytes)) -> Result<
         &bytes
     };
     Ok(serde_json::from_slice(content)?)
+}
+
+fn api_error(status: u16, body: &[u8]) -> DockerClientError {
+    #[derive(Deserialize)]
+    struct ErrorBody {
+        message: String,
+    }
+    let message = serde_json::from_slice::<ErrorBody>(body)
+        .map_or_else(|_| format!("HTTP status {status}"), |body| body.message);
+    DockerClientError::Api { status, message }
 }
 
 #[cfg(test)]

@@ -5,14 +5,13 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use bytes::Bytes;
 use hyper::Method;
 use ipnet::IpNet;
 use overlay_primitives::address::port::PublishedPort;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::json;
 
-use super::{BodyMode, DockerClient, JSON, Result, filter_query, or_default, parse_or_none};
+use super::{DockerClient, Result, filter_query, or_default, parse_or_none};
 
 /// The labels that Docker sets on the container of a task.
 pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
@@ -360,34 +359,16 @@ impl DockerClient {
         let listed = self.request::<IgnoredAny>(Method::GET, "/volumes", None);
         listed.await.map(drop)
     }
-
-    /// Calls `on_event` once the event stream is open, and whenever an object of one of these `kinds`
-    /// changes. Its argument is true if a node has changed. Returns when the Docker daemon stops.
-    pub async fn follow_events(
-        &self,
-        kinds: &[&str],
-        on_event: impl Fn(bool) + Sync,
-    ) -> Result<()> {
-        const NODE_EVENT: &[u8] = br#""Type":"node""#;
-        let on_chunk =
-            |chunk: &[u8]| on_event(chunk.windows(NODE_EVENT.len()).any(|it| it == NODE_EVENT));
-        let filters = json!({
-            "event": ["create", "update", "remove", "destroy", "enable"],
-            "type": kinds,
-        });
-        let path = format!("/events?{}", filter_query(&filters));
-        let (content, mode) = ((JSON, Bytes::new()), BodyMode::Follow(&on_chunk));
-        (self.exchange(Method::GET, &path, content, mode).await).map(drop)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use hyper::StatusCode;
-    use overlay_listener::http_server;
+    use overlay_server_sockets::http_server;
     use serde_json::json;
 
     use super::*;
+    use crate::client::JSON;
 
     #[tokio::test]
     async fn tasks_are_selected_although_docker_ignores_the_filter() {

@@ -10,8 +10,8 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use overlay_cli::docker::Terminal;
-use overlay_listener::{caller::AccessPolicy, socket::Socket};
 use overlay_primitives::ownership::Owned;
+use overlay_server_sockets::{caller::AccessPolicy, socket::Socket};
 use tokio::time::sleep;
 
 use super::relay::respond_without_agent;

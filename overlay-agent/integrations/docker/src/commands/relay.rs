@@ -7,7 +7,7 @@ use hyper::{
     Request, StatusCode,
     body::{Body as _, Incoming},
 };
-use overlay_listener::http_server;
+use overlay_server_sockets::http_server;
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 

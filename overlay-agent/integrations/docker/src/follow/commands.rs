@@ -11,7 +11,7 @@ use overlay_api::{
 };
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role, replicated::row_error::check_min_release};
-use overlay_daemon::agent::roster::MembershipState;
+use overlay_handlers::agent::cluster::roster::MembershipState;
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_api::cluster::Store;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::seal::KeyId, replicated::view::ViewVersion};
-use overlay_daemon::agent::roster::{ListOwner, Roster};
-use overlay_runtime::clock::Backoff;
+use overlay_handlers::agent::cluster::roster::{ListOwner, Roster};
+use overlay_node_runtime::clock::Backoff;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{

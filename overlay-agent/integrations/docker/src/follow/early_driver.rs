@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
-use overlay_daemon::agent::roster::MembershipState;
-use overlay_listener::socket::Socket;
-use overlay_program::ticks::until_tick;
+use overlay_environment::ticks::until_tick;
+use overlay_handlers::agent::cluster::roster::MembershipState;
+use overlay_server_sockets::socket::Socket;
 use serde_json::json;
 use tokio::{
     net::UnixStream,

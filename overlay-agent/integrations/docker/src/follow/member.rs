@@ -14,7 +14,7 @@ use overlay_cluster::{
     identity::Role,
     names::{Labels, NodeName},
 };
-use overlay_daemon::agent::{host_addresses, roster::MembershipState};
+use overlay_handlers::agent::{cluster::roster::MembershipState, node::host_addresses};
 use overlay_primitives::ownership::Owned;
 use tokio::time::Instant;
 
@@ -242,7 +242,7 @@ async fn request_join(
 
 /// Handles a [`Content::Promotion`], and ignores other messages.
 async fn promote_sender(driver: &Driver, message: &Message) -> Result<()> {
-    let age = overlay_program::clock::now().0.abs_diff(message.sent);
+    let age = overlay_environment::clock::now().0.abs_diff(message.sent);
     if let Content::Promotion { cluster, member } = message.content
         && age < MAX_REQUEST_AGE
         && driver

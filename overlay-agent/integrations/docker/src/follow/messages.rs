@@ -65,7 +65,7 @@ impl Message {
     pub fn new(node: &str, content: Content) -> Self {
         Self {
             node: node.to_owned(),
-            sent: overlay_program::clock::now().0,
+            sent: overlay_environment::clock::now().0,
             content,
         }
     }

@@ -49,10 +49,7 @@ mod state;
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use anyhow::{Result, ensure};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 pub use self::admission::SwarmAdmission;
 use self::{
@@ -81,26 +78,12 @@ const SYNC_SOURCE: &str = "swarm sync";
 const NODES_SOURCE: &str = "swarm nodes";
 const LOCK_SOURCE: &str = "swarm autolock";
 
-/// Follows this host's swarm until `stop` becomes true.
-pub async fn run(
-    driver: Arc<Driver>,
-    admission: Arc<SwarmAdmission>,
-    mut stop: watch::Receiver<bool>,
-) {
-    let follow = async {
-        loop {
-            let kinds = ["network", "node", "volume"];
-            tokio::select! {
-                _stopped = driver.docker.follow_events(&kinds, |_| driver.swarm.follow.notify_one()) => {}
-                never = Follower::default().run(&driver, &admission) => match never {},
-            }
-            clear_problems(&driver, &[SYNC_SOURCE, NODES_SOURCE, LOCK_SOURCE]);
-            driver.docker.wait_for_retry(BUSY_INTERVAL).await;
-        }
-    };
-    tokio::select! {
-        _ = stop.wait_for(|stop| *stop) => {}
-        () = follow => {}
+/// Follows this host's swarm.
+pub async fn run(driver: Arc<Driver>, admission: Arc<SwarmAdmission>) {
+    loop {
+        let follower = Follower::default().run(&driver, &admission);
+        driver.event_stream.while_open(follower).await;
+        clear_problems(&driver, &[SYNC_SOURCE, NODES_SOURCE, LOCK_SOURCE]);
     }
 }
 

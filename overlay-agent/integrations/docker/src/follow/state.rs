@@ -11,9 +11,9 @@ use overlay_cluster::{
     replicated::state::ClusterState,
     rows::log::{RowWrite, Rows},
 };
-use overlay_daemon::agent::{
+use overlay_handlers::agent::{
     AgentBackend,
-    lookup::{visible_rows, write_rows},
+    cluster::lookup::{visible_rows, write_rows},
 };
 
 use super::{

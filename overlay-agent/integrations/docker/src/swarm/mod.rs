@@ -76,10 +76,8 @@ pub struct SwarmSignals {
 }
 
 impl SwarmSignals {
-    fn on_event(&self, is_of_node: bool) {
-        self.has_node_changed
-            .fetch_or(is_of_node, Ordering::Relaxed);
-        self.wake.notify_one();
+    pub fn on_node_changed(&self) {
+        self.has_node_changed.store(true, Ordering::Relaxed);
     }
 
     fn on_port_shared(&self, was_exclusive: bool) {
@@ -88,23 +86,13 @@ impl SwarmSignals {
     }
 }
 
-/// Follows this host's Docker daemon and its swarm until `stop` becomes true.
-pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
-    let follow = async {
-        loop {
-            let kinds = ["network", "service", "node", "plugin"];
-            tokio::select! {
-                _stopped = driver.docker.follow_events(&kinds, |it| driver.swarm.on_event(it)) => {}
-                never = Session::default().run(&driver) => match never {},
-            }
-            *driver.swarm.info.lock() = None;
-            driver.set_swarm_problems(Vec::new());
-            driver.docker.wait_for_retry(RETRY_DELAY).await;
-        }
-    };
-    tokio::select! {
-        _ = stop.wait_for(|stop| *stop) => {}
-        () = follow => {}
+/// Follows this host's Docker daemon and its swarm.
+pub async fn run(driver: Arc<Driver>) {
+    loop {
+        let session = Session::default().run(&driver);
+        driver.event_stream.while_open(session).await;
+        *driver.swarm.info.lock() = None;
+        driver.set_swarm_problems(Vec::new());
     }
 }
 

@@ -26,7 +26,7 @@ impl Driver {
         let Ok(runtime) = self.agent.current.runtime() else {
             return BTreeSet::new();
         };
-        let set = runtime.read(|machine| machine.policy_set().clone());
+        let set = runtime.read(|machine| machine.policies().set().clone());
         let view = runtime.view();
         let all = view.networks.values().map(|network| network.vni);
         all.filter(|vni| is_closed(&set, *vni)).collect()

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use ipnet::IpNet;
-use overlay_daemon::agent::host_routes;
+use overlay_handlers::agent::host_routes;
 use tokio::time::Instant;
 
 use super::plan::Snapshot;

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, io, time::Duration};
 
 use overlay_dataplane::{desired::NetnsRef, routing::service_table::ServiceId};
 use overlay_ebpf::abi::Vni;
-use overlay_kernel::{ingress_filter, netns::Netns};
+use overlay_kernel::namespaces::{ingress_filter, netns::Netns};
 use overlay_node::dns_names::MIGRATION_ALIAS;
 use overlay_service::readiness::RuntimeHealth;
 use tokio::time::Instant;

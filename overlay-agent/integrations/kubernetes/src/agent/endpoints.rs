@@ -4,8 +4,8 @@ use overlay_api::ApiError;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
 use overlay_node::NodeMachine;
+use overlay_node_runtime::api_errors as errors;
 use overlay_policy::{Identity, PolicySource};
-use overlay_runtime::api_errors as errors;
 
 use super::KubernetesHandle;
 
@@ -26,7 +26,7 @@ impl KubernetesHandle {
     /// Returns whether the node has a policy from Kubernetes, which may be a restored one.
     pub fn has_kubernetes_policies(&self) -> bool {
         let has_any = |machine: &NodeMachine| {
-            let mut ids = machine.policy_set().policies.keys();
+            let mut ids = machine.policies().set().policies.keys();
             ids.any(|id| id.source == PolicySource::Kubernetes)
         };
         self.current.runtime().is_ok_and(|it| it.read(has_any))

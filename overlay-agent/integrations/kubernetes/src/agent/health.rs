@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::id::NodeId;
-use overlay_daemon::agent::{current_node::HostState, gateways::find_gateway, gossip_unreachable};
 use overlay_dataplane::endpoint_name::host_device_name;
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
+use overlay_handlers::agent::{
+    endpoint::gateways::find_gateway, node::current_node::HostState,
+    paths::problems::gossip_unreachable,
+};
+use overlay_node_runtime::api_errors as errors;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_runtime::api_errors as errors;
 
 use super::KubernetesHandle;
 use crate::decisions::health::{Health, NodeProblem, Progress};

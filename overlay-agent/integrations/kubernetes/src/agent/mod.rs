@@ -8,23 +8,24 @@ pub mod pod_repair;
 use std::{net::IpAddr, ops::Deref};
 
 use overlay_api::{ApiError, network::Network};
-use overlay_cluster::identity::unlock::LockKind;
 use overlay_cluster::{
+    identity::unlock::LockKind,
     names::Labels,
     rows::log::{RowWrite, Rows},
-};
-use overlay_daemon::agent::{
-    Agent, AgentBackend, host_addresses,
-    lookup::{by_name, network_name, visible_rows},
-    policies::PolicyApi,
 };
 use overlay_dataplane::{
     mtu,
     routing::{ClusterIpRules, OrchestratorServices},
 };
 use overlay_ebpf::{abi::Vni, packet::mtu::Encapsulation};
+use overlay_handlers::agent::{
+    Agent, AgentBackend,
+    cluster::lookup::{by_name, network_name, visible_rows},
+    node::host_addresses,
+    policy::PolicyApi,
+};
 use overlay_managers::{ClusterManager, saved::SaveMode};
-use overlay_runtime::api_errors as errors;
+use overlay_node_runtime::api_errors as errors;
 use overlay_storage::service_subnets;
 
 /// The first release whose leader saves the cluster state.
@@ -92,8 +93,8 @@ impl KubernetesHandle {
     /// Returns whether a node is running, and knows that network `vni` has only gateways.
     pub fn is_unused(&self, vni: Vni) -> bool {
         let runtime = self.current.runtime();
-        let usage =
-            runtime.map(|it| overlay_daemon::agent::network_use::NetworkUse::observe(&it, vni));
+        let usage = runtime
+            .map(|it| overlay_handlers::agent::network::network_use::NetworkUse::observe(&it, vni));
         usage.is_ok_and(|it| it.endpoints == 0 && it.unknown_nodes.is_empty())
     }
 
@@ -153,7 +154,7 @@ impl KubernetesHandle {
         let is_current =
             |it: &OrchestratorServices| it.services.ptr_eq(&desired.services) && it == desired;
         if let Ok(runtime) = self.current.runtime()
-            && !runtime.read(|machine| machine.orchestrator_services().is_some_and(is_current))
+            && !runtime.read(|machine| machine.services().orchestrated().is_some_and(is_current))
         {
             runtime.update(|machine, now, rng| {
                 machine.set_orchestrator_services(desired.clone(), now, rng)
@@ -168,7 +169,7 @@ impl KubernetesHandle {
     /// Returns the ClusterIP gateway rules that are currently in effect, if any.
     pub fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
         let runtime = self.current.runtime().ok()?;
-        runtime.read(|machine| Some(machine.orchestrator_services()?.cluster_ip_rules.clone()))
+        runtime.read(|machine| Some(machine.services().orchestrated()?.cluster_ip_rules.clone()))
     }
 
     /// Attaches this host to the network permanently, unless it is already attached. Also leases

@@ -3,12 +3,12 @@
 
 use overlay_api::ApiError;
 use overlay_cluster::id::NodeId;
-use overlay_daemon::agent::lookup::network_name;
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
 use overlay_endpoint::{
     attach::{EndpointRequest, leases::address_of_another_node},
     gateway::has_network,
 };
+use overlay_handlers::agent::cluster::lookup::network_name;
 
 use super::KubernetesHandle;
 use crate::decisions::pod_events::DisconnectedPods;

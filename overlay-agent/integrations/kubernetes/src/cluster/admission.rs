@@ -17,12 +17,14 @@ use overlay_transport::control::request_handler::JoinPolicy;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{
-    api_request, environment::PodEnvironment, informer::Informer, manager_client::ManagerToken,
-};
-use crate::decisions::{
-    admission,
-    members::{self, KubernetesNode},
+use crate::{
+    api_request,
+    decisions::{
+        admission,
+        members::{self, KubernetesNode},
+    },
+    environment::PodEnvironment,
+    kube_api::{informer::Informer, manager_client::ManagerToken},
 };
 
 /// Where the manifest mounts a token of the agent's pod that has [`IDENTITY_AUDIENCE`].
@@ -38,8 +40,8 @@ const ATTEMPT_LIFETIME: Duration = Duration::from_secs(15);
 /// loaded.
 pub struct Admission {
     external_members: Vec<NodeName>,
-    pub(super) environment: Arc<dyn PodEnvironment>,
-    pub(super) manager_token: ManagerToken,
+    pub(crate) environment: Arc<dyn PodEnvironment>,
+    pub(crate) manager_token: ManagerToken,
     state: Mutex<State>,
 }
 
@@ -63,18 +65,18 @@ impl Admission {
         })
     }
 
-    pub(super) fn set_nodes(&self, nodes: Option<Arc<Informer<KubernetesNode>>>) {
+    pub(crate) fn set_nodes(&self, nodes: Option<Arc<Informer<KubernetesNode>>>) {
         self.state.lock().nodes = nodes;
     }
 
     /// Returns the Nodes, if this agent watches them.
-    pub(super) fn nodes(&self) -> Option<Arc<Informer<KubernetesNode>>> {
+    pub(crate) fn nodes(&self) -> Option<Arc<Informer<KubernetesNode>>> {
         self.state.lock().nodes.clone()
     }
 
     /// Returns whether the host of `member` recently tried to join with a different node key. This
     /// happens after a host loses its state.
-    pub(super) fn is_replaced(&self, member: NodeId) -> bool {
+    pub(crate) fn is_replaced(&self, member: NodeId) -> bool {
         let state = self.state.lock();
         let attempt = state.attempts.get(&member);
         attempt.is_some_and(|at| at.elapsed() < ATTEMPT_LIFETIME)

@@ -13,18 +13,22 @@ use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{
-    api_request,
-    informer::Consistency,
     join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
     membership::Membership,
-    objects::{CONTROL_PLANE_LABELS, LocalKubernetesNode},
+};
+use crate::{
+    api_request,
+    decisions::{members::ROLE_LABEL, node_marks::MEMBER_ID_ANNOTATION},
+    kube_api::{
+        informer::Consistency,
+        objects::{CONTROL_PLANE_LABELS, LocalKubernetesNode},
+    },
     problem_error,
 };
-use crate::decisions::{members::ROLE_LABEL, node_marks::MEMBER_ID_ANNOTATION};
 
 impl Membership {
     /// Handles an empty or missing Secret on a host that is not a member.
-    pub(super) async fn try_create_cluster(
+    pub(crate) async fn try_create_cluster(
         &self,
         own: &LocalKubernetesNode,
         lease: &mut LeaseObserver,
@@ -93,7 +97,7 @@ impl Membership {
 
     /// Empties the Secret if neither a member nor a saved state of its cluster remains, for example
     /// because an autoscaler removed all Nodes of release 0.6. Returns whether the cluster is abandoned.
-    pub(super) async fn clear_abandoned_cluster(
+    pub(crate) async fn clear_abandoned_cluster(
         &self,
         secret: &JoinSecret,
         lease: &mut LeaseObserver,

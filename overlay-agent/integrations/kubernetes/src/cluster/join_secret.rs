@@ -30,17 +30,21 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{
+use crate::{
     api_request,
     context::Context,
-    informer::{Consistency, Informer},
-    ownership::{FIELD_MANAGER, JoinSecretObject, LeaseObject, add_secret_label, occupied_error},
+    kube_api::{
+        informer::{Consistency, Informer},
+        ownership::{
+            FIELD_MANAGER, JoinSecretObject, LeaseObject, add_secret_label, occupied_error,
+        },
+        selector::Selector,
+    },
     problem_error,
-    selector::Selector,
 };
 
 /// The name of both the Secret and the Lease, in the agents' namespace.
-pub(super) const OBJECT_NAME: &str = "overlay";
+pub(crate) const OBJECT_NAME: &str = "overlay";
 /// The overlay's keys in the Secret.
 const KEYS: [&str; 4] = ["cluster", "incarnation", "token", "managers"];
 /// The Lease expires if its holder does not renew it within this time.
@@ -114,19 +118,19 @@ impl JoinSecret {
 }
 
 /// Reads and writes the join Secret and its Lease.
-pub(super) struct JoinSecretStore {
-    pub(super) context: Arc<Context>,
+pub(crate) struct JoinSecretStore {
+    pub(crate) context: Arc<Context>,
 }
 
 impl JoinSecretStore {
     /// Reads the join Secret. Returns `None` if it is empty or missing, and fails if it is foreign.
-    pub(super) async fn read_join_secret(&self, from: Consistency) -> Result<Option<JoinSecret>> {
+    pub(crate) async fn read_join_secret(&self, from: Consistency) -> Result<Option<JoinSecret>> {
         let secret = get_secret(&self.context.client, from).await?;
         Ok(secret.and_then(|it| JoinSecret::from_secret(&it.0)))
     }
 
     /// Watches the cluster ID and the incarnation in the Secret.
-    pub(super) fn watch_incarnation(&self) -> Informer<(String, u32)> {
+    pub(crate) fn watch_incarnation(&self) -> Informer<(String, u32)> {
         let secrets = Api::<Secret>::default_namespaced(self.context.client.clone());
         Informer::start(secrets, Selector::named(OBJECT_NAME), |it| {
             JoinSecret::from_secret(&it).map(|it| (it.cluster, it.incarnation))
@@ -134,7 +138,7 @@ impl JoinSecretStore {
     }
 
     /// Fails unless the managers' token may update the Secret and the Lease.
-    pub(super) async fn check_writable(&self) -> Result<()> {
+    pub(crate) async fn check_writable(&self) -> Result<()> {
         let client = self.context.manager_client()?.client;
         let dry_run = PostParams {
             dry_run: true,
@@ -149,20 +153,20 @@ impl JoinSecretStore {
             .map(drop)
     }
 
-    pub(super) async fn lease_revision(&self) -> Result<Option<String>> {
+    pub(crate) async fn lease_revision(&self) -> Result<Option<String>> {
         let client = self.context.manager_client()?.client;
         let lease = get::<Lease>(&client, Consistency::Latest).await?;
         Ok(lease.and_then(|it| it.metadata.resource_version))
     }
 
-    pub(super) async fn join_secret_creation_time(&self) -> Result<Option<Timestamp>> {
+    pub(crate) async fn join_secret_creation_time(&self) -> Result<Option<Timestamp>> {
         let secret = get::<Secret>(&self.context.client, Consistency::Latest).await?;
         Ok(secret.and_then(|it| Some(it.metadata.creation_timestamp?.0)))
     }
 
     /// Writes `desired` to the Secret, unless its content [overrules](JoinSecret::overrules) that.
     /// Returns the Secret's resulting content, or `None` if a concurrent write conflicted.
-    pub(super) async fn write_join_secret(
+    pub(crate) async fn write_join_secret(
         &self,
         desired: &JoinSecret,
     ) -> Result<Option<JoinSecret>> {
@@ -170,7 +174,7 @@ impl JoinSecretStore {
     }
 
     /// Empties the Secret if its content still equals `stale`.
-    pub(super) async fn clear_join_secret(&self, stale: &JoinSecret) -> Result<()> {
+    pub(crate) async fn clear_join_secret(&self, stale: &JoinSecret) -> Result<()> {
         self.as_writer(|client| async move {
             let secret = ensure_secret(&client).await?;
             if JoinSecret::from_secret(&secret.0).as_ref() == Some(stale) {
@@ -181,7 +185,7 @@ impl JoinSecretStore {
         .await
     }
 
-    pub(super) async fn lease_holder(
+    pub(crate) async fn lease_holder(
         &self,
         observer: &mut LeaseObserver,
         from: Consistency,
@@ -191,7 +195,7 @@ impl JoinSecretStore {
 
     /// Acquires the Lease unless another Node holds it. Returns whether this host holds it
     /// afterward.
-    pub(super) async fn try_acquire_lease(&self, observer: &mut LeaseObserver) -> Result<bool> {
+    pub(crate) async fn try_acquire_lease(&self, observer: &mut LeaseObserver) -> Result<bool> {
         self.as_writer(|client| async move {
             let lease = ensure_lease(&client).await?;
             let is_expired = matches!(observer.observe(Some(&lease.0)), LeaseHolder::Expired(_));
@@ -207,7 +211,7 @@ impl JoinSecretStore {
     }
 
     /// Renews the Lease, which shows the other agents that the cluster has a leader.
-    pub(super) async fn renew_lease(&self) -> Result<()> {
+    pub(crate) async fn renew_lease(&self) -> Result<()> {
         self.as_writer(|client| async move {
             let lease = ensure_lease(&client).await?;
             self.write_lease(client, lease).await.map(drop)

@@ -11,8 +11,8 @@ use overlay_api::{
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
 use overlay_config::Kubernetes;
-use overlay_daemon::agent::roster::MembershipState;
 use overlay_ebpf::abi::Vni;
+use overlay_handlers::agent::cluster::roster::MembershipState;
 use overlay_managers::saved::SaveError;
 use overlay_policy::pod_mode::{self, is_from_migration};
 use overlay_primitives::diagnostic::ProblemCode;
@@ -21,13 +21,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{
-    POLL_INTERVAL, ProblemError,
-    context::Context,
-    join_secret::{JoinSecret, JoinSecretStore},
-    problem_error,
+use super::join_secret::{JoinSecret, JoinSecretStore};
+use crate::{
+    POLL_INTERVAL, ProblemError, context::Context, decisions::takeover::RENEW_INTERVAL,
+    network::pod_network, problem_error,
 };
-use crate::{decisions::takeover::RENEW_INTERVAL, pod_network};
 
 /// Interval at which the leader reads the state of a migration from the ConfigMap.
 const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,19 +34,19 @@ const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 type Published = Option<(JoinSecret, Instant)>;
 
 /// Maintains the join Secret and the pod network while this node is the leader.
-pub(super) struct LeaderTasks {
-    pub(super) context: Arc<Context>,
-    pub(super) secret: JoinSecretStore,
+pub(crate) struct LeaderTasks {
+    pub(crate) context: Arc<Context>,
+    pub(crate) secret: JoinSecretStore,
     /// Set once this agent has seen an encrypted pod network.
-    pub(super) needs_encryption: OnceCell<()>,
+    pub(crate) needs_encryption: OnceCell<()>,
     /// Held while a task creates or replaces the pod network.
-    pub(super) network_creation: Mutex<()>,
+    pub(crate) network_creation: Mutex<()>,
     /// The settings in the ConfigMap, and when they were read.
-    pub(super) recent_settings: Mutex<Option<(Instant, Option<Kubernetes>)>>,
+    pub(crate) recent_settings: Mutex<Option<(Instant, Option<Kubernetes>)>>,
 }
 
 impl LeaderTasks {
-    pub(super) async fn run_leader_tasks(&self) {
+    pub(crate) async fn run_leader_tasks(&self) {
         let mut published = None;
         let mut migration_checked = None;
         loop {
@@ -170,7 +168,7 @@ impl LeaderTasks {
         self.create_pod_network(request).await
     }
 
-    pub(super) async fn create_pod_network(&self, request: NetworkCreate) -> Result<()> {
+    pub(crate) async fn create_pod_network(&self, request: NetworkCreate) -> Result<()> {
         // No selector matches the pods of the former network, so enforcement would cut them off.
         if !is_from_migration(&request.labels) {
             self.enforce_policies_by_default().await?;

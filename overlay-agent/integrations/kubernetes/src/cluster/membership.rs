@@ -20,20 +20,24 @@ use overlay_cluster::{
     id::ClusterId,
     names::{Labels, NodeName},
 };
-use overlay_daemon::agent::{rejoin::RejoinOutcome, roster::MembershipState};
+use overlay_handlers::agent::cluster::{rejoin::RejoinOutcome, roster::MembershipState};
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    RETRY_DELAY,
-    context::Context,
-    informer::{Consistency, Informer},
     join_secret::{JoinSecret, JoinSecretStore, LeaseHolder, LeaseObserver},
-    objects::LocalKubernetesNode,
-    problem_error,
     public_addresses::resolve_managers,
 };
-use crate::decisions::members;
+use crate::{
+    RETRY_DELAY,
+    context::Context,
+    decisions::members,
+    kube_api::{
+        informer::{Consistency, Informer},
+        objects::LocalKubernetesNode,
+    },
+    problem_error,
+};
 
 /// Upper limit of the random delay that is added to the retries of a long failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
@@ -42,17 +46,17 @@ const NO_LEADER_REMEDY: &str = "start a control-plane Node or a Node labelled `m
     Nodes if they are permanently lost; if the cluster state is saved, one then takes over within two minutes";
 
 /// Keeps this host in the Kubernetes cluster's overlay.
-pub(super) struct Membership {
-    pub(super) context: Arc<Context>,
-    pub(super) secret: JoinSecretStore,
+pub(crate) struct Membership {
+    pub(crate) context: Arc<Context>,
+    pub(crate) secret: JoinSecretStore,
     /// The cluster ID and the incarnation in the Secret.
     published: Informer<(String, u32)>,
     /// Set shortly before this host takes over. An attempt to reach the lost managers would delay that.
-    pub(super) is_takeover_pending: AtomicBool,
+    pub(crate) is_takeover_pending: AtomicBool,
 }
 
 impl Membership {
-    pub(super) fn new(secret: JoinSecretStore) -> Self {
+    pub(crate) fn new(secret: JoinSecretStore) -> Self {
         Self {
             context: secret.context.clone(),
             published: secret.watch_incarnation(),
@@ -61,7 +65,7 @@ impl Membership {
         }
     }
 
-    pub(super) async fn sync_membership(&self) {
+    pub(crate) async fn sync_membership(&self) {
         let mut lease = LeaseObserver::default();
         let mut last_success = Instant::now();
         loop {
@@ -219,7 +223,7 @@ impl Membership {
     }
 
     /// Returns the name and the labels of this host's member.
-    pub(super) fn identity(&self) -> Result<(NodeName, Labels)> {
+    pub(crate) fn identity(&self) -> Result<(NodeName, Labels)> {
         let labels = Labels::new(
             [(
                 members::NODE_NAME_LABEL.into(),
@@ -251,7 +255,7 @@ impl Membership {
 }
 
 impl Context {
-    pub(super) async fn leave(&self) -> Result<()> {
+    pub(crate) async fn leave(&self) -> Result<()> {
         tracing::warn!(
             "this host is not a member of the overlay cluster recorded in Kubernetes; it will \
              join again, and then restore the interfaces of its pods"

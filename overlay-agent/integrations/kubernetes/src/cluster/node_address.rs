@@ -12,29 +12,28 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::{Api, api::ListParams};
 use overlay_api::{node::NodeUpdate, status::Severity};
 use overlay_api_server::Backend as _;
-use overlay_daemon::agent::host_addresses;
+use overlay_handlers::agent::node::host_addresses;
+use overlay_node_runtime::api_errors as errors;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_runtime::api_errors as errors;
 use overlay_storage::provisional_address;
 
-use super::{
+use super::{leader_tasks::LeaderTasks, membership::Membership};
+use crate::{
     api_request,
-    leader_tasks::LeaderTasks,
-    membership::Membership,
-    objects::{self, LocalKubernetesNode},
+    kube_api::objects::{self, LocalKubernetesNode},
     problem_error,
 };
 
 impl Membership {
     /// Returns the addresses for a join request. Without any, the agent advertises its source
     /// address toward the manager, and proves its Node with an identity token.
-    pub(super) fn joining_addresses(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
+    pub(crate) fn joining_addresses(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
         let is_provisional = own.addresses.is_empty();
         provisional_address::set(&self.context.agent.directories().state, is_provisional)?;
         Ok(own.addresses.clone())
     }
 
-    pub(super) async fn first_manager_addresses(
+    pub(crate) async fn first_manager_addresses(
         &self,
         own: &LocalKubernetesNode,
     ) -> Result<Vec<IpAddr>> {
@@ -62,7 +61,7 @@ impl Membership {
 
     /// Replaces a provisional address with the Node's addresses. This happens only once, so that a
     /// later `overlay node update --advertise` stays in effect.
-    pub(super) async fn adopt_node_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
+    pub(crate) async fn adopt_node_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
         let state = &self.context.agent.directories().state;
         if own.addresses.is_empty() || !provisional_address::is_set(state) {
             return Ok(());
@@ -101,7 +100,7 @@ impl Membership {
 
 impl LeaderTasks {
     /// Returns one sample address for each IP family that pods must have.
-    pub(super) async fn pod_families(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
+    pub(crate) async fn pod_families(&self, own: &LocalKubernetesNode) -> Result<Vec<IpAddr>> {
         if !own.families.is_empty() {
             return Ok(own.families.clone());
         }
@@ -113,7 +112,7 @@ impl LeaderTasks {
     }
 
     /// Returns the subnets of the ServiceCIDR objects, which an API server before 1.33 lacks.
-    pub(super) async fn list_service_subnets(&self) -> Result<Vec<IpNet>> {
+    pub(crate) async fn list_service_subnets(&self) -> Result<Vec<IpNet>> {
         let ranges = Api::<ServiceCIDR>::all(self.context.client.clone());
         let ranges = api_request(ranges.list(&ListParams::default().match_any())).await?;
         let ranges = ranges.into_iter().flat_map(|it| it.items);

@@ -11,23 +11,24 @@ use kube::{Api, Client};
 use overlay_api::status::Severity;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_control::roster::MemberInfo;
-use overlay_daemon::agent::roster::{ListOwner, MembershipState, Roster};
+use overlay_handlers::agent::cluster::roster::{ListOwner, MembershipState, Roster};
 use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned, shared_map::SharedMap};
 use tokio::time::sleep;
 
-use super::{
-    ProblemError,
-    admission::Admission,
-    api_request,
+use super::admission::Admission;
+use crate::{
+    ProblemError, api_request,
     conditions::ConditionSync,
     context::Context,
-    informer::{Informer, Subscription},
-    objects,
-    ownership::{HelperPod, MANAGER_ACCOUNT},
+    decisions::members::{self, KubernetesNode, MembershipPlan},
+    kube_api::{
+        informer::{Informer, Subscription},
+        objects,
+        ownership::{HelperPod, MANAGER_ACCOUNT},
+        selector::Selector,
+    },
     problem_error,
-    selector::Selector,
 };
-use crate::decisions::members::{self, KubernetesNode, MembershipPlan};
 
 /// A kubelet registers its deleted Node again, and the pods then keep their network.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -101,12 +102,12 @@ impl ListOwner for ApiServerNodes<'_> {
 }
 
 /// Keeps the members and the Nodes consistent with each other.
-pub(super) struct NodeController {
-    pub(super) context: Arc<Context>,
+pub(crate) struct NodeController {
+    pub(crate) context: Arc<Context>,
 }
 
 impl NodeController {
-    pub(super) async fn sync_nodes(&self) {
+    pub(crate) async fn sync_nodes(&self) {
         let mut sync: Option<NodeSync> = None;
         loop {
             let has_token = self.context.admission.manager_token.exists()

@@ -9,13 +9,12 @@ use overlay_config::HostPort;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{net::lookup_host, time::timeout};
 
-use super::{
-    leader_tasks::LeaderTasks,
-    membership::Membership,
-    objects::{LocalKubernetesNode, PUBLIC_ADDRESSES_ANNOTATION},
+use super::{leader_tasks::LeaderTasks, membership::Membership};
+use crate::{
+    decisions::members::KubernetesNode,
+    kube_api::objects::{LocalKubernetesNode, PUBLIC_ADDRESSES_ANNOTATION},
     problem_error,
 };
-use crate::decisions::members::KubernetesNode;
 
 /// Time for which a slow DNS name can delay a join through the other addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +22,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 impl Membership {
     /// Passes the public addresses in this Node's annotation to the agent. An invalid annotation
     /// leaves the previous addresses in effect.
-    pub(super) fn apply_public_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
+    pub(crate) fn apply_public_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
         let addresses = own.public_addresses.clone().map_err(|error| {
             problem_error(
                 Severity::Warning,
@@ -42,7 +41,7 @@ impl Membership {
 
 impl LeaderTasks {
     /// Returns the addresses and names for the join Secret, given the managers' advertised addresses.
-    pub(super) fn join_addresses(&self, managers: &[SocketAddr]) -> Vec<HostPort> {
+    pub(crate) fn join_addresses(&self, managers: &[SocketAddr]) -> Vec<HostPort> {
         let nodes = self.context.admission.nodes().and_then(|it| it.snapshot());
         let nodes = nodes.iter().flat_map(|all| all.values());
         let own = self.context.agent.public_addresses().into_iter();
@@ -77,7 +76,7 @@ fn with_public_addresses<'a>(
 }
 
 /// Returns the addresses of `managers` in order, and skips the names that cannot be resolved.
-pub(super) async fn resolve_managers(managers: &[HostPort]) -> Vec<SocketAddr> {
+pub(crate) async fn resolve_managers(managers: &[HostPort]) -> Vec<SocketAddr> {
     let lookups = Vec::from_iter(managers.iter().map(resolve));
     let mut all = Vec::new();
     for address in join_all(lookups).await.into_iter().flatten() {

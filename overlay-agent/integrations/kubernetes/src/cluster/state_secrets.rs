@@ -22,10 +22,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
-use crate::{
-    admission::Admission,
+use super::{admission::Admission, join_secret::OBJECT_NAME};
+use crate::kube_api::{
     informer::root_cause,
-    join_secret::OBJECT_NAME,
     ownership::{
         FIELD_MANAGER, StateEvidence, StateSecret, add_secret_label, has_secret_label, occupied,
     },

@@ -7,19 +7,18 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 use overlay_api::{ProblemCode, status::Severity};
 use overlay_cluster::identity::certificate::CLOCK_TOLERANCE;
-use overlay_daemon::agent::{
-    roster::MembershipState,
-    takeover::{NewMember, TakeoverOutcome},
+use overlay_handlers::agent::{
+    cluster::roster::MembershipState,
+    recovery::takeover::{NewMember, TakeoverOutcome},
 };
 use overlay_managers::saved::{Revision, SaveError, SavedState};
 use tokio::time::sleep;
 
+use super::membership::Membership;
 use crate::{
     api_request,
     decisions::takeover::{InactivityTimer, ManagerContact, SUSPICION_DELAY},
-    informer::Consistency,
-    membership::Membership,
-    objects::LocalKubernetesNode,
+    kube_api::{informer::Consistency, objects::LocalKubernetesNode},
     problem_error,
 };
 
@@ -41,7 +40,7 @@ struct LeaderWatch {
 }
 
 impl Membership {
-    pub(super) async fn watch_leader(&self) {
+    pub(crate) async fn watch_leader(&self) {
         let mut watch = LeaderWatch::default();
         loop {
             let result = self.take_over_if_due(&mut watch).await;
@@ -121,7 +120,7 @@ impl Membership {
     }
 
     /// Returns the saved state, unless none can be restored or the join Secret names another cluster.
-    pub(super) async fn saved_state(&self) -> Result<Option<SavedState>> {
+    pub(crate) async fn saved_state(&self) -> Result<Option<SavedState>> {
         let saved = match SavedState::read(&*self.context.state).await {
             Err(SaveError::Denied(_)) => None,
             saved => saved?.filter(|it| it.head.snapshot.is_some()),
@@ -135,7 +134,7 @@ impl Membership {
     }
 
     /// Takes over from a leader with the state of `incarnation`, which this node does not accept.
-    pub(super) async fn replace_managers(
+    pub(crate) async fn replace_managers(
         &self,
         own: &LocalKubernetesNode,
         incarnation: u32,

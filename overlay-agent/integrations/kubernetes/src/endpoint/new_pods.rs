@@ -10,13 +10,15 @@ use overlay_cni_host::{AddRequest, pod::PodRef, pod_list::POD_NETWORK_NAME};
 use overlay_policy::EndpointIdentity;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{
+use super::pod_labels::PodIdentities;
+use crate::{
     MIN_SYNC_INTERVAL,
-    pod_labels::PodIdentities,
-    raw_object::{self, RawObject},
-    selector::Selector,
+    decisions::pods::{PodInfo, Pods},
+    kube_api::{
+        raw_object::{self, RawObject},
+        selector::Selector,
+    },
 };
-use crate::decisions::pods::{PodInfo, Pods};
 
 /// Maximum time that an `ADD` waits for the API server. Static pods start while it is down.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +31,7 @@ struct ResolvedPod {
 
 impl PodIdentities {
     /// Adds the identity of `pod` to its CNI request.
-    pub(super) async fn identify(&self, pod: PodRef, add: &mut AddRequest) -> Result<(), ApiError> {
+    pub(crate) async fn identify(&self, pod: PodRef, add: &mut AddRequest) -> Result<(), ApiError> {
         let resolved = self.resolve_pod(pod, &add.network).await?;
         add.pod_uid = resolved.uid;
         add.identity = resolved.identity;
@@ -114,7 +116,7 @@ fn resolved_pod(pod: &PodRef, found: Option<PodInfo>, is_namespace_known: bool) 
     }
 }
 
-pub(super) fn policies_unknown() -> ApiError {
+pub(crate) fn policies_unknown() -> ApiError {
     ApiError::new(
         Code::Unavailable,
         "the pod cannot be isolated, because the overlay agent has not read the NetworkPolicies \

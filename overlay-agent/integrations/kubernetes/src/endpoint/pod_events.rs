@@ -12,17 +12,19 @@ use overlay_cluster::id::NodeId;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{
+use crate::{
     api_request,
     context::Context,
+    decisions::{
+        members::kubernetes_node_name,
+        pod_events::{DisconnectedPods, MAX_PODS, ReportLimiter},
+    },
     events::EventUpdate,
-    manager_client::ManagerClient,
-    raw_object::{RawObject, parse_pod},
-    selector::Selector,
-};
-use crate::decisions::{
-    members::kubernetes_node_name,
-    pod_events::{DisconnectedPods, MAX_PODS, ReportLimiter},
+    kube_api::{
+        manager_client::ManagerClient,
+        raw_object::{RawObject, parse_pod},
+        selector::Selector,
+    },
 };
 
 /// Pause between two passes. A pass writes the Events of one Node.
@@ -31,12 +33,12 @@ const REASON: &str = "PodDisconnected";
 const MESSAGE: &str = "The pod has lost a network interface, and the overlay has not restored it. \
                        Delete the pod, and recreate it if it has no controller.";
 
-pub(super) struct PodEventReporter {
-    pub(super) context: Arc<Context>,
+pub(crate) struct PodEventReporter {
+    pub(crate) context: Arc<Context>,
 }
 
 impl PodEventReporter {
-    pub(super) async fn sync_pod_events(&self) {
+    pub(crate) async fn sync_pod_events(&self) {
         let mut limiter = ReportLimiter::default();
         loop {
             sleep(INTERVAL).await;

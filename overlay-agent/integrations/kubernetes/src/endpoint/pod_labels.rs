@@ -11,21 +11,24 @@ use overlay_ebpf::abi::Vni;
 use overlay_policy::{EndpointIdentity, LabelSet};
 use tokio::time::sleep;
 
-use super::{
-    MIN_SYNC_INTERVAL, POLL_INTERVAL, context::Context, informer::Informer, policies::PolicyWatch,
+use crate::{
+    MIN_SYNC_INTERVAL, POLL_INTERVAL,
+    context::Context,
+    decisions::pods::{PodInfo, Pods, Sandbox},
+    kube_api::informer::Informer,
+    policies::PolicyWatch,
 };
-use crate::decisions::pods::{PodInfo, Pods, Sandbox};
 
 /// Gives the endpoints of this Node's pods their identities.
-pub(super) struct PodIdentities {
-    pub(super) context: Arc<Context>,
-    pub(super) policies: Arc<PolicyWatch>,
+pub(crate) struct PodIdentities {
+    pub(crate) context: Arc<Context>,
+    pub(crate) policies: Arc<PolicyWatch>,
     /// The pods of this Node.
-    pub(super) pods: Informer<PodInfo>,
+    pub(crate) pods: Informer<PodInfo>,
 }
 
 impl PodIdentities {
-    pub(super) async fn sync_pod_labels(&self) {
+    pub(crate) async fn sync_pod_labels(&self) {
         let mut pods = self.pods.subscribe();
         let mut namespaces = self.policies.namespaces.subscribe();
         // The endpoints at the last successful pass. Reset when a pod or a namespace changes.
@@ -100,7 +103,7 @@ impl PodIdentities {
 }
 
 /// Returns `None` if the endpoint does not belong to a pod.
-pub(super) fn sandbox_of(endpoint: &LocalEndpoint, pod_network: Vni) -> Option<Sandbox<'_>> {
+pub(crate) fn sandbox_of(endpoint: &LocalEndpoint, pod_network: Vni) -> Option<Sandbox<'_>> {
     let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
     Some(Sandbox {
         name: labels::pod_of(&endpoint.labels)?,

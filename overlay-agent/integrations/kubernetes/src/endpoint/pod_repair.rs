@@ -19,17 +19,17 @@ use overlay_storage::atomic_file;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{
+use super::pod_labels::{PodIdentities, sandbox_of};
+use crate::{
     POLL_INTERVAL,
     agent::pod_repair::AttachedEndpoint,
     context::Context,
-    pod_labels::{PodIdentities, sandbox_of},
+    decisions::{
+        health::Progress,
+        pod_events::DisconnectedPods,
+        pod_repair::{DisconnectionTracker, Interfaces, PodEndpoint, lost_endpoints},
+    },
     problem_error,
-};
-use crate::decisions::{
-    health::Progress,
-    pod_events::DisconnectedPods,
-    pod_repair::{DisconnectionTracker, Interfaces, PodEndpoint, lost_endpoints},
 };
 
 /// The file with the known endpoints, relative to the run directory. A reboot removes it together
@@ -41,7 +41,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Maximum number of pod names in a status problem.
 const MAX_NAMES: usize = 5;
 
-pub(super) struct PodRepair {
+pub(crate) struct PodRepair {
     context: Arc<Context>,
     identities: Arc<PodIdentities>,
     path: PathBuf,
@@ -54,7 +54,7 @@ pub(super) struct PodRepair {
 }
 
 impl PodRepair {
-    pub(super) fn new(identities: Arc<PodIdentities>, run_directory: &Path) -> Self {
+    pub(crate) fn new(identities: Arc<PodIdentities>, run_directory: &Path) -> Self {
         Self {
             context: identities.context.clone(),
             identities,
@@ -66,7 +66,7 @@ impl PodRepair {
     }
 
     /// A repair can wait long for an address, so it must not delay the reports.
-    pub(super) async fn sync_pod_interfaces(&self) {
+    pub(crate) async fn sync_pod_interfaces(&self) {
         tokio::join!(self.track_endpoints(), self.repair_endpoints());
     }
 

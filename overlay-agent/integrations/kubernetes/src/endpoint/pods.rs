@@ -8,26 +8,25 @@ use overlay_cni_host::plugin::pod_files::PodFiles;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::sync::OnceCell;
 
-use super::{
-    context::Context, health::HealthMonitor, policies::PolicyWatch, problem_error,
-    settings::ClusterOrigin,
+use crate::{
+    context::Context, decisions::health::Progress, health::HealthMonitor, policies::PolicyWatch,
+    problem_error, settings::ClusterOrigin,
 };
-use crate::decisions::health::Progress;
 
 /// Prepares this Node for pods.
-pub(super) struct PodSetup {
-    pub(super) context: Arc<Context>,
-    pub(super) policies: Arc<PolicyWatch>,
-    pub(super) health: Arc<HealthMonitor>,
+pub(crate) struct PodSetup {
+    pub(crate) context: Arc<Context>,
+    pub(crate) policies: Arc<PolicyWatch>,
+    pub(crate) health: Arc<HealthMonitor>,
     /// The agent's API socket, which the CNI configuration names.
-    pub(super) socket: PathBuf,
-    pub(super) origin: OnceCell<ClusterOrigin>,
+    pub(crate) socket: PathBuf,
+    pub(crate) origin: OnceCell<ClusterOrigin>,
     /// Set once this agent has seen the pod network without encryption.
-    pub(super) has_seen_cleartext: OnceCell<()>,
+    pub(crate) has_seen_cleartext: OnceCell<()>,
 }
 
 impl PodSetup {
-    pub(super) async fn sync_pod_setup(&self) {
+    pub(crate) async fn sync_pod_setup(&self) {
         let mut files = PodFiles::new(&self.socket);
         loop {
             let setup = match self.context.pod_network() {

@@ -10,11 +10,10 @@ use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
 
 use super::{
-    api_server_error, permission_error,
     reflector::{Reflector, Update},
     selector::Selector,
 };
-use crate::decisions::NamespacedName;
+use crate::{api_server_error, decisions::NamespacedName, permission_error};
 
 /// Where the API server reads an object.
 #[derive(Debug, Clone, Copy)]

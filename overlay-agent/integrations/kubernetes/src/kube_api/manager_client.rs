@@ -1,6 +1,6 @@
 //! Writes to the API server with the token of the managers' service account.
 //!
-//! Kubernetes issues that token only to the Nodes that run a [helper pod](super::helper_pod), which stores it in the
+//! Kubernetes issues that token only to the Nodes that run a [helper pod](crate::helper_pod), which stores it in the
 //! agent's run directory.
 
 use std::{
@@ -22,12 +22,16 @@ use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::{
-    api_request, context::Context, environment::PodEnvironment, ownership::HelperPod, problem_error,
-};
-use crate::decisions::{
-    members::{KubernetesNode, ROLE_LABEL},
-    node_marks::{MarkKey, NodeMark},
+use super::ownership::HelperPod;
+use crate::{
+    api_request,
+    context::Context,
+    decisions::{
+        members::{KubernetesNode, ROLE_LABEL},
+        node_marks::{MarkKey, NodeMark},
+    },
+    environment::PodEnvironment,
+    problem_error,
 };
 
 /// The token file, relative to the run directory.
@@ -68,7 +72,7 @@ impl ManagerToken {
 }
 
 impl Context {
-    pub(super) fn manager_client(&self) -> Result<ManagerClient> {
+    pub(crate) fn manager_client(&self) -> Result<ManagerClient> {
         let client = self.admission.manager_token.client();
         let client = client.context("failed to load the managers' Kubernetes token")?;
         client.map(|client| ManagerClient { client }).ok_or_else(|| {
@@ -180,7 +184,7 @@ fn check_mark(name: &str, node: &KubernetesNode, key: MarkKey) -> Result<Owned<N
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ProblemError, fake_api::FakeApi, objects::parse_node};
+    use crate::{ProblemError, fake_api::FakeApi, kube_api::objects::parse_node};
 
     /// Sets each of the overlay's keys on a Node with these current values.
     async fn write_all(server: &FakeApi, [role, standby, id]: [&str; 3]) -> [Result<()>; 3] {

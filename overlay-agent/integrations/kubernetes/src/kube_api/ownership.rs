@@ -21,10 +21,10 @@ use overlay_primitives::{
     ownership::{Owned, Ownership},
 };
 
+use super::selector::PodFields as _;
 use crate::{
-    join_secret::{LEASE_DURATION, OBJECT_NAME},
+    cluster::join_secret::{LEASE_DURATION, OBJECT_NAME},
     problem_error,
-    selector::PodFields as _,
 };
 
 /// The field manager of the Secrets and the Lease that the agent creates.

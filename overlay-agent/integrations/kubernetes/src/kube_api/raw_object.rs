@@ -17,10 +17,8 @@ use overlay_policy::{
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use crate::{
-    decisions::{pods::PodInfo, policy_tracker::PolicyInfo},
-    selector::PodFields,
-};
+use super::selector::PodFields;
+use crate::decisions::{pods::PodInfo, policy_tracker::PolicyInfo};
 
 /// The annotation of a mirror pod that holds the UID of its static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
     use crate::{
         fake_api::{FakeApi, listed},
-        informer::Informer,
+        kube_api::informer::Informer,
     };
 
     #[tokio::test]

@@ -24,7 +24,7 @@ const DEFAULT_POD_SUBNETS: [IpNet; 2] = [
     ),
 ];
 
-pub(super) const POD_CONNECTIVITY: ConnectivityOptions = ConnectivityOptions {
+pub(crate) const POD_CONNECTIVITY: ConnectivityOptions = ConnectivityOptions {
     egress: Some(true),
     internal: false,
     gateway: true,

@@ -16,14 +16,14 @@ use overlay_api::{
     status::Severity,
 };
 use overlay_config::{Config, Kubernetes};
-use overlay_daemon::agent::network_changes::NetworkChangeApi;
+use overlay_handlers::agent::network::changes::NetworkChangeApi;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::{Instant, sleep};
 
-use super::{api_request, leader_tasks::LeaderTasks, problem_error};
-use crate::mismatch;
+use super::mismatch;
+use crate::{api_request, cluster::leader_tasks::LeaderTasks, problem_error};
 
-pub(super) const CONFIG_MAP: &str = "overlay";
+pub(crate) const CONFIG_MAP: &str = "overlay";
 const CONFIG_KEY: &str = "overlay-agent.toml";
 /// Interval between checks. A new agent reports settings that do not fit only after 15 seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -60,7 +60,7 @@ fn unchanged(
 }
 
 impl LeaderTasks {
-    pub(super) async fn sync_network_settings(&self) {
+    pub(crate) async fn sync_network_settings(&self) {
         let mut last = None;
         loop {
             let result = self.apply_settings(&mut last).await;
@@ -167,7 +167,7 @@ impl LeaderTasks {
     }
 
     /// Like [`Self::read_current_settings`], but shares one request between the periodic checks.
-    pub(super) async fn read_recent_settings(&self) -> Result<Option<Kubernetes>> {
+    pub(crate) async fn read_recent_settings(&self) -> Result<Option<Kubernetes>> {
         let mut recent = self.recent_settings.lock().await;
         recent.take_if(|(at, _)| at.elapsed() >= CHECK_INTERVAL);
         let (_, settings) = match &mut *recent {
@@ -177,13 +177,13 @@ impl LeaderTasks {
         Ok(settings.clone())
     }
 
-    pub(super) async fn read_current_settings(&self) -> Result<Option<Kubernetes>> {
+    pub(crate) async fn read_current_settings(&self) -> Result<Option<Kubernetes>> {
         Ok(self.read_current_config().await?.map(|it| it.kubernetes))
     }
 
     /// Returns the configuration that a new agent would get. Returns `None` if the ConfigMap is
     /// missing or invalid, or if the agents have the permissions of release 0.5, which exclude it.
-    pub(super) async fn read_current_config(&self) -> Result<Option<Config>> {
+    pub(crate) async fn read_current_config(&self) -> Result<Option<Config>> {
         let maps = Api::<ConfigMap>::default_namespaced(self.context.client.clone());
         let read = async {
             match maps.get(CONFIG_MAP).await {

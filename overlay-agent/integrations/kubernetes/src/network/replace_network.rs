@@ -20,13 +20,13 @@ use overlay_api_server::Backend as _;
 use overlay_config::Kubernetes;
 use overlay_primitives::{address::family::nets_overlap, diagnostic::ProblemCode};
 
-use super::{
+use super::{mismatch, pod_network};
+use crate::{
     api_request,
-    leader_tasks::LeaderTasks,
+    cluster::leader_tasks::LeaderTasks,
+    kube_api::raw_object::{RawObject, parse_pod},
     problem_error,
-    raw_object::{RawObject, parse_pod},
 };
-use crate::{mismatch, pod_network};
 
 const PODS_PER_PAGE: u32 = 500;
 
@@ -35,7 +35,7 @@ impl LeaderTasks {
     ///
     /// Only a change in place lets every Node check a new MTU or the encryption. If the settings need
     /// such a change, this function keeps the network, and returns the change for the caller to make.
-    pub(super) async fn replace_network(
+    pub(crate) async fn replace_network(
         &self,
         network: &Network,
     ) -> Result<Option<NetworkChangeRequest>> {

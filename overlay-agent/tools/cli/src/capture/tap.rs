@@ -12,8 +12,8 @@ use std::{
 use nix::net::if_::if_nametoindex;
 use overlay_api::endpoint::Netns as Named;
 use overlay_dataplane::desired::NetnsRef;
-use overlay_kernel::netns::{self, Netns, NetnsError, NetnsId};
-use overlay_sockets::packet_socket;
+use overlay_kernel::namespaces::netns::{self, Netns, NetnsError, NetnsId};
+use overlay_syscalls::packet_socket;
 use tokio::{
     io::{Interest, unix::AsyncFd},
     sync::mpsc,

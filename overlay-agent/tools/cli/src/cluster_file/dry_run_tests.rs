@@ -14,7 +14,7 @@ use overlay_cluster::{
     rows::log::MAX_ROWS,
     testing::{id, vni},
 };
-use overlay_daemon::agent::dry_run::StateCopy;
+use overlay_handlers::agent::cluster::dry_run::StateCopy;
 use overlay_service::row::{ClusterService, ServiceAttributes};
 
 use super::{

@@ -22,9 +22,9 @@ use std::{
 use anyhow::{Context as _, anyhow, bail};
 use overlay_api::{Code, client::ApiClient, dry_run::ChangeCall, policy::PolicyQuery};
 use overlay_cluster::identity::Role;
+use overlay_environment::text_file::{self, FileSpec};
 use overlay_manifests::MAX_FILE_BYTES;
 use overlay_primitives::text::visible::escape_line;
-use overlay_program::text_file::{self, FileSpec};
 use serde::Serialize;
 
 use self::plan::{Change, Cluster, Step};

@@ -23,8 +23,8 @@ use overlay_cluster::{
     },
 };
 use overlay_control::prepare::{GossipObservations, PreparedCommand, prepare};
-use overlay_daemon::agent::dry_run::StateCopy;
 use overlay_ebpf::abi::Vni;
+use overlay_handlers::agent::cluster::dry_run::StateCopy;
 use overlay_primitives::address::subnet::{Subnet, SubnetRequest, find_free_subnet};
 use overlay_service::{
     admission::allocate_addresses,

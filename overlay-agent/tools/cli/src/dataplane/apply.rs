@@ -9,14 +9,15 @@ use overlay_dataplane::{
     reconcile::{self, Kernel as _, ReconcileError},
     validate,
 };
+use overlay_environment::text_file::{self, FileSpec};
 use overlay_kernel::host::Host;
-use overlay_program::text_file::{self, FileSpec};
 use overlay_storage::{
     Directories, key_file,
     last_desired::{DesiredRecord, LastDesired},
 };
 
-use super::{CliError, Outcome, human, listing::join, report, stop::StopSignal};
+use super::report;
+use crate::{CliError, Outcome, human, listing::join, stop::StopSignal};
 
 const DATA_PLANE_FILE: FileSpec = FileSpec {
     name: "data-plane file",
@@ -67,7 +68,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
 }
 
 /// Treats an invalid data plane as invalid input.
-pub(super) fn to_cli_error<E>(error: ReconcileError<E>) -> CliError
+pub(crate) fn to_cli_error<E>(error: ReconcileError<E>) -> CliError
 where
     ReconcileError<E>: Into<anyhow::Error>,
 {
@@ -79,7 +80,7 @@ where
 
 /// Opens a [`Host`] that also recognizes the kernel objects created under the settings of
 /// previously applied data planes. Returns the `Host` and those previous settings.
-pub(super) fn open_host(
+pub(crate) fn open_host(
     directories: &Directories,
     desired: &DataPlane,
 ) -> Result<(Host, Vec<DataPlaneSettings>), CliError> {
@@ -90,7 +91,7 @@ pub(super) fn open_host(
 }
 
 /// Reads and validates a data-plane file, together with the key file that it refers to.
-pub(super) fn read_desired(path: &Path) -> Result<DataPlane, CliError> {
+pub(crate) fn read_desired(path: &Path) -> Result<DataPlane, CliError> {
     let text = text_file::read(path, DATA_PLANE_FILE).map_err(CliError::input)?;
     let file = File::parse(&text, Format::detect(path, &text))
         .with_context(|| format!("{}", path.display()))

@@ -6,7 +6,8 @@ use anyhow::anyhow;
 use overlay_kernel::removal;
 use overlay_storage::Directories;
 
-use super::{CliError, Outcome, report, stop::StopSignal};
+use super::report;
+use crate::{CliError, Outcome, stop::StopSignal};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

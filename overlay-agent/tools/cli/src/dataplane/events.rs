@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, io, time::Duration};
 
 use overlay_ebpf::abi::{DropEvent, MacAddr};
-use overlay_kernel::{bpf::BpfError, links, rtnl};
+use overlay_environment::output;
+use overlay_kernel::{bpf::BpfError, devices::links, rtnl};
 use overlay_primitives::text::visible;
-use overlay_program::output;
 use overlay_storage::{Directories, last_desired::LastDesired};
 use serde::Serialize;
 
-use super::{CliError, Format, Outcome};
+use crate::{CliError, Format, Outcome};
 
 /// Without `--follow`, the command exits when no event has arrived for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ struct NamedDropEvent<'a> {
 }
 
 pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
-    let pinned = super::open_pinned(directories)?;
+    let pinned = crate::open_pinned(directories)?;
     let names = NameTable::load(directories)?;
     let rtnl = rtnl::Handle::open()?;
     let mut events = pinned.events()?;

@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 use overlay_storage::key_file;
 
-use super::{CliError, Outcome, human};
+use crate::{CliError, Outcome, human};
 
 /// If the `--out` path contains this placeholder, one file is written per node, containing only
 /// that node's keys.

@@ -7,12 +7,12 @@ use overlay_dataplane::{
 };
 use overlay_kernel::{
     bpf::Bpf,
-    links::{self, LinkLayer},
+    devices::links::{self, LinkLayer},
     rtnl,
 };
 use overlay_storage::Directories;
 
-use super::{CliError, Outcome};
+use crate::{CliError, Outcome};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

@@ -10,11 +10,11 @@ use std::{
 };
 
 use log::{Log, Metadata, Record};
+use overlay_environment::output;
 use overlay_kernel::bpf::LogReader;
-use overlay_program::output;
 use overlay_storage::Directories;
 
-use super::{CliError, Outcome, open_pinned};
+use crate::{CliError, Outcome, open_pinned};
 
 /// How often the command checks whether the BPF programs have been replaced.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use anyhow::anyhow;
 use overlay_storage::Directories;
 
-use super::{CliError, Outcome};
+use crate::{CliError, Outcome};
 
 pub async fn run(_: &Directories) -> Result<Outcome, CliError> {
     Err(CliError::Runtime(anyhow!(

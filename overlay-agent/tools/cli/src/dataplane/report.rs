@@ -5,7 +5,7 @@ use overlay_dataplane::{
     reconcile::{FailureCause, ReconcileReport},
 };
 
-use super::{Outcome, human};
+use crate::{Outcome, human};
 
 /// Prints the number of applied steps to stdout, preceded by the steps themselves if `each_step` is
 /// set. Failures and problems are printed to stderr.

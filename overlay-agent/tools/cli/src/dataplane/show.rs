@@ -4,7 +4,7 @@
 use overlay_reconciler::kernel_report::{self, DataPlaneReport};
 use overlay_storage::Directories;
 
-use super::{
+use crate::{
     CliError, Format, FormatArguments, Outcome,
     table::{self, or_dash},
 };

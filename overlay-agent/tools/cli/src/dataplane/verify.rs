@@ -4,7 +4,7 @@
 use overlay_kernel::bpf::{Bpf, ProgramVerdict};
 use serde::Serialize;
 
-use super::{CliError, Outcome};
+use crate::{CliError, Outcome};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

@@ -7,12 +7,14 @@ use std::{
 };
 
 use overlay_dataplane::{drift::CheckScheduler, reconcile::ReconcileReport};
-use overlay_kernel::{monitor::NetlinkMonitor, work_timer::WorkTimer};
+use overlay_kernel::monitor::NetlinkMonitor;
 use overlay_reconciler::checks::{DriftEvent, MIN_POLL_INTERVAL, Reconciler, next_poll_delay};
 use overlay_storage::{Directories, last_desired::DesiredRecord};
+use overlay_syscalls::work_timer::WorkTimer;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{CliError, Outcome, apply, report, stop::StopSignal};
+use super::{apply, report};
+use crate::{CliError, Outcome, stop::StopSignal};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

@@ -210,7 +210,7 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
     for network in &arguments.networks {
         networks.push(context.client.network(network).await?);
     }
-    let now = overlay_program::clock::now();
+    let now = overlay_environment::clock::now();
     context.print_each(arguments.format, &networks, |it| render_network(it, now))?;
     Ok(Outcome::Success)
 }

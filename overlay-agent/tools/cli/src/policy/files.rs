@@ -8,9 +8,9 @@ use std::{
 
 use anyhow::{Context as _, anyhow, ensure};
 use overlay_api::policy::PolicyFile;
+use overlay_environment::text_file::{self, FileSpec};
 use overlay_manifests::MAX_FILE_BYTES;
 use overlay_primitives::text::encoding;
-use overlay_program::text_file::{self, FileSpec};
 
 use super::super::Terminal;
 

@@ -21,20 +21,19 @@ use overlay_cni_host::{
 };
 use overlay_config::Config;
 use overlay_kernel::removal;
-use overlay_listener::{
+use overlay_primitives::ownership::Owned;
+use overlay_server_sockets::{
     caller::AccessPolicy,
     socket::{Socket, SocketError},
     socket_file::{self, SocketFile},
 };
-use overlay_primitives::ownership::Owned;
 use overlay_storage::{
     DEFAULT_PIN_ROOT, DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, Directories, endpoints, purge,
 };
 
 use self::host_root::HostRoot;
-use super::{
-    CliError, Outcome, docker::DockerCommands, report, stop::StopSignal, terminal::Terminal,
-};
+use super::{CliError, Outcome, docker::DockerCommands, stop::StopSignal, terminal::Terminal};
+use crate::dataplane::report;
 
 /// The plugin directories of most runtimes, of Debian's runtimes, and of current and older k3s.
 const BIN_DIRS: [&str; 5] = [

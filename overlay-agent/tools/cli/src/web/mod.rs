@@ -8,7 +8,7 @@ mod workload;
 use std::{io, net::Ipv4Addr, sync::Arc};
 
 use anyhow::anyhow;
-use overlay_listener::http_server;
+use overlay_server_sockets::http_server;
 use tokio::net::TcpListener;
 
 use self::site::WebUi;

@@ -13,7 +13,9 @@ use overlay_api::{
     history::HistoryQuery,
     overview::{Overview, OverviewQuery},
 };
-use overlay_listener::http_server::{HttpResponse, error_response, method_not_allowed, response};
+use overlay_server_sockets::http_server::{
+    HttpResponse, error_response, method_not_allowed, response,
+};
 use serde::Serialize;
 use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;

@@ -6,15 +6,17 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_cluster::{
-    id::EpochName,
-    key::{
-        rotation::{Acknowledgement, EpochState, MessageId, RotationSettings, StagedSas},
-        schedule::EphemeralRecord,
-    },
-};
+use overlay_cluster::{id::EpochName, key::schedule::EphemeralRecord};
 use overlay_control::member::{MemberRequest, MemberResponse};
 use overlay_ebpf::abi::Slot;
+use overlay_key_rotation::{Acknowledgement, EpochState, MessageId, RotationSettings, StagedSas};
+use overlay_tests::{
+    cluster::SETTLE_TIMEOUT,
+    hostile::malicious_member::{
+        decode_ephemerals, decode_records, encode_pull, encode_push, exchange_sync,
+    },
+    lab::eventually_without_backoff,
+};
 use serde_json::json;
 
 use super::{
@@ -23,13 +25,6 @@ use super::{
     kernel_maps::check_transmit_epoch,
     report::Stopwatch,
     sa_counter::SaCounter,
-};
-use overlay_tests::{
-    cluster::SETTLE_TIMEOUT,
-    hostile::malicious_member::{
-        decode_ephemerals, decode_records, encode_pull, encode_push, exchange_sync,
-    },
-    lab::eventually_without_backoff,
 };
 
 /// The time per fake node by which each wait may exceed [`SETTLE_TIMEOUT`].

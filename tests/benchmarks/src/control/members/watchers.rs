@@ -42,7 +42,7 @@ struct Shared {
 
 impl Watchers {
     pub fn start(bench: &Bench<'_>) -> Result<Self> {
-        overlay_program::file_limit::raise().context("raise the limit of open files")?;
+        overlay_environment::file_limit::raise().context("raise the limit of open files")?;
         let (added, mut receiver) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
             handshakes: Semaphore::new(MAX_HANDSHAKES),

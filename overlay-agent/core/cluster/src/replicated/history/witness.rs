@@ -119,7 +119,18 @@ impl ClusterView {
     /// Takes over the changes that no restore may undo: the encryption of networks, and the evictions
     /// that the view `previous` has seen. Every view that replaces another one must do this.
     pub fn inherit_irreversible(&mut self, previous: &Self) {
-        self.inherit_encryption(previous);
+        let is_restored = self.version.incarnation != previous.version.incarnation;
+        self.inherit(previous, is_restored);
+    }
+
+    /// Like [`Self::inherit_irreversible`], for the view of a recovered state. That view can still have
+    /// the incarnation of `previous`, because a restore starts the next incarnation later.
+    pub(crate) fn inherit_after_recovery(&mut self, previous: &Self) {
+        self.inherit(previous, true);
+    }
+
+    fn inherit(&mut self, previous: &Self, is_restored: bool) {
+        self.inherit_encryption(previous, is_restored);
         for (node, key, row) in previous.rows_by_node::<EvictionNotice>() {
             // An old copy of the state is more likely to know the signer of the earlier notice.
             self.rows.insert(key.clone(), row.clone());

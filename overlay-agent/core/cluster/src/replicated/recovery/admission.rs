@@ -1,38 +1,54 @@
-//! Disaster recovery: makes a host a manager of the state from a backup, after the cluster's
-//! managers have been lost.
+//! Makes the recovering host a manager of the recovered state.
 
-use rand::CryptoRng;
-
-use super::{
-    command::Command,
-    error::LogCommandError,
-    rejoin::expect_rejoins_command,
-    state::{ClusterState, LogState},
-    view::ClusterView,
-};
+use super::{apply, cluster};
 use crate::{
-    id::{EpochName, NodeId},
-    key::epochs::NewEpoch,
+    id::NodeId,
     log::tokens::Token,
-    member::{Contact, Role},
-    member_list::{JoinCandidate, MemberList, MemberListError},
+    member::{ClusterMember, Contact, Role},
+    member_list::{JoinCandidate, MemberListError},
     names::NodeName,
+    replicated::{
+        command::Command,
+        error::LogCommandError,
+        state::{ClusterState, LogState},
+        view::ClusterView,
+    },
 };
 
-/// Makes `host` a manager in the state from a backup. The other nodes must then
-/// [rejoin](super::rejoin).
+/// Returns the entry of the node that has `view`, if `log` lists that node as a manager. The other
+/// nodes follow a restore on such a host without a [rejoin](crate::replicated::rejoin).
+pub fn listed_manager<'a>(
+    log: &'a ClusterState,
+    view: Option<&ClusterView>,
+) -> Option<&'a ClusterMember> {
+    let own = view?.node;
+    let mut managers = log.member_list().managers();
+    managers.find(|(node, _)| **node == own).map(|it| it.1)
+}
+
+/// Gives a listed manager the addresses of `host`.
+pub(super) fn update_contact(
+    state: &mut LogState,
+    host: JoinCandidate,
+) -> Result<(), LogCommandError> {
+    let (node, contact) = (host.key.id(), host.contact);
+    if cluster(state)?.member_list().member(&node)?.contact == contact {
+        return Ok(());
+    }
+    apply(state, Command::SetContact { node, contact })
+}
+
+/// Makes `host` a manager.
 ///
 /// A host that is already a member keeps its index. Any other host joins as a new node, using
 /// `token`. Members that have the host's name or address are assumed to be lost, and get a
 /// different name or a placeholder address.
-pub fn admit_manager(
+pub(super) fn admit_manager(
     state: &mut LogState,
     host: JoinCandidate,
     token: Token,
 ) -> Result<(), LogCommandError> {
-    let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
-    let (at, node) = (log.time(), host.key.id());
-    let expect_rejoins = expect_rejoins_command(log);
+    let (log, node) = (cluster(state)?, host.key.id());
     let mut commands = displace_address_holders(log, node, &host.contact);
     match log.member_list().present_member(&node) {
         Ok(_) => commands.extend([
@@ -57,40 +73,7 @@ pub fn admit_manager(
             });
         }
     }
-    for command in commands {
-        state.apply(at, command)?;
-    }
-    // A full table of rows must not prevent the restore. The nodes then have one grace period.
-    let _unwritten = state.apply(at, expect_rejoins);
-    Ok(())
-}
-
-/// Raises the incarnation of the state from a backup to that of `seen`, the newest epoch that this
-/// host knows. A [takeover](super::takeover) skips too many incarnations to repeat them one by one.
-pub fn skip_to_incarnation(
-    state: &mut LogState,
-    seen: EpochName,
-    rng: &mut impl CryptoRng,
-) -> Result<(), LogCommandError> {
-    let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
-    let number = log.epochs().newest().max(seen.number).saturating_add(1);
-    state.skip_indices(MemberList::RESTORE_GAP);
-    state.start_incarnation(NewEpoch::random(seen.incarnation, number, rng))
-}
-
-/// Records in the state from a backup that the later managers of `view` know the CA's key, so that
-/// their eviction replaces the root.
-pub fn record_later_managers(
-    state: &mut LogState,
-    view: &ClusterView,
-) -> Result<(), LogCommandError> {
-    let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
-    for (node, name) in log.later_managers(view) {
-        let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
-        let (at, record) = (log.time(), log.record_key_holder(&node, &name));
-        state.apply(at, record)?;
-    }
-    Ok(())
+    commands.into_iter().try_for_each(|it| apply(state, it))
 }
 
 fn displace_address_holders(log: &ClusterState, node: NodeId, contact: &Contact) -> Vec<Command> {

@@ -1,7 +1,7 @@
 //! Tests of the faults that the key rotation cannot repair by itself and reports as alarms.
 
 use super::*;
-use crate::key::schedule::PublicKey;
+use overlay_cluster::key::schedule::PublicKey;
 
 fn alarms(pair: &Pair) -> Vec<Alarm> {
     pair.nodes[0].alarms().copied().collect()

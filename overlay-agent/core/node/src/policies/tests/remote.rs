@@ -21,7 +21,7 @@ fn identities_are_decoded_only_while_a_policy_exists() {
         let found = fixture.node.lookup().identity(record.vni, record.mac);
         assert_eq!(found.as_deref(), Some(&identity("web", 8)));
     }
-    assert!(fixture.node.policy_set().identities.is_empty());
+    assert!(fixture.node.policies().set().identities.is_empty());
 
     fixture.set_policies(1);
     let identities = &fixture.applied.identities;
@@ -30,7 +30,7 @@ fn identities_are_decoded_only_while_a_policy_exists() {
     assert!(Arc::ptr_eq(first, second));
 
     fixture.set_policies(0);
-    assert!(fixture.node.policy_set().identities.is_empty());
+    assert!(fixture.node.policies().set().identities.is_empty());
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn stored_policy_that_was_deleted_during_a_restart_is_not_restored() {
     };
     fixture.node.policies.restore(restored);
     fixture.wait(Duration::ZERO);
-    assert!(fixture.node.policy_set().policies.is_empty());
+    assert!(fixture.node.policies().set().policies.is_empty());
 }
 
 #[test]

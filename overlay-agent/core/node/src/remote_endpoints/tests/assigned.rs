@@ -84,7 +84,7 @@ impl Fixture {
     fn assert_no_report(&mut self) {
         self.now = self.now + Duration::from_secs(20);
         self.settle();
-        assert_eq!(self.node.rejected_endpoints().next(), None);
+        assert_eq!(self.node.remote().rejected().next(), None);
     }
 }
 

@@ -4,7 +4,6 @@ use std::fmt::Debug;
 
 use overlay_cluster::{
     id::{ClusterId, EpochName, Generation, NodeId},
-    key::rotation::RotationDigest,
     replicated::{
         command::{Command, CommandOutcome},
         view::ViewVersion,
@@ -21,6 +20,7 @@ use overlay_control::{
     renew::{CertificateRenewalError, RenewRequest, RenewResponse},
 };
 use overlay_ebpf::abi::PeerIndex;
+use overlay_key_rotation::RotationDigest;
 
 use crate::harness::{Target, run_all};
 

@@ -4,16 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::{
     id::{ClusterId, EpochName, Generation, NodeId},
-    key::{
-        rotation::{
-            Acknowledgement, Direction, EpochRole, EpochState, KernelEvent, Keying, LagReason,
-            LogView, MessageId, RejectedStaging, Rotation, RotationAction, RotationDigest,
-            RotationIdentity, RotationMember, RotationSettings, SlotKey, StagedSas,
-        },
-        schedule::{EpochSecrets, PublicKey},
-    },
+    key::schedule::{EpochSecrets, PublicKey},
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
+use overlay_key_rotation::{
+    Acknowledgement, Direction, EpochRole, EpochState, KernelEvent, Keying, LagReason, LogView,
+    MessageId, RejectedStaging, Rotation, RotationAction, RotationDigest, RotationIdentity,
+    RotationMember, RotationSettings, SlotKey, StagedSas,
+};
 use overlay_primitives::{secret::Secret, time::Instant};
 use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -235,7 +233,7 @@ impl Fixture {
         }
     }
 
-    fn apply(&mut self, sas: overlay_cluster::key::rotation::PeerSas, fault_bits: u8) {
+    fn apply(&mut self, sas: overlay_key_rotation::PeerSas, fault_bits: u8) {
         let mut desired = BTreeSet::new();
         let mut new = BTreeSet::new();
         for sa in &sas.sas {

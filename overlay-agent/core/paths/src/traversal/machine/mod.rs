@@ -1,5 +1,5 @@
-//! The state machine that tracks the members and their addresses, and runs a search for each peer
-//! that needs one.
+//! [`Traversal`] passes each input to the parts that it concerns, runs a search for each peer that
+//! needs one, and derives the routes from the searches.
 
 mod candidates;
 mod probes;
@@ -7,31 +7,19 @@ mod relays;
 mod rounds;
 mod routes;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use ed25519_dalek::SigningKey;
-use rand::{SeedableRng as _, rngs::StdRng};
-use sha2::{Digest as _, Sha256};
-
-pub use self::{probes::OutgoingProbe, relays::Delivery};
 use overlay_cluster::{
-    id::{ClusterId, Generation, NodeId},
-    identity::Role,
+    id::{Generation, NodeId},
     replicated::view::{ClusterView, ViewPeer},
 };
-use overlay_primitives::{secret::Secret, shared_map::SharedMap, time::Instant};
+use overlay_primitives::{shared_map::SharedMap, time::Instant};
 
-use self::{relays::RelayState, routes::RouteTable};
 use super::{
-    HostPort, NodeAddresses, PeerRoute, StoredRoutes, TransportPolicy,
-    addresses::{ObservedAddresses, is_usable},
-    names::NameCache,
-    peer::PeerSearch,
-    stored::spans_sites,
+    HostPort, Members, NodeAddresses, PathChanges, RelayRouter, RouteTable, StoredRoutes,
+    TransportPolicy, address_book::AddressBook, own_addresses::OwnAddresses, peer::PeerSearch,
+    prober::Prober, searches::Searches, stored::spans_sites,
 };
 use crate::probe::EspEvent;
 
@@ -45,41 +33,21 @@ pub struct TraversalConfig {
     pub seed: [u8; 32],
 }
 
+/// The state machine that finds a path to each peer.
 pub struct Traversal {
-    cluster: ClusterId,
-    local: NodeId,
-    key: SigningKey,
-    /// The sequence of this node's latest probe.
-    sequence: (u64, u64),
-    rng: StdRng,
-    vxlan_port: u16,
+    members: Members,
+    own: OwnAddresses,
+    book: AddressBook,
+    searches: Searches,
+    table: RouteTable,
+    relays: RelayRouter,
+    prober: Prober,
+    changes: PathChanges,
     policy: TransportPolicy,
-    /// The host's own address, if the member list has a different one.
-    private: Option<SocketAddr>,
-    configured: Vec<HostPort>,
-    observed: ObservedAddresses,
-    /// The peers behind NAT that have reached this node with an unsolicited request.
-    open_to: BTreeSet<NodeId>,
-    own_row: NodeAddresses,
-    /// Whether the addresses in `own_row` may be outdated.
-    is_own_row_stale: bool,
     /// The earliest time at which a failing path causes probes to the managers again.
     next_own_check: Instant,
     /// The wall clock minus the monotonic clock.
     wall_offset: Duration,
-    members: SharedMap<NodeId, ViewPeer>,
-    managers: BTreeSet<NodeId>,
-    announced: BTreeMap<NodeId, NodeAddresses>,
-    /// See [`StoredRoutes`] for these three fields.
-    join_hosts: Vec<HostPort>,
-    known: SharedMap<NodeId, Vec<HostPort>>,
-    alternatives: SharedMap<NodeId, Vec<SocketAddr>>,
-    names: NameCache,
-    silent: BTreeSet<NodeId>,
-    /// The peers for [`Self::take_recovered`].
-    recovered: Vec<NodeId>,
-    /// The peers for [`Self::take_moved`].
-    moved: BTreeSet<NodeId>,
     /// The peers that share a network with this node. They get more frequent keepalives.
     active: BTreeSet<NodeId>,
     /// The previous result of [`Self::has_address_rows`].
@@ -89,60 +57,47 @@ pub struct Traversal {
     /// The peers that keep their listed address without a reply, because they shared a network with
     /// this node before it knew of any NAT. `None` until then, which trusts all listed addresses.
     trusted: Option<BTreeSet<NodeId>>,
-    searches: BTreeMap<NodeId, PeerSearch>,
-    timers: BTreeSet<(Instant, NodeId)>,
-    pair_keys: BTreeMap<NodeId, Box<Secret>>,
-    table: RouteTable,
-    relays: RelayState,
-    /// The next result of [`Self::take_changed`].
-    has_changed: bool,
-    /// The next result of [`Self::take_routes_changed`].
-    routes_changed: bool,
-    outbox: Vec<OutgoingProbe>,
 }
 
 impl Traversal {
     pub fn new(config: TraversalConfig, view: &ClusterView) -> Self {
-        let seed = Sha256::new_with_prefix(b"route probe nonces").chain_update(config.seed);
         Self {
-            cluster: view.cluster,
-            local: view.node,
-            key: config.key,
-            sequence: (config.generation.0, 0),
-            rng: StdRng::from_seed(seed.finalize().into()),
-            vxlan_port: view.settings.port,
+            members: Members::new(view),
+            own: OwnAddresses::default(),
+            book: AddressBook::default(),
+            searches: Searches::default(),
+            table: RouteTable::default(),
+            relays: RelayRouter::default(),
+            prober: Prober::new(view.cluster, config.key, config.generation, config.seed),
+            changes: PathChanges::default(),
             policy: TransportPolicy::Auto,
-            private: None,
-            configured: Vec::new(),
-            observed: ObservedAddresses::default(),
-            open_to: BTreeSet::new(),
-            own_row: NodeAddresses::default(),
-            is_own_row_stale: true,
             next_own_check: Instant::default(),
             wall_offset: Duration::ZERO,
-            managers: BTreeSet::new(),
-            join_hosts: Vec::new(),
-            known: SharedMap::new(),
-            alternatives: SharedMap::new(),
-            names: NameCache::default(),
-            silent: BTreeSet::new(),
-            recovered: Vec::new(),
-            moved: BTreeSet::new(),
-            members: SharedMap::new(),
-            announced: BTreeMap::new(),
             active: BTreeSet::new(),
             had_address_rows: false,
             searches_all: false,
             trusted: None,
-            searches: BTreeMap::new(),
-            timers: BTreeSet::new(),
-            pair_keys: BTreeMap::new(),
-            table: RouteTable::default(),
-            relays: RelayState::default(),
-            has_changed: false,
-            routes_changed: false,
-            outbox: Vec::new(),
         }
+    }
+
+    pub const fn members(&self) -> &Members {
+        &self.members
+    }
+
+    pub const fn table(&self) -> &RouteTable {
+        &self.table
+    }
+
+    pub const fn relays(&self) -> &RelayRouter {
+        &self.relays
+    }
+
+    pub const fn changes(&mut self) -> &mut PathChanges {
+        &mut self.changes
+    }
+
+    pub const fn policy(&self) -> TransportPolicy {
+        self.policy
     }
 
     /// Continues with the routes of the previous agent process. Call it before
@@ -154,46 +109,35 @@ impl Traversal {
         members: &SharedMap<NodeId, ViewPeer>,
         now: Instant,
     ) {
-        (self.private, self.join_hosts) = (private, stored.all_join_hosts());
-        for (node, ip) in &stored.observed {
-            if let Some(member) = members.get(node) {
-                (self.observed).insert(*node, member.role == Role::Manager, (*ip, 0).into(), now);
-            }
-        }
-        for (node, hosts) in stored.known.iter() {
-            if members.contains_key(node) {
-                self.known.insert(*node, hosts.clone());
-            }
-        }
+        self.members.private = private;
+        self.own.restore(stored, members, now);
+        self.book.restore(stored, members);
         for (node, route) in &stored.relayed {
             if members.contains_key(node) {
-                self.relays.start(*node, Some(route.relay), now);
+                self.relays.start_search(*node, Some(route.relay), now);
             }
         }
         let mut start = now;
         for (node, route) in &stored.routes {
-            let is_valid = (route.address).is_none_or(|it| is_usable(it, self.vxlan_port));
-            if is_valid && *node != self.local && members.contains_key(node) {
+            let is_valid = (route.address).is_none_or(|it| self.members.is_usable(it));
+            if is_valid && *node != self.members.local && members.contains_key(node) {
                 (self.searches).insert(*node, PeerSearch::restored(*route, start));
-                self.timers.insert((start, *node));
                 start = start + SEARCH_SPACING;
             }
         }
-        (self.has_changed, self.routes_changed) = (true, true);
-        self.is_own_row_stale = true;
+        self.changes.mark_routes();
     }
 
     /// Raises the generation in this node's probes, after gossip has found that it was too low.
     pub fn raise_generation(&mut self, generation: Generation) {
-        self.sequence.0 = self.sequence.0.max(generation.0);
+        self.prober.raise_generation(generation);
     }
 
     pub fn set_settings(&mut self, policy: TransportPolicy, public: &[HostPort], now: Instant) {
-        public.clone_into(&mut self.configured);
-        self.is_own_row_stale = true;
+        self.own.set_configured(public);
         if std::mem::replace(&mut self.policy, policy) != policy {
             let mut start = now;
-            for node in Vec::from_iter(self.members.keys().copied()) {
+            for node in Vec::from_iter(self.members.all().keys().copied()) {
                 self.update_search(node, |search| search.probe_by(start));
                 start = start + SEARCH_SPACING;
             }
@@ -202,29 +146,18 @@ impl Traversal {
     }
 
     pub fn set_members(&mut self, members: &SharedMap<NodeId, ViewPeer>, now: Instant) {
-        let old = std::mem::replace(&mut self.members, members.clone());
-        self.is_own_row_stale = true;
+        let old = self.members.replace(members);
+        self.own.on_members_changed();
         let mut start = now;
         for change in old.diff(members) {
             let node = *change.key;
-            let is_manager = change.new.is_some_and(|it| it.role == Role::Manager);
-            set_membership(&mut self.managers, node, is_manager);
-            let by_index = &mut self.relays.by_index;
-            if let Some(old) = change
-                .old
-                .filter(|it| by_index.get(&it.index) == Some(&node))
-            {
-                by_index.remove(&old.index);
-            }
-            by_index.extend(change.new.map(|it| (it.index, node)));
+            self.members.reindex(node, change.old, change.new);
             let Some(member) = change.new else {
                 self.set_encrypted(node, false, now);
-                self.has_changed |= self.known.remove(&node).is_some();
-                self.refresh_alternatives(node);
+                self.book.remove_member(node, &mut self.changes);
                 self.remove_search(node);
-                self.announced.remove(&node);
-                self.pair_keys.remove(&node);
-                self.has_changed |= self.observed.remove(node);
+                self.prober.remove_member(node);
+                self.own.remove_member(node, &mut self.changes);
                 self.refresh_route(node);
                 continue;
             };
@@ -232,17 +165,18 @@ impl Traversal {
             let has_moved = change
                 .old
                 .is_some_and(|old| addresses(old) != addresses(member));
-            let selected = self.searches.get(&node).and_then(|it| it.selected);
+            let selected = self.searches.selected(&node);
             if has_moved && selected.is_none_or(|it| !it.is_translated) {
                 self.remove_search(node);
             }
             if has_moved {
                 // The announced addresses can include the one that the member list had before.
-                self.remember(node, None);
+                self.book
+                    .remember(node, None, &self.members, &mut self.changes);
             }
-            let is_other_family = self.source_for(member.contact.control).is_none()
+            let is_other_family = self.members.source_for(member.contact.control).is_none()
                 && !member.contact.is_placeholder(&node);
-            if self.searches_all || is_manager || is_other_family {
+            if self.searches_all || self.members.is_manager(&node) || is_other_family {
                 self.ensure_search(node, start);
                 start = start + SEARCH_SPACING;
             }
@@ -256,26 +190,20 @@ impl Traversal {
     }
 
     /// Records the row in which `node` announces its addresses.
-    pub fn set_announced(&mut self, node: NodeId, mut row: NodeAddresses, now: Instant) {
-        row.sanitize(self.vxlan_port);
-        let row = (!row.is_empty()).then_some(row);
-        let is_known = self.announced.get(&node) == row.as_ref();
-        if is_known || node == self.local || !self.members.contains_key(&node) {
+    pub fn set_announced(&mut self, node: NodeId, row: NodeAddresses, now: Instant) {
+        if !self.book.set_announced(node, row, &self.members) {
             return;
         }
-        match row {
-            Some(row) => self.announced.insert(node, row),
-            None => self.announced.remove(&node),
-        };
         self.update_scope(now);
-        self.remember(node, None);
+        self.book
+            .remember(node, None, &self.members, &mut self.changes);
         self.update_search(node, |search| search.recheck(now));
     }
 
     /// Processes gossip's report that `node` has come up or gone down.
     pub fn handle_member_hint(&mut self, node: NodeId, is_up: bool, now: Instant) {
         if is_up {
-            self.update_relay_search(node, |search| search.retry_if_failing(now));
+            self.with_relays(|relays, context| relays.retry_if_failing(node, now, context));
         }
         self.update_search(node, |search| match is_up {
             true => search.recheck_if_failing(now),
@@ -286,7 +214,7 @@ impl Traversal {
     /// Tests all candidates of all searches, because this host's addresses or routes have changed.
     pub fn recheck_all(&mut self, now: Instant) {
         let mut start = now;
-        for node in Vec::from_iter(self.searches.keys().copied()) {
+        for node in self.searches.nodes() {
             self.update_search(node, |search| search.recheck(start));
             start = start + SEARCH_SPACING;
         }
@@ -311,14 +239,14 @@ impl Traversal {
 
     fn set_trusted(&mut self, trusted: Option<BTreeSet<NodeId>>) {
         self.trusted = trusted;
-        for node in Vec::from_iter(self.searches.keys().copied()) {
+        for node in self.searches.nodes() {
             self.refresh_route(node);
         }
     }
 
     /// Processes the result of a probe on the encrypted data path to `node`.
     pub fn handle_esp_event(&mut self, node: NodeId, event: EspEvent, now: Instant) {
-        let uses_esp = !self.uses_udp(&node);
+        let uses_esp = !self.table.uses_udp(&node);
         let is_miss = matches!(event, EspEvent::Missed { .. });
         if is_miss {
             self.ensure_search(node, now);
@@ -327,6 +255,7 @@ impl Traversal {
         self.update_search(node, |search| {
             if may_fall_back {
                 search.fallback.on_event(event, uses_esp, now);
+                search.spreading.on_event(event, uses_esp);
             }
             search.has_failed |= matches!(event, EspEvent::Missed { misses } if misses > 1);
             if is_miss {
@@ -337,135 +266,56 @@ impl Traversal {
 
     /// Whether the cluster spans sites. See [`StoredRoutes::spans_sites`].
     pub fn spans_sites(&self) -> bool {
-        spans_sites(self.has_address_rows(), &self.table.routes)
+        spans_sites(self.has_address_rows(), self.table.routes())
     }
 
     /// Whether any node announces addresses, which makes every node probe every other node. The
     /// search must not use [`Self::spans_sites`] for that, because its own routes would keep the
     /// result true after the last node behind NAT has left.
     pub fn has_address_rows(&self) -> bool {
-        !self.announced.is_empty() || !self.own_row.is_empty()
+        !self.book.announced().is_empty() || !self.own.row().is_empty()
     }
 
     /// Whether every node keeps testing its direct paths, because a failed path has an alternative.
     pub fn watches_paths(&self) -> bool {
-        self.has_address_rows() || !self.relays.allowed.is_empty()
-    }
-
-    /// Returns the managers in the argument of the last call to [`Self::set_members`].
-    pub const fn managers(&self) -> &BTreeSet<NodeId> {
-        &self.managers
+        self.has_address_rows() || !self.relays.allowed().is_empty()
     }
 
     /// Returns the row that this node should publish.
     pub const fn own_addresses(&self) -> &NodeAddresses {
-        &self.own_row
-    }
-
-    /// Whether this node is a worker without a forwarded port, as far as it knows.
-    fn may_be_hidden(&self) -> bool {
-        self.open_to.is_empty()
-            && self.configured.is_empty()
-            && !self.managers.contains(&self.local)
-    }
-
-    fn own_port(&self) -> u16 {
-        let own = self.members.get(&self.local);
-        own.map_or(0, |own| own.contact.control.port())
-    }
-
-    fn update_own_row(&mut self, now: Instant) {
-        let is_hidden = !self.own_row.is_empty() && self.may_be_hidden();
-        if !std::mem::take(&mut self.is_own_row_stale) && is_hidden == self.own_row.is_hidden {
-            return;
-        }
-        let mut row = NodeAddresses {
-            private: self.private,
-            mappings: self.observed.mappings.clone(),
-            ..NodeAddresses::default()
-        };
-        let observed = self.observed.best.iter();
-        let observed = observed.map(|ip| HostPort::Address((*ip, 0).into()));
-        for host in self.configured.iter().cloned().chain(observed) {
-            match host.or_port(self.own_port()) {
-                HostPort::Address(address) if row.public.contains(&address) => {}
-                HostPort::Address(address) => row.public.push(address),
-                name @ HostPort::Name(..) => row.names.push(name),
-            }
-        }
-        row.is_hidden = !row.is_empty() && self.may_be_hidden();
-        if row == self.own_row {
-            return;
-        }
-        (self.own_row, self.has_changed) = (row, true);
-        // The hidden peers start a new attempt when the row reaches them, so this node does too.
-        let hidden = self.announced.iter().filter(|(_, row)| row.is_hidden);
-        for node in Vec::from_iter(hidden.map(|(node, _)| *node)) {
-            self.update_search(node, |search| search.recheck_if_failing(now));
-        }
-    }
-
-    pub const fn private_address(&self) -> Option<SocketAddr> {
-        self.private
-    }
-
-    /// Returns the routes that differ from [`PeerRoute::direct`].
-    pub const fn routes(&self) -> &SharedMap<NodeId, PeerRoute> {
-        &self.table.routes
+        self.own.row()
     }
 
     pub fn stored(&self) -> StoredRoutes {
-        StoredRoutes {
-            routes: self.table.routes.clone(),
-            observed: self.observed.ips.clone(),
-            relayed: self.relays.routes.clone(),
-            join_address: None,
-            join_hosts: self.join_hosts.clone(),
-            known: self.known.clone(),
-            alternatives: self.alternatives.clone(),
+        let mut stored = StoredRoutes {
+            routes: self.table.routes().clone(),
+            relayed: self.relays.routes().clone(),
             has_address_rows: self.has_address_rows(),
-        }
+            ..StoredRoutes::default()
+        };
+        self.own.store(&mut stored);
+        self.book.store(&mut stored);
+        stored
     }
 
-    /// Returns whether [`Self::routes`], the relays or [`Self::has_address_rows`] may have changed since the last
-    /// call. The data plane depends on no other result of the search.
-    pub fn take_routes_changed(&mut self) -> bool {
-        std::mem::take(&mut self.routes_changed)
-    }
-
-    /// Returns whether [`Self::stored`] or [`Self::own_addresses`] may have changed since the last
-    /// call.
-    pub fn take_changed(&mut self) -> bool {
-        std::mem::take(&mut self.has_changed)
-    }
-
-    /// Removes and returns the peers whose earlier connections are probably dead: those that respond
-    /// again after a failure, at another address, or from a new agent process.
-    pub fn take_recovered(&mut self) -> Vec<NodeId> {
-        std::mem::take(&mut self.recovered)
-    }
-
-    /// Removes and returns the peers whose route has a new address, and the managers that see this
-    /// node at a new address. Their connections are dead, although nothing has closed them.
-    pub fn take_moved(&mut self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut self.moved)
-    }
-
-    /// Iterates over the IP addresses of this host from which it reaches its peers.
-    fn own_ips(&self) -> impl Iterator<Item = IpAddr> {
-        let listed = self.members.get(&self.local);
-        let listed = listed.filter(|_| self.private.is_none());
-        let listed = listed.into_iter().flat_map(|own| own.contact.addresses());
-        listed.chain(self.private.map(|address| address.ip()))
-    }
-
-    /// Starts a search for every member once that is needed, and trusts the listed addresses again
-    /// when the last node behind NAT has gone.
+    /// Updates this node's row, starts a search for every member once that is needed, and trusts the
+    /// listed addresses again when the last node behind NAT has gone.
     fn update_scope(&mut self, now: Instant) {
-        self.update_own_row(now);
+        if self.own.update_row(&self.members) {
+            self.changes.stored = true;
+            // The hidden peers start a new attempt when the row reaches them, so this node does too.
+            let hidden = self
+                .book
+                .announced()
+                .iter()
+                .filter(|(_, row)| row.is_hidden);
+            for node in Vec::from_iter(hidden.map(|(node, _)| *node)) {
+                self.update_search(node, |search| search.recheck_if_failing(now));
+            }
+        }
         let has_rows = self.has_address_rows();
         if std::mem::replace(&mut self.had_address_rows, has_rows) != has_rows {
-            (self.has_changed, self.routes_changed) = (true, true);
+            self.changes.mark_routes();
             // The searches that have already finished need keepalives from now on.
             if has_rows {
                 self.recheck_all(now);
@@ -474,44 +324,31 @@ impl Traversal {
         if self.trusted.is_some() && !has_rows {
             self.set_trusted(None);
         }
+        let uses_other_family = |it| self.searches.uses_other_family(it, &self.members);
         let is_needed = self.policy == TransportPolicy::Udp
             || self.watches_paths()
-            || self.managers.iter().any(|it| self.uses_other_family(it));
-        if self.searches_all || !is_needed || self.members.is_empty() {
+            || self.members.managers().iter().any(uses_other_family);
+        if self.searches_all || !is_needed || self.members.all().is_empty() {
             return;
         }
         self.searches_all = true;
-        (self.has_changed, self.routes_changed) = (true, true);
+        self.changes.mark_routes();
         let mut start = now;
-        for node in Vec::from_iter(self.members.keys().copied()) {
+        for node in Vec::from_iter(self.members.all().keys().copied()) {
             self.ensure_search(node, start);
             start = start + SEARCH_SPACING;
         }
     }
 
-    /// Whether `node` responds in another IP family than that of its control address.
-    fn uses_other_family(&self, node: &NodeId) -> bool {
-        let selected = self.searches.get(node).and_then(|it| it.selected);
-        (selected.zip(self.members.get(node)))
-            .is_some_and(|(it, member)| it.address.is_ipv4() != member.contact.control.is_ipv4())
-    }
-
     fn ensure_search(&mut self, node: NodeId, start: Instant) {
-        if self.members.contains_key(&node)
-            && node != self.local
-            && !self.searches.contains_key(&node)
-        {
+        if self.members.peer(&node).is_some() && self.searches.get(&node).is_none() {
             self.searches.insert(node, PeerSearch::new(start));
-            self.timers.insert((start, node));
         }
     }
 
     fn remove_search(&mut self, node: NodeId) {
-        self.silent.remove(&node);
-        self.open_to.remove(&node);
-        if let Some(at) = self.searches.remove(&node).and_then(|it| it.deadline()) {
-            self.timers.remove(&(at, node));
-        }
+        self.own.set_open_to(node, false);
+        self.searches.remove(node);
     }
 
     /// Changes the search for `node` if there is one, and updates its timer and the node's route.
@@ -520,41 +357,13 @@ impl Traversal {
         node: NodeId,
         change: impl FnOnce(&mut PeerSearch) -> T,
     ) -> Option<T> {
-        let result = self.searches.get_mut(&node).map(|search| {
-            if let Some(at) = search.deadline() {
-                self.timers.remove(&(at, node));
-            }
-            let is_lost = |it: &PeerSearch| it.is_silent || it.is_unreachable;
-            let address = |it: &PeerSearch| it.selected.map(|it| it.address);
-            let (was_lost, before) = (is_lost(search), address(search));
-            let generation = search.generation();
-            let result = change(search);
-            let has_restarted = generation != 0 && generation != search.generation();
-            let has_moved = before
-                .zip(address(search))
-                .is_some_and(|(old, new)| old != new);
-            if has_moved || has_restarted || (was_lost && !is_lost(search)) {
-                self.recovered.push(node);
-            }
-            self.timers.extend(search.deadline().map(|at| (at, node)));
-            set_membership(&mut self.silent, node, search.is_silent);
+        let result = self.searches.update(node, &mut self.changes, change);
+        if let Some(search) = self.searches.get(&node) {
             let is_translated = search.selected.is_some_and(|it| it.is_translated);
-            set_membership(
-                &mut self.open_to,
-                node,
-                is_translated && search.self_is_open,
-            );
-            result
-        });
+            (self.own).set_open_to(node, is_translated && search.spreading.self_is_open());
+        }
         self.refresh_route(node);
         self.refresh_alternatives(node);
         result
     }
-}
-
-fn set_membership(set: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
-    match is_member {
-        true => set.insert(node),
-        false => set.remove(&node),
-    };
 }

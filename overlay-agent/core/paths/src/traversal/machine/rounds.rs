@@ -6,10 +6,7 @@ use overlay_cluster::id::NodeId;
 use overlay_primitives::time::Instant;
 
 use super::Traversal;
-use crate::traversal::{
-    message::ProbeKind,
-    punch::{self, GIVE_UP_AFTER, Punch},
-};
+use crate::traversal::{message::ProbeKind, punch::Punch};
 
 /// The keepalive interval to a peer that shares a network with this node. It bounds the time until
 /// the pair notices that its path has changed.
@@ -33,8 +30,8 @@ fn count(peers: usize) -> u32 {
 impl Traversal {
     /// Returns the time at which [`Self::advance`] must be called.
     pub fn deadline(&self) -> Option<Instant> {
-        let first = [self.timers.first(), self.relays.timers.first()];
-        first.into_iter().flatten().map(|(at, _)| *at).min()
+        let deadlines = [self.searches.deadline(), self.relays.deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Sets the time since the Unix epoch, by which two hidden nodes synchronize their attempts.
@@ -44,54 +41,54 @@ impl Traversal {
 
     /// Sends the requests that are due. `is_up` returns whether gossip reports a node as up.
     pub fn advance(&mut self, now: Instant, is_up: impl Fn(&NodeId) -> bool) {
-        let due = self.timers.iter().take_while(|(at, _)| *at <= now);
-        for node in Vec::from_iter(due.map(|(_, node)| *node)) {
-            let has_manager = self.managers.iter().any(&is_up);
+        for node in self.searches.due(now) {
+            let has_manager = self.members.managers().iter().any(&is_up);
             self.run_round(node, now, is_up(&node), has_manager);
-            self.check_relay_need(node, now);
+            self.with_relays(|relays, context| relays.check_need(node, now, context));
         }
-        self.run_relay_rounds(now);
+        for node in self.relays.due(now) {
+            self.run_relay_round(node, now);
+        }
     }
 
     fn run_round(&mut self, node: NodeId, now: Instant, is_up: bool, has_manager: bool) {
         // A pair tests whether both nodes accept unsolicited UDP before it spreads its lanes.
-        let uses_udp = self.uses_udp(&node) || self.wants_to_spread(&node);
+        let uses_udp =
+            self.table.uses_udp(&node) || self.searches.wants_to_spread(&node, self.policy);
         let max_delay = self.max_retry_delay(&node);
-        let involves_nat = self.announced.contains_key(&node) || !self.own_row.is_empty();
-        let (is_hidden_pair, wall) = (self.is_hidden_pair(&node), self.wall_offset);
+        let row = self.book.announced().get(&node);
+        let involves_nat = row.is_some() || !self.own.row().is_empty();
+        // Neither node of a hidden pair is known to accept unsolicited datagrams.
+        let is_hidden_pair =
+            self.own.may_be_hidden(&self.members) && row.is_some_and(|it| it.is_hidden);
+        // The peer's agent is not running. If no manager is up either, this node may be the one that
+        // is cut off.
+        let waits_for_peer = !is_up && has_manager;
+        let wall = self.wall_offset + now.since_start();
         let compares_families = self.compares_families(&node);
         let result = self.update_search(node, |search| {
-            if is_hidden_pair && is_up && now.since(search.attempt_start) >= GIVE_UP_AFTER {
+            if is_hidden_pair && is_up && search.punch.is_overdue(now) {
                 search.drop_silent_selection();
             }
             let round = search.advance(now, uses_udp, compares_families, max_delay);
             search.check_reachable(now, involves_nat && is_up);
-            let punch = match (is_hidden_pair, round.is_failing) {
-                (false, _) => Punch::Send,
-                // A pair with a path needs no hole, and an uncoordinated probe can occupy the port.
-                (true, false) => Punch::Pause,
-                (true, true) => {
-                    // The peer's agent is not running. If no manager is up either, this node may
-                    // be the one that is cut off.
-                    let waits_for_peer = !is_up && has_manager;
-                    if waits_for_peer {
-                        search.attempt_start = now;
-                    }
-                    let elapsed = now.since(search.attempt_start);
-                    let (punch, next) = punch::step(elapsed, wall + now.since_start());
-                    if let Some(next) = next.filter(|_| !waits_for_peer) {
-                        search.probe_by(now + next);
-                    }
-                    punch
-                }
+            let (punch, next_step) = match is_hidden_pair {
+                true => search
+                    .punch
+                    .plan_round(round.is_failing, waits_for_peer, wall, now),
+                false => (Punch::Send, None),
             };
+            if let Some(at) = next_step {
+                search.probe_by(at);
+            }
             (round, punch, search.selected.map(|it| it.address))
         });
         let Some((round, punch, selected)) = result else {
             return;
         };
         if round.is_failing {
-            self.refresh_names(&node, round.fallbacks, now);
+            self.book
+                .refresh_names(&node, &self.members, round.fallbacks, now);
         }
         if let Some(to) = selected.filter(|_| round.selected) {
             self.send_request(node, to, ProbeKind::Request, None, now);
@@ -103,7 +100,7 @@ impl Traversal {
             let candidates = self.candidates(&node, round.fallbacks).into_iter();
             for to in candidates.filter(|it| Some(*it) != selected) {
                 let hop_limit = match punch {
-                    _ if self.is_host_address(&node, to) => None,
+                    _ if self.book.is_host_address(&node, to, &self.members) => None,
                     Punch::Send => None,
                     Punch::Open { hop_limit } => Some(hop_limit),
                     Punch::Pause => continue,
@@ -120,15 +117,10 @@ impl Traversal {
     fn check_own_address(&mut self, now: Instant) {
         if self.next_own_check <= now {
             self.next_own_check = now + ACTIVE_KEEPALIVE;
-            for node in &self.managers | &self.relays.allowed {
+            for node in self.members.managers() | self.relays.allowed() {
                 self.update_search(node, |search| search.probe_by(now));
             }
         }
-    }
-
-    /// Whether neither this node nor `node` is known to accept unsolicited datagrams.
-    pub(super) fn is_hidden_pair(&self, node: &NodeId) -> bool {
-        self.may_be_hidden() && self.announced.get(node).is_some_and(|row| row.is_hidden)
     }
 
     /// Whether a pair of dual-stack nodes tests both families. A cluster without NAT does that only
@@ -137,15 +129,18 @@ impl Traversal {
         let search = self.searches.get(node);
         search.is_some_and(|it| {
             it.is_dual_stack
-                && (it.has_failed || self.has_address_rows() || self.uses_other_family(node))
+                && (it.has_failed
+                    || self.has_address_rows()
+                    || self.searches.uses_other_family(node, &self.members))
         })
     }
 
     /// Returns the time between two rounds while `node` responds, or `None` if it needs no more.
     pub(super) fn keepalive(&self, node: &NodeId, uses_udp: bool) -> Option<Duration> {
-        let (active, members) = (count(self.active.len()), count(self.members.len()));
+        let (active, members) = (count(self.active.len()), count(self.members.all().len()));
+        let wants_to_spread = self.searches.wants_to_spread(node, self.policy);
         Some(match (uses_udp, self.is_active(node)) {
-            _ if self.wants_to_spread(node) && !self.uses_udp(node) => SPREADING_RETRY_DELAY,
+            _ if wants_to_spread && !self.table.uses_udp(node) => SPREADING_RETRY_DELAY,
             (true, _) => self.udp_keepalive(node),
             // Between sites, a private address stops working when a VPN ends.
             (false, _) if !self.may_move(node) => return None,
@@ -164,18 +159,17 @@ impl Traversal {
 
     /// Whether container traffic may depend on the path to `node`.
     fn is_active(&self, node: &NodeId) -> bool {
-        self.active.contains(node)
-            || (self.relays.allowed.contains(node) && !self.relays.searches.is_empty())
+        self.active.contains(node) || self.relays.is_needed(node)
     }
 
     /// Whether this node may know another address or a relay through which to find `node`.
     fn may_move(&self, node: &NodeId) -> bool {
-        self.watches_paths() || (self.managers.contains(node) && !self.join_hosts.is_empty())
+        self.watches_paths() || (self.members.is_manager(node) && self.book.has_join_hosts())
     }
 
     /// Returns the longest time between two rounds while `node` does not respond.
     fn max_retry_delay(&self, node: &NodeId) -> Duration {
-        match self.managers.contains(node) && self.may_move(node) {
+        match self.members.is_manager(node) && self.may_move(node) {
             true => ACTIVE_KEEPALIVE,
             false => self.udp_keepalive(node),
         }

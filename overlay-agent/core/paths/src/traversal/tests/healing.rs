@@ -187,31 +187,31 @@ fn join_address_of_a_restarted_manager_adds_no_site_to_a_flat_cluster() {
     network.start(1, 2, &StoredRoutes::default());
     network.run(200);
     assert!(network.nodes.values().all(|it| !it.has_address_rows()));
-    network.node(2).take_recovered();
+    network.node(2).changes().take_recovered();
     network.internet.vpns.clear();
     network.expect_path(1, 2, 25);
-    assert_eq!(network.node(2).take_recovered(), [id(1)]);
+    assert_eq!(network.node(2).changes().take_recovered(), [id(1)]);
 }
 
 #[test]
 fn new_public_address_ends_the_connections_at_both_ends() {
     let mut network = with_hidden_nodes();
     for n in [1, 2] {
-        network.node(n).take_moved();
+        network.node(n).changes().take_moved();
     }
     let site = network.hosts[&2].site;
     network.router(site).change_address();
     network.run(30);
-    assert!(network.node(1).take_moved().contains(&id(2)));
-    assert!(network.node(2).take_moved().contains(&id(1)));
+    assert!(network.node(1).changes().take_moved().contains(&id(2)));
+    assert!(network.node(2).changes().take_moved().contains(&id(1)));
 }
 
 #[test]
 fn quick_restart_of_a_peer_ends_its_connections() {
     let mut network = with_hidden_nodes();
-    network.node(1).take_recovered();
+    network.node(1).changes().take_recovered();
     let stored = network.node(2).stored();
     network.start(2, 2, &stored);
     network.run(1);
-    assert_eq!(network.node(1).take_recovered(), [id(2)]);
+    assert_eq!(network.node(1).changes().take_recovered(), [id(2)]);
 }

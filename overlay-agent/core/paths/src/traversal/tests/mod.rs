@@ -359,7 +359,7 @@ fn removal_of_the_last_node_behind_nat_restores_the_listed_addresses() {
         network.node(n).set_members(&members, now);
     }
     network.run(2);
-    assert!(network.node(1).routes().is_empty());
+    assert!(network.node(1).table().routes().is_empty());
 }
 
 #[test]
@@ -424,7 +424,7 @@ fn request_spreading(network: &mut Network, wants_udp: bool, changes: u8) {
 #[test]
 fn request_for_throughput_switches_both_directions_and_keeps_the_connections() {
     let mut network = flat();
-    network.node(2).take_moved();
+    network.node(2).changes().take_moved();
     request_spreading(&mut network, true, 0);
     assert_eq!(network.reasons(2, 3), [RouteReason::Throughput; 2]);
     assert!(network.route(2, 3).spreads_lanes && network.route(3, 2).spreads_lanes);
@@ -433,7 +433,7 @@ fn request_for_throughput_switches_both_directions_and_keeps_the_connections() {
     assert_eq!(network.route(2, 3).lane_ports, Default::default());
     request_spreading(&mut network, false, 5);
     assert_eq!(network.reasons(2, 3), [RouteReason::Direct; 2]);
-    assert!(!network.node(2).spans_sites() && network.node(2).take_moved().is_empty());
+    assert!(!network.node(2).spans_sites() && network.node(2).changes().take_moved().is_empty());
 }
 
 #[test]

@@ -28,12 +28,16 @@ use overlay_control::{
     prepare::{GossipObservations, PreparedCommand, prepare},
 };
 use overlay_ebpf::abi::Vni;
+use overlay_node_runtime::api_errors as errors;
 use overlay_primitives::time::Timestamp;
-use overlay_runtime::api_errors as errors;
 
-use super::{
-    lookup::not_found, network_changes, networks, nodes::apply_label_changes,
-    route_conflicts::check_routes, service_drains::removal_with_drains, services,
+use super::{lookup::not_found, nodes::apply_label_changes};
+use crate::agent::{
+    network::{api::free_subnet, changes::to_edit, route_conflicts::check_routes},
+    service::{
+        api::{AddressChoice, new_service, stored_service, update_attributes},
+        drains::removal_with_drains,
+    },
 };
 
 /// A copy of the cluster state, with the other facts that a manager's handlers use.
@@ -123,7 +127,7 @@ impl StateCopy {
                 Command::EditNetwork(Box::new(NetworkEditCommand {
                     vni: network.vni,
                     created: network.created,
-                    edit: network_changes::to_edit(network, request)?,
+                    edit: to_edit(network, request)?,
                     rows: Default::default(),
                 }))
             }
@@ -132,14 +136,12 @@ impl StateCopy {
                 create_service(log, observed, request, reserved.or_default())?
             }
             ChangeCall::UpdateService(network, name, update) => {
-                let mut service =
-                    services::stored_service(log.rows(), find_network(log, network)?, name)?;
-                services::update_attributes(&mut service, update.clone())?;
+                let mut service = stored_service(log.rows(), find_network(log, network)?, name)?;
+                update_attributes(&mut service, update.clone())?;
                 Command::WriteRows(service.to_row_write(log.rows()))
             }
             ChangeCall::RemoveService(network, name) => {
-                let service =
-                    services::stored_service(log.rows(), find_network(log, network)?, name)?;
+                let service = stored_service(log.rows(), find_network(log, network)?, name)?;
                 Command::WriteRows(removal_with_drains(log.rows(), &service))
             }
             ChangeCall::AssignHost(host) => {
@@ -148,7 +150,11 @@ impl StateCopy {
                 let member = member.ok_or_else(|| not_found("node", &host.node))?;
                 let networks = Vec::from_iter(log.networks().iter());
                 let member = (&member.name, &member.contact.software);
-                return super::host_assignments::check(host, member, networks.iter().copied());
+                return crate::agent::endpoint::host_assignments::check(
+                    host,
+                    member,
+                    networks.iter().copied(),
+                );
             }
             ChangeCall::UnassignHost(_, network) => {
                 let network = find_network(log, network).ok();
@@ -195,7 +201,7 @@ impl StateCopy {
             let used = log.networks().subnets().map(|(_, it)| it.net());
             let mut taken = Vec::from_iter(used.chain(self.routes.iter().map(|(net, _)| *net)));
             taken.extend(self.avoided_subnets.iter().chain(&*reserved));
-            complete.subnets = vec![networks::free_subnet(&log.settings().subnet_pools, &taken)?];
+            complete.subnets = vec![free_subnet(&log.settings().subnet_pools, &taken)?];
             if !reserved.is_empty() {
                 request.clone_from(&complete);
             }
@@ -211,12 +217,12 @@ fn create_service(
     reserved: &mut BTreeSet<IpAddr>,
 ) -> Result<Command, ApiError> {
     let network = find_network(log, &request.network)?;
-    let mut service = services::new_service(network, request.clone())?;
+    let mut service = new_service(network, request.clone())?;
     for address in &request.addresses {
         reserved.remove(address);
     }
     let needs_address = request.addresses.len() < network.subnets.len();
-    let choice = services::AddressChoice {
+    let choice = AddressChoice {
         requested: request.addresses.clone(),
         avoided: if needs_address {
             reserved.clone()

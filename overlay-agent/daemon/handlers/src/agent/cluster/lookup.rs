@@ -10,7 +10,7 @@ use overlay_cluster::{
     rows::log::{RowWrite, Rows},
 };
 use overlay_ebpf::abi::Vni;
-use overlay_runtime::NodeRuntime;
+use overlay_node_runtime::NodeRuntime;
 
 /// Maximum time to wait for a committed change to reach this node.
 const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
@@ -19,7 +19,7 @@ const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(
 /// next request can rely on the change. A Raft follower may apply it later than the leader.
 ///
 /// Returns `None` after [`REPLICATION_TIMEOUT`].
-pub(super) async fn wait_until_visible<T>(
+pub(crate) async fn wait_until_visible<T>(
     runtime: &NodeRuntime,
     check: impl Fn() -> Option<T>,
 ) -> Option<T> {
@@ -93,7 +93,7 @@ pub fn visible_rows(runtime: &NodeRuntime) -> Rows {
 }
 
 /// Finds a network by name or, if no name matches, by VNI.
-pub(super) fn find_network(
+pub(crate) fn find_network(
     runtime: &NodeRuntime,
     name_or_vni: &str,
 ) -> Result<ClusterNetwork, ApiError> {
@@ -106,7 +106,7 @@ pub(super) fn find_network(
         .ok_or_else(|| not_found("network", name_or_vni))
 }
 
-pub(super) fn not_found(kind: &str, name: &str) -> ApiError {
+pub(crate) fn not_found(kind: &str, name: &str) -> ApiError {
     let remedy = format!("run `overlay {kind} ls` to list the {kind}s");
     ApiError::new(
         Code::NotFound,
@@ -123,7 +123,7 @@ pub fn network_name(runtime: &NodeRuntime, vni: Vni) -> String {
 
 /// Waits briefly for a network that another node may have just created. The caller's lookup reports
 /// a network that is still missing.
-pub(super) async fn wait_for_network(runtime: &NodeRuntime, name: &str) {
+pub(crate) async fn wait_for_network(runtime: &NodeRuntime, name: &str) {
     /// The limit keeps the error for a misspelled name quick.
     const TIMEOUT: Duration = Duration::from_secs(1);
     let mut views = runtime.subscribe_views();
@@ -131,7 +131,7 @@ pub(super) async fn wait_for_network(runtime: &NodeRuntime, name: &str) {
     drop(tokio::time::timeout(TIMEOUT, known).await);
 }
 
-pub(super) fn vni_by_name(runtime: &NodeRuntime, name: &str) -> Result<Vni, ApiError> {
+pub(crate) fn vni_by_name(runtime: &NodeRuntime, name: &str) -> Result<Vni, ApiError> {
     let view = runtime.view();
     let found = view
         .networks

@@ -8,10 +8,10 @@ use overlay_api::{
 };
 use overlay_cluster::identity::{Role, certificate};
 use overlay_managers::ClusterManager;
-use overlay_runtime::{ManagerState, NodeRuntime, api_errors as errors};
+use overlay_node_runtime::{ManagerState, NodeRuntime, api_errors as errors};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::current_node::CurrentNode;
+use crate::agent::node::current_node::CurrentNode;
 
 /// Timeout for the view update that shows whether this worker was promoted.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ const CALLS_WITHOUT_QUORUM: [&str; 7] = [
 
 /// Fails if `call` is for managers and this manager's state may be outdated. Such a call could
 /// otherwise return a revoked token, or skip a change that only the old state already has.
-pub(super) async fn confirm_state_for(
+pub(crate) async fn confirm_state_for(
     current: &CurrentNode,
     taker: Taker,
     call: &str,
@@ -52,7 +52,7 @@ pub(super) async fn confirm_state_for(
 
 /// Waits until a node that has just become a manager can serve as one, so that a script can use it
 /// right after `overlay node promote` or `overlay join`.
-pub(super) async fn wait_for_promotion(runtime: &Arc<NodeRuntime>) {
+pub(crate) async fn wait_for_promotion(runtime: &Arc<NodeRuntime>) {
     let node = runtime.view().node;
     let has_manager_role = || {
         let view = runtime.view();
@@ -92,14 +92,14 @@ pub(super) async fn wait_for_promotion(runtime: &Arc<NodeRuntime>) {
 }
 
 /// Returns this node's Raft manager. Fails if the node is a worker or its manager state is locked.
-pub(super) fn require_manager(runtime: &NodeRuntime) -> Result<ClusterManager, ApiError> {
+pub(crate) fn require_manager(runtime: &NodeRuntime) -> Result<ClusterManager, ApiError> {
     runtime
         .manager
         .cluster_manager()
         .ok_or_else(|| manager_unavailable_error(runtime))
 }
 
-pub(super) fn manager_unavailable_error(runtime: &NodeRuntime) -> ApiError {
+pub(crate) fn manager_unavailable_error(runtime: &NodeRuntime) -> ApiError {
     match runtime.manager.state() {
         ManagerState::Locked => ApiError::locked(),
         ManagerState::Worker | ManagerState::Running => ApiError::not_manager(),
@@ -108,7 +108,7 @@ pub(super) fn manager_unavailable_error(runtime: &NodeRuntime) -> ApiError {
 
 /// Returns the managers' control addresses, through which a new node can join. The address at which
 /// this node reaches a manager replaces a placeholder.
-pub(super) fn manager_addresses(runtime: &NodeRuntime) -> Vec<SocketAddr> {
+pub(crate) fn manager_addresses(runtime: &NodeRuntime) -> Vec<SocketAddr> {
     let view = runtime.view();
     let managers = view.peers.iter().filter(|(_, it)| it.role == Role::Manager);
     let addresses = managers.filter_map(|(node, manager)| {
@@ -124,13 +124,13 @@ pub(super) fn manager_addresses(runtime: &NodeRuntime) -> Vec<SocketAddr> {
 }
 
 /// Returns the join token for `role` in the text form that is shown to the operator.
-pub(super) fn token_text(runtime: &NodeRuntime, role: Role) -> Result<SecretText, ApiError> {
+pub(crate) fn token_text(runtime: &NodeRuntime, role: Role) -> Result<SecretText, ApiError> {
     require_manager(runtime)?
         .with_log(|log| Some(log?.join_token(role).to_text()))
         .map(SecretText::from)
         .ok_or_else(no_cluster_state)
 }
 
-pub(super) fn no_cluster_state() -> ApiError {
+pub(crate) fn no_cluster_state() -> ApiError {
     ApiError::unavailable("this manager has not received the cluster state yet")
 }

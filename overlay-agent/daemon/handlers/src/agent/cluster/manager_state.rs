@@ -12,28 +12,26 @@ use overlay_cluster::{
     replicated::backup::{Backup as SealedBackup, BackupKey},
 };
 use overlay_managers::ResealError;
-use overlay_runtime::{
+use overlay_node_runtime::{
     ManagerState, NodeRuntime, StartError, api_errors as errors,
-    autolock::{LockChange, LockChangeError},
+    cluster::autolock::{LockChange, LockChangeError},
 };
 use overlay_storage::manager::ManagerFilesError;
 
-use super::{
-    manager_access::{manager_unavailable_error, require_manager},
-    system::{now, rng},
-};
+use super::manager_access::{manager_unavailable_error, require_manager};
+use crate::agent::system::{now, rng};
 
 /// How long a backup waits for a quorum before it uses the unconfirmed state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles one API call about the state that this manager stores.
 pub struct ManagerStateApi {
-    pub(super) runtime: Arc<NodeRuntime>,
+    pub(crate) runtime: Arc<NodeRuntime>,
 }
 
 impl ManagerStateApi {
     /// Unlocks this manager's stored state with the operator's unlock key, and starts Raft.
-    pub(super) async fn unlock(&self, request: UnlockRequest) -> Result<(), ApiError> {
+    pub(crate) async fn unlock(&self, request: UnlockRequest) -> Result<(), ApiError> {
         let runtime = &self.runtime;
         let key: Key = request
             .key
@@ -61,7 +59,7 @@ impl ManagerStateApi {
     }
 
     /// Returns the current setting, and the key that the next change of the lock will use.
-    pub(super) fn prepare_unlock_key(&self) -> Result<UnlockKey, ApiError> {
+    pub(crate) fn prepare_unlock_key(&self) -> Result<UnlockKey, ApiError> {
         let key = self.runtime.manager.prepare_unlock_key(&mut rng()?);
         Ok(UnlockKey {
             autolock: self.unlock_key()?.autolock,
@@ -71,13 +69,13 @@ impl ManagerStateApi {
 
     /// Replaces the unlock key and returns the new key, which cannot be retrieved again. The old
     /// key becomes invalid.
-    pub(super) async fn rotate_unlock_key(&self) -> Result<UnlockKey, ApiError> {
+    pub(crate) async fn rotate_unlock_key(&self) -> Result<UnlockKey, ApiError> {
         self.change_lock(LockChange::Rotate).await
     }
 
     /// Enables or disables autolock. With autolock, an operator must unlock this manager after each
     /// start.
-    pub(super) async fn set_autolock(
+    pub(crate) async fn set_autolock(
         &self,
         AutolockRequest { enabled }: AutolockRequest,
     ) -> Result<UnlockKey, ApiError> {
@@ -107,7 +105,7 @@ impl ManagerStateApi {
     }
 
     /// Reports whether autolock is enabled. The unlock key is not stored, so it cannot be returned.
-    pub(super) fn unlock_key(&self) -> Result<UnlockKey, ApiError> {
+    pub(crate) fn unlock_key(&self) -> Result<UnlockKey, ApiError> {
         let runtime = &self.runtime;
         if runtime.manager.state() == ManagerState::Worker {
             return Err(ApiError::not_manager());
@@ -125,7 +123,7 @@ impl ManagerStateApi {
 
     /// Returns the cluster state, encrypted with a new backup key that cannot be retrieved again.
     /// Without a quorum, the backup is marked as unconfirmed.
-    pub(super) async fn backup(&self) -> Result<Backup, ApiError> {
+    pub(crate) async fn backup(&self) -> Result<Backup, ApiError> {
         let runtime = &self.runtime;
         let is_unconfirmed = runtime.confirm_state(QUORUM_TIMEOUT).await.is_err();
         let manager = require_manager(runtime)?;

@@ -35,12 +35,12 @@ use overlay_control::{
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{bpf, removal};
 use overlay_managers as managers;
-use overlay_primitives::diagnostic::Message;
-use overlay_runtime::{
+use overlay_node_runtime::{
     LeaveError, ManagerStart, ManagerState, NodeRuntime, api_errors as errors,
     clock::{Backoff, TlsClock},
-    listeners::NodeSockets,
+    gossip::listeners::NodeSockets,
 };
+use overlay_primitives::diagnostic::Message;
 use overlay_storage::{
     endpoints,
     manager::ManagerFiles,
@@ -55,12 +55,12 @@ use overlay_transport::{
 };
 
 use super::{
-    current_node::HostState,
-    host_addresses,
-    lifecycle::NodeLifecycle,
     manager_access::{manager_addresses, token_text},
-    policies::PolicyApi,
-    private_address, store,
+    store,
+};
+use crate::agent::{
+    node::{current_node::HostState, host_addresses, lifecycle::NodeLifecycle, private_address},
+    policy::PolicyApi,
     system::{now, rng},
 };
 
@@ -82,7 +82,7 @@ const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Durat
 const MAX_OVERLOAD_RETRIES: u32 = 10;
 
 /// The validated options of a new cluster.
-pub(super) struct InitOptions {
+pub(crate) struct InitOptions {
     contact: Contact,
     settings: ClusterSettings,
     policy: RotationPolicy,
@@ -106,7 +106,7 @@ impl NodeLifecycle {
     }
 
     /// Validates the options of a new cluster. The host may still be in another cluster.
-    pub(super) async fn check_init(&self, request: &InitRequest) -> Result<InitOptions, ApiError> {
+    pub(crate) async fn check_init(&self, request: &InitRequest) -> Result<InitOptions, ApiError> {
         let contact = self.build_contact(&request.advertise, request.listen)?;
         let mut settings = ClusterSettings::default();
         settings.vnis.0 = FIRST_VNI;
@@ -168,7 +168,7 @@ impl NodeLifecycle {
     }
 
     /// Creates a cluster whose only node is this host.
-    pub(super) async fn init(&self, request: InitRequest) -> Result<Initialised, ApiError> {
+    pub(crate) async fn init(&self, request: InitRequest) -> Result<Initialised, ApiError> {
         let _guard = self.membership_lock.lock().await;
         self.check_not_member()?;
         let InitOptions {
@@ -257,7 +257,7 @@ impl NodeLifecycle {
 
     /// Joins a cluster with a join token, through the first manager that responds. A running node
     /// that has lost its managers, or whose cluster was restored elsewhere, [rejoins](Self::rejoin).
-    pub(super) async fn join(&self, request: JoinRequest) -> Result<Own, ApiError> {
+    pub(crate) async fn join(&self, request: JoinRequest) -> Result<Own, ApiError> {
         let _guard = self.membership_lock.lock().await;
         if let HostState::Running(runtime) = self.current.state()
             && let Some(grant) = self.request_rejoin(&runtime, &request).await?
@@ -374,7 +374,7 @@ impl NodeLifecycle {
         Err(route_error.unwrap_or_else(|| no_manager_error(last_error)))
     }
 
-    pub(super) fn build_contact(
+    pub(crate) fn build_contact(
         &self,
         advertise: &[IpAddr],
         listen: Option<SocketAddr>,
@@ -398,14 +398,14 @@ impl NodeLifecycle {
 
     /// Leaves the cluster and removes the data plane. With `force`, the node leaves even if the
     /// managers reject the request or are unreachable.
-    pub(super) async fn leave(&self, request: LeaveRequest) -> Result<(), ApiError> {
+    pub(crate) async fn leave(&self, request: LeaveRequest) -> Result<(), ApiError> {
         let _guard = self.membership_lock.lock().await;
         self.leave_cluster(request.force).await
     }
 
     /// Completes a request to leave that the previous agent process did not finish. The managers may
     /// already have removed the node, and then no longer respond to it.
-    pub(super) async fn finish_interrupted_leave(&self) {
+    pub(crate) async fn finish_interrupted_leave(&self) {
         let _guard = self.membership_lock.lock().await;
         if self.files().is_leaving() {
             tracing::info!("completing an interrupted `overlay leave`");
@@ -545,7 +545,7 @@ async fn check_advertised(
 ///
 /// An error in the outer `Result` is final. After an error in the inner `Result`, the caller may
 /// try another manager.
-pub(super) async fn join_via_manager(
+pub(crate) async fn join_via_manager(
     origin: JoinOrigin,
     manager: SocketAddr,
     request: &JoinRequest,
@@ -641,14 +641,14 @@ fn may_be_unready(error: &ClientError) -> bool {
 }
 
 /// Builds the API error for a join that failed at every manager.
-pub(super) fn no_manager_error(last_error: Option<ClientError>) -> ApiError {
+pub(crate) fn no_manager_error(last_error: Option<ClientError>) -> ApiError {
     let error = last_error.map_or_else(Message::default, |error| Message::from_display(&error));
     ApiError::from_error(Code::NoQuorum, &error)
 }
 
 /// Fails if the kernel cannot run the data plane. The cluster would otherwise get a node that cannot
 /// carry traffic.
-pub(super) async fn check_kernel() -> Result<(), ApiError> {
+pub(crate) async fn check_kernel() -> Result<(), ApiError> {
     let checked = tokio::task::spawn_blocking(bpf::check_kernel).await;
     let checked = checked.map_err(|error| errors::internal(&error))?;
     checked.map_err(|error| ApiError::from_error(Code::Internal, &error))
@@ -699,7 +699,7 @@ fn check_can_leave(runtime: &NodeRuntime) -> Result<(), ApiError> {
 }
 
 /// Loads the node key that an earlier attempt stored, or generates and stores a new key.
-pub(super) fn load_or_create_key(files: &MembershipFiles) -> Result<NodeKey, ApiError> {
+pub(crate) fn load_or_create_key(files: &MembershipFiles) -> Result<NodeKey, ApiError> {
     if let Some(key) = files.key().map_err(|error| errors::internal(&error))? {
         return Ok(key);
     }
@@ -710,7 +710,7 @@ pub(super) fn load_or_create_key(files: &MembershipFiles) -> Result<NodeKey, Api
     Ok(key)
 }
 
-pub(super) fn save_credentials(
+pub(crate) fn save_credentials(
     files: &MembershipFiles,
     certificate: &[u8],
     trust: &TrustBundle,
@@ -726,7 +726,7 @@ pub(super) fn save_credentials(
 }
 
 /// Builds the full cluster view that the node with the key `key` has of `state`.
-pub(super) fn build_view(state: &LogState, key: &NodeKey) -> Result<ClusterView, ApiError> {
+pub(crate) fn build_view(state: &LogState, key: &NodeKey) -> Result<ClusterView, ApiError> {
     let node = key.node_id();
     let updated = state.cluster().map(|log| log.view_update(&node, None));
     match updated {
@@ -741,7 +741,7 @@ pub(super) fn build_view(state: &LogState, key: &NodeKey) -> Result<ClusterView,
 }
 
 /// Describes this node's membership in the form that the API returns.
-pub(super) fn local_membership(runtime: &NodeRuntime) -> Result<Own, ApiError> {
+pub(crate) fn local_membership(runtime: &NodeRuntime) -> Result<Own, ApiError> {
     let view = runtime.view();
     let peer = view
         .peers

@@ -1,5 +1,16 @@
 //! API handlers for joining, the cluster time and the root CA.
 
+pub mod dry_run;
+pub mod lookup;
+pub(crate) mod manager_access;
+pub(crate) mod manager_state;
+pub(crate) mod membership;
+pub(crate) mod nodes;
+pub(crate) mod orchestrator;
+pub mod rejoin;
+pub mod roster;
+pub(crate) mod store;
+
 use std::{sync::Arc, time::Duration};
 
 use overlay_api::{
@@ -15,16 +26,15 @@ use overlay_cluster::{
     log::{authorities::Authorities, tokens::Token},
     replicated::{command::Command, state::ClusterState},
 };
+use overlay_node::RouteInput;
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_paths::traversal::HostPort;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::time::timeout;
 
-use super::{
-    manager_access::{
-        manager_addresses as addresses, no_cluster_state, require_manager, token_text,
-    },
-    system::{now, rng},
+use self::manager_access::{
+    manager_addresses as addresses, no_cluster_state, require_manager, token_text,
 };
+use super::system::{now, rng};
 
 /// Maximum lifetime of a join token that has an expiry time: 100 years.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -44,7 +54,8 @@ impl ClusterApi {
         let hosts = request.addresses.into_iter().map(HostPort::try_from);
         let hosts = hosts.collect::<Result<Vec<_>, _>>();
         let hosts = hosts.map_err(|error| ApiError::bad_request(&error))?;
-        (self.runtime).update(|machine, now, rng| machine.add_join_hosts(&hosts, now, rng));
+        let input = RouteInput::JoinHosts(&hosts);
+        (self.runtime).update(|machine, now, rng| machine.update_routes(input, now, rng));
         Ok(Empty {})
     }
 

@@ -14,37 +14,42 @@ use overlay_cluster::{
     replicated::{command::Command, state::ClusterState, view::ClusterView},
 };
 use overlay_managers::status::RaftStatus;
-use overlay_runtime::{self as node, api_errors as errors, status::GossipStatus};
+use overlay_node_runtime::{self as node, api_errors as errors, status::GossipStatus};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    cluster::introduce_root,
-    gossip_unreachable, host_addresses,
+    introduce_root,
     manager_access::{no_cluster_state, require_manager},
-    system::{now, rng},
 };
-use crate::integration::Integrations;
+use crate::{
+    agent::{
+        node::host_addresses,
+        paths::problems::gossip_unreachable,
+        system::{now, rng},
+    },
+    integration::Integrations,
+};
 
 /// How long a promotion waits for a route to a node that has just joined from another site.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Handles one API call about nodes.
 pub struct NodeApi {
-    pub(super) runtime: Arc<node::NodeRuntime>,
-    pub(super) integrations: Integrations,
+    pub(crate) runtime: Arc<node::NodeRuntime>,
+    pub(crate) integrations: Integrations,
 }
 
 impl NodeApi {
-    pub(super) fn nodes(&self) -> Result<Vec<Node>, ApiError> {
+    pub(crate) fn nodes(&self) -> Result<Vec<Node>, ApiError> {
         Ok(list(&self.runtime))
     }
 
-    pub(super) fn node(&self, name_or_id: String) -> Result<Node, ApiError> {
+    pub(crate) fn node(&self, name_or_id: String) -> Result<Node, ApiError> {
         let runtime = &self.runtime;
         find_node(runtime, &name_or_id)
     }
 
-    pub(super) async fn update_node(
+    pub(crate) async fn update_node(
         &self,
         name_or_id: String,
         update: NodeUpdate,
@@ -106,13 +111,13 @@ impl NodeApi {
         find_node(runtime, &id.to_string())
     }
 
-    pub(super) async fn check_promotion(&self, name_or_id: String) -> Result<Empty, ApiError> {
+    pub(crate) async fn check_promotion(&self, name_or_id: String) -> Result<Empty, ApiError> {
         let node = find_node(&self.runtime, &name_or_id)?;
         check_can_be_manager(&self.runtime, &node).await?;
         Ok(Empty {})
     }
 
-    pub(super) async fn remove_node(
+    pub(crate) async fn remove_node(
         &self,
         name_or_id: String,
         RemoveQuery { force }: RemoveQuery,
@@ -127,7 +132,7 @@ impl NodeApi {
     }
 
     /// Removes `node` from the cluster state, without waiting for this node's view to show that.
-    pub(super) async fn remove(&self, node: Node, force: bool) -> Result<Removed, ApiError> {
+    pub(crate) async fn remove(&self, node: Node, force: bool) -> Result<Removed, ApiError> {
         let runtime = &self.runtime;
         let (now, mut rng) = (now()?, rng()?);
         let knows_ca_key = force
@@ -158,7 +163,7 @@ impl NodeApi {
                 ApiError::new(error.code, message, "run `overlay ca rotate`")
             })?;
             // The delay starts with the new root. The eviction may have waited for an election.
-            let introduced = super::system::now()?;
+            let introduced = crate::agent::system::now()?;
             Some(Time(
                 introduced.saturating_add(ClusterState::ROOT_PROMOTION_TIME),
             ))
@@ -174,7 +179,7 @@ impl NodeApi {
 }
 
 /// Lists all nodes, ordered by peer index.
-pub(super) fn list(runtime: &node::NodeRuntime) -> Vec<Node> {
+pub(crate) fn list(runtime: &node::NodeRuntime) -> Vec<Node> {
     let mut nodes: Vec<Node> = NodeLister::new(runtime).nodes().collect();
     nodes.sort_by_key(|node| node.index);
     nodes
@@ -299,7 +304,7 @@ impl<'a> NodeLister<'a> {
 }
 
 /// Finds a node by name, by ID, by a unique ID prefix of at least four characters, or by `self`.
-pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result<Node, ApiError> {
+pub(crate) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result<Node, ApiError> {
     // Node names are DNS labels, so accept uppercase letters and a trailing dot.
     let name_or_id = name_or_id.trim_end_matches('.').to_ascii_lowercase();
     let nodes: Vec<Node> = NodeLister::new(runtime).nodes().collect();
@@ -357,7 +362,7 @@ async fn check_can_be_manager(runtime: &node::NodeRuntime, node: &Node) -> Resul
     }
 }
 
-pub(super) fn apply_label_changes(
+pub(crate) fn apply_label_changes(
     labels: &Labels,
     add: &Labels,
     remove: &[String],
@@ -383,7 +388,7 @@ pub(super) fn apply_label_changes(
 }
 
 /// Returns the status of another node according to gossip.
-pub(super) fn gossip_status(gossip: &GossipStatus, node: &NodeId) -> NodeStatus {
+pub(crate) fn gossip_status(gossip: &GossipStatus, node: &NodeId) -> NodeStatus {
     if gossip.up.contains(node) {
         NodeStatus::Ready
     } else if gossip.down.contains(node) {

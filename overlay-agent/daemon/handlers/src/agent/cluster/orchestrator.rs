@@ -4,21 +4,21 @@ use overlay_api::{ApiError, Code, cluster::InitRequest, orchestrator::Following}
 
 use crate::integration::{Integrations, Orchestrator};
 
-pub struct OrchestratorApi(pub(super) Integrations);
+pub struct OrchestratorApi(pub(crate) Integrations);
 
 impl OrchestratorApi {
-    pub(super) async fn follow_orchestrator(
+    pub(crate) async fn follow_orchestrator(
         &self,
         request: InitRequest,
     ) -> Result<Following, ApiError> {
         self.find()?.follow(request).await
     }
 
-    pub(super) async fn orchestrator(&self) -> Result<Following, ApiError> {
+    pub(crate) async fn orchestrator(&self) -> Result<Following, ApiError> {
         self.find()?.progress().await
     }
 
-    pub(super) async fn unfollow_orchestrator(&self) -> Result<(), ApiError> {
+    pub(crate) async fn unfollow_orchestrator(&self) -> Result<(), ApiError> {
         self.find()?.unfollow().await
     }
 

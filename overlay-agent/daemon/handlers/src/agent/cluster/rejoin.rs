@@ -14,16 +14,16 @@ use overlay_cluster::{
     replicated::view::ClusterView,
 };
 use overlay_control::join::{JoinGrant, JoiningNode};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::Message;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_transport::control::client::{ClientError, JoinOrigin};
 
-use super::{
+use super::membership::{join_via_manager, local_membership, no_manager_error, save_credentials};
+use crate::agent::{
     Agent,
-    current_node::HostState,
-    lifecycle::NodeLifecycle,
-    membership::{join_via_manager, local_membership, no_manager_error, save_credentials},
-    private_address::save_join_addresses,
+    node::{
+        current_node::HostState, lifecycle::NodeLifecycle, private_address::save_join_addresses,
+    },
 };
 
 /// The result of [`Agent::rejoin`].
@@ -86,7 +86,7 @@ impl NodeLifecycle {
     /// The former managers of a restored cluster may still have a quorum. A node that follows them
     /// rejoins only a later incarnation. A restore on a new host replaces the root CA, so a token
     /// with the current root cannot lead to one.
-    pub(super) async fn request_rejoin(
+    pub(crate) async fn request_rejoin(
         &self,
         runtime: &NodeRuntime,
         request: &JoinRequest,
@@ -156,7 +156,7 @@ impl NodeLifecycle {
 
     /// Restarts the node with the membership in `joined`. Endpoints, encryption keys and traffic are
     /// unaffected.
-    pub(super) async fn rejoin(
+    pub(crate) async fn rejoin(
         &self,
         runtime: Arc<NodeRuntime>,
         request: &JoinRequest,

@@ -22,11 +22,10 @@ use overlay_managers::status::VotingRole;
 use overlay_paths::traversal::RouteReason;
 use tokio::time::Instant;
 
-use super::{
+use super::{manager_access::require_manager, nodes::NodeApi};
+use crate::agent::{
     Agent, AgentBackend,
-    current_node::{CurrentNode, HostState},
-    manager_access::require_manager,
-    nodes::NodeApi,
+    node::current_node::{CurrentNode, HostState},
 };
 
 /// How long a batch of evictions may delay the key rotation that locks out the first of the evicted nodes.

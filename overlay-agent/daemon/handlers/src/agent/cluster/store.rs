@@ -10,11 +10,12 @@ use overlay_cluster::replicated::store::{
     EtcdLocation, StoreRow,
     key::{ClusterKey as Key, Recipient},
 };
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::diagnostic::Message;
-use overlay_runtime::NodeRuntime;
 use tokio::time::{Instant, sleep};
 
-use super::{manager_access::require_manager, system::rng};
+use super::manager_access::require_manager;
+use crate::agent::system::rng;
 
 /// How long a move waits for this manager to run on the new store.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -22,14 +23,14 @@ const SWITCH_POLL: Duration = Duration::from_millis(50);
 
 /// Handles one API call about the store.
 pub struct StoreApi {
-    pub(super) runtime: Arc<NodeRuntime>,
+    pub(crate) runtime: Arc<NodeRuntime>,
 }
 
-pub(super) fn store_error(message: Message) -> ApiError {
+pub(crate) fn store_error(message: Message) -> ApiError {
     ApiError::new(Code::Conflict, message.description(), message.remedy())
 }
 
-pub(super) fn checked_location(store: Option<EtcdStore>) -> Result<Option<EtcdLocation>, ApiError> {
+pub(crate) fn checked_location(store: Option<EtcdStore>) -> Result<Option<EtcdLocation>, ApiError> {
     let location = store.map(EtcdLocation::from);
     if let Some(location) = &location {
         location
@@ -48,7 +49,7 @@ fn not_in_etcd() -> ApiError {
 }
 
 /// Moves the state to `target`, and waits until this manager accepts changes again.
-pub(super) async fn move_to(
+pub(crate) async fn move_to(
     runtime: &NodeRuntime,
     target: Option<EtcdLocation>,
     recipient: Recipient,
@@ -81,11 +82,11 @@ impl StoreApi {
         StoreRow::read(&self.runtime.view().rows).etcd
     }
 
-    pub(super) fn store(&self) -> Result<Store, ApiError> {
+    pub(crate) fn store(&self) -> Result<Store, ApiError> {
         Ok(Store::new(self.location().map(Into::into)))
     }
 
-    pub(super) async fn move_store(
+    pub(crate) async fn move_store(
         &self,
         request: StoreMoveRequest,
     ) -> Result<StoreMoved, ApiError> {
@@ -102,14 +103,14 @@ impl StoreApi {
         })
     }
 
-    pub(super) async fn repair_store(&self) -> Result<Store, ApiError> {
+    pub(crate) async fn repair_store(&self) -> Result<Store, ApiError> {
         let manager = require_manager(&self.runtime)?;
         let log = manager.etcd().ok_or_else(not_in_etcd)?;
         log.repair().await.map_err(store_error)?;
         self.store()
     }
 
-    pub(super) async fn rotate_cluster_key(&self) -> Result<ClusterKey, ApiError> {
+    pub(crate) async fn rotate_cluster_key(&self) -> Result<ClusterKey, ApiError> {
         let manager = require_manager(&self.runtime)?;
         let log = manager.etcd().ok_or_else(not_in_etcd)?;
         let key = Key::generate(&mut rng()?);

@@ -9,9 +9,9 @@ use futures_util::StreamExt as _;
 use overlay_api::{ApiError, diagnostics::Diagnostics, event::EventQuery, network::Network};
 use overlay_config::Config;
 use overlay_diagnostics::{overview::DiagnosticRequest, redaction::Redactor};
-use overlay_kernel::probe_thread::run_on_named_thread;
+use overlay_kernel::probes::probe_thread::run_on_named_thread;
+use overlay_node_runtime::api_errors as errors;
 use overlay_reconciler::kernel_report;
-use overlay_runtime::api_errors as errors;
 use overlay_storage::Directories;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -19,8 +19,11 @@ use serde::Serialize;
 use super::to_value;
 use crate::{
     agent::{
-        current_node::CurrentNode, endpoint_listing::list_endpoints, keys::KeyApi,
-        nodes::find_node, overview::OverviewClient, status::StatusReporter,
+        cluster::nodes::find_node,
+        endpoint::listing::list_endpoints,
+        key_rotation::KeyApi,
+        node::current_node::CurrentNode,
+        status::{StatusReporter, overview::OverviewClient},
     },
     recent_log,
 };

@@ -9,12 +9,12 @@ use overlay_diagnostics::{
     history::{HistoryReport, HistoryRequest, merge::merge},
     overview::{DiagnosticRequest, OverviewRequest, hidden_networks_warning, list_limit},
 };
-use overlay_runtime::OverviewError;
+use overlay_node_runtime::OverviewError;
 
 use super::MAX_NAME_LEN;
 use crate::agent::{
-    nodes::find_node,
-    overview::{OverviewClient, network_names, query_problem},
+    cluster::nodes::find_node,
+    status::overview::{OverviewClient, network_names, query_problem},
 };
 
 pub struct HistoryApi {
@@ -61,7 +61,7 @@ impl HistoryApi {
                 Err(error) => problems.push(query_problem(&runtime, &node, &error)),
             }
         }
-        let mut history = merge(seconds, overlay_program::clock::now(), reports);
+        let mut history = merge(seconds, overlay_environment::clock::now(), reports);
         problems.extend(hidden_networks_warning(&network_names(&runtime)));
         history.problems.splice(..0, problems);
         Ok(history)

@@ -11,10 +11,13 @@ use overlay_diagnostics::{
     },
     overview::{MAX_LIST_ITEMS, visibility::Visibility},
 };
-use overlay_kernel::{endpoint_counters, netns::Netns, netns_worker::NetnsWorker};
+use overlay_kernel::{
+    counters::endpoint_counters,
+    namespaces::{netns::Netns, netns_worker::NetnsWorker},
+};
+use overlay_node_runtime::{DropSummary, NodeEventKind, NodeRuntime};
 use overlay_policy::PolicyMode;
-use overlay_runtime::{DropSummary, NodeEventKind, NodeRuntime};
-use overlay_sockets::tcp_counters;
+use overlay_syscalls::tcp_counters;
 use parking_lot::Mutex;
 use tokio::{
     sync::broadcast::error::RecvError,
@@ -22,8 +25,8 @@ use tokio::{
 };
 
 use crate::agent::{
-    counters::{CounterReader, Detail},
-    lookup::{network_name, vni_by_name},
+    cluster::lookup::{network_name, vni_by_name},
+    status::counters::{CounterReader, Detail},
 };
 
 pub struct HistoryRecorder {

@@ -39,12 +39,12 @@ pub(super) use self::{
 };
 use overlay_api::{ApiError, Code};
 use overlay_diagnostics::overview::{DiagnosticRequest, visibility::Visibility};
-use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 
 use self::{
     history_recorder::HistoryRecorder, test_endpoints::TestEndpoints, trace_steps::TraceSteps,
 };
-use super::{endpoints::EndpointApi, status::StatusReporter};
+use super::{endpoint::api::EndpointApi, status::StatusReporter};
 
 /// Maximum length of a host's or an endpoint's name. It is the limit for a DNS name.
 const MAX_NAME_LEN: usize = 253;

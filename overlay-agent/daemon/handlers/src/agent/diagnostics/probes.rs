@@ -1,5 +1,5 @@
 //! Sends probes and DNS queries. Each function uses the calling thread's network namespace, so it
-//! must run in [`Netns::run`](overlay_kernel::netns::Netns::run).
+//! must run in [`Netns::run`](overlay_kernel::namespaces::netns::Netns::run).
 
 use std::{
     io,

@@ -24,9 +24,9 @@ use overlay_diagnostics::{
     lookup::Lookup,
 };
 use overlay_dns as dns;
-use overlay_kernel::netns::Netns;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
-use overlay_sockets::wire_tap::WireTap;
+use overlay_kernel::namespaces::netns::Netns;
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
+use overlay_syscalls::wire_tap::WireTap;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery};
 use tokio::{
     io::AsyncReadExt as _,
@@ -40,7 +40,9 @@ use super::{
     test_run::SERVICE_NAME,
     trace_steps::{find_mtu_problem, inspect_tunnel},
 };
-use crate::agent::{lookup::find_network, resolvers::Resolvers, status::StatusReporter};
+use crate::agent::{
+    cluster::lookup::find_network, dns::resolvers::Resolvers, status::StatusReporter,
+};
 
 /// How long a round repeats a check, while the nodes learn of each other's endpoints.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);

@@ -14,10 +14,10 @@ use overlay_cluster::{names::Labels, replicated::view::ClusterView};
 use overlay_dataplane::desired::{Exposure, NetnsRef};
 use overlay_diagnostics::connectivity::{TestAction, TestPeer, TestStep};
 use overlay_endpoint::attach::EndpointRequest;
-use overlay_kernel::netns::Netns;
+use overlay_kernel::namespaces::netns::Netns;
+use overlay_node_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_policy::identity::NAMESPACE_LABEL;
 use overlay_reconciler::probe_netns::create_netns;
-use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use serde_json::Value;
 use tokio::{
     io::AsyncWriteExt as _,
@@ -29,8 +29,8 @@ use tokio::{
 
 use super::{probes, test_checks::TestChecks, test_loads::TestLoads, to_value};
 use crate::agent::{
-    endpoints::EndpointApi,
-    lookup::{network_name, vni_by_name},
+    cluster::lookup::{network_name, vni_by_name},
+    endpoint::api::EndpointApi,
     status::StatusReporter,
 };
 

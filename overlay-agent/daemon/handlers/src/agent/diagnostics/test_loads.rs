@@ -22,8 +22,8 @@ use overlay_api::{
 use overlay_diagnostics::connectivity::load::{
     LoadPlan, LoadPorts, LoadSample, LoadStep, LoadToken, cpu_usage,
 };
-use overlay_kernel::{cpu_load::idle_times, ethtool, netns::Netns};
-use overlay_runtime::NodeRuntime;
+use overlay_kernel::{counters::cpu_load::idle_times, ethtool, namespaces::netns::Netns};
+use overlay_node_runtime::NodeRuntime;
 use parking_lot::Mutex;
 use serde_json::Value;
 use socket2::SockRef;
@@ -36,7 +36,7 @@ use tokio::{
 };
 
 use super::{probes, to_value};
-use crate::agent::{lookup::vni_by_name, status::StatusReporter};
+use crate::agent::{cluster::lookup::vni_by_name, status::StatusReporter};
 
 /// How long the sender may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -23,8 +23,8 @@ use overlay_diagnostics::{
     },
     overview::DiagnosticRequest,
 };
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::address::subnet::find_free_subnet;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::{Notify, watch},
@@ -36,7 +36,7 @@ use super::{
     test_runner::TestRunner,
     test_throughput::ThroughputRun,
 };
-use crate::agent::{lookup::visible_networks, route_conflicts::host_routes};
+use crate::agent::{cluster::lookup::visible_networks, network::route_conflicts::host_routes};
 
 pub const SERVICE_NAME: &str = "test-service";
 /// The range for network benchmarks (RFC 2544). The hosts get a route to the temporary subnet, so a

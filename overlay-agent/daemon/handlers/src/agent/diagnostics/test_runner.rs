@@ -10,11 +10,10 @@ use overlay_api::{
     node::{Availability, NodeStatus},
     throughput::{Throughput, ThroughputRequest, ThroughputTest},
 };
-use overlay_cluster::encryption::EncryptionRequirement;
-use overlay_cluster::id::NodeId;
+use overlay_cluster::{encryption::EncryptionRequirement, id::NodeId};
 use overlay_diagnostics::connectivity::MAX_NODES;
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::text::name_list;
-use overlay_runtime::NodeRuntime;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use tokio::{
@@ -29,8 +28,10 @@ use super::{
     test_throughput::{self, ThroughputRun},
 };
 use crate::agent::{
-    lookup::visible_networks, networks::NetworkApi, nodes, overview::OverviewClient,
-    services::ServiceApi,
+    cluster::{lookup::visible_networks, nodes},
+    network::api::NetworkApi,
+    service::api::ServiceApi,
+    status::overview::OverviewClient,
 };
 
 /// Long enough for a pair whose ESP is blocked to fall back to UDP.
@@ -236,7 +237,7 @@ impl TestRunner {
 
     /// Removes the networks of old tests. It does nothing on a worker.
     pub(super) async fn remove_leftovers(&self, runtime: &NodeRuntime) {
-        let now = overlay_program::clock::now();
+        let now = overlay_environment::clock::now();
         for network in visible_networks(runtime).into_values() {
             if is_test(&network.labels) && Time(network.created).age(now) >= LEFTOVER_AGE {
                 let _retried_by_the_next_test =

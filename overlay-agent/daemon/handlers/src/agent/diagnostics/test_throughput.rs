@@ -16,12 +16,12 @@ use overlay_diagnostics::{
     },
     overview::DiagnosticRequest,
 };
-use overlay_runtime::NodeRuntime;
+use overlay_node_runtime::NodeRuntime;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use super::test_run::{STEP_TIMEOUT, TestNode};
-use crate::agent::{nodes, overview::OverviewClient};
+use crate::agent::{cluster::nodes, status::overview::OverviewClient};
 
 /// How long failed checks are repeated. With the longest loads, the test stays below
 /// [`TEST_LIFETIME`](super::test_endpoints::TEST_LIFETIME).

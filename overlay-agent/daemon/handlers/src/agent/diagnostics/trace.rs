@@ -26,8 +26,8 @@ use overlay_diagnostics::{
         TraceEnd, TraceStep, diagnose, name_hop, source_hop,
     },
 };
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::address::port::Protocol;
-use overlay_runtime::NodeRuntime;
 use overlay_service::backends::BackendState;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
@@ -36,7 +36,7 @@ use super::{
     MAX_NAME_LEN,
     trace_ends::{Source, TraceEnds},
 };
-use crate::agent::{lookup::find_network, overview::OverviewClient};
+use crate::agent::{cluster::lookup::find_network, status::overview::OverviewClient};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the probe to appear among a node's flows, which it reads once a second.

@@ -9,10 +9,10 @@ use overlay_diagnostics::{
     trace::{Target, TraceEnd},
 };
 use overlay_ebpf::abi::Vni;
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::text::visible::escape_line;
-use overlay_runtime::NodeRuntime;
 
-use crate::agent::policies::parties::{PartyResolver, contains};
+use crate::agent::policy::parties::{PartyResolver, contains};
 
 /// The container from which the probe is sent, as a member of one of its networks.
 #[derive(Clone)]

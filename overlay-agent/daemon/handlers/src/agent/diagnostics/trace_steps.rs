@@ -18,22 +18,22 @@ use overlay_diagnostics::{
     trace::{SocketReport, SourceReport, TraceAction, TraceStep, TunnelReport},
 };
 use overlay_dns as dns;
-use overlay_kernel::{interception::may_intercept, listeners::Listeners, netns::Netns};
+use overlay_kernel::namespaces::{interception::may_intercept, listeners::Listeners, netns::Netns};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::{
     address::port::Protocol,
     diagnostic::{ProblemCode, Subject},
 };
-use overlay_runtime::{NodeRuntime, api_errors as errors};
-use overlay_sockets::host_sockets;
+use overlay_syscalls::host_sockets;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use super::{probes, to_value};
 use crate::agent::{
-    lookup::vni_by_name,
+    cluster::lookup::vni_by_name,
+    dns::resolvers::Resolvers,
     paths::PathApi,
-    policies::parties::{PartyResolver, contains},
-    resolvers::Resolvers,
+    policy::parties::{PartyResolver, contains},
     status::StatusReporter,
 };
 

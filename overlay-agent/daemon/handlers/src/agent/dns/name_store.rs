@@ -6,12 +6,12 @@ use std::{
 };
 
 use overlay_dns::{Dns, names::DnsNames};
-use overlay_program::clock;
+use overlay_environment::clock;
 use overlay_storage::former_names;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-pub(super) struct DnsNameStore {
+pub(crate) struct DnsNameStore {
     state_dir: PathBuf,
     /// The revision of the names in the file. The lock is held during a write.
     stored_revision: Arc<Mutex<u64>>,

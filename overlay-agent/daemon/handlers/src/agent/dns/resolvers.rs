@@ -10,16 +10,16 @@ use overlay_config::Config;
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_dns::{self as dns, Dns, RequestedServers, ResolverMode};
 use overlay_ebpf::abi::Vni;
-use overlay_kernel::netns;
+use overlay_environment::{clock, ticks::until_tick};
+use overlay_kernel::namespaces::netns;
 use overlay_node::{NodeMachine, dns_names::DnsNames};
+use overlay_node_runtime::NodeRuntime;
 use overlay_paths::probe::PathId;
 use overlay_primitives::shared_map::SharedSet;
-use overlay_program::{clock, ticks::until_tick};
-use overlay_runtime::NodeRuntime;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
-use super::{current_node::CurrentNode, dns_name_store::DnsNameStore, host_dns::sync_host_dns};
-use crate::integration::Integrations;
+use super::{host_dns::sync_host_dns, name_store::DnsNameStore};
+use crate::{agent::node::current_node::CurrentNode, integration::Integrations};
 
 /// Interval between checks for changes in the reachability of other nodes.
 const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
@@ -47,7 +47,7 @@ impl NameSources {
         Self {
             view: machine.view().version,
             records: machine.gossip().store().root_hash(),
-            up_nodes: machine.up_nodes().clone(),
+            up_nodes: machine.reachability().up_nodes().clone(),
             failing_paths,
         }
     }
@@ -65,7 +65,7 @@ pub struct Resolvers {
 }
 
 impl Resolvers {
-    pub(super) fn new(
+    pub(crate) fn new(
         current: Arc<CurrentNode>,
         dns: Option<Arc<Dns>>,
         integrations: Integrations,
@@ -82,7 +82,7 @@ impl Resolvers {
 
     /// Spawns a task that starts the resolvers of existing endpoints, and then keeps the DNS names
     /// in sync with gossip.
-    pub(super) fn spawn_dns_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
+    pub(crate) fn spawn_dns_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         if let Some(dns) = self.dns.clone() {
             self.name_store.restore(&dns);
             let (resolvers, node) = (self.clone(), runtime.clone());
@@ -112,7 +112,7 @@ impl Resolvers {
     }
 
     /// Returns whether DNS is enabled both in the agent's configuration and for the network `vni`.
-    pub(super) fn is_dns_enabled(&self, vni: Vni) -> bool {
+    pub(crate) fn is_dns_enabled(&self, vni: Vni) -> bool {
         self.dns.is_some() && !self.connectivity(vni).without_dns
     }
 
@@ -151,7 +151,7 @@ impl Resolvers {
 
     /// Delays the queries that the endpoint's resolver forwards, until [`Self::ensure_resolver`] is
     /// called or [`DNS_SERVERS_TIMEOUT`] has passed.
-    pub(super) async fn await_dns_servers(&self, endpoint: &LocalEndpoint) {
+    pub(crate) async fn await_dns_servers(&self, endpoint: &LocalEndpoint) {
         let deadline = Instant::now() + DNS_SERVERS_TIMEOUT;
         // The attach request has already reported a resolver that cannot start.
         let _reported = self.configure_resolver(endpoint, Some(deadline)).await;
@@ -274,7 +274,7 @@ impl Resolvers {
     }
 
     /// Closes the resolvers of all of the node's endpoints.
-    pub(super) async fn stop_resolvers(&self, runtime: &NodeRuntime) {
+    pub(crate) async fn stop_resolvers(&self, runtime: &NodeRuntime) {
         let Some(dns) = &self.dns else {
             return;
         };
@@ -297,27 +297,27 @@ impl Resolvers {
         }
     }
 
-    pub(super) fn reload(&self, config: &Config) {
+    pub(crate) fn reload(&self, config: &Config) {
         if let Some(dns) = &self.dns {
             dns.reload(&config.dns);
         }
     }
 
     /// Stores the names for the next agent process.
-    pub(super) async fn save_dns_names(&self) {
+    pub(crate) async fn save_dns_names(&self) {
         if let Some(dns) = &self.dns {
             self.name_store.save(dns.names()).await;
         }
     }
 
-    pub(super) async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         if let Some(dns) = &self.dns {
             dns.stop().await;
         }
     }
 }
 
-pub(super) fn publish_aliases(runtime: &NodeRuntime, endpoint: &LocalEndpoint) {
+pub(crate) fn publish_aliases(runtime: &NodeRuntime, endpoint: &LocalEndpoint) {
     if !endpoint.exposed.aliases.is_empty() {
         runtime.set_aliases(endpoint.vni, &endpoint.name, &endpoint.exposed.aliases);
     }

@@ -7,14 +7,15 @@ use overlay_api::{
     address::{Reservation, ReserveRequest},
 };
 use overlay_endpoint::attach::reservation;
+use overlay_node_runtime::{NodeRuntime, ReleaseError, api_errors as errors};
 use overlay_primitives::{address::family::Family, text::parse_error};
-use overlay_runtime::{NodeRuntime, ReleaseError, api_errors as errors};
 
-use super::{current_node::CurrentNode, engine_range::check_addresses, lookup};
+use super::engine_range::check_addresses;
+use crate::agent::{cluster::lookup, node::current_node::CurrentNode};
 
 /// Handles the API calls for IP address reservations.
 pub struct AddressApi {
-    pub(super) current: Arc<CurrentNode>,
+    pub(crate) current: Arc<CurrentNode>,
 }
 
 impl AddressApi {

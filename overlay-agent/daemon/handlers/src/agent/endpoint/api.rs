@@ -9,33 +9,36 @@ use overlay_api::{
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach;
-use overlay_kernel::netns;
+use overlay_kernel::namespaces::netns;
 use overlay_node as node;
-use overlay_runtime::{
+use overlay_node_runtime::{
     DetachError, NodeRuntime,
     api_errors::{self as errors, attach_error},
 };
 
 use super::{
-    current_node::CurrentNode,
-    endpoint_listing::{list_endpoints, to_api_endpoint},
     engine_range::check_addresses,
     exposed::{self, SubnetGrants},
     gateways::{self, Gateways},
-    host_ports, lookup,
-    resolvers::{Resolvers, publish_aliases},
+    host_ports,
+    listing::{list_endpoints, to_api_endpoint},
+};
+use crate::agent::{
+    cluster::lookup,
+    dns::resolvers::{Resolvers, publish_aliases},
+    node::current_node::CurrentNode,
 };
 
 /// Attaches and detaches endpoints, together with their gateways, subnets and resolvers.
 pub struct EndpointApi {
-    pub(super) current: Arc<CurrentNode>,
-    pub(super) gateways: Arc<Gateways>,
-    pub(super) grants: Arc<SubnetGrants>,
-    pub(super) resolvers: Arc<Resolvers>,
+    pub(crate) current: Arc<CurrentNode>,
+    pub(crate) gateways: Arc<Gateways>,
+    pub(crate) grants: Arc<SubnetGrants>,
+    pub(crate) resolvers: Arc<Resolvers>,
 }
 
 impl EndpointApi {
-    pub(super) fn endpoints(&self, query: EndpointQuery) -> Result<Vec<Endpoint>, ApiError> {
+    pub(crate) fn endpoints(&self, query: EndpointQuery) -> Result<Vec<Endpoint>, ApiError> {
         let runtime = self.current.runtime()?;
         let network = match &query.network {
             None => None,
@@ -44,7 +47,7 @@ impl EndpointApi {
         Ok(list_endpoints(&runtime, network, query.all))
     }
 
-    pub(super) async fn attach(&self, request: EndpointAttach) -> Result<Endpoint, ApiError> {
+    pub(crate) async fn attach(&self, request: EndpointAttach) -> Result<Endpoint, ApiError> {
         let (runtime, _delay) = self.current.runtime_after_relocation().await?;
         let request = request.into_request()?;
         lookup::wait_for_network(&runtime, &request.network).await;
@@ -111,7 +114,7 @@ impl EndpointApi {
         Ok(endpoint)
     }
 
-    pub(super) fn endpoint(&self, network: String, name: String) -> Result<Endpoint, ApiError> {
+    pub(crate) fn endpoint(&self, network: String, name: String) -> Result<Endpoint, ApiError> {
         let runtime = self.current.runtime()?;
         let vni = lookup::vni_by_name(&runtime, &network)?;
         let endpoints = runtime.endpoints();
@@ -129,14 +132,14 @@ impl EndpointApi {
             })
     }
 
-    pub(super) async fn detach(&self, network: String, name: String) -> Result<(), ApiError> {
+    pub(crate) async fn detach(&self, network: String, name: String) -> Result<(), ApiError> {
         let _delay = self.current.runtime_for_request().await?;
         self.detach_now(network, name).await
     }
 
     /// Like [`Self::detach`], but fails during a restart of the node. A caller that holds the node
     /// must not wait, because the restart waits for that caller.
-    pub(super) async fn detach_now(&self, network: String, name: String) -> Result<(), ApiError> {
+    pub(crate) async fn detach_now(&self, network: String, name: String) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
         let gateway = lookup::vni_by_name(&runtime, &network)
             .ok()

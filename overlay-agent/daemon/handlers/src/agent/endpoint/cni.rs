@@ -14,20 +14,26 @@ use overlay_dataplane::{
     desired::LocalEndpoint, endpoint_name::host_device_name, workload::WorkloadChange,
 };
 use overlay_dns as dns;
-use overlay_kernel::{endpoint_link, links, rtnl};
+use overlay_kernel::{
+    devices::{endpoint_link, links},
+    rtnl,
+};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::address::family::Family;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 use overlay_storage::interfaces::InterfaceRecords;
 
-use super::{
-    current_node::{CurrentNode, HostState},
-    endpoints::EndpointApi,
-    host_ports,
-    lookup::{self, network_name},
-    node_changes::RETRY_INTERVAL,
-    resolvers::Resolvers,
+use super::{api::EndpointApi, host_ports};
+use crate::{
+    agent::{
+        cluster::lookup::{self, network_name},
+        dns::resolvers::Resolvers,
+        node::{
+            current_node::{CurrentNode, HostState},
+            node_changes::RETRY_INTERVAL,
+        },
+    },
+    integration::Integrations,
 };
-use crate::integration::Integrations;
 
 /// Subdirectory of the run directory in which the plugin saves the CNI `DEL` calls that it could
 /// not deliver to the agent.
@@ -45,7 +51,7 @@ pub struct CniHandler {
 }
 
 impl CniHandler {
-    pub(super) fn new(
+    pub(crate) fn new(
         current: Arc<CurrentNode>,
         endpoints: Arc<EndpointApi>,
         resolvers: Arc<Resolvers>,
@@ -62,7 +68,7 @@ impl CniHandler {
         }
     }
 
-    pub(super) async fn cni(&self, call: PluginCall) -> Result<PluginAnswer, ApiError> {
+    pub(crate) async fn cni(&self, call: PluginCall) -> Result<PluginAnswer, ApiError> {
         let operation = call.operation()?;
         if matches!(
             (&operation, self.current.state()),
@@ -267,7 +273,7 @@ impl CniHandler {
         }
     }
 
-    pub(super) fn spawn_pending_delete_task(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
+    pub(crate) fn spawn_pending_delete_task(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (handler, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             loop {

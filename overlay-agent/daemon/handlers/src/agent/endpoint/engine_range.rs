@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::network::{networks::ClusterNetwork, origin::ENGINE_ADDRESSES_LABEL};
-use overlay_runtime::NodeRuntime;
+use overlay_node_runtime::NodeRuntime;
 
 /// Rejects an address in the range that the network's Docker daemon allocates from. Docker does not
 /// check whether such an address is already in use.
@@ -33,7 +33,7 @@ pub fn check_outside_engine_range(
 }
 
 /// Applies [`check_outside_engine_range`] to each address. Succeeds if `network` is unknown.
-pub(super) fn check_addresses(
+pub(crate) fn check_addresses(
     runtime: &NodeRuntime,
     network: &str,
     addresses: impl IntoIterator<Item = IpAddr>,

@@ -10,10 +10,11 @@ use overlay_dataplane::{
     desired::{LocalEndpoint, NetnsRef},
     endpoint_name::host_device_name,
 };
-use overlay_kernel::netns::Netns;
-use overlay_runtime::NodeRuntime;
+use overlay_kernel::namespaces::netns::Netns;
+use overlay_node_runtime::NodeRuntime;
 
-use super::{endpoints::EndpointApi, lookup::network_name, resolvers::Resolvers};
+use super::api::EndpointApi;
+use crate::agent::{cluster::lookup::network_name, dns::resolvers::Resolvers};
 
 /// Delay between the deletion of a network namespace and the detachment of its endpoint. Some
 /// containers are recreated immediately under the same name.
@@ -21,13 +22,13 @@ const DETACH_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Watches the network namespaces of this node's endpoints.
 pub struct NamespaceWatcher {
-    pub(super) endpoints: Arc<EndpointApi>,
-    pub(super) resolvers: Arc<Resolvers>,
+    pub(crate) endpoints: Arc<EndpointApi>,
+    pub(crate) resolvers: Arc<Resolvers>,
 }
 
 impl NamespaceWatcher {
     /// Spawns a task that detaches the endpoints of exited containers until the node stops.
-    pub(super) fn spawn_exit_watcher(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
+    pub(crate) fn spawn_exit_watcher(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (watcher, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             let mut outcomes = node.outcomes();

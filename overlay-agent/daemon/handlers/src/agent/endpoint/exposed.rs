@@ -5,15 +5,15 @@ use std::sync::Arc;
 use overlay_api::ApiError;
 use overlay_cluster::replicated::command::Command;
 use overlay_endpoint::owned;
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_runtime::NodeRuntime;
 use tokio::sync::Mutex;
 
-use super::node_changes::NodeChanges;
+use crate::agent::node::node_changes::NodeChanges;
 
 /// Requests the managers' permission (a grant) for each subnet that is routed to an endpoint of
 /// this node, and releases this node's other grants. The caller must hold [`SubnetGrants::grant_lock`].
-pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiError> {
+pub(crate) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let Some(write) =
         runtime.read(|machine| owned::pending_write_of(machine.view(), machine.endpoints()))
     else {
@@ -36,13 +36,13 @@ pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiE
 #[derive(Default)]
 pub struct SubnetGrants {
     /// Held during a request to the managers to grant or release owned subnets.
-    pub(super) grant_lock: Mutex<()>,
+    pub(crate) grant_lock: Mutex<()>,
 }
 
 impl SubnetGrants {
     /// Spawns a task that periodically calls [`sync_subnet_grants`]. This releases the grants that
     /// were left behind by a reboot or while the managers were unreachable.
-    pub(super) fn spawn_grant_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
+    pub(crate) fn spawn_grant_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (grants, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             let mut changes = NodeChanges::new(&node);

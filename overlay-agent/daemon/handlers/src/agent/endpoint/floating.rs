@@ -16,23 +16,25 @@ use overlay_cluster::{
 use overlay_control::member::CommandProposalError;
 use overlay_dataplane::routing::{FloatingClaim, floating_holders};
 use overlay_endpoint::floating::admission;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_service::admission::allocate_addresses;
 
-use super::{
-    engine_range::check_outside_engine_range,
-    lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
-    manager_access::require_manager,
-    services::address_to_avoid,
+use super::engine_range::check_outside_engine_range;
+use crate::agent::{
+    cluster::{
+        lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
+        manager_access::require_manager,
+    },
+    service::api::address_to_avoid,
 };
 
 /// Handles the API calls for floating addresses.
 pub struct FloatingApi {
-    pub(super) runtime: Arc<NodeRuntime>,
+    pub(crate) runtime: Arc<NodeRuntime>,
 }
 
 impl FloatingApi {
-    pub(super) fn floating_addresses(&self) -> Result<Vec<FloatingAddress>, ApiError> {
+    pub(crate) fn floating_addresses(&self) -> Result<Vec<FloatingAddress>, ApiError> {
         let (rows, networks) = (visible_rows(&self.runtime), visible_networks(&self.runtime));
         let claims = self.runtime.read(|it| it.lookup().floating_claims());
         let describe = |it: ClusterFloating| {
@@ -44,7 +46,7 @@ impl FloatingApi {
         Ok(all)
     }
 
-    pub(super) async fn create_floating_address(
+    pub(crate) async fn create_floating_address(
         &self,
         request: FloatingCreate,
     ) -> Result<FloatingAddress, ApiError> {
@@ -93,7 +95,7 @@ impl FloatingApi {
         Ok(self.describe(floating, &network, &[]))
     }
 
-    pub(super) async fn remove_floating_address(
+    pub(crate) async fn remove_floating_address(
         &self,
         network: String,
         name: String,
@@ -140,7 +142,7 @@ impl FloatingApi {
         let claims = self.runtime.read(|machine| {
             let describe = |claim: &FloatingClaim| {
                 let key = (claim.vni, claim.mac);
-                let endpoint = match machine.accepted_endpoints().get(&claim.node, key) {
+                let endpoint = match machine.remote().accepted().get(&claim.node, key) {
                     Some(remote) => remote.name.to_string(),
                     None => {
                         let mut local = machine.endpoints().iter();

@@ -25,31 +25,33 @@ use overlay_endpoint::{
     gateway::{self, RESERVATION_OWNER},
     host::HostOptions,
 };
-use overlay_kernel::{addresses, links, rtnl};
+use overlay_kernel::{
+    devices::{addresses, links},
+    rtnl,
+};
 use overlay_node::{NodeAttachError, NodeMachine};
+use overlay_node_runtime::{
+    AttachError, NodeRuntime,
+    api_errors::{self as errors, attach_error},
+};
 use overlay_primitives::{
     address::subnet::Subnet,
     diagnostic::{Message, ProblemCode},
 };
-use overlay_runtime::{
-    AttachError, NodeRuntime,
-    api_errors::{self as errors, attach_error},
-};
 use tokio::time::Instant;
 
-use super::{
-    current_node::CurrentNode,
-    endpoint_listing::to_api_endpoint,
-    lookup::{self, network_name},
-    node_changes::NodeChanges,
-    route_conflicts::{check_routes, host_routes},
+use super::listing::to_api_endpoint;
+use crate::agent::{
+    cluster::lookup::{self, network_name},
+    network::route_conflicts::{check_routes, host_routes},
+    node::{current_node::CurrentNode, node_changes::NodeChanges},
 };
 
 /// Time for which a gateway is kept after its last endpoint is detached. Containers that run in
 /// sequence then do not have to wait for a new gateway.
 const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum interval between two checks of a changing cluster view.
-pub(super) const VIEW_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const VIEW_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which the status reports a gateway that the kernel has rejected. The failed attach is
 /// rolled back, so no retry would show that the cause is fixed.
 const REJECTION_LIFETIME: Duration = Duration::from_secs(300);
@@ -83,7 +85,7 @@ pub struct Gateways {
 }
 
 impl Gateways {
-    pub(super) fn new(current: Arc<CurrentNode>) -> Self {
+    pub(crate) fn new(current: Arc<CurrentNode>) -> Self {
         Self {
             current,
             gateways: tokio::sync::Mutex::default(),
@@ -180,7 +182,7 @@ impl Gateways {
 
     /// Removes a gateway that was created for an endpoint that then failed to attach. Keeps the
     /// gateway if another request has needed it since.
-    pub(super) async fn roll_back_gateway(
+    pub(crate) async fn roll_back_gateway(
         &self,
         runtime: &Arc<NodeRuntime>,
         (gateway, requested_at): &(LocalEndpoint, Instant),
@@ -209,13 +211,13 @@ impl Gateways {
     }
 
     /// Blocks the creation and removal of gateways.
-    pub(super) async fn lock(&self) -> impl Drop {
+    pub(crate) async fn lock(&self) -> impl Drop {
         self.gateways.lock().await
     }
 
     /// Restores the gateways of the networks to which the host itself is attached. A failure is left
     /// to the task of [`Self::spawn_gateway_sync`].
-    pub(super) async fn restore_host(&self, runtime: &Arc<NodeRuntime>) {
+    pub(crate) async fn restore_host(&self, runtime: &Arc<NodeRuntime>) {
         let desired = runtime.read(|it| it.endpoints().desired_gateways(it.view()));
         for vni in desired {
             if runtime.read(|it| it.endpoints().host_options(vni).is_some()) {
@@ -228,7 +230,7 @@ impl Gateways {
     }
 
     /// Undoes [`Self::attach_host`]. Fails while this host has other endpoints in the network.
-    pub(super) async fn detach_host(
+    pub(crate) async fn detach_host(
         &self,
         runtime: &Arc<NodeRuntime>,
         gateway: &LocalEndpoint,
@@ -265,7 +267,7 @@ impl Gateways {
     }
 
     /// Spawns a task that creates missing gateways and removes idle ones until the node stops.
-    pub(super) fn spawn_gateway_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
+    pub(crate) fn spawn_gateway_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (this, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             let (mut views, mut changes) = (node.subscribe_views(), NodeChanges::new(&node));
@@ -307,7 +309,7 @@ impl Gateways {
 }
 
 /// Reserves exactly the addresses of `gateway`, so that it is restored with `options` after a reboot.
-pub(super) async fn keep_gateway(
+pub(crate) async fn keep_gateway(
     runtime: &NodeRuntime,
     gateway: &LocalEndpoint,
     options: &HostOptions,
@@ -330,7 +332,7 @@ pub(super) async fn keep_gateway(
 }
 
 /// Releases the addresses that are reserved for the gateway in `vni`, except those in `kept`.
-pub(super) async fn release_gateway_addresses(
+pub(crate) async fn release_gateway_addresses(
     runtime: &NodeRuntime,
     vni: Vni,
     kept: &[IpAddr],
@@ -351,12 +353,12 @@ pub fn find_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
     find_any_gateway(runtime, vni).filter(|gateway| !gateway.is_ingress_only())
 }
 
-pub(super) fn find_any_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
+pub(crate) fn find_any_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
     runtime.read(|machine| machine.endpoints().gateway(vni).cloned())
 }
 
 /// Returns the networks in which this host must keep its gateway.
-pub(super) fn needed_gateways(machine: &NodeMachine) -> BTreeSet<Vni> {
+pub(crate) fn needed_gateways(machine: &NodeMachine) -> BTreeSet<Vni> {
     let mut networks = machine.endpoints().desired_gateways(machine.view());
     networks.extend(machine.ports().ingress_networks());
     networks
@@ -399,7 +401,7 @@ async fn remove_idle_gateways(
     Ok(())
 }
 
-pub(super) async fn remove_gateway(
+pub(crate) async fn remove_gateway(
     runtime: &Arc<NodeRuntime>,
     gateway: &LocalEndpoint,
 ) -> Result<(), ApiError> {
@@ -411,7 +413,7 @@ pub(super) async fn remove_gateway(
 
 /// Returns an error if a gateway in `network` would conflict with an address or a route of this
 /// host, or would capture traffic to a node's underlay address.
-pub(super) async fn check_host_conflicts(
+pub(crate) async fn check_host_conflicts(
     runtime: &NodeRuntime,
     network: &ClusterNetwork,
 ) -> Result<(), ApiError> {

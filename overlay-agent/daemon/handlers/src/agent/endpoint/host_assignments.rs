@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use overlay_api::{ApiError, Code, Empty, host::AssignedHost};
 use overlay_cluster::{
-    names::NodeName,
-    names::SoftwareVersion,
+    names::{NodeName, SoftwareVersion},
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::row_error::check_min_release,
 };
@@ -16,20 +15,20 @@ use overlay_endpoint::{
     owned,
 };
 use overlay_gossip::record::is_dns_label;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 
-use super::{
+use crate::agent::cluster::{
     lookup::{visible_networks, visible_rows, write_rows},
     nodes::find_node,
 };
 
 /// Handles one API call about the assignments.
 pub struct HostAssignmentApi {
-    pub(super) runtime: Arc<NodeRuntime>,
+    pub(crate) runtime: Arc<NodeRuntime>,
 }
 
 impl HostAssignmentApi {
-    pub(super) fn assigned_hosts(&self) -> Result<Vec<AssignedHost>, ApiError> {
+    pub(crate) fn assigned_hosts(&self) -> Result<Vec<AssignedHost>, ApiError> {
         let (view, rows) = (self.runtime.view(), visible_rows(&self.runtime));
         let all = view.peers.iter().flat_map(|(id, member)| {
             HostAssignment::of_node(&rows, *id)
@@ -38,7 +37,7 @@ impl HostAssignmentApi {
         Ok(all.collect())
     }
 
-    pub(super) async fn assign_host(&self, request: AssignedHost) -> Result<Empty, ApiError> {
+    pub(crate) async fn assign_host(&self, request: AssignedHost) -> Result<Empty, ApiError> {
         let runtime = &self.runtime;
         let node = find_node(runtime, &request.node)?.id;
         let networks = visible_networks(runtime);
@@ -56,7 +55,7 @@ impl HostAssignmentApi {
         Ok(Empty {})
     }
 
-    pub(super) async fn unassign_host(
+    pub(crate) async fn unassign_host(
         &self,
         node: String,
         network: String,
@@ -70,7 +69,7 @@ impl HostAssignmentApi {
 }
 
 /// Checks everything that does not depend on the host's own state.
-pub(super) fn check<'a>(
+pub(crate) fn check<'a>(
     request: &AssignedHost,
     member: (&NodeName, &SoftwareVersion),
     networks: impl Iterator<Item = &'a ClusterNetwork> + Clone,

@@ -11,21 +11,24 @@ use overlay_endpoint::{
     attach::{EndpointRequest, exposed::ExposureError},
     host::{HostAssignment, HostOptions},
 };
+use overlay_node_runtime::{NodeRuntime, api_errors::attach_error};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_runtime::{NodeRuntime, api_errors::attach_error};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    current_node::HostState,
-    endpoint_listing::to_api_endpoint,
-    endpoints::EndpointApi,
+    api::EndpointApi,
     engine_range::check_addresses,
     exposed::sync_subnet_grants,
     gateways::{self, find_gateway},
-    host_dns,
-    lookup::{self, network_name},
-    node_changes::NodeChanges,
-    nodes::apply_label_changes,
+    listing::to_api_endpoint,
+};
+use crate::agent::{
+    cluster::{
+        lookup::{self, network_name},
+        nodes::apply_label_changes,
+    },
+    dns::host_dns,
+    node::{current_node::HostState, node_changes::NodeChanges},
 };
 
 /// Maximum time for which the agent's readiness waits for the host's addresses.
@@ -33,7 +36,7 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(30);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl EndpointApi {
-    pub(super) async fn update_host(
+    pub(crate) async fn update_host(
         &self,
         network: String,
         mut update: HostUpdate,
@@ -57,7 +60,7 @@ impl EndpointApi {
 
     /// Waits until the host has its addresses again, so that a service can bind them once the agent is
     /// ready. This needs no manager. The node may first need an address on the underlay.
-    pub(super) async fn restore_host(&self) {
+    pub(crate) async fn restore_host(&self) {
         let restore = async {
             while matches!(
                 self.current.state(),
@@ -173,7 +176,7 @@ impl EndpointApi {
     }
 
     /// Spawns a task that follows the managers' assignments for this host until the node stops.
-    pub(super) fn spawn_host_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
+    pub(crate) fn spawn_host_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (this, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             let mut changes = NodeChanges::new(&node);
@@ -272,7 +275,7 @@ fn outdated_hosts(runtime: &NodeRuntime) -> BTreeMap<Vni, Option<HostOptions>> {
 }
 
 /// Fails if the managers decide about the host's endpoint in `vni`, because they would undo a change.
-pub(super) fn check_unassigned(runtime: &NodeRuntime, vni: Vni) -> Result<(), ApiError> {
+pub(crate) fn check_unassigned(runtime: &NodeRuntime, vni: Vni) -> Result<(), ApiError> {
     let (view, network) = (runtime.view(), network_name(runtime, vni));
     match HostAssignment::of_node(&view.rows, view.node).any(|it| it.network == network) {
         true => Err(ApiError::new(

@@ -7,23 +7,23 @@ use std::{
 };
 
 use overlay_api::{ApiError, Code};
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::address::{
     coalesce::coalesce,
     host_socket::HostSocket,
     kept_sockets::{can_share, is_wide, within},
     port::{MAX_PORTS, Protocol, PublishedPort},
 };
-use overlay_runtime::NodeRuntime;
 use socket2::{Domain, Socket, Type};
 
-use super::ingress;
+use crate::agent::service::ingress;
 
 /// Checks that `ports` can be published on this host.
 ///
 /// Rejects IP addresses that the host does not have. Unless a range [is wide](is_wide), also
 /// rejects the overlay's own tunnel ports, and ports that another process has bound. The latter
 /// check is skipped if `caller_holds_ports` is set.
-pub(super) async fn check(
+pub(crate) async fn check(
     runtime: &NodeRuntime,
     ports: &[PublishedPort],
     caller_holds_ports: bool,
@@ -125,7 +125,7 @@ fn try_bind(protocol: Protocol, at: SocketAddr) -> io::Result<()> {
 }
 
 /// Lists the ports that stay with the host, although an endpoint publishes them as part of `ports`.
-pub(super) fn kept_by_host(runtime: &NodeRuntime, ports: &[PublishedPort]) -> Vec<String> {
+pub(crate) fn kept_by_host(runtime: &NodeRuntime, ports: &[PublishedPort]) -> Vec<String> {
     if ports.is_empty() {
         return Vec::new();
     }

@@ -6,13 +6,14 @@ use overlay_api::endpoint::{Endpoint, Netns};
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::{gateway, owned, row::EndpointAttributes};
-use overlay_runtime::NodeRuntime;
+use overlay_node_runtime::NodeRuntime;
 
-use super::{disconnected_endpoints, host_ports, lookup::network_name};
+use super::{host_ports, problems::disconnected_endpoints};
+use crate::agent::cluster::lookup::network_name;
 
 /// Lists this node's endpoints, optionally in one network only. With `all`, also lists the other
 /// nodes' endpoints that this node has learned of.
-pub(super) fn list_endpoints(
+pub(crate) fn list_endpoints(
     runtime: &NodeRuntime,
     network: Option<Vni>,
     all: bool,
@@ -66,7 +67,7 @@ pub(super) fn list_endpoints(
     endpoints
 }
 
-pub(super) fn to_api_endpoint(runtime: &NodeRuntime, endpoint: &LocalEndpoint) -> Endpoint {
+pub(crate) fn to_api_endpoint(runtime: &NodeRuntime, endpoint: &LocalEndpoint) -> Endpoint {
     let view = runtime.view();
     let device = host_device_name(endpoint.vni, endpoint.mac);
     Endpoint {

@@ -8,13 +8,13 @@ use overlay_api::{ApiError, node::OwnableSubnets};
 use overlay_cluster::replicated::row_error::{OwnedSubnetError, check_min_release};
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::owned_limits::WorkerSubnets;
-use overlay_kernel::{direct_subnets, routing_watch::RoutingWatch};
+use overlay_environment::ticks::until_tick;
+use overlay_kernel::routing::{direct_subnets, routing_watch::RoutingWatch};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY};
-use overlay_program::ticks::until_tick;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::time::Instant;
 
-use super::lookup::{visible_rows, write_rows};
+use crate::agent::cluster::lookup::{visible_rows, write_rows};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a scan as a multiple of its duration, because a host may have a million routes.
@@ -23,16 +23,16 @@ const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Handles one API call about the subnets that workers may own.
 pub struct OwnableApi {
-    pub(super) runtime: Arc<NodeRuntime>,
+    pub(crate) runtime: Arc<NodeRuntime>,
 }
 
 impl OwnableApi {
-    pub(super) fn ownable_subnets(&self) -> Result<OwnableSubnets, ApiError> {
+    pub(crate) fn ownable_subnets(&self) -> Result<OwnableSubnets, ApiError> {
         let WorkerSubnets { allowed } = WorkerSubnets::from_rows(&visible_rows(&self.runtime));
         Ok(OwnableSubnets { allowed })
     }
 
-    pub(super) async fn set_ownable_subnets(
+    pub(crate) async fn set_ownable_subnets(
         &self,
         OwnableSubnets { allowed }: OwnableSubnets,
     ) -> Result<OwnableSubnets, ApiError> {
@@ -61,7 +61,7 @@ impl OwnableApi {
 }
 
 /// Passes the host's direct subnets to the node, and reports an owned subnet that the node refuses.
-pub(super) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
+pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
     let (mut watch, mut listed, mut published_for) = (RoutingWatch::default(), None, None);
     loop {
         let (started, view) = (Instant::now(), Some(runtime.view().version));

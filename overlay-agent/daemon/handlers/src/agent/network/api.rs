@@ -30,20 +30,24 @@ use overlay_cluster::{
 };
 use overlay_control::{member::CommandProposalError, prepare::placeholder};
 use overlay_ebpf::abi::Vni;
+use overlay_node_runtime::{NodeRuntime, UpstreamError, api_errors as errors};
 use overlay_primitives::address::subnet;
-use overlay_runtime::{NodeRuntime, UpstreamError, api_errors as errors};
 use tokio::{sync::watch, task::spawn_blocking};
 
 use super::{
-    current_node::CurrentNode,
-    diagnostics::is_test,
-    dry_run::StateCopy,
-    endpoint_listing::list_endpoints,
-    lookup::{find_network, visible_networks, visible_rows, wait_until_visible, write_rows},
-    manager_access::{no_cluster_state, require_manager},
     network_use::{NetworkUse, count_endpoints},
     route_conflicts::{check_routes, host_routes},
-    services::{self, ServiceApi},
+};
+use crate::agent::{
+    cluster::{
+        dry_run::StateCopy,
+        lookup::{find_network, visible_networks, visible_rows, wait_until_visible, write_rows},
+        manager_access::{no_cluster_state, require_manager},
+    },
+    diagnostics::is_test,
+    endpoint::listing::list_endpoints,
+    node::current_node::CurrentNode,
+    service::api::{ServiceApi, check_declared_ports},
 };
 
 /// Handles the API calls for networks.
@@ -57,7 +61,7 @@ pub struct NetworkApi {
 }
 
 impl NetworkApi {
-    pub(super) fn new(current: Arc<CurrentNode>, services: Arc<ServiceApi>) -> Self {
+    pub(crate) fn new(current: Arc<CurrentNode>, services: Arc<ServiceApi>) -> Self {
         Self {
             current,
             services,
@@ -66,7 +70,7 @@ impl NetworkApi {
         }
     }
 
-    pub(super) fn networks(&self) -> Result<Vec<Network>, ApiError> {
+    pub(crate) fn networks(&self) -> Result<Vec<Network>, ApiError> {
         let runtime = self.current.runtime()?;
         Ok(visible_networks(&runtime)
             .values()
@@ -77,7 +81,7 @@ impl NetworkApi {
     pub async fn create_network(&self, request: NetworkCreate) -> Result<Network, ApiError> {
         let runtime = self.current.runtime()?;
         let name = request.name.clone();
-        services::check_declared_ports(&runtime, &request)?;
+        check_declared_ports(&runtime, &request)?;
         let mut routes = host_routes().await?;
         if (request.subnets.iter()).any(|it| check_routes(it.subnet, &routes).is_err()) {
             // The route may lead through the gateway of a network that has just been removed.
@@ -106,7 +110,7 @@ impl NetworkApi {
     ) -> Result<Network, ApiError> {
         let runtime = self.current.runtime()?;
         let name = request.name.clone();
-        services::check_declared_ports(&runtime, &request)?;
+        check_declared_ports(&runtime, &request)?;
         if let Some(endpoints) = runtime.endpoint_counts().remove(&unnamed.vni) {
             let name = unnamed.name.clone();
             return Err(ApiError::conflict(&NetworkError::HasEndpoints {
@@ -183,7 +187,7 @@ impl NetworkApi {
         }
     }
 
-    pub(super) async fn allocations(&self) -> Result<Allocations, ApiError> {
+    pub(crate) async fn allocations(&self) -> Result<Allocations, ApiError> {
         let copy = self.copy_state().await?;
         let log = copy.state.cluster().ok_or_else(ApiError::not_member)?;
         Ok(Allocations {
@@ -193,7 +197,7 @@ impl NetworkApi {
         })
     }
 
-    pub(super) async fn dry_run(&self, request: DryRun) -> Result<DryRunOutcome, ApiError> {
+    pub(crate) async fn dry_run(&self, request: DryRun) -> Result<DryRunOutcome, ApiError> {
         let copy = self.copy_state().await?;
         // Use the blocking pool, because a cluster file can have thousands of objects.
         let outcome = spawn_blocking(move || copy.run(request.calls)).await;
@@ -208,7 +212,7 @@ impl NetworkApi {
         }
         Ok(StateCopy {
             state,
-            now: overlay_program::clock::now().0,
+            now: overlay_environment::clock::now().0,
             routes: host_routes().await?,
             avoided_subnets: self.orchestrator_subnets.borrow().clone(),
             endpoints: runtime.endpoint_counts(),
@@ -228,7 +232,7 @@ impl NetworkApi {
         subnets
     }
 
-    pub(super) fn network(&self, name_or_vni: String) -> Result<NetworkDetail, ApiError> {
+    pub(crate) fn network(&self, name_or_vni: String) -> Result<NetworkDetail, ApiError> {
         let runtime = self.current.runtime()?;
         let network = find_network(&runtime, &name_or_vni)?;
         let view = runtime.view();
@@ -265,7 +269,7 @@ impl NetworkApi {
         })
     }
 
-    pub(super) async fn update_network(
+    pub(crate) async fn update_network(
         &self,
         name_or_vni: String,
         update: NetworkUpdate,
@@ -284,12 +288,12 @@ impl NetworkApi {
         self.network(name_or_vni)
     }
 
-    pub(super) fn egress_default(&self) -> Result<EgressDefault, ApiError> {
+    pub(crate) fn egress_default(&self) -> Result<EgressDefault, ApiError> {
         let rows = visible_rows(&*self.current.runtime()?);
         Ok(EgressDefault::new(EgressSetting::from_rows(&rows).enabled))
     }
 
-    pub(super) async fn update_egress_default(
+    pub(crate) async fn update_egress_default(
         &self,
         update: EgressDefault,
     ) -> Result<EgressDefault, ApiError> {
@@ -356,9 +360,9 @@ impl NetworkApi {
         Ok(())
     }
 
-    pub(super) async fn prune_networks(&self, request: PruneRequest) -> Result<Pruned, ApiError> {
+    pub(crate) async fn prune_networks(&self, request: PruneRequest) -> Result<Pruned, ApiError> {
         let runtime = self.current.runtime()?;
-        let now = overlay_program::clock::now();
+        let now = overlay_environment::clock::now();
         let known = visible_networks(&runtime);
         let is_selected = |network: &&ClusterNetwork| {
             let age = Time(network.created).age(now).as_secs();
@@ -440,7 +444,7 @@ fn find_free_subnet(runtime: &NodeRuntime, taken: &[IpNet]) -> Result<SubnetSpec
     free_subnet(&runtime.view().settings.subnet_pools, &taken)
 }
 
-pub(super) fn free_subnet(pools: &[SubnetPool], taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
+pub(crate) fn free_subnet(pools: &[SubnetPool], taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
     let free = pools
         .iter()
         .find_map(|pool| subnet::find_free_subnet(&pool.net, pool.prefix, taken));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use overlay_api::{ApiError, Code};
 use overlay_cluster::network::networks::ClusterNetwork;
 use overlay_ebpf::abi::Vni;
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::text::name_list;
-use overlay_runtime::NodeRuntime;
 use tokio::time::{Instant, sleep};
 
 /// How long a removal waits for the records of a node, because either agent may have just started.
@@ -46,7 +46,7 @@ impl NetworkUse {
 }
 
 /// Returns the number of the network's endpoints. Fails if it knows none, but a node may have some.
-pub(super) async fn count_endpoints(
+pub(crate) async fn count_endpoints(
     runtime: &NodeRuntime,
     network: &ClusterNetwork,
 ) -> Result<u32, ApiError> {

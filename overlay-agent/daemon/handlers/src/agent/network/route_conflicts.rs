@@ -2,9 +2,9 @@
 
 use ipnet::IpNet;
 use overlay_api::{ApiError, Code};
-use overlay_kernel::{links, routes, rtnl};
+use overlay_kernel::{devices::links, routing::routes, rtnl};
+use overlay_node_runtime::api_errors as errors;
 use overlay_primitives::address::subnet::{self, RouteConflict};
-use overlay_runtime::api_errors as errors;
 
 /// Lists the destinations in this host's main routing table, each with a description of its route.
 pub async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
@@ -18,7 +18,7 @@ pub async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
 
 /// Rejects a subnet that overlaps one of `routes`, because the host would lose access to that
 /// route's destination.
-pub(super) fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<(), ApiError> {
+pub(crate) fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<(), ApiError> {
     subnet::check_route_conflicts(&subnet, routes).map_err(
         |RouteConflict { route, what, .. }| {
             ApiError::new(

@@ -10,8 +10,8 @@ use futures_util::future::join_all;
 use overlay_api::{ApiError, Code};
 use overlay_cluster::id::NodeId;
 use overlay_node::relocation::NodeLocation;
+use overlay_node_runtime::{api_errors as errors, cluster::call_back};
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message};
-use overlay_runtime::{api_errors as errors, call_back};
 use overlay_storage::membership::StoredMembership;
 use overlay_transport::control::clone_probe::has_node_key;
 
@@ -19,7 +19,7 @@ use super::{host_addresses, lifecycle::NodeLifecycle};
 
 /// The evidence that another host runs this host's node.
 #[derive(Debug, Clone, Default)]
-pub(super) enum CloneEvidence {
+pub(crate) enum CloneEvidence {
     #[default]
     None,
     /// The running node has found its key at a lost address. That address may be forwarded to this
@@ -30,7 +30,7 @@ pub(super) enum CloneEvidence {
 }
 
 /// Returns the first of `addresses` at which an agent has the key of `node`.
-pub(super) async fn find_node_key(node: NodeId, addresses: &[SocketAddr]) -> Option<SocketAddr> {
+pub(crate) async fn find_node_key(node: NodeId, addresses: &[SocketAddr]) -> Option<SocketAddr> {
     let probes =
         (addresses.iter()).map(|&at| async move { has_node_key(at, node).await.then_some(at) });
     join_all(probes).await.into_iter().flatten().next()
@@ -39,7 +39,7 @@ pub(super) async fn find_node_key(node: NodeId, addresses: &[SocketAddr]) -> Opt
 impl NodeLifecycle {
     /// Fails if another host runs the node of `stored`. This host's node must be stopped.
     /// `is_restart` skips the probe if the supervisor's own probe has found nothing.
-    pub(super) async fn check_not_cloned(
+    pub(crate) async fn check_not_cloned(
         &self,
         stored: &StoredMembership,
         is_restart: bool,

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use overlay_api::ApiError;
 use overlay_cluster::member::Availability;
 use overlay_node::{OrchestratorPolicies, plan::local_node_at};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::Message;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 use parking_lot::{Mutex, RwLock};
 use tokio::{
     sync::{RwLockReadGuard, RwLockWriteGuard},
@@ -50,12 +50,12 @@ pub struct CurrentNode {
     /// The latest policies of Kubernetes. A node receives them before it accepts any request.
     orchestrator_policies: Mutex<Option<OrchestratorPolicies>>,
     /// The data plane error that made the last `init` or `join` fail, until a node starts.
-    pub(super) data_plane_failure: Mutex<Option<Message>>,
-    pub(super) clone_evidence: Mutex<CloneEvidence>,
+    pub(crate) data_plane_failure: Mutex<Option<Message>>,
+    pub(crate) clone_evidence: Mutex<CloneEvidence>,
 }
 
 impl CurrentNode {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             state: RwLock::new(HostState::NotMember),
             requests: tokio::sync::RwLock::default(),
@@ -70,11 +70,11 @@ impl CurrentNode {
     }
 
     /// Whether the node has failed to start because another host runs it.
-    pub(super) fn is_clone(&self) -> bool {
+    pub(crate) fn is_clone(&self) -> bool {
         matches!(*self.clone_evidence.lock(), CloneEvidence::Confirmed(_))
     }
 
-    pub(super) fn set_state(&self, state: HostState) {
+    pub(crate) fn set_state(&self, state: HostState) {
         if !matches!(state, HostState::NotMember) {
             *self.data_plane_failure.lock() = None;
         }
@@ -117,7 +117,7 @@ impl CurrentNode {
     }
 
     /// Like [`Self::runtime`], but first waits for the end of a restart that is in progress.
-    pub(super) async fn runtime_for_request(
+    pub(crate) async fn runtime_for_request(
         &self,
     ) -> Result<(Arc<NodeRuntime>, RestartDelay<'_>), ApiError> {
         self.wait_for_runtime(false).await
@@ -159,7 +159,7 @@ impl CurrentNode {
 
     /// Waits for the requests that hold a [`RestartDelay`]. New requests wait until the caller drops
     /// the result, which it does after it has set [`HostState::Restarting`].
-    pub(super) async fn drain_requests(&self) -> Option<RwLockWriteGuard<'_, ()>> {
+    pub(crate) async fn drain_requests(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         timeout(DRAIN_TIMEOUT, self.requests.write()).await.ok()
     }
 

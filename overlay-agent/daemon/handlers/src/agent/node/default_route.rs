@@ -5,22 +5,22 @@ use std::net::IpAddr;
 use overlay_api::status::{Problem, Severity};
 use overlay_ebpf::abi::PeerIndex;
 use overlay_kernel::{
-    carrier::{self, LostCarrier},
-    routes::next_hop,
+    devices::carrier::{self, LostCarrier},
+    routing::routes::next_hop,
     rtnl::Handle,
 };
 use overlay_node::failover::{DefaultRoute, FailoverEvidence};
+use overlay_node_runtime::NodeRuntime;
 use overlay_paths::traversal::stand_in_vtep;
 use overlay_primitives::{
     address::{family::Family, scope::is_public_uplink},
     diagnostic::ProblemCode,
 };
-use overlay_runtime::NodeRuntime;
-use overlay_sockets::udp_source::source_address_for;
+use overlay_syscalls::udp_source::source_address_for;
 
 /// Returns the route of the tunnels from `vtep` to the peers across NAT. `index` can be that of any
 /// node.
-pub(super) async fn read(handle: &Handle, vtep: IpAddr, index: PeerIndex) -> Option<DefaultRoute> {
+pub(crate) async fn read(handle: &Handle, vtep: IpAddr, index: PeerIndex) -> Option<DefaultRoute> {
     let target = stand_in_vtep(index, vtep);
     let hop = next_hop(handle, target, vtep).await?;
     Some(DefaultRoute {
@@ -31,13 +31,13 @@ pub(super) async fn read(handle: &Handle, vtep: IpAddr, index: PeerIndex) -> Opt
 }
 
 /// Returns the source address of the default route, if that is public and `vtep` is private.
-pub(super) fn public_uplink(vtep: IpAddr, index: PeerIndex) -> Option<IpAddr> {
+pub(crate) fn public_uplink(vtep: IpAddr, index: PeerIndex) -> Option<IpAddr> {
     let source = source_address_for(stand_in_vtep(index, vtep)).ok()?;
     is_public_uplink(vtep, source).then_some(source)
 }
 
 /// Whether the packets from `vtep` that leave through `device` get no response.
-pub(super) async fn is_dead_end(
+pub(crate) async fn is_dead_end(
     handle: &Handle,
     vtep: IpAddr,
     device: u32,
@@ -49,7 +49,7 @@ pub(super) async fn is_dead_end(
 
 /// Reports a default route that has no carrier and leads to a silent peer. The node does not avoid
 /// that route by itself, because the host's routes belong to the administrator.
-pub(super) async fn carrier_problem(runtime: &NodeRuntime) -> Option<Problem> {
+pub(crate) async fn carrier_problem(runtime: &NodeRuntime) -> Option<Problem> {
     let view = runtime.view();
     let own = view.peers.get(&view.node)?;
     let private = runtime.read(|it| it.reachability().private_address());

@@ -15,15 +15,17 @@ use overlay_cluster::{
 };
 use overlay_dataplane::underlay::VtepDevice;
 use overlay_kernel::{
-    addresses,
-    links::{self, LinkError},
+    devices::{
+        addresses,
+        links::{self, LinkError},
+    },
     rtnl::Handle,
 };
 use overlay_node::relocation::HostAddresses;
+use overlay_node_runtime::api_errors as errors;
 use overlay_paths::traversal::PeerRoute;
 use overlay_primitives::{address::subnet::special_use, shared_map::SharedMap};
-use overlay_runtime::api_errors as errors;
-use overlay_sockets::udp_source::stable_source_address_for;
+use overlay_syscalls::udp_source::stable_source_address_for;
 use tokio::time::{Instant, sleep};
 
 /// Maximum number of peer addresses to try when looking up this host's source address. Several are

@@ -6,7 +6,9 @@ use std::{
 };
 
 use overlay_cluster::{id::NodeId, member::Contact, replicated::view::ClusterView};
-use overlay_kernel::{links::LinkError, routing_watch::RoutingWatch, rtnl::Handle};
+use overlay_kernel::{
+    devices::links::LinkError, routing::routing_watch::RoutingWatch, rtnl::Handle,
+};
 use overlay_node::{failover::DefaultRoute, relocation::HostAddresses};
 use overlay_paths::traversal::PeerRoute;
 use overlay_primitives::shared_map::SharedMap;
@@ -14,7 +16,7 @@ use overlay_primitives::shared_map::SharedMap;
 use super::{default_route, host_addresses};
 
 #[derive(Default)]
-pub(super) struct HostReader {
+pub(crate) struct HostReader {
     watch: RoutingWatch,
     last: Option<Reading>,
 }
@@ -30,7 +32,7 @@ struct Reading {
 
 impl HostReader {
     /// Returns the results of [`host_addresses::read_for_contact`] and [`default_route::read`].
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &mut self,
         view: &Arc<ClusterView>,
         routes: &SharedMap<NodeId, PeerRoute>,

@@ -1,7 +1,7 @@
 //! Starts and stops the node of this host.
 //!
-//! The operations that change the membership are in [`membership`](super::membership),
-//! [`backup`](super::backup), [`takeover`](super::takeover) and [`rejoin`](super::rejoin).
+//! The operations that change the membership are in [`membership`](crate::agent::cluster::membership),
+//! [`backup`](crate::agent::recovery::backup), [`takeover`](crate::agent::recovery::takeover) and [`rejoin`](crate::agent::cluster::rejoin).
 //! [`supervisor`](super::supervisor) restarts the node.
 
 use std::{
@@ -12,11 +12,11 @@ use std::{
 use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_node::plan::{HostSettings, local_node_at};
-use overlay_primitives::diagnostic::Message;
-use overlay_runtime::{
+use overlay_node_runtime::{
     Handover, ManagerStart, NodeRuntime, NodeSetup, StartError, api_errors as errors,
-    listeners::NodeSockets,
+    gossip::listeners::NodeSockets,
 };
+use overlay_primitives::diagnostic::Message;
 use overlay_storage::{
     manager::ManagerFiles,
     membership::{MembershipFiles, StoredMembership},
@@ -26,29 +26,28 @@ use parking_lot::{Mutex, RwLock};
 use super::{
     current_node::{CurrentNode, HostState},
     default_route, host_addresses,
-    options::Options,
-    resolvers::Resolvers,
 };
+use crate::agent::{dns::resolvers::Resolvers, options::Options};
 
 /// Spawns the background tasks of the agent's features on a node that has just started.
-pub(super) type StartHook = Box<dyn Fn(&Arc<NodeRuntime>) + Send + Sync>;
+pub(crate) type StartHook = Box<dyn Fn(&Arc<NodeRuntime>) + Send + Sync>;
 
 /// Joins this host to a cluster, keeps its node running, and leaves the cluster.
 pub struct NodeLifecycle {
-    pub(super) options: Options,
-    pub(super) current: Arc<CurrentNode>,
-    pub(super) resolvers: Arc<Resolvers>,
+    pub(crate) options: Options,
+    pub(crate) current: Arc<CurrentNode>,
+    pub(crate) resolvers: Arc<Resolvers>,
     /// Serializes the operations that start or stop the node or change its membership.
-    pub(super) membership_lock: tokio::sync::Mutex<()>,
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
     /// The secrets of a node whose restart has not succeeded yet.
-    pub(super) handover: Mutex<Option<Handover>>,
+    pub(crate) handover: Mutex<Option<Handover>>,
     /// The current data plane settings from the configuration file. A reload replaces them.
     host: RwLock<HostSettings>,
     on_start: StartHook,
 }
 
 impl NodeLifecycle {
-    pub(super) fn new(
+    pub(crate) fn new(
         options: Options,
         current: Arc<CurrentNode>,
         resolvers: Arc<Resolvers>,
@@ -66,7 +65,7 @@ impl NodeLifecycle {
     }
 
     /// Resumes the stored node, if any. A failure is recorded as [`HostState::Failed`].
-    pub(super) async fn start(&self) {
+    pub(crate) async fn start(&self) {
         let _guard = self.membership_lock.lock().await;
         if let Err(error) = self.resume().await {
             tracing::error!(%error, "failed to start this host as a node of its cluster");
@@ -76,7 +75,7 @@ impl NodeLifecycle {
     }
 
     /// Stops the node and the resolvers permanently.
-    pub(super) async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         let _guard = self.membership_lock.lock().await;
         if let HostState::Running(runtime) = self.current.state() {
             runtime.stop().await;
@@ -87,7 +86,7 @@ impl NodeLifecycle {
     }
 
     /// Applies new data plane settings to the running node and to every later one.
-    pub(super) fn set_host_settings(&self, host: HostSettings) {
+    pub(crate) fn set_host_settings(&self, host: HostSettings) {
         let mut current = self.host.write();
         current.clone_from(&host);
         drop(current);
@@ -97,12 +96,12 @@ impl NodeLifecycle {
     }
 
     /// Starts the node from the membership that is stored on disk. Does nothing if none is stored.
-    pub(super) async fn resume(&self) -> Result<(), ApiError> {
+    pub(crate) async fn resume(&self) -> Result<(), ApiError> {
         self.resume_with(None).await
     }
 
     /// Like [`Self::resume`]. `handover` has the secrets of the node that this process has stopped.
-    pub(super) async fn resume_with(&self, handover: Option<&Handover>) -> Result<(), ApiError> {
+    pub(crate) async fn resume_with(&self, handover: Option<&Handover>) -> Result<(), ApiError> {
         let files = self.files();
         let Some(stored) = files.load().map_err(|error| errors::internal(&error))? else {
             return Ok(());
@@ -120,7 +119,7 @@ impl NodeLifecycle {
         Ok(())
     }
 
-    pub(super) async fn start_node(
+    pub(crate) async fn start_node(
         &self,
         stored: StoredMembership,
         start: ManagerStart,
@@ -171,7 +170,7 @@ impl NodeLifecycle {
         }
     }
 
-    pub(super) async fn start_node_with_sockets(
+    pub(crate) async fn start_node_with_sockets(
         &self,
         sockets: NodeSockets,
         stored: StoredMembership,
@@ -263,18 +262,18 @@ impl NodeLifecycle {
 
     /// Whether the operator has specified the only address on which the node may listen. `listen`
     /// is the stored listen address.
-    pub(super) fn is_restricted(&self, listen: Option<SocketAddr>) -> bool {
+    pub(crate) fn is_restricted(&self, listen: Option<SocketAddr>) -> bool {
         let ip = listen.map(|it| it.ip()).or(self.options.listen);
         ip.is_some_and(|it| !it.is_unspecified())
     }
 
-    pub(super) fn files(&self) -> MembershipFiles {
+    pub(crate) fn files(&self) -> MembershipFiles {
         MembershipFiles::new(&self.options.directories.state)
     }
 
     /// Returns the address to bind for the control address `control`. A configured listen IP
     /// replaces the IP address of `control`.
-    pub(super) fn listen_address(&self, control: SocketAddr) -> SocketAddr {
+    pub(crate) fn listen_address(&self, control: SocketAddr) -> SocketAddr {
         let ip = self.options.listen.unwrap_or(control.ip());
         SocketAddr::new(ip, control.port())
     }

@@ -3,25 +3,25 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_cluster::replicated::view::ClusterView;
-use overlay_program::ticks::until_tick;
+use overlay_environment::ticks::until_tick;
+use overlay_node_runtime::NodeRuntime;
 use overlay_reconciler::ApplyOutcome;
-use overlay_runtime::NodeRuntime;
 use tokio::{sync::watch, time::sleep};
 
 /// The longest pause after a change.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause while nothing changes.
 const QUIET_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failure.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) struct NodeChanges {
+pub(crate) struct NodeChanges {
     views: watch::Receiver<Arc<ClusterView>>,
     outcomes: watch::Receiver<Arc<ApplyOutcome>>,
 }
 
 impl NodeChanges {
-    pub(super) fn new(runtime: &NodeRuntime) -> Self {
+    pub(crate) fn new(runtime: &NodeRuntime) -> Self {
         Self {
             views: runtime.subscribe_views(),
             outcomes: runtime.outcomes(),
@@ -29,7 +29,7 @@ impl NodeChanges {
     }
 
     /// Waits until the task must run again.
-    pub(super) async fn pause(&mut self, has_failed: bool) {
+    pub(crate) async fn pause(&mut self, has_failed: bool) {
         let changed = async {
             tokio::select! {
                 Ok(()) = self.views.changed() => {}

@@ -7,15 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_api::ApiError;
 use overlay_cluster::{identity::Role, member::Contact, replicated::view::ClusterView};
+use overlay_node_runtime::api_errors as errors;
 use overlay_paths::traversal::HostPort;
-use overlay_runtime::api_errors as errors;
 use overlay_storage::membership::MembershipFiles;
 
 use super::host_addresses;
 
 /// Stores the private address of a new member, if it needs one. `requested` is the contact with
 /// which the host applied.
-pub(super) async fn save_for_new_member(
+pub(crate) async fn save_for_new_member(
     files: &MembershipFiles,
     view: &ClusterView,
     requested: &Contact,
@@ -41,7 +41,7 @@ pub(super) async fn save_for_new_member(
 
 /// Stores the addresses with which this host has joined, except the listed addresses of managers.
 /// They may be the only addresses of the managers that this host can reach.
-pub(super) fn save_join_addresses(
+pub(crate) fn save_join_addresses(
     files: &MembershipFiles,
     view: &ClusterView,
     addresses: &[SocketAddr],

@@ -8,26 +8,26 @@ use std::{
 };
 
 use overlay_cluster::{id::NodeId, member::Contact, replicated::command::Command};
+use overlay_environment::ticks::until_tick;
 use overlay_kernel::rtnl::Handle;
 use overlay_node::{
+    RouteInput,
     failover::{FailoverDetector, needs_evidence},
     relocation::{NodeLocation, RelocationDetector},
     route_changes::RouteChangeDetector,
 };
+use overlay_node_runtime::{NodeRuntime, UpstreamError};
 use overlay_primitives::{diagnostic::Message, time::Instant};
-use overlay_program::ticks::until_tick;
-use overlay_runtime::{NodeRuntime, UpstreamError};
 use tokio::time::{error::Elapsed, sleep, timeout};
 
 use super::{
     clone_check::{CloneEvidence, find_node_key},
     current_node::HostState,
     default_route,
-    drop_history::DROP_SAMPLE_INTERVAL,
     host_reader::HostReader,
     lifecycle::NodeLifecycle,
-    status::StatusReporter,
 };
+use crate::agent::status::{StatusReporter, drop_history::DROP_SAMPLE_INTERVAL};
 
 /// Interval between the supervisor's checks of the node and of the host's addresses.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ struct HostHistory {
 
 impl NodeLifecycle {
     /// Spawns the task that supervises the node until the agent stops.
-    pub(super) fn spawn_supervisor(self: &Arc<Self>, status: Arc<StatusReporter>) {
+    pub(crate) fn spawn_supervisor(self: &Arc<Self>, status: Arc<StatusReporter>) {
         let lifecycle = Arc::downgrade(self);
         tokio::spawn(async move {
             if let Some(lifecycle) = lifecycle.upgrade() {
@@ -166,7 +166,8 @@ impl NodeLifecycle {
         let routes_changed = history.routes.poll(&host, route);
         if routes_changed {
             tracing::debug!(?route, "this host's routes have changed");
-            runtime.update(|machine, now, rng| machine.on_host_routes_changed(now, rng));
+            runtime
+                .update(|it, now, rng| it.update_routes(RouteInput::HostRoutesChanged, now, rng));
         }
 
         let spans_sites = runtime.read(|it| it.reachability().spans_sites());

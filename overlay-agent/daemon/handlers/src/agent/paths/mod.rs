@@ -1,5 +1,8 @@
 //! API handlers that probe and describe the data paths to other nodes.
 
+pub mod problems;
+pub(crate) mod relays;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use overlay_api::{
@@ -10,11 +13,11 @@ use overlay_api::{
 };
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::abi::PeerIndex;
+use overlay_node_runtime::{self as node, PathPingResult};
 use overlay_paths::probe::{PathId, PathKind, PathReport};
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_runtime::{self as node, PathPingResult};
 
-use super::nodes::find_node;
+use super::cluster::nodes::find_node;
 
 /// Describes the encrypted and unencrypted paths to `node` from the probe results in `reports`.
 pub(super) fn peer_paths(

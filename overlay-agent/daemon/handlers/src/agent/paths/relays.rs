@@ -10,14 +10,14 @@ use overlay_api::{
 use overlay_cluster::replicated::row_error::check_min_release;
 use overlay_control::member::CommandProposalError;
 use overlay_node::NodeMachine;
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_paths::traversal::Relays;
 use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
     text::name_list::abbreviate,
 };
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 
-use super::{
+use crate::agent::cluster::{
     lookup::{visible_rows, write_rows},
     nodes::find_node,
 };
@@ -27,15 +27,15 @@ const MAX_LISTED_NODES: usize = 5;
 
 /// Handles one API call about the relays.
 pub struct RelayApi {
-    pub(super) runtime: Arc<NodeRuntime>,
+    pub(crate) runtime: Arc<NodeRuntime>,
 }
 
 impl RelayApi {
-    pub(super) fn allowed_relays(&self) -> Result<AllowedRelays, ApiError> {
+    pub(crate) fn allowed_relays(&self) -> Result<AllowedRelays, ApiError> {
         Ok(self.to_names(&Relays::from_rows(&visible_rows(&self.runtime))))
     }
 
-    pub(super) async fn set_allowed_relays(
+    pub(crate) async fn set_allowed_relays(
         &self,
         request: AllowedRelays,
     ) -> Result<AllowedRelays, ApiError> {
@@ -81,7 +81,7 @@ impl RelayApi {
 }
 
 /// Returns a warning if any peer is relayed, because the relay would otherwise hide a broken route.
-pub(super) fn problem(machine: &NodeMachine) -> Option<Problem> {
+pub(crate) fn problem(machine: &NodeMachine) -> Option<Problem> {
     let name = |node| machine.view().peers.get(node).map(|it| it.name.as_str());
     let routes = machine.reachability().relayed_routes();
     let peers = BTreeSet::from_iter(routes.keys().filter_map(name));

@@ -36,16 +36,16 @@ use overlay_cluster::{
 };
 use overlay_control::member::CommandProposalError;
 use overlay_ebpf::abi::Vni;
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_policy::{
     Identity, PolicyMode,
     retained::{cleanup::acknowledge_discards, is_copy},
     row,
 };
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 use tokio::task::spawn_blocking;
 
 use self::{catalog::Catalog, parties::PartyResolver, retained::RetainedPolicies};
-use super::{
+use super::cluster::{
     lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
     manager_access::require_manager,
 };
@@ -215,7 +215,9 @@ impl PolicyApi {
     }
 
     fn catalog(&self) -> Catalog {
-        let enforced = self.runtime.read(|machine| machine.policy_set().clone());
+        let enforced = self
+            .runtime
+            .read(|machine| machine.policies().set().clone());
         let (rows, networks) = (visible_rows(&self.runtime), visible_networks(&self.runtime));
         Catalog::new(enforced, rows, networks).with_view(&self.runtime.view())
     }
@@ -224,7 +226,7 @@ impl PolicyApi {
     fn identities(&self) -> Vec<(Vni, Arc<Identity>)> {
         let keys: Vec<_> = self.runtime.read(|machine| {
             let local = machine.endpoints().iter().map(|it| (it.vni, it.mac));
-            let remote = machine.accepted_endpoints().endpoints();
+            let remote = machine.remote().accepted().endpoints();
             local
                 .chain(remote.map(|(_, it)| (it.vni, it.mac)))
                 .collect()

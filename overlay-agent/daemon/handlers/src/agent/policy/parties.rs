@@ -28,9 +28,9 @@ use overlay_diagnostics::policy_report::{
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::gateway::is_gateway_of;
 use overlay_node::PolicyEndpoint;
+use overlay_node_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_policy::{identity::DEFAULT_NAMESPACE, link_scope::link_local_owner};
 use overlay_primitives::text::visible::escape_line;
-use overlay_runtime::{ConnectionCounts, NodeRuntime, api_errors as errors};
 use overlay_service::selection::BackendReason;
 
 /// Resolves names and addresses in the networks that this node may host.
@@ -108,7 +108,7 @@ impl<'a> PartyResolver<'a> {
         port: u16,
     ) -> Result<Option<Service>, ApiError> {
         let owner = self.runtime.read(|machine| {
-            let state = machine.orchestrator_services()?;
+            let state = machine.services().orchestrated()?;
             let name = state.external_service(address, protocol_number(protocol), port);
             name.map(str::to_owned)
         });
@@ -130,7 +130,7 @@ impl<'a> PartyResolver<'a> {
         let vni = service.vni;
         let is_external = |address: IpAddr| {
             self.runtime.read(|machine| {
-                let state = machine.orchestrator_services();
+                let state = machine.services().orchestrated();
                 state.is_some_and(|it| it.is_external_address((vni, address)))
             })
         };
@@ -278,7 +278,7 @@ impl<'a> PartyResolver<'a> {
                     .map(|it| it.0)
                     .collect();
             }
-            let mut remote = machine.accepted_endpoints().endpoints_of(&node).iter();
+            let mut remote = machine.remote().accepted().endpoints_of(&node).iter();
             let gateway =
                 remote.find(|it| it.vni == vni && is_gateway_of(&self.view, &node, it.mac));
             gateway.map_or_else(Vec::new, |it| it.ips.to_vec())

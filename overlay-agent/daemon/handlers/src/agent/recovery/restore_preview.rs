@@ -8,14 +8,16 @@ use overlay_cluster::{
     id::NodeId, network::networks::ClusterNetwork, replicated::state::ClusterState,
 };
 use overlay_gossip::record::EndpointRecord;
-use overlay_runtime::{NodeRuntime, api_errors as errors};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 
-use super::{
-    backup::decrypt_backup, etcd_restore, lifecycle::NodeLifecycle, lookup::visible_networks, store,
+use super::{backup::decrypt_backup, etcd_restore};
+use crate::agent::{
+    cluster::{lookup::visible_networks, store},
+    node::lifecycle::NodeLifecycle,
 };
 
 impl NodeLifecycle {
-    pub(super) async fn preview_restore(
+    pub(crate) async fn preview_restore(
         &self,
         request: RestoreRequest,
     ) -> Result<RestorePreview, ApiError> {

@@ -5,23 +5,21 @@ use std::net::IpAddr;
 
 use overlay_api::{ApiError, Code};
 use overlay_cluster::{
-    identity::{Role, authority::Validity, node_key::NodeKey, unlock::LockKind},
+    identity::{node_key::NodeKey, unlock::LockKind},
     member::MemberKey,
     member_list::JoinCandidate,
     names::{Labels, NodeName},
-    replicated::{state::LogState, takeover, view::ClusterView},
+    replicated::{recovery::RecoverySource, state::LogState, view::ClusterView},
 };
 use overlay_managers::saved::{ObjectStore, SaveError, SavedState};
-use overlay_runtime::{ManagerStart, api_errors as errors};
-use overlay_storage::{manager::ManagerFiles, membership::StoredMembership};
+use overlay_node_runtime::api_errors as errors;
+use overlay_storage::manager::ManagerFiles;
 
-use super::{
+use super::executor::{RecoveryFailure, RecoveryRequest};
+use crate::agent::{
     Agent,
-    current_node::HostState,
-    etcd_restore, host_addresses,
-    lifecycle::NodeLifecycle,
-    membership::{build_view, load_or_create_key},
-    system::{now, rng},
+    cluster::membership::load_or_create_key,
+    node::{current_node::HostState, host_addresses, lifecycle::NodeLifecycle},
 };
 
 /// The identity with which a host that is not a member joins.
@@ -72,7 +70,7 @@ impl NodeLifecycle {
         };
         let view = view.as_deref();
         self.check_may_take_over(&saved, view)?;
-        let mut state = self.newest_state(store, &saved).await?;
+        let state = self.newest_state(store, &saved).await?;
         let key = match &before {
             Some(before) => before.key.clone(),
             None => load_or_create_key(&self.files())?,
@@ -83,47 +81,22 @@ impl NodeLifecycle {
         }
 
         let host = self.candidate(&key, view, new).await?;
-        let (now, mut rng) = (now()?, rng()?);
-        let known = [log.version(), saved.head.version].map(|it| it.incarnation);
-        let known = known
-            .into_iter()
-            .fold(self.newest_incarnation(&state, view), u32::max);
-        let incarnation = takeover::next_incarnation(known, now);
-        takeover::take_over(&mut state, host, incarnation, now, &mut rng)
-            .map_err(|error| ApiError::conflict(&error))?;
-        let evicted = Vec::from_iter(view.into_iter().flat_map(ClusterView::evicted_nodes));
-        etcd_restore::evict(&mut state, &evicted)?;
-
-        let log = state.cluster().ok_or_else(ApiError::not_member)?;
-        let certificate = log.issue_certificate(
-            &key.public(),
-            Role::Manager,
-            &Validity::default(),
-            now,
-            &mut rng,
-        );
-        let mut first = build_view(&state, &key)?;
-        if let Some(view) = view {
-            first.inherit_irreversible(view);
-        }
-        let stored = StoredMembership {
+        let head = saved.head.version;
+        let recovery = RecoveryRequest {
+            source: RecoverySource::Saved { head },
+            saved: Some((saved, store)),
+            state,
+            host,
             key,
-            certificate: certificate.map_err(|error| errors::internal(&error))?,
-            trust: first.trust.clone(),
-            view: first,
+            view,
+            before: before.as_ref(),
+            listen: None,
         };
-        match saved.fence(store, incarnation).await {
-            Err(SaveError::Conflict) => return Ok(TakeoverOutcome::Preempted),
-            fenced => fenced.map_err(|error| ApiError::from_error(Code::Unavailable, &error))?,
+        match self.recover(recovery).await {
+            Ok(_) => Ok(TakeoverOutcome::Done),
+            Err(RecoveryFailure::Preempted) => Ok(TakeoverOutcome::Preempted),
+            Err(RecoveryFailure::Failed(error)) => Err(error),
         }
-        tracing::warn!(
-            incarnation,
-            "the cluster has lost its leader; this host takes over as its only manager"
-        );
-        let start = |key| ManagerStart::TakeOver(Box::new(state), key);
-        self.restart_as_manager(stored, start, before.as_ref(), None)
-            .await?;
-        Ok(TakeoverOutcome::Done)
     }
 
     fn check_may_take_over(
@@ -209,4 +182,21 @@ impl NodeLifecycle {
             labels,
         })
     }
+}
+
+/// Reserves `store` for the managers of `incarnation`, so that the former leader can save no command.
+pub(super) async fn fence(
+    saved: SavedState,
+    store: &dyn ObjectStore,
+    incarnation: u32,
+) -> Result<(), RecoveryFailure> {
+    match saved.fence(store, incarnation).await {
+        Err(SaveError::Conflict) => return Err(RecoveryFailure::Preempted),
+        fenced => fenced.map_err(|error| ApiError::from_error(Code::Unavailable, &error))?,
+    }
+    tracing::warn!(
+        incarnation,
+        "the cluster has lost its leader; this host takes over as its only manager"
+    );
+    Ok(())
 }

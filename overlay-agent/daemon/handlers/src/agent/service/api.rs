@@ -25,7 +25,7 @@ use overlay_cluster::{
 };
 use overlay_control::{member::CommandProposalError, prepare::placeholder::is_unnamed};
 use overlay_ebpf::abi::Vni;
-use overlay_runtime::{ConnectionCounts, NodeRuntime, UpstreamError, api_errors as errors};
+use overlay_node_runtime::{ConnectionCounts, NodeRuntime, UpstreamError, api_errors as errors};
 use overlay_service::{
     admission,
     declared::DeclaredPorts,
@@ -36,12 +36,16 @@ use overlay_service::{
 use tokio::task::spawn_blocking;
 
 use super::{
-    current_node::CurrentNode,
-    engine_range::check_outside_engine_range,
+    drains::{drain_changes, removal_with_drains},
     ingress,
-    lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
-    manager_access::require_manager,
-    service_drains::{drain_changes, removal_with_drains},
+};
+use crate::agent::{
+    cluster::{
+        lookup::{find_network, visible_networks, visible_rows, wait_until_visible},
+        manager_access::require_manager,
+    },
+    endpoint::engine_range::check_outside_engine_range,
+    node::current_node::CurrentNode,
 };
 
 /// Maximum number of attempts to allocate a service address or a floating address.
@@ -49,7 +53,7 @@ const MAX_ALLOCATION_ATTEMPTS: u32 = 8;
 
 /// The constraints on the addresses of a service.
 #[derive(Default)]
-pub(super) struct AddressChoice {
+pub(crate) struct AddressChoice {
     pub requested: Vec<IpAddr>,
     pub avoided: BTreeSet<IpAddr>,
     /// The stored service of the same name, or `None` if the service is new.
@@ -96,14 +100,14 @@ pub struct ServiceApi {
 }
 
 impl ServiceApi {
-    pub(super) fn new(current: Arc<CurrentNode>) -> Self {
+    pub(crate) fn new(current: Arc<CurrentNode>) -> Self {
         Self {
             current,
             service_address_lock: tokio::sync::Mutex::default(),
         }
     }
 
-    pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
+    pub(crate) fn services(&self) -> Result<Vec<Service>, ApiError> {
         let runtime = self.current.runtime()?;
         let counts = count_connections(&runtime)?;
         let mut all: Vec<Service> = runtime.backends.services(&counts, |_| true);
@@ -121,7 +125,7 @@ impl ServiceApi {
         Ok(all)
     }
 
-    pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
+    pub(crate) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
         if is_namespaced_name(&name) {
             let counts = count_connections(&runtime)?;
@@ -330,7 +334,7 @@ impl ServiceApi {
 }
 
 /// Returns the service that `request` describes, without its addresses.
-pub(super) fn new_service(
+pub(crate) fn new_service(
     network: &ClusterNetwork,
     request: ServiceCreate,
 ) -> Result<ClusterService, ApiError> {
@@ -355,7 +359,7 @@ pub(super) fn new_service(
 }
 
 /// Applies all of `update` except its drains.
-pub(super) fn update_attributes(
+pub(crate) fn update_attributes(
     service: &mut ClusterService,
     update: ServiceUpdate,
 ) -> Result<(), ApiError> {
@@ -410,7 +414,7 @@ fn declared_ports(labels: &Labels) -> Result<DeclaredPorts, ApiError> {
 
 /// Validates the ports that a new network declares with `--opt publish`. Docker cannot show an error
 /// that occurs later, when the services are created.
-pub(super) fn check_declared_ports(
+pub(crate) fn check_declared_ports(
     runtime: &NodeRuntime,
     request: &NetworkCreate,
 ) -> Result<(), ApiError> {
@@ -473,7 +477,7 @@ fn find_service(
     Ok((network, service))
 }
 
-pub(super) fn stored_service(
+pub(crate) fn stored_service(
     rows: &Rows,
     network: &ClusterNetwork,
     name: &str,
@@ -489,7 +493,7 @@ pub(super) fn stored_service(
 
 /// Returns the allocated address that a node has leased, or another request has taken, concurrently.
 /// Returns `error` if another attempt cannot help.
-pub(super) fn address_to_avoid(
+pub(crate) fn address_to_avoid(
     error: UpstreamError,
     attempt: u32,
     requested: &[IpAddr],

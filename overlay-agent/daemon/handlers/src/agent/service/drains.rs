@@ -3,7 +3,7 @@
 use overlay_api::{ApiError, Code, service::ServiceUpdate};
 use overlay_cluster::rows::log::{RowWrite, Rows};
 use overlay_endpoint::attach::to_dns_label;
-use overlay_runtime::NodeRuntime;
+use overlay_node_runtime::NodeRuntime;
 use overlay_service::{
     backends::Backend,
     drain::{Drain, DrainKey, all_drains},
@@ -14,7 +14,7 @@ use overlay_service::{
 const MAX_LISTED_BACKENDS: usize = 8;
 
 /// Returns the row changes for the `drain` and `activate` fields of `update`.
-pub(super) fn drain_changes(
+pub(crate) fn drain_changes(
     runtime: &NodeRuntime,
     rows: &Rows,
     service: &ClusterService,
@@ -37,7 +37,7 @@ pub(super) fn drain_changes(
 }
 
 /// Returns the write that removes `service` and its drains.
-pub(super) fn removal_with_drains(rows: &Rows, service: &ClusterService) -> RowWrite {
+pub(crate) fn removal_with_drains(rows: &Rows, service: &ClusterService) -> RowWrite {
     let mut write = service.to_row_removal(rows);
     for key in all_drains(rows).keys() {
         if (key.network, &key.service) == (service.network, &service.name) {

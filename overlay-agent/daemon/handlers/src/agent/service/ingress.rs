@@ -8,23 +8,23 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_api::service::PublishedService;
 use overlay_diagnostics::finding::Finding;
+use overlay_environment::ticks::until_tick;
 use overlay_node::NodeMachine;
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode, REMEDY, Subject},
     text::name_list::abbreviate,
 };
-use overlay_program::ticks::until_tick;
-use overlay_runtime::NodeRuntime;
 use overlay_service::row::ClusterService;
-use overlay_sockets::host_sockets;
+use overlay_syscalls::host_sockets;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
 };
 
-use super::{
-    gateways::VIEW_INTERVAL,
-    node_changes::{NodeChanges, POLL_INTERVAL},
+use crate::agent::{
+    endpoint::gateways::VIEW_INTERVAL,
+    node::node_changes::{NodeChanges, POLL_INTERVAL},
 };
 
 /// Maximum time for which an API call waits until this node has opened a service's ports.
@@ -39,7 +39,7 @@ const MAX_LISTING_PAUSE: Duration = Duration::from_secs(10);
 
 /// Spawns a task that compares the published ports with the host's sockets. The comparison repeats,
 /// because a server such as sshd can start after the agent.
-pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
+pub(crate) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
     let node = runtime.clone();
     runtime.spawn(async move {
         let published = |machine: &NodeMachine| -> BTreeSet<_> {
@@ -77,7 +77,7 @@ pub(super) fn spawn_port_check(runtime: &Arc<NodeRuntime>) {
 }
 
 /// Passes the host's current sockets to the node. Returns `false` if listing them failed.
-pub(super) async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) -> bool {
+pub(crate) async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) -> bool {
     let listed = spawn_blocking(move || is_publishing.then(host_sockets::list).transpose()).await;
     let listed = listed.unwrap_or_else(|error| Err(error.into()));
     if let Ok(sockets) = &listed {
@@ -96,7 +96,7 @@ pub(super) async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) -> b
 
 /// Waits until this node's desired data plane has the published ports of `service`, if it should
 /// have them. A timeout is not reported, because the status shows its cause.
-pub(super) async fn wait_until_open(runtime: &NodeRuntime, service: &ClusterService) {
+pub(crate) async fn wait_until_open(runtime: &NodeRuntime, service: &ClusterService) {
     let deadline = Instant::now() + OPEN_TIMEOUT;
     let is_pending = |machine: &NodeMachine| {
         machine.ports().published_services().any(|it| it == service)
@@ -108,7 +108,7 @@ pub(super) async fn wait_until_open(runtime: &NodeRuntime, service: &ClusterServ
 }
 
 /// Lists the services whose published ports this node has opened.
-pub(super) fn open_services(machine: &NodeMachine) -> Vec<PublishedService> {
+pub(crate) fn open_services(machine: &NodeMachine) -> Vec<PublishedService> {
     let services = machine.ports().published_services();
     services
         .filter(|it| machine.ports().has_opened_ports(it))
@@ -121,7 +121,7 @@ pub(super) fn open_services(machine: &NodeMachine) -> Vec<PublishedService> {
 }
 
 /// Returns the reasons why external clients cannot reach a published service.
-pub(super) fn findings(machine: &NodeMachine) -> Vec<Finding> {
+pub(crate) fn findings(machine: &NodeMachine) -> Vec<Finding> {
     let services = machine.ports().published_services();
     let conflicts = services.filter_map(|service| port_conflict(machine, service));
     conflicts.collect()

@@ -10,10 +10,10 @@ use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerKey, PeerStats};
 use overlay_gossip::engine::GossipCounters;
 use overlay_kernel::{
     bpf::{self, BpfError, PinnedBpf},
-    drops,
+    counters::drops,
 };
+use overlay_node_runtime::status::GossipStatus;
 use overlay_primitives::diagnostic::ProblemCode;
-use overlay_runtime::status::GossipStatus;
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::Instant};
 
@@ -43,12 +43,12 @@ pub struct DropCounts {
     pub problems: Vec<Problem>,
     /// Whether the XFRM and firewall counters have just been read. Only then may the drop history
     /// store them.
-    pub(super) is_current: bool,
+    pub(crate) is_current: bool,
 }
 
 impl DropCounts {
     /// Marks counts that are kept for later reports.
-    pub(super) fn into_cached(self) -> Self {
+    pub(crate) fn into_cached(self) -> Self {
         Self {
             is_current: false,
             ..self
@@ -68,7 +68,7 @@ pub struct CounterReader {
 }
 
 impl CounterReader {
-    pub(super) fn new(pins: PathBuf) -> Self {
+    pub(crate) fn new(pins: PathBuf) -> Self {
         Self {
             pins,
             history: Mutex::default(),
@@ -76,11 +76,11 @@ impl CounterReader {
     }
 
     /// Returns the directory of the pinned BPF maps.
-    pub(super) fn pins(&self) -> &Path {
+    pub(crate) fn pins(&self) -> &Path {
         &self.pins
     }
 
-    pub(super) async fn read_programs(&self, detail: Detail) -> anyhow::Result<ProgramCounters> {
+    pub(crate) async fn read_programs(&self, detail: Detail) -> anyhow::Result<ProgramCounters> {
         let pins = self.pins.clone();
         let read = spawn_blocking(move || -> Result<_, BpfError> {
             let mut counters = ProgramCounters::default();
@@ -125,7 +125,7 @@ impl CounterReader {
     }
 
     /// Adds the drops of a running node's gossip, and sets each entry's count for the last hour.
-    pub(super) fn complete(&self, drops: &mut Vec<Drop>, is_current: bool, gossip: &GossipStatus) {
+    pub(crate) fn complete(&self, drops: &mut Vec<Drop>, is_current: bool, gossip: &GossipStatus) {
         merge(drops, gossip_drops(gossip));
         let mut history = self.history.lock();
         match is_current {
@@ -135,7 +135,7 @@ impl CounterReader {
     }
 }
 
-pub(super) fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
+pub(crate) fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
     Problem::from_error(Severity::Error, ProblemCode::COUNTERS_UNREADABLE, error)
 }
 

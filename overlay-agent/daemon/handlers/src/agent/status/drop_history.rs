@@ -13,7 +13,7 @@ use overlay_ebpf::abi::DropReason;
 use tokio::time::Instant;
 
 /// A drop counts as recent if it occurred within this period.
-pub(super) const RECENT_WINDOW: Duration = Duration::from_secs(3600);
+pub(crate) const RECENT_WINDOW: Duration = Duration::from_secs(3600);
 /// Minimum interval between two stored samples of the drop counters.
 pub const DROP_SAMPLE_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -54,7 +54,7 @@ impl DropHistory {
 }
 
 /// Returns the number of packets that were dropped for `reason` in the last hour.
-pub(super) fn recent_packets(drops: &[Drop], reason: DropReason) -> u64 {
+pub(crate) fn recent_packets(drops: &[Drop], reason: DropReason) -> u64 {
     let matching = drops.iter().filter(|drop| drop.reason == reason.name());
     matching.filter_map(|drop| drop.lately).sum()
 }

@@ -7,11 +7,11 @@ use overlay_api::{
     event::{Event, Kind},
 };
 use overlay_node::denial::drop_reason;
+use overlay_node_runtime::{self as node, NodeEvent, NodeEventKind, ServiceAction};
 use overlay_policy::PolicyMode;
 use overlay_primitives::diagnostic::{EventCode, Subject};
-use overlay_runtime::{self as node, NodeEvent, NodeEventKind, ServiceAction};
 
-pub(super) fn to_api(event: NodeEvent) -> Event {
+pub(crate) fn to_api(event: NodeEvent) -> Event {
     let (code, subjects) = classify(&event.kind);
     let problem = match &event.kind {
         NodeEventKind::Alarm(it)

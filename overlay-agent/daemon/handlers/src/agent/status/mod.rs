@@ -1,5 +1,11 @@
 //! API handlers for this host's version, status, peers and events.
 
+pub(crate) mod counters;
+pub(crate) mod drop_history;
+pub(crate) mod event;
+pub(crate) mod overview;
+pub(crate) mod problems;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
@@ -19,7 +25,7 @@ use overlay_api::{
 };
 use overlay_cluster::{
     id::NodeId,
-    key::{epochs::RotationPhase as LogPhase, rotation::status::PeerRotationStatus},
+    key::epochs::RotationPhase as LogPhase,
     member::Availability,
     network::{
         connectivity::ConnectivityOptions, egress_default::EgressSetting, networks::ClusterNetwork,
@@ -34,27 +40,31 @@ use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{DropReason, Vni};
 use overlay_kernel::{
     bpf::PinnedBpf,
-    drops::{BLOCK_POLICY, CLEARTEXT},
+    counters::drops::{BLOCK_POLICY, CLEARTEXT},
+    devices::shared_port,
     modules::offload,
-    shared_port,
 };
+use overlay_key_rotation::status::PeerRotationStatus;
 use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
+use overlay_node_runtime::{self as node, ManagerState, NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_runtime::{self as node, ManagerState, NodeRuntime, api_errors as errors};
 use tokio::sync::broadcast;
 
-use super::{
-    address_mismatch, connection_shortages,
+use self::{
     counters::{CounterReader, Detail, DropCounts, read_kernel_drops, unreadable_counters},
-    current_node::{CurrentNode, HostState},
-    endpoint_listing::list_endpoints,
-    gossip_unreachable, ingress,
-    keys::peer_name,
-    lookup::visible_rows,
-    nodes::gossip_status,
-    paths,
-    policies::problems::{self as policy_problems, retained_finding},
     problems::ReportedProblems,
+};
+use super::{
+    cluster::{lookup::visible_rows, nodes::gossip_status},
+    endpoint::listing::list_endpoints,
+    key_rotation::peer_name,
+    node::current_node::{CurrentNode, HostState},
+    paths::{
+        self,
+        problems::{address_mismatch, gossip_unreachable},
+    },
+    policy::problems::{self as policy_problems, retained_finding},
+    service::{ingress, problems::connection_shortages},
 };
 use crate::integration::Integrations;
 
@@ -169,18 +179,20 @@ impl StatusReporter {
             Err(error) => problems.push(unreadable_counters(&error)),
         }
         let pins = self.counters.pins().to_owned();
-        match super::policy_shortages::largest_user(&runtime, pins).await {
+        match super::policy::problems::policy_shortages::largest_user(&runtime, pins).await {
             Ok(problem) => problems.extend(problem),
             Err(error) => problems.push(unreadable_counters(&error)),
         }
         let pins = self.counters.pins().to_owned();
-        match super::report_shortages::problems(&runtime, pins).await {
+        match super::policy::problems::report_shortages::problems(&runtime, pins).await {
             Ok(shortages) => problems.extend(shortages),
             Err(error) => problems.push(unreadable_counters(&error)),
         }
-        problems.extend(super::policy_shortages::problem(&status.drops));
+        problems.extend(super::policy::problems::policy_shortages::problem(
+            &status.drops,
+        ));
         let pins = self.counters.pins().to_owned();
-        match super::empty_services::problems(&runtime, pins).await {
+        match super::service::problems::empty_services::problems(&runtime, pins).await {
             Ok(empty) => problems.extend(empty),
             Err(error) => problems.push(unreadable_counters(&error)),
         }
@@ -189,7 +201,7 @@ impl StatusReporter {
         status.epoch = Some(epoch_status(&view));
         let managers = managers_status(&runtime, &view, &node);
         problems.extend(no_quorum_problem(&runtime, &node, &managers));
-        problems.extend(super::default_route::carrier_problem(&runtime).await);
+        problems.extend(super::node::default_route::carrier_problem(&runtime).await);
         problems.extend(address_mismatch::problems(&runtime, &mut node.gossip));
         problems.extend(gossip_unreachable::problems(
             &node.gossip.tcp_reachable,
@@ -206,16 +218,16 @@ impl StatusReporter {
             &node.gossip.unreachable,
             &view,
         ));
-        problems.extend(runtime.read(super::floating_conflicts::problems));
-        problems.extend(runtime.read(super::identities::problems));
-        problems.extend(runtime.read(super::relays::problem));
-        problems.extend(super::network_changes::problems(&runtime));
-        problems.extend(runtime.read(super::disconnected_endpoints::problems));
+        problems.extend(runtime.read(super::endpoint::problems::floating_conflicts::problems));
+        problems.extend(runtime.read(super::policy::problems::identities::problems));
+        problems.extend(runtime.read(super::paths::relays::problem));
+        problems.extend(super::network::changes::problems(&runtime));
+        problems.extend(runtime.read(super::endpoint::problems::disconnected_endpoints::problems));
         status.managers = Some(managers);
         status.nodes = node_counts(&view, &node);
         status.endpoints = Endpoints {
             local: runtime.endpoints().len(),
-            remote: runtime.read(|machine| machine.accepted_endpoints().len()),
+            remote: runtime.read(|machine| machine.remote().accepted().len()),
         };
         status.published = list_endpoints(&runtime, None, false);
         status
@@ -371,7 +383,7 @@ impl StatusReporter {
         } else {
             stream::empty().right_stream()
         };
-        Ok(before.chain(live).map(super::event::to_api))
+        Ok(before.chain(live).map(event::to_api))
     }
 }
 
@@ -400,7 +412,7 @@ pub(super) fn epoch_status(view: &ClusterView) -> EpochStatus {
             LogPhase::Activated { .. } => Phase::Activated,
         },
         age_seconds: Time(epochs.rotated)
-            .age(overlay_program::clock::now())
+            .age(overlay_environment::clock::now())
             .as_secs(),
         next_rotation: Time(epochs.rotated.saturating_add(epochs.policy.interval)),
     }

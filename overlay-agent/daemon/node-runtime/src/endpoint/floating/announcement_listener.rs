@@ -6,8 +6,11 @@ use std::{collections::BTreeSet, io, net::IpAddr, os::fd::OwnedFd, sync::Arc};
 use nix::net::if_::if_nametoindex;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::packet::ethernet::ether_type;
-use overlay_kernel::{announcement::announced_address, netns::Netns, netns_worker::NetnsWorker};
-use overlay_sockets::packet_socket;
+use overlay_kernel::{
+    devices::announcement::announced_address,
+    namespaces::{netns::Netns, netns_worker::NetnsWorker},
+};
+use overlay_syscalls::packet_socket;
 use socket2::{SockFilter, SockRef};
 
 /// Maximum number of frames that one call of [`AnnouncementListener::drain`] reads.

@@ -13,8 +13,11 @@ use overlay_ebpf::{
         ndp,
     },
 };
-use overlay_kernel::{address_query::assigned_addresses, netns::Netns, netns_worker::NetnsWorker};
-use overlay_sockets::packet_socket;
+use overlay_kernel::{
+    devices::address_query::assigned_addresses,
+    namespaces::{netns::Netns, netns_worker::NetnsWorker},
+};
+use overlay_syscalls::packet_socket;
 use rustix::net::{SendFlags, send};
 
 /// Returns the addresses of `interface` in `netns`, except those that failed duplicate address

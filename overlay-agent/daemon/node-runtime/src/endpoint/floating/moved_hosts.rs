@@ -38,7 +38,7 @@ fn host_addresses(machine: &NodeMachine) -> Holders {
             holders.extend(own.addresses.iter().map(|it| ((own.vni, it.0), own.mac)));
         }
     }
-    let remote = machine.accepted_endpoints();
+    let remote = machine.remote().accepted();
     for vni in networks {
         for (node, peer) in &machine.view().peers {
             if let Some(gateway) = remote.get(node, (vni, gateway_mac(peer.index))) {

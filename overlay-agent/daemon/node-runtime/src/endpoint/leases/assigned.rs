@@ -12,11 +12,11 @@ use overlay_cluster::{
     },
 };
 use overlay_endpoint::assigned::all_members_accept_unleased;
-use overlay_program::ticks::until_tick;
+use overlay_environment::ticks::until_tick;
 use tokio::time::{sleep, timeout};
 
 use super::{AddressLeaser, LEASE_POLL_INTERVAL, RETRY_BACKOFF, liveness::responds};
-use crate::upstream::UpstreamError;
+use crate::cluster::upstream::UpstreamError;
 
 /// Time for which an assigned address waits for the managers. The agent answers Docker within 9
 /// seconds, and the first task in a network can also need an address for the host's gateway.

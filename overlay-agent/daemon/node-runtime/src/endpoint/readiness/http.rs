@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use overlay_kernel::{netns::Netns, netns_worker::NetnsWorker};
+use overlay_kernel::namespaces::{netns::Netns, netns_worker::NetnsWorker};
 use overlay_node::LocalBackend;
 use overlay_service::http_check::{HttpCheck, HttpFailure, evaluate_response};
 use tokio::{

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_kernel::{
+use overlay_kernel::namespaces::{
     netns::{Netns, NetnsError},
     netns_worker::NetnsWorker,
 };
@@ -32,7 +32,7 @@ use tokio::{
 };
 
 use self::sockets::SocketCache;
-use super::machine::SharedMachine;
+use crate::machine::SharedMachine;
 
 /// The pause between two rounds of socket checks is this multiple of a round's duration, within the
 /// limits below. This bounds the CPU time on a node with very many backends.
@@ -49,7 +49,7 @@ struct WatchedBackend {
     http_due: Instant,
 }
 
-pub(super) struct ReadinessChecker {
+pub(crate) struct ReadinessChecker {
     machine: Arc<SharedMachine>,
     run_dir: PathBuf,
     backends: BTreeMap<EndpointKey, WatchedBackend>,

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_kernel::{interception::may_intercept, listeners::Listeners};
+use overlay_kernel::namespaces::{interception::may_intercept, listeners::Listeners};
 use overlay_node::LocalBackend;
 use overlay_primitives::address::port::Protocol;
 use overlay_service::readiness::{Faults, closed_targets};

@@ -25,8 +25,7 @@ use overlay_paths::{
     },
     traversal::PeerRoute,
 };
-use overlay_reconciler::ApplyOutcome;
-use overlay_reconciler::probe_netns::ProbeNetns;
+use overlay_reconciler::{ApplyOutcome, probe_netns::ProbeNetns};
 use overlay_transport::control::client::ControlClient;
 use parking_lot::Mutex;
 use tokio::{
@@ -35,7 +34,11 @@ use tokio::{
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter, tcp_checks};
+use super::tcp_checks;
+use crate::{
+    machine::SharedMachine,
+    status::{events::NodeEventKind, reporter::Reporter},
+};
 
 /// Maximum time that a ping waits for the reconciler to create the probe endpoints.
 const PROBE_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -76,7 +79,7 @@ pub struct PathPingResult {
 impl Probing {
     /// `pins` is the directory of the pinned BPF maps, from which the per-peer packet counters are
     /// read.
-    pub(super) fn new(
+    pub(crate) fn new(
         machine: Arc<SharedMachine>,
         reporter: Arc<Reporter>,
         client: ControlClient,
@@ -148,7 +151,7 @@ impl Probing {
     }
 
     /// Subscribes to the measured path MTUs.
-    pub(super) fn measured_mtus(&self) -> watch::Receiver<MeasuredMtus> {
+    pub(crate) fn measured_mtus(&self) -> watch::Receiver<MeasuredMtus> {
         self.netns.measured_mtus()
     }
 
@@ -212,7 +215,7 @@ impl Probing {
     }
 
     /// Probes all paths until the node stops.
-    pub(super) async fn run_probes(self: Arc<Self>) {
+    pub(crate) async fn run_probes(self: Arc<Self>) {
         let suspects = || self.failing_routes();
         tokio::select! {
             () = task::run(self.clone()) => {}
@@ -230,7 +233,7 @@ impl Probing {
             let peers = machine.view().peers.iter();
             peers
                 .filter(|(_, peer)| failing.contains(&peer.index))
-                .filter(|(node, _)| machine.up_nodes().contains(*node))
+                .filter(|(node, _)| machine.reachability().up_nodes().contains(*node))
                 .filter_map(|(node, _)| Some((*node, machine.reachability().peer_route(node)?)))
                 .collect()
         })
@@ -254,7 +257,7 @@ impl Probing {
 
     /// Returns the paths that are unreachable or have a reduced MTU, each with its report and with
     /// whether frames from the peer still arrive.
-    pub(super) fn faulty_paths(&self) -> BTreeMap<PathId, (PathReport, bool)> {
+    pub(crate) fn faulty_paths(&self) -> BTreeMap<PathId, (PathReport, bool)> {
         let now = self.machine.clock.now();
         let prober = self.prober.lock();
         let faulty = prober.faulty_reports();
@@ -288,7 +291,7 @@ impl Probing {
         let responding = &BTreeSet::from_iter(self.checks.lock().responding());
         self.machine.read(|machine| {
             let view = machine.view();
-            let lagging = machine.rotation().peers();
+            let lagging = machine.keys().rotation().peers();
             let lagging = lagging.filter_map(|(peer, _, lag)| lag.map(|_| peer));
             let lagging = &BTreeSet::from_iter(lagging);
             let up = machine.gossip().membership().up();

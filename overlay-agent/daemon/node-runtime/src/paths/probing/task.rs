@@ -11,14 +11,14 @@ use std::{
 use futures_util::FutureExt as _;
 use overlay_cluster::id::NodeId;
 use overlay_ebpf::abi::{PeerIndex, PeerKey, PeerStats};
+use overlay_environment::ticks::until_tick;
 use overlay_kernel::bpf;
-use overlay_node::BackendPathInputs;
+use overlay_node::{BackendPathInputs, RouteInput};
 use overlay_paths::probe::{
     COUNTER_POLL_INTERVAL, ConnectOutcome, NEW_PATH_INTERVAL, PathId, PathKind, Probe,
     TICK_INTERVAL, TrafficCounters,
 };
 use overlay_primitives::{shared_map::SharedSet, time::Instant};
-use overlay_program::ticks::until_tick;
 use overlay_reconciler::ApplyOutcome;
 use overlay_transport::control::client::{ClientError, ControlClient};
 use tokio::{
@@ -45,7 +45,9 @@ pub(super) async fn run(probing: Arc<Probing>) {
     let mut outcomes = probing.machine.outcomes();
     let mut task = ProbeTask {
         outcome: outcomes.borrow_and_update().clone(),
-        up_nodes: probing.machine.read(|machine| machine.up_nodes().clone()),
+        up_nodes: probing
+            .machine
+            .read(|machine| machine.reachability().up_nodes().clone()),
         probing,
         backend_inputs: None,
         failed_backends: BTreeSet::new(),
@@ -258,7 +260,8 @@ impl ProbeTask {
     /// Resets the outages of the peers that have come up since the previous call.
     fn handle_returned_peers(&mut self) {
         let returned: Vec<PeerIndex> = self.probing.machine.read(|machine| {
-            let before = std::mem::replace(&mut self.up_nodes, machine.up_nodes().clone());
+            let up_nodes = machine.reachability().up_nodes().clone();
+            let before = std::mem::replace(&mut self.up_nodes, up_nodes);
             let added = before.diff(&self.up_nodes).filter(|(_, is_up)| *is_up);
             let members = added.filter_map(|(node, _)| machine.view().peers.get(node));
             members.map(|member| member.index).collect()
@@ -298,7 +301,8 @@ impl ProbeTask {
             machine.update(|machine, now, rng| machine.set_unreachable_paths(failed, now, rng));
         }
         if !events.is_empty() {
-            machine.update(|machine, now, rng| machine.handle_esp_events(&events, now, rng));
+            let input = RouteInput::EspEvents(&events);
+            machine.update(|machine, now, rng| machine.update_routes(input, now, rng));
         }
         self.probing.emit_path_problems();
     }

@@ -7,7 +7,6 @@ use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::{routing::service_table::ServiceId, step::from_mapped_bytes};
 use overlay_ebpf::abi::{BackendStatsKey, Vni};
 use overlay_kernel::bpf::{BpfError, PinnedBpf, prune_client_usage};
-use overlay_node::NodeMachine;
 use overlay_service::{
     backends::{Backend, BackendState, SelectedBackends},
     row::ClusterService,
@@ -16,7 +15,7 @@ use overlay_service::{
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{BackendMonitor, ConnectionCounts, backend_stats_keys};
-use crate::events::{BackendChange, NodeEventKind};
+use crate::status::events::{BackendChange, NodeEventKind};
 
 /// Minimum interval between checks for added, removed or changed backends.
 const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +34,7 @@ impl BackendMonitor {
         outcomes.mark_changed();
         let mut previous: Option<Arc<Snapshot>> = None;
         while outcomes.changed().await.is_ok() {
-            if !self.machine.read(NodeMachine::is_synced) {
+            if !self.machine.read(|it| it.remote().is_synced()) {
                 continue;
             }
             let now = Arc::new(self.snapshot());
@@ -131,7 +130,7 @@ impl BackendMonitor {
             sleep(PRUNE_INTERVAL).await;
             if !self
                 .machine
-                .read(|it| it.is_synced() && super::has_services(it))
+                .read(|it| it.remote().is_synced() && super::has_services(it))
             {
                 continue;
             }

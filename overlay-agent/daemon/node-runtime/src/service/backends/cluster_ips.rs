@@ -94,7 +94,7 @@ impl BackendMonitor {
 
     pub(super) fn orchestrator_services(&self) -> Option<OrchestratorServices> {
         self.machine
-            .read(|machine| machine.orchestrator_services().cloned())
+            .read(|machine| machine.services().orchestrated().cloned())
     }
 
     fn installed_ports(&self) -> Result<BTreeSet<ServiceKey>, BpfError> {
@@ -124,7 +124,7 @@ fn find_owners(machine: &NodeMachine, vni: Vni, addresses: &HashSet<IpAddr>) -> 
             add(address, *node, "");
         }
     }
-    let remote = machine.accepted_endpoints().endpoints();
+    let remote = machine.remote().accepted().endpoints();
     for (node, endpoint) in remote.filter(|(_, it)| it.vni == vni) {
         for address in &endpoint.ips {
             add(*address, *node, &endpoint.name);

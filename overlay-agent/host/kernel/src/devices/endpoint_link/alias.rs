@@ -5,7 +5,7 @@ use std::{fmt, path::PathBuf};
 
 use overlay_dataplane::desired::NetnsRef;
 
-use crate::links::ENDPOINT_ALIAS_PREFIX as PREFIX;
+use crate::devices::links::ENDPOINT_ALIAS_PREFIX as PREFIX;
 
 /// Maximum length of an alias in bytes: `IFALIASZ` from linux/if.h, minus the terminating NUL.
 pub(super) const MAX_LEN: usize = 255;

@@ -13,8 +13,8 @@ use overlay_dataplane::{
 };
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::ownership::Owned;
-use overlay_sockets::netns_cookie;
 use overlay_storage::interfaces::InterfaceRecords;
+use overlay_syscalls::netns_cookie;
 use rtnetlink::packet_route::address::AddressScope;
 
 use super::{
@@ -27,9 +27,11 @@ use super::{
     sysctls,
 };
 use crate::{
-    addresses, interception,
-    links::{self, Configurable, LinkClaim, LinkDevice},
-    netns::Netns,
+    devices::{
+        addresses,
+        links::{self, Configurable, LinkClaim, LinkDevice},
+    },
+    namespaces::{interception, netns::Netns},
     rtnl::Handle,
 };
 
@@ -365,7 +367,8 @@ impl Update<'_> {
         }
         // The workload may have taken the interface down, or have made an addition fail.
         if !self.tolerates_errors {
-            crate::routes::wait_until_local(handle, missing.into_iter().map(|it| it.0)).await;
+            crate::routing::routes::wait_until_local(handle, missing.into_iter().map(|it| it.0))
+                .await;
         }
         Ok(has_removed)
     }

@@ -14,7 +14,7 @@ use overlay_dataplane::{
 use overlay_storage::interfaces::InterfaceRecords;
 
 use super::{EndpointLinkError, alias::Alias, container_side::current_cookie, leak_guard, routes};
-use crate::{links::LinkDevice, netns::Netns, rtnl::Handle};
+use crate::{devices::links::LinkDevice, namespaces::netns::Netns, rtnl::Handle};
 
 /// Returns the host-side names of the deleted pairs among the endpoints of `desired`. With
 /// `may_change_host`, also restores the leak guards in their containers, and removes the other records

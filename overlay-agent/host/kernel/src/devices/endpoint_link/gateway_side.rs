@@ -10,8 +10,10 @@ use rtnetlink::packet_route::address::AddressScope;
 
 use super::{EndpointLinkError, offloads, peer::HostSide, routes, sysctls};
 use crate::{
-    addresses,
-    links::{self, Configurable, LinkClaim, LinkDevice},
+    devices::{
+        addresses,
+        links::{self, Configurable, LinkClaim, LinkDevice},
+    },
     rtnl::Handle,
 };
 
@@ -150,6 +152,6 @@ async fn set_addresses(
                 .await?;
         }
     }
-    crate::routes::wait_until_local(handle, missing.into_iter().map(|it| it.0)).await;
+    crate::routing::routes::wait_until_local(handle, missing.into_iter().map(|it| it.0)).await;
     Ok(())
 }

@@ -19,10 +19,9 @@ use rtnetlink::packet_route::{
 
 use super::{EndpointLinkError, routes::FoundRoutes};
 use crate::{
-    links,
-    netns::Netns,
-    routes::family,
-    routing_rules,
+    devices::links,
+    namespaces::netns::Netns,
+    routing::{routes::family, routing_rules},
     rtnl::{self, Handle, Tolerate as _},
 };
 

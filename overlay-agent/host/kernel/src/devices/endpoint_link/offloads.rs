@@ -5,8 +5,8 @@ use rtnetlink::packet_route::link::LinkAttribute;
 
 use super::EndpointLinkError;
 use crate::{
+    devices::links::{self, Configurable, LinkDevice},
     ethtool,
-    links::{self, Configurable, LinkDevice},
     rtnl::Handle,
 };
 

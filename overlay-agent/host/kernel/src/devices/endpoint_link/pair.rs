@@ -18,9 +18,9 @@ use tokio::sync::OnceCell;
 
 use super::EndpointLinkError;
 use crate::{
-    links::{self, LinkError, LinkKind},
-    netns::Netns,
-    probe_thread::{run_on_thread, unshare_network},
+    devices::links::{self, LinkError, LinkKind},
+    namespaces::netns::Netns,
+    probes::probe_thread::{run_on_thread, unshare_network},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 

@@ -2,8 +2,8 @@
 
 use super::EndpointLinkError;
 use crate::{
-    links::{self, LinkDevice},
-    netns::Netns,
+    devices::links::{self, LinkDevice},
+    namespaces::netns::Netns,
     rtnl::{self, Handle},
 };
 

@@ -13,7 +13,8 @@ use overlay_primitives::address::family::Family;
 
 use super::EndpointLinkError;
 use crate::{
-    device_routes, links, routing_rules,
+    devices::links,
+    routing::{device_routes, routing_rules},
     rtnl::{Handle, RtnlError},
 };
 

@@ -23,11 +23,13 @@ use rtnetlink::packet_route::{
 
 use super::EndpointLinkError;
 use crate::{
-    device_routes, links,
-    netns::Netns,
-    netns_worker::NetnsWorker,
-    route_ownership::{PROTOCOL, is_own_route},
-    routes, routing_rules,
+    devices::links,
+    namespaces::{netns::Netns, netns_worker::NetnsWorker},
+    routing::{
+        device_routes,
+        route_ownership::{PROTOCOL, is_own_route},
+        routes, routing_rules,
+    },
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 
@@ -150,7 +152,7 @@ async fn set_rules(
     let last_other_rule = |priority| {
         let priority = RuleAttribute::Priority(priority);
         listed.iter().rposition(|it| {
-            !crate::route_ownership::is_own_rule(it) && it.attributes.contains(&priority)
+            !crate::routing::route_ownership::is_own_rule(it) && it.attributes.contains(&priority)
         })
     };
     let own = |listed: &[RuleMessage]| {

@@ -17,10 +17,13 @@ use rtnetlink::packet_route::{
 
 use super::EndpointLinkError;
 use crate::{
-    device_routes, links,
-    route_ownership::PROTOCOL,
-    routes::{family, hops, to_ip_addr},
-    routing_rules::ip_family,
+    devices::links,
+    routing::{
+        device_routes,
+        route_ownership::PROTOCOL,
+        routes::{family, hops, to_ip_addr},
+        routing_rules::ip_family,
+    },
     rtnl::{self, Handle, Tolerate as _},
 };
 

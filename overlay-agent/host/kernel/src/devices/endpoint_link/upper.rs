@@ -10,8 +10,8 @@ use tokio::sync::OnceCell;
 
 use super::{EndpointLinkError, sysctls};
 use crate::{
-    links::{self, Configurable, LinkClaim, LinkError},
-    probe_thread::{run_on_thread, unshare_network},
+    devices::links::{self, Configurable, LinkClaim, LinkError},
+    probes::probe_thread::{run_on_thread, unshare_network},
     rtnl::{Handle, RtnlError},
 };
 

@@ -153,6 +153,30 @@ impl LinkDevice {
         matches!(&self.kind, LinkKind::Other(kind) if kind == name)
     }
 
+    /// Whether the device may encapsulate a packet and route the result within one transmission.
+    /// WireGuard and tun devices queue the packet first.
+    pub(crate) fn may_be_tunnel(&self) -> bool {
+        const OTHER_KINDS: [&str; 12] = [
+            "bond",
+            "bridge",
+            "dummy",
+            "ifb",
+            "ipvlan",
+            "macvlan",
+            "macvtap",
+            "team",
+            "tun",
+            "vlan",
+            "vrf",
+            "wireguard",
+        ];
+        match &self.kind {
+            LinkKind::Veth { .. } | LinkKind::Netkit { .. } | LinkKind::Plain => false,
+            LinkKind::Xfrm { .. } | LinkKind::Vxlan(_) => true,
+            LinkKind::Other(kind) => !OTHER_KINDS.contains(&kind.as_str()),
+        }
+    }
+
     /// Returns the device's effective MTU for the family of `address`.
     pub fn mtu_for(&self, address: IpAddr) -> u32 {
         match (address, self.ipv6_mtu) {

@@ -5,7 +5,8 @@ use std::{borrow::Borrow, ops::Deref};
 use overlay_dataplane::{
     endpoint_name::{ENDPOINT_PREFIX, lower_device_name},
     objects::{
-        DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, REENTRY_DEVICE, SHARED_GRO_DEVICE, XFRM_DEVICE,
+        DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, REENTRY_DEVICE, SHARED_GRO_DEVICE, SPLIT_DEVICE,
+        WRAP_DEVICE, XFRM_DEVICE,
     },
 };
 use overlay_ebpf::abi::MacAddr;
@@ -48,6 +49,8 @@ impl Ownership for LinkDevice {
         match (self.name.as_str(), &self.kind) {
             (HOP_DEVICE, LinkKind::Veth { .. }) => is_linked_to(REENTRY_DEVICE),
             (REENTRY_DEVICE, LinkKind::Veth { .. }) => is_linked_to(HOP_DEVICE),
+            (WRAP_DEVICE, LinkKind::Netkit { .. }) => is_linked_to(SPLIT_DEVICE),
+            (SPLIT_DEVICE, LinkKind::Netkit { .. }) => is_linked_to(WRAP_DEVICE),
             (XFRM_DEVICE | DATAGRAM_DEVICE, LinkKind::Xfrm { .. }) => true,
             (GRO_DEVICE, LinkKind::Vxlan(vxlan)) => vxlan.external,
             (SHARED_GRO_DEVICE, LinkKind::Vxlan(vxlan)) => !vxlan.external && vxlan.vni == 0,

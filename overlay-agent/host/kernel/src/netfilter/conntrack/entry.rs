@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_netlink::wire::{append_attribute, attribute};
+use overlay_syscalls::netlink::wire::{append_attribute, attribute};
 
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
 pub const TUPLE_ORIGINAL: u16 = 1 | NESTED;

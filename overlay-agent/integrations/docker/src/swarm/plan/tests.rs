@@ -38,7 +38,7 @@ impl World {
         let request = NetworkRequest::from(request);
         let vni = self
             .networks
-            .create(overlay_program::clock::now().0, request, [], vnis);
+            .create(overlay_environment::clock::now().0, request, [], vnis);
         let network = self.networks.get(vni.unwrap()).unwrap().clone();
         self.snapshot.known.networks.insert(network.vni, network);
     }

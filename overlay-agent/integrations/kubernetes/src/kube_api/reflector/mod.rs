@@ -36,7 +36,8 @@ use tokio::{
 };
 
 use self::relist::{Relist, WatchEnd};
-use crate::{decisions::NamespacedName, list_response};
+use super::list_response;
+use crate::decisions::NamespacedName;
 
 /// The API server ends a watch after this many seconds.
 const WATCH_TIMEOUT_SECONDS: u32 = 300;

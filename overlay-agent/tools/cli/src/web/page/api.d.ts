@@ -1,8 +1,8 @@
-// The fields of the agent's responses that the web UI uses. They are documented in overlay-agent/api/src.
+// The fields of the agent's responses that the web UI uses. They are documented in overlay-agent/protocols/api/src.
 
 export type Subject = { kind: string; name: string; network?: string };
 export type Problem = { severity: string; message: string; remedy: string; code?: string; subjects?: Subject[] };
-/** A problem with the hosts at which to look for the fault. See overlay-agent/cli/src/causes.rs. */
+/** A problem with the hosts at which to look for the fault. See overlay-agent/tools/cli/src/causes.rs. */
 export type Cause = Problem & { hosts: string[] };
 export type Labels = Record<string, string>;
 export type Event = {
@@ -130,7 +130,7 @@ export type Flow = {
   handshake_failure?: string;
 };
 
-/** See overlay-agent/cli/src/web/flows.rs. `owners` is keyed by network and then by address. */
+/** See overlay-agent/tools/cli/src/web/flows.rs. `owners` is keyed by network and then by address. */
 export type Flows = {
   flows: Flow[];
   problems: Problem[];

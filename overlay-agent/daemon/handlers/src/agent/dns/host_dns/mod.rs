@@ -24,11 +24,11 @@ use overlay_dns::{
     upstream::{RESOLV_CONF, servers_beside_host_resolver},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
+use overlay_environment::ticks::until_tick;
 use overlay_node::NodeMachine;
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
-use overlay_program::ticks::until_tick;
-use overlay_runtime::NodeRuntime;
-use overlay_sockets::udp_sockets;
+use overlay_syscalls::udp_sockets;
 use tokio::time::{Instant, sleep};
 
 use self::{
@@ -79,7 +79,7 @@ fn list_gateways(machine: &NodeMachine, is_dns_enabled: bool) -> Vec<Gateway> {
 }
 
 /// Fails if another server has bound exactly the address whose queries the opt-in redirects.
-pub(super) fn check_port() -> Result<(), ApiError> {
+pub(crate) fn check_port() -> Result<(), ApiError> {
     let bound = udp_sockets::bound_to(dns::ADDRESS.port()).unwrap_or_default();
     match bound.contains(&IpAddr::V4(*dns::ADDRESS.ip())) {
         true => Err(ApiError::new(
@@ -108,7 +108,7 @@ struct HostDns {
 }
 
 /// Follows the host's options, the networks' names and systemd-resolved until the node stops.
-pub(super) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns>>) {
+pub(crate) async fn sync_host_dns(runtime: Arc<NodeRuntime>, dns: Option<Arc<Dns>>) {
     let mut state = HostDns {
         dns,
         ..HostDns::default()

@@ -9,9 +9,11 @@ use overlay_dataplane::endpoint_name::gateway_name;
 use overlay_dns::names::DnsNames;
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{
-    links::{self, LinkDevice},
+    devices::{
+        links::{self, LinkDevice},
+        transient_link::TransientLink,
+    },
     rtnl::Handle,
-    transient_link::TransientLink,
 };
 use overlay_primitives::{diagnostic::Message, ownership::Owned};
 use tokio::time::Instant;

@@ -14,7 +14,7 @@ use std::{
 };
 
 use overlay_primitives::ownership::Owned;
-use overlay_process::Limits;
+use overlay_subprocess::Limits;
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -132,7 +132,7 @@ async fn call(object: [&str; 3], method: &str, arguments: Vec<String>) -> Result
     let mut command = Command::new("busctl");
     command.args(["--auto-start=no", "--json=short", "--", "call"]);
     command.args(object).arg(method).args(arguments);
-    let result = spawn_blocking(move || overlay_process::run(&mut command, &[], LIMITS)).await;
+    let result = spawn_blocking(move || overlay_subprocess::run(&mut command, &[], LIMITS)).await;
     match result.map_err(|error| error.to_string())? {
         Ok(output) if output.status.success() => Ok(output.stdout),
         Ok(output) => Err(format!("{method} failed: {}", output.failure_reason())),

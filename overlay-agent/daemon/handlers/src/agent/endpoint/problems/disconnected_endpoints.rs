@@ -11,14 +11,14 @@ use overlay_endpoint::{attach::leases::address_of_another_node, gateway::has_net
 use overlay_node::NodeMachine;
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 
-pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
+pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
     let endpoints = machine.endpoints().iter();
     let findings = endpoints.filter_map(|it| finding(machine.view(), it));
     findings.map(Problem::from).collect()
 }
 
 /// Returns `None` for a gateway, because the agent replaces a disconnected gateway by itself.
-pub(super) fn finding(view: &ClusterView, endpoint: &LocalEndpoint) -> Option<Finding> {
+pub(crate) fn finding(view: &ClusterView, endpoint: &LocalEndpoint) -> Option<Finding> {
     if endpoint.is_gateway() {
         return None;
     }

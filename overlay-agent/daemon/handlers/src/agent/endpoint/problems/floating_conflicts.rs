@@ -6,7 +6,7 @@ use overlay_diagnostics::finding::Finding;
 use overlay_node::NodeMachine;
 use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
 
-pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
+pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
     let claims = machine.lookup().floating_claims();
     let by_address = claims.chunk_by(|a, b| (a.vni, a.address) == (b.vni, b.address));
     let superseded = by_address.flat_map(|claims| claims[1..].iter().map(|it| (it, &claims[0])));

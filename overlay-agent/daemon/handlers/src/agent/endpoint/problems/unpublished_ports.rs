@@ -7,12 +7,12 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_api::status::{Problem, Severity};
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_kernel::{links, netns::Netns, rtnl::Handle};
+use overlay_environment::ticks::until_tick;
+use overlay_kernel::{devices::links, namespaces::netns::Netns, rtnl::Handle};
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_program::ticks::until_tick;
-use overlay_runtime::NodeRuntime;
 
-use super::{lookup::network_name, problems::ReportedProblems};
+use crate::agent::{cluster::lookup::network_name, status::problems::ReportedProblems};
 
 /// A port is reported once two consecutive checks find it unpublished. The runtime thus has at
 /// least this long to set up the container's next network.
@@ -31,7 +31,7 @@ struct Unpublished {
     port: String,
 }
 
-pub(super) fn spawn_port_check(problems: Arc<ReportedProblems>, runtime: &Arc<NodeRuntime>) {
+pub(crate) fn spawn_port_check(problems: Arc<ReportedProblems>, runtime: &Arc<NodeRuntime>) {
     let node = runtime.clone();
     runtime.spawn(async move {
         let mut before = BTreeSet::new();

@@ -28,15 +28,15 @@ use overlay_cluster::{
 use overlay_control::member::CommandProposalError;
 use overlay_endpoint::gateway::is_gateway_of;
 use overlay_node::network_change::{ChangeRequest, ChangeState, Obstacle};
+use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::text::name_list::{self, MAX_LISTED_NODES};
-use overlay_runtime::{NodeRuntime, api_errors as errors};
 
 pub use self::edit::to_edit;
-pub(super) use self::problems::problems;
-use super::{
+pub(crate) use self::problems::problems;
+use super::network_use::NetworkUse;
+use crate::agent::cluster::{
     lookup::{find_network, not_found, visible_rows, wait_until_visible, write_rows},
     manager_access::{no_cluster_state, require_manager},
-    network_use::NetworkUse,
     nodes::find_node,
 };
 
@@ -48,7 +48,7 @@ pub struct NetworkChangeApi {
 }
 
 impl NetworkChangeApi {
-    pub(super) async fn preview_network_change(
+    pub(crate) async fn preview_network_change(
         &self,
         network: String,
         request: NetworkChangeRequest,
@@ -65,7 +65,7 @@ impl NetworkChangeApi {
         Ok(preview)
     }
 
-    pub(super) async fn change_network(
+    pub(crate) async fn change_network(
         &self,
         network: String,
         request: NetworkChangeRequest,
@@ -154,12 +154,12 @@ impl NetworkChangeApi {
         Ok(self.describe(&self.read_state(&network)?))
     }
 
-    pub(super) fn require_encryption(&self) -> Result<RequireEncryption, ApiError> {
+    pub(crate) fn require_encryption(&self) -> Result<RequireEncryption, ApiError> {
         let setting = EncryptionRequirement::from_rows(&visible_rows(&self.runtime));
         Ok(RequireEncryption::new(setting.enabled))
     }
 
-    pub(super) async fn update_require_encryption(
+    pub(crate) async fn update_require_encryption(
         &self,
         update: RequireEncryption,
     ) -> Result<RequireEncryption, ApiError> {

@@ -4,13 +4,13 @@ use overlay_api::status::{Problem, Severity};
 use overlay_cluster::{encryption::EncryptionRequirement, network_change::NetworkChange};
 use overlay_ebpf::abi::Vni;
 use overlay_node::network_change::ChangeState;
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
     text::name_list::{self, MAX_LISTED_NODES},
 };
-use overlay_runtime::NodeRuntime;
 
-use crate::agent::lookup::{visible_networks, visible_rows};
+use crate::agent::cluster::lookup::{visible_networks, visible_rows};
 
 pub fn problems(runtime: &NodeRuntime) -> Vec<Problem> {
     let (view, rows) = (runtime.view(), visible_rows(runtime));

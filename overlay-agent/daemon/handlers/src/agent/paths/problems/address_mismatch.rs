@@ -8,19 +8,19 @@ use std::{
 
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
+use overlay_node_runtime::{NodeRuntime, status::GossipStatus};
 use overlay_primitives::{
     diagnostic::{ProblemCode, Subject},
     text::name_list,
 };
-use overlay_runtime::{NodeRuntime, status::GossipStatus};
-use overlay_sockets::udp_source::source_address_for;
+use overlay_syscalls::udp_source::source_address_for;
 
 /// Maximum number of route lookups for one status.
 const MAX_LOOKUPS: usize = 64;
 
 /// Returns the problems, and removes the nodes in another IP family from `gossip.unreachable`,
 /// which holds the nodes that fail for an unknown reason.
-pub(super) fn problems(runtime: &NodeRuntime, gossip: &mut GossipStatus) -> Vec<Problem> {
+pub(crate) fn problems(runtime: &NodeRuntime, gossip: &mut GossipStatus) -> Vec<Problem> {
     let view = runtime.view();
     let (mut other_family, mut silent) = (BTreeSet::new(), BTreeSet::new());
     let sources = runtime.read(|machine| {
@@ -101,7 +101,7 @@ fn source_problem(
 }
 
 /// Returns the names of `nodes` as text and as subjects, or `None` if none of them is a member.
-pub(super) fn describe_nodes(
+pub(crate) fn describe_nodes(
     view: &ClusterView,
     nodes: &BTreeSet<NodeId>,
 ) -> Option<(String, Vec<Subject>)> {

@@ -8,11 +8,11 @@ use std::{
 use overlay_api::status::{Problem, Severity};
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_diagnostics::finding::Finding;
+use overlay_node_runtime::status::GossipStatus;
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode, Subject},
     text::name_list,
 };
-use overlay_runtime::status::GossipStatus;
 
 use super::address_mismatch::describe_nodes;
 

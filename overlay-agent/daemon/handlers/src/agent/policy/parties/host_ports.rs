@@ -8,8 +8,8 @@ use overlay_diagnostics::policy_report::explain::{
     HostPort, HostPortKind, Party, PartyKind, Route, protocol_number, target_port,
 };
 use overlay_ebpf::abi::Vni;
+use overlay_node_runtime::ConnectionCounts;
 use overlay_primitives::address::{host_socket::HostSocket, port::PublishedPort};
-use overlay_runtime::ConnectionCounts;
 
 use super::{PartyResolver, contains, routes::Destinations};
 
@@ -136,7 +136,7 @@ impl PartyResolver<'_> {
     fn note_on_external_service(&self, host: &Party, query: &ExplainQuery) -> Option<String> {
         let (protocol, port) = (protocol_number(query.protocol), query.port);
         self.runtime.read(|machine| {
-            let state = machine.orchestrator_services()?;
+            let state = machine.services().orchestrated()?;
             host.addresses.iter().find_map(|&address| {
                 let name = state.external_service(address, protocol, port)?;
                 Some(format!(
@@ -203,7 +203,7 @@ impl PartyResolver<'_> {
         notes: &mut Vec<String>,
     ) -> Result<Option<Forwarded>, ApiError> {
         let found = self.runtime.read(|machine| {
-            let state = machine.orchestrator_services()?;
+            let state = machine.services().orchestrated()?;
             let (port, name) = state.node_port(protocol_number(query.protocol), query.port)?;
             Some((port, name.to_owned()))
         });

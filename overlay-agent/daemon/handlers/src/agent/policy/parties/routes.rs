@@ -114,7 +114,9 @@ impl PartyResolver<'_> {
                 None => "the two ends share no network".to_owned(),
             });
         }
-        let set = self.runtime.read(|machine| machine.policy_set().clone());
+        let set = self
+            .runtime
+            .read(|machine| machine.policies().set().clone());
         let mut explanation = explain(&set, query.protocol, &networks);
         explanation.notes.append(&mut notes);
         Ok(explanation)

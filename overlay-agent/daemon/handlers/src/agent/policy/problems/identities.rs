@@ -8,7 +8,7 @@ use overlay_policy::EndpointIdentity;
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 
 /// Reports the local endpoints whose identities are unknown on this node or on the other nodes.
-pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
+pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
     let problem = |endpoint: &LocalEndpoint, finding: Finding| {
         let network = machine.view().networks.get(&endpoint.vni)?;
         let subject = Subject::endpoint(&network.name, &endpoint.name);
@@ -17,7 +17,7 @@ pub(super) fn problems(machine: &NodeMachine) -> Vec<Problem> {
     let mut problems = Vec::new();
     for endpoint in machine.endpoints().iter() {
         if endpoint.exposed.identity == EndpointIdentity::Pending
-            && machine.has_policies(endpoint.vni)
+            && machine.policies().apply_to(endpoint.vni)
         {
             let text = format_args!(
                 "the labels of endpoint {} are not known yet, so no policy rule allows its \

@@ -1,5 +1,9 @@
 //! Reports the policies that are not enforced as written, for `overlay status`.
 
+pub(crate) mod identities;
+pub(crate) mod policy_shortages;
+pub(crate) mod report_shortages;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use overlay_cluster::{replicated::view::ClusterView, rows::log::Rows};
@@ -25,10 +29,11 @@ pub(in crate::agent) fn findings(
     machine: &NodeMachine,
     integrations: &[Arc<dyn Integration>],
 ) -> Vec<Finding> {
-    let (set, view) = (machine.policy_set(), machine.view());
+    let (set, view) = (machine.policies().set(), machine.view());
     let mut findings = audit_findings(set, view, integrations);
     let rules = machine
-        .orchestrator_services()
+        .services()
+        .orchestrated()
         .map(|it| &it.cluster_ip_rules);
     if let Some(rules) = rules.filter(|it| !it.former_subnets.is_empty()) {
         findings.extend(enforced_migration_finding(

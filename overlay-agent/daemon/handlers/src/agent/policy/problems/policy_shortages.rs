@@ -6,14 +6,16 @@ use overlay_api::status::{Drop, Problem};
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{DropReason, EndpointKey};
 use overlay_kernel::bpf::{BpfError, PolicyUsage};
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
-use overlay_runtime::NodeRuntime;
 use tokio::task::spawn_blocking;
 
-use super::{connection_shortages::endpoint_names, drop_history::recent_packets};
+use crate::agent::{
+    service::problems::connection_shortages::endpoint_names, status::drop_history::recent_packets,
+};
 
 /// Returns a problem that names the table's largest user, if the table is under pressure.
-pub(super) async fn largest_user(
+pub(crate) async fn largest_user(
     runtime: &NodeRuntime,
     pins: PathBuf,
 ) -> Result<Option<Problem>, BpfError> {
@@ -50,7 +52,7 @@ fn describe_usage(
 
 /// Returns a problem if a full table caused drops in the last hour. Denials are intended, so they
 /// are never a problem.
-pub(super) fn problem(drops: &[Drop]) -> Option<Problem> {
+pub(crate) fn problem(drops: &[Drop]) -> Option<Problem> {
     let packets = recent_packets(drops, DropReason::PolicyTableFull);
     if packets == 0 {
         return None;

@@ -7,12 +7,12 @@ use overlay_dataplane::step::from_mapped_bytes;
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{AddressKey, ReportTable, ReportUser, Vni};
 use overlay_kernel::bpf::{BpfError, ReportUsage};
+use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
-use overlay_runtime::NodeRuntime;
 use tokio::task::spawn_blocking;
 
 /// Returns a problem for each of the two tables that is nearly full.
-pub(super) async fn problems(
+pub(crate) async fn problems(
     runtime: &NodeRuntime,
     pins: PathBuf,
 ) -> Result<Vec<Problem>, BpfError> {
@@ -57,7 +57,7 @@ fn name_sender(runtime: &NodeRuntime, sender: AddressKey) -> Option<(String, Sub
         local.find(|it| it.vni == vni && it.addresses.iter().any(|(own, _)| *own == address));
     let name = local.map(|it| it.name).or_else(|| {
         runtime.read(|machine| {
-            let remote = machine.accepted_endpoints().by_address(vni, address);
+            let remote = machine.remote().accepted().by_address(vni, address);
             remote.map(|(_, it)| it.name.to_string())
         })
     });

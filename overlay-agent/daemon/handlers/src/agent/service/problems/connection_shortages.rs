@@ -9,19 +9,19 @@ use overlay_api::{
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::EndpointKey;
 use overlay_kernel::bpf::{BpfError, PinnedBpf, may_have_many_connections};
+use overlay_node_runtime::{ConnectionCounts, NodeRuntime};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
-use overlay_runtime::{ConnectionCounts, NodeRuntime};
 use overlay_service::table_usage::{ExternalOwner, Shortage, TableUsage};
 use tokio::task::spawn_blocking;
 
-use super::drop_history::recent_packets;
+use crate::agent::status::drop_history::recent_packets;
 
 const REUSE_OR_RESIZE: &str = "make the container reuse its connections and UDP sockets, or \
                                increase `data_plane.map_sizes.connections`";
 
 /// Returns a problem for each current shortage. The connection tables are large, so they are read
 /// only if connections were rejected recently or many entries may be in use.
-pub(super) async fn problems(
+pub(crate) async fn problems(
     runtime: &NodeRuntime,
     pins: PathBuf,
     drops: &[Drop],
@@ -49,7 +49,7 @@ pub(super) async fn problems(
 
 /// Returns the names of a local endpoint's network and of the endpoint, or `None` if it has just
 /// been detached.
-pub(super) fn endpoint_names(runtime: &NodeRuntime, key: EndpointKey) -> Option<(String, String)> {
+pub(crate) fn endpoint_names(runtime: &NodeRuntime, key: EndpointKey) -> Option<(String, String)> {
     let mut endpoints = runtime.endpoints().into_iter();
     let endpoint = endpoints.find(|it| (it.vni.get(), it.mac.0) == (key.vni, key.mac))?;
     let network = runtime.view().networks.get(&endpoint.vni)?.name.to_string();

@@ -13,17 +13,17 @@ use overlay_dataplane::step::from_mapped_bytes;
 use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{AddressKey, Vni};
 use overlay_kernel::bpf::{self, BpfError};
+use overlay_node_runtime::{ConnectionCounts, NodeRuntime};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
-use overlay_runtime::{ConnectionCounts, NodeRuntime};
 use overlay_service::selection::BackendReason;
 use tokio::task::spawn_blocking;
 
-use super::drop_history::RECENT_WINDOW;
+use crate::agent::status::drop_history::RECENT_WINDOW;
 
 /// Maximum number of services that are reported.
 const MAX_PROBLEMS: usize = 8;
 
-pub(super) async fn problems(
+pub(crate) async fn problems(
     runtime: &NodeRuntime,
     pins: PathBuf,
 ) -> Result<Vec<Problem>, BpfError> {
@@ -43,7 +43,7 @@ pub(super) async fn problems(
         addresses.any(|it| refused.contains(&(service.network, *it)))
     });
     let mut names = BTreeSet::new();
-    if let Some(state) = runtime.read(|machine| machine.orchestrator_services().cloned()) {
+    if let Some(state) = runtime.read(|machine| machine.services().orchestrated().cloned()) {
         for &address in &refused {
             names.extend(state.services.at(address).map(|it| it.name.clone()));
         }

@@ -17,7 +17,7 @@ use overlay_primitives::{
 use serde::de::DeserializeOwned;
 
 use self::report::check_filters;
-pub(super) use self::{report::OverviewResponder, sampler::OverviewSampler};
+pub(crate) use self::{report::OverviewResponder, sampler::OverviewSampler};
 use overlay_api::{
     ApiError, Code,
     flow::{FlowFilters, Flows},
@@ -30,19 +30,23 @@ use overlay_diagnostics::overview::{
     self as rules, DiagnosticRequest, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows,
     visibility::Visibility,
 };
-use overlay_runtime::{NodeRuntime, OverviewError, overview_fanout::QUERY_TIMEOUT};
+use overlay_node_runtime::{NodeRuntime, OverviewError, status::overview_fanout::QUERY_TIMEOUT};
 
-use super::{current_node::CurrentNode, lookup, nodes, status};
+use crate::agent::{
+    cluster::{lookup, nodes},
+    node::current_node::CurrentNode,
+    status,
+};
 
 /// Sends an overview request to every node, and merges the responses.
 #[derive(Clone)]
 pub struct OverviewClient {
-    pub(super) current: Arc<CurrentNode>,
-    pub(super) responder: Arc<OverviewResponder>,
+    pub(crate) current: Arc<CurrentNode>,
+    pub(crate) responder: Arc<OverviewResponder>,
 }
 
 impl OverviewClient {
-    pub(super) async fn overview(&self, query: OverviewQuery) -> Result<Overview, ApiError> {
+    pub(crate) async fn overview(&self, query: OverviewQuery) -> Result<Overview, ApiError> {
         let runtime = self.current.runtime()?;
         let view = runtime.view();
         let limit = rules::list_limit(view.peers.len());
@@ -69,7 +73,7 @@ impl OverviewClient {
             problem.code == ProblemCode::NODE_UNREACHABLE
                 && problem.subjects.iter().all(|it| silent.contains(&it.name))
         };
-        let now = overlay_program::clock::now();
+        let now = overlay_environment::clock::now();
         let hosts = responses.into_iter().map(|(node, mut response)| {
             if let Ok(report) = &mut response {
                 report.problems.retain(|it| !repeats_silence(it));
@@ -110,7 +114,7 @@ impl OverviewClient {
         })
     }
 
-    pub(super) async fn flows(&self, filters: FlowFilters) -> Result<Flows, ApiError> {
+    pub(crate) async fn flows(&self, filters: FlowFilters) -> Result<Flows, ApiError> {
         let runtime = self.current.runtime()?;
         let limit = rules::flow_limit(runtime.view().peers.len());
         let request = OverviewRequest::Flows {
@@ -145,7 +149,7 @@ impl OverviewClient {
     }
 
     /// Sends `request` to one node, which may be this one, and waits up to `limit` for the response.
-    pub(super) async fn query_node<T: DeserializeOwned>(
+    pub(crate) async fn query_node<T: DeserializeOwned>(
         &self,
         node: NodeId,
         request: DiagnosticRequest,
@@ -156,7 +160,7 @@ impl OverviewClient {
     }
 
     /// Returns the flows that one node has counted. The request turns on flow monitoring there.
-    pub(super) async fn flows_on(
+    pub(crate) async fn flows_on(
         &self,
         node: NodeId,
         filters: FlowFilters,
@@ -203,7 +207,7 @@ impl OverviewClient {
 
     /// Sends `request` to all nodes for which it is `Some`, including this one. Returns each node's
     /// response or error, omitting the nodes that have left the cluster in the meantime.
-    pub(super) async fn query_all_nodes<T: DeserializeOwned>(
+    pub(crate) async fn query_all_nodes<T: DeserializeOwned>(
         &self,
         runtime: &Arc<NodeRuntime>,
         live: bool,
@@ -244,7 +248,7 @@ fn adjust_for_stopped_agent(link: &mut Link) {
     }
 }
 
-pub(super) fn network_names(runtime: &NodeRuntime) -> NetworkNames {
+pub(crate) fn network_names(runtime: &NodeRuntime) -> NetworkNames {
     let view = runtime.view();
     let own = view.peers.get(&view.node).map(|own| Caller {
         node: view.node,
@@ -274,7 +278,7 @@ fn decode<T: DeserializeOwned>(response: &[u8]) -> Result<T, OverviewError> {
         .map_err(|error| OverviewError::Failed(format!("its response cannot be parsed ({error})")))
 }
 
-pub(super) fn query_problem(
+pub(crate) fn query_problem(
     runtime: &NodeRuntime,
     node: &ListedNode,
     error: &OverviewError,

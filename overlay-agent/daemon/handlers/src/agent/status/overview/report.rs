@@ -14,15 +14,19 @@ use overlay_control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN};
 use overlay_diagnostics::overview::{
     FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
 };
+use overlay_node_runtime::{
+    NodeEvent, NodeEventKind, NodeRuntime, api_errors as errors, cluster::call_back,
+};
 use overlay_paths::probe::{
     PathId, PathKind,
     cause::{WireProtocol, inconclusive_remedy},
 };
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
-use overlay_runtime::{NodeEvent, NodeEventKind, NodeRuntime, api_errors as errors, call_back};
 
 use super::sampler::{HostSample, OverviewSampler, TrafficSample};
-use crate::agent::{current_node::CurrentNode, diagnostics::DiagnosticResponder, event, paths};
+use crate::agent::{
+    diagnostics::DiagnosticResponder, node::current_node::CurrentNode, paths, status::event,
+};
 
 /// Maximum length of each of a report's lists of events, problems, drop reasons and dropped flows.
 const MAX_REPORT_ITEMS: usize = 20;

@@ -18,11 +18,11 @@ use overlay_diagnostics::overview::{
 use overlay_ebpf::abi::Vni;
 use overlay_kernel::{
     bpf::{self, CountedFlows},
-    load,
+    counters::load,
 };
+use overlay_node_runtime::{NodeRuntime, api_errors as errors, status::overview_fanout};
 use overlay_paths::probe::{PathId, PathKind};
 use overlay_primitives::time::per_second;
-use overlay_runtime::{NodeRuntime, api_errors as errors, overview_fanout};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -30,9 +30,9 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::agent::{
+use crate::agent::status::{
+    StatusReporter,
     counters::{Detail, DropCounts, read_kernel_drops},
-    status::StatusReporter,
 };
 
 /// Measurement period of the first sample. Later samples cover [`SAMPLE_INTERVAL`].
@@ -308,7 +308,7 @@ impl FlowCounter {
                 name: name.to_owned(),
                 node,
             };
-            let remote = machine.accepted_endpoints();
+            let remote = machine.remote().accepted();
             for &(vni, address) in &addresses_in_use {
                 if let Ok(vni) = Vni::new(vni)
                     && let Some((node, other)) = remote.by_address(vni, address)
@@ -323,9 +323,9 @@ impl FlowCounter {
                     });
                 }
             }
-            let services = machine.services().iter();
+            let services = machine.services().backends().iter();
             let services = services.map(|(it, _)| (it.network, &it.name, &it.attributes.addresses));
-            let cluster_ips = machine.orchestrator_services().into_iter();
+            let cluster_ips = machine.services().orchestrated().into_iter();
             let cluster_ips = cluster_ips.flat_map(|all| {
                 // A node and several Services can share an external address.
                 all.services.iter().filter(move |part| {

@@ -1,0 +1,5 @@
+//! Provides the names of the networks to containers and to this host.
+
+pub mod host_dns;
+pub(crate) mod name_store;
+pub mod resolvers;

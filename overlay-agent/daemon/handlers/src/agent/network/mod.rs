@@ -1,0 +1,6 @@
+//! Manages the networks of the cluster.
+
+pub mod api;
+pub mod changes;
+pub mod network_use;
+pub(crate) mod route_conflicts;

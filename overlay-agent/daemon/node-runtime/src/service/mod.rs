@@ -1,0 +1,4 @@
+//! Follows the backends of services.
+
+pub(crate) mod backends;
+pub(crate) mod drains;

@@ -1,0 +1,12 @@
+//! Keeps the overlay's cluster consistent with the Kubernetes Nodes.
+
+pub(crate) mod admission;
+pub(crate) mod founding;
+pub(crate) mod join_secret;
+pub(crate) mod leader_tasks;
+pub(crate) mod membership;
+pub(crate) mod node_address;
+pub(crate) mod node_sync;
+pub(crate) mod public_addresses;
+pub(crate) mod state_secrets;
+pub(crate) mod takeover;
