@@ -13,7 +13,7 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # A user-mode guest needs executable memory, and Docker's own /dev/shm is `noexec`.
       options: --privileged --init --tmpfs /dev/shm:exec,size=8g
     strategy:

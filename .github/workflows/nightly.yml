@@ -9,7 +9,7 @@ jobs:
   long-tests:
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # A user-mode guest needs executable memory, and Docker's own /dev/shm is `noexec`.
       options: --privileged --init --tmpfs /dev/shm:exec,size=8g
     strategy:
@@ -31,7 +31,7 @@ jobs:
           path: target/xtask/logs
   advisories:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
@@ -43,7 +43,7 @@ jobs:
   readme:
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-trixie
+      image: rust:1.100-trixie
       options: --privileged --init
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0

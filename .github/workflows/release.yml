@@ -13,7 +13,7 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     # The packages need a C library that is at least as new as this container's.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     outputs:
       image: ${{ steps.dist.outputs.image }}
     steps:

@@ -51,7 +51,7 @@ fn data_key(cluster: &Cluster, node: u32, unlock: Option<&str>) -> Result<DataKe
 
 /// Returns whether a file of `node` has a value that is encrypted with `key`, even in a free page.
 fn has_value_for(cluster: &Cluster, node: u32, key: &DataKey) -> Result<bool> {
-    let id = postcard::to_stdvec(&key.sealer(&mut rand::rng()).key_id())?;
+    let id = postcard::to_vec(&key.sealer(&mut rand::rng()).key_id())?;
     for entry in fs::read_dir(directory(cluster, node)?)? {
         if memchr::memmem::find(&fs::read(entry?.path())?, &id).is_some() {
             return Ok(true);

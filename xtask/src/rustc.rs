@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
-/// The oldest compiler that can build the workspace. Must match `rust-version` in the root
-/// `Cargo.toml`.
-pub const MIN_RUST_VERSION: (u32, u32) = (1, 95);
+/// The oldest compiler that can build the BPF programs. Must match `rust-version` in
+/// `overlay-ebpf/Cargo.toml`.
+pub const MIN_RUST_VERSION: (u32, u32) = (1, 96);
 
 /// A compiler that can build the BPF programs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,8 +90,9 @@ LLVM version: 22.1.8
             release: release.to_owned(),
             llvm: 22,
         };
-        assert!(version("1.94.1").is_too_old());
-        assert!(!version("1.95.0").is_too_old());
+        assert!(version("1.95.1").is_too_old());
+        assert!(!version("1.96.0").is_too_old());
+        assert!(!version("1.100.1").is_too_old());
         assert!(!version("1.98.0-nightly").is_too_old());
         assert!(!version("2.0.0").is_too_old());
         assert!(version("unknown").is_too_old());

@@ -114,7 +114,7 @@ fn check_compiler(rustc: &Path, workspace: &Workspace) -> Result<Toolchain> {
     if version.is_too_old() {
         let (major, minor) = MIN_RUST_VERSION;
         bail!(
-            "Rust {} is older than {major}.{minor}, the minimum version for this workspace",
+            "Rust {} is older than {major}.{minor}, the minimum version for the BPF programs",
             version.release
         );
     }

@@ -88,7 +88,7 @@ fn store(sim: &Simulation, host: usize) -> &RecordStore {
 
 /// Signs a record with any key, skipping the validation that an honest node performs.
 fn sign(sim: &Simulation, key: &SigningKey, record: &Record) -> Vec<u8> {
-    let mut bytes = postcard::to_extend(record, vec![1]).expect("encodes");
+    let mut bytes = postcard::to_vec(&(1_u8, record)).expect("encodes");
     let message = [
         b"overlay gossip record v1".as_slice(),
         sim.cluster().id().as_bytes(),
@@ -155,7 +155,7 @@ fn gossip_of(sim: &Simulation, host: usize) -> &Gossip<impl MemberKeyLookup> {
 /// in order.
 fn push_records(sim: &mut Simulation, to: usize, attacker: NodeId, records: Vec<Vec<u8>>) {
     // An anti-entropy message of version 1 and kind 2, with records and an empty list of versions.
-    let request = postcard::to_extend(&(2_u32, records, [(); 0].as_slice()), vec![1]);
+    let request = postcard::to_vec(&(1_u8, 2_u32, records, [(); 0].as_slice()));
     let request = request.expect("has an encoding");
     let now = sim.now;
     let machine = sim.hosts[to].machine.as_mut().expect("runs");

@@ -273,7 +273,7 @@ fn per_node_traffic_and_state_grow_at_most_linearly() {
             ("reports", (after.digest_bytes - before.digest_bytes) / each),
             (
                 "view",
-                postcard::to_stdvec(view).expect("encodes").len() as u64,
+                postcard::to_vec(view).expect("encodes").len() as u64,
             ),
             ("snapshot", snapshot.len() as u64),
             ("peers", host.kernel.peers.len() as u64),

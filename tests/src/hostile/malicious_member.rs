@@ -202,7 +202,7 @@ impl MaliciousMember {
     /// Encodes `record` and signs it with `key`, without any validation.
     pub fn sign(&self, key: &NodeKey, record: &Record) -> Result<Vec<u8>> {
         const LABEL: &[u8] = b"overlay gossip record v1";
-        let body = postcard::to_extend(record, vec![1])?;
+        let body = postcard::to_vec(&(1_u8, record))?;
         let cluster = self.stored.view.cluster;
         let signature = key.sign(&[LABEL, cluster.as_bytes(), &body].concat());
         Ok([&body[..], &signature.to_bytes()].concat())
@@ -297,7 +297,7 @@ impl VersionsMessage<'_> {
             records,
             listings,
         };
-        postcard::to_stdvec(&message).expect("bytes have an encoding")
+        postcard::to_vec(&message).expect("bytes have an encoding")
     }
 }
 

@@ -34,6 +34,7 @@ pub fn request(
     client_cert: Option<Arc<TlsIdentity>>,
     payload: &[u8],
 ) -> Result<Vec<u8>> {
+    #[expect(deprecated, reason = "the agent uses this provider")]
     let provider = CryptoProvider {
         kx_groups: vec![ring::kx_group::X25519],
         ..ring::default_provider()

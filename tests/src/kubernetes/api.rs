@@ -78,7 +78,10 @@ fn exchange(
     roots.add(CertificateDer::from_pem_file(
         machine.path("/etc/kubernetes/ca.crt"),
     )?)?;
-    let config = ClientConfig::builder()
+    #[expect(deprecated, reason = "the agent uses this provider")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
     let connection = ClientConnection::new(Arc::new(config), ServerName::try_from(ADDRESS)?)?;

@@ -289,7 +289,7 @@ impl Harness {
         };
         self.watched = network.is_some();
         let value: [u8; size_of::<Watch>()] = bytemuck::cast(watch);
-        let written = self.watch.set(0, value, 0);
+        let written = self.watch.set(0, &value, 0);
         written.map_err(|error| error.to_string())
     }
 
@@ -319,7 +319,7 @@ impl Harness {
     }
 
     pub fn set_generation(&mut self, generation: u64) -> Result<(), MapError> {
-        self.generation.set(0, generation, 0)
+        self.generation.set(0, &generation, 0)
     }
 
     fn run_and_compare(
@@ -611,7 +611,7 @@ impl Harness {
                 policies.clone_from(&fixture.policies);
             }
             let bytes = expected.config.map_or([0; CONFIG_SIZE], bytemuck::cast);
-            config.set(0, bytes, 0)?;
+            config.set(0, &bytes, 0)?;
             // The underlay device stands for a NIC, which has a qdisc.
             maps.set_queued_devices(&QueuedDevices::ALL)?;
             macro_rules! make_equal {

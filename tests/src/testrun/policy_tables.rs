@@ -33,7 +33,7 @@ impl PolicyTables {
 
     pub fn clear_connections(&mut self) -> Result<(), MapError> {
         for bucket in 0..self.connections.len() {
-            self.connections.set(bucket, [0_u8; BUCKET_SIZE], 0)?;
+            self.connections.set(bucket, &[0_u8; BUCKET_SIZE], 0)?;
         }
         Ok(())
     }
@@ -42,7 +42,7 @@ impl PolicyTables {
     pub fn replace_revision(&mut self, revision: u64) -> Result<u64, MapError> {
         let old: PolicyState = bytemuck::pod_read_unaligned(&self.state.get(&0, 0)?);
         let new: [u8; size_of::<PolicyState>()] = bytemuck::cast(PolicyState { revision, ..old });
-        self.state.set(0, new, 0)?;
+        self.state.set(0, &new, 0)?;
         Ok(old.revision)
     }
 

@@ -45,7 +45,7 @@ fn build_config(location: &EtcdLocation) -> Result<ClientConfig, String> {
     if roots.is_empty() {
         return Err(file_error(&ca_file, "contains no valid CA certificate"));
     }
-    let provider = Arc::new(ring::default_provider());
+    let provider = provider();
     // Some releases of etcd 3.4 do not support TLS 1.3.
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
@@ -140,6 +140,14 @@ fn file_error(path: &Path, problem: &str) -> String {
     format!("{} {problem}", quote(path.display()))
 }
 
+#[expect(
+    deprecated,
+    reason = "the post-quantum provider would add a large C library to the build"
+)]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
 #[cfg(test)]
 mod tests {
     use rustls::{ServerConfig, server::WebPkiClientVerifier};
@@ -161,7 +169,7 @@ mod tests {
 
     /// Starts a server that requires a client certificate.
     async fn start_server() -> TestServer {
-        let provider = Arc::new(ring::default_provider());
+        let provider = provider();
         let mut roots = RootCertStore::empty();
         roots
             .add(CertificateDer::from_pem_slice(CA.as_bytes()).unwrap())

@@ -53,6 +53,7 @@ pub struct RaftPeerClient {
 }
 
 impl RaftPeerClient {
+    #[allow(clippy::result_large_err, reason = "the error is openraft's")]
     async fn call<T: InboundMessage, E: std::error::Error>(
         &self,
         request: impl FnOnce(RaftHeader) -> RaftRequest,

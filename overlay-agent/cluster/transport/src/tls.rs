@@ -270,6 +270,10 @@ fn finish_client_config(mut config: ClientConfig, service: AlpnService) -> Clien
 
 /// Returns the *ring* provider, restricted to X25519. No other group is needed, because both peers
 /// are overlay agents.
+#[expect(
+    deprecated,
+    reason = "the post-quantum provider would add a large C library to the build"
+)]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         kx_groups: vec![ring::kx_group::X25519],

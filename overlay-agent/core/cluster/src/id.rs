@@ -179,7 +179,7 @@ mod tests {
         let id = NodeId::from_bytes(*b"0123456789abcdef");
         assert_eq!(id.to_string(), "30313233343536373839616263646566");
         assert_eq!(id.to_string().parse(), Ok(id));
-        let bytes = postcard::to_stdvec(&id).expect("encodes");
+        let bytes = postcard::to_vec(&id).expect("encodes");
         assert_eq!(bytes.len(), 16);
         assert_eq!(postcard::from_bytes(&bytes), Ok(id));
     }

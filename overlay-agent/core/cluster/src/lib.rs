@@ -10,6 +10,7 @@ pub mod id;
 pub mod identity;
 pub mod key;
 pub mod log;
+mod malformed;
 pub mod member;
 mod member_index;
 pub mod member_list;
@@ -21,6 +22,7 @@ pub mod rows;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+pub use malformed::Malformed;
 pub use network_change::encryption;
 
 /// The default port on which an agent listens for other nodes: TCP for control connections and UDP

@@ -266,7 +266,7 @@ mod tests {
         let mut identity = [0; 32];
         identity[0] = 1;
         assert!(MemberKey::new(identity).is_err(), "a point of order 1");
-        let bytes = postcard::to_stdvec(&identity).expect("encodes");
+        let bytes = postcard::to_vec(&identity).expect("encodes");
         assert!(postcard::from_bytes::<MemberKey>(&bytes).is_err());
     }
 

@@ -371,9 +371,9 @@ mod tests {
 
     #[test]
     fn invalid_name_fails_to_deserialize() {
-        let bytes = postcard::to_stdvec("Not A Label").expect("encodes");
+        let bytes = postcard::to_vec("Not A Label").expect("encodes");
         assert!(postcard::from_bytes::<NodeName>(&bytes).is_err());
-        let bytes = postcard::to_stdvec("web").expect("encodes");
+        let bytes = postcard::to_vec("web").expect("encodes");
         assert_eq!(postcard::from_bytes(&bytes), Ok(NodeName("web".into())));
     }
 }

@@ -64,7 +64,7 @@ impl GrantEncoder {
 }
 
 fn append(out: &mut Vec<u8>, value: &impl Serialize) {
-    out.extend(postcard::to_stdvec(value).expect("the fields of a grant have an encoding"));
+    out.extend(postcard::to_vec(value).expect("the fields of a grant have an encoding"));
 }
 
 #[derive(Debug)]

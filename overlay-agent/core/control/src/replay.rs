@@ -96,7 +96,7 @@ fn write_log() {
         }
         fresh += 2;
     }
-    std::fs::write(log_path(), postcard::to_stdvec(&log).expect("encodes")).expect("writes");
+    std::fs::write(log_path(), postcard::to_vec(&log).expect("encodes")).expect("writes");
 }
 
 /// Replaces the state hashes in a log that a later release wrote with the hashes that this release
@@ -112,5 +112,5 @@ fn rehash_log() {
         let _outcome = state.apply(Timestamp::from_millis(*at), command);
         *expected = state_hash(&state);
     }
-    std::fs::write(log_path(), postcard::to_stdvec(&log).expect("encodes")).expect("writes");
+    std::fs::write(log_path(), postcard::to_vec(&log).expect("encodes")).expect("writes");
 }

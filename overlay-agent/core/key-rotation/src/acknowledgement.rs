@@ -8,6 +8,7 @@
 //! nodes, so that a message cannot be replayed to a different node.
 
 use overlay_cluster::{
+    Malformed,
     id::{ClusterId, EpochName, Generation, NodeId},
     key::schedule::PublicKey,
 };
@@ -98,7 +99,7 @@ pub enum AcknowledgementError {
     Version(u8),
     /// The input is empty or is not valid postcard.
     #[error("the key acknowledgement is malformed: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] Malformed),
     /// The given number of unexpected bytes follows the message.
     #[error("the key acknowledgement has {0} unexpected bytes at its end")]
     Trailing(usize),
@@ -132,7 +133,7 @@ impl Acknowledgement {
     /// Encodes the message as a version byte followed by postcard.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = vec![Self::VERSION];
-        bytes.extend(postcard::to_stdvec(self).expect("plain fields encode"));
+        postcard::to_extend(self, &mut bytes).expect("plain fields encode");
         bytes
     }
 
@@ -141,13 +142,11 @@ impl Acknowledgement {
         if bytes.len() > Self::MAX_LEN {
             return Err(E::TooLong(bytes.len()));
         }
-        let (version, body) = bytes
-            .split_first()
-            .ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
+        let (version, body) = bytes.split_first().ok_or(Malformed::Truncated)?;
         if *version != Self::VERSION {
             return Err(E::Version(*version));
         }
-        let (message, rest) = postcard::take_from_bytes::<Self>(body)?;
+        let (message, rest) = postcard::take_from_bytes::<Self>(body).map_err(Malformed::from)?;
         if !rest.is_empty() {
             return Err(E::Trailing(rest.len()));
         }

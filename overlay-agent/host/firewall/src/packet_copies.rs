@@ -8,7 +8,7 @@
 
 use std::{fmt, io};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use overlay_syscalls::netlink::{
     query::{DUMP, QuerySocket},
     wire::{Request, append_attribute, attribute, attributes, u32_at},

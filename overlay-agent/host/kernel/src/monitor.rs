@@ -10,10 +10,8 @@
 
 use std::{fmt, io, os::fd::AsFd as _};
 
-use netlink_sys::{
-    AsyncSocket as _, AsyncSocketExt as _, TokioSocket,
-    protocols::{NETLINK_ROUTE, NETLINK_XFRM},
-};
+use libc::{NETLINK_ROUTE, NETLINK_XFRM};
+use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, TokioSocket};
 use overlay_dataplane::endpoint_name::ENDPOINT_PREFIX;
 
 use super::{
@@ -30,7 +28,7 @@ const NEIGHBOUR_MESSAGES: [u16; 2] = [28, 29];
 const NEIGHBOUR_LEN: usize = 512;
 /// Size of the socket's receive buffer in bytes. A larger burst is reported as
 /// [`ChangeSource::Overrun`], which also triggers an observation.
-const RECEIVE_BUFFER_SIZE: libc::c_int = 1 << 20;
+const RECEIVE_BUFFER_SIZE: usize = 1 << 20;
 
 /// The rtnetlink multicast groups to join (`RTNLGRP_*`, include/uapi/linux/rtnetlink.h).
 pub(super) const ROUTE_GROUPS: [(u32, &str); 11] = [
@@ -154,15 +152,15 @@ struct GroupListener<const ROOM: usize> {
 impl<const ROOM: usize> GroupListener<ROOM> {
     fn open(
         family: &'static str,
-        protocol: isize,
+        protocol: i32,
         groups: &[(u32, &'static str)],
     ) -> Result<Self, MonitorError> {
         let open = |error| match protocol {
             NETLINK_XFRM => MonitorError::Xfrm(XfrmError::Open(error)),
             _ => MonitorError::Open { family, error },
         };
-        let mut socket = TokioSocket::new(protocol).map_err(open)?;
-        socket.socket_mut().bind_auto().map_err(open)?;
+        let socket = TokioSocket::new(protocol).map_err(open)?;
+        socket.socket_ref().bind_auto().map_err(open)?;
         // Failure is harmless: with a smaller buffer, bursts are reported as overruns.
         let _ignored = socket.socket_ref().set_rx_buf_sz(RECEIVE_BUFFER_SIZE);
         for &(number, group) in groups {
@@ -188,11 +186,9 @@ impl<const ROOM: usize> GroupListener<ROOM> {
     async fn receive(&mut self) -> Result<Notification, MonitorError> {
         loop {
             let mut message = [0; ROOM];
-            let mut free = &mut message[..];
             // The kernel truncates messages that do not fit into the buffer.
-            match self.socket.recv(&mut free).await {
-                Ok(()) => {
-                    let read = ROOM - free.len();
+            match self.socket.recv(&mut message).await {
+                Ok(read) => {
                     let kind = u16::from_ne_bytes([message[4], message[5]]);
                     if ROOM < NEIGHBOUR_LEN {
                         return Ok(Notification::Message(kind));

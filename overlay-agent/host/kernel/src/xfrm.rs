@@ -7,8 +7,8 @@
 
 use std::{collections::BTreeMap, fs, io, net::IpAddr};
 
+use libc::NETLINK_XFRM;
 use netlink_packet_xfrm::{UserPolicyDefault, constants as nl};
-use netlink_sys::protocols::NETLINK_XFRM;
 use overlay_dataplane::{
     desired::{DataPlaneSettings, Keying},
     objects::{Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},

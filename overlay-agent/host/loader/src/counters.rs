@@ -121,6 +121,7 @@ impl PeerCounters {
 
 pub(super) fn possible_cpus() -> Result<usize, BpfError> {
     aya::util::nr_cpus()
+        .map(|count| count.get() as usize)
         .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))
 }
 
@@ -165,7 +166,7 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
         const BPF_NOEXIST: u64 = 1;
         let zero = PerCpuValues::try_from(vec![[0; VS]; possible_cpus()?])
             .map_err(|source| BpfError::map("prepare a value for", self.name)(source.into()))?;
-        let result = self.map.insert(key, zero, BPF_NOEXIST);
+        let result = self.map.insert(&key, zero, BPF_NOEXIST);
         match errno(&result) {
             Some(libc::EEXIST) => Ok(()),
             Some(libc::E2BIG) => Err(BpfError::MapFull {

@@ -31,7 +31,7 @@ pub(super) fn mark_inherited_clients(ebpf: &mut Ebpf, pins: &PinRoot) -> Result<
         let entry =
             DeviceFlags::entry(ifindex, current | DeviceFlags::CLIENT | DeviceFlags::SHARED);
         flags
-            .set(slot, entry, 0)
+            .set(slot, &entry, 0)
             .map_err(BpfError::map("write to", name))?;
     }
     Ok(())

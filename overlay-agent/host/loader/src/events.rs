@@ -89,7 +89,7 @@ pub fn enable_capture(root: &Path, vni: Vni, duration: Duration) -> Result<(), B
     };
     let value: [u8; size_of::<Watch>()] = bytemuck::cast(value);
     watch
-        .set(0, value, 0)
+        .set(0, &value, 0)
         .map_err(BpfError::map("write", map::WATCH))
 }
 

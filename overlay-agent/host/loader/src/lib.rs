@@ -112,7 +112,7 @@ pub struct Bpf {
 }
 
 impl Bpf {
-    /// Loads a data plane and pins it under `root`, usually [`overlay_storage::DEFAULT_PIN_ROOT`], or takes over an
+    /// Loads a data plane and pins it under `root`, usually `overlay_storage::DEFAULT_PIN_ROOT`, or takes over an
     /// existing data plane. See [`Loader::load`].
     pub fn load(root: &Path, sizes: &MapSizes) -> Result<Self, BpfError> {
         Loader::new(root).sizes(*sizes).load()

@@ -198,18 +198,23 @@ pub(super) fn parse(object: &[u8]) -> Result<Object, BpfError> {
 }
 
 /// Loads `programs`, reusing the pinned maps named in `pinned`.
-pub(super) fn load_with_pinned_maps<'a>(
+pub(super) fn load_with_pinned_maps(
     bytes: &[u8],
-    specs: &'a [MapSpec],
+    specs: &[MapSpec],
     pins: &PinRoot,
-    pinned: &[&'a str],
+    pinned: &[&str],
     programs: &[&'static str],
 ) -> Result<Ebpf, BpfError> {
     let mut loader = EbpfLoader::new();
-    for name in pinned {
-        loader.map_pin_path(name, pins.map_path(name));
+    let mut specs = specs.to_vec();
+    for spec in specs.iter_mut().filter(|it| pinned.contains(&it.name)) {
+        let path = pins.map_path(spec.name);
+        // A pinned map may have grown, and aya reuses only a map that has the requested size.
+        let info = MapInfo::from_pin(&path).map_err(BpfError::map("open the pinned", spec.name))?;
+        spec.max_entries = info.max_entries();
+        loader.map_pin_path(spec.name, path);
     }
-    load_and_verify(bytes, specs, loader, programs)
+    load_and_verify(bytes, &specs, loader, programs)
 }
 
 /// Loads the object and `programs` without pinning them, so a verifier rejection leaves the
@@ -220,9 +225,6 @@ fn load_and_verify<'a>(
     mut loader: EbpfLoader<'a>,
     programs: &[&'static str],
 ) -> Result<Ebpf, BpfError> {
-    // The programs have no CO-RE relocations. This frees the kernel's BTF, which `EbpfLoader::new`
-    // always parses.
-    loader.btf(None);
     for spec in specs {
         loader.map_max_entries(spec.name, spec.max_entries);
         if spec.name == map::CONNECTIONS {

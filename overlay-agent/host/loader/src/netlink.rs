@@ -13,9 +13,10 @@ use std::{
 };
 
 use libc::{
-    IFLA_IFNAME, IFLA_XDP, RTM_NEWLINK, RTM_NEWQDISC, RTM_NEWTFILTER, TCA_KIND, TCA_OPTIONS,
+    IFLA_IFNAME, IFLA_XDP, NETLINK_ROUTE, RTM_NEWLINK, RTM_NEWQDISC, RTM_NEWTFILTER, TCA_KIND,
+    TCA_OPTIONS,
 };
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use netlink_sys::{Socket, SocketAddr};
 use overlay_primitives::ownership::Owned;
 use rtnetlink::{
     packet_core::{
@@ -24,7 +25,7 @@ use rtnetlink::{
     },
     packet_route::{
         RouteNetlinkMessage,
-        link::{LinkAttribute, LinkExtentMask, LinkHeader, LinkMessage, LinkXdp},
+        link::{LinkAttribute, LinkExtMask, LinkHeader, LinkMessage, LinkXdp},
         tc::{
             TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcHeader, TcMessage,
             TcOption,
@@ -37,13 +38,14 @@ pub use overlay_syscalls::netlink::response::NetlinkError;
 use overlay_syscalls::netlink::response::{Next, Response};
 
 const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
+/// Size of `struct ifinfomsg` in bytes.
+const LINK_HEADER_LEN: usize = 16;
+/// Size of `struct tcmsg` in bytes.
+const TC_HEADER_LEN: usize = 20;
 
 const CLSACT_KIND: &str = "clsact";
 /// The handle `ffff:`, which both the clsact and the ingress qdisc use.
-const CLSACT_HANDLE: TcHandle = TcHandle {
-    major: u16::MAX,
-    minor: 0,
-};
+const CLSACT_HANDLE: TcHandle = TcHandle::new(u16::MAX, 0);
 
 /// A network device in the current namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +72,7 @@ pub(super) struct Netlink {
 
 impl Netlink {
     pub(super) fn open() -> Result<Self, NetlinkError> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        let socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         // Include the kernel's error message in error replies, and omit the echoed request.
@@ -106,14 +108,11 @@ impl Netlink {
 
     /// Adds the clsact qdisc to a device. Succeeds if the device already has it.
     pub(super) fn add_clsact(&mut self, ifindex: u32) -> Result<(), NetlinkError> {
-        let header = TcHeader {
-            index: ifindex as i32,
-            handle: CLSACT_HANDLE,
-            parent: TcHandle::CLSACT,
-            ..TcHeader::default()
-        };
-        let qdisc = TcMessage::from_parts(header, vec![TcAttribute::Kind(CLSACT_KIND.to_owned())]);
-        let request = RouteNetlinkMessage::NewQueueDiscipline(qdisc);
+        let mut qdisc = TcMessage::with_index(ifindex as i32);
+        qdisc.header.handle = CLSACT_HANDLE;
+        qdisc.header.parent = TcHandle::CLSACT;
+        qdisc.attributes = vec![TcAttribute::Kind(CLSACT_KIND.to_owned())];
+        let request = RouteNetlinkMessage::NewQdisc(qdisc);
         match self.request(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL) {
             // `EEXIST` may also mean that the device has the older `ingress` qdisc, which uses the
             // same handle but has no egress hook.
@@ -139,9 +138,7 @@ impl Netlink {
 
     /// Lists the qdiscs of all devices, each with its kind.
     pub(super) fn qdiscs(&mut self) -> Result<Vec<(TcHeader, String)>, NetlinkError> {
-        let replies = self.dump(&RouteNetlinkMessage::GetQueueDiscipline(
-            TcMessage::default(),
-        ))?;
+        let replies = self.dump(&RouteNetlinkMessage::GetQdisc(TcMessage::default()))?;
         let mut qdiscs = Vec::new();
         for (_, payload) in replies.iter().filter(|(kind, _)| *kind == RTM_NEWQDISC) {
             let (header, attributes) = split_tc(payload)?;
@@ -172,7 +169,7 @@ impl Netlink {
             TcAttribute::Options(options.map(TcOption::Bpf).into()),
         ];
         self.request(
-            RouteNetlinkMessage::NewTrafficFilter(filter),
+            RouteNetlinkMessage::NewFilter(filter),
             NLM_F_ACK | NLM_F_CREATE,
         )
         .map(drop)
@@ -186,7 +183,7 @@ impl Netlink {
         filter: &Owned<Filter>,
     ) -> Result<(), NetlinkError> {
         let request = filter_message(ifindex, hook, filter.priority, filter.handle);
-        match self.request(RouteNetlinkMessage::DelTrafficFilter(request), NLM_F_ACK) {
+        match self.request(RouteNetlinkMessage::DelFilter(request), NLM_F_ACK) {
             // The filter, priority, qdisc or device does not exist. The kernel returns `EINVAL` for
             // a device without the qdisc.
             Err(error)
@@ -210,7 +207,7 @@ impl Netlink {
         let mut request = TcMessage::with_index(ifindex as i32);
         request.header.parent = parent(hook);
         let mut filters = Vec::new();
-        for (kind, payload) in self.dump(&RouteNetlinkMessage::GetTrafficFilter(request))? {
+        for (kind, payload) in self.dump(&RouteNetlinkMessage::GetFilter(request))? {
             if kind == RTM_NEWTFILTER {
                 filters.extend(bpf_filter(&payload)?);
             }
@@ -241,9 +238,8 @@ impl Netlink {
         let mut request = NetlinkMessage::from(request);
         request.header.flags = NLM_F_REQUEST | flags;
         request.header.sequence_number = self.sequence;
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        request.emit(&mut bytes).map_err(io::Error::other)?;
         self.socket.send(&bytes, 0)?;
         let mut replies = Vec::new();
         let mut response = Response::new(self.sequence);
@@ -265,34 +261,28 @@ const fn parent(hook: Hook) -> TcHandle {
         Hook::TcEgress => TcHandle::MIN_EGRESS,
         Hook::TcIngress | Hook::Netkit | Hook::Xdp(_) => TcHandle::MIN_INGRESS,
     };
-    TcHandle {
-        minor,
-        ..CLSACT_HANDLE
-    }
+    TcHandle::new(CLSACT_HANDLE.major, minor)
 }
 
 fn filter_message(ifindex: u32, hook: Hook, priority: u16, handle: u32) -> TcMessage {
-    let header = TcHeader {
-        index: ifindex as i32,
-        handle: handle.into(),
-        parent: parent(hook),
-        info: u32::from(priority) << 16 | u32::from(ETH_P_ALL.to_be()),
-        ..TcHeader::default()
-    };
-    TcMessage::from_parts(header, Vec::new())
+    let mut filter = TcMessage::with_index(ifindex as i32);
+    filter.header.handle = handle.into();
+    filter.header.parent = parent(hook);
+    filter.header.info = u32::from(priority) << 16 | u32::from(ETH_P_ALL.to_be());
+    filter
 }
 
 /// Builds a request for a device without its statistics. A dump passes 0 as `ifindex`.
 fn link_request(ifindex: u32) -> RouteNetlinkMessage {
     let mut link = LinkMessage::default();
     link.header.index = ifindex;
-    link.attributes = vec![LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])];
+    link.attributes = vec![LinkAttribute::ExtMask(LinkExtMask::SkipStats)];
     RouteNetlinkMessage::GetLink(link)
 }
 
 fn parse_device(payload: &[u8]) -> Result<Device, NetlinkError> {
     let header = LinkHeader::parse(payload).map_err(|_| NetlinkError::truncated())?;
-    let attributes = &payload[header.buffer_len()..];
+    let attributes = &payload[LINK_HEADER_LEN..];
     let name = find_attribute(attributes, IFLA_IFNAME).map(|name| parse_c_string(name.value()));
     let xdp = find_attribute(attributes, IFLA_XDP).map(|xdp| {
         let programs = iter_attributes(xdp.value()).filter_map(|nla| match LinkXdp::parse(&nla) {
@@ -331,8 +321,7 @@ fn bpf_filter(payload: &[u8]) -> Result<Option<Filter>, NetlinkError> {
 /// Splits a qdisc or filter message into its header and its encoded attributes.
 fn split_tc(payload: &[u8]) -> Result<(TcHeader, &[u8]), NetlinkError> {
     let header = TcHeader::parse(payload).map_err(|_| NetlinkError::truncated())?;
-    let attributes = &payload[header.buffer_len()..];
-    Ok((header, attributes))
+    Ok((header, &payload[TC_HEADER_LEN..]))
 }
 
 /// Returns whether the attributes belong to a qdisc or filter of this kind.
@@ -340,13 +329,13 @@ fn has_kind(attributes: &[u8], kind: &str) -> bool {
     find_attribute(attributes, TCA_KIND).is_some_and(|name| parse_c_string(name.value()) == kind)
 }
 
-/// Iterates over encoded attributes, up to the first malformed one.
-fn iter_attributes(bytes: &[u8]) -> impl Iterator<Item = NlaBuffer<&[u8]>> {
-    NlasIterator::new(bytes).map_while(Result::ok)
+/// Iterates over encoded attributes. Yields none if their lengths are inconsistent.
+fn iter_attributes(bytes: &[u8]) -> impl Iterator<Item = NlaBuffer<'_>> {
+    NlasIterator::new(bytes).into_iter().flatten()
 }
 
-fn find_attribute(bytes: &[u8], kind: u16) -> Option<NlaBuffer<&[u8]>> {
-    iter_attributes(bytes).find(|nla| nla.kind() == kind)
+fn find_attribute(bytes: &[u8], kind: u16) -> Option<NlaBuffer<'_>> {
+    iter_attributes(bytes).find(|nla| nla.kind_bare() == kind)
 }
 
 fn parse_c_string(bytes: &[u8]) -> String {
@@ -361,8 +350,8 @@ mod tests {
     use super::*;
 
     fn encode(value: &impl Emitable) -> Vec<u8> {
-        let mut bytes = vec![0; value.buffer_len()];
-        value.emit(&mut bytes);
+        let mut bytes = Vec::new();
+        value.emit(&mut bytes).unwrap();
         bytes
     }
 

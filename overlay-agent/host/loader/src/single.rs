@@ -46,7 +46,7 @@ impl<V: Pod> SingleEntryMap<V> {
     }
 
     pub(super) fn set(&mut self, value: V) -> Result<(), BpfError> {
-        let set = self.map.set(0, value, 0);
+        let set = self.map.set(0, &value, 0);
         set.map_err(BpfError::map("write to", self.name))
     }
 }

@@ -501,7 +501,7 @@ pub(super) fn batch_read<const KS: usize, const VS: usize>(
         1
     } else if is(bpf_map_type::BPF_MAP_TYPE_PERCPU_HASH) && VS.is_multiple_of(8) {
         // The kernel pads each CPU's value to a multiple of eight bytes.
-        aya::util::nr_cpus().map_err(|(_, error)| error)?
+        aya::util::nr_cpus().map_err(|(_, error)| error)?.get() as usize
     } else {
         return Err(io::ErrorKind::InvalidInput.into());
     };

@@ -127,10 +127,10 @@ where
             self.reuse = ReuseHazard::Clear;
         }
         let (key, value) = (to_array(key), to_array(value));
-        let mut result = self.map.insert(key, value, BPF_NOEXIST);
+        let mut result = self.map.insert(&key, &value, BPF_NOEXIST);
         if errno(&result) == Some(libc::EEXIST) {
             self.record_free();
-            result = self.map.insert(key, value, BPF_ANY);
+            result = self.map.insert(&key, &value, BPF_ANY);
         }
         if errno(&result) == Some(libc::E2BIG) {
             return Err(BpfError::MapFull {
@@ -251,7 +251,7 @@ where
         let mut target = HashMap::<_, [u8; KS], [u8; VS]>::try_from(target).map_err(failed)?;
         let unreadable = |source: io::Error| failed(source.into());
         for_each_entry::<KS, VS>(self.fd(), 1, unreadable, |key, values| {
-            target.insert(*key, values[0], 0).map_err(failed)
+            target.insert(key, &values[0], 0).map_err(failed)
         })
     }
 }

@@ -132,7 +132,7 @@ impl<K: Pod + Ord, V: Pod, const KS: usize, const VS: usize> Trie<K, V, KS, VS> 
         let trie = (self.map.as_mut()).ok_or(BpfError::missing_map(name))?;
         let key = Self::encode(change.key());
         let result = match change.value() {
-            Some(value) => trie.insert(&key, to_array::<V, VS>(value), 0),
+            Some(value) => trie.insert(&key, &to_array::<V, VS>(value), 0),
             None => trie.remove(&key),
         };
         match errno(&result) {

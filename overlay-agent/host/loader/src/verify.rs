@@ -43,7 +43,6 @@ pub struct ProgramVerdict {
 /// it again. Nothing is pinned.
 pub(super) fn verify(object: &[u8]) -> Result<Vec<ProgramVerdict>, BpfError> {
     let mut ebpf = EbpfLoader::new()
-        .btf(None)
         .load(&context_tags::for_running_kernel(object)?)
         .map_err(BpfError::Load)?;
     Ok(PROGRAMS

@@ -68,7 +68,7 @@ impl Driver {
         let id = &create.ids.endpoint;
         let requested_mac = create.interface.mac;
         let to_response = |endpoint: LocalEndpoint| {
-            response::endpoint(Some(endpoint.mac).filter(|_| requested_mac.is_none()))
+            response::endpoint(requested_mac.is_none().then_some(endpoint.mac))
         };
         let network = self.resolve_network(&create.ids.network).await?;
         let labels = Labels::new(create.labels()).and_then(Labels::check_new);

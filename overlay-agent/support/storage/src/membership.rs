@@ -11,6 +11,7 @@ use std::{
 };
 
 use overlay_cluster::{
+    Malformed,
     id::{EpochName, Generation, NodeId},
     identity::{
         node_key::NodeKey,
@@ -169,7 +170,7 @@ impl MembershipFiles {
             pem::decode(CERTIFICATE, text).map_err(|error| error.to_string())
         })?;
         let trust = self.read_or_recover(ROOTS, |bytes| {
-            postcard::from_bytes(bytes).map_err(|error| error.to_string())
+            postcard::from_bytes(bytes).map_err(|error| Malformed::from(error).to_string())
         })?;
         let view = self.read_or_recover(VIEW, |bytes| decode_view(bytes, key.node_id()))?;
         let missing = [
@@ -233,7 +234,7 @@ impl MembershipFiles {
     }
 
     pub fn save_trust(&self, trust: &TrustBundle) -> Result<(), StateError> {
-        let bytes = postcard::to_stdvec(trust).map_err(|error| self.corrupt_error(ROOTS, error))?;
+        let bytes = postcard::to_vec(trust).map_err(|error| self.corrupt_error(ROOTS, error))?;
         self.save_with_copy(ROOTS, &bytes)
     }
 
@@ -353,7 +354,7 @@ impl MembershipFiles {
     /// Returns the newest key epoch that this node has seen.
     pub fn newest_epoch(&self) -> Result<Option<EpochName>, StateError> {
         self.read_or_recover(EPOCH, |bytes| {
-            postcard::from_bytes(bytes).map_err(|error| error.to_string())
+            postcard::from_bytes(bytes).map_err(|error| Malformed::from(error).to_string())
         })
     }
 
@@ -362,8 +363,7 @@ impl MembershipFiles {
         let newest = self
             .newest_epoch()?
             .map_or(epoch, |stored| stored.max(epoch));
-        let bytes =
-            postcard::to_stdvec(&newest).map_err(|error| self.corrupt_error(EPOCH, error))?;
+        let bytes = postcard::to_vec(&newest).map_err(|error| self.corrupt_error(EPOCH, error))?;
         self.save_with_copy(EPOCH, &bytes)
     }
 

@@ -66,7 +66,7 @@ impl RelayRig {
         let mut links: HashMap<_, u32, [u8; size_of::<RelayLink>()]> =
             HashMap::try_from(Map::from_map_data(pinned)?)?;
         let value = bytemuck::cast_ref::<_, [u8; size_of::<RelayLink>()]>(&link);
-        Ok(links.insert(node, value, 0)?)
+        Ok(links.insert(&node, value, 0)?)
     }
 
     /// Opens a socket on `node` at `address`.

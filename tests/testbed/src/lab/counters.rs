@@ -113,8 +113,7 @@ impl Counters {
             .lines()
             .filter_map(|line| line.split_once(": "))
             .collect();
-        for pair in lines.chunks_exact(2) {
-            let ((protocol, names), (_, values)) = (pair[0], pair[1]);
+        for &[(protocol, names), (_, values)] in lines.as_chunks().0 {
             for (name, value) in names.split_whitespace().zip(values.split_whitespace()) {
                 self.add(format!("{protocol} {name}"), value, 10);
             }

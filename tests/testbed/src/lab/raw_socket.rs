@@ -54,8 +54,8 @@ impl VnetHeader {
             self.checksum_start,
             self.checksum_offset,
         ];
-        for (chunk, word) in bytes[2..].chunks_exact_mut(2).zip(words) {
-            chunk.copy_from_slice(&word.to_ne_bytes());
+        for (chunk, word) in bytes[2..].as_chunks_mut().0.iter_mut().zip(words) {
+            *chunk = word.to_ne_bytes();
         }
         bytes
     }

@@ -42,6 +42,7 @@ impl LogStore {
     /// openraft lets a restarted leader continue its term. A leader that starts from a disk snapshot
     /// would then give new entries the IDs of the entries that it has lost. The followers would
     /// acknowledge those IDs and keep their own entries, so the managers' states would diverge.
+    #[allow(clippy::result_large_err, reason = "the error is openraft's")]
     pub async fn end_own_term(&mut self, own: u64) -> Result<(), StorageError> {
         match self.read_vote().await? {
             Some(vote) if vote.committed && vote.leader_id.node_id == own => {

@@ -139,8 +139,8 @@ async fn demoted_leader_transfers_leadership_first() {
     // Keep proposing commands during the transfer, as a real cluster does. The follower only starts
     // an election if the leader stops sending.
     let busy = async {
-        for turn in 0_u8.. {
-            let _ignored = cluster.try_propose(set_lanes(1 + turn % 4)).await;
+        for turn in (0..4).cycle() {
+            let _ignored = cluster.try_propose(set_lanes(1 + turn)).await;
             sleep(Duration::from_millis(100)).await;
         }
     };

@@ -419,7 +419,7 @@ mod tests {
     #[test]
     fn authority_round_trips_and_rejects_a_wrong_key() {
         let pki = Pki::new(1);
-        let bytes = postcard::to_stdvec(&pki.authority).expect("encodes");
+        let bytes = postcard::to_vec(&pki.authority).expect("encodes");
         let read: Authority = postcard::from_bytes(&bytes).expect("decodes");
         assert_eq!(read, pki.authority);
         assert_eq!(read.key(), pki.authority.key());

@@ -338,7 +338,7 @@ mod tests {
             let text = token.to_text();
             prop_assert_eq!(text.len(), TEXT_LEN);
             prop_assert_eq!(text.parse(), Ok(token.clone()));
-            let bytes = postcard::to_stdvec(&token).expect("encodes");
+            let bytes = postcard::to_vec(&token).expect("encodes");
             prop_assert_eq!(postcard::from_bytes(&bytes), Ok(token));
         }
 

@@ -459,7 +459,7 @@ mod tests {
             }
             let issuer = trust.roots()[issuer % trust.roots().len()].digest();
             trust.promote(issuer, NOW).expect("known");
-            let bytes = postcard::to_stdvec(&trust).expect("encodes");
+            let bytes = postcard::to_vec(&trust).expect("encodes");
             prop_assert_eq!(postcard::from_bytes(&bytes), Ok(trust));
         }
     }

@@ -7,7 +7,10 @@ use overlay_ebpf::abi::{Epoch, PeerIndex};
 use serde::{Deserialize, Serialize};
 
 use super::epochs::Epochs;
-use crate::id::{EpochName, Generation};
+use crate::{
+    Malformed,
+    id::{EpochName, Generation},
+};
 
 /// The reason why this node's SAs with a peer are not ready in an epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -77,7 +80,7 @@ pub enum DigestError {
     Version(u8),
     /// The input is empty or is not valid postcard.
     #[error("the key rotation report is malformed: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] Malformed),
     /// The given number of unexpected bytes follows the digest.
     #[error("the key rotation report has {0} unexpected bytes at its end")]
     Trailing(usize),
@@ -103,7 +106,7 @@ impl RotationDigest {
     /// Encodes the digest as a version byte followed by postcard.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = vec![Self::VERSION];
-        bytes.extend(postcard::to_stdvec(self).expect("plain fields encode"));
+        postcard::to_extend(self, &mut bytes).expect("plain fields encode");
         bytes
     }
 
@@ -112,13 +115,11 @@ impl RotationDigest {
         if bytes.len() > Self::MAX_LEN {
             return Err(E::TooLong(bytes.len()));
         }
-        let (version, body) = bytes
-            .split_first()
-            .ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
+        let (version, body) = bytes.split_first().ok_or(Malformed::Truncated)?;
         if *version != Self::VERSION {
             return Err(E::Version(*version));
         }
-        let (digest, rest) = postcard::take_from_bytes::<Self>(body)?;
+        let (digest, rest) = postcard::take_from_bytes::<Self>(body).map_err(Malformed::from)?;
         if !rest.is_empty() {
             return Err(E::Trailing(rest.len()));
         }

@@ -5,6 +5,8 @@ use overlay_primitives::diagnostic::REMEDY;
 use serde::{Serialize, de::DeserializeOwned};
 use zeroize::Zeroizing;
 
+use crate::Malformed;
+
 /// An error from [`decode`]. In each variant, `what` is the name of the value that was being
 /// decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,7 +37,7 @@ pub enum DecodeError {
     #[error("the {what} is corrupt ({reason}){REMEDY}fetch or restore it again")]
     Corrupt {
         what: &'static str,
-        reason: postcard::Error,
+        reason: Malformed,
     },
     /// Unexpected bytes follow the encoded value.
     #[error("the {what} has {extra} unexpected bytes at its end: it is corrupt or forged")]
@@ -50,7 +52,7 @@ pub enum DecodeError {
 /// The buffer is allocated once at its final size, because a reallocation would leave copies of
 /// secrets in memory.
 pub fn encode(version: u8, value: &impl Serialize) -> Zeroizing<Vec<u8>> {
-    let size = postcard::experimental::serialized_size(value)
+    let size = postcard::serialized_size(value)
         .unwrap_or_else(|error| unreachable!("types of the log have a postcard form: {error}"));
     let mut bytes = Zeroizing::new(vec![0; size + 1]);
     bytes[0] = version;
@@ -85,8 +87,10 @@ pub fn decode<T: DeserializeOwned>(
             known: version,
         });
     }
-    let (value, rest) =
-        postcard::take_from_bytes(body).map_err(|reason| DecodeError::Corrupt { what, reason })?;
+    let (value, rest) = postcard::take_from_bytes(body).map_err(|error| DecodeError::Corrupt {
+        what,
+        reason: error.into(),
+    })?;
     if !rest.is_empty() {
         return Err(DecodeError::Trailing {
             what,

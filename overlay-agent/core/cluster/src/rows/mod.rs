@@ -64,7 +64,7 @@ impl RowKey {
 
     /// Returns the first 16 bytes of the SHA-256 hash of the encoded key.
     pub fn hash(&self) -> [u8; 16] {
-        let bytes = postcard::to_stdvec(self).expect("a key has an encoding");
+        let bytes = postcard::to_vec(self).expect("a key has an encoding");
         let hash: [u8; 32] = Sha256::digest(bytes).into();
         let mut first = [0; 16];
         first.copy_from_slice(&hash[..16]);

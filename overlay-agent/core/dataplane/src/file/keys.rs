@@ -68,9 +68,10 @@ fn decode_hex_key(text: &str) -> Option<KeyMaterial> {
         return None;
     }
     let mut bytes = Zeroizing::new([0_u8; KeyMaterial::LEN]);
-    for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
+    let (pairs, _) = text.as_bytes().as_chunks();
+    for (byte, &[high, low]) in bytes.iter_mut().zip(pairs) {
         let digit = |c: u8| char::from(c).to_digit(16);
-        *byte = u8::try_from(digit(pair[0])? << 4 | digit(pair[1])?).ok()?;
+        *byte = u8::try_from(digit(high)? << 4 | digit(low)?).ok()?;
     }
     Some(KeyMaterial::new(*bytes))
 }

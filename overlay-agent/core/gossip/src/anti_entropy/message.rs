@@ -130,7 +130,9 @@ impl ListingEntry {
 }
 
 pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(message, vec![VERSION]).expect("a message has an encoding")
+    let mut bytes = vec![VERSION];
+    postcard::to_extend(message, &mut bytes).expect("a message has an encoding");
+    bytes
 }
 
 pub(super) fn decode<M: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<M, SyncError> {

@@ -115,7 +115,7 @@ impl RecordKey {
         if *self == Self::Floor {
             return u64::MAX;
         }
-        let bytes = postcard::to_stdvec(self).expect("a key has an encoding");
+        let bytes = postcard::to_vec(self).expect("a key has an encoding");
         let hash: [u8; 32] = Sha256::digest(bytes).into();
         let mut prefix = [0; 8];
         prefix.copy_from_slice(&hash[..8]);

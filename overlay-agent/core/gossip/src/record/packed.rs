@@ -202,7 +202,7 @@ impl StoredRecord<'_> {
 
     /// Returns the [bytes](SignedRecord::bytes) of the record from which this one was packed.
     pub fn bytes(self) -> Vec<u8> {
-        let mut bytes = postcard::to_stdvec(&(VERSION, self.owner)).expect("an ID has an encoding");
+        let mut bytes = postcard::to_vec(&(VERSION, self.owner)).expect("an ID has an encoding");
         self.unpack(&mut bytes);
         bytes
     }

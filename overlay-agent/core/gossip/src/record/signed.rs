@@ -221,7 +221,9 @@ impl SignedRecord {
 /// Encodes the version byte and the body. The signature covers these bytes, a label and the cluster
 /// id.
 fn encode(record: &Record) -> Vec<u8> {
-    postcard::to_extend(record, vec![VERSION]).expect("a record has an encoding")
+    let mut bytes = vec![VERSION];
+    postcard::to_extend(record, &mut bytes).expect("a record has an encoding");
+    bytes
 }
 
 fn signing_input(cluster: ClusterId, signed: &[u8]) -> Vec<u8> {

@@ -330,8 +330,8 @@ fn pair_changes_to_the_active_epoch_without_gossip() {
     pair.epochs = [(old, EpochRole::Retiring), (next, EpochRole::Active)].into();
     (0..2).for_each(|node| pair.deliver_log_view(node));
     pair.run();
-    for node in 0..2 {
-        let transmit = pair.nodes[node].transmit(index(1 - node)).expect("open");
+    for (node, machine) in pair.nodes.iter().enumerate() {
+        let transmit = machine.transmit(index(1 - node)).expect("open");
         assert_eq!(transmit.epoch.get(), 2);
     }
 }

@@ -117,7 +117,8 @@ fn tag(key: &Secret, bytes: &[u8]) -> [u8; TAG_LEN] {
 
 impl RouteProbe {
     pub fn seal(&self, key: &Secret) -> Vec<u8> {
-        let mut bytes = postcard::to_extend(self, PREFIX.to_vec()).expect("a vector can grow");
+        let mut bytes = PREFIX.to_vec();
+        postcard::to_extend(self, &mut bytes).expect("a vector can grow");
         self.status.write_extension(&mut bytes);
         bytes.extend(tag(key, &bytes));
         bytes

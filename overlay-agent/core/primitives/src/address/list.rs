@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
 
 /// A list that is being built. It has room for one address of each IP family.
-type Buffer = SmallVec<[IpAddr; 2]>;
+type Buffer = SmallVec<IpAddr, 2>;
 
 /// The IP addresses of an endpoint. They are compared and serialized like a slice.
 ///
@@ -133,8 +133,8 @@ mod tests {
             prop_assert_eq!(addresses.as_slice(), first.as_slice());
             let other = Addresses::from(second.as_slice());
             prop_assert_eq!(addresses.cmp(&other), first.cmp(&second));
-            let bytes = postcard::to_stdvec(&addresses).unwrap();
-            prop_assert_eq!(&bytes, &postcard::to_stdvec(&first).unwrap());
+            let bytes = postcard::to_vec(&addresses).unwrap();
+            prop_assert_eq!(&bytes, &postcard::to_vec(&first).unwrap());
             prop_assert_eq!(postcard::from_bytes::<Addresses>(&bytes).unwrap(), addresses);
         }
     }

@@ -214,8 +214,8 @@ mod tests {
     #[test]
     fn diagnostic_message_has_the_wire_format_of_a_string() {
         let message = Message::from("full").with_remedy("wait");
-        let bytes = postcard::to_stdvec(&message).unwrap();
-        assert_eq!(bytes, postcard::to_stdvec("full: wait").unwrap());
+        let bytes = postcard::to_vec(&message).unwrap();
+        assert_eq!(bytes, postcard::to_vec("full: wait").unwrap());
         let received: Message = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(received.to_string(), "full: wait");
     }

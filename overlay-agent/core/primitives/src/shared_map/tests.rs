@@ -68,8 +68,8 @@ proptest! {
             assert_diff(&before, &now);
             assert_diff(&now, &start);
         }
-        let bytes = postcard::to_allocvec(&now.0).unwrap();
-        assert_eq!(bytes, postcard::to_allocvec(&now.1).unwrap());
+        let bytes = postcard::to_vec(&now.0).unwrap();
+        assert_eq!(bytes, postcard::to_vec(&now.1).unwrap());
         let mut updated = start.0;
         updated.update_to(&postcard::from_bytes(&bytes).unwrap());
         assert_eq!(to_model(&updated), now.1);

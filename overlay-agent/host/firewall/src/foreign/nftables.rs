@@ -5,9 +5,8 @@
 
 use std::{collections::BTreeSet, io, pin::pin, sync::Arc};
 
-use netlink_sys::{
-    AsyncSocket as _, AsyncSocketExt as _, Socket, TokioSocket, protocols::NETLINK_NETFILTER,
-};
+use libc::NETLINK_NETFILTER;
+use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, Socket, TokioSocket};
 use overlay_dataplane::{
     firewall::{Table, UnlistedChain, owned, placement},
     objects::{ChainFamily, ForeignChain},
@@ -73,11 +72,10 @@ struct KnownRuleset {
 impl KnownRuleset {
     /// Applies the queued notifications.
     fn catch_up(&mut self, subscription: &Socket) {
-        let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
+        let mut buffer = vec![0; DATAGRAM_BYTES];
         for _ in 0..MAX_DATAGRAMS {
-            buffer.clear();
             match subscription.recv(&mut buffer, libc::MSG_DONTWAIT) {
-                Ok(_) => self.apply(&buffer),
+                Ok(length) => self.apply(&buffer[..length]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(_) => self.on_notifications_lost(),
             };
@@ -116,12 +114,12 @@ impl KnownRuleset {
 }
 
 fn subscribe() -> io::Result<TokioSocket> {
-    let mut subscription = TokioSocket::new(NETLINK_NETFILTER)?;
-    let socket = subscription.socket_mut();
+    let subscription = TokioSocket::new(NETLINK_NETFILTER)?;
+    let socket = subscription.socket_ref();
     socket.bind_auto()?;
     // Exceeding `net.core.rmem_max` is not allowed in a user namespace.
-    sockopt::set_socket_recv_buffer_size_force(&*socket, RECEIVE_BUFFER_BYTES)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(&*socket, RECEIVE_BUFFER_BYTES))?;
+    sockopt::set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(socket, RECEIVE_BUFFER_BYTES))?;
     socket.add_membership(NOTIFICATION_GROUP)?;
     Ok(subscription)
 }
@@ -194,16 +192,15 @@ impl Backend for ForeignNftables {
     }
 
     async fn changed(&mut self) {
-        let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
+        let mut buffer = vec![0; DATAGRAM_BYTES];
         let mut scan_due = pin!(self.known.copying.scan_due());
         loop {
-            buffer.clear();
             let received = tokio::select! {
                 received = self.subscription.recv(&mut buffer) => received,
                 () = &mut scan_due => return,
             };
             let is_relevant = match received {
-                Ok(()) => self.known.apply(&buffer),
+                Ok(length) => self.known.apply(&buffer[..length]),
                 Err(_) => self.known.on_notifications_lost(),
             };
             if is_relevant {

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, io, thread, time::Duration};
 
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use libc::NETLINK_NETFILTER;
+use netlink_sys::{Socket, SocketAddr};
 use overlay_nftables::{
     Batch, Component, Decode, Element, Generation, Malformed, Query, Set, TableId,
 };
@@ -35,7 +36,7 @@ pub struct NftablesSocket {
 
 impl NftablesSocket {
     pub fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        let socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         socket.set_ext_ack(true)?;
@@ -62,10 +63,10 @@ impl NftablesSocket {
             return Ok(());
         }
         self.send(&batch.encode())?;
-        let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
-        self.receive(&mut buffer)?;
+        let mut buffer = vec![0; DATAGRAM_BYTES];
+        let length = self.receive(&mut buffer)?;
         // The kernel reports all errors before it acknowledges the last message.
-        let first = messages(&buffer).next().and_then(Result::ok);
+        let first = messages(&buffer[..length]).next().and_then(Result::ok);
         let first = first
             .filter(|it| it.kind == NLMSG_ERROR)
             .ok_or_else(malformed)?;
@@ -169,7 +170,7 @@ impl NftablesSocket {
         mut visit: impl FnMut(T),
     ) -> Result<bool, NftablesError> {
         self.send(query.as_bytes())?;
-        let mut buffer = Vec::with_capacity(DATAGRAM_BYTES);
+        let mut buffer = vec![0; DATAGRAM_BYTES];
         let (mut response, mut has_objects) = (Response::new(0), false);
         let result = response.receive(&self.socket, &mut buffer, self.max_datagrams, |body| {
             has_objects = true;
@@ -189,15 +190,14 @@ impl NftablesSocket {
         }
     }
 
-    fn receive(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
-        buffer.clear();
-        self.socket.recv(buffer, libc::MSG_DONTWAIT).map(drop)
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.socket.recv(buffer, libc::MSG_DONTWAIT)
     }
 
     /// Discards the rest of the previous response. The kernel starts no dump before the previous one
     /// has ended.
     fn discard_responses(&self) {
-        let mut buffer = Vec::with_capacity(64);
+        let mut buffer = [0; 64];
         for _ in 0..MAX_DATAGRAMS {
             if self.receive(&mut buffer).is_err() {
                 break;

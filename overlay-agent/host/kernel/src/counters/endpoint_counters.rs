@@ -87,8 +87,8 @@ async fn read_peer_counters(
     handle: &Handle,
     pair: &DevicePair,
 ) -> Result<Option<InterfaceCounters>, RtnlError> {
-    let mut request = handle.inner().link().get().match_index(pair.peer_index);
-    let netns = pair.netns.map(LinkAttribute::IfNetnsId);
+    let mut request = handle.inner().link().dump().match_ifindex(pair.peer_index);
+    let netns = pair.netns.map(LinkAttribute::IfNetNsId);
     request.message_mut().attributes.extend(netns);
     let mut found = request.execute();
     let message = found.try_next().await.tolerate(

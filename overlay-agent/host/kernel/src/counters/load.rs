@@ -17,9 +17,9 @@ use crate::{bpf, ethtool, rtnl::Handle};
 pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
     let ifindexes = bpf::peer_underlay_ifindexes(pins)?;
     let handle = Handle::open()?;
-    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let request = RouteNetlinkMessage::GetQdisc(TcMessage::default());
     let queues = handle.dump("queues", request, |object| match object {
-        RouteNetlinkMessage::NewQueueDiscipline(message) => queue_drops(&message),
+        RouteNetlinkMessage::NewQdisc(message) => queue_drops(&message),
         _ => None,
     });
     let queues: BTreeMap<u32, u32> = queues.await?.into_iter().collect();

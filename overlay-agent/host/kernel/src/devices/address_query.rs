@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use overlay_syscalls::netlink::{
     query::{DUMP, QuerySocket},
     wire::{Request, attribute},
@@ -18,7 +18,7 @@ const IFA_F_DADFAILED: u8 = 0x08;
 pub fn assigned_addresses(interface: u32) -> io::Result<BTreeSet<IpAddr>> {
     let mut socket = QuerySocket::open(NETLINK_ROUTE)?;
     // With this option, the kernel omits the addresses of other interfaces.
-    socket.socket.set_netlink_get_strict_chk(true)?;
+    socket.socket.set_netlink_strict_chk(true)?;
     let header = [[0; 4], interface.to_ne_bytes()].concat();
     let request = Request::with_body(libc::RTM_GETADDR, DUMP, &header);
     let mut found = BTreeSet::new();

@@ -13,7 +13,8 @@ use overlay_primitives::ownership::{Owned, Ownership};
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     address::{
-        AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
+        AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage, AddressProtocol,
+        AddressScope,
     },
 };
 
@@ -152,19 +153,18 @@ pub(crate) async fn add_by_index(
     let mut request = handle
         .inner()
         .address()
-        .add(index, address, prefix_length)
-        .replace();
+        .replace_ip(index, address, prefix_length);
     let message = request.message_mut();
     message.header.scope = scope;
     message.attributes.extend([
-        AddressAttribute::Flags(AddressFlags::Nodad),
+        AddressAttribute::Flags(AddressFlags::NoDad),
         AddressAttribute::Protocol(PROTOCOL),
     ]);
     if prefix_length == 128 && device.starts_with(overlay_dataplane::endpoint_name::GATEWAY_PREFIX)
     {
         // Every host's gateway has this address. A preferred lifetime of 0 keeps the kernel from
         // selecting it as a source address.
-        let mut lifetimes = CacheInfo::default();
+        let mut lifetimes = AddressCacheInfo::default();
         lifetimes.ifa_valid = u32::MAX;
         message
             .attributes

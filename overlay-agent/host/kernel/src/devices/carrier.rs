@@ -56,7 +56,7 @@ pub async fn find_loss(handle: &Handle, device: u32, family: Family) -> Option<L
 
 /// Returns the name of a device, and whether the device has a carrier.
 async fn read_device(handle: &Handle, index: u32) -> Option<(String, bool)> {
-    let mut found = handle.inner().link().get().match_index(index).execute();
+    let mut found = handle.inner().link().dump().match_ifindex(index).execute();
     let message = found.try_next().await.ok()??;
     let has_carrier = message.header.flags.contains(LinkFlags::LowerUp);
     Some((LinkDevice::from_message(&message).name, has_carrier))

@@ -545,7 +545,7 @@ pub async fn create(
         if !existing.is_endpoint() {
             // Only a marked pair can be deleted.
             let mark = LinkAttribute::IfAlias(alias.clone());
-            let settings = |it: links::Settings| it.append_extra_attribute(mark);
+            let settings = |it: links::Settings| it.append_attribute(mark);
             let action = format!("mark device {}", existing.name);
             links::change(handle, &existing, action, settings).await?;
         }
@@ -669,7 +669,7 @@ async fn configure_host_side(
     let action = format!("configure device {}", device.name);
     links::change(handle, device, action, |it| {
         (it.nocontroller().mtu(desired.mtu))
-            .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()))
+            .append_attribute(LinkAttribute::IfAlias(alias.to_owned()))
     })
     .await?;
     upper::configure(handle, device, desired).await

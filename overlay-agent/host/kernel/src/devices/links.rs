@@ -219,7 +219,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                     .mtu(*mtu)
                     .build();
                 let message = LinkVeth::new(name, peer)
-                    .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_message)))
+                    .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer_message)]))
                     .address(random_mac(name)?.0.to_vec())
                     .mtu(*mtu)
                     .build();
@@ -374,8 +374,8 @@ async fn limit_gso(handle: &Handle, name: &str, segments_ipv6: bool) -> Result<(
     let device = get_own(handle, name).await?;
     let action = format!("limit the GSO size of {name}");
     change(handle, &device, action, |it| {
-        it.append_extra_attribute(LinkAttribute::GsoMaxSize(size))
-            .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(DEFAULT_GSO_SIZE))
+        it.append_attribute(LinkAttribute::GsoMaxSize(size))
+            .append_attribute(LinkAttribute::GsoIpv4MaxSize(DEFAULT_GSO_SIZE))
     })
     .await
 }
@@ -425,8 +425,8 @@ async fn disable_ipv6_addr_gen(
     device: &Owned<Configurable>,
 ) -> Result<(), LinkError> {
     let name = &device.name;
-    let message = LinkUnspec::new_with_index(device.index)
-        .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(
+    let message = LinkUnspec::new_with_ifindex(device.index)
+        .append_attribute(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(
             vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)],
         )]))
         .build();
@@ -450,7 +450,7 @@ pub(crate) async fn change(
     action: String,
     settings: impl FnOnce(Settings) -> Settings,
 ) -> Result<(), LinkError> {
-    let message = settings(LinkUnspec::new_with_index(device.index)).build();
+    let message = settings(LinkUnspec::new_with_ifindex(device.index)).build();
     let changed = handle.inner().link().change(message).execute().await;
     changed.tolerate(|| action, &[])?;
     Ok(())
@@ -459,7 +459,7 @@ pub(crate) async fn change(
 /// Brings a device up, and changes none of its settings. Use this only in a probe's private
 /// namespace, or for the loopback device during an attach. `netns` names the namespace in errors.
 pub(crate) async fn set_up(handle: &Handle, name: &str, netns: &str) -> Result<(), LinkError> {
-    let up = LinkUnspec::new_with_index(index(handle, name).await?).up();
+    let up = LinkUnspec::new_with_ifindex(index(handle, name).await?).up();
     let changed = handle.inner().link().change(up.build()).execute().await;
     changed.tolerate(|| format!("bring {name} up in {netns}"), &[])?;
     Ok(())
@@ -515,7 +515,7 @@ async fn delete_owned(
     device: &Owned<impl Borrow<LinkDevice>>,
 ) -> Result<(), LinkError> {
     let LinkDevice { index, name, .. } = Borrow::<LinkDevice>::borrow(&**device);
-    let deleted = handle.inner().link().del(*index).execute().await;
+    let deleted = handle.inner().link().del_ifindex(*index).execute().await;
     deleted.tolerate(|| format!("delete device {name}"), &[libc::ENODEV])?;
     Ok(())
 }
@@ -537,7 +537,7 @@ pub async fn name_by_index(handle: &Handle, index: u32) -> Result<Option<String>
 }
 
 async fn find_by_index(handle: &Handle, index: u32) -> Result<Option<LinkDevice>, LinkError> {
-    let mut found = handle.inner().link().get().match_index(index).execute();
+    let mut found = handle.inner().link().dump().match_ifindex(index).execute();
     let message = found
         .try_next()
         .await
@@ -553,13 +553,13 @@ pub async fn get(handle: &Handle, name: &str) -> Result<LinkDevice, LinkError> {
 }
 
 pub async fn find(handle: &Handle, name: &str) -> Result<Option<LinkDevice>, LinkError> {
-    let mut found = handle.inner().link().get().match_name(name).execute();
-    let message = found
-        .try_next()
-        .await
-        .tolerate(|| format!("look up device {name}"), &[libc::ENODEV])?
-        .flatten();
-    Ok(message.as_ref().map(LinkDevice::from_message))
+    // The `match_name` of the `rtnetlink` crate would not find a device by an alternative name.
+    let query = RouteNetlinkMessage::GetLink(LinkUnspec::new_with_name(name).build());
+    let action = || format!("look up device {name}");
+    Ok(match handle.get(query, action, &[libc::ENODEV]).await? {
+        Some(RouteNetlinkMessage::NewLink(found)) => Some(LinkDevice::from_message(&found)),
+        _ => None,
+    })
 }
 
 /// Lists all devices of the namespace, keyed by name.

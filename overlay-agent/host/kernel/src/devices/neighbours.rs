@@ -20,6 +20,7 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::MacAddr;
 use overlay_primitives::ownership::{Owned, Ownership};
 use rtnetlink::{
+    NeighbourMessageBuilder,
     packet_core::{NetlinkMessage, NetlinkPayload},
     packet_route::{
         RouteNetlinkMessage,
@@ -163,31 +164,35 @@ async fn replace(
     neighbour: &Neighbour,
     _slot: Owned<NeighbourSlot>,
 ) -> Result<(), LinkError> {
-    let mut request = handle.inner().neighbours().add(index, neighbour.address);
-    request = if neighbour.device == REENTRY_DEVICE {
+    let entry = NeighbourMessageBuilder::new()
+        .ifindex(index)
+        .destination(neighbour.address);
+    let entry = if neighbour.device == REENTRY_DEVICE {
         if let IpAddr::V6(vtep) = neighbour.address {
             reentry_route::add(handle, index, vtep).await?;
         }
         let own = links::mac(handle, REENTRY_DEVICE).await?;
-        request
+        entry
             .state(NeighbourState::Permanent)
             .link_layer_address(&own.0)
     } else {
         let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
-        request.message_mut().attributes.push(managed);
-        // Without this flag, the entry counts toward `gc_thresh3`. That limit is 1,024 by default and
-        // covers all namespaces, so a large cluster would leave no room for the containers' entries.
-        request
+        // Without `ExtLearned`, the entry counts toward `gc_thresh3`. That limit is 1,024 by
+        // default and covers all namespaces, so a large cluster would leave no room for the
+        // containers' entries.
+        entry
+            .append_attribute(managed)
             .flags(NeighbourFlags::ExtLearned)
             .state(NeighbourState::None)
     };
     let protocol = NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL));
-    request.message_mut().attributes.push(protocol);
+    let message = entry.append_attribute(protocol).build();
     // Without the replace flag, the request fails if traffic has already created the entry.
     // Replacing keeps the state of such an entry (`__neigh_update` in net/core/neighbour.c).
     let Neighbour { device, address } = neighbour;
     let action = || format!("add a managed neighbour entry for {address} on {device}");
-    request.replace().execute().await.tolerate(action, &[])?;
+    let request = handle.inner().neighbour().replace(message);
+    request.execute().await.tolerate(action, &[])?;
     Ok(())
 }
 
@@ -253,7 +258,7 @@ async fn delete(
         )
     };
     let message = selector(entry.index, entry.address);
-    let removed = handle.inner().neighbours().del(message).execute().await;
+    let removed = handle.inner().neighbour().del(message).execute().await;
     removed.tolerate(action, &[libc::ENOENT, libc::ENODEV])?;
     Ok(())
 }
@@ -339,7 +344,7 @@ impl Ownership for NeighbourSlot {
 
 #[cfg(test)]
 mod tests {
-    use rtnetlink::packet_route::AddressFamily;
+    use rtnetlink::{packet_core::Emitable as _, packet_route::AddressFamily};
 
     use super::*;
 
@@ -359,10 +364,8 @@ mod tests {
         let entry = NeighbourEntry::from_message(&message).unwrap();
         assert!(!entry.is_foreign("eth0") && entry.is_ours("eth0"));
         let notification = |message| {
-            let mut notification = NetlinkMessage::from(message);
-            notification.finalize();
-            let mut bytes = vec![0; notification.buffer_len()];
-            notification.serialize(&mut bytes);
+            let mut bytes = Vec::new();
+            NetlinkMessage::from(message).emit(&mut bytes).unwrap();
             is_own_entry_deleted(&bytes)
         };
         assert!(!notification(RouteNetlinkMessage::NewNeighbour(

@@ -63,7 +63,7 @@ async fn add_pair(
         .setns_by_fd(netns.as_fd().as_raw_fd())
         .build();
     let pair = LinkVeth::new(name, name)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]))
         .address(mac.0.to_vec())
         .build();
     links::add(&handle, name, pair).await?;

@@ -7,7 +7,7 @@ use std::{
     net::IpAddr,
 };
 
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use overlay_firewall::{
     has_legacy_prerouting_rules,
     nftables::{NftablesError, NftablesSocket},

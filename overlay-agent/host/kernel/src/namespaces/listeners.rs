@@ -9,7 +9,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use libc::NETLINK_SOCK_DIAG;
 use overlay_primitives::address::port::Protocol;
 use overlay_syscalls::netlink::{
     query::{DUMP, QuerySocket},

@@ -11,7 +11,7 @@ use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use overlay_dataplane::compile::owned_egress;
 use overlay_firewall::flows::ZONE;
 use overlay_primitives::{
@@ -204,7 +204,8 @@ fn delete_request(entry: &Owned<Entry<'_>>) -> Request {
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::{Socket, protocols::NETLINK_USERSOCK};
+    use libc::NETLINK_USERSOCK;
+    use netlink_sys::Socket;
     use overlay_syscalls::netlink::{
         response::NLMSG_ERROR,
         wire::{append_attribute, messages},
@@ -217,8 +218,8 @@ mod tests {
     /// Flushes a mock table whose dump number `n` has the flags `dump_flags[n]`, and the single
     /// entry `[n; 4]`. Returns the result, and the first byte of each entry that was deleted.
     async fn flush_mock(dump_flags: &[u16]) -> (io::Result<()>, Vec<u8>) {
-        let mut kernel = Socket::new(NETLINK_USERSOCK).unwrap();
-        let socket = NetlinkSocket::connected_to(&mut kernel).unwrap();
+        let kernel = Socket::new(NETLINK_USERSOCK).unwrap();
+        let socket = NetlinkSocket::connected_to(&kernel).unwrap();
         // Queue all responses in advance. Each dump and each deletion uses one sequence number.
         for (entry, flags) in (0..u8::MAX).zip(dump_flags) {
             let dump = u32::from(entry) * 2 + 1;
@@ -239,13 +240,12 @@ mod tests {
         let result = tokio::time::timeout(std::time::Duration::from_secs(30), flush).await;
 
         let mut deleted = Vec::new();
-        let mut datagram: Vec<u8> = Vec::with_capacity(4096);
-        while kernel.recv(&mut datagram, libc::MSG_DONTWAIT).is_ok() {
-            let deletions = messages(&datagram)
+        let mut datagram = [0; 4096];
+        while let Ok(length) = kernel.recv(&mut datagram, libc::MSG_DONTWAIT) {
+            let deletions = messages(&datagram[..length])
                 .flatten()
                 .filter(|it| it.kind == CT_DELETE);
             deleted.extend(deletions.map(|it| it.body[0]));
-            datagram.clear();
         }
         (
             result.expect("the mock has no response to a request"),

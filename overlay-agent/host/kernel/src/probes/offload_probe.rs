@@ -29,7 +29,9 @@ use overlay_ebpf::packet::{
     tcp,
 };
 use overlay_syscalls::packet_socket;
-use rtnetlink::{LinkVeth, LinkVxlan, packet_route::address::AddressScope};
+use rtnetlink::{
+    LinkVeth, LinkVxlan, NeighbourMessageBuilder, packet_route::address::AddressScope,
+};
 
 use super::{probe_sa, probe_thread};
 use crate::{
@@ -108,9 +110,12 @@ async fn run_in_new_namespace() -> Result<EspOffload, OffloadProbeError> {
         rustix::io::write(&sender, &test_packet(segments)).map_err(io::Error::from)?;
     }
     // Resolving the neighbour sends the packets that have been waiting for it.
-    let neighbour = rtnl.inner().neighbours().add(wire, REMOTE.into());
-    let neighbour = neighbour.link_layer_address(&REMOTE_MAC).replace();
-    let resolved = neighbour.execute().await;
+    let neighbour = NeighbourMessageBuilder::new()
+        .ifindex(wire)
+        .destination(REMOTE.into())
+        .link_layer_address(&REMOTE_MAC)
+        .build();
+    let resolved = rtnl.inner().neighbour().replace(neighbour).execute().await;
     resolved.map_err(|error| rtnl::RtnlError::new("add a neighbour entry", error))?;
 
     let ivs = receive_ivs(&capture)?;

@@ -3,7 +3,8 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
-use netlink_sys::{Socket, protocols::NETLINK_XFRM};
+use libc::NETLINK_XFRM;
+use netlink_sys::Socket;
 use overlay_dataplane::objects::{Neighbour, routing_rule::RoutingRule};
 use overlay_firewall::probe::NftFeature;
 use overlay_primitives::address::{family::Family, port::Protocol};

@@ -79,7 +79,7 @@ async fn run_probe() -> Result<bool, RedirectPeerError> {
         .setns_by_fd(container.as_fd().as_raw_fd())
         .build();
     let pair = LinkVeth::new(DEVICE, DEVICE)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]))
         .build();
     links::add(&host, DEVICE, pair).await?;
     for handle in [&inside, &host] {

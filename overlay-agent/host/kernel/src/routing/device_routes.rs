@@ -65,7 +65,7 @@ fn message(&DeviceRoute { family, hop }: &DeviceRoute) -> RouteMessage {
 
 pub(crate) fn set_router(message: &mut RouteMessage, via: IpAddr) {
     // The router of an uplink is not always in one of the device's subnets.
-    message.header.flags = RouteFlags::Onlink;
+    message.header.flags = RouteFlags::OnLink;
     message.attributes.push(match via {
         IpAddr::V6(via) if message.header.address_family == address_family(Family::V4) => {
             RouteAttribute::Via(RouteVia::Inet6(via))

@@ -100,7 +100,7 @@ async fn apply_route(
     ];
     let Some(hop) = change.value() else {
         // In a delete request, this scope matches a route of any scope.
-        message.header.scope = RouteScope::NoWhere;
+        message.header.scope = RouteScope::Nowhere;
         return Ok(route_writer::remove(handle, message, || change.to_string()).await?);
     };
     let index = links::index(handle, &hop.device).await?;
@@ -154,7 +154,7 @@ fn parse_rule(message: &RuleMessage) -> Option<MarkRule> {
                 suppress_length = Some(value);
             }
             // These selectors belong to the rules of `return_paths`.
-            RuleAttribute::Iifname(_)
+            RuleAttribute::IifName(_)
             | RuleAttribute::Source(_)
             | RuleAttribute::Destination(_) => return None,
             _ => {}

@@ -61,7 +61,7 @@ fn throw_route(vtep: Ipv6Addr) -> RouteMessage {
 
 /// The routes are in the local table, so that routing daemons do not announce them.
 fn route(vtep: Ipv6Addr) -> RouteMessageBuilder<Ipv6Addr> {
-    RouteMessageBuilder::<Ipv6Addr>::new()
+    RouteMessageBuilder::<Ipv6Addr>::new_static()
         .destination_prefix(vtep, 128)
         .table_id(libc::RT_TABLE_LOCAL.into())
         .protocol(PERSISTENT_PROTOCOL)

@@ -93,7 +93,7 @@ pub(crate) async fn replace(
     route: RouteMessage,
     action: impl FnOnce() -> String,
 ) -> Result<(), RtnlError> {
-    let replaced = handle.inner().route().add(route).replace().execute().await;
+    let replaced = handle.inner().route().replace(route).execute().await;
     replaced.tolerate(action, &[]).map(drop)
 }
 

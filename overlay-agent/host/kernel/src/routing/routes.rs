@@ -13,7 +13,7 @@ use rtnetlink::packet_route::{
     AddressFamily,
     route::{
         RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
-        RouteNextHop, RouteNextHopFlags, RouteProtocol, RouteType, RouteVia,
+        RouteNextHop, RouteNextHopAttribute, RouteNextHopFlags, RouteProtocol, RouteType, RouteVia,
     },
     rule::{RuleAttribute, RuleMessage},
 };
@@ -133,9 +133,7 @@ impl<'a> RouteResolver<'a> {
 
     /// Performs one route lookup. The error is a human-readable reason.
     async fn query(&self, request: &RouteMessage) -> Result<RouteInfo, String> {
-        let mut routes = pin!(self.handle.inner().route().get(request.clone()).execute());
-        let route = routes
-            .try_next()
+        let route = lookup(self.handle, request.clone())
             .await
             .map_err(describe_lookup_error)?
             .ok_or_else(|| "the kernel did not respond to the route lookup".to_owned())?;
@@ -151,8 +149,7 @@ impl<'a> RouteResolver<'a> {
 /// or `None` if the host has no route for it.
 pub async fn next_hop(handle: &Handle, destination: IpAddr, source: IpAddr) -> Option<RouteHop> {
     let request = lookup_request(destination, source, None);
-    let mut routes = pin!(handle.inner().route().get(request).execute());
-    let route = routes.try_next().await.ok()??;
+    let route = lookup(handle, request).await.ok()??;
     let hop = hops(&route).into_iter().next();
     hop.filter(|_| route.header.kind == RouteType::Unicast)
 }
@@ -167,8 +164,7 @@ pub(crate) async fn wait_until_local(handle: &Handle, added: impl IntoIterator<I
     const POLL_INTERVAL: Duration = Duration::from_millis(1);
     let is_local = async |address| {
         let request = lookup_request_without_source(address);
-        let mut routes = pin!(handle.inner().route().get(request).execute());
-        matches!(routes.try_next().await, Ok(Some(it)) if it.header.kind == RouteType::Local)
+        matches!(lookup(handle, request).await, Ok(Some(it)) if it.header.kind == RouteType::Local)
     };
     let deadline = Instant::now() + TIMEOUT;
     for address in added.into_iter().filter(IpAddr::is_ipv6) {
@@ -191,8 +187,7 @@ pub(crate) enum SubnetLookup {
 pub(crate) async fn lookup_subnet(handle: &Handle, subnet: IpNet) -> SubnetLookup {
     for address in subnet.hosts().skip(1).take(3) {
         let request = lookup_request_without_source(address);
-        let mut routes = pin!(handle.inner().route().get(request).execute());
-        match routes.try_next().await {
+        match lookup(handle, request).await {
             Ok(Some(route)) if route.header.kind == RouteType::Unicast => {
                 let device = hops(&route).first().map(|hop| hop.ifindex);
                 return device.map_or(SubnetLookup::Unknown, SubnetLookup::Device);
@@ -403,7 +398,7 @@ impl RouteInfo {
                     info.next_hops
                         .extend(hops.iter().filter(alive).map(|hop| RouteHop {
                             ifindex: hop.interface_index,
-                            via: gateway(&hop.attributes),
+                            via: hop_gateway(hop),
                         }));
                 }
                 RouteAttribute::Metrics(metrics) => {
@@ -427,16 +422,42 @@ impl RouteInfo {
 
 fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Gateway(RouteAddress::Inet(gateway))
-        | RouteAttribute::Via(RouteVia::Inet(gateway)) => Some((*gateway).into()),
-        RouteAttribute::Gateway(RouteAddress::Inet6(gateway))
-        | RouteAttribute::Via(RouteVia::Inet6(gateway)) => Some((*gateway).into()),
+        RouteAttribute::Gateway(address) => to_ip_addr(address),
+        RouteAttribute::Via(via) => via_address(via),
         _ => None,
     })
 }
 
+/// Returns the gateway of one next hop of a multipath route.
+fn hop_gateway(hop: &RouteNextHop) -> Option<IpAddr> {
+    hop.attributes.iter().find_map(|attribute| match attribute {
+        RouteNextHopAttribute::Gateway(address) => to_ip_addr(address),
+        RouteNextHopAttribute::Via(via) => via_address(via),
+        _ => None,
+    })
+}
+
+fn via_address(via: &RouteVia) -> Option<IpAddr> {
+    match via {
+        RouteVia::Inet(v4) => Some((*v4).into()),
+        RouteVia::Inet6(v6) => Some((*v6).into()),
+        _ => None,
+    }
+}
+
+/// Asks the kernel which route matches `request`.
+async fn lookup(
+    handle: &Handle,
+    request: RouteMessage,
+) -> Result<Option<RouteMessage>, rtnetlink::Error> {
+    let mut routes = pin!(handle.inner().route().lookup(request)?.execute());
+    routes.try_next().await
+}
+
 #[cfg(test)]
 mod tests {
+    use rtnetlink::packet_route::route::RouteMetricLock;
+
     use super::*;
 
     #[test]
@@ -463,7 +484,10 @@ mod tests {
         route.attributes = vec![
             RouteAttribute::Oif(3),
             RouteAttribute::Via(RouteVia::Inet6("fe80::1".parse().unwrap())),
-            RouteAttribute::Metrics(vec![RouteMetric::Lock(0), RouteMetric::Mtu(1400)]),
+            RouteAttribute::Metrics(vec![
+                RouteMetric::Lock(RouteMetricLock::empty()),
+                RouteMetric::Mtu(1400),
+            ]),
         ];
         assert_eq!(
             RouteInfo::from_message(&route),
@@ -488,7 +512,7 @@ mod tests {
         route.attributes = vec![RouteAttribute::MultiPath(vec![
             hop(3, RouteNextHopFlags::empty()),
             hop(4, RouteNextHopFlags::Dead),
-            hop(5, RouteNextHopFlags::Onlink),
+            hop(5, RouteNextHopFlags::OnLink),
         ])];
         let hops = RouteInfo::from_message(&route).next_hops;
         assert_eq!(

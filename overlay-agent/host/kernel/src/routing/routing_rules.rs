@@ -5,21 +5,13 @@ use std::{collections::BTreeSet, net::IpAddr};
 use ipnet::IpNet;
 use overlay_dataplane::objects::routing_rule::RoutingRule;
 use overlay_primitives::{address::family::Family, ownership::Owned};
-use rtnetlink::{
-    packet_core::Nla as _,
-    packet_route::{
-        AddressFamily, RouteNetlinkMessage,
-        rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange},
-    },
+use rtnetlink::packet_route::{
+    AddressFamily, RouteNetlinkMessage,
+    rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange},
 };
 
 use super::route_ownership::{OLD_RULE_MARKER, RULE_MARKER, Rule, is_own_rule};
 use crate::rtnl::{Handle, RtnlError, Tolerate as _};
-
-/// `FIB_RULE_FIND_SADDR` from linux/fib_rules.h.
-const FIND_SOURCE: RuleFlags = RuleFlags::from_bits_retain(0x1_0000);
-/// `FRA_SPORT_MASK` and `FRA_DPORT_MASK`, which Linux 6.15 and later add to a rule for one port.
-const PORT_MASK_ATTRIBUTES: [u16; 2] = [28, 29];
 
 pub(crate) const fn address_family(family: Family) -> AddressFamily {
     match family {
@@ -122,8 +114,7 @@ pub(crate) async fn add_own(
     action: impl Fn() -> String,
 ) -> Result<(), RtnlError> {
     message.attributes.extend(RULE_MARKER);
-    let mut request = handle.inner().rule().add();
-    *request.message_mut() = message;
+    let request = handle.inner().rule().add(message);
     request.execute().await.tolerate(action, &[libc::EEXIST])?;
     Ok(())
 }
@@ -170,14 +161,14 @@ fn message(rule: &RoutingRule) -> RuleMessage {
     header.src_len = rule.source.map_or(0, |it| it.prefix_len());
     header.dst_len = rule.destination.map_or(0, |it| it.prefix_len());
     header.action = rule.goto.map_or(RuleAction::ToTable, |_| RuleAction::Goto);
-    header.flags.set(FIND_SOURCE, rule.selects_source);
-    let range = |(start, end)| RulePortRange { start, end };
+    header.flags.set(RuleFlags::FindSaddr, rule.selects_source);
+    let range = |(start, end)| RulePortRange::new(start, end);
     let attributes = [
         Some(RuleAttribute::Priority(rule.priority)),
         Some(RuleAttribute::Table(rule.table)),
         rule.source.map(|it| RuleAttribute::Source(it.addr())),
         (rule.destination).map(|it| RuleAttribute::Destination(it.addr())),
-        rule.input_device.clone().map(RuleAttribute::Iifname),
+        rule.input_device.clone().map(RuleAttribute::IifName),
         rule.mark.map(RuleAttribute::FwMark),
         (rule.ip_protocol).map(|it| RuleAttribute::IpProtocol(it.into())),
         (rule.source_ports.map(range)).map(RuleAttribute::SourcePortRange),
@@ -200,7 +191,7 @@ pub(crate) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
     }
     let family = ip_family(header.family)?;
     let mut rule = RoutingRule::lookup(family, 0, header.table.into());
-    rule.selects_source = header.flags.contains(FIND_SOURCE);
+    rule.selects_source = header.flags.contains(RuleFlags::FindSaddr);
     let subnet = |address: &IpAddr, length| IpNet::new(*address, length).ok().map(|it| it.trunc());
     for attribute in &message.attributes {
         match attribute {
@@ -208,10 +199,12 @@ pub(crate) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
             RuleAttribute::Table(table) => rule.table = *table,
             RuleAttribute::Source(it) => rule.source = Some(subnet(it, header.src_len)?),
             RuleAttribute::Destination(it) => rule.destination = Some(subnet(it, header.dst_len)?),
-            RuleAttribute::Iifname(name) => rule.input_device = Some(name.clone()),
+            RuleAttribute::IifName(name) => rule.input_device = Some(name.clone()),
             RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
             RuleAttribute::FwMask(u32::MAX) => rule.mark = rule.mark.or(Some(0)),
-            RuleAttribute::IpProtocol(protocol) => rule.ip_protocol = Some((*protocol).into()),
+            RuleAttribute::IpProtocol(protocol) => {
+                rule.ip_protocol = Some((*protocol).try_into().ok()?);
+            }
             RuleAttribute::SourcePortRange(it) => rule.source_ports = Some((it.start, it.end)),
             RuleAttribute::DestinationPortRange(it) => {
                 rule.destination_ports = Some((it.start, it.end));
@@ -220,7 +213,8 @@ pub(crate) fn parse(message: &RuleMessage) -> Option<RoutingRule> {
             RuleAttribute::SuppressPrefixLen(length) => rule.suppress_prefix_length = Some(*length),
             RuleAttribute::Goto(priority) => rule.goto = Some(*priority),
             marker if RULE_MARKER.contains(marker) => {}
-            RuleAttribute::Other(other) if PORT_MASK_ATTRIBUTES.contains(&other.kind()) => {}
+            // Linux 6.15 and later add a mask to a rule for one port.
+            RuleAttribute::SourcePortMask(_) | RuleAttribute::DestinationPortMask(_) => {}
             _ => return None,
         }
     }

@@ -5,7 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
+use libc::NETLINK_ROUTE;
+use netlink_sys::Socket;
 
 use crate::monitor::ROUTE_GROUPS;
 
@@ -38,7 +39,7 @@ impl RoutingWatch {
 }
 
 fn subscribe() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_ROUTE)?;
+    let socket = Socket::new(NETLINK_ROUTE)?;
     socket.bind_auto()?;
     for (group, name) in ROUTE_GROUPS {
         if !["NEIGH", "TC"].contains(&name) {
@@ -49,6 +50,6 @@ fn subscribe() -> io::Result<Socket> {
 }
 
 fn is_readable(socket: &Socket) -> bool {
-    let received = socket.recv(&mut &mut [0; 1][..], libc::MSG_DONTWAIT);
+    let received = socket.recv(&mut [0; 1], libc::MSG_DONTWAIT);
     !received.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }

@@ -55,7 +55,7 @@ fn old_route(route: RouteMessage) -> Option<Owned<Route>> {
 
 fn convert(mut route: RouteMessage) -> RouteMessage {
     route.header.protocol = PERSISTENT_PROTOCOL;
-    route.header.flags &= RouteFlags::Onlink;
+    route.header.flags &= RouteFlags::OnLink;
     (route.attributes).retain(|it| !matches!(it, RouteAttribute::CacheInfo(_)));
     route
 }

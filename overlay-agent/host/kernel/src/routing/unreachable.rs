@@ -90,7 +90,7 @@ pub(crate) async fn fallbacks(
 }
 
 fn route_message(subnet: IpNet) -> RouteMessage {
-    let builder = RouteMessageBuilder::<IpAddr>::new().kind(RouteType::Unreachable);
+    let builder = RouteMessageBuilder::<IpAddr>::new_static().kind(RouteType::Unreachable);
     let mut route = builder
         .protocol(PERSISTENT_PROTOCOL)
         .priority(METRIC)

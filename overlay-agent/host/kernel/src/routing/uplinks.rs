@@ -215,7 +215,7 @@ fn subnet_route(
 fn reject_rule(message: &RuleMessage) -> Option<RoutingRule> {
     if !matches!(
         message.header.action,
-        RuleAction::Blackhole | RuleAction::Unreachable | RuleAction::Prohibit
+        RuleAction::BlackHole | RuleAction::Unreachable | RuleAction::Prohibit
     ) {
         return None;
     }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use netlink_packet_core::Emitable;
 use netlink_packet_xfrm::{
     Address, LifetimeConfig, Mark, Selector, UserPolicyId, UserPolicyInfo, UserTemplate,
     XFRM_USER_POLICY_INFO_LEN, XFRM_USER_TEMPLATE_LEN, constants as nl,
@@ -10,7 +11,6 @@ use overlay_dataplane::objects::{Policy, PolicyAction, PolicyKey};
 use overlay_ebpf::abi::Spi;
 use overlay_primitives::ownership::{self, Owned, Ownership as _};
 use overlay_syscalls::netlink::wire::{Request, attributes, u32_at};
-use rtnetlink::packet_core::Emitable;
 
 use super::{
     LabelledRequest, Ownership, XfrmError, malformed,
@@ -50,8 +50,10 @@ impl KernelPolicy {
                 nl::XFRMA_IF_ID => found.if_id = u32_at(value, 0).unwrap_or(0),
                 nl::XFRMA_TMPL => {
                     found.templates = value
-                        .chunks_exact(XFRM_USER_TEMPLATE_LEN)
-                        .map(UserTemplate::parse)
+                        .as_chunks::<XFRM_USER_TEMPLATE_LEN>()
+                        .0
+                        .iter()
+                        .map(|template| UserTemplate::parse(template))
                         .collect::<Result<_, _>>()
                         .map_err(|error| malformed(OBJECT_KIND, error))?;
                 }

@@ -75,9 +75,9 @@ impl From<XfrmError> for NetlinkRequestError {
 
 impl NetlinkSocket {
     /// Opens a socket for a netlink family, such as `NETLINK_XFRM`.
-    pub(crate) fn open(family: isize) -> io::Result<Self> {
-        let mut socket = TokioSocket::new(family)?;
-        let port = socket.socket_mut().bind_auto()?.port_number();
+    pub(crate) fn open(family: i32) -> io::Result<Self> {
+        let socket = TokioSocket::new(family)?;
+        let port = socket.socket_ref().bind_auto()?.port_number();
         socket.socket_ref().connect(&SocketAddr::new(0, 0))?;
         // Without `NETLINK_CAP_ACK`, an error response would echo the whole request, including the
         // key.
@@ -92,8 +92,8 @@ impl NetlinkSocket {
 
     /// Opens a socket whose requests go to `peer`, which acts as the kernel in a test.
     #[cfg(test)]
-    pub(crate) fn connected_to(peer: &mut netlink_sys::Socket) -> io::Result<Self> {
-        let own = Self::open(netlink_sys::protocols::NETLINK_USERSOCK)?;
+    pub(crate) fn connected_to(peer: &netlink_sys::Socket) -> io::Result<Self> {
+        let own = Self::open(libc::NETLINK_USERSOCK)?;
         own.socket.socket_ref().connect(&peer.bind_auto()?)?;
         peer.connect(&SocketAddr::new(own.port, 0))?;
         Ok(own)
@@ -287,20 +287,17 @@ impl NetlinkSocket {
     }
 
     async fn receive<'a>(&mut self, buffer: &'a mut ZeroizingBuffer) -> io::Result<&'a [u8]> {
-        let mut free = buffer.reset();
-        self.socket.recv(&mut free).await?;
-        let unused = free.len();
-        buffer.datagram(unused)
+        let length = self.socket.recv(buffer.reset()).await?;
+        buffer.datagram(length)
     }
 
     /// Receives a datagram that is already queued, or fails with `WouldBlock`.
     fn try_receive<'a>(&mut self, buffer: &'a mut ZeroizingBuffer) -> io::Result<&'a [u8]> {
-        let mut free = buffer.reset();
-        self.socket
+        let length = self
+            .socket
             .socket_ref()
-            .recv(&mut free, libc::MSG_DONTWAIT)?;
-        let unused = free.len();
-        buffer.datagram(unused)
+            .recv(buffer.reset(), libc::MSG_DONTWAIT)?;
+        buffer.datagram(length)
     }
 }
 
@@ -337,10 +334,9 @@ impl ZeroizingBuffer {
         bytemuck::cast_slice_mut(&mut self.words)
     }
 
-    /// Returns the received datagram, given the number of buffer bytes that the receive call left
-    /// unused.
-    fn datagram(&mut self, unused: usize) -> io::Result<&[u8]> {
-        self.used = RECEIVE_LEN - unused;
+    /// Returns the received datagram, given the length that the receive call returned.
+    fn datagram(&mut self, length: usize) -> io::Result<&[u8]> {
+        self.used = length;
         if self.used == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -358,7 +354,7 @@ pub(crate) const ACKNOWLEDGE: u16 = NLM_F_ACK;
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::protocols::NETLINK_XFRM;
+    use libc::NETLINK_XFRM;
     use overlay_dataplane::objects::PolicyKey;
     use overlay_syscalls::netlink::{
         response::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NLMSGERR_ATTR_MSG},
@@ -372,9 +368,9 @@ mod tests {
     fn receive_buffer_is_zeroized_before_reuse() {
         let mut buffer = ZeroizingBuffer::new();
         buffer.reset()[..9].fill(0x5a);
-        assert_eq!(buffer.datagram(RECEIVE_LEN - 9).unwrap(), [0x5a; 9]);
+        assert_eq!(buffer.datagram(9).unwrap(), [0x5a; 9]);
         assert!(buffer.reset().iter().all(|byte| *byte == 0));
-        assert!(buffer.datagram(RECEIVE_LEN).is_err());
+        assert!(buffer.datagram(0).is_err());
     }
 
     #[test]
@@ -382,7 +378,7 @@ mod tests {
         in_namespace(async {
             let mut socket = NetlinkSocket::open(NETLINK_XFRM).unwrap();
             // Shrink the receive buffer to the minimum, which holds only a few responses.
-            socket.socket.socket_ref().set_rx_buf_sz(1_u32).unwrap();
+            socket.socket.socket_ref().set_rx_buf_sz(1).unwrap();
             let key = |mark| PolicyKey {
                 source: "192.0.2.1".parse().unwrap(),
                 destination: None,

@@ -19,18 +19,18 @@ pub const MAX_DATAGRAMS: usize = 32;
 #[derive(Debug)]
 pub struct QuerySocket {
     pub socket: Socket,
-    protocol: isize,
+    protocol: i32,
     buffer: Vec<u8>,
     /// Whether the socket may still hold a part of the previous response.
     is_unfinished: bool,
 }
 
 impl QuerySocket {
-    pub fn open(protocol: isize) -> io::Result<Self> {
+    pub fn open(protocol: i32) -> io::Result<Self> {
         Ok(Self {
             socket: Socket::new(protocol)?,
             protocol,
-            buffer: Vec::with_capacity(DATAGRAM_BYTES),
+            buffer: vec![0; DATAGRAM_BYTES],
             is_unfinished: false,
         })
     }

@@ -126,14 +126,13 @@ impl Response {
     pub fn receive(
         &mut self,
         socket: &Socket,
-        buffer: &mut Vec<u8>,
+        buffer: &mut [u8],
         max_datagrams: usize,
         mut visit: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<(), NetlinkError> {
         for _ in 0..max_datagrams {
-            buffer.clear();
-            socket.recv(buffer, libc::MSG_DONTWAIT)?;
-            self.read(buffer, |message| {
+            let length = socket.recv(buffer, libc::MSG_DONTWAIT)?;
+            self.read(&buffer[..length], |message| {
                 visit(message.body)?;
                 Ok::<_, NetlinkError>(match message.flags & libc::NLM_F_MULTI as u16 {
                     0 => Next::End,

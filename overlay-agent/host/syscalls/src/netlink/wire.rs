@@ -1,7 +1,7 @@
 //! Netlink message encoding and decoding that leaves no copies of keys: requests are zeroized on
 //! drop, and parsers borrow from their input.
 
-use rtnetlink::packet_core::Emitable;
+use netlink_packet_core::Emitable;
 use zeroize::Zeroizing;
 
 /// Size of `struct nlmsghdr` in bytes (linux/netlink.h).

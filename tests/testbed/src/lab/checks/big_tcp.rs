@@ -16,8 +16,8 @@ const GSO_MAX_SIZE: u32 = 192 << 10;
 /// can only set the IPv6 limit.
 pub fn allow_big_tcp(netns: &Netns) -> Result<()> {
     let message = LinkUnspec::new_with_name("eth0")
-        .append_extra_attribute(LinkAttribute::GsoMaxSize(GSO_MAX_SIZE))
-        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(GSO_MAX_SIZE))
+        .append_attribute(LinkAttribute::GsoMaxSize(GSO_MAX_SIZE))
+        .append_attribute(LinkAttribute::GsoIpv4MaxSize(GSO_MAX_SIZE))
         .build();
     netns.set_link(message).context("raise the limit of GSO")
 }

@@ -18,6 +18,7 @@ const BATCH_LEN: u32 = 4096;
 /// Empties every map that is pinned in `directory`.
 pub fn empty_maps(directory: &Path) -> Result<()> {
     let cpus = aya::util::nr_cpus().map_err(|(file, error)| anyhow!("read {file}: {error}"))?;
+    let cpus = cpus.get() as usize;
     for entry in fs::read_dir(directory)? {
         let data = MapData::from_pin(entry?.path())?;
         let info = data.info()?;

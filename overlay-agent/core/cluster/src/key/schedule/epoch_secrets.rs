@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn secrets_round_trip() {
         let secrets = EpochSecrets::random(&mut StdRng::seed_from_u64(2));
-        let bytes = postcard::to_stdvec(&secrets).expect("encodes");
+        let bytes = postcard::to_vec(&secrets).expect("encodes");
         assert_eq!(bytes.len(), 64);
         assert_eq!(postcard::from_bytes(&bytes), Ok(secrets));
     }

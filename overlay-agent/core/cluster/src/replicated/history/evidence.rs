@@ -42,7 +42,7 @@ pub struct Signed<T> {
 }
 
 fn signed_bytes<T: Statement>(cluster: ClusterId, statement: &T) -> Vec<u8> {
-    postcard::to_stdvec(&(T::LABEL, cluster, statement)).expect("a statement has an encoding")
+    postcard::to_vec(&(T::LABEL, cluster, statement)).expect("a statement has an encoding")
 }
 
 impl<T: Statement> Signed<T> {

@@ -83,7 +83,7 @@ fn endpoint(n: u8) -> RecordBody {
 
 /// Encodes an anti-entropy request (version 1, kind 2) that pushes `records` and lists no ranges.
 fn push_request(records: &[Vec<u8>]) -> Vec<u8> {
-    postcard::to_extend(&(2_u32, records, [(); 0].as_slice()), vec![1]).expect("has an encoding")
+    postcard::to_vec(&(1_u8, 2_u32, records, [(); 0].as_slice())).expect("has an encoding")
 }
 
 struct Fixture {

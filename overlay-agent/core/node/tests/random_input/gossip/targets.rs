@@ -385,7 +385,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     // A request of kind 2 that pushes no records and lists the same owner many times.
     let listing = (id(2), 0_u64, u64::MAX, [(); 0].as_slice());
     let repeated = (2_u32, [(); 0].as_slice(), vec![listing; 100]);
-    let repeated = postcard::to_extend(&repeated, vec![1]).expect("has an encoding");
+    let repeated = postcard::to_vec(&(1_u8, &repeated)).expect("has an encoding");
     seeds.push(("gossip_sync_request_many".to_owned(), repeated));
     let (requests, responses) = &*EXCHANGE;
     for (direction, messages) in [("request", requests), ("response", responses)] {

@@ -238,7 +238,7 @@ pub fn roots(bytes: &[u8]) -> bool {
             .iter()
             .all(|it| it.cluster() == trust.cluster())
     );
-    let encoded = postcard::to_stdvec(&trust).expect("encodes");
+    let encoded = postcard::to_vec(&trust).expect("encodes");
     assert_eq!(postcard::from_bytes(&encoded), Ok(trust));
     true
 }
@@ -331,7 +331,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("certificate_body", certificate_body),
         ("request", request),
         ("request_body", request_body),
-        ("roots", postcard::to_stdvec(&trust).expect("encodes")),
+        ("roots", postcard::to_vec(&trust).expect("encodes")),
         ("sealed", blob),
         ("locked_key", locked.to_bytes().to_vec()),
         (

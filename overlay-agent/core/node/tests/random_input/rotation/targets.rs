@@ -61,8 +61,8 @@ fn index(index: u32) -> PeerIndex {
 /// timer.
 pub fn hostile_peer(bytes: &[u8]) -> bool {
     let mut fixture = Fixture::new();
-    for step in bytes.chunks_exact(8).take(200) {
-        fixture.step(step.try_into().expect("eight bytes"));
+    for step in bytes.as_chunks::<8>().0.iter().take(200) {
+        fixture.step(*step);
     }
     bytes.len() >= 8
 }

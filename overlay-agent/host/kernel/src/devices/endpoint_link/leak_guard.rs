@@ -14,7 +14,7 @@ use overlay_dataplane::{
 use overlay_primitives::address::family::Family;
 use rtnetlink::packet_route::{
     route::RouteHeader,
-    rule::{RuleAction, RuleAttribute},
+    rule::{RuleAction, RuleAttribute, RuleMessage},
 };
 
 use super::{EndpointLinkError, routes::FoundRoutes};
@@ -100,8 +100,7 @@ pub(super) async fn add_rules(handle: &Handle, net: &IpNet) -> Result<(), rtnl::
         (UNREACHABLE_PRIORITY, RuleAction::Unreachable, None),
     ];
     for (priority, action, extra_attribute) in rules {
-        let mut request = handle.inner().rule().add();
-        let message = request.message_mut();
+        let mut message = RuleMessage::default();
         message.header.family = family(net.addr());
         message.header.dst_len = net.prefix_len();
         message.header.table = match action {
@@ -114,6 +113,7 @@ pub(super) async fn add_rules(handle: &Handle, net: &IpNet) -> Result<(), rtnl::
             RuleAttribute::Priority(priority),
         ];
         message.attributes.extend(extra_attribute);
+        let request = handle.inner().rule().add(message);
         let added = request.execute().await.tolerate(
             || format!("add the routing rules that keep traffic for {net} off the default route"),
             &[libc::EEXIST],

@@ -31,8 +31,8 @@ pub(super) async fn set(
         let ipv4 = LinkAttribute::GsoIpv4MaxSize(limited(device.gso_ipv4_max_size));
         let action = format!("limit the GSO size of {}", device.name);
         links::change(handle, device, action, |it| {
-            it.append_extra_attribute(LinkAttribute::GsoMaxSize(limited(device.gso_max_size)))
-                .append_extra_attribute(ipv4)
+            it.append_attribute(LinkAttribute::GsoMaxSize(limited(device.gso_max_size)))
+                .append_attribute(ipv4)
         })
         .await?;
     }

@@ -9,7 +9,6 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 use overlay_dataplane::{desired::NetnsRef, objects::EndpointLink};
 use rtnetlink::{
     LinkMessageBuilder, LinkUnspec,
-    packet_core::DefaultNla,
     packet_route::link::{
         InfoData, InfoKind, InfoNetkit, InfoVeth, LinkMessage, NetkitMode, NetkitPolicy,
     },
@@ -57,7 +56,7 @@ pub(super) async fn add(
     };
     let (kind, data) = match !veth_only && !desired.chained.bandwidth && has_netkit().await {
         true => (InfoKind::Netkit, netkit_info(peer, headroom)),
-        false => (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer))),
+        false => (InfoKind::Veth, InfoData::Veth(vec![InfoVeth::Peer(peer)])),
     };
     let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
         .set_info_data(data)
@@ -92,14 +91,11 @@ pub(super) async fn add(
 /// Builds the netkit attributes. Traffic from the container is dropped while no BPF program is
 /// attached, and traffic to the container passes.
 fn netkit_info(peer: LinkMessage, headroom: u16) -> InfoData {
-    const IFLA_NETKIT_HEADROOM: u16 = 8;
-    // `InfoNetkit::Headroom` emits four bytes instead of two, which makes the kernel log a warning.
-    let headroom = DefaultNla::new(IFLA_NETKIT_HEADROOM, headroom.to_ne_bytes().into());
     InfoData::Netkit(vec![
         InfoNetkit::Mode(NetkitMode::L2),
         InfoNetkit::Policy(NetkitPolicy::Pass),
         InfoNetkit::PeerPolicy(NetkitPolicy::Drop),
-        InfoNetkit::Other(headroom),
+        InfoNetkit::Headroom(headroom),
         InfoNetkit::Peer(peer),
     ])
 }

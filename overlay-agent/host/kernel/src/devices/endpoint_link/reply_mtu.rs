@@ -17,7 +17,7 @@ use overlay_primitives::{
 };
 use parking_lot::Mutex;
 use rtnetlink::packet_route::{
-    route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType},
+    route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteMetricLock, RouteType},
     rule::{RuleAttribute, RuleMessage},
 };
 
@@ -32,9 +32,6 @@ use crate::{
     },
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
-
-/// The bit of `RTAX_MTU` in `RTAX_LOCK` (include/uapi/linux/rtnetlink.h).
-const LOCK_MTU: u32 = 1 << 2;
 
 /// A routing table and a destination.
 type RouteKey = (u32, IpNet);
@@ -261,12 +258,15 @@ fn message((table, to): RouteKey, path: ReplyPath) -> RouteMessage {
     attributes.push(RouteAttribute::Destination(to.addr().into()));
     if let ReplyPath::Separate(hop) | ReplyPath::LockedMtu(hop, _) = path {
         header.kind = RouteType::Unicast;
-        header.flags = RouteFlags::Onlink;
+        header.flags = RouteFlags::OnLink;
         attributes.push(RouteAttribute::Oif(hop.ifindex));
         attributes.extend(hop.via.map(|via| RouteAttribute::Gateway(via.into())));
     }
     if let ReplyPath::LockedMtu(_, mtu) = path {
-        let metrics = vec![RouteMetric::Lock(LOCK_MTU), RouteMetric::Mtu(mtu)];
+        let metrics = vec![
+            RouteMetric::Lock(RouteMetricLock::Mtu),
+            RouteMetric::Mtu(mtu),
+        ];
         attributes.push(RouteAttribute::Metrics(metrics));
     }
     message
@@ -278,10 +278,10 @@ async fn set(
     route: RouteMessage,
     existing: Option<&Owned<ListedRoute<'_>>>,
 ) -> Result<(), RtnlError> {
-    let mut request = handle.inner().route().add(route);
-    if existing.is_some() {
-        request = request.replace();
-    }
+    let request = match existing {
+        Some(_) => handle.inner().route().replace(route),
+        None => handle.inner().route().add(route),
+    };
     let action = || "add a route for the replies from published ports".to_owned();
     request.execute().await.tolerate(action, &[libc::EEXIST])?;
     Ok(())

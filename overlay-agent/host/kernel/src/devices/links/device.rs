@@ -68,7 +68,7 @@ impl LinkLayer {
             // A GRE tunnel without a remote address is not point-to-point, and uses its tunnel
             // header as the link-layer header (`ipgre_tunnel_init`, net/ipv4/ip_gre.c;
             // `ip6gre_tunnel_init`).
-            T::Ipgre | T::Ip6gre if flags.contains(LinkFlags::Pointopoint) => Self::None,
+            T::Ipgre | T::Ip6gre if flags.contains(LinkFlags::PointToPoint) => Self::None,
             other => Self::Other(other),
         }
     }
@@ -295,7 +295,7 @@ fn parse_kind(infos: &[LinkInfo]) -> LinkKind {
                             InfoVxlan::Id(vni) => vxlan.vni = *vni,
                             InfoVxlan::Port(port) => vxlan.port = *port,
                             InfoVxlan::CollectMetadata(external) => vxlan.external = *external,
-                            InfoVxlan::UDPZeroCsumRX(accepted) => {
+                            InfoVxlan::UdpZeroCsumRx(accepted) => {
                                 vxlan.zero_checksum6_rx = *accepted;
                             }
                             _ => {}
@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     fn link_layer_is_derived_from_type_and_flags() {
-        let p2p = LinkFlags::Pointopoint;
+        let p2p = LinkFlags::PointToPoint;
         for (kind, flags, expected) in [
             (
                 LinkLayerType::Ether,
