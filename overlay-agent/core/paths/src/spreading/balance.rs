@@ -3,8 +3,12 @@
 //! The NIC's hash function is unknown, so the search records where each lane arrives with each port.
 //! Lanes that compete for too few queues try their next ports, until the records allow an even
 //! [assignment](super::assignment).
+//!
+//! A busy peer or a full queue delays the effect of a new port, and a sample then shows the receiver of
+//! an earlier port. Two different records for one port reveal that. The search then starts again, and
+//! skips more samples after each change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::LanePorts;
 
@@ -21,13 +25,25 @@ const MAX_ROUNDS_WITHOUT_EFFECT: u32 = 6;
 /// The number of consecutive samples that must confirm the result. A sample omits a lane that waits for
 /// a retransmission, and the peer may apply a port late.
 const CONFIRMATIONS: u32 = 3;
+/// Maximum number of samples that are skipped after a change of ports.
+const MAX_SKIPPED_SAMPLES: u32 = 4;
 
 /// The ports that a pair's lanes use, and the last ones that they have tried. Each search continues
 /// after those, so that it does not repeat a search that has failed.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 pub(super) struct PortChoice {
     pub current: LanePorts,
     tried: LanePorts,
+    /// The lanes for which a search has chosen a port.
+    assigned: BTreeSet<usize>,
+}
+
+impl PortChoice {
+    /// Whether a search has ended, and `load` has a lane that was idle during all searches.
+    pub fn misses_a_lane_of(&self, load: &PairLoad) -> bool {
+        let mut lanes = load.lanes.iter();
+        !self.assigned.is_empty() && lanes.any(|it| !self.assigned.contains(&it.lane))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -35,6 +51,9 @@ pub(super) struct PortSearch {
     rounds: u32,
     rounds_without_effect: u32,
     confirmations: u32,
+    /// The number of samples to skip after each change of ports, and how many of them remain.
+    skipped_per_change: u32,
+    left_to_skip: u32,
     /// The records of every lane that has been busy during the search.
     choices: Choices,
     /// The latest receiver and rate of those lanes.
@@ -50,7 +69,20 @@ impl PortSearch {
         queues: usize,
         ports: &mut PortChoice,
     ) -> Option<f64> {
+        if self.left_to_skip > 0 {
+            self.left_to_skip -= 1;
+            return None;
+        }
         let measured = ports.current;
+        if self.skipped_per_change < MAX_SKIPPED_SAMPLES && self.is_contradicted(load, measured) {
+            let skipped = self.skipped_per_change + 1;
+            *self = Self {
+                skipped_per_change: skipped,
+                left_to_skip: skipped,
+                ..Self::default()
+            };
+            return None;
+        }
         self.record(load, measured);
         let assignment = Assignment::find(&self.choices, queues);
         for (&lane, &(port, _)) in &assignment.chosen {
@@ -66,13 +98,25 @@ impl PortSearch {
             || self.rounds > MAX_ROUNDS
             || self.rounds_without_effect >= MAX_ROUNDS_WITHOUT_EFFECT
         {
+            ports.assigned.extend(assignment.chosen.keys());
             return Some(self.busiest_share(&assignment));
         }
         for lane in assignment.competing {
             ports.tried.changes[lane] = ports.tried.changes[lane].wrapping_add(1);
             ports.current.changes[lane] = ports.tried.changes[lane];
         }
+        if ports.current != measured {
+            self.left_to_skip = self.skipped_per_change;
+        }
         None
+    }
+
+    /// Whether a lane arrives at another receiver than the one that is recorded for its port.
+    fn is_contradicted(&self, load: &PairLoad, ports: LanePorts) -> bool {
+        load.lanes.iter().any(|it| {
+            let mut known = self.choices.get(&it.lane).into_iter().flatten();
+            known.any(|&(port, receiver)| port == ports.changes[it.lane] && receiver != it.receiver)
+        })
     }
 
     fn record(&mut self, load: &PairLoad, ports: LanePorts) {

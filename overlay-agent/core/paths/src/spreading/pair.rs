@@ -164,7 +164,8 @@ impl BusyPair {
             return None;
         }
         let Some((search, first_ports)) = &mut self.search else {
-            if has_switched || (self.next_search <= sample.now && sample.bottleneck().is_some()) {
+            let is_due = self.next_search <= sample.now || self.ports.misses_a_lane_of(sample.pair);
+            if has_switched || (is_due && sample.bottleneck().is_some()) {
                 self.search = Some((PortSearch::default(), self.ports.current));
             }
             return None;

@@ -35,6 +35,12 @@ struct Model {
     changes_ports: bool,
     /// Whether one lane carries nothing in a fifth of the steps, as in a retransmission timeout.
     has_stalls: bool,
+    /// The time after which a request for ports affects the packets that arrive.
+    port_delay: Duration,
+    /// The requested ports, with the time of each request.
+    port_requests: Vec<(Instant, LanePorts)>,
+    /// The ports of the latest packets.
+    ports: LanePorts,
     /// The rate of each CPU in the latest step.
     rates: [f64; CPUS],
 }
@@ -64,6 +70,9 @@ impl Model {
             forced: None,
             changes_ports: true,
             has_stalls: false,
+            port_delay: Duration::ZERO,
+            port_requests: Vec::new(),
+            ports: LanePorts::UNCHANGED,
             rates: [0.0; CPUS],
         }
     }
@@ -85,7 +94,7 @@ impl Model {
 
     fn queue_of(&self, lane: u32) -> usize {
         let ports = match self.changes_ports {
-            true => self.request.ports,
+            true => self.ports,
             false => LanePorts::UNCHANGED,
         };
         let port = lane + u32::from(ports.offset_for(lane));
@@ -99,6 +108,10 @@ impl Model {
 
     fn step(&mut self) {
         let elapsed = self.spreading.interval();
+        self.port_requests.push((self.now, self.request.ports));
+        let has_arrived = |it: &&(Instant, _)| it.0 + self.port_delay < self.now + elapsed;
+        let arrived = self.port_requests.iter().rfind(has_arrived);
+        self.ports = arrived.map_or(self.ports, |it| it.1);
         let lanes = if self.is_busy { 16 } else { 8 };
         let lanes = overlay_ebpf::abi::express::heavy_lanes(lanes);
         let lane_of = |stream| u32::from(flow::lane(flow::mix(1, stream) | 1, lanes));
@@ -181,6 +194,34 @@ fn stalled_lane_does_not_end_the_search_for_ports() {
     };
     let perfect = (0..200).filter(is_perfect).count();
     assert_eq!(perfect, 200);
+}
+
+#[test]
+fn search_succeeds_although_new_ports_take_effect_late() {
+    for milliseconds in [700, 1200, 1700] {
+        let is_perfect = |key: &u64| {
+            let mut model = Model::new(*key);
+            model.port_delay = Duration::from_millis(milliseconds);
+            let is_kept = |_| matches!(model.run(1).last(), Some(Event::Kept { .. }));
+            assert!((0..90).any(is_kept), "key {key}");
+            model.run(2);
+            model.used_cpus() == CPUS
+        };
+        let perfect = (0..100).filter(is_perfect).count();
+        assert_eq!(perfect, 100, "with a delay of {milliseconds} ms");
+    }
+}
+
+#[test]
+fn lane_that_was_idle_during_the_search_gets_a_queue_without_a_pause() {
+    for key in 0..100 {
+        let mut model = Model::new(key);
+        model.streams = 6;
+        model.run(20);
+        model.streams = 128;
+        model.run(20);
+        assert_eq!(model.used_cpus(), CPUS, "key {key}");
+    }
 }
 
 #[test]
