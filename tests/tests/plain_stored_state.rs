@@ -154,6 +154,23 @@ impl StoredCluster {
         })
     }
 
+    /// Waits until every recorded address block is leased to its recorded node. A running agent may
+    /// lease further blocks.
+    fn wait_for_recorded_blocks(&self, node: u32) -> Result<()> {
+        let recorded = leased_blocks(&self.recorded_output("blocks")?);
+        ensure!(!recorded.is_empty(), "the fixture has no blocks");
+        eventually(SETTLE_TIMEOUT, || {
+            let arguments = ["network", "inspect", "green", "red", "blue"];
+            let now = leased_blocks(&self.cluster.json(node, &arguments)?);
+            let lost = Vec::from_iter(recorded.iter().filter(|it| !now.contains(it)));
+            ensure!(
+                lost.is_empty(),
+                "node {node} lacks {lost:?}, and has {now:?}"
+            );
+            Ok(())
+        })
+    }
+
     /// Waits until `node` is a member of the recorded cluster and the managers have a quorum.
     fn wait_for_membership(&self, node: u32) -> Result<()> {
         let recorded = self.recorded_output("status")?;
@@ -202,19 +219,9 @@ fn fixture_lines(name: &str) -> Result<Vec<String>> {
 /// and arrays may be reordered.
 fn is_superset(now: &Value, recorded: &Value) -> bool {
     match (now, recorded) {
-        (Value::Object(now), Value::Object(recorded)) => {
-            recorded
-                .iter()
-                .all(|(name, recorded)| match (now.get(name), recorded) {
-                    // A running agent leases further address blocks before it needs them.
-                    (Some(Value::Array(now)), Value::Array(blocks))
-                        if name == "blocks" && blocks.first().is_some_and(Value::is_string) =>
-                    {
-                        blocks.iter().all(|it| now.contains(it))
-                    }
-                    (now, _) => now.is_some_and(|now| is_superset(now, recorded)),
-                })
-        }
+        (Value::Object(now), Value::Object(recorded)) => recorded
+            .iter()
+            .all(|(name, recorded)| now.get(name).is_some_and(|now| is_superset(now, recorded))),
         (Value::Array(now), Value::Array(recorded)) => {
             now.len() == recorded.len()
                 && recorded
@@ -223,6 +230,19 @@ fn is_superset(now: &Value, recorded: &Value) -> bool {
         }
         _ => now == recorded,
     }
+}
+
+/// Returns the network, the node and the address block of each lease in `network inspect`'s output.
+fn leased_blocks(networks: &Value) -> Vec<[Value; 3]> {
+    let elements = |array: &Value| array.as_array().cloned().unwrap_or_default();
+    let mut leases = Vec::new();
+    for network in elements(networks) {
+        for holder in elements(&network["blocks"]) {
+            let lease = |block| [network["name"].clone(), holder["node"].clone(), block];
+            leases.extend(elements(&holder["blocks"]).into_iter().map(lease));
+        }
+    }
+    leases
 }
 
 /// Returns whether `response` has a field at `path`. A null or an empty array along the path counts
@@ -256,7 +276,7 @@ fn check_cluster_resumes(release: &str) -> Result<()> {
     }
     stored.cluster.wait_for_voters(1, 2)?;
     stored.wait_for_same_output("nodes", 1, &["node", "ls"])?;
-    stored.wait_for_same_output("blocks", 2, &["network", "inspect", "green", "red", "blue"])?;
+    stored.wait_for_recorded_blocks(2)?;
     for node in [1, 3] {
         stored.wait_for_same_output("networks", node, &["network", "ls"])?;
         stored.wait_for_same_output("endpoints", node, &["endpoint", "ls", "--all"])?;
