@@ -3,12 +3,6 @@
 //! A real bulk stream leaves the express lane within milliseconds. In an emulated guest, the same
 //! stream is so slow that it counts as a light flow, and all flows then share one SA.
 
-use std::{
-    sync::mpsc::{self, RecvTimeoutError, Sender},
-    thread,
-    time::Duration,
-};
-
 use anyhow::Result;
 use aya::maps::{Array, Map, MapData};
 use overlay_dataplane::step::to_mapped_bytes;
@@ -18,11 +12,14 @@ use overlay_ebpf::abi::{
 };
 use overlay_kernel::bpf;
 
-use crate::lab::{Family, Lab};
+use crate::{
+    lab::{Family, Lab},
+    repeater::Repeater,
+};
 
 /// Marks the IPv4 express lanes between nodes 1 and 2 as full, until it is dropped.
 pub struct FullExpressLanes {
-    _stop: Sender<()>,
+    _filler: Repeater,
 }
 
 impl FullExpressLanes {
@@ -39,21 +36,15 @@ impl FullExpressLanes {
             let array = Array::<_, u64>::try_from(Map::from_map_data(MapData::from_pin(path)?)?)?;
             counters.push((array, index));
         }
-        let mut fill = move || {
+        let fill = move || {
             let now = bpf::monotonic_now().as_nanos() as u64;
             let full = Usage::default().at(Packet::new(0, now, 0, 0, false).tick).0 | 1 << 30;
             for (array, index) in &mut counters {
-                array.set(*index, full, 0).expect("the index is in range");
+                array.set(*index, &full, 0).expect("the index is in range");
             }
         };
-        fill();
-        let (stop, stopped) = mpsc::channel();
-        thread::spawn(move || {
-            let pause = Duration::from_millis(200);
-            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-                fill();
-            }
-        });
-        Ok(Self { _stop: stop })
+        Ok(Self {
+            _filler: Repeater::start(fill),
+        })
     }
 }

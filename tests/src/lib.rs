@@ -18,6 +18,7 @@ mod new_root;
 pub mod process_cpu;
 pub mod quick_start;
 pub mod reconciler;
+mod repeater;
 mod shared_fixture;
 pub mod testrun;
 

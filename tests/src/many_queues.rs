@@ -10,7 +10,6 @@ use std::{
     os::unix::fs::FileExt as _,
     path::Path,
     process::{Child, Command, Stdio},
-    sync::mpsc::{self, RecvTimeoutError, Sender},
     thread,
     time::{Duration, Instant},
 };
@@ -24,6 +23,7 @@ use crate::{
     express_lanes::FullExpressLanes,
     lab::{Node, eventually, traffic::Trickle},
     load_path::LoadPath,
+    repeater::Repeater,
     testrun::nic_model::{self, QUEUES},
 };
 
@@ -201,7 +201,7 @@ pub fn shares_during(node: &Node, work: impl FnOnce() -> Result<()>) -> Result<S
 #[derive(Debug)]
 struct FakeCpus {
     namespace: Child,
-    _stop: Sender<()>,
+    _clock: Repeater,
 }
 
 impl FakeCpus {
@@ -210,15 +210,11 @@ impl FakeCpus {
         fs::write(&online, format!("0-{}\n", QUEUES - 1))?;
         fs::write(&stat, cpu_times(Duration::ZERO))?;
         let file = File::options().write(true).open(&stat)?;
-        let (stop, stopped) = mpsc::channel();
         let started = Instant::now();
-        thread::spawn(move || {
-            while stopped.recv_timeout(Duration::from_millis(200)) == Err(RecvTimeoutError::Timeout)
-            {
-                // The factor keeps the CPU saturated even if this thread is late.
-                let text = cpu_times(2 * started.elapsed());
-                let _ignored = file.write_all_at(text.as_bytes(), 0);
-            }
+        let clock = Repeater::start(move || {
+            // The factor keeps the CPU saturated even if this thread is late.
+            let text = cpu_times(2 * started.elapsed());
+            let _ignored = file.write_all_at(text.as_bytes(), 0);
         });
         let script = r#"mount --bind "$0" /proc/stat &&
             mount --bind "$1" /sys/devices/system/cpu/online && exec cat"#;
@@ -229,7 +225,7 @@ impl FakeCpus {
             .spawn()?;
         let cpus = Self {
             namespace,
-            _stop: stop,
+            _clock: clock,
         };
         eventually(Duration::from_secs(30), || {
             let name = fs::read_to_string(format!("/proc/{}/comm", cpus.namespace.id()))?;
