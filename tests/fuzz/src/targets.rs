@@ -68,6 +68,7 @@ macro_rules! each_target {
                 dns_query = dns::query, 65_535;
                 dns_response = dns::response, 65_535;
                 docker_call = docker::call, 1_048_576;
+                docker_events = docker::events, 65_536;
                 docker_message = docker::message, 65_536;
                 docker_object = docker::object, 16_384;
                 grpc_stream = grpc::stream, 65_536;

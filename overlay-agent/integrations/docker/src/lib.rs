@@ -88,6 +88,7 @@ use self::{
 pub use self::{
     client::{
         ContainerDetails, DockerNetwork,
+        event_stream::EventDecoder,
         follow_queries::{SwarmConfig, SwarmNode, Volume},
         plugin::InstalledPlugin,
         swarm_queries::{SwarmService, SwarmTask},

@@ -1,10 +1,12 @@
-//! The fuzz targets for Docker plugin calls, the objects of Docker's API, and swarm messages.
+//! The fuzz targets for Docker plugin calls, the objects and events of Docker's API, and swarm messages.
+
+use std::time::{Duration, UNIX_EPOCH};
 
 use overlay_api::network_options::NetworkOptions;
 use overlay_cluster::names::Labels;
 use overlay_docker::{
-    ContainerDetails, DockerNetwork, InstalledPlugin, SwarmConfig, SwarmMessage, SwarmNode,
-    SwarmService, SwarmTask, Volume, protocol::DriverRequest, tolerant,
+    ContainerDetails, DockerNetwork, EventDecoder, InstalledPlugin, SwarmConfig, SwarmMessage,
+    SwarmNode, SwarmService, SwarmTask, Volume, protocol::DriverRequest, tolerant,
 };
 use overlay_primitives::ownership::Ownership as _;
 use overlay_service::declared::DeclaredPorts;
@@ -95,6 +97,24 @@ pub fn message(bytes: &[u8]) -> bool {
     true
 }
 
+/// Decodes an event stream as one chunk, and again in chunks whose size depends on the input.
+pub fn events(bytes: &[u8]) -> bool {
+    let decode = |size: usize| {
+        let mut decoder = EventDecoder::default();
+        let chunks = bytes.chunks(size.max(1));
+        Vec::from_iter(chunks.flat_map(|it| decoder.push(it).expect("below the limit")))
+    };
+    let events = decode(bytes.len());
+    assert_eq!(events, decode(bytes.len() % 17));
+    assert_eq!(
+        events.len(),
+        bytes.iter().filter(|it| **it == b'\n').count()
+    );
+    let now = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+    assert!(events.iter().all(|it| it.resume_time(now) <= Some(now)));
+    events.iter().any(|it| !it.kind.is_empty())
+}
+
 /// Asserts that an object with a valid identity parses, whatever its other values are.
 fn parse_object<T: DeserializeOwned>(object: &Value) -> Option<T> {
     let identity = ["Id", "ID", "Name"].into_iter();
@@ -120,6 +140,11 @@ const MESSAGES: [&str; 2] = [
     r#"{"node":"n1","sent":1800000000000,"content":{"promotion":{"cluster":"07070707070707070707070707070707","member":"01010101010101010101010101010101"}}}"#,
 ];
 
+/// Two events, and the start of a third.
+const EVENTS: &str = r#"{"Type":"container","Action":"rename","Actor":{"ID":"1"},"timeNano":1790000000000000007}
+{"Type":"node","Action":"update"}
+{"Type":"volume""#;
+
 /// Valid calls: the path, a newline and the body.
 pub const SEEDS: [&str; 4] = [
     "/NetworkDriver.CreateNetwork\n{\"NetworkID\":\"0003\",\"Options\":{\"com.docker.network.generic\":{\"encrypted\":\"\",\"publish\":\"web:8000:80\",\"publish-on\":\"edge=yes\"}},\"IPv4Data\":[{\"AddressSpace\":\"ovl\",\"Pool\":\"10.0.9.0/24\",\"Gateway\":\"10.0.9.1/24\"}]}",
@@ -132,5 +157,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let calls = SEEDS.map(|call| ("docker_call", call.into()));
     let objects = OBJECTS.map(|object| ("docker_object", object.into()));
     let messages = MESSAGES.map(|message| ("docker_message", message.into()));
-    calls.into_iter().chain(objects).chain(messages).collect()
+    let events = [("docker_events", EVENTS.into())];
+    let seeds = calls.into_iter().chain(objects).chain(messages);
+    seeds.chain(events).collect()
 }

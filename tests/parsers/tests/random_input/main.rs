@@ -35,7 +35,7 @@ use self::harness::{
 const CORPUS: Corpus = Corpus("parsers");
 const MUTATIONS_PER_SEED: usize = 200;
 
-const TARGETS: [Target; 39] = [
+const TARGETS: [Target; 40] = [
     ("announcement", host_state::announcement),
     ("conntrack_entry", host_state::conntrack_entry),
     ("podman_command", host_state::podman_command),
@@ -50,6 +50,7 @@ const TARGETS: [Target; 39] = [
     ("dns_response", dns::response),
     ("dns_query", dns::query),
     ("docker_call", docker::call),
+    ("docker_events", docker::events),
     ("docker_message", docker::message),
     ("docker_object", docker::object),
     ("grpc_stream", grpc::stream),

@@ -41,7 +41,7 @@ impl DockerEvent {
 /// An open subscription. Dropping it closes the connection.
 pub struct EventStream {
     body: Incoming,
-    decoder: Decoder,
+    decoder: EventDecoder,
     _connection: JoinSet<hyper::Result<()>>,
 }
 
@@ -80,20 +80,21 @@ impl DockerClient {
         }
         Ok(EventStream {
             body,
-            decoder: Decoder::default(),
+            decoder: EventDecoder::default(),
             _connection: task,
         })
     }
 }
 
 /// Assembles events from chunks, which may hold several lines or part of one.
-#[derive(Default)]
-struct Decoder {
+#[derive(Debug, Default)]
+pub struct EventDecoder {
     line: Vec<u8>,
 }
 
-impl Decoder {
-    fn push(&mut self, chunk: &[u8]) -> Result<Vec<DockerEvent>> {
+impl EventDecoder {
+    /// Returns the events that `chunk` completes. Fails if a line exceeds the size limit.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<DockerEvent>> {
         let mut events = Vec::new();
         for part in chunk.split_inclusive(|byte| *byte == b'\n') {
             if self.line.len() + part.len() > MAX_RESPONSE_BYTES {
@@ -133,7 +134,7 @@ mod tests {
             event("node", "", None),
         ];
         for size in 1..=text.len() {
-            let mut decoder = Decoder::default();
+            let mut decoder = EventDecoder::default();
             let chunks = text.as_bytes().chunks(size);
             let events = Vec::from_iter(chunks.flat_map(|it| decoder.push(it).unwrap()));
             assert_eq!(events, expected, "chunks of {size} bytes");
@@ -142,7 +143,7 @@ mod tests {
 
     #[test]
     fn line_without_an_end_fails_the_stream() {
-        let (mut decoder, chunk) = (Decoder::default(), vec![b' '; MAX_RESPONSE_BYTES / 64]);
+        let (mut decoder, chunk) = (EventDecoder::default(), vec![b' '; MAX_RESPONSE_BYTES / 64]);
         let accepted = (0..70).take_while(|_| decoder.push(&chunk).is_ok());
         assert_eq!(accepted.count(), 64);
     }
