@@ -13,7 +13,7 @@ use anyhow::{Result, anyhow};
 
 use super::{
     CapturedFrames, FrameKind, Record,
-    ring::{BLOCK_RETIRE_TIMEOUT, Ring},
+    ring::{Ring, retire_timeout},
 };
 use crate::lab::Netns;
 
@@ -155,9 +155,8 @@ fn capture_device(
     started: Duration,
     stop: &AtomicBool,
 ) -> Result<DeviceCapture> {
-    /// Time after the stop request by which the kernel has handed over all earlier frames.
-    const FLUSH_DELAY: Duration =
-        Duration::from_millis(3 * BLOCK_RETIRE_TIMEOUT.as_millis() as u64);
+    // Time after the stop request by which the kernel has handed over all earlier frames.
+    let flush_delay = 3 * retire_timeout();
     let limit = memory_limit();
     let mut captured = DeviceCapture::default();
     // The time of the stop request, on the clock of the frames and on the monotonic clock.
@@ -193,8 +192,8 @@ fn capture_device(
         });
         // Under constant traffic the ring is never empty, so a late frame also ends the capture.
         let is_flushed = |(at, instant): (Duration, Instant)| match got_block {
-            true => newest > at + FLUSH_DELAY,
-            false => polled > instant + FLUSH_DELAY,
+            true => newest > at + flush_delay,
+            false => polled > instant + flush_delay,
         };
         if stopped_at.is_some_and(is_flushed) {
             break;

@@ -9,7 +9,10 @@ use std::{
     io,
     mem::{offset_of, size_of},
     os::fd::{AsRawFd as _, OwnedFd},
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        LazyLock,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -27,10 +30,6 @@ use crate::lab::{
 
 /// Size of one ring block in bytes. A block holds consecutive frames of variable length.
 const BLOCK_SIZE: usize = 256 << 10;
-/// Time after which the kernel hands over a block that is not full. With sparse traffic, an unread
-/// ring overflows after this time multiplied by the block count. That product must exceed the
-/// longest stall of an emulated machine.
-pub(super) const BLOCK_RETIRE_TIMEOUT: Duration = Duration::from_millis(60);
 /// The nominal frame size, which `TPACKET_V3` only uses to validate the other ring sizes.
 const FRAME_SIZE: usize = 2048;
 
@@ -40,6 +39,14 @@ const STATUS_OFFSET: usize = HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, bl
 const PACKET_COUNT_OFFSET: usize = HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, num_pkts);
 const FIRST_PACKET_OFFSET: usize =
     HEADER_OFFSET + offset_of!(libc::tpacket_hdr_v1, offset_to_first_pkt);
+
+/// Returns the time after which the kernel hands over a block that is not full. With sparse traffic, an
+/// unread ring overflows after this time multiplied by the block count. That product must exceed the
+/// longest stall of an emulated machine, and a user-mode guest has fewer blocks.
+pub(super) fn retire_timeout() -> Duration {
+    static MILLIS: LazyLock<u64> = LazyLock::new(|| if is_user_mode_linux() { 120 } else { 60 });
+    Duration::from_millis(*MILLIS)
+}
 
 /// A ring of captured frames in memory that is shared with the kernel.
 #[derive(Debug)]
@@ -89,7 +96,7 @@ impl Ring {
             tp_block_nr: block_count as u32,
             tp_frame_size: FRAME_SIZE as u32,
             tp_frame_nr: (BLOCK_SIZE / FRAME_SIZE * block_count) as u32,
-            tp_retire_blk_tov: BLOCK_RETIRE_TIMEOUT.as_millis() as u32,
+            tp_retire_blk_tov: retire_timeout().as_millis() as u32,
             tp_sizeof_priv: 0,
             tp_feature_req_word: 0,
         };
@@ -147,9 +154,9 @@ impl Ring {
         true
     }
 
-    /// Waits until the kernel hands over a block, or for at most [`BLOCK_RETIRE_TIMEOUT`].
+    /// Waits until the kernel hands over a block, or for at most [`retire_timeout`].
     pub fn wait(&self) -> io::Result<()> {
-        if wait_readable(&self.socket, BLOCK_RETIRE_TIMEOUT)? {
+        if wait_readable(&self.socket, retire_timeout())? {
             // A device that goes down sets an error, which ends every wait until it is read.
             let _down = rustix::net::sockopt::socket_error(&self.socket)?;
         }
