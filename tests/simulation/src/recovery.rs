@@ -50,8 +50,8 @@ impl Simulation {
         );
 
         self.managers = Managers::recovered(id, plan.state);
-        if let Activation::Commit(tokens) = plan.activation {
-            let commit = RestoreCommit::new(self.managers.cluster(), id, tokens, &mut self.rng);
+        if let Activation::Commit(basis) = plan.activation {
+            let commit = RestoreCommit::new(self.managers.cluster(), id, basis, &mut self.rng);
             self.commit(commit.command);
             for node in commit.former_managers {
                 if let Some(record) = self.cluster().record_former_manager(&node) {

@@ -6,10 +6,9 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
 use overlay_cluster::{
     identity::Role,
-    log::tokens::Tokens,
     replicated::{
         command::{Command, Genesis},
-        recovery::RestoreCommit,
+        recovery::{RestoreBasis, RestoreCommit},
         state::LogState,
         store::EtcdLocation,
         view::ClusterView,
@@ -300,7 +299,7 @@ pub(super) fn exists(path: &Path) -> Result<bool, ClusterManagerError> {
 pub async fn restore(
     setup: ManagerSetup,
     backup: &LogState,
-    tokens: Tokens,
+    basis: RestoreBasis,
 ) -> Result<ClusterManager, ClusterManagerError> {
     let log = backup.cluster().ok_or(ClusterManagerError::EmptyBackup)?;
     let is_own = |(node, member): (&_, &overlay_cluster::member::ClusterMember)| {
@@ -310,7 +309,7 @@ pub async fn restore(
         return Err(ClusterManagerError::NotInBackup(setup.index));
     }
     let mut rng = setup.random.rng().map_err(ClusterManagerError::Random)?;
-    let commit = RestoreCommit::new(log, setup.node, tokens, &mut rng);
+    let commit = RestoreCommit::new(log, setup.node, basis, &mut rng);
     let address: ManagerAddress = setup.address();
     store::restore(
         &setup.store,

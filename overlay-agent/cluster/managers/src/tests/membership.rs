@@ -329,7 +329,11 @@ async fn backup_restore_creates_single_manager_and_others_can_be_promoted() {
         cluster.kill(n).await;
     }
     let setup = cluster.nodes[&1].setup.clone();
-    let error = restore(setup.clone(), &backup, tokens(5))
+    let basis = || overlay_cluster::replicated::recovery::RestoreBasis {
+        tokens: tokens(5),
+        missed_epoch: 0,
+    };
+    let error = restore(setup.clone(), &backup, basis())
         .await
         .err()
         .expect("the store is not empty");
@@ -338,7 +342,7 @@ async fn backup_restore_creates_single_manager_and_others_can_be_promoted() {
         "{error}"
     );
     remove_store(&setup.store).expect("removes");
-    let restored = restore(setup.clone(), &backup, tokens(5))
+    let restored = restore(setup.clone(), &backup, basis())
         .await
         .expect("restores");
     cluster.set_manager(1, restored);

@@ -18,9 +18,9 @@ use overlay_cluster::{
         authority::Validity,
         unlock::{DataKey, LockKind, UnlockKey},
     },
-    log::tokens::Tokens,
     member_list::MemberListError,
     network::blocks::AddressReleaseRequest,
+    replicated::recovery::RestoreBasis,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         demotions::Demotions,
@@ -69,7 +69,7 @@ pub enum ManagerStart {
     /// Creates a new cluster with this node as its first manager.
     Bootstrap(Box<Genesis>, DataKey),
     /// Restores a cluster from a backup, with this node as its only manager.
-    Restore(Box<LogState>, Tokens, DataKey),
+    Restore(Box<LogState>, RestoreBasis, DataKey),
     /// Runs a state that this node has taken over as its only manager.
     TakeOver(Box<LogState>, DataKey),
 }
@@ -207,9 +207,9 @@ impl ManagerRole {
                 let (setup, seal) = self.setup(view, &key)?;
                 (seal, managers::bootstrap(setup, *genesis).await?)
             }
-            ManagerStart::Restore(state, tokens, key) => {
+            ManagerStart::Restore(state, basis, key) => {
                 let (setup, seal) = self.setup(view, &key)?;
-                (seal, managers::restore(setup, &state, tokens).await?)
+                (seal, managers::restore(setup, &state, basis).await?)
             }
             ManagerStart::TakeOver(state, key) => {
                 let (setup, seal) = self.setup(view, &key)?;

@@ -119,6 +119,28 @@ fn next_by_clock(known: u32, now: Timestamp) -> u32 {
     known.saturating_add(1).max(seconds)
 }
 
+/// The inputs of a [`RestoreCommit`] that the restored state does not hold.
+#[derive(Debug)]
+pub struct RestoreBasis {
+    /// The join tokens that replace those in the backup.
+    pub tokens: Tokens,
+    /// The highest epoch number that a missed restore may have used. A node keeps its SAs until an
+    /// epoch exceeds their number.
+    pub missed_epoch: u32,
+}
+
+/// Returns [`RestoreBasis::missed_epoch`] for a restore of `log` after the incarnation `known`.
+pub(super) fn missed_epoch(log: &ClusterState, known: u32, view: Option<&ClusterView>) -> u32 {
+    let seen = view.map_or(0, |it| it.epochs.current.number);
+    match known.saturating_sub(log.version().incarnation) {
+        0 => 0,
+        missed @ 1..=MAX_MISSED_RESTORES => {
+            seen.max(log.epochs().newest().saturating_add(missed * EPOCH_GAP))
+        }
+        _ => seen,
+    }
+}
+
 /// The changes that the only manager of a restored state commits first.
 #[derive(Debug)]
 pub struct RestoreCommit {
@@ -129,9 +151,18 @@ pub struct RestoreCommit {
 }
 
 impl RestoreCommit {
-    pub fn new(log: &ClusterState, own: NodeId, tokens: Tokens, rng: &mut impl CryptoRng) -> Self {
+    pub fn new(
+        log: &ClusterState,
+        own: NodeId,
+        basis: RestoreBasis,
+        rng: &mut impl CryptoRng,
+    ) -> Self {
         let incarnation = log.version().incarnation.saturating_add(1);
-        let number = log.epochs().newest().saturating_add(EPOCH_GAP);
+        let RestoreBasis {
+            tokens,
+            missed_epoch,
+        } = basis;
+        let number = (log.epochs().newest().max(missed_epoch)).saturating_add(EPOCH_GAP);
         let next = NewEpoch::random(incarnation, number, rng);
         Self {
             command: Command::Restore { next, tokens },

@@ -14,7 +14,10 @@ use overlay_primitives::time::Timestamp;
 use rand::CryptoRng;
 
 use self::incarnation::IncarnationJump;
-pub use self::{admission::listed_manager, incarnation::RestoreCommit};
+pub use self::{
+    admission::listed_manager,
+    incarnation::{RestoreBasis, RestoreCommit},
+};
 use super::{
     command::Command,
     error::LogCommandError,
@@ -28,7 +31,7 @@ use super::{
 use crate::{
     id::NodeId,
     identity::authority::{AuthorityError, Validity},
-    log::tokens::{Token, Tokens},
+    log::tokens::Token,
     member::Role,
     member_list::JoinCandidate,
 };
@@ -76,8 +79,8 @@ pub struct RecoveryPlan {
 /// The step that makes the new incarnation take effect.
 #[derive(Debug)]
 pub enum Activation {
-    /// The manager commits a [`RestoreCommit`] with these tokens before it serves any node.
-    Commit(Tokens),
+    /// The manager commits a [`RestoreCommit`] before it serves any node.
+    Commit(RestoreBasis),
     /// The state already has this new incarnation. The host must reserve it in the saved state's head
     /// before its manager starts, so that the former leader can commit no further join or lease.
     Fence(u32),
@@ -114,6 +117,7 @@ impl Recovery<'_> {
             true => Some(IncarnationJump::for_takeover(log, known, clock, rng)),
             false => IncarnationJump::for_restore(log, known, self.view),
         };
+        let missed_epoch = incarnation::missed_epoch(log, known, self.view);
         let expect_rejoins = expect_rejoins_command(log, known.saturating_add(1));
         let (mut state, key) = (self.state, self.host.key);
 
@@ -168,7 +172,10 @@ impl Recovery<'_> {
             .transpose()?;
         let activation = match is_takeover {
             true => Activation::Fence(log.version().incarnation),
-            false => Activation::Commit(log.tokens().regenerate(log.now(clock), rng)),
+            false => Activation::Commit(RestoreBasis {
+                tokens: log.tokens().regenerate(log.now(clock), rng),
+                missed_epoch,
+            }),
         };
         Ok(RecoveryPlan {
             state,

@@ -63,9 +63,9 @@ fn recover(recovery: Recovery<'_>) -> LogState {
     let plan = try_plan(recovery).unwrap();
     let mut state = plan.state;
     match plan.activation {
-        Activation::Commit(tokens) => {
+        Activation::Commit(basis) => {
             let rng = &mut StdRng::seed_from_u64(2);
-            let commit = RestoreCommit::new(log(&state), own, tokens, rng);
+            let commit = RestoreCommit::new(log(&state), own, basis, rng);
             apply(&mut state, 100, commit.command);
         }
         Activation::Fence(reserved) => assert_eq!(reserved, log(&state).version().incarnation),
@@ -123,8 +123,14 @@ fn new_incarnation_exceeds_every_one_that_the_host_knows() {
 
 #[test]
 fn restore_skips_the_identifiers_of_each_missed_restore() {
-    // The missed incarnations, the expected gaps, and the number of the retiring epoch.
-    for (missed, gaps, retiring) in [(0, 1, 1), (1, 2, 2), (16, 17, 17), (17, 2, 70_001)] {
+    // The missed incarnations, the expected gaps, the number of the retiring epoch, and the highest
+    // number that a missed restore may have used.
+    for (missed, gaps, retiring, used) in [
+        (0, 1, 1, 1),
+        (1, 2, 2, 70_000),
+        (16, 17, 17, 1 + (16 << 16)),
+        (17, 2, 70_001, 70_001),
+    ] {
         let mut view = view_in_incarnation(missed);
         view.epochs.current.number = 70_000;
         let mut state = recover(recovery(RecoverySource::Backup, 1, Some(&view)));
@@ -132,7 +138,7 @@ fn restore_skips_the_identifiers_of_each_missed_restore() {
         assert_eq!(epochs.current().incarnation, missed + 1);
         assert_eq!(
             [epochs.oldest(), epochs.current().number],
-            [retiring, retiring + 65_536]
+            [retiring, used + 65_536]
         );
         assert!(!epochs.is_urgent(), "{missed}");
 

@@ -107,7 +107,7 @@ impl NodeLifecycle {
             takeover::fence(saved, store, incarnation).await?;
         }
         let start = |key| match activation {
-            Activation::Commit(tokens) => ManagerStart::Restore(Box::new(state), tokens, key),
+            Activation::Commit(basis) => ManagerStart::Restore(Box::new(state), basis, key),
             Activation::Fence(_) => ManagerStart::TakeOver(Box::new(state), key),
         };
         let runtime = self.restart_as_manager(stored, start, request.before, request.listen);
