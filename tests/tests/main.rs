@@ -69,6 +69,7 @@ mod plain_diagnostics;
 mod plain_dns_start;
 mod plain_drift;
 mod plain_etcd;
+mod plain_failing_requests;
 mod plain_firewall;
 mod plain_floating;
 mod plain_flows;

@@ -253,8 +253,18 @@ fn large_clock_skew_is_reported() -> Result<()> {
     cluster.agent_mut(2)?.stop()?;
     cluster.agent_mut(2)?.set_clock_offset(400 * 24 * 3600);
     cluster.agent_mut(2)?.start()?;
-    let remedy = "set the clock if it is wrong; otherwise the node renews";
-    cluster.wait_for_status_text(2, remedy, SETTLE_TIMEOUT)
+    // A manager reports a lost quorum only some seconds after its start.
+    eventually(SETTLE_TIMEOUT, || {
+        let status = cluster.status(2)?;
+        ensure!(status["managers"]["quorum"] == false, "{status}");
+        let problems = status["problems"].as_array().context("no problems")?;
+        let is_about_clock = |it: &serde_json::Value| it["remedy"].to_string().contains("clock");
+        ensure!(
+            !problems.is_empty() && problems.iter().all(is_about_clock),
+            "{status}"
+        );
+        Ok(())
+    })
 }
 
 #[test]

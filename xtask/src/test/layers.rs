@@ -88,6 +88,34 @@ fn crates_stay_small() {
     }
 }
 
+/// `Problem` is part of the offered API, so the compiler cannot hide its fields.
+#[test]
+fn problems_get_their_severity_only_from_the_table() {
+    let root = workspace::root_in_tests().join("overlay-agent");
+    let constructors = ["api/src/status.rs", "diagnostics/src/finding.rs"];
+    let mut checked = 0;
+    for (path, text) in product_sources(&root) {
+        checked += text.matches("Problem::of(").count();
+        if constructors.iter().any(|it| path.ends_with(it)) {
+            continue;
+        }
+        let sets_severity = |line: &&str| {
+            let line = line.trim();
+            line == "severity,"
+                || [
+                    "severity: Severity::",
+                    ".severity = ",
+                    "Problem::from_error(",
+                ]
+                .iter()
+                .any(|it| line.contains(it))
+        };
+        let line = text.lines().find(sets_severity);
+        assert_eq!(line, None, "use `Problem::of` in {}", path.display());
+    }
+    assert!(checked > 0);
+}
+
 #[test]
 fn cli_links_no_cluster_protocol() {
     let packages = packages();

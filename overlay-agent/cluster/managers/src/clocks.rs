@@ -137,7 +137,7 @@ impl Inner {
                  {correct}{REMEDY}correct that manager's clock"
             );
             Some(
-                Finding::error(ProblemCode::MANAGER_CLOCK_SKEW, text)
+                Finding::new(ProblemCode::MANAGER_CLOCK_SKEW, text)
                     .with_subjects([Subject::node(&name)]),
             )
         });

@@ -152,7 +152,7 @@ impl Inner {
             let now = log.now(clock);
             (self.digests).with_digests(log, |digests| rejoin::wait_message(log, digests, now))
         })?;
-        Some(Finding::warning(ProblemCode::REJOIN_PENDING, message))
+        Some(Finding::new(ProblemCode::REJOIN_PENDING, message))
     }
 
     /// Builds the command that stages the next key epoch, with newly generated secrets.

@@ -253,7 +253,7 @@ impl ClusterManager {
         let mut status = self.0.log.status();
         if let Some(message) = self.with_log(|log| log?.outdated_message()) {
             let code = ProblemCode::MANAGER_STATE_OUTDATED;
-            status.findings.push(Finding::error(code, message));
+            status.findings.push(Finding::new(code, message));
         }
         if status.is_leader {
             status.findings.extend(self.0.clocks.findings());

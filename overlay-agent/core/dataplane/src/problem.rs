@@ -9,7 +9,7 @@ use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subj
 use super::desired::{DataPlane, LocalEndpoint};
 
 /// The remedy for an unusable SA on a node whose keys come from a keys file. In a cluster,
-/// [`remedy_in_cluster`] replaces this remedy and the next two.
+/// the table of problems replaces this remedy and the next two.
 pub const REMEDY_NEW_SLOT: &str = "generate keys for a new slot with `overlay dataplane keygen --slot …` on both nodes of the \
      pair, and set that slot in `transmit`";
 pub const REMEDY_ADD_KEYS: &str =
@@ -18,22 +18,6 @@ pub const REMEDY_SET_SLOT: &str = "set the peer's `transmit` to a slot that has 
 
 /// A suffix for the remedy of an SA that the agent did not install.
 pub const REMEDY_OR_CLEAR: &str = ", or remove everything with `overlay dataplane clear`";
-
-/// Returns the remedy to show on a cluster node, whose keys come from key rotation instead of a
-/// keys file. Returns `None` if the problem's own remedy also applies in a cluster.
-pub fn remedy_in_cluster(code: &ProblemCode) -> Option<String> {
-    const ROTATE: &str = "run `overlay keys status` to see what is missing, and `overlay keys rotate` to generate \
-         new keys";
-    if *code == ProblemCode::SA_FOREIGN {
-        return Some(format!("{ROTATE}{REMEDY_OR_CLEAR}"));
-    }
-    let needs_keys = [
-        ProblemCode::SA_MISSING,
-        ProblemCode::SA_UNSAFE,
-        ProblemCode::TRANSMIT_SLOT_MISSING,
-    ];
-    needs_keys.contains(code).then(|| ROTATE.to_owned())
-}
 
 /// A reason why traffic is blocked, or a warning. Every problem is reported to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -29,6 +29,7 @@ use super::{
     docker::DockerDnsServer,
     exchange::{QuerySocket, exchange},
     own_servers::OwnServers,
+    upstream_failures::UpstreamFailures,
 };
 
 /// Concurrency limits and timeouts for forwarded DNS queries.
@@ -64,6 +65,9 @@ pub struct Forwarder {
     preferred: AtomicUsize,
     permits: Semaphore,
     in_flight: Mutex<HashMap<Question, usize>>,
+    /// The unanswered queries to the host's resolvers, and to Docker's DNS servers.
+    host_failures: UpstreamFailures,
+    docker_failures: UpstreamFailures,
 }
 
 impl Forwarder {
@@ -74,7 +78,22 @@ impl Forwarder {
             resolvers: Mutex::new(resolvers.into()),
             preferred: AtomicUsize::new(0),
             in_flight: Mutex::default(),
+            host_failures: UpstreamFailures::default(),
+            docker_failures: UpstreamFailures::default(),
         }
+    }
+
+    /// Describes each upstream that has stopped responding.
+    pub fn failures(&self) -> Vec<String> {
+        let host = self.host_failures.lasting().map(|count| {
+            let resolvers = Vec::from_iter(self.resolvers.lock().iter().map(ToString::to_string));
+            let resolvers = resolvers.join(", ");
+            format!("the DNS servers {resolvers} have not responded to the last {count} queries of containers")
+        });
+        let docker = self.docker_failures.lasting().map(|count| {
+            format!("Docker's DNS server has not responded to the last {count} queries for names outside the overlay")
+        });
+        host.into_iter().chain(docker).collect()
     }
 
     /// Replaces the upstream resolvers. Returns whether the list changed.
@@ -84,6 +103,7 @@ impl Forwarder {
         if changed {
             *current = resolvers.into();
             self.preferred.store(0, Ordering::Relaxed);
+            self.host_failures.clear();
         }
         changed
     }
@@ -93,7 +113,17 @@ impl Forwarder {
     pub async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
         let resolvers = Arc::clone(&self.resolvers.lock());
         let open = |resolver| QuerySocket::in_host_netns(query.transport(), resolver);
-        let response = self.query_in_turn(query, &resolvers, &self.preferred, open);
+        let response = async {
+            let response = self
+                .query_in_turn(query, &resolvers, &self.preferred, open)
+                .await;
+            // A host without resolvers is not meant to resolve other names.
+            if !resolvers.is_empty() {
+                self.host_failures
+                    .record(query.question(), response.is_some());
+            }
+            response
+        };
         self.with_limits(query, response).await
     }
 
@@ -135,10 +165,14 @@ impl Forwarder {
             // Docker's server tries several upstream resolvers itself, so it gets the total
             // timeout.
             match timeout(self.limits.total_timeout, server.query(query)).await {
-                Ok(Ok(response)) => return Some(response),
+                Ok(Ok(response)) => {
+                    self.docker_failures.clear();
+                    return Some(response);
+                }
                 Ok(Err(error)) => tracing::debug!("query to Docker's DNS server failed: {error}"),
                 Err(_) => tracing::debug!("query to Docker's DNS server timed out"),
             }
+            self.docker_failures.record(query.question(), false);
             None
         };
         self.with_limits(query, response).await

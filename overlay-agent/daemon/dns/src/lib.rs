@@ -13,6 +13,7 @@
 //! - [`sockets`]: opens the sockets in a container's network namespace
 //! - [`serve`]: serves queries on those sockets
 //! - [`forward`] and [`exchange`]: query upstream servers
+//! - [`upstream_failures`]: counts the queries that they leave unanswered
 //! - [`host`]: forwards the queries of the host's own processes
 //! - [`own_servers`]: reaches the upstream servers that are requested for one container
 //! - [`docker`]: cooperates with Docker's embedded DNS server
@@ -33,6 +34,7 @@ pub mod rate_limit;
 pub mod serve;
 pub mod sockets;
 pub mod upstream;
+mod upstream_failures;
 
 use std::{
     collections::HashMap,
@@ -213,6 +215,11 @@ impl Dns {
         self.shared
             .forwarder
             .set_resolvers(ResolvConf::read().resolvers(&self.configured));
+    }
+
+    /// Describes each upstream that has stopped responding to the containers' queries.
+    pub fn forwarding_failures(&self) -> Vec<String> {
+        self.shared.forwarder.failures()
     }
 
     pub fn names(&self) -> Arc<DnsNames> {

@@ -5,10 +5,11 @@
 use std::{fmt, future::ready, path::Path, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following, status::Problem};
+use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
 use overlay_cluster::{id::NodeId, names::NodeName};
 use overlay_cni_host::AddRequest;
 use overlay_dataplane::desired::LocalEndpoint;
+use overlay_diagnostics::problem_list::MemberSource;
 use overlay_managers::saved::ObjectStore;
 use overlay_transport::control::request_handler::JoinPolicy;
 
@@ -57,8 +58,10 @@ pub trait Integration: fmt::Debug + Send + Sync {
         Ok(())
     }
 
-    /// Adapts a problem whose remedy would not last, because the orchestrator decides on the members.
-    fn revise_problem(&self, _problem: &mut Problem) {}
+    /// Returns the orchestrator that decides on the members, which changes some remedies.
+    fn member_source(&self) -> Option<MemberSource> {
+        None
+    }
 
     /// Corrects the endpoints that an earlier release has stored, before the node adopts them.
     fn upgrade_endpoints(&self, _endpoints: &mut [LocalEndpoint], _state_directory: &Path) {}

@@ -7,6 +7,7 @@
 //! passes [`super::probe_flow_table`].
 
 use overlay_dataplane::{
+    firewall::rule_drop::RuleDrop,
     loopback::LOOPBACK_DEVICE,
     objects::{FlowTable, REENTRY_DEVICE},
 };
@@ -18,6 +19,7 @@ use overlay_primitives::address::family::Family;
 
 use super::{
     conditions::{Conditions as _, filter, nat, rule},
+    drops::Drops as _,
     table::packet_mark,
 };
 
@@ -82,11 +84,14 @@ pub(super) fn contents(desired: &FlowTable) -> TableContents {
         .then(Expression::Offload(name.to_owned()));
     let mut rules = vec![offload.comment("remembered with its SA")];
     if device == LOOPBACK_DEVICE {
+        table
+            .counters
+            .insert(RuleDrop::LoopbackCleartext.name().into());
         // On a shared port, the block policy misses a packet that has lost its mark.
         let cleartext = from_lane(rule()).will_be_encrypted(false).unless_restored();
         rules.push(
             cleartext
-                .discard()
+                .drop_as(RuleDrop::LoopbackCleartext)
                 .comment("what re-enters leaves encrypted"),
         );
     }

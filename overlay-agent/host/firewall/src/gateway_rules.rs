@@ -8,7 +8,7 @@ use std::{
 use ipnet::{IpNet, Ipv4Net};
 use overlay_dataplane::{
     endpoint_name::gateway_name,
-    firewall::accept::REPLY_MARK,
+    firewall::{accept::REPLY_MARK, rule_drop::RuleDrop},
     objects::GatewayTable,
     routing::{ClusterIpRules, Gateway, HOST_RESOLVER},
 };
@@ -21,6 +21,7 @@ use overlay_primitives::address::family::Family;
 
 use super::{
     conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},
+    drops::{self, Drops as _},
     owned_rules, published_rules,
     routed_rules::RoutedRules,
     uplink_rules,
@@ -36,6 +37,7 @@ const DNS_PORT: u16 = 53;
 
 pub(super) fn contents(table: &GatewayTable) -> TableContents {
     let mut contents = TableContents::default();
+    drops::add_to_gateway_table(&mut contents);
     contents.add_chain(FROM_ENDPOINTS, None, endpoint_ingress_rules(table));
     contents.add_chain(
         "prerouting",
@@ -114,7 +116,11 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         // Drop external packets to loopback addresses here, because after DNAT the kernel would not
         // recognize them as martians.
         let external = loopback_address(rule().not_loopback(MetaKey::IIF), Destination);
-        rules.push(external.unless_restored().discard());
+        rules.push(
+            external
+                .unless_restored()
+                .drop_and_record(RuleDrop::LoopbackDestination),
+        );
     }
     // Drop cleartext packets from other interfaces that spoof an endpoint's address or are
     // addressed to a gateway's subnet. A host with an ingress-only gateway may use that subnet
@@ -126,11 +132,15 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     if let Some((cluster_ip, _)) = cluster_ip_rules(table) {
         rules.extend(accept_subnets(rule(), Source, &cluster_ip.former_subnets));
     }
-    let drop_own = |side| {
+    let drop_own = |side, reason| {
         let own = with_subnets(rule(), side, &own).into_iter();
-        own.map(|own| own.not_loopback(MetaKey::IIF).unless_restored().discard())
+        own.map(move |own| {
+            own.not_loopback(MetaKey::IIF)
+                .unless_restored()
+                .drop_and_record(reason)
+        })
     };
-    rules.extend(drop_own(Source));
+    rules.extend(drop_own(Source, RuleDrop::ForeignSource));
     rules.extend(routed_rules(table).iter().flat_map(RoutedRules::prerouting));
     rules.extend(
         table
@@ -138,7 +148,7 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
             .iter()
             .flat_map(|it| lan_prerouting_rules(table, it)),
     );
-    rules.extend(drop_own(Destination));
+    rules.extend(drop_own(Destination, RuleDrop::NotFromNetwork));
     rules
 }
 
@@ -155,7 +165,10 @@ fn lan_prerouting_rules(table: &GatewayTable, gateway: &Gateway) -> Vec<RuleBuil
         for from_lan in with_subnets(rule().not_loopback(MetaKey::IIF), Source, &lans) {
             let inbound = with_subnets(from_lan, Destination, &overlay);
             let spoofed = inbound.iter().cloned().map(|it| it.without_reverse_path());
-            rules.extend(spoofed.map(|it| it.unless_restored().discard()));
+            rules.extend(spoofed.map(|it| {
+                it.unless_restored()
+                    .drop_and_record(RuleDrop::ForeignSource)
+            }));
             rules.extend(inbound.into_iter().map(RuleBuilder::accept));
         }
     }
@@ -196,13 +209,13 @@ fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         // Clear the packet mark. Otherwise a packet from an endpoint could carry the mark that
         // identifies ESP from peers, and bypass the host's firewall.
         rule().set_mark(0),
-        loopback_address(rule(), Destination).discard(),
+        loopback_address(rule(), Destination).drop_and_record(RuleDrop::LoopbackDestination),
         // Once masqueraded to the host's address, a packet to the VXLAN port could inject a frame
         // into any overlay network.
         rule()
             .port(UDP, Destination)
             .equals(table.port.to_be_bytes())
-            .discard(),
+            .drop_and_record(RuleDrop::TunnelPort),
     ];
     for gateway in &table.gateways {
         // Only the BPF programs can give a packet a service's address as its source. Such a packet
@@ -211,13 +224,17 @@ fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         let services = services.map(IpNet::from).collect();
         rules.extend(accept_subnets(from(gateway), Source, &services));
         if gateway.ingress.is_exclusive {
-            rules.push(from(gateway).discard());
+            rules.push(from(gateway).drop_and_record(RuleDrop::IngressOnly));
         }
     }
     rules.extend(owned_rules::reverse_path_exemptions(table));
     // Reverse-path check: an endpoint that is the router for a subnet must not spoof addresses that
     // the host routes through another interface.
-    rules.push(rule().without_reverse_path().discard());
+    rules.push(
+        rule()
+            .without_reverse_path()
+            .drop_and_record(RuleDrop::ReversePath),
+    );
     rules
 }
 
@@ -235,31 +252,43 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
             Source,
             &cluster_ip.former_subnets,
         ));
-        rules.extend(drop_subnets(
-            from(gateway),
-            Destination,
-            &cluster_ip.service_subnets,
-        ));
+        let untranslated = with_subnets(from(gateway), Destination, &cluster_ip.service_subnets);
+        rules.extend(
+            untranslated
+                .into_iter()
+                .map(|it| it.drop_and_record(RuleDrop::UnknownClusterIp)),
+        );
         // Exempt packets that were DNATed, because the estimated Service CIDRs may be too wide and
         // include the address of a kube-proxy backend.
         let estimated = &cluster_ip.estimated_service_subnets;
         let estimated = with_subnets(from(gateway), Destination, estimated).into_iter();
-        rules.extend(estimated.map(|it| it.without_status(DNAT).discard()));
+        rules.extend(estimated.map(|it| {
+            it.without_status(DNAT)
+                .drop_and_record(RuleDrop::UnknownClusterIp)
+        }));
     }
     rules.extend(routed_rules(table).iter().flat_map(RoutedRules::forward));
     for gateway in &table.gateways {
         rules.extend(accept_subnets(to(gateway), Source, &gateway.lans.own));
     }
-    rules.push(to_gateways().discard());
+    rules.push(to_gateways().drop_and_record(RuleDrop::NotFromNetwork));
     let to_cluster = with_subnets(rule(), Destination, &table.cluster_subnets).into_iter();
-    rules.extend(to_cluster.map(|it| it.input(&any_gateway()).discard()));
+    rules.extend(to_cluster.map(|it| {
+        it.input(&any_gateway())
+            .drop_and_record(RuleDrop::OtherNetwork)
+    }));
     for gateway in table.gateways.iter().filter(|gateway| gateway.forwards()) {
         rules.extend(accept_subnets(
             from(gateway),
             Destination,
             &gateway.lans.own,
         ));
-        rules.extend(drop_subnets(from(gateway), Destination, &gateway.granted));
+        let granted = with_subnets(from(gateway), Destination, &gateway.granted);
+        rules.extend(
+            granted
+                .into_iter()
+                .map(|it| it.drop_and_record(RuleDrop::OtherNetwork)),
+        );
         rules.push(match gateway.egress {
             // Accept only tracked packets, because untracked packets would leave without being
             // masqueraded.
@@ -271,15 +300,24 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
             }
             false => from(gateway).reply().accept(),
         });
+        rules.extend(
+            gateway
+                .egress
+                .then(|| from(gateway).drop_as(RuleDrop::Untracked)),
+        );
     }
-    rules.push(from_gateways().discard());
+    rules.push(from_gateways().drop_and_record(RuleDrop::NoEgress));
     for (family, device) in &table.forwarding_devices {
         let opened = rule().family(*family).input(device);
         // With `br_netfilter`, bridged packets also traverse the forward hook and must stay
         // allowed.
         let kind = opened.clone().output(device).meta(MetaKey::IIFKIND);
         rules.push(kind.equals(RuleBuilder::name("bridge")).accept());
-        rules.push(opened.unless_restored().discard());
+        rules.push(
+            opened
+                .unless_restored()
+                .drop_and_record(RuleDrop::ForwardingOff),
+        );
     }
     rules
 }
@@ -290,12 +328,17 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     // An ingress-only gateway accepts only connections to published ports, and only from outside
     // its network. A NAT chain sees only the first packet, so the other packets pay nothing.
     for gateway in table.gateways.iter().filter(|it| it.ingress.is_exclusive) {
-        rules.push(to(gateway).without_status(DNAT).discard());
-        rules.extend(drop_subnets(
-            to(gateway),
-            Source,
-            &gateway_subnets(table, gateway),
-        ));
+        rules.push(
+            to(gateway)
+                .without_status(DNAT)
+                .drop_as(RuleDrop::IngressOnly),
+        );
+        let inside = with_subnets(to(gateway), Source, &gateway_subnets(table, gateway));
+        rules.extend(
+            inside
+                .into_iter()
+                .map(|it| it.drop_as(RuleDrop::IngressOnly)),
+        );
     }
     // Masquerade packets from loopback and from endpoints, because their replies would otherwise
     // not return through the host.
@@ -306,7 +349,7 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         // has not translated.
         let leaving = rule().not_loopback(MetaKey::OIF);
         let leaving = with_subnets(leaving, Destination, &cluster_ip.service_subnets).into_iter();
-        rules.extend(leaving.map(|it| it.unless_restored().discard()));
+        rules.extend(leaving.map(|it| it.unless_restored().drop_as(RuleDrop::UnknownClusterIp)));
         // The host selects its source address before the service address is translated. Masquerade
         // such packets, because other nodes reject sources outside the network.
         let own = with_subnets(to(gateway), Source, &gateway_subnets(table, gateway));
@@ -358,9 +401,4 @@ fn loopback_address(start: RuleBuilder, side: Side) -> RuleBuilder {
 fn accept_subnets(start: RuleBuilder, side: Side, subnets: &BTreeSet<IpNet>) -> Vec<RuleBuilder> {
     let rules = with_subnets(start, side, subnets).into_iter();
     rules.map(RuleBuilder::accept).collect()
-}
-
-fn drop_subnets(start: RuleBuilder, side: Side, subnets: &BTreeSet<IpNet>) -> Vec<RuleBuilder> {
-    let rules = with_subnets(start, side, subnets).into_iter();
-    rules.map(RuleBuilder::discard).collect()
 }

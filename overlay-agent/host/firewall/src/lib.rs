@@ -28,6 +28,7 @@ use self::{
 
 mod address_sets;
 mod conditions;
+pub mod drops;
 mod esp;
 pub mod flows;
 mod foreign;

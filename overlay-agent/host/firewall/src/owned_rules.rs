@@ -6,11 +6,15 @@ use std::collections::BTreeSet;
 use overlay_dataplane::{
     compile::owned_egress::{MARK, MARK_MASK},
     endpoint_name::gateway_name,
+    firewall::rule_drop::RuleDrop,
     objects::GatewayTable,
 };
 use overlay_nftables::{CtKey, DataType, Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict};
 
-use super::conditions::{Conditions as _, LOCAL, any_gateway, filter, reroute, rule, with_subnets};
+use super::{
+    conditions::{Conditions as _, LOCAL, any_gateway, filter, reroute, rule, with_subnets},
+    drops::Drops as _,
+};
 
 const FROM_OWNED: &str = "from_owned";
 /// The route types that the host delivers to itself: local, broadcast, anycast and multicast.
@@ -59,13 +63,13 @@ pub(super) fn add_chains(contents: &mut TableContents, table: &GatewayTable) {
     let rules = [
         // The host may know these source addresses from elsewhere, so the packets must not reach
         // its services or enter connections that others have opened.
-        rule().reply().discard(),
+        rule().reply().drop_as(RuleDrop::OwnedSubnet),
         rule()
             .address_type(Side::Destination)
             .one_of(DataType::ADDRESS_TYPE, to_host)
-            .discard(),
+            .drop_as(RuleDrop::OwnedSubnet),
         connection(0).ct(CtKey::MARK).or(MARK).set_ct(CtKey::MARK),
-        connection(MARK).negated().discard(),
+        connection(MARK).negated().drop_as(RuleDrop::OwnedSubnet),
         mark_packet(rule()),
     ];
     contents.add_chain(FROM_OWNED, None, rules);
@@ -86,7 +90,10 @@ pub(super) fn add_chains(contents: &mut TableContents, table: &GatewayTable) {
     let marked = field_is(connection(MARK).meta(MetaKey::MARK), MARK);
     let rules = [
         // Without the gateway or its routes, a reply would follow the default route.
-        reply().output(&any_gateway()).negated().discard(),
+        reply()
+            .output(&any_gateway())
+            .negated()
+            .drop_as(RuleDrop::OwnedSubnet),
         marked
             .meta(MetaKey::MARK)
             .and((!MARK_MASK).to_ne_bytes())

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_dataplane::{
-    endpoint_name::gateway_name, objects::gateway::RoutedExceptions, routing::ClusterIpRules,
+    endpoint_name::gateway_name, firewall::rule_drop::RuleDrop, objects::gateway::RoutedExceptions,
+    routing::ClusterIpRules,
 };
 use overlay_nftables::{
     CtKey, Expression, Hook, MetaKey, Register, RuleBuilder,
@@ -17,6 +18,7 @@ use overlay_primitives::address::family::Family;
 use super::{
     address_sets::AddressSets,
     conditions::{Conditions as _, DNAT, any_gateway, filter, rule, with_subnets},
+    drops::Drops as _,
 };
 
 const LOCAL_ENDPOINTS: AddressSets = AddressSets([
@@ -63,7 +65,11 @@ impl RoutedRules<'_> {
             accepted.extend(connection_in(reply, family, Destination, servers));
         }
         let others = self.addressed_to_network();
-        let others = others.map(|it| it.not_loopback(MetaKey::IIF).unless_restored().discard());
+        let others = others.map(|it| {
+            it.not_loopback(MetaKey::IIF)
+                .unless_restored()
+                .drop_and_record(RuleDrop::NotFromNetwork)
+        });
         let rules = accepted.into_iter().map(RuleBuilder::accept).chain(others);
         let hook = filter(Hook::PREROUTING, CHECK_PRIORITY);
         contents.add_chain("check_routed", hook, rules);

@@ -3,13 +3,16 @@
 
 use std::path::Path;
 
-use overlay_dataplane::{objects::SubnetFilter, underlay::KernelFeatures};
+use overlay_dataplane::{
+    firewall::rule_drop::RuleDrop, objects::SubnetFilter, underlay::KernelFeatures,
+};
 use overlay_nftables::{Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict};
 use overlay_storage::filtered_subnets;
 
 use super::{
     FirewallError, FirewallView,
     conditions::{Conditions as _, any_gateway, filter, rule, with_subnets},
+    drops::Drops as _,
     has_nft,
 };
 
@@ -18,6 +21,7 @@ pub(super) const DIVERTED: &str = "diverted";
 
 fn contents(desired: &SubnetFilter) -> TableContents {
     let mut table = TableContents::default();
+    table.counters.insert(RuleDrop::Diverted.name().into());
     // With `br_netfilter`, the frames that a bridge switches pass this hook too. Like the host's own
     // packets, they have no input device here.
     let bridged = rule().meta(MetaKey::IIF).equals([0; 4]);
@@ -28,7 +32,7 @@ fn contents(desired: &SubnetFilter) -> TableContents {
     let leaving = rule()
         .not_loopback(MetaKey::OIF)
         .unless_restored()
-        .discard();
+        .drop_as(RuleDrop::Diverted);
     let leaving = leaving.comment("packets for containers leave only through a gateway");
     table.add_chain(DIVERTED, None, [bridged, leaving]);
     // Only the postrouting hook knows the output device after a mark has changed the route.

@@ -157,9 +157,10 @@ impl Batch {
             if let Some(value) = set.value {
                 writer.u32(6, value.id).u32(7, value.len);
             }
-            if is_fixed {
+            let size = is_fixed.then_some(set.elements.len() as u32);
+            if let Some(size) = size.or(set.is_dynamic().then_some(Set::MAX_DYNAMIC_ELEMENTS)) {
                 writer.nested(9, |description| {
-                    description.u32(1, set.elements.len() as u32);
+                    description.u32(1, size);
                 });
             }
             writer.bytes(13, &set.user_data());

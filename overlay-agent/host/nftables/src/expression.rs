@@ -17,6 +17,14 @@ impl Register {
     pub const SECOND: Self = Self(2);
     /// Bytes 4 to 7 of [`Self::FIRST`], which hold the second part of a concatenation.
     pub const SECOND_WORD: Self = Self(9);
+
+    /// Returns the register that starts `index` words of 4 bytes after the start of [`Self::FIRST`].
+    pub const fn word(index: u32) -> Self {
+        match index % 4 {
+            0 => Self(1 + index / 4),
+            _ => Self(8 + index),
+        }
+    }
 }
 
 /// A property of a packet (`NFT_META_*`). Numbers are in host byte order, and names are padded to
@@ -216,6 +224,13 @@ pub enum Expression {
         is_inverted: bool,
         to: Option<Register>,
     },
+    /// Adds the key in `from` to a [dynamic](Set::DYNAMIC) set, or renews its timeout. The rule ends
+    /// here if the set is full.
+    UpdateSet {
+        from: Register,
+        set: String,
+        timeout_millis: u64,
+    },
     /// An anonymous counter. Its values are not decoded.
     Counter,
     NamedCounter(String),
@@ -243,6 +258,8 @@ pub enum Expression {
 /// `NF_NAT_RANGE_MAP_IPS | NF_NAT_RANGE_PROTO_SPECIFIED`. The kernel derives these flags from the
 /// registers.
 const IMPLIED_NAT_FLAGS: u32 = 3;
+/// `NFT_DYNSET_OP_UPDATE`.
+const UPDATE_OPERATION: u32 = 1;
 
 impl Expression {
     pub const fn verdict(verdict: Verdict) -> Self {
@@ -265,6 +282,7 @@ impl Expression {
             Self::Compare { .. } => "cmp",
             Self::Range { .. } => "range",
             Self::Lookup { .. } => "lookup",
+            Self::UpdateSet { .. } => "dynset",
             Self::Counter => "counter",
             Self::NamedCounter(_) => "objref",
             Self::NoTrack => "notrack",
@@ -355,6 +373,17 @@ impl Expression {
                 to: register(3),
                 is_inverted: data.u32(5).unwrap_or(0) & 1 != 0,
             },
+            // Attributes 5, 7 and 10 are a map's value and the statements of an element.
+            "dynset"
+                if data.u32(3)? == UPDATE_OPERATION
+                    && [5, 7, 10].iter().all(|it| data.bytes(*it).is_none()) =>
+            {
+                Self::UpdateSet {
+                    set: data.string(1)?,
+                    from: register(4)?,
+                    timeout_millis: data.u64(6).unwrap_or(0),
+                }
+            }
             "counter" => Self::Counter,
             "objref" if data.u32(1)? == COUNTER_OBJECT => Self::NamedCounter(data.string(2)?),
             "notrack" => Self::NoTrack,
@@ -455,6 +484,14 @@ impl Expression {
                 data.optional_u32(3, to.map(|to| to.0))
                     .optional_u32(4, set_id);
                 data.u32(5, u32::from(*is_inverted))
+            }
+            Self::UpdateSet {
+                from,
+                set,
+                timeout_millis,
+            } => {
+                data.string(1, set).u32(3, UPDATE_OPERATION);
+                data.u32(4, from.0).u64(6, *timeout_millis)
             }
             Self::Counter | Self::NoTrack | Self::Masquerade => data,
             Self::NamedCounter(name) => data.u32(1, COUNTER_OBJECT).string(2, name),

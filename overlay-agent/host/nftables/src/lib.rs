@@ -48,5 +48,5 @@ pub use self::{
     notification::{Notification, Subject, notifications},
     object::{BaseChain, Chain, Family, Flowtable, Hook, NamedObject, Rule, Table, TableId},
     query::{Decode, Generation, Query},
-    set::{DataType, Element, Elements, Set, Value},
+    set::{DataType, Element, Elements, ExpiringKeys, Set, Value},
 };

@@ -7,7 +7,7 @@ use super::{
     copying::RuleKind,
     message::{RequestHeader, flag, kind, split_body},
     object::{Chain, Family, Flowtable, NamedObject, Rule, Table, TableId},
-    set::{Elements, Set},
+    set::{Elements, ExpiringKeys, Set},
 };
 
 /// An object that the kernel sends.
@@ -126,6 +126,12 @@ impl Query<Set> {
 
 impl Query<Elements> {
     pub fn elements(table: &TableId, set: &str) -> Self {
+        Self::in_table(kind::GET_ELEMENTS, flag::DUMP, table, Some((2, set)))
+    }
+}
+
+impl Query<ExpiringKeys> {
+    pub fn expiring_keys(table: &TableId, set: &str) -> Self {
         Self::in_table(kind::GET_ELEMENTS, flag::DUMP, table, Some((2, set)))
     }
 }

@@ -1,6 +1,6 @@
 //! Sets, maps and their elements.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     attribute::{Attributes, Writer},
@@ -28,6 +28,14 @@ impl DataType {
     pub const FAMILY_PAIR: Self = Self { id: 130, len: 8 };
     /// A route type (`RTN_*`).
     pub const ADDRESS_TYPE: Self = Self { id: 38, len: 4 };
+
+    /// Returns the concatenation of at most five types. Each part is padded to a multiple of 4 bytes.
+    pub fn concatenate(parts: &[Self]) -> Self {
+        Self {
+            id: parts.iter().fold(0, |id, part| id << 6 | part.id),
+            len: parts.iter().map(|it| it.len.next_multiple_of(4)).sum(),
+        }
+    }
 
     /// Returns `nft`'s number for the byte order: 1 for the host's, and 2 for big-endian.
     fn byte_order(self) -> u32 {
@@ -57,6 +65,14 @@ impl Set {
     /// Each element starts or ends a range of keys.
     pub const INTERVAL: u32 = 4;
     pub const MAP: u32 = 8;
+    /// Rules add the elements, and each element expires (`NFT_SET_EVAL | NFT_SET_TIMEOUT`).
+    pub const DYNAMIC: u32 = 0x30;
+    /// The size of a dynamic set. The kernel's default would let a scan fill megabytes.
+    pub(super) const MAX_DYNAMIC_ELEMENTS: u32 = 1024;
+
+    pub const fn is_dynamic(&self) -> bool {
+        self.flags & Self::DYNAMIC == Self::DYNAMIC
+    }
 
     /// Returns the byte orders of keys and values, which `nft` needs to print them.
     ///
@@ -171,5 +187,16 @@ pub struct Elements(pub Vec<Element>);
 impl Decode for Elements {
     fn decode(_: Family, attributes: Attributes<'_>) -> Option<Self> {
         Some(Self(attributes.list(3).map(Element::decode).collect()))
+    }
+}
+
+/// The keys in one message about a dynamic set, each with its remaining lifetime.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExpiringKeys(pub Vec<(Vec<u8>, Duration)>);
+
+impl Decode for ExpiringKeys {
+    fn decode(_: Family, attributes: Attributes<'_>) -> Option<Self> {
+        let key = |it: Attributes<'_>| Some((it.data(1)?, Duration::from_millis(it.u64(5)?)));
+        Some(Self(attributes.list(3).filter_map(key).collect()))
     }
 }

@@ -848,8 +848,7 @@ impl Reconciler {
                  exists{LABELLED_REMEDY}no action is needed; the endpoint is recreated when the \
                  namespace exists again"
             );
-            Finding::error(ProblemCode::ENDPOINT_NETNS_MISSING, text)
-                .with_subjects(subject.subject())
+            Finding::new(ProblemCode::ENDPOINT_NETNS_MISSING, text).with_subjects(subject.subject())
         };
         now.extend(
             self.desired

@@ -23,7 +23,7 @@ use overlay_dataplane::{
     routing::Routing,
     step::Step,
 };
-use overlay_diagnostics::finding::Finding;
+use overlay_diagnostics::finding::{Finding, Severity};
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
 use overlay_kernel::{bpf, devices::neighbours, host::Host, monitor::NetlinkMonitor};
 use overlay_policy::PolicySet;
@@ -421,7 +421,7 @@ impl HostDataPath {
                 .map(map_usage)
                 .unwrap_or_default(),
         };
-        let failed = |reason| Finding::error(ProblemCode::DATA_PLANE_FAILED, reason);
+        let failed = |reason| Finding::new(ProblemCode::DATA_PLANE_FAILED, reason);
         outcome.problems.extend(self.problem.as_ref().map(failed));
         if let Some(report) = report {
             for failure in &report.failed {
@@ -432,7 +432,7 @@ impl HostDataPath {
                     true => ProblemCode::POLICY_BYPASSED,
                     false => ProblemCode::KERNEL_CHANGE_FAILED,
                 };
-                let finding = Finding::error(code, text);
+                let finding = Finding::new(code, text).with_severity(Severity::Error);
                 outcome
                     .problems
                     .insert(finding.with_subjects(step_subject(desired, &failure.step)));
@@ -454,7 +454,7 @@ impl HostDataPath {
                     "{step}: this change was applied and then reverted{REMEDY}find the other \
                      software that reverts it"
                 );
-                let finding = Finding::error(ProblemCode::KERNEL_CHANGE_REVERTED, text);
+                let finding = Finding::new(ProblemCode::KERNEL_CHANGE_REVERTED, text);
                 outcome
                     .problems
                     .insert(finding.with_subjects(step_subject(desired, step)));

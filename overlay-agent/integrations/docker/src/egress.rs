@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_cluster::network::egress_default::EgressSetting;
 use overlay_dataplane::engine_bridge::ENGINE_BRIDGE;
 use overlay_primitives::{
@@ -116,15 +116,12 @@ fn problem(network: &str, containers: &[&str], setting: EgressSetting) -> Proble
         ),
     };
     let listed = abbreviate(containers, MAX_LISTED);
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_EGRESS_OFF,
-        subjects: vec![Subject::network(network)],
-        message: format!(
-            "containers in network {network} ({listed}) have no egress, because {reason}"
-        ),
-        remedy: remedy.to_owned(),
-    }
+    Problem::of(
+        ProblemCode::DOCKER_EGRESS_OFF,
+        format!("containers in network {network} ({listed}) have no egress, because {reason}"),
+    )
+    .with_remedy(remedy)
+    .with_subjects([Subject::network(network)])
 }
 
 #[cfg(test)]

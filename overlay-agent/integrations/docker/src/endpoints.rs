@@ -16,10 +16,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_api::{
-    ApiError, Code,
-    status::{Problem, Severity},
-};
+use overlay_api::{ApiError, Code, status::Problem};
 use overlay_cluster::{
     names::Labels,
     network::{connectivity::ConnectivityOptions, egress_default::EgressSetting},
@@ -327,25 +324,18 @@ impl Driver {
     /// Returns one problem for each endpoint whose network namespace the agent cannot use.
     pub(super) fn unreachable_netns_problems(&self) -> Vec<Problem> {
         let unreachable = self.ids.unreachable_endpoints.lock().clone();
-        let problems = unreachable.into_iter().filter_map(|(id, reason)| {
-            let StoredDockerEndpoint { vni, name, .. } = self.ids.endpoint(&id)?;
-            let network = self.agent.cluster_networks().ok()?.remove(&vni)?.name;
-            Some(Problem {
-                severity: Severity::Error,
-                code: ProblemCode::DOCKER_NETNS_UNREACHABLE,
-                subjects: vec![
-                    Subject::network(network.as_str()),
-                    Subject::endpoint(network.as_str(), &name),
-                ],
-                message: format!(
+        let problems =
+            unreachable.into_iter().filter_map(|(id, reason)| {
+                let StoredDockerEndpoint { vni, name, .. } = self.ids.endpoint(&id)?;
+                let network = self.agent.cluster_networks().ok()?.remove(&vni)?.name;
+                Some(Problem::of(ProblemCode::DOCKER_NETNS_UNREACHABLE, format!(
                     "container {name} cannot resolve the names of other hosts' containers, and \
                      its traffic for network {network} can take its default route: {reason}"
-                ),
-                remedy: "run the agent as root in the host's PID namespace, with CAP_SYS_ADMIN \
-                         and CAP_SYS_PTRACE, or start the Docker daemon without `--exec-root`"
-                    .into(),
-            })
-        });
+                )).with_subjects([
+                    Subject::network(network.as_str()),
+                    Subject::endpoint(network.as_str(), &name),
+                ]))
+            });
         problems.collect()
     }
 

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_policy::{EndpointIdentity, identity::NAMESPACE_LABEL};
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use tokio::time::{Instant, timeout};
@@ -207,21 +207,20 @@ fn guess_problem(container: &str, network: &str, guess: NamespaceGuess) -> Probl
         NamespaceGuess::Used => "applies, although it may come from the image",
         NamespaceGuess::Ignored => "is ignored, because an image has defined the same value",
     };
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::POLICY_IDENTITY_PENDING,
-        subjects: vec![
-            Subject::network(network),
-            Subject::endpoint(network, container),
-        ],
-        message: format!(
+    Problem::of(
+        ProblemCode::POLICY_IDENTITY_PENDING,
+        format!(
             "the agent has guessed the policy namespace of container {container}, whose image \
              Docker cannot inspect: the label `{NAMESPACE_LABEL}` {outcome}"
         ),
-        remedy: format!(
-            "recreate the container, or connect it with `--driver-opt {NAMESPACE_LABEL}=NAME`"
-        ),
-    }
+    )
+    .with_remedy(format!(
+        "recreate the container, or connect it with `--driver-opt {NAMESPACE_LABEL}=NAME`"
+    ))
+    .with_subjects([
+        Subject::network(network),
+        Subject::endpoint(network, container),
+    ])
 }
 
 /// The origin of a container's namespace label. Docker copies an image's labels to its containers,

@@ -3,9 +3,10 @@
 use std::{path::Path, sync::Arc};
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
-use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following, status::Problem};
+use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::desired::LocalEndpoint;
+use overlay_diagnostics::problem_list::MemberSource;
 use overlay_handlers::integration::{Integration, Orchestrator};
 use overlay_kernel::namespaces::netns_sandbox::is_sandbox;
 use overlay_policy::EndpointIdentity;
@@ -13,7 +14,7 @@ use overlay_transport::control::request_handler::JoinPolicy;
 
 use crate::{
     Driver,
-    follow::{SwarmAdmission, commands, problems},
+    follow::{SwarmAdmission, commands},
     id_files::{self, StoredDockerEndpoint},
 };
 
@@ -60,12 +61,9 @@ impl Integration for DockerIntegration {
             .map_or(Ok(()), |it| commands::check_removal(&it, node))
     }
 
-    fn revise_problem(&self, problem: &mut Problem) {
-        if let Some(revised) = problems::with_docker_commands(problem)
-            && self.driver().is_ok_and(|it| it.agent.follows_swarm())
-        {
-            *problem = revised;
-        }
+    fn member_source(&self) -> Option<MemberSource> {
+        let follows = self.driver().is_ok_and(|it| it.agent.follows_swarm());
+        follows.then_some(MemberSource::Swarm)
     }
 
     fn upgrade_endpoints(&self, endpoints: &mut [LocalEndpoint], state_directory: &Path) {

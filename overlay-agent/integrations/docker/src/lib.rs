@@ -23,6 +23,7 @@
 //! | [`restarts`] | Starts containers that failed because the driver was unavailable |
 //! | [`renames`] | Applies `docker rename` to endpoints |
 //! | [`refusals`] | Reports the refused calls that Docker hides |
+//! | [`problem_sources`] | Names the tasks that report problems |
 //! | [`events`] | Keeps one subscription to Docker's events, and wakes the tasks that they concern |
 //! | [`tasks`] | Retries and stops the background tasks |
 //! | [`client`] | Calls the Docker API, for example to get container names |
@@ -47,6 +48,7 @@ mod networks;
 mod options;
 mod plugin_repair;
 mod policy_bypass;
+mod problem_sources;
 pub mod protocol;
 mod refusals;
 mod renames;
@@ -69,7 +71,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_api::{ApiError, Code, status::Problem};
+use overlay_api::{ApiError, Code};
 use overlay_ebpf::abi::Vni;
 use overlay_environment::ticks::until_tick;
 use overlay_handlers::agent::Agent;
@@ -82,8 +84,8 @@ use tokio::{
 };
 
 use self::{
-    addresses::AddressTracker, events::StreamState, id_store::DockerIdStore, refusals::Refusals,
-    swarm::SwarmSignals, tasks::until_stopped,
+    addresses::AddressTracker, events::StreamState, id_store::DockerIdStore, swarm::SwarmSignals,
+    tasks::until_stopped,
 };
 pub use self::{
     client::{
@@ -133,22 +135,15 @@ pub struct Driver {
     event_stream: Arc<StreamState>,
     addresses: Arc<AddressTracker>,
     swarm: Arc<SwarmSignals>,
-    refusals: Arc<Refusals>,
     /// Cluster networks that were recently removed from this Docker daemon only, and when. The
     /// network sync waits before it recreates them.
     recently_removed: Mutex<BTreeMap<Vni, Instant>>,
     /// Held while a placeholder network is created, deleted or renamed. With a leader of release
     /// 0.5, a rename briefly frees the subnet and VNI, which another new network must not take.
     naming: tokio::sync::Mutex<()>,
-    /// Problems to report for containers that have a restart policy but fail to start.
-    restart_problems: Mutex<Vec<Problem>>,
     /// Whether [`resync`] must look for containers that Docker has failed to start. The drivers of all
     /// scopes set this flag, because a drain can start and end between two scans.
     may_have_failed_containers: Arc<AtomicBool>,
-    /// Problems to report for running containers whose overlay interface is missing.
-    interface_problems: Mutex<Vec<Problem>>,
-    /// The problem to report while an outdated managed plugin cannot be replaced.
-    plugin_problem: Mutex<Option<Problem>>,
 }
 
 impl Driver {
@@ -160,7 +155,7 @@ impl Driver {
         let (health_outdated, names_outdated) =
             (Arc::<Notify>::default(), Arc::<Notify>::default());
         let event_stream = Arc::<StreamState>::default();
-        let (signals, refusals) = (Arc::<SwarmSignals>::default(), Arc::<Refusals>::default());
+        let signals = Arc::<SwarmSignals>::default();
         let may_have_failed_containers = Arc::new(AtomicBool::new(true));
         scopes.map(|scope| {
             Arc::new(Self {
@@ -174,13 +169,9 @@ impl Driver {
                 event_stream: event_stream.clone(),
                 addresses: addresses.clone(),
                 swarm: signals.clone(),
-                refusals: refusals.clone(),
                 recently_removed: Mutex::default(),
                 naming: tokio::sync::Mutex::default(),
-                restart_problems: Mutex::default(),
                 may_have_failed_containers: may_have_failed_containers.clone(),
-                interface_problems: Mutex::default(),
-                plugin_problem: Mutex::default(),
             })
         })
     }

@@ -3,11 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_api::{
-    ApiError, Code, Time,
-    address::ReserveRequest,
-    status::{Problem, Severity},
-};
+use overlay_api::{ApiError, Code, Time, address::ReserveRequest, status::Problem};
 use overlay_cluster::{
     names::NetworkName,
     network::{networks::ClusterNetwork, origin::is_orchestrated},
@@ -18,7 +14,6 @@ use overlay_primitives::{
     diagnostic::{Message, ProblemCode, Subject},
     ownership::Owned,
 };
-use tokio::time::Instant;
 
 use super::{
     Driver,
@@ -53,6 +48,7 @@ impl Driver {
     pub(super) async fn sync_networks(&self) -> Duration {
         self.remove_former_cluster_networks().await;
         let Ok(networks) = self.agent.cluster_networks() else {
+            self.clear_network_problems();
             return RESYNC_INTERVAL;
         };
         let docker_networks = match self.docker.networks().await {
@@ -60,7 +56,9 @@ impl Driver {
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
                 let problems = self.unreachable_netns_problems();
-                *self.agent.problems.engine_problems.lock() = problems;
+                self.agent
+                    .problems
+                    .set_problem(crate::problem_sources::NETWORKS, problems);
                 return RESYNC_INTERVAL;
             }
         };
@@ -121,12 +119,9 @@ impl Driver {
         problems.extend(self.unreachable_netns_problems());
         problems.extend(self.guessed_namespace_problems());
         problems.extend(self.egress_problems(&networks, &docker_networks).await);
-        problems.extend_from_slice(&self.restart_problems.lock());
-        problems.extend_from_slice(&self.interface_problems.lock());
-        problems.extend(self.plugin_problem.lock().clone());
-        problems.extend_from_slice(&self.swarm.problems.borrow());
-        problems.extend(self.refusals.problems(Instant::now()));
-        *self.agent.problems.engine_problems.lock() = problems;
+        self.agent
+            .problems
+            .set_problem(crate::problem_sources::NETWORKS, problems);
         next
     }
 
@@ -146,30 +141,21 @@ impl Driver {
             if !self.was_recently_removed(network.vni) {
                 // Docker before version 28 would add an unwanted IPv4 subnet.
                 if is_ipv6_only(network) && !self.docker.supports_ipv6_only().await.ok()? {
-                    return Some(Problem {
-                        severity: Severity::Warning,
-                        code: ProblemCode::DOCKER_IPV6_ONLY_UNSUPPORTED,
-                        subjects: vec![Subject::network(name)],
-                        message: format!(
+                    return Some(Problem::of(ProblemCode::DOCKER_IPV6_ONLY_UNSUPPORTED, format!(
                             "network {name} is missing in Docker on this host, because IPv6-only \
                              networks require Docker 28 or later"
-                        ),
-                        remedy:
-                            "upgrade Docker, or attach containers with `overlay endpoint attach`"
-                                .into(),
-                    });
+                        )).with_subjects([Subject::network(name)]));
                 }
                 let created = self
                     .docker
                     .create_network(&docker_create_body(network))
                     .await;
-                return created.err().map(|error| Problem {
-                    severity: Severity::Warning,
-                    code: ProblemCode::DOCKER_NETWORK_MISSING,
-                    subjects: vec![Subject::network(name)],
-                    message: format!("failed to create network {name} in Docker: {error}"),
-                    remedy: "containers can still be attached with `overlay endpoint attach`"
-                        .into(),
+                return created.err().map(|error| {
+                    Problem::of(
+                        ProblemCode::DOCKER_NETWORK_MISSING,
+                        format!("failed to create network {name} in Docker: {error}"),
+                    )
+                    .with_subjects([Subject::network(name)])
                 });
             }
             return None;
@@ -427,16 +413,17 @@ fn orphan_network_problem(
         "run `docker network rm {}`, then create the network under another name",
         docker_network.id.short()
     ));
-    Some(Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_NETWORK_UNUSABLE,
-        subjects: vec![Subject::network(name)],
-        message: format!(
-            "containers cannot start in Docker network {name}: {}",
-            reason.description()
-        ),
-        remedy: reason.remedy().to_owned(),
-    })
+    Some(
+        Problem::of(
+            ProblemCode::DOCKER_NETWORK_UNUSABLE,
+            format!(
+                "containers cannot start in Docker network {name}: {}",
+                reason.description()
+            ),
+        )
+        .with_remedy(reason.remedy().to_owned())
+        .with_subjects([Subject::network(name)]),
+    )
 }
 
 fn is_ipv6_only(network: &ClusterNetwork) -> bool {
@@ -447,30 +434,30 @@ fn is_ipv6_only(network: &ClusterNetwork) -> bool {
 /// Builds the problem to report when the Docker network `name` has the same subnet as the cluster
 /// network `other`.
 fn subnet_conflict_problem(name: &str, other: &str) -> Problem {
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
-        subjects: vec![Subject::network(name), Subject::network(other)],
-        message: format!("Docker network {name} has the same subnet as cluster network {other}"),
-        remedy: format!("use network {other}, or recreate {name} with another `--subnet`"),
-    }
+    Problem::of(
+        ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
+        format!("Docker network {name} has the same subnet as cluster network {other}"),
+    )
+    .with_remedy(format!(
+        "use network {other}, or recreate {name} with another `--subnet`"
+    ))
+    .with_subjects([Subject::network(name), Subject::network(other)])
 }
 
 /// Builds the problem for a cluster network whose name is taken by an unrelated Docker network.
 fn name_conflict_problem(name: &str, detail: &str) -> Problem {
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_NETWORK_NAME_TAKEN,
-        subjects: vec![Subject::network(name)],
-        message: format!(
+    Problem::of(
+        ProblemCode::DOCKER_NETWORK_NAME_TAKEN,
+        format!(
             "network {name}: Docker on this host already has another network with that name \
              ({detail})"
         ),
-        remedy: format!(
-            "remove the Docker network with `docker network rm {name}`, so that Docker \
+    )
+    .with_remedy(format!(
+        "remove the Docker network with `docker network rm {name}`, so that Docker \
              containers can use the cluster network"
-        ),
-    }
+    ))
+    .with_subjects([Subject::network(name)])
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_environment::ticks::until_tick;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{sync::watch, time::sleep};
@@ -29,8 +29,10 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
                 has_started = true;
                 let result = driver.docker.install_plugin().await;
                 let problem = result.as_ref().err().map(problem);
-                *driver.plugin_problem.lock() = problem;
-                driver.wake.notify_one();
+                driver
+                    .agent
+                    .problems
+                    .set_problem(crate::problem_sources::PLUGIN, problem);
                 match result {
                     Ok(()) => {
                         return tracing::info!("replaced the Docker plugin of an earlier release");
@@ -52,13 +54,8 @@ pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
 }
 
 fn problem(error: &DockerClientError) -> Problem {
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_PLUGIN_OUTDATED,
-        subjects: Vec::new(),
-        message: format!(
-            "the agent cannot replace the Docker plugin of an earlier release: {error}"
-        ),
-        remedy: "run `overlay docker enable-swarm`".into(),
-    }
+    Problem::of(
+        ProblemCode::DOCKER_PLUGIN_OUTDATED,
+        format!("the agent cannot replace the Docker plugin of an earlier release: {error}"),
+    )
 }

@@ -148,7 +148,7 @@ fn finding(network: &str, other: &str, names: &[&str]) -> Finding {
          network {other}{REMEDY}{remedy}"
     );
     let endpoints = names.iter().take(MAX_LISTED);
-    Finding::warning(ProblemCode::POLICY_BYPASSED, text)
+    Finding::new(ProblemCode::POLICY_BYPASSED, text)
         .with_subjects([Subject::network(network)])
         .with_subjects(endpoints.map(|name| Subject::endpoint(network, name)))
 }

@@ -4,7 +4,7 @@
 //! occupies the subnet with an unused Docker network, which is called a reservation.
 
 use ipnet::IpNet;
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_cluster::network::{
     egress_default::EgressSetting, networks::ClusterNetwork, origin::is_orchestrated,
 };
@@ -116,15 +116,18 @@ impl Driver {
 /// network's containers do without that bridge.
 fn bridge_problem(network: &ClusterNetwork, egress: EgressSetting) -> Option<Problem> {
     let name = &network.name;
-    egress.allows(network).then(|| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
-        subjects: vec![Subject::network(name)],
-        message: format!(
-            "containers cannot start in network {name} on this host, because Docker's bridge \
+    egress.allows(network).then(|| {
+        Problem::of(
+            ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
+            format!(
+                "containers cannot start in network {name} on this host, because Docker's bridge \
              {ENGINE_BRIDGE} has the same subnet"
-        ),
-        remedy: format!("recreate network {name} with `--subnet` or `--ipam-driver {DRIVER}`"),
+            ),
+        )
+        .with_remedy(format!(
+            "recreate network {name} with `--subnet` or `--ipam-driver {DRIVER}`"
+        ))
+        .with_subjects([Subject::network(name)])
     })
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 
 use super::Driver;
@@ -42,25 +42,24 @@ impl Driver {
                 Ok(()) => {
                     tracing::info!(container = %name, "started a container that Docker had failed to start")
                 }
-                Err(error) => problems.push(Problem {
-                    severity: Severity::Warning,
-                    code: ProblemCode::DOCKER_RESTART_FAILED,
-                    subjects: Vec::new(),
-                    message: format!(
-                        "container {name} has a restart policy but fails to start: {error}"
-                    ),
-                    remedy: format!(
+                Err(error) => problems.push(
+                    Problem::of(
+                        ProblemCode::DOCKER_RESTART_FAILED,
+                        format!(
+                            "container {name} has a restart policy but fails to start: {error}"
+                        ),
+                    )
+                    .with_remedy(format!(
                         "the agent retries automatically; run `docker rm {name}` to stop the \
                          retries"
-                    ),
-                }),
+                    )),
+                ),
             }
         }
         let all_running = problems.is_empty();
-        let before = std::mem::replace(&mut *self.restart_problems.lock(), problems.clone());
-        for problem in problems.iter().filter(|problem| !before.contains(problem)) {
-            tracing::warn!("{}", problem.message);
-        }
+        self.agent
+            .problems
+            .set_problem(crate::problem_sources::RESTARTS, problems);
         all_running
     }
 

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::Vni;
 use overlay_environment::ticks::until_tick;
@@ -100,18 +100,15 @@ pub async fn run(driver: Arc<Driver>) {
 }
 
 fn missing_interface_problem(container: &str, network: &str) -> Problem {
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_INTERFACE_MISSING,
-        subjects: vec![
-            Subject::network(network),
-            Subject::endpoint(network, container),
-        ],
-        message: format!(
-            "container {container} is running without its interface in network {network}"
-        ),
-        remedy: format!("run `docker restart {container}`"),
-    }
+    Problem::of(
+        ProblemCode::DOCKER_INTERFACE_MISSING,
+        format!("container {container} is running without its interface in network {network}"),
+    )
+    .with_remedy(format!("run `docker restart {container}`"))
+    .with_subjects([
+        Subject::network(network),
+        Subject::endpoint(network, container),
+    ])
 }
 
 impl Driver {
@@ -226,11 +223,13 @@ impl Driver {
                 Err(_) => return Orphans::default(),
             };
         }
-        *self.interface_problems.lock() = orphans
+        let problems = orphans
             .interfaces
             .intersection(&before.interfaces)
-            .map(|(container, network)| missing_interface_problem(container, network))
-            .collect();
+            .map(|(container, network)| missing_interface_problem(container, network));
+        self.agent
+            .problems
+            .set_problem(crate::problem_sources::INTERFACES, problems);
         let mut known_addresses = BTreeSet::new();
         for (id, stored) in self.ids.endpoints() {
             if is_orphan(&listed, &stored.network, id.as_str()) {

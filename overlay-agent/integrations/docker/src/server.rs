@@ -17,7 +17,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Driver, Scope, refusals::is_hidden};
+use super::{
+    Driver, Scope,
+    refusals::{self, is_hidden},
+};
 use crate::protocol::{DriverRequest, MEDIA_TYPE, response};
 
 /// Time allowed for handling a call. Docker receives an error response if the call takes longer.
@@ -118,7 +121,10 @@ async fn dispatch(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
         Ok(Ok(Err(error))) => {
             // Without a running node, every call fails, and the status already says why.
             if is_hidden(&call, driver.scope) && driver.agent.membership().is_some() {
-                driver.refusals.record(path, &error, Instant::now());
+                driver
+                    .agent
+                    .problems
+                    .record_failure(refusals::problem(path, &error));
                 driver.wake.notify_one();
             }
             response::error(&error)

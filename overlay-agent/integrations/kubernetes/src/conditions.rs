@@ -13,12 +13,11 @@ use kube::{
     Api,
     api::{ListParams, Patch, PatchParams},
 };
-use overlay_api::status::Severity;
 use overlay_control::roster::MemberInfo;
 use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use serde_json::json;
 
-use super::{api_request, context::Context, events::EventUpdate, problem_error};
+use super::{api_request, context::Context, events::EventUpdate};
 use crate::{
     cluster::{membership::Membership, node_sync::NodeController},
     decisions::{
@@ -30,6 +29,7 @@ use crate::{
         informer::Informer, manager_client::ManagerClient, objects::NETWORK_UNAVAILABLE, ownership,
         selector::Selector,
     },
+    problem_warning,
 };
 
 /// The name of the agents' DaemonSet and of their service account.
@@ -99,8 +99,7 @@ impl NodeController {
 }
 
 fn foreign_condition(node: &str) -> anyhow::Error {
-    problem_error(
-        Severity::Warning,
+    problem_warning(
         ProblemCode::KUBERNETES_SYNC_FAILED,
         &format!(
             "Node {node} receives no pods, because other software has set its condition \

@@ -4,11 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
-use overlay_api::{
-    ProblemCode,
-    network::Network,
-    status::{Problem, Severity},
-};
+use overlay_api::{ProblemCode, network::Network, status::Problem};
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
 use overlay_config::{Config, Kubernetes, Port};
 use overlay_handlers::agent::{Agent, AgentBackend, cluster::roster::MembershipState};
@@ -108,10 +104,9 @@ impl Context {
             .err()
             .map(|error| match error.downcast::<ProblemError>() {
                 Ok(ProblemError(problem)) => problem,
-                Err(error) => Problem::from_error(
-                    Severity::Error,
+                Err(error) => Problem::of(
                     ProblemCode::KUBERNETES_SYNC_FAILED,
-                    &format_args!("{error:#}"),
+                    format_args!("{error:#}"),
                 ),
             });
         self.agent.problems.set_problem(source, problem);

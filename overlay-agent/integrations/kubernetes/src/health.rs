@@ -4,10 +4,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Result;
-use overlay_api::{
-    ApiError, Code,
-    status::{Problem, Severity},
-};
+use overlay_api::{ApiError, Code, status::Problem};
 use overlay_cni_host::plugin::{DEFAULT_CONF_DIR, POD_LIST};
 use overlay_handlers::agent::cluster::roster::MembershipState;
 use overlay_primitives::diagnostic::{Message, ProblemCode};
@@ -114,7 +111,6 @@ pub(super) fn without_controller(problem: &Problem) -> Health {
 fn cni_config_problem() -> Problem {
     let cause = ignored_cni_config();
     problem(
-        Severity::Error,
         ProblemCode::KUBERNETES_CNI_INSTALL_FAILED,
         cause.description(),
         cause.remedy(),

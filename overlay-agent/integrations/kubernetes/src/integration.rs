@@ -6,14 +6,12 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use overlay_api::{
-    ApiError, Code, ProblemCode,
-    status::{Problem, Severity},
-};
+use overlay_api::{ApiError, Code, ProblemCode};
 use overlay_cluster::names::NodeName;
 use overlay_cni_host::{AddRequest, labels::pod_of};
 use overlay_config::Config;
 use overlay_dataplane::desired::LocalEndpoint;
+use overlay_diagnostics::problem_list::MemberSource;
 use overlay_handlers::{
     agent::Agent,
     integration::{CommandHost, Integration},
@@ -77,7 +75,6 @@ impl KubernetesIntegration {
                 }
                 Err(error) => {
                     let problem = problem(
-                        Severity::Error,
                         ProblemCode::KUBERNETES_CONFIG_INVALID,
                         &format!("{error:#}"),
                         "check the chart's values or the settings in overlay.yaml",
@@ -102,14 +99,8 @@ impl Integration for KubernetesIntegration {
         Some(Arc::new(StateSecrets::new(self.admission.clone()?)))
     }
 
-    fn revise_problem(&self, problem: &mut Problem) {
-        let is_recoverable = [ProblemCode::NO_QUORUM, ProblemCode::MANAGER_STATE_OUTDATED];
-        if self.is_enabled() && is_recoverable.contains(&problem.code) {
-            problem.remedy = format!(
-                "if the cluster state is saved in Kubernetes, wait two minutes for a takeover; otherwise, {}",
-                problem.remedy
-            );
-        }
+    fn member_source(&self) -> Option<MemberSource> {
+        self.is_enabled().then_some(MemberSource::Kubernetes)
     }
 
     fn check_rename(&self, node: &NodeName) -> Result<(), ApiError> {

@@ -96,28 +96,21 @@ const API_TIMEOUT: Duration = Duration::from_secs(30);
 #[error("{}", .0.message)]
 struct ProblemError(Problem);
 
-fn problem(severity: Severity, code: ProblemCode, message: &str, remedy: &str) -> Problem {
-    Problem {
-        severity,
-        code,
-        subjects: Vec::new(),
-        message: message.into(),
-        remedy: remedy.into(),
-    }
+fn problem(code: ProblemCode, message: &str, remedy: &str) -> Problem {
+    Problem::of(code, message).with_remedy(remedy)
 }
 
-fn problem_error(
-    severity: Severity,
-    code: ProblemCode,
-    message: &str,
-    remedy: &str,
-) -> anyhow::Error {
-    ProblemError(problem(severity, code, message, remedy)).into()
+fn problem_error(code: ProblemCode, message: &str, remedy: &str) -> anyhow::Error {
+    ProblemError(problem(code, message, remedy)).into()
+}
+
+/// Like [`problem_error`], for the milder case of a code that is usually an error.
+fn problem_warning(code: ProblemCode, message: &str, remedy: &str) -> anyhow::Error {
+    ProblemError(problem(code, message, remedy).with_severity(Severity::Warning)).into()
 }
 
 fn api_server_error(reason: &dyn Display) -> anyhow::Error {
-    problem_error(
-        Severity::Warning,
+    problem_warning(
         ProblemCode::KUBERNETES_API_UNREACHABLE,
         &format!("a request to the Kubernetes API server failed ({reason})"),
         "the Services and NetworkPolicies that are already known stay in effect; if the API server \
@@ -128,7 +121,6 @@ fn api_server_error(reason: &dyn Display) -> anyhow::Error {
 /// `reason` is the API server's message, which names the verb and the resource.
 fn permission_error(reason: &str) -> anyhow::Error {
     problem_error(
-        Severity::Error,
         ProblemCode::KUBERNETES_API_UNREACHABLE,
         &format!("the agent lacks a permission in Kubernetes, so it misses changes ({reason})"),
         "apply the whole chart or manifest of this release instead of changing only the image, \

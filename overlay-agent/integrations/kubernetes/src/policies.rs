@@ -8,7 +8,6 @@ use std::{
 use anyhow::Result;
 use k8s_openapi::api::{core::v1::Namespace, networking::v1::NetworkPolicy};
 use kube::Api;
-use overlay_api::status::Severity;
 use overlay_policy::LabelSet;
 use overlay_primitives::diagnostic::ProblemCode;
 use overlay_storage::atomic_file;
@@ -116,7 +115,6 @@ impl PolicyWatch {
             return Ok(());
         };
         Err(problem_error(
-            Severity::Warning,
             ProblemCode::KUBERNETES_POLICY_UNSUPPORTED,
             &format!(
                 "parts of these NetworkPolicies are not understood, and allow no traffic: {warnings}"

@@ -10,7 +10,7 @@ use k8s_openapi::api::{
     networking::v1::ServiceCIDR,
 };
 use kube::{Api, Resource, api::ListParams};
-use overlay_api::{network::Network, status::Severity};
+use overlay_api::network::Network;
 use overlay_dataplane::routing::{ClusterIpRules, OrchestratorServices, RoutedRanges};
 use overlay_primitives::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
@@ -98,9 +98,7 @@ impl ServiceSync {
                 let estimated = &desired.cluster_ip_rules.estimated_service_subnets;
                 if tracked.network.encrypted && !estimated.is_empty() {
                     let subnets = Vec::from_iter(estimated.iter().map(IpNet::to_string)).join(", ");
-                    checked = checked.and(Err(problem_error(
-                        Severity::Warning,
-                        ProblemCode::KUBERNETES_SERVICE_CIDR_UNKNOWN,
+                    checked = checked.and(Err(problem_error(ProblemCode::KUBERNETES_SERVICE_CIDR_UNKNOWN,
                         &format!(
                             "Kubernetes does not report its Service CIDR, so pods can only reach \
                              Services in the estimated range {subnets}, which may be wider than \

@@ -7,7 +7,7 @@ use kube::{
     Api,
     api::{GetParams, ListParams},
 };
-use overlay_api::{Time, network::Network, status::Severity};
+use overlay_api::{Time, network::Network};
 use overlay_primitives::diagnostic::ProblemCode;
 
 use super::{api_request, context::Context, problem_error};
@@ -48,7 +48,6 @@ impl PodSetup {
         }
         found.map_or(Ok(true), |found| {
             Err(problem_error(
-                Severity::Error,
                 ProblemCode::KUBERNETES_NETWORK_MISMATCH,
                 found.description(),
                 found.remedy(),

@@ -19,24 +19,41 @@ fn document_path() -> std::path::PathBuf {
     crate::docs::path("reference/codes.md")
 }
 
+const fn describe_scope(scope: Scope) -> &'static str {
+    match scope {
+        Scope::Node => "always",
+        Scope::Subjects => "unless it concerns a hidden network",
+        Scope::Any => "only if no network is hidden",
+    }
+}
+
 fn generate_reference() -> String {
-    let mut text = String::new();
-    for (heading, rows) in [
-        (HEADING, ProblemCode::ALL),
-        ("\n## Event codes\n", EventCode::ALL),
-    ] {
+    let mut text = format!(
+        "{HEADING}\n| code | severity | visible to workers | meaning | hidden by |\n|---|---|---|---|---|\n"
+    );
+    for row in ProblemCode::ALL {
+        let code: ProblemCode = serde_json::from_value(row.name.into()).unwrap();
+        let levels = code.kind().levels.iter();
+        let levels = Vec::from_iter(levels.map(|it| format!("{it:?}").to_lowercase()));
+        let causes = code
+            .kind()
+            .hidden_by
+            .iter()
+            .map(|it| match *it == ProblemCode::LOCKOUT {
+                true => "a lockout".to_owned(),
+                false => format!("`{}`", it.as_str()),
+            });
+        let (levels, causes) = (levels.join(" or "), Vec::from_iter(causes).join(", "));
+        let (name, scope, meaning) = (row.name, describe_scope(row.scope), row.meaning);
         let _ = writeln!(
             text,
-            "{heading}\n| code | visible to workers | meaning |\n|---|---|---|"
+            "| `{name}` | {levels} | {scope} | {meaning} | {causes} |"
         );
-        for row in rows {
-            let scope = match row.scope {
-                Scope::Node => "always",
-                Scope::Subjects => "unless it concerns a hidden network",
-                Scope::Any => "only if no network is hidden",
-            };
-            let _ = writeln!(text, "| `{}` | {scope} | {} |", row.name, row.meaning);
-        }
+    }
+    text += "\n## Event codes\n\n| code | visible to workers | meaning |\n|---|---|---|\n";
+    for row in EventCode::ALL {
+        let (name, scope, meaning) = (row.name, describe_scope(row.scope), row.meaning);
+        let _ = writeln!(text, "| `{name}` | {scope} | {meaning} |");
     }
     text
 }

@@ -8,7 +8,7 @@ use overlay_primitives::{diagnostic::ProblemCode, time::per_second};
 
 use crate::{
     overview::{DeviceLoad, Host, Load},
-    status::{Problem, Severity},
+    status::Problem,
 };
 
 /// Utilization at or above which a link or a CPU counts as saturated.
@@ -34,13 +34,8 @@ impl Load {
             soft_interrupts_percent: percent(busiest.as_micros(), time.as_micros()),
             limit: None,
         };
-        load.limit = find_limit(&load).map(|(code, message, remedy)| Problem {
-            severity: Severity::Warning,
-            code,
-            subjects: Vec::new(),
-            message,
-            remedy: remedy.into(),
-        });
+        load.limit = find_limit(&load)
+            .map(|(code, message, remedy)| Problem::of(code, message).with_remedy(remedy));
         load
     }
 }

@@ -7,7 +7,7 @@ use overlay_dataplane::dropped::is_routine;
 pub use overlay_dataplane::esp_offload::EspOffload;
 use overlay_ebpf::abi::{DropReason, PeerIndex};
 use overlay_paths::probe::PathKind;
-use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
+use overlay_primitives::diagnostic::{Level, Message, ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -298,6 +298,26 @@ string_enum! {
     }
 }
 
+impl From<Level> for Severity {
+    fn from(level: Level) -> Self {
+        match level {
+            Level::Reminder | Level::Warning => Self::Warning,
+            Level::Error => Self::Error,
+            Level::Alarm => Self::Alarm,
+        }
+    }
+}
+
+impl Severity {
+    /// Returns `wanted` if the table of problems allows it for `code`, and the code's usual severity
+    /// otherwise.
+    pub fn for_code(code: &ProblemCode, wanted: Option<Self>) -> Self {
+        let levels = code.kind().levels;
+        let is_allowed = |wanted: &Self| levels.iter().any(|it| Self::from(*it) == *wanted);
+        wanted.filter(is_allowed).unwrap_or(levels[0].into())
+    }
+}
+
 /// A fault or risk that the agent has detected, with advice on how to resolve it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
@@ -314,6 +334,40 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Creates a problem with the severity that the table of problems declares for `code`. The remedy is
+    /// the part of `text` after [`REMEDY`](super::REMEDY), or else the table's.
+    pub fn of(code: ProblemCode, text: impl std::fmt::Display) -> Self {
+        let (severity, general) = (Severity::for_code(&code, None), code.kind().remedy);
+        let mut problem = Self::from_error(severity, code, &text);
+        if problem.remedy.is_empty() {
+            problem.remedy = general.into();
+        }
+        problem
+    }
+
+    /// Replaces the remedy, unless `remedy` is empty.
+    #[must_use]
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
+        let remedy = remedy.into();
+        if !remedy.is_empty() {
+            self.remedy = remedy;
+        }
+        self
+    }
+
+    #[must_use]
+    pub fn with_subjects(mut self, subjects: impl IntoIterator<Item = Subject>) -> Self {
+        self.subjects.extend(subjects);
+        self
+    }
+
+    /// Selects another of the severities that the table allows for the code.
+    #[must_use]
+    pub fn with_severity(mut self, severity: Severity) -> Self {
+        self.severity = Severity::for_code(&self.code, Some(severity));
+        self
+    }
+
     /// Creates a problem that names no affected objects (subjects). If the text of `error` contains
     /// the separator [`REMEDY`](super::REMEDY), the part after the separator becomes the remedy.
     pub fn from_error(
@@ -334,16 +388,7 @@ impl Problem {
     /// Returns whether the problem only recalls a choice of the operator or a workload, limits a
     /// report or concerns keys or paths that still work, so that the node still counts as healthy.
     pub fn is_reminder(&self) -> bool {
-        self.code == ProblemCode::POLICY_AUDIT_MODE
-            || self.code == ProblemCode::POLICY_HOST_PATHS_AUDITED
-            || self.code == ProblemCode::REPORT_TABLE_HIGH
-            || self.code == ProblemCode::SA_OVERDUE
-            || self.code == ProblemCode::PEER_RELAYED
-            || self.code == ProblemCode::ENDPOINT_INTERFACE_CHANGED
-            || self.code == ProblemCode::ENDPOINT_INTERFACE_DELETED
-            || self.code == ProblemCode::INTERFACE_PREFIX_RESERVED
-            || self.code == ProblemCode::DOCKER_EGRESS_OFF
-            || self.code == ProblemCode::DOCKER_BUILTIN_DRIVER
+        self.code.kind().levels == [Level::Reminder]
     }
 
     /// Returns whether both problems report the same condition, even if numbers in their messages

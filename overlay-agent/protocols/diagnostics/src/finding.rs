@@ -3,7 +3,8 @@
 
 use std::fmt;
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
+pub use overlay_api::status::Severity;
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane as dataplane;
 use overlay_endpoint::claims::RejectedEndpoint;
@@ -23,24 +24,23 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Creates a finding with error severity and no subjects. See [`Message::from_display`] for how
-    /// `text` marks its remedy.
-    pub fn error(code: ProblemCode, text: impl fmt::Display) -> Self {
+    /// Creates a finding with the severity that the table of problems declares for `code`. See
+    /// [`Message::from_display`] for how `text` marks its remedy.
+    pub fn new(code: ProblemCode, text: impl fmt::Display) -> Self {
         Self {
             message: Message::from_display(&text),
-            severity: Severity::Error,
+            severity: Severity::for_code(&code, None),
             code,
             subjects: Vec::new(),
             policies: Vec::new(),
         }
     }
 
-    /// Creates a finding with warning severity and no subjects.
-    pub fn warning(code: ProblemCode, text: impl fmt::Display) -> Self {
-        Self {
-            severity: Severity::Warning,
-            ..Self::error(code, text)
-        }
+    /// Selects another of the severities that the table allows for the code.
+    #[must_use]
+    pub fn with_severity(mut self, severity: Severity) -> Self {
+        self.severity = Severity::for_code(&self.code, Some(severity));
+        self
     }
 
     #[must_use]
@@ -52,7 +52,8 @@ impl Finding {
     /// Replaces a remedy that refers to a keys file, because a cluster gets its keys from the managers.
     #[must_use]
     pub fn with_cluster_remedy(mut self) -> Self {
-        if let Some(remedy) = dataplane::problem::remedy_in_cluster(&self.code) {
+        let remedy = self.code.kind().in_cluster;
+        if !remedy.is_empty() {
             self.message = self.message.with_remedy(remedy);
         }
         self
@@ -72,14 +73,11 @@ impl Finding {
         };
         let index = alarm.peer();
         let finding = match view.peers.values().find(|peer| Some(peer.index) == index) {
-            Some(peer) => Self::error(code, alarm.with_peer_name(&peer.name))
+            Some(peer) => Self::new(code, alarm.with_peer_name(&peer.name))
                 .with_subjects([Subject::node(&peer.name)]),
-            None => Self::error(code, alarm),
+            None => Self::new(code, alarm),
         };
-        Self {
-            severity: Severity::Alarm,
-            ..finding
-        }
+        finding.with_severity(Severity::Alarm)
     }
 
     pub fn from_rejected_endpoint(rejected: &RejectedEndpoint, view: &ClusterView) -> Self {
@@ -92,7 +90,7 @@ impl Finding {
             "{rejected}{LABELLED_REMEDY}run `overlay status` on {name}; if it reports no problem, \
              detach the endpoint with this MAC address there, and attach it again"
         );
-        Self::warning(ProblemCode::ENDPOINT_REJECTED, text)
+        Self::new(ProblemCode::ENDPOINT_REJECTED, text)
             .with_subjects(owner.map(|owner| Subject::node(&owner.name)))
             .with_subjects(network.map(|network| Subject::network(&network.name)))
     }
@@ -106,32 +104,28 @@ impl fmt::Display for Finding {
 
 impl From<&dataplane::problem::Problem> for Finding {
     fn from(problem: &dataplane::problem::Problem) -> Self {
-        Self {
-            message: problem.message(),
-            severity: match problem.closes {
-                true => Severity::Error,
-                false => Severity::Warning,
-            },
-            code: problem.code.clone(),
-            subjects: Vec::from_iter(problem.subject.subject()),
-            policies: problem.policies.clone(),
-        }
+        let mut finding = Self::new(problem.code.clone(), problem.message());
+        finding.policies.clone_from(&problem.policies);
+        let finding = finding.with_subjects(problem.subject.subject());
+        finding.with_severity(match problem.closes {
+            true => Severity::Error,
+            false => Severity::Warning,
+        })
     }
 }
 
 impl From<&PathProblem> for Finding {
     fn from(problem: &PathProblem) -> Self {
         let text = format_args!("{}{LABELLED_REMEDY}{}", problem.message, problem.remedy);
-        Self::error(problem.code.clone(), text).with_subjects(problem.subjects.clone())
+        Self::new(problem.code.clone(), text).with_subjects(problem.subjects.clone())
     }
 }
 
 impl From<Finding> for Problem {
     fn from(finding: Finding) -> Self {
-        Self {
-            subjects: finding.subjects,
-            ..Self::from_error(finding.severity, finding.code, &finding.message)
-        }
+        Self::of(finding.code, &finding.message)
+            .with_severity(finding.severity)
+            .with_subjects(finding.subjects)
     }
 }
 
@@ -165,15 +159,11 @@ mod tests {
             name: "web".into(),
         };
         let reason = "a: warning: b; remedy: c";
-        let closes = DataPlaneProblem::closing(
-            ProblemCode::ENDPOINT_NETNS_MISSING,
-            subject,
-            reason,
-            "Do: this",
-        );
+        let closes =
+            DataPlaneProblem::closing(ProblemCode::POLICY_RULES_FULL, subject, reason, "Do: this");
         let expected = Problem {
             severity: Severity::Error,
-            code: ProblemCode::ENDPOINT_NETNS_MISSING,
+            code: ProblemCode::POLICY_RULES_FULL,
             subjects: vec![Subject::endpoint("blue", "web")],
             message: format!("endpoint web: closed: {reason}"),
             remedy: "Do: this".into(),

@@ -335,7 +335,7 @@ impl Log for EtcdLog {
             managers: members.collect(),
             failure: None,
             findings: (fault.into_iter().chain(full))
-                .map(|fault| Finding::error(fault.code(), fault))
+                .map(|fault| Finding::new(fault.code(), fault))
                 .collect(),
         }
     }

@@ -150,7 +150,7 @@ impl RaftLog {
                  on {name} and follow its remedy, or run `overlay node demote {name}` and promote \
                  another node"
             );
-            let finding = Finding::error(ProblemCode::MANAGER_NOT_REPLICATING, text);
+            let finding = Finding::new(ProblemCode::MANAGER_NOT_REPLICATING, text);
             Some(finding.with_subjects([Subject::node(&name)]))
         });
         findings.collect()
@@ -237,7 +237,7 @@ impl RaftLog {
             .map(ToString::to_string);
         let mut findings = Vec::new();
         if let Some(failure) = &failure {
-            findings.push(Finding::error(
+            findings.push(Finding::new(
                 ProblemCode::MANAGER_STOPPED,
                 format_args!(
                     "this manager has stopped ({failure}){REMEDY}check this host's disk and \
@@ -252,7 +252,7 @@ impl RaftLog {
                  permanently lost, run `overlay restore` on this manager",
                 self.describe_unreachable()
             );
-            findings.push(Finding::error(ProblemCode::NO_QUORUM, text));
+            findings.push(Finding::new(ProblemCode::NO_QUORUM, text));
         } else {
             findings.extend(self.replication_findings(&managers, self.is_leader(&metrics)));
         }
@@ -272,7 +272,7 @@ impl RaftLog {
                  managers that `overlay node ls` shows as unreachable"
             );
             findings.push(
-                Finding::error(ProblemCode::MANAGER_VOTE_PENDING, text)
+                Finding::new(ProblemCode::MANAGER_VOTE_PENDING, text)
                     .with_subjects([Subject::node(&name)]),
             );
         }
@@ -286,7 +286,7 @@ impl RaftLog {
                 "a cluster with two managers loses quorum when either one is down{REMEDY}use one \
                  or three managers: run `overlay node promote NODE` or `overlay node demote NODE`"
             );
-            findings.push(Finding::error(ProblemCode::TWO_MANAGERS, text));
+            findings.push(Finding::new(ProblemCode::TWO_MANAGERS, text));
         }
         RaftStatus {
             leader: metrics

@@ -13,6 +13,7 @@ pub mod accept;
 pub mod egress;
 pub mod owned;
 pub mod placement;
+pub mod rule_drop;
 
 /// The chains of one firewall table that have been listed so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -6,14 +6,18 @@
 
 mod code;
 mod event_code;
+mod failure_streak;
 mod message;
 mod problem_code;
+mod problem_kind;
 mod subject;
 
 pub use self::{
     code::{CodeInfo, Scope},
     event_code::EventCode,
+    failure_streak::FailureStreak,
     message::{LABELLED_REMEDY, Message, REMEDY, RemedySeparator},
     problem_code::ProblemCode,
+    problem_kind::{Level, ProblemKind},
     subject::{Subject, SubjectKind},
 };

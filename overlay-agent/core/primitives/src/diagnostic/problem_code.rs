@@ -1,202 +1,354 @@
-//! The stable codes that identify kinds of problems.
+//! The table of problems. Each kind is declared once, with its stable code, its severity, and the
+//! causes that hide it.
 //!
-//! To add a code, add an entry to the table below, with its [`Scope`](super::Scope). Then update
-//! `docs/reference/codes.md` with `cargo test --workspace --lib -- --ignored write_reference`.
-//! Never change the name or the meaning of a released code.
+//! An entry has a constant, a name, a [`Scope`](super::Scope), one or more [`Level`]s and a meaning. It
+//! can also set fields of [`ProblemKind`]. After a change, update `docs/reference/codes.md` with
+//! `cargo test --workspace --lib -- --ignored write_reference`. Never change the name or the meaning of
+//! a released code.
 
-super::code::codes! {
-    /// The stable identifier of the kind of a problem.
-    pub struct ProblemCode {
-        // Problems of the agent itself
-        AGENT_START_FAILED = "agent_start_failed", Any, "The agent cannot start this node from the state that is stored on its disk.";
-        STATE_WRITE_FAILED = "state_write_failed", Node, "The agent cannot write the node's state to disk.";
-        COUNTERS_UNREADABLE = "counters_unreadable", Any, "The agent cannot read the counters of dropped packets from the kernel, so the reported drops are incomplete.";
-        METRICS_UNAVAILABLE = "metrics_unavailable", Node, "The agent cannot listen on the address in the `metrics.listen` setting, so Prometheus cannot scrape this node.";
+use std::{borrow::Cow, time::Duration};
 
-        // Problems with cluster membership and managers
-        NODE_REMOVED = "node_removed", Node, "The managers have removed or evicted this node from the cluster. The host must join again to use the cluster's networks.";
-        NODE_ADDRESS_STALE = "node_address_stale", Any, "The host's IP address has changed, and the managers have not accepted the new address. The member list still has the old one.";
-        NODE_UNREACHABLE = "node_unreachable", Node, "Other nodes do not respond to this node. Their hosts or agents are stopped, their addresses have changed, or the network between the nodes is down.";
-        UPLINK_NO_CARRIER = "uplink_no_carrier", Node, "The host's default route uses a device that has no carrier, so this node cannot reach the nodes behind that route.";
-        NODE_REJECTED = "node_rejected", Node, "Other nodes respond, but reject this node's certificate. Either this node was removed or evicted, or those nodes have an outdated member list, for example after a restore on a new host.";
-        GOSSIP_BLOCKED = "gossip_blocked", Node, "Other nodes respond on the cluster's control port over TCP, but not over UDP. A firewall or an unreachable source address can cause this. Nodes use UDP to announce endpoints and to detect failed nodes (gossip).";
-        MANAGERS_UNREACHABLE = "managers_unreachable", Node, "This node cannot get the cluster state from any manager, so it does not learn of changes such as new networks or nodes.";
-        NO_QUORUM = "no_quorum", Node, "This node cannot confirm that a majority of the managers is reachable (no quorum). Changes to the cluster, such as creating a network, fail until a majority is reachable.";
-        MANAGER_ROLE_FAILED = "manager_role_failed", Node, "This node was given the manager role but cannot start acting as a manager, or lost the role but cannot stop.";
-        MANAGER_STOPPED = "manager_stopped", Node, "This manager has stopped replicating the cluster state (Raft), usually because of a disk error.";
-        MANAGER_VOTE_PENDING = "manager_vote_pending", Node, "The promotion or demotion of a manager is incomplete, because too few managers respond to change the set of voting managers.";
-        MANAGER_NOT_REPLICATING = "manager_not_replicating", Node, "A node has the manager role, but does not vote or does not accept the leader's Raft log. The cluster tolerates fewer failures than its number of managers suggests.";
-        MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, "The system clock of one manager differs too much from the clocks of the majority of managers.";
-        TWO_MANAGERS = "two_managers", Node, "The cluster has two voting managers, so it loses its quorum if either one fails.";
-        STORE_UNAVAILABLE = "store_unavailable", Node, "This manager cannot use the etcd that holds the cluster state. Traffic continues, but changes to the cluster fail.";
-        STORE_FULL = "store_full", Node, "The etcd that holds the cluster state has reached its size quota. Traffic continues, but changes to the cluster fail.";
-        STORE_ROLLED_BACK = "store_rolled_back", Node, "The cluster state in etcd is outdated, missing or modified, usually because etcd was restored from a snapshot. This manager does not use that state.";
-        STORE_KEY_MISSING = "store_key_missing", Node, "This manager lacks the key that encrypts the cluster state in etcd, and no other manager supplies it.";
+use self::ProblemCode as C;
+use super::problem_kind::{Level, ProblemKind, problems};
 
-        // Problems with encryption keys and SAs
-        EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "No reachable manager or member has the secrets from which this node derives its encryption keys. The node needs them after each start of its agent and at each key rotation.";
-        NODE_CLONED = "node_cloned", Node, "Another agent runs with the identity of this node, for example because this host's disk was cloned.";
-        NODE_STATE_OUTDATED = "node_state_outdated", Node, "This node was started from an old copy of its state directory, such as a disk snapshot. Other nodes have already seen a later start of its agent.";
-        NODE_RESUMED = "node_resumed", Node, "This host resumed from a memory snapshot within the last hour. The agent has discarded the old keys, but the packets until then may have reused AES-GCM nonces.";
-        PEER_CLONED = "peer_cloned", Node, "Two agents claim to be the same remote node, which means that the disk of that node was cloned.";
-        PEER_KEY_INVALID = "peer_key_invalid", Node, "Another node published an invalid public key, from which no encryption keys can be derived. Treat that node as compromised and evict it.";
-        MANAGER_STATE_OUTDATED = "manager_state_outdated", Node, "The managers were started from an old copy of their state, such as a disk snapshot. They lack changes that a node has already seen.";
-        EVICTION_LOST = "eviction_lost", Node, "The managers list a node as a member although this node has seen its eviction, usually after an older backup was restored. This node does not accept that node.";
-        REJOIN_PENDING = "rejoin_pending", Node, "The cluster was restored on a new host, and some nodes have not rejoined. The managers keep the old keys for these nodes, and lease no address blocks.";
-        EPOCH_SECRETS_CONFLICT = "epoch_secrets_conflict", Node, "This node received two different secrets for the same key rotation. This means that two groups of managers are running independently of each other.";
-        TOO_MANY_EPOCHS = "too_many_epochs", Node, "The cluster state lists more sets of encryption keys in use at the same time than this release supports. The managers run a different release.";
-        SA_INSTALL_FAILED = "sa_install_failed", Node, "The kernel repeatedly refused to install the IPsec keys (security associations) for another node. Encrypted traffic with that node needs those keys.";
-        SA_NEAR_LIMIT = "sa_near_limit", Node, "The IPsec key (security association) for another node has used half of its packet limit, and the two agents have not replaced it. Encrypted traffic to that node stops at the limit.";
-        SA_OVERDUE = "sa_overdue", Node, "This node and another node still use the IPsec keys (security associations) of a retired epoch, because they have not agreed on new ones. Their traffic continues until a key reaches its packet limit or its maximum age. This warning does not make `overlay status` fail.";
-        SA_MISSING = "sa_missing", Node, "This node has no IPsec key (security association) for a node with which it shares an encrypted network, so it cannot receive encrypted traffic from that node.";
-        SA_UNSAFE = "sa_unsafe", Node, "The agent refuses to use an IPsec key (security association), because the key was used before, has disappeared from the kernel, or conflicts with one in the kernel. Encrypted traffic that needs the key is dropped until the keys are rotated.";
-        SA_FOREIGN = "sa_foreign", Node, "The kernel has an IPsec key (security association) that the agent has no record of, under an identifier that the overlay needs. Encrypted traffic that needs this identifier is dropped until the keys are rotated.";
-        TRANSMIT_SLOT_MISSING = "transmit_slot_missing", Node, "No encryption key is selected for sending to another node, so traffic to that node on encrypted networks is dropped.";
+const RUN_DOCTOR: &str =
+    "run `overlay doctor`, and see the agent's log; the agent retries by itself";
+const ROTATE_KEYS: &str = "run `overlay keys status` to see what is missing, and `overlay keys rotate` to generate new keys";
+const AWAIT_TAKEOVER: &str =
+    "if the cluster state is saved in Kubernetes, wait two minutes for a takeover";
 
-        // Problems with the host's configuration
-        VTEP_UNASSIGNED = "vtep_unassigned", Node, "The IP address that this node uses for tunnel traffic to other nodes (its VTEP address) is not assigned to any of the host's network interfaces.";
-        XFRM_CONFLICT = "xfrm_conflict", Node, "Other software on this host, such as a VPN, has IPsec (XFRM) policies or keys that interfere with the overlay's traffic.";
-        ESP_PORT_SHARED = "esp_port_shared", Node, "Other software on this host uses the UDP port that the `esp_in_udp_port` setting selects for the overlay's encrypted traffic.";
-        MARK_SHARED = "mark_shared", Node, "The overlay and other software use the same bits of the firewall mark (fwmark) on packets, so that software may overwrite the overlay's marks.";
-        NFT_MISSING = "nft_missing", Node, "The kernel has no nftables (module nf_tables), so processes on this host can inject packets into unencrypted networks.";
-        FIREWALL_TABLE_OWNED = "firewall_table_owned", Node, "Other software has an nftables firewall table that can drop the overlay's packets. Only that software can change the table, so the agent cannot add an exception.";
-        INTERFACE_PREFIX_RESERVED = "interface_prefix_reserved", Node, "An interface of other software has a name that starts with `ovlg` or `ovle`. The overlay's firewall rules match these prefixes, and drop some of the interface's traffic.";
-        MODULE_FORBIDDEN = "module_forbidden", Node, "The host's configuration forbids loading a kernel module that every overlay network needs.";
-        IPV6_UNAVAILABLE = "ipv6_unavailable", Node, "Another node receives tunnel traffic at an IPv6 address, but IPv6 is disabled in this host's kernel, so this node cannot send encrypted traffic to it.";
-        XDP_UNAVAILABLE = "xdp_unavailable", Node, "The driver of a host network interface rejected XDP, the kernel's fast path for received packets. Traffic still flows, with lower performance.";
-        MAP_SIZES_DIFFER = "map_sizes_differ", Node, "The `map_sizes` setting differs from the sizes of the tables (BPF maps) that are already in the kernel. The old sizes stay in effect until the data plane is cleared and set up again.";
-        DATA_PLANE_FAILED = "data_plane_failed", Any, "The agent cannot read or update the overlay's network configuration in the kernel, so changes may not take effect on this node.";
-        KERNEL_CHANGE_FAILED = "kernel_change_failed", Any, "The agent could not make one change to the kernel's network configuration, such as adding an interface or a route, or skipped the change because an earlier one failed.";
-        KERNEL_CHANGE_REVERTED = "kernel_change_reverted", Any, "Other software on this host keeps undoing a change that the agent makes to the kernel's network configuration.";
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
 
-        // Problems on the underlay paths to peers
-        PEER_ROUTE_MISSING = "peer_route_missing", Node, "This host has no route to the IP address of another node, so it cannot send container traffic to that node.";
-        PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, "The host's route to another node uses a network interface that cannot carry the overlay's packets.";
-        XFRM_DISABLED = "xfrm_disabled", Node, "The `disable_xfrm` sysctl turns off IPsec on the network interface through which this host reaches another node, so traffic to that node cannot be encrypted.";
-        PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. If it responds over TCP at the same address, a host or a device between the hosts drops VXLAN (unencrypted networks) or IPsec ESP (encrypted networks). Otherwise the address may be outdated, or the network may be down.";
-        PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
-        HOST_DNS_FAILED = "host_dns_failed", Node, "The host has opted in to the names of a network, but cannot resolve all of them.";
-        HOST_ATTACH_FAILED = "host_attach_failed", Node, "The agent cannot attach this host to a network as the cluster file specifies.";
-        PEER_RELAYED = "peer_relayed", Node, "This node has no direct path to another node, so a relay forwards their encrypted traffic. This warning does not change the exit status of `overlay status`.";
-        PEER_BEHIND_NAT = "peer_behind_nat", Node, "Another node responds to UDP at none of its addresses. This happens if both nodes are behind NAT routers in different sites, and neither router forwards the UDP port.";
-        PEER_FAMILY_MISMATCH = "peer_family_mismatch", Node, "Another node has only IPv4 addresses and this node only IPv6 addresses, or the reverse. The two nodes cannot exchange traffic.";
-        SOURCE_ADDRESS_MISMATCH = "source_address_mismatch", Node, "Another node does not respond, and this host's route to it has a source address other than the one from which this node sends. The advertised address may be unreachable from that node.";
-        PLAIN_NETWORK_ACROSS_NAT = "plain_network_across_nat", Node, "This node shares an unencrypted network with a node that it reaches through NAT. Only encrypted networks cross NAT.";
-        PATH_MTU_TOO_SMALL = "path_mtu_too_small", Node, "The MTU of the path to another node is too small for the overlay network's MTU, so large packets from containers are lost.";
+impl ProblemCode {
+    /// A cause without an entry of its own: the managers and this node reject each other's
+    /// certificates. It is reported as [`Self::MANAGERS_UNREACHABLE`].
+    pub const LOCKOUT: Self = Self(Cow::Borrowed("lockout"));
+}
 
-        // Problems of networks, endpoints and services
-        NETWORK_ROUTE_OVERLAP = "network_route_overlap", Subjects, "The subnet of an overlay network overlaps a route of this host, so the network's containers on this host cannot reach the addresses behind that route.";
-        NETWORK_VNI_SHARED = "network_vni_shared", Subjects, "A VXLAN interface of other software uses the same VXLAN ID (VNI) and UDP port as an overlay network. That interface receives no traffic from the cluster's other nodes.";
-        NETWORK_IPSEC_UNAVAILABLE = "network_ipsec_unavailable", Subjects, "This node drops the traffic of an encrypted network, because its kernel lacks IPsec support.";
-        NETWORK_MODULE_FORBIDDEN = "network_module_forbidden", Subjects, "An encrypted network cannot work on this node, because the host's configuration forbids loading a kernel module that IPsec needs.";
-        NETWORK_EGRESS_BLOCKED = "network_egress_blocked", Subjects, "The host's firewall blocks outbound traffic (egress) from all containers of a network to destinations outside the overlay.";
-        NETWORK_NFT_MISSING = "network_nft_missing", Subjects, "This node drops the traffic of an encrypted network, because the kernel has no nftables (module nf_tables).";
-        NETWORK_XFRM_CONFLICT = "network_xfrm_conflict", Subjects, "This node drops the traffic of an encrypted network, because IPsec (XFRM) policies of other software would let that traffic bypass the overlay's encryption.";
-        NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, "This node drops the traffic of a network, because each broadcast would have to be copied to more destinations than the data plane supports.";
-        NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, "This node drops the traffic of a network, because the network's MTU cannot be determined, is too small, or is too large for the network between the hosts.";
-        NETWORK_CHANGE_BLOCKED = "network_change_blocked", Subjects, "A pending change of a network would stop the network's traffic on this node, so the managers will not make the change.";
-        NETWORK_ENCRYPTING = "network_encrypting", Subjects, "The managers are turning a network's encryption on. The network's traffic is not protected until every node has confirmed the change.";
-        NETWORK_ENCRYPTION_LOST = "network_encryption_lost", Subjects, "The managers list a network as unencrypted although this node has seen its encryption, usually after an older backup was restored. This node keeps encrypting the network, and has no traffic with nodes that do not.";
-        NETWORK_NODE_CUT_OFF = "network_node_cut_off", Subjects, "Some nodes were unreachable when a network was encrypted, and have not confirmed the change. These nodes may still send the network's traffic as cleartext, and the other nodes drop that traffic. Only managers report this.";
-        NETWORK_UNENCRYPTED = "network_unencrypted", Subjects, "The cluster refuses new unencrypted networks, but a network from before that setting is not encrypted yet.";
-        NETWORK_ROUTE_DIVERTED = "network_route_diverted", Subjects, "A routing rule of other software keeps the host's packets for a network's containers from the gateway. The agent drops these packets, so the host cannot reach the containers, and egress and published ports do not work.";
-        GATEWAY_FAILED = "gateway_failed", Any, "The agent cannot create or remove a gateway, the interface that connects the host itself to an overlay network.";
-        FLOATING_ADDRESS_CONFLICT = "floating_address_conflict", Subjects, "A container on this host has a floating address on its interface, but another container holds that address. The containers may not be receiving each other's VRRP advertisements (split brain).";
-        OWNED_SUBNET_ROUTE_OVERLAP = "owned_subnet_route_overlap", Subjects, "A subnet that a container on this host routes overlaps one of the host's own routes, so the machines in that subnet have no outbound access (egress).";
-        OWNED_SUBNET_REFUSED = "owned_subnet_refused", Any, "This node does not route a subnet that a container on a worker owns, because the managers do not allow the subnet or this host reaches it directly.";
-        OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot update the managers' record of the subnets that containers on this node route. A subnet that is no longer in use may stay reserved for this node.";
-        ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";
-        ENDPOINT_INTERFACE_CHANGED = "endpoint_interface_changed", Subjects, "Containers have changed their overlay interfaces, for example by deleting a route or by adding the interface to a bridge. VPN clients and virtual machines do this on purpose, so the agent does not undo the changes. This warning does not make `overlay status` fail.";
-        ENDPOINT_INTERFACE_DELETED = "endpoint_interface_deleted", Subjects, "The overlay interface of a running container was deleted, from inside the container or on the host. The agent does not recreate it. This warning does not make `overlay status` fail.";
-        ENDPOINT_NETWORK_MISSING = "endpoint_network_missing", Subjects, "An endpoint is disconnected, because this node no longer has the endpoint's network. A restore from a backup that lacks the network causes this, for example.";
-        ENDPOINT_ADDRESS_UNLEASED = "endpoint_address_unleased", Subjects, "Other nodes ignore an endpoint of this node, because the managers have not leased the endpoint's address to this node. A restore can cause this, and so can a join after `overlay node rm`.";
-        ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "A container's interface has no IPv6, because its MTU is below the 1280 bytes that IPv6 requires.";
-        ENDPOINT_PORT_UNPUBLISHED = "endpoint_port_unpublished", Subjects, "A Podman or containerd container requests a published port, but none of its networks can publish it.";
-        ENDPOINT_SHAPING_UNAVAILABLE = "endpoint_shaping_unavailable", Subjects, "A limit on the rate at which a container sends cannot take effect, because the host lacks the kernel module macvlan or nf_tables.";
-        ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced a container interface (endpoint) with an IP or MAC address that is invalid, that is already in use, or that the announcing node is not allowed to use. This node ignores that endpoint.";
-        POLICY_IDENTITY_PENDING = "policy_identity_pending", Subjects, "The agent has not yet read the labels of a container or pod from Docker or Kubernetes. Network policies isolate the endpoint until then, and none of their rules applies to it.";
-        POLICY_IDENTITY_UNPUBLISHED = "policy_identity_unpublished", Subjects, "This node cannot announce the labels of an endpoint to the other nodes, usually because the labels are too large. Selectors of network policies on other nodes do not match that endpoint.";
-        POLICY_RULES_FULL = "policy_rules_full", Subjects, "The network policies of a container need more rules than the kernel table (BPF map) on its host can hold, so all of its connections in one direction are denied.";
-        POLICY_BLOCKS_FULL = "policy_blocks_full", Subjects, "The network policies on this host have more address ranges (`ipBlock`) than the kernel table (BPF map) can hold. The ranges of the largest policies allow no connections.";
-        POLICY_SELECTORS_FULL = "policy_selectors_full", Subjects, "An address matches more peers of this host's network policies than the data plane supports, so some allowed connections with that address are denied.";
-        SERVICE_NO_BACKEND = "service_no_backend", Subjects, "A service or ClusterIP has refused a client of this node within the last hour, and has no ready backend.";
-        SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
-        PUBLISHED_PORT_IN_USE = "published_port_in_use", Subjects, "A process or an endpoint on this node uses a port that a service publishes. The process or endpoint keeps the port, so clients cannot reach the service there.";
-        PUBLISHED_PORTS_UNCHECKED = "published_ports_unchecked", Node, "The agent cannot list the host's sockets, so it does not open newly published ports of services.";
-        PUBLISHED_SERVICE_NODE_OUTDATED = "published_service_node_outdated", Node, "Only release 0.5 reports this code. A service publishes ports, but some nodes run a release without the routing mesh.";
-        SERVICE_PORTS_FULL = "service_ports_full", Any, "There are more service ports or backends than the eBPF load balancer supports. The host's own rules (such as those of kube-proxy) handle the remaining services, whose backends do not see the client addresses.";
-        PUBLISHED_PORTS_FULL = "published_ports_full", Any, "The kernel table (BPF map) of the ports at which this host's backends accept clients from outside the cluster is full. Some backends on this host reject those clients.";
-        SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected, and more than half of it is still in use. Established connections are not affected.";
-        SERVICE_CONNECTIONS_HIGH = "service_connections_high", Subjects, "One container holds a large share of its host's table of connections to services, and is approaching its quota.";
-        SERVICE_QUOTA_REACHED = "service_quota_reached", Subjects, "A container has reached its quota in its host's table of connections to services, so its new connections to services are rejected.";
-        SERVICE_SOURCE_PORTS_EXHAUSTED = "service_source_ports_exhausted", Subjects, "A container has used up its source ports for one port of a service's backend, so its new connections to that port are rejected.";
-        POLICY_CONNECTIONS_FULL = "policy_connections_full", Node, "The kernel table (BPF map) of the connections that network policies allow was full within the last hour, so new connections were dropped.";
-        POLICY_CONNECTIONS_HIGH = "policy_connections_high", Subjects, "More than half of a host's table of the connections that network policies allow is in use. The problem names the container that holds the most entries, and therefore loses entries first.";
-        REPORT_TABLE_HIGH = "report_table_high", Subjects, "A host's table of policy denials or of monitored flows is nearly full. The problem names the sender that caused the most entries, whose traffic is reported in less detail. Forwarding, enforcement and the exit status of `overlay status` are not affected.";
-        EXTERNAL_CONNECTIONS_FULL = "external_connections_full", Node, "The kernel table (BPF map) of connections from clients outside the cluster to published services is full or nearly full, so new connections are rejected. Connections between containers are not affected.";
-        EXTERNAL_CONNECTIONS_HIGH = "external_connections_high", Subjects, "A host has rejected connections from clients outside the cluster. The problem names the published service or the backend that holds the most entries in the table of those connections.";
+problems! {
+    // Problems of the agent itself
+    hidden_by [] {
+        AGENT_START_FAILED = "agent_start_failed", Any, Error, "The agent cannot start this node from the state that is stored on its disk.";
+        STATE_WRITE_FAILED = "state_write_failed", Node, Error, "The agent cannot write the node's state to disk." {
+            remedy: "check the free space and the permissions of the state directory",
+        };
+        COUNTERS_UNREADABLE = "counters_unreadable", Any, Error, "The agent cannot read the counters of dropped packets from the kernel, so the reported drops are incomplete." {
+            remedy: RUN_DOCTOR,
+        };
+        METRICS_UNAVAILABLE = "metrics_unavailable", Node, Warning, "The agent cannot listen on the address in the `metrics.listen` setting, so Prometheus cannot scrape this node.";
+    }
 
-        // Problems of the Docker integration
-        DOCKER_IPV6_ONLY_UNSUPPORTED = "docker_ipv6_only_unsupported", Subjects, "The cluster has an IPv6-only network, but the Docker version on this host cannot create such networks, so its containers cannot use that network.";
-        DOCKER_NETWORK_MISSING = "docker_network_missing", Any, "The agent could not create one of the cluster's networks in Docker on this host, so `docker run --network` cannot use it here.";
-        DOCKER_NETWORK_UNUSABLE = "docker_network_unusable", Any, "A Docker network on this host uses the overlay's driver but does not correspond to a network of the cluster, so containers cannot start in it.";
-        DOCKER_NETWORK_NAME_TAKEN = "docker_network_name_taken", Subjects, "One of the cluster's networks cannot be added to Docker on this host, because an unrelated Docker network already has the same name.";
-        DOCKER_NETWORK_SUBNET_TAKEN = "docker_network_subnet_taken", Subjects, "A Docker network on this host cannot be used, because a cluster network with a different name already has the same subnet.";
-        DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, "A running Docker container has lost its interface in an overlay network, so it cannot send or receive traffic on that network.";
-        DOCKER_NETNS_UNREACHABLE = "docker_netns_unreachable", Subjects, "The agent cannot enter the network namespace of a running Docker container. The container cannot resolve names across hosts, and overlay traffic can take the container's default route.";
-        DOCKER_PLUGIN_OUTDATED = "docker_plugin_outdated", Any, "The agent cannot replace the Docker plugin of release 0.6 or earlier. With that plugin, the Docker daemon cannot start after the overlay has been removed.";
-        DOCKER_EGRESS_OFF = "docker_egress_off", Subjects, "A Docker container in an encrypted network has no egress, because the cluster's default is off or was off when the container started. This is a reminder, and does not change the exit status of `overlay status`.";
-        DOCKER_BUILTIN_DRIVER = "docker_builtin_driver", Any, "Networks of the Docker Swarm use Docker's own overlay driver, so the overlay neither carries nor encrypts their traffic. This is a reminder, and does not change the exit status of `overlay status`.";
-        DOCKER_RESTART_FAILED = "docker_restart_failed", Any, "A Docker container that uses an overlay network should be running according to its restart policy, but it fails to start.";
-        DOCKER_REQUEST_REFUSED = "docker_request_refused", Any, "The agent refused a request of the Docker daemon, or cannot apply a network or service of Docker Swarm. Docker does not show such errors to the user.";
-        DOCKER_SWARM_UNMANAGED = "docker_swarm_unmanaged", Any, "No manager of the Docker Swarm on this host is also a manager of the cluster, so Swarm services cannot use overlay networks.";
-        DOCKER_SWARM_PORT_CLOSED = "docker_swarm_port_closed", Subjects, "A Swarm service publishes an SCTP port in a network with ingress policies. Policies cannot filter that port, so the agent has closed it.";
-        DOCKER_SWARM_INGRESS_DOWN = "docker_swarm_ingress_down", Any, "Docker could not create its own ingress network on this host, because the host joined a swarm before the agent shared the VXLAN port.";
-        DOCKER_SWARM_NODE_MISSING = "docker_swarm_node_missing", Any, "A node of the Docker Swarm is not a member of the cluster or lacks the plugin, so it runs no task of an overlay network.";
-        DOCKER_SWARM_SYNC_FAILED = "docker_swarm_sync_failed", Any, "The agent cannot make this host or the cluster follow the Docker Swarm.";
-        DOCKER_SWARM_KEYS_UNLOCKED = "docker_swarm_keys_unlocked", Any, "The Docker Swarm has autolock, but this manager stores the key of the cluster's CA without an unlock key.";
+    // Problems with cluster membership and managers
+    hidden_by [C::NODE_REMOVED] {
+        NODE_REMOVED = "node_removed", Node, Error | Alarm, "The managers have removed or evicted this node from the cluster. The host must join again to use the cluster's networks." {
+            remedy: "run `overlay leave --force`; to use the cluster again, then run `overlay join` with a token from `overlay token show worker`",
+            in_swarm: "run `docker swarm join` to use the cluster again, or `overlay leave --force` to stay outside",
+        };
+        NODE_ADDRESS_STALE = "node_address_stale", Any, Error, "The host's IP address has changed, and the managers have not accepted the new address. The member list still has the old one." {
+            hidden_by: &[C::LOCKOUT],
+        };
+        NODE_UNREACHABLE = "node_unreachable", Node, Error, "Other nodes do not respond to this node. Their hosts or agents are stopped, their addresses have changed, or the network between the nodes is down." {
+            hidden_by: &[C::LOCKOUT],
+            remedy: "check that each host and its agent are running, that its address is current, and that both sites are connected; if a host is permanently lost, run `overlay node rm NODE` on a manager that has a quorum, with `--force` if the host may be compromised",
+        };
+        UPLINK_NO_CARRIER = "uplink_no_carrier", Node, Error, "The host's default route uses a device that has no carrier, so this node cannot reach the nodes behind that route.";
+        NODE_REJECTED = "node_rejected", Node, Error, "Other nodes respond, but reject this node's certificate. Either this node was removed or evicted, or those nodes have an outdated member list, for example after a restore on a new host." {
+            hidden_by: &[C::MANAGERS_UNREACHABLE],
+            remedy: "run `overlay status` on those nodes, and follow its remedies; if they report no problem and `overlay node ls` there does not list this node, run `overlay leave --force` on this host, and join again",
+        };
+        GOSSIP_BLOCKED = "gossip_blocked", Node, Error, "Other nodes respond on the cluster's control port over TCP, but not over UDP. A firewall or an unreachable source address can cause this. Nodes use UDP to announce endpoints and to detect failed nodes (gossip)." {
+            hidden_by: &[C::MANAGER_STATE_OUTDATED, C::MANAGERS_UNREACHABLE, C::EPOCH_SECRETS_UNAVAILABLE],
+        };
+        MANAGERS_UNREACHABLE = "managers_unreachable", Node, Error, "This node cannot get the cluster state from any manager, so it does not learn of changes such as new networks or nodes.";
+        NO_QUORUM = "no_quorum", Node, Error, "This node cannot confirm that a majority of the managers is reachable (no quorum). Changes to the cluster, such as creating a network, fail until a majority is reachable." {
+            hidden_by: &[C::LOCKOUT],
+            in_swarm: "check the other managers, and start any that are down; if they are permanently lost, run `docker swarm init --force-new-cluster` on a remaining manager",
+            in_kubernetes: AWAIT_TAKEOVER,
+        };
+        MANAGER_ROLE_FAILED = "manager_role_failed", Node, Error, "This node was given the manager role but cannot start acting as a manager, or lost the role but cannot stop.";
+        MANAGER_STOPPED = "manager_stopped", Node, Error, "This manager has stopped replicating the cluster state (Raft), usually because of a disk error.";
+        MANAGER_VOTE_PENDING = "manager_vote_pending", Node, Error, "The promotion or demotion of a manager is incomplete, because too few managers respond to change the set of voting managers.";
+        MANAGER_NOT_REPLICATING = "manager_not_replicating", Node, Error, "A node has the manager role, but does not vote or does not accept the leader's Raft log. The cluster tolerates fewer failures than its number of managers suggests." {
+            hidden_by: &[C::LOCKOUT],
+        };
+        MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, Error, "The system clock of one manager differs too much from the clocks of the majority of managers.";
+        TWO_MANAGERS = "two_managers", Node, Error | Warning, "The cluster has two voting managers, so it loses its quorum if either one fails." {
+            in_swarm: "use one or three managers: run `docker node promote NODE` or `docker node demote NODE`",
+            level_in_swarm: Some(Level::Warning),
+        };
+        STORE_UNAVAILABLE = "store_unavailable", Node, Error, "This manager cannot use the etcd that holds the cluster state. Traffic continues, but changes to the cluster fail.";
+        STORE_FULL = "store_full", Node, Error, "The etcd that holds the cluster state has reached its size quota. Traffic continues, but changes to the cluster fail.";
+        STORE_ROLLED_BACK = "store_rolled_back", Node, Error, "The cluster state in etcd is outdated, missing or modified, usually because etcd was restored from a snapshot. This manager does not use that state.";
+        STORE_KEY_MISSING = "store_key_missing", Node, Error, "This manager lacks the key that encrypts the cluster state in etcd, and no other manager supplies it.";
+    }
 
-        // Problems with the configuration of network policies
-        POLICY_AUDIT_DEFAULT = "policy_audit_default", Subjects, "A Kubernetes pod network from an earlier release has network policies, but starts in audit mode. Denied connections pass until you run `overlay policy mode enforce`.";
-        POLICY_HOST_PATHS_AUDITED = "policy_host_paths_audited", Node, "Egress rules are only audited for connections to an endpoint's own node and for forwarded DNS queries. All rules are only audited on Docker's bridge `docker_gwbridge`. A cluster from release 0.5 or earlier starts in this mode. Run `overlay policy mode enforce --host-paths` to end it.";
-        POLICY_AUDIT_MIGRATION = "policy_audit_migration", Subjects, "A Kubernetes cluster is migrating from another pod network, so its network policies are in audit mode. Denied connections pass until you empty the setting `former_subnets`.";
-        POLICY_MIGRATION_ENFORCED = "policy_migration_enforced", Subjects, "A Kubernetes cluster is migrating from another pod network, but the policy mode for all networks is `enforce`. No selector matches the pods of the former network, so connections with these pods can be denied.";
-        POLICY_AUDIT_MODE = "policy_audit_mode", Subjects, "Audit mode is set for a network or a namespace, so connections that the network policies deny are only reported. This is a reminder, and does not change the exit status of `overlay status`.";
-        POLICY_NODES_OUTDATED = "policy_nodes_outdated", Node, "There are network policies, but some nodes run a release without them. The policies do not protect the endpoints on those nodes, and no selector matches those endpoints.";
-        POLICY_BYPASSED = "policy_bypassed", Subjects, "A network policy isolates a Docker container, but does not apply to all of the container's interfaces. Either the container is also in a Docker network of another driver, or the agent could not filter a port of Docker's bridge `docker_gwbridge`.";
-        POLICY_RETAINED_HIGH = "policy_retained_high", Any, "The policies and modes of removed networks use more than half of their limit, or the leader has discarded the oldest of them. Only managers report this problem.";
-        POLICY_UNDECODABLE = "policy_undecodable", Any, "This node cannot decode a network policy or a policy mode in the cluster state. Such a policy isolates its whole namespace in both directions, and such a mode enforces.";
+    // Problems with encryption keys and SAs
+    hidden_by [C::NODE_REMOVED] {
+        EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, Error, "No reachable manager or member has the secrets from which this node derives its encryption keys. The node needs them after each start of its agent and at each key rotation." {
+            delay: secs(6),
+            hidden_by: &[C::LOCKOUT],
+        };
+        NODE_CLONED = "node_cloned", Node, Error | Alarm, "Another agent runs with the identity of this node, for example because this host's disk was cloned.";
+        NODE_STATE_OUTDATED = "node_state_outdated", Node, Alarm, "This node was started from an old copy of its state directory, such as a disk snapshot. Other nodes have already seen a later start of its agent.";
+        NODE_RESUMED = "node_resumed", Node, Warning, "This host resumed from a memory snapshot within the last hour. The agent has discarded the old keys, but the packets until then may have reused AES-GCM nonces.";
+        PEER_CLONED = "peer_cloned", Node, Alarm, "Two agents claim to be the same remote node, which means that the disk of that node was cloned.";
+        PEER_KEY_INVALID = "peer_key_invalid", Node, Alarm, "Another node published an invalid public key, from which no encryption keys can be derived. Treat that node as compromised and evict it.";
+        MANAGER_STATE_OUTDATED = "manager_state_outdated", Node, Error | Alarm, "The managers were started from an old copy of their state, such as a disk snapshot. They lack changes that a node has already seen." {
+            in_kubernetes: AWAIT_TAKEOVER,
+        };
+        EVICTION_LOST = "eviction_lost", Node, Error, "The managers list a node as a member although this node has seen its eviction, usually after an older backup was restored. This node does not accept that node.";
+        REJOIN_PENDING = "rejoin_pending", Node, Warning, "The cluster was restored on a new host, and some nodes have not rejoined. The managers keep the old keys for these nodes, and lease no address blocks.";
+        EPOCH_SECRETS_CONFLICT = "epoch_secrets_conflict", Node, Alarm, "This node received two different secrets for the same key rotation. This means that two groups of managers are running independently of each other.";
+        TOO_MANY_EPOCHS = "too_many_epochs", Node, Alarm, "The cluster state lists more sets of encryption keys in use at the same time than this release supports. The managers run a different release.";
+        SA_INSTALL_FAILED = "sa_install_failed", Node, Alarm, "The kernel repeatedly refused to install the IPsec keys (security associations) for another node. Encrypted traffic with that node needs those keys.";
+        SA_NEAR_LIMIT = "sa_near_limit", Node, Warning, "The IPsec key (security association) for another node has used half of its packet limit, and the two agents have not replaced it. Encrypted traffic to that node stops at the limit.";
+        SA_OVERDUE = "sa_overdue", Node, Reminder, "This node and another node still use the IPsec keys (security associations) of a retired epoch, because they have not agreed on new ones. Their traffic continues until a key reaches its packet limit or its maximum age. This warning does not make `overlay status` fail." {
+            hidden_by: &[C::LOCKOUT],
+        };
+        SA_MISSING = "sa_missing", Node, Warning, "This node has no IPsec key (security association) for a node with which it shares an encrypted network, so it cannot receive encrypted traffic from that node." {
+            hidden_by: &[C::LOCKOUT],
+            in_cluster: ROTATE_KEYS,
+        };
+        SA_UNSAFE = "sa_unsafe", Node, Error | Warning, "The agent refuses to use an IPsec key (security association), because the key was used before, has disappeared from the kernel, or conflicts with one in the kernel. Encrypted traffic that needs the key is dropped until the keys are rotated." {
+            in_cluster: ROTATE_KEYS,
+        };
+        SA_FOREIGN = "sa_foreign", Node, Error | Warning, "The kernel has an IPsec key (security association) that the agent has no record of, under an identifier that the overlay needs. Encrypted traffic that needs this identifier is dropped until the keys are rotated." {
+            in_cluster: "run `overlay keys status` to see what is missing, and `overlay keys rotate` to generate new keys, or remove everything with `overlay dataplane clear`",
+        };
+        TRANSMIT_SLOT_MISSING = "transmit_slot_missing", Node, Error, "No encryption key is selected for sending to another node, so traffic to that node on encrypted networks is dropped." {
+            hidden_by: &[C::LOCKOUT],
+            in_cluster: ROTATE_KEYS,
+        };
+    }
 
-        // Problems of the Kubernetes integration
-        KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, "The agent cannot determine the name of its Kubernetes Node, or how to connect to the Kubernetes API server. As a warning: an annotation of its Node is invalid.";
-        KUBERNETES_API_UNREACHABLE = "kubernetes_api_unreachable", Node, "A request from the agent to the Kubernetes API server failed.";
-        KUBERNETES_OBJECT_MISSING = "kubernetes_object_missing", Node, "The Kubernetes Secret or Lease named `overlay` does not exist, and the agent cannot create it.";
-        KUBERNETES_CLUSTER_PENDING = "kubernetes_cluster_pending", Node, "The agents form their own cluster inside Kubernetes, and no node has published a join token for that cluster yet. This node is waiting to join it.";
-        KUBERNETES_CLUSTER_MISMATCH = "kubernetes_cluster_mismatch", Node, "The Kubernetes Secret with the join token belongs to a different overlay cluster than the one that this node has joined.";
-        KUBERNETES_MANAGER_TOKEN_MISSING = "kubernetes_manager_token_missing", Node, "This node needs to write to the Kubernetes API, but no `ovl-manager` pod on the node has given it the token that permits writing.";
-        KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, "The overlay's managers (not the Kubernetes control plane) have not elected a leader, so the overlay's cluster state cannot change.";
-        KUBERNETES_STATE_UNSAVED = "kubernetes_state_unsaved", Node, "The leader cannot save the overlay's cluster state in the Kubernetes API. As an error: no Node can join or get more addresses. As a warning: the cluster would not recover by itself from the loss of its managers.";
-        KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, "The Kubernetes Node object of this host lists no IP address that the agent can advertise to other nodes.";
-        KUBERNETES_NETWORK_FAILED = "kubernetes_network_failed", Any, "The agent cannot create the overlay network for pods.";
-        KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, "A setting cannot take effect, because the pod network or the overlay cluster was created with another value.";
-        KUBERNETES_CNI_INSTALL_FAILED = "kubernetes_cni_install_failed", Node, "The agent cannot install its CNI plugin or the CNI configuration on this Kubernetes Node.";
-        KUBERNETES_SERVICE_CIDR_UNKNOWN = "kubernetes_service_cidr_unknown", Node, "Kubernetes does not report its Service CIDR, so the agent estimates it. If the estimate is too wide, pods cannot reach other addresses in the estimated range. If it is too narrow, traffic to unassigned ClusterIPs outside it can leave the node unencrypted.";
-        KUBERNETES_POLICY_UNSUPPORTED = "kubernetes_policy_unsupported", Any, "The agent does not understand a part of a Kubernetes NetworkPolicy. That part allows no traffic, and the policy still isolates its pods.";
-        KUBERNETES_POD_DISCONNECTED = "kubernetes_pod_disconnected", Any, "A pod on this Kubernetes Node runs without a working network interface, and the agent has not restored that interface.";
-        KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "The agent failed to synchronize with Kubernetes for a reason that has no code of its own. The problem's message has the details.";
+    // Problems with the host's configuration
+    hidden_by [] {
+        VTEP_UNASSIGNED = "vtep_unassigned", Node, Error, "The IP address that this node uses for tunnel traffic to other nodes (its VTEP address) is not assigned to any of the host's network interfaces.";
+        XFRM_CONFLICT = "xfrm_conflict", Node, Error | Warning, "Other software on this host, such as a VPN, has IPsec (XFRM) policies or keys that interfere with the overlay's traffic.";
+        ESP_PORT_SHARED = "esp_port_shared", Node, Warning, "Other software on this host uses the UDP port that the `esp_in_udp_port` setting selects for the overlay's encrypted traffic.";
+        MARK_SHARED = "mark_shared", Node, Warning, "The overlay and other software use the same bits of the firewall mark (fwmark) on packets, so that software may overwrite the overlay's marks.";
+        NFT_MISSING = "nft_missing", Node, Warning, "The kernel has no nftables (module nf_tables), so processes on this host can inject packets into unencrypted networks.";
+        FIREWALL_TABLE_OWNED = "firewall_table_owned", Node, Warning, "Other software has an nftables firewall table that can drop the overlay's packets. Only that software can change the table, so the agent cannot add an exception.";
+        INTERFACE_PREFIX_RESERVED = "interface_prefix_reserved", Node, Reminder, "An interface of other software has a name that starts with `ovlg` or `ovle`. The overlay's firewall rules match these prefixes, and drop some of the interface's traffic.";
+        MODULE_FORBIDDEN = "module_forbidden", Node, Warning, "The host's configuration forbids loading a kernel module that every overlay network needs.";
+        IPV6_UNAVAILABLE = "ipv6_unavailable", Node, Error, "Another node receives tunnel traffic at an IPv6 address, but IPv6 is disabled in this host's kernel, so this node cannot send encrypted traffic to it.";
+        XDP_UNAVAILABLE = "xdp_unavailable", Node, Warning, "The driver of a host network interface rejected XDP, the kernel's fast path for received packets. Traffic still flows, with lower performance.";
+        MAP_SIZES_DIFFER = "map_sizes_differ", Node, Warning, "The `map_sizes` setting differs from the sizes of the tables (BPF maps) that are already in the kernel. The old sizes stay in effect until the data plane is cleared and set up again.";
+        DATA_PLANE_FAILED = "data_plane_failed", Any, Error, "The agent cannot read or update the overlay's network configuration in the kernel, so changes may not take effect on this node." {
+            remedy: RUN_DOCTOR,
+        };
+        KERNEL_CHANGE_FAILED = "kernel_change_failed", Any, Error, "The agent could not make one change to the kernel's network configuration, such as adding an interface or a route, or skipped the change because an earlier one failed." {
+            remedy: RUN_DOCTOR,
+        };
+        KERNEL_CHANGE_REVERTED = "kernel_change_reverted", Any, Error, "Other software on this host keeps undoing a change that the agent makes to the kernel's network configuration.";
+    }
 
-        // Problems reported by the cluster-wide overview
-        HOST_OUTDATED = "host_outdated", Node, "Only release 0.5 reports this code. A host runs a release without cluster-wide queries such as `overlay status --cluster`.";
-        HOST_REFUSED = "host_refused", Node, "A host refused the connection for a cluster-wide query, so its data is missing from the result. Its agent may not be running.";
-        HOST_SLOW = "host_slow", Node, "A host responded too slowly to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";
-        HOST_UNREACHABLE = "host_unreachable", Node, "A host did not respond to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";
-        HOST_QUERY_FAILED = "host_query_failed", Node, "A host responded to a cluster-wide query with an error or an invalid response, so its data is missing from the result.";
-        LINK_SATURATED = "link_saturated", Node, "The traffic on a host's network interface is close to the link speed, which limits throughput.";
-        QUEUE_DROPS = "queue_drops", Node, "A host's network interface drops packets because its queues are full.";
-        CPU_SATURATED = "cpu_saturated", Node, "One CPU of a host spends most of its time processing packets (soft interrupts), which limits throughput.";
-        FLOWS_TRUNCATED = "flows_truncated", Node, "A host has more matching connections than it can report in one response, so the list from `overlay flows` is incomplete.";
-        FLOWS_UNCOUNTED = "flows_uncounted", Node, "The table in which a host counts traffic per connection is full. Some connections are not counted, so the reported traffic rates are too low.";
-        NETWORKS_HIDDEN = "networks_hidden", Subjects, "The result omits some networks, because the query came from a worker that may not see them. Run the command on a manager to see all networks.";
-        PROBLEM_HIDDEN = "problem_hidden", Node, "A host has a problem whose details could reveal a network that this worker may not see. Run the command on a manager to see the details.";
+    // Problems on the underlay paths to peers
+    hidden_by [C::NODE_REMOVED] {
+        PEER_ROUTE_MISSING = "peer_route_missing", Node, Error, "This host has no route to the IP address of another node, so it cannot send container traffic to that node.";
+        PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, Error, "The host's route to another node uses a network interface that cannot carry the overlay's packets.";
+        XFRM_DISABLED = "xfrm_disabled", Node, Error, "The `disable_xfrm` sysctl turns off IPsec on the network interface through which this host reaches another node, so traffic to that node cannot be encrypted.";
+        PATH_BLOCKED = "path_blocked", Node, Error, "Another node does not respond to test packets sent through the tunnel. If it responds over TCP at the same address, a host or a device between the hosts drops VXLAN (unencrypted networks) or IPsec ESP (encrypted networks). Otherwise the address may be outdated, or the network may be down." {
+            hidden_by: &[C::LOCKOUT],
+        };
+        PATH_CLOSED = "path_closed", Node, Error, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
+        HOST_DNS_FAILED = "host_dns_failed", Node, Error, "The host has opted in to the names of a network, but cannot resolve all of them.";
+        HOST_ATTACH_FAILED = "host_attach_failed", Node, Error, "The agent cannot attach this host to a network as the cluster file specifies.";
+        PEER_RELAYED = "peer_relayed", Node, Reminder, "This node has no direct path to another node, so a relay forwards their encrypted traffic. This warning does not change the exit status of `overlay status`." {
+            remedy: "no action is needed if the nodes are behind NAT or have no IP family in common; otherwise, check the routes and the firewalls between them",
+        };
+        PEER_BEHIND_NAT = "peer_behind_nat", Node, Error, "Another node responds to UDP at none of its addresses. This happens if both nodes are behind NAT routers in different sites, and neither router forwards the UDP port." {
+            hidden_by: &[C::LOCKOUT],
+        };
+        PEER_FAMILY_MISMATCH = "peer_family_mismatch", Node, Error, "Another node has only IPv4 addresses and this node only IPv6 addresses, or the reverse. The two nodes cannot exchange traffic." {
+            remedy: "give one side an address in both IP families, and run `overlay node update --advertise IPV4,IPV6 NODE` on a manager",
+        };
+        SOURCE_ADDRESS_MISMATCH = "source_address_mismatch", Node, Error, "Another node does not respond, and this host's route to it has a source address other than the one from which this node sends. The advertised address may be unreachable from that node.";
+        PLAIN_NETWORK_ACROSS_NAT = "plain_network_across_nat", Node, Error, "This node shares an unencrypted network with a node that it reaches through NAT. Only encrypted networks cross NAT.";
+        PATH_MTU_TOO_SMALL = "path_mtu_too_small", Node, Error, "The MTU of the path to another node is too small for the overlay network's MTU, so large packets from containers are lost.";
+    }
+
+    // Problems of networks, endpoints and services
+    hidden_by [C::NODE_REMOVED] {
+        NETWORK_ROUTE_OVERLAP = "network_route_overlap", Subjects, Warning, "The subnet of an overlay network overlaps a route of this host, so the network's containers on this host cannot reach the addresses behind that route.";
+        NETWORK_VNI_SHARED = "network_vni_shared", Subjects, Warning, "A VXLAN interface of other software uses the same VXLAN ID (VNI) and UDP port as an overlay network. That interface receives no traffic from the cluster's other nodes.";
+        NETWORK_IPSEC_UNAVAILABLE = "network_ipsec_unavailable", Subjects, Error, "This node drops the traffic of an encrypted network, because its kernel lacks IPsec support.";
+        NETWORK_MODULE_FORBIDDEN = "network_module_forbidden", Subjects, Error | Warning, "An encrypted network cannot work on this node, because the host's configuration forbids loading a kernel module that IPsec needs.";
+        NETWORK_EGRESS_BLOCKED = "network_egress_blocked", Subjects, Warning, "The host's firewall blocks outbound traffic (egress) from all containers of a network to destinations outside the overlay.";
+        NETWORK_NFT_MISSING = "network_nft_missing", Subjects, Error, "This node drops the traffic of an encrypted network, because the kernel has no nftables (module nf_tables).";
+        NETWORK_XFRM_CONFLICT = "network_xfrm_conflict", Subjects, Error, "This node drops the traffic of an encrypted network, because IPsec (XFRM) policies of other software would let that traffic bypass the overlay's encryption.";
+        NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, Error, "This node drops the traffic of a network, because each broadcast would have to be copied to more destinations than the data plane supports.";
+        NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, Error, "This node drops the traffic of a network, because the network's MTU cannot be determined, is too small, or is too large for the network between the hosts.";
+        NETWORK_CHANGE_BLOCKED = "network_change_blocked", Subjects, Warning, "A pending change of a network would stop the network's traffic on this node, so the managers will not make the change.";
+        NETWORK_ENCRYPTING = "network_encrypting", Subjects, Warning, "The managers are turning a network's encryption on. The network's traffic is not protected until every node has confirmed the change.";
+        NETWORK_ENCRYPTION_LOST = "network_encryption_lost", Subjects, Error, "The managers list a network as unencrypted although this node has seen its encryption, usually after an older backup was restored. This node keeps encrypting the network, and has no traffic with nodes that do not.";
+        NETWORK_NODE_CUT_OFF = "network_node_cut_off", Subjects, Warning, "Some nodes were unreachable when a network was encrypted, and have not confirmed the change. These nodes may still send the network's traffic as cleartext, and the other nodes drop that traffic. Only managers report this." {
+            remedy: "start the agent there and let it reach a manager, or remove the node with `overlay node rm --force`",
+        };
+        NETWORK_UNENCRYPTED = "network_unencrypted", Subjects, Warning, "The cluster refuses new unencrypted networks, but a network from before that setting is not encrypted yet.";
+        NETWORK_ROUTE_DIVERTED = "network_route_diverted", Subjects, Warning, "A routing rule of other software keeps the host's packets for a network's containers from the gateway. The agent drops these packets, so the host cannot reach the containers, and egress and published ports do not work.";
+        SENDER_BLOCKED = "sender_blocked", Any, Warning, "One of the overlay's rules keeps dropping the connections of this host, of a container or virtual machine on one of its bridges, or to a port that the host's own firewall forwards. The problem names the sender and the rule." {
+            delay: secs(10),
+        };
+        SENDER_ISOLATED = "sender_isolated", Any, Reminder, "One of the overlay's rules keeps dropping the connections of an endpoint on this host, as the network's settings intend. The problem names the endpoint, the rule and the setting. This is a reminder, and does not change the exit status of `overlay status`." {
+            delay: secs(10),
+        };
+        DNS_FORWARDING_FAILED = "dns_forwarding_failed", Node, Warning, "The DNS queries that the agent forwards for containers keep getting no response, so containers cannot resolve names outside the overlay." {
+            delay: secs(10),
+            hidden_by: &[C::UPLINK_NO_CARRIER],
+            remedy: "check that the host reaches the servers in /etc/resolv.conf, or set `dns.upstream` in the agent's configuration",
+        };
+        NETWORK_ADDRESSES_EXHAUSTED = "network_addresses_exhausted", Subjects, Error, "Requests to attach a container or to reserve an address keep failing, because this node has no free address in the network and cannot lease more." {
+            delay: secs(10),
+            retention: secs(120),
+        };
+        GATEWAY_FAILED = "gateway_failed", Any, Error, "The agent cannot create or remove a gateway, the interface that connects the host itself to an overlay network." {
+            remedy: RUN_DOCTOR,
+        };
+        FLOATING_ADDRESS_CONFLICT = "floating_address_conflict", Subjects, Warning, "A container on this host has a floating address on its interface, but another container holds that address. The containers may not be receiving each other's VRRP advertisements (split brain).";
+        OWNED_SUBNET_ROUTE_OVERLAP = "owned_subnet_route_overlap", Subjects, Warning, "A subnet that a container on this host routes overlaps one of the host's own routes, so the machines in that subnet have no outbound access (egress).";
+        OWNED_SUBNET_REFUSED = "owned_subnet_refused", Any, Error, "This node does not route a subnet that a container on a worker owns, because the managers do not allow the subnet or this host reaches it directly.";
+        OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, Error, "The agent cannot update the managers' record of the subnets that containers on this node route. A subnet that is no longer in use may stay reserved for this node." {
+            hidden_by: &[C::LOCKOUT],
+        };
+        ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, Error, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";
+        ENDPOINT_INTERFACE_CHANGED = "endpoint_interface_changed", Subjects, Reminder, "Containers have changed their overlay interfaces, for example by deleting a route or by adding the interface to a bridge. VPN clients and virtual machines do this on purpose, so the agent does not undo the changes. This warning does not make `overlay status` fail.";
+        ENDPOINT_INTERFACE_DELETED = "endpoint_interface_deleted", Subjects, Reminder, "The overlay interface of a running container was deleted, from inside the container or on the host. The agent does not recreate it. This warning does not make `overlay status` fail.";
+        ENDPOINT_NETWORK_MISSING = "endpoint_network_missing", Subjects, Error, "An endpoint is disconnected, because this node no longer has the endpoint's network. A restore from a backup that lacks the network causes this, for example.";
+        ENDPOINT_ADDRESS_UNLEASED = "endpoint_address_unleased", Subjects, Error, "Other nodes ignore an endpoint of this node, because the managers have not leased the endpoint's address to this node. A restore can cause this, and so can a join after `overlay node rm`.";
+        ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, Warning, "A container's interface has no IPv6, because its MTU is below the 1280 bytes that IPv6 requires.";
+        ENDPOINT_PORT_UNPUBLISHED = "endpoint_port_unpublished", Subjects, Warning, "A Podman or containerd container requests a published port, but none of its networks can publish it." {
+            remedy: "run `overlay network update --opt gateway NETWORK` on a manager, or connect the container to a network that has a gateway",
+        };
+        ENDPOINT_SHAPING_UNAVAILABLE = "endpoint_shaping_unavailable", Subjects, Warning, "A limit on the rate at which a container sends cannot take effect, because the host lacks the kernel module macvlan or nf_tables.";
+        ENDPOINT_REJECTED = "endpoint_rejected", Subjects, Warning, "Another node announced a container interface (endpoint) with an IP or MAC address that is invalid, that is already in use, or that the announcing node is not allowed to use. This node ignores that endpoint.";
+        POLICY_IDENTITY_PENDING = "policy_identity_pending", Subjects, Warning, "The agent has not yet read the labels of a container or pod from Docker or Kubernetes. Network policies isolate the endpoint until then, and none of their rules applies to it.";
+        POLICY_IDENTITY_UNPUBLISHED = "policy_identity_unpublished", Subjects, Warning, "This node cannot announce the labels of an endpoint to the other nodes, usually because the labels are too large. Selectors of network policies on other nodes do not match that endpoint.";
+        POLICY_RULES_FULL = "policy_rules_full", Subjects, Error | Warning, "The network policies of a container need more rules than the kernel table (BPF map) on its host can hold, so all of its connections in one direction are denied.";
+        POLICY_BLOCKS_FULL = "policy_blocks_full", Subjects, Warning, "The network policies on this host have more address ranges (`ipBlock`) than the kernel table (BPF map) can hold. The ranges of the largest policies allow no connections.";
+        POLICY_SELECTORS_FULL = "policy_selectors_full", Subjects, Warning, "An address matches more peers of this host's network policies than the data plane supports, so some allowed connections with that address are denied.";
+        SERVICE_NO_BACKEND = "service_no_backend", Subjects, Error, "A service or ClusterIP has refused a client of this node within the last hour, and has no ready backend.";
+        SERVICE_BACKENDS_FULL = "service_backends_full", Any, Warning, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
+        PUBLISHED_PORT_IN_USE = "published_port_in_use", Subjects, Warning, "A process or an endpoint on this node uses a port that a service publishes. The process or endpoint keeps the port, so clients cannot reach the service there.";
+        PUBLISHED_PORTS_UNCHECKED = "published_ports_unchecked", Node, Error, "The agent cannot list the host's sockets, so it does not open newly published ports of services.";
+        PUBLISHED_SERVICE_NODE_OUTDATED = "published_service_node_outdated", Node, Warning, "Only release 0.5 reports this code. A service publishes ports, but some nodes run a release without the routing mesh.";
+        SERVICE_PORTS_FULL = "service_ports_full", Any, Warning, "There are more service ports or backends than the eBPF load balancer supports. The host's own rules (such as those of kube-proxy) handle the remaining services, whose backends do not see the client addresses.";
+        PUBLISHED_PORTS_FULL = "published_ports_full", Any, Warning, "The kernel table (BPF map) of the ports at which this host's backends accept clients from outside the cluster is full. Some backends on this host reject those clients.";
+        SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, Error, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected, and more than half of it is still in use. Established connections are not affected.";
+        SERVICE_CONNECTIONS_HIGH = "service_connections_high", Subjects, Warning, "One container holds a large share of its host's table of connections to services, and is approaching its quota.";
+        SERVICE_QUOTA_REACHED = "service_quota_reached", Subjects, Error, "A container has reached its quota in its host's table of connections to services, so its new connections to services are rejected.";
+        SERVICE_SOURCE_PORTS_EXHAUSTED = "service_source_ports_exhausted", Subjects, Error, "A container has used up its source ports for one port of a service's backend, so its new connections to that port are rejected.";
+        POLICY_CONNECTIONS_FULL = "policy_connections_full", Node, Warning, "The kernel table (BPF map) of the connections that network policies allow was full within the last hour, so new connections were dropped.";
+        POLICY_CONNECTIONS_HIGH = "policy_connections_high", Subjects, Warning, "More than half of a host's table of the connections that network policies allow is in use. The problem names the container that holds the most entries, and therefore loses entries first.";
+        REPORT_TABLE_HIGH = "report_table_high", Subjects, Reminder, "A host's table of policy denials or of monitored flows is nearly full. The problem names the sender that caused the most entries, whose traffic is reported in less detail. Forwarding, enforcement and the exit status of `overlay status` are not affected.";
+        EXTERNAL_CONNECTIONS_FULL = "external_connections_full", Node, Error, "The kernel table (BPF map) of connections from clients outside the cluster to published services is full or nearly full, so new connections are rejected. Connections between containers are not affected.";
+        EXTERNAL_CONNECTIONS_HIGH = "external_connections_high", Subjects, Warning, "A host has rejected connections from clients outside the cluster. The problem names the published service or the backend that holds the most entries in the table of those connections.";
+    }
+
+    // Problems of the Docker integration
+    hidden_by [C::NODE_REMOVED] {
+        DOCKER_IPV6_ONLY_UNSUPPORTED = "docker_ipv6_only_unsupported", Subjects, Warning, "The cluster has an IPv6-only network, but the Docker version on this host cannot create such networks, so its containers cannot use that network." {
+            remedy: "upgrade Docker, or attach containers with `overlay endpoint attach`",
+        };
+        DOCKER_NETWORK_MISSING = "docker_network_missing", Any, Warning, "The agent could not create one of the cluster's networks in Docker on this host, so `docker run --network` cannot use it here." {
+            remedy: "containers can still be attached with `overlay endpoint attach`",
+        };
+        DOCKER_NETWORK_UNUSABLE = "docker_network_unusable", Any, Warning, "A Docker network on this host uses the overlay's driver but does not correspond to a network of the cluster, so containers cannot start in it.";
+        DOCKER_NETWORK_NAME_TAKEN = "docker_network_name_taken", Subjects, Warning, "One of the cluster's networks cannot be added to Docker on this host, because an unrelated Docker network already has the same name.";
+        DOCKER_NETWORK_SUBNET_TAKEN = "docker_network_subnet_taken", Subjects, Warning, "A Docker network on this host cannot be used, because a cluster network with a different name already has the same subnet.";
+        DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, Warning, "A running Docker container has lost its interface in an overlay network, so it cannot send or receive traffic on that network.";
+        DOCKER_NETNS_UNREACHABLE = "docker_netns_unreachable", Subjects, Error, "The agent cannot enter the network namespace of a running Docker container. The container cannot resolve names across hosts, and overlay traffic can take the container's default route." {
+            remedy: "run the agent as root in the host's PID namespace, with CAP_SYS_ADMIN and CAP_SYS_PTRACE, or start the Docker daemon without `--exec-root`",
+        };
+        DOCKER_PLUGIN_OUTDATED = "docker_plugin_outdated", Any, Warning, "The agent cannot replace the Docker plugin of release 0.6 or earlier. With that plugin, the Docker daemon cannot start after the overlay has been removed." {
+            remedy: "run `overlay docker enable-swarm`",
+        };
+        DOCKER_EGRESS_OFF = "docker_egress_off", Subjects, Reminder, "A Docker container in an encrypted network has no egress, because the cluster's default is off or was off when the container started. This is a reminder, and does not change the exit status of `overlay status`.";
+        DOCKER_BUILTIN_DRIVER = "docker_builtin_driver", Any, Reminder, "Networks of the Docker Swarm use Docker's own overlay driver, so the overlay neither carries nor encrypts their traffic. This is a reminder, and does not change the exit status of `overlay status`." {
+            remedy: "`docker stack deploy` does not change an existing network, so add a network with another name and the driver `ovl:latest` to the services, and then remove the old network",
+        };
+        DOCKER_RESTART_FAILED = "docker_restart_failed", Any, Warning, "A Docker container that uses an overlay network should be running according to its restart policy, but it fails to start.";
+        DOCKER_REQUEST_REFUSED = "docker_request_refused", Any, Warning, "The agent refused a request of the Docker daemon, or cannot apply a network or service of Docker Swarm. Docker does not show such errors to the user." {
+            retention: secs(600),
+        };
+        DOCKER_EVENTS_REFUSED = "docker_events_refused", Node, Warning, "The Docker daemon refuses the agent's subscription to its events, so the agent does not follow the swarm or renamed containers." {
+            delay: secs(10),
+            remedy: "allow `GET /events` in the authorization plugin or proxy of the Docker daemon",
+        };
+        DOCKER_SWARM_TASK_UNALLOCATED = "docker_swarm_task_unallocated", Any, Warning, "Docker Swarm cannot allocate the addresses of tasks in an overlay network, so these tasks stay in the state New. Only swarm managers report this." {
+            remedy: "the subnet is probably full: scale down or remove services, or move them to a network with a larger `--subnet`; the log of the Docker daemon on the swarm's leader has the cause",
+        };
+        DOCKER_SWARM_UNMANAGED = "docker_swarm_unmanaged", Any, Warning, "No manager of the Docker Swarm on this host is also a manager of the cluster, so Swarm services cannot use overlay networks.";
+        DOCKER_SWARM_PORT_CLOSED = "docker_swarm_port_closed", Subjects, Warning, "A Swarm service publishes an SCTP port in a network with ingress policies. Policies cannot filter that port, so the agent has closed it.";
+        DOCKER_SWARM_INGRESS_DOWN = "docker_swarm_ingress_down", Any, Warning, "Docker could not create its own ingress network on this host, because the host joined a swarm before the agent shared the VXLAN port." {
+            remedy: "the port is now shared; run `overlay docker enable-swarm` and wait 20 seconds, or restart Docker",
+        };
+        DOCKER_SWARM_NODE_MISSING = "docker_swarm_node_missing", Any, Warning, "A node of the Docker Swarm is not a member of the cluster or lacks the plugin, so it runs no task of an overlay network.";
+        DOCKER_SWARM_SYNC_FAILED = "docker_swarm_sync_failed", Any, Warning, "The agent cannot make this host or the cluster follow the Docker Swarm." {
+            delay: secs(10),
+            remedy: "check `docker node ls`; the agent retries by itself",
+        };
+        DOCKER_SWARM_KEYS_UNLOCKED = "docker_swarm_keys_unlocked", Any, Warning, "The Docker Swarm has autolock, but this manager stores the key of the cluster's CA without an unlock key." {
+            remedy: "run `overlay autolock on` on each manager",
+        };
+    }
+
+    // Problems with the configuration of network policies
+    hidden_by [C::NODE_REMOVED] {
+        POLICY_AUDIT_DEFAULT = "policy_audit_default", Subjects, Warning, "A Kubernetes pod network from an earlier release has network policies, but starts in audit mode. Denied connections pass until you run `overlay policy mode enforce`.";
+        POLICY_HOST_PATHS_AUDITED = "policy_host_paths_audited", Node, Reminder, "Egress rules are only audited for connections to an endpoint's own node and for forwarded DNS queries. All rules are only audited on Docker's bridge `docker_gwbridge`. A cluster from release 0.5 or earlier starts in this mode. Run `overlay policy mode enforce --host-paths` to end it.";
+        POLICY_AUDIT_MIGRATION = "policy_audit_migration", Subjects, Warning, "A Kubernetes cluster is migrating from another pod network, so its network policies are in audit mode. Denied connections pass until you empty the setting `former_subnets`.";
+        POLICY_MIGRATION_ENFORCED = "policy_migration_enforced", Subjects, Warning, "A Kubernetes cluster is migrating from another pod network, but the policy mode for all networks is `enforce`. No selector matches the pods of the former network, so connections with these pods can be denied.";
+        POLICY_AUDIT_MODE = "policy_audit_mode", Subjects, Reminder, "Audit mode is set for a network or a namespace, so connections that the network policies deny are only reported. This is a reminder, and does not change the exit status of `overlay status`.";
+        POLICY_NODES_OUTDATED = "policy_nodes_outdated", Node, Warning, "There are network policies, but some nodes run a release without them. The policies do not protect the endpoints on those nodes, and no selector matches those endpoints.";
+        POLICY_BYPASSED = "policy_bypassed", Subjects, Warning | Error, "A network policy isolates a Docker container, but does not apply to all of the container's interfaces. Either the container is also in a Docker network of another driver, or the agent could not filter a port of Docker's bridge `docker_gwbridge`.";
+        POLICY_RETAINED_HIGH = "policy_retained_high", Any, Warning, "The policies and modes of removed networks use more than half of their limit, or the leader has discarded the oldest of them. Only managers report this problem.";
+        POLICY_UNDECODABLE = "policy_undecodable", Any, Error, "This node cannot decode a network policy or a policy mode in the cluster state. Such a policy isolates its whole namespace in both directions, and such a mode enforces.";
+    }
+
+    // Problems of the Kubernetes integration
+    hidden_by [] {
+        KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, Error | Warning, "The agent cannot determine the name of its Kubernetes Node, or how to connect to the Kubernetes API server. As a warning: an annotation of its Node is invalid.";
+        KUBERNETES_API_UNREACHABLE = "kubernetes_api_unreachable", Node, Error | Warning, "A request from the agent to the Kubernetes API server failed.";
+        KUBERNETES_OBJECT_MISSING = "kubernetes_object_missing", Node, Error, "The Kubernetes Secret or Lease named `overlay` does not exist, and the agent cannot create it.";
+        KUBERNETES_CLUSTER_PENDING = "kubernetes_cluster_pending", Node, Warning, "The agents form their own cluster inside Kubernetes, and no node has published a join token for that cluster yet. This node is waiting to join it.";
+        KUBERNETES_CLUSTER_MISMATCH = "kubernetes_cluster_mismatch", Node, Error, "The Kubernetes Secret with the join token belongs to a different overlay cluster than the one that this node has joined.";
+        KUBERNETES_MANAGER_TOKEN_MISSING = "kubernetes_manager_token_missing", Node, Warning, "This node needs to write to the Kubernetes API, but no `ovl-manager` pod on the node has given it the token that permits writing.";
+        KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, Error, "The overlay's managers (not the Kubernetes control plane) have not elected a leader, so the overlay's cluster state cannot change.";
+        KUBERNETES_STATE_UNSAVED = "kubernetes_state_unsaved", Node, Error | Warning, "The leader cannot save the overlay's cluster state in the Kubernetes API. As an error: no Node can join or get more addresses. As a warning: the cluster would not recover by itself from the loss of its managers.";
+        KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, Error | Warning, "The Kubernetes Node object of this host lists no IP address that the agent can advertise to other nodes.";
+        KUBERNETES_NETWORK_FAILED = "kubernetes_network_failed", Any, Error, "The agent cannot create the overlay network for pods.";
+        KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, Error, "A setting cannot take effect, because the pod network or the overlay cluster was created with another value.";
+        KUBERNETES_CNI_INSTALL_FAILED = "kubernetes_cni_install_failed", Node, Error, "The agent cannot install its CNI plugin or the CNI configuration on this Kubernetes Node.";
+        KUBERNETES_SERVICE_CIDR_UNKNOWN = "kubernetes_service_cidr_unknown", Node, Warning, "Kubernetes does not report its Service CIDR, so the agent estimates it. If the estimate is too wide, pods cannot reach other addresses in the estimated range. If it is too narrow, traffic to unassigned ClusterIPs outside it can leave the node unencrypted.";
+        KUBERNETES_POLICY_UNSUPPORTED = "kubernetes_policy_unsupported", Any, Warning, "The agent does not understand a part of a Kubernetes NetworkPolicy. That part allows no traffic, and the policy still isolates its pods.";
+        KUBERNETES_POD_DISCONNECTED = "kubernetes_pod_disconnected", Any, Warning, "A pod on this Kubernetes Node runs without a working network interface, and the agent has not restored that interface.";
+        KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, Error | Warning, "The agent failed to synchronize with Kubernetes for a reason that has no code of its own. The problem's message has the details." {
+            remedy: RUN_DOCTOR,
+        };
+    }
+
+    // Problems reported by the cluster-wide overview
+    hidden_by [] {
+        HOST_OUTDATED = "host_outdated", Node, Warning, "Only release 0.5 reports this code. A host runs a release without cluster-wide queries such as `overlay status --cluster`.";
+        HOST_REFUSED = "host_refused", Node, Error, "A host refused the connection for a cluster-wide query, so its data is missing from the result. Its agent may not be running.";
+        HOST_SLOW = "host_slow", Node, Error, "A host responded too slowly to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";
+        HOST_UNREACHABLE = "host_unreachable", Node, Error, "A host did not respond to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";
+        HOST_QUERY_FAILED = "host_query_failed", Node, Error, "A host responded to a cluster-wide query with an error or an invalid response, so its data is missing from the result.";
+        LINK_SATURATED = "link_saturated", Node, Warning, "The traffic on a host's network interface is close to the link speed, which limits throughput.";
+        QUEUE_DROPS = "queue_drops", Node, Warning, "A host's network interface drops packets because its queues are full.";
+        CPU_SATURATED = "cpu_saturated", Node, Warning, "One CPU of a host spends most of its time processing packets (soft interrupts), which limits throughput.";
+        FLOWS_TRUNCATED = "flows_truncated", Node, Warning, "A host has more matching connections than it can report in one response, so the list from `overlay flows` is incomplete.";
+        FLOWS_UNCOUNTED = "flows_uncounted", Node, Warning, "The table in which a host counts traffic per connection is full. Some connections are not counted, so the reported traffic rates are too low." {
+            remedy: "run `overlay peers` on that host to see the totals",
+        };
+        NETWORKS_HIDDEN = "networks_hidden", Subjects, Warning, "The result omits some networks, because the query came from a worker that may not see them. Run the command on a manager to see all networks." {
+            remedy: "query a manager instead",
+        };
+        PROBLEM_HIDDEN = "problem_hidden", Node, Error | Warning | Alarm, "A host has a problem whose details could reveal a network that this worker may not see. Run the command on a manager to see the details." {
+            remedy: "query a manager instead",
+        };
     }
 }

@@ -168,6 +168,24 @@ async fn responses_with_wrong_id_or_question_are_ignored() {
 }
 
 #[tokio::test]
+async fn resolver_that_keeps_failing_is_reported_until_it_is_replaced() {
+    let dead = unresponsive_resolver().await;
+    let forwarder = Forwarder::new(vec![dead], limits());
+    tokio::time::pause();
+    for (name, reported) in [("db.", 0), ("example.com.", 1)] {
+        for _ in 0..3 {
+            assert_eq!(forwarder.failures().len(), 0);
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            forwarder.forward(&query(name, Transport::Udp)).await;
+        }
+        assert_eq!(forwarder.failures().len(), reported, "{name}");
+    }
+    assert!(forwarder.failures()[0].contains(&dead.to_string()));
+    forwarder.set_resolvers(vec![working_resolver(1).await]);
+    assert_eq!(forwarder.failures().len(), 0);
+}
+
+#[tokio::test]
 async fn dns_forwarder_returns_servfail_in_time_if_no_resolver_responds() {
     let failure = (4711, ResponseCode::ServFail, vec![]);
     let started = Instant::now();

@@ -123,17 +123,19 @@ impl Agent {
         let integrations = &options.integrations;
         let current = Arc::new(CurrentNode::new());
         let problems = Arc::new(ReportedProblems::default());
+        let dns = dns.map(Arc::new);
         let status = Arc::new(StatusReporter::new(
             current.clone(),
             problems.clone(),
             pins.clone(),
             integrations.clone(),
+            dns.clone(),
         ));
         let sampler = Arc::new(OverviewSampler::new(status.clone()));
 
         let resolvers = Arc::new(Resolvers::new(
             current.clone(),
-            dns.map(Arc::new),
+            dns,
             integrations.clone(),
             &options.directories.state,
         ));

@@ -32,7 +32,7 @@ use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{net::TcpListener, sync::watch, time::sleep};
 
 pub use self::{collector::MetricsCollector, format::TextFormat};
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 
 use self::server::MetricsServer;
 use super::agent::ReportedProblems;
@@ -80,11 +80,6 @@ fn bind_problem(address: SocketAddr, error: &io::Error) -> Problem {
             "set another address in `metrics.listen` and restart the agent",
         ),
     };
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::METRICS_UNAVAILABLE,
-        subjects: Vec::new(),
-        message: format!("cannot serve metrics at {address}: {reason}"),
-        remedy: remedy.to_owned(),
-    }
+    let message = format!("cannot serve metrics at {address}: {reason}");
+    Problem::of(ProblemCode::METRICS_UNAVAILABLE, message).with_remedy(remedy)
 }

@@ -88,7 +88,7 @@ pub(crate) fn findings(view: &ClusterView) -> Vec<Finding> {
             "the managers list node {name} as a member, but this node has seen its eviction and \
              does not accept it{LABELLED_REMEDY}run `overlay node rm --force {node}` on a manager"
         );
-        Finding::error(ProblemCode::EVICTION_LOST, text).with_subjects([Subject::node(&name)])
+        Finding::new(ProblemCode::EVICTION_LOST, text).with_subjects([Subject::node(&name)])
     });
     findings.collect()
 }

@@ -75,7 +75,7 @@ impl PollHistory {
         self.missing_quorums >= managers.max(1)
     }
 
-    fn stale_reason(&self, now: Instant) -> Option<StaleReason> {
+    pub fn stale_reason(&self, now: Instant) -> Option<StaleReason> {
         if self.missing_quorums > 0 {
             return Some(StaleReason::NoQuorum);
         }

@@ -24,6 +24,8 @@ enum Authentication {
     Failed {
         observation: String,
         remedy: &'static str,
+        /// False if another host may have taken the address of a lost manager.
+        is_conclusive: bool,
     },
 }
 
@@ -31,6 +33,7 @@ impl Authentication {
     fn from_error(error: &ClientError) -> Self {
         let failed = |observation, is_about_time| Self::Failed {
             observation,
+            is_conclusive: is_about_time || matches!(error, ClientError::Alert { .. }),
             remedy: if is_about_time {
                 CLOCK_REMEDY
             } else {
@@ -88,6 +91,17 @@ impl LockoutDetector {
         self.0.insert(manager, result);
     }
 
+    /// Whether `manager` has rejected this node, or one of the two has a wrong clock.
+    pub fn is_conclusive(&self, manager: &NodeId) -> bool {
+        matches!(
+            self.0.get(manager),
+            Some(Authentication::Failed {
+                is_conclusive: true,
+                ..
+            })
+        )
+    }
+
     /// Describes the lockout, if all `managers` have been tried, none has authenticated, and at
     /// least one has failed to authenticate.
     pub fn lockout(&self, managers: impl Iterator<Item = NodeId>) -> Option<Message> {
@@ -99,6 +113,7 @@ impl LockoutDetector {
                 Authentication::Failed {
                     observation,
                     remedy,
+                    ..
                 } => {
                     observations.push(observation.as_str());
                     first_remedy.get_or_insert(*remedy);
@@ -155,22 +170,33 @@ mod tests {
         };
         let (expected, actual) = (id(1), id(9));
         let now = overlay_primitives::time::Timestamp::from_secs(1);
-        for (error, remedy) in [
-            (alert(AlertDescription::CertificateUnknown), JOIN_REMEDY),
-            (alert(AlertDescription::CertificateExpired), CLOCK_REMEDY),
+        for (error, remedy, is_conclusive) in [
+            (
+                alert(AlertDescription::CertificateUnknown),
+                JOIN_REMEDY,
+                true,
+            ),
+            (
+                alert(AlertDescription::CertificateExpired),
+                CLOCK_REMEDY,
+                true,
+            ),
             (
                 rejected(CertificateError::UnexpectedNode { expected, actual }),
                 JOIN_REMEDY,
+                false,
             ),
             (
                 rejected(CertificateError::NotYetValid { begins: now, now }),
                 CLOCK_REMEDY,
+                true,
             ),
         ] {
             let mut detector = LockoutDetector::default();
             detector.record(id(1), Some(&error));
             let message = detector.lockout([id(1)].into_iter());
             assert_eq!(message.expect("a lockout").remedy(), remedy, "{error}");
+            assert_eq!(detector.is_conclusive(&id(1)), is_conclusive, "{error}");
         }
     }
 }

@@ -271,6 +271,12 @@ impl Upstream {
         lockout.filter(|_| !self.has_current_manager())
     }
 
+    /// Whether a [`Self::lockout`] explains the node's other failures.
+    pub(crate) fn is_lockout_conclusive(&self) -> bool {
+        let state = self.state.lock();
+        (state.managers.iter()).any(|(manager, _)| state.lockouts.is_conclusive(manager))
+    }
+
     /// Fetches the changes to the view since version `have`, or the full view if `have` is `None`.
     pub async fn pull_view(&self, have: Option<ViewVersion>) -> Result<ViewUpdate, UpstreamError> {
         expect_update(self.request(MemberRequest::PullView { have }).await?)

@@ -79,14 +79,16 @@ impl NodeRuntime {
         }
         let network = request.network.clone();
         let is_assigned = network_of_assigned(&self.machine.view(), &request).is_some();
-        let (endpoint, attempt) = self
+        let allocated = self
             .leaser
             .allocate_with_lease(is_assigned, |machine, allocation, now, rng| {
                 let endpoint = machine.attach_with(request.clone(), allocation, now, rng)?;
                 machine.start_attaching((endpoint.vni, endpoint.mac), now);
                 Ok(endpoint)
             })
-            .await?;
+            .await;
+        self.leaser.record_result(&network, &allocated);
+        let (endpoint, attempt) = allocated?;
         let _guard = AttachGuard {
             machine: &self.machine,
             endpoint: (endpoint.vni, endpoint.mac),
@@ -133,7 +135,7 @@ impl NodeRuntime {
     /// returning.
     pub async fn reserve(&self, request: ReservationRequest) -> Result<Reservation, AttachError> {
         let before = self.machine.reservations();
-        let (reservation, _) = self
+        let allocated = self
             .leaser
             .allocate_with_lease(false, |machine, allocation, now, _| {
                 let skip_cooldown = allocation == Allocation::Quarantined;
@@ -141,7 +143,9 @@ impl NodeRuntime {
                     .addresses()
                     .reserve(request.clone(), skip_cooldown, now)?)
             })
-            .await?;
+            .await;
+        self.leaser.record_result(&request.network, &allocated);
+        let (reservation, _) = allocated?;
         if let Err(error) = self.writer.persist_reservations().await {
             if !before
                 .iter()

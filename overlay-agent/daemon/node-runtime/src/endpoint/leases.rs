@@ -13,9 +13,11 @@ use std::{
     time::Duration,
 };
 
+use overlay_api::{Subject, status::Problem};
 use overlay_cluster::{
     id::NodeId,
     network::blocks::{AddressReleaseRequest, BlockError},
+    network::pool::PoolError,
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
@@ -125,6 +127,33 @@ impl AddressLeaser {
             reporter,
             stop,
             lease_lock: AsyncMutex::default(),
+        }
+    }
+
+    /// Records the result of an allocation in `network`, so that a lasting shortage fails the status.
+    pub(crate) fn record_result<T>(&self, network: &str, result: &Result<T, AttachError>) {
+        let code = ProblemCode::NETWORK_ADDRESSES_EXHAUSTED;
+        match result {
+            Ok(_) => self
+                .reporter
+                .failures
+                .lock()
+                .end_failures(&code, Some(network)),
+            Err(AttachError::Lease {
+                reason: PoolError::Empty { .. },
+                error,
+            }) => {
+                let text = format_args!(
+                    "this node keeps finding no free address in network {network}: {error}"
+                );
+                let problem = Problem::of(code, text).with_subjects([Subject::network(network)]);
+                let now = self.machine.clock.now();
+                self.reporter
+                    .failures
+                    .lock()
+                    .record_failure(network, problem, now);
+            }
+            Err(_) => {}
         }
     }
 

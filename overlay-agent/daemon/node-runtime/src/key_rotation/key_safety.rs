@@ -43,7 +43,7 @@ pub(crate) fn findings(
              discarded the old keys, but the packets until then may have reused \
              nonces{REMEDY}take snapshots of this host without its memory"
         );
-        Finding::warning(ProblemCode::NODE_RESUMED, text)
+        Finding::new(ProblemCode::NODE_RESUMED, text)
     });
     let near_limit = peers.iter().filter_map(|peer| {
         let sends = peer.transmit.as_ref();
@@ -54,7 +54,7 @@ pub(crate) fn findings(
              limit, and that traffic stops at the limit{REMEDY}check that the agent on {name} is \
              running, and that both agents have reached a manager since they started"
         );
-        let finding = Finding::warning(ProblemCode::SA_NEAR_LIMIT, text);
+        let finding = Finding::new(ProblemCode::SA_NEAR_LIMIT, text);
         Some(finding.with_subjects([Subject::node(name)]))
     });
     let findings = resumed.into_iter().chain(near_limit);
@@ -79,6 +79,6 @@ fn overdue_finding(machine: &NodeMachine, peers: &[PeerRotationStatus]) -> Optio
          reaches a manager on this host and on {listed}; remove a node that is permanently lost \
          with `overlay node rm NODE` on a manager"
     );
-    let finding = Finding::warning(ProblemCode::SA_OVERDUE, text);
+    let finding = Finding::new(ProblemCode::SA_OVERDUE, text);
     Some(finding.with_subjects(Subject::nodes(&names)))
 }

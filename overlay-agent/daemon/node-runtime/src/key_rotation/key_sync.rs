@@ -29,8 +29,6 @@ const MEMBER_REQUEST_INTERVAL: Duration = Duration::from_millis(150);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff between two rounds of requests to members.
 const MEMBER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
-/// Time after which missing secrets are reported even if the managers' requests have not failed yet.
-const REPORT_DELAY: Duration = Duration::from_secs(6);
 
 /// Fetches the epoch secrets that the state machine lacks. Retries until they arrive or their epochs
 /// have been retired.
@@ -128,7 +126,8 @@ impl SecretSearch<'_> {
                 return;
             };
             let error = self.manager_error.lock().clone();
-            if error.is_some() || started.elapsed() >= REPORT_DELAY {
+            let delay = ProblemCode::EPOCH_SECRETS_UNAVAILABLE.kind().delay;
+            if error.is_some() || started.elapsed() >= delay {
                 let problem =
                     describe_missing(epoch, sources.len(), responses.len(), refusal, error);
                 reporter.set_problem(ProblemCode::EPOCH_SECRETS_UNAVAILABLE, Some(problem));

@@ -430,7 +430,7 @@ mod tests {
     const TIME: Timestamp = Timestamp::from_secs(1);
 
     fn problem(number: usize) -> NodeEventKind {
-        NodeEventKind::Problem(Finding::error(overlay_api::ProblemCode::NO_QUORUM, number))
+        NodeEventKind::Problem(Finding::new(overlay_api::ProblemCode::NO_QUORUM, number))
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::{
     net::SocketAddr,
 };
 
+use overlay_api::status::Problem;
 use overlay_cluster::{
     id::NodeId,
     replicated::view::{EpochsView, ViewVersion},
@@ -107,6 +108,10 @@ pub struct ManagersStatus {
     pub error: Option<Message>,
     /// Whether every manager that responds has reported that it has no quorum.
     pub lack_quorum: bool,
+    /// Whether a manager with a quorum has responded to the latest poll in time.
+    pub has_confirmed_quorum: bool,
+    /// Whether `error` is a lockout whose cause is this node's certificate or a clock.
+    pub is_locked_out: bool,
 }
 
 impl NodeRuntime {
@@ -117,6 +122,7 @@ impl NodeRuntime {
             .inspect(|machine, state| self.build_status(machine, state, &outcome));
         if let Some(lockout) = self.upstream.lockout() {
             status.managers.error = Some(lockout);
+            status.managers.is_locked_out = self.upstream.is_lockout_conclusive();
         }
         status
     }
@@ -125,13 +131,8 @@ impl NodeRuntime {
     pub fn tcp_reachable_peers(&self) -> BTreeSet<NodeId> {
         // With these problems, the nodes may lack a common gossip key, which would look like a
         // blocked UDP port.
-        let key_problems = [
-            ProblemCode::MANAGER_STATE_OUTDATED,
-            ProblemCode::MANAGERS_UNREACHABLE,
-            ProblemCode::EPOCH_SECRETS_UNAVAILABLE,
-        ];
         let is_reported = |code: &ProblemCode| self.reporter.problem_message(code).is_some();
-        if key_problems.iter().any(is_reported) {
+        if ProblemCode::GOSSIP_BLOCKED.causes().any(is_reported) {
             return BTreeSet::new();
         }
         self.peers.reachable_over_tcp()
@@ -152,6 +153,7 @@ impl NodeRuntime {
         let now = self.machine.clock.now();
         let view = machine.view();
         let mut problems = self.reporter.unresolved();
+        let has_confirmed_quorum = self.views.polls.lock().stale_reason(now).is_none();
         let sends = |peer: PeerIndex| {
             let slot = machine.keys().rotation().transmit(peer)?.slot;
             let slot = SlotKey {
@@ -211,6 +213,8 @@ impl NodeRuntime {
             },
             managers: ManagersStatus {
                 last_seen: self.views.last_response(),
+                has_confirmed_quorum,
+                is_locked_out: false,
                 lack_quorum: (self.views.polls.lock()).lacks_quorum(managers_in(view).count()),
                 error: problems.remove(&ProblemCode::MANAGERS_UNREACHABLE),
             },
@@ -226,7 +230,7 @@ impl NodeRuntime {
                 .collect(),
             problems: problems
                 .into_iter()
-                .map(|(code, text)| Finding::error(code, text))
+                .map(|(code, text)| Finding::new(code, text))
                 .chain(key_findings)
                 .collect(),
             paths: self.probing.problems(),
@@ -238,14 +242,20 @@ impl NodeRuntime {
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
         let address_problem = self.address_problem.lock().clone();
         let address_problem =
-            address_problem.map(|reason| Finding::error(ProblemCode::NODE_ADDRESS_STALE, reason));
+            address_problem.map(|reason| Finding::new(ProblemCode::NODE_ADDRESS_STALE, reason));
         let role = self.manager.problem();
-        let role = role.map(|reason| Finding::error(ProblemCode::MANAGER_ROLE_FAILED, reason));
+        let role = role.map(|reason| Finding::new(ProblemCode::MANAGER_ROLE_FAILED, reason));
         let evictions = crate::cluster::evidence::findings(&self.view());
         [role, address_problem]
             .into_iter()
             .flatten()
             .chain(evictions)
+    }
+
+    /// Returns the problems of requests and senders that keep failing.
+    pub fn failing_requests(&self) -> Vec<Problem> {
+        let now = self.machine.clock.now();
+        self.reporter.failures.lock().problems(now)
     }
 
     pub fn set_address_problem(&self, reason: Option<Message>) {

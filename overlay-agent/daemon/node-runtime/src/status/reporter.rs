@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use overlay_diagnostics::finding::Finding;
+use overlay_diagnostics::{finding::Finding, problem_board::ProblemBoard};
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode},
     time::Timestamp,
@@ -17,6 +17,8 @@ pub(crate) struct Reporter {
     client: ControlClient,
     pub events: Arc<NodeEvents>,
     problems: Mutex<BTreeMap<ProblemCode, Message>>,
+    /// The requests and packets that have failed recently. Its times are those of the node's clock.
+    pub failures: Mutex<ProblemBoard>,
 }
 
 impl Reporter {
@@ -25,6 +27,7 @@ impl Reporter {
             client,
             events,
             problems: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
@@ -47,8 +50,8 @@ impl Reporter {
             None => self.problems.lock().remove(&code),
         };
         match (before, error) {
-            (None, Some(text)) => self.emit(NodeEventKind::Problem(Finding::error(code, text))),
-            (Some(text), None) => self.emit(NodeEventKind::Resolved(Finding::error(code, text))),
+            (None, Some(text)) => self.emit(NodeEventKind::Problem(Finding::new(code, text))),
+            (Some(text), None) => self.emit(NodeEventKind::Resolved(Finding::new(code, text))),
             _ => {}
         }
     }

@@ -73,7 +73,11 @@ impl TableSnapshot {
                 flowtables,
             };
             for set in sets {
-                let elements = socket.elements(&id, &set.name)?;
+                // The elements of a dynamic set are a result of traffic, like the values of counters.
+                let elements = match set.is_dynamic() {
+                    true => BTreeSet::new(),
+                    false => socket.elements(&id, &set.name)?,
+                };
                 contents.add_set(Set { elements, ..set });
             }
             for rule in rules {

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, io};
 
+pub use overlay_firewall::drops::lost_connections;
 use overlay_firewall::{self as firewall, FirewallCounters};
 use serde::Serialize;
 
@@ -18,7 +19,7 @@ pub const CLEARTEXT: &str = "cleartext";
 /// An XFRM or firewall drop counter of the current network namespace.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct KernelDropCounter {
-    /// The name of the XFRM statistic, or of the counter in the nftables table `inet overlay`.
+    /// The name of the XFRM statistic, or of the counter in one of the overlay's nftables tables.
     pub counter: String,
     /// `None` if the kernel lacks this counter, or if the overlay's firewall table is not
     /// installed.
@@ -51,7 +52,17 @@ pub async fn read() -> Result<Vec<KernelDropCounter>, DropCountersError> {
         Err(_) if !firewall::is_nft_available().await => None,
         result => result?,
     };
-    Ok(collect_counters(errors, firewall))
+    let mut drops = collect_counters(errors, firewall);
+    if firewall.is_some() {
+        let by_rule = firewall::drops::counters().await?.into_iter();
+        drops.extend(by_rule.map(|(reason, count)| KernelDropCounter {
+            counter: reason.name().to_owned(),
+            packets: Some(count.packets),
+            bytes: Some(count.bytes),
+            text: reason.text(),
+        }));
+    }
+    Ok(drops)
 }
 
 /// Returns the drop counters of the XFRM block policies and of the overlay's firewall rules, even

@@ -338,6 +338,14 @@ impl DockerClient {
         Ok(tasks)
     }
 
+    /// Returns the tasks that should run, and to which the swarm has not given their addresses yet.
+    pub async fn unallocated_tasks(&self) -> Result<Vec<SwarmTask>> {
+        let filters = filter_query(&json!({"desired-state": ["running"]}));
+        let mut tasks: Vec<SwarmTask> = self.list(&format!("/tasks?{filters}")).await?;
+        tasks.retain(|task| task.status.state == "new" && task.desired_state == "running");
+        Ok(tasks)
+    }
+
     /// Returns whether this host manages a swarm in which no other node has the managed plugin. A
     /// node that is down counts with its last known plugins.
     pub async fn is_last_plugin_host(&self) -> Result<bool> {

@@ -11,12 +11,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use overlay_api::{ProblemCode, status::Problem};
 use tokio::{sync::watch, time::sleep};
 
 use self::routing::Consumer;
 use crate::{
     Driver,
     client::{DockerClientError, event_stream::EventStream},
+    problem_sources,
     tasks::retry,
 };
 
@@ -50,17 +52,22 @@ impl StreamState {
 /// Reads Docker's events, and subscribes again whenever the stream ends.
 pub async fn run(driver: Arc<Driver>) {
     let (docker, filters) = (&driver.docker, &routing::filters());
+    let problems = &driver.agent.problems;
     // Even the first subscription needs `since`, because Docker sends the response's headers before it
     // registers the subscriber (`getEvents` in moby's `system_routes.go`).
     let mut since = SystemTime::now();
     loop {
         let subscribe = move || async move {
             let stream = docker.subscribe(filters, since).await;
-            stream
-                .inspect_err(
-                    |error| tracing::debug!(%error, "failed to subscribe to Docker's events"),
-                )
-                .ok()
+            let error = stream.as_ref().err();
+            error
+                .inspect(|error| tracing::debug!(%error, "failed to subscribe to Docker's events"));
+            let refusal = error.filter(|it| it.is_permanent()).map(|error| {
+                let text = format_args!("the agent cannot follow Docker's events: {error}");
+                Problem::of(ProblemCode::DOCKER_EVENTS_REFUSED, text)
+            });
+            problems.set_problem(problem_sources::EVENTS, refusal);
+            stream.ok()
         };
         let stream = retry(docker, RECONNECT_DELAY, subscribe).await;
         driver.event_stream.0.send_replace(true);

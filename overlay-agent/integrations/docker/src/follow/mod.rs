@@ -71,8 +71,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const EVENT_DELAY: Duration = Duration::from_millis(200);
 /// Maximum age of the cached role of this host in a swarm, unless Docker has reported an event.
 const INFO_TTL: Duration = Duration::from_secs(10);
-/// How long passes may fail before the status reports the error.
-const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// The sources under which this module reports problems.
 const SYNC_SOURCE: &str = "swarm sync";
 const NODES_SOURCE: &str = "swarm nodes";
@@ -144,7 +142,7 @@ impl Follower {
                 Err(error) => {
                     tracing::debug!("failed to follow the swarm: {error:#}");
                     let failing = failing_since.get_or_insert_with(Instant::now).elapsed();
-                    let problem = (failing > REPORT_DELAY).then(|| problems::sync_failed(&error));
+                    let problem = Some(problems::sync_failed(&error));
                     driver.agent.problems.set_problem(SYNC_SOURCE, problem);
                     (failing / 4).clamp(BUSY_INTERVAL, 2 * RESYNC_INTERVAL)
                 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_cluster::names::sanitize_for_error;
 use overlay_primitives::{diagnostic::ProblemCode, text::name_list::abbreviate};
 use tokio::time::Instant;
@@ -62,65 +62,36 @@ impl MissingNodes {
                  them by hand, and run `overlay docker enable-swarm` there",
             ),
         };
-        Some(Problem {
-            severity: Severity::Warning,
-            code: ProblemCode::DOCKER_SWARM_NODE_MISSING,
-            subjects: Vec::new(),
-            message: format!(
-                "these swarm nodes {lack}, so they run no task of an overlay network: {}",
-                abbreviate(
-                    &Vec::from_iter(names.iter().map(String::as_str)),
-                    MAX_LISTED
-                )
-            ),
-            remedy: format!(
+        Some(
+            Problem::of(
+                ProblemCode::DOCKER_SWARM_NODE_MISSING,
+                format!(
+                    "these swarm nodes {lack}, so they run no task of an overlay network: {}",
+                    abbreviate(
+                        &Vec::from_iter(names.iter().map(String::as_str)),
+                        MAX_LISTED
+                    )
+                ),
+            )
+            .with_remedy(format!(
                 "{remedy}; to leave a node out, run `docker node update --label-add \
                  {IGNORE_LABEL}=true NODE`"
-            ),
-        })
+            )),
+        )
     }
-}
-
-/// Returns `problem` with the remedy for a cluster that follows a swarm, or `None` if its remedy also
-/// applies to such a cluster.
-pub fn with_docker_commands(problem: &Problem) -> Option<Problem> {
-    let mut severity = problem.severity;
-    let remedy = if problem.code == ProblemCode::TWO_MANAGERS {
-        // The swarm has the same weakness, and the administrator has chosen it.
-        severity = Severity::Warning;
-        "use one or three managers: run `docker node promote NODE` or `docker node demote NODE`"
-    } else if problem.code == ProblemCode::NO_QUORUM {
-        "start the managers that are down; if they are permanently lost, run `docker swarm init \
-         --force-new-cluster` on a remaining manager"
-    } else if problem.code == ProblemCode::NODE_REMOVED {
-        "run `docker swarm join` to use the cluster again, or `overlay leave --force` to stay outside"
-    } else {
-        return None;
-    };
-    Some(Problem {
-        severity,
-        remedy: remedy.into(),
-        ..problem.clone()
-    })
 }
 
 pub fn keys_unlocked() -> Problem {
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_SWARM_KEYS_UNLOCKED,
-        subjects: Vec::new(),
-        message: "the swarm has autolock, but this manager's disk holds the overlay's CA key \
-                  without an unlock key"
-            .into(),
-        remedy: "run `overlay autolock on` on each manager".into(),
-    }
+    Problem::of(
+        ProblemCode::DOCKER_SWARM_KEYS_UNLOCKED,
+        "the swarm has autolock, but this manager's disk holds the overlay's CA key \
+                  without an unlock key",
+    )
 }
 
 pub fn sync_failed(error: &anyhow::Error) -> Problem {
-    let code = ProblemCode::DOCKER_SWARM_SYNC_FAILED;
-    let mut problem = Problem::from_error(Severity::Warning, code, &format_args!("{error:#}"));
-    if problem.remedy.is_empty() {
-        problem.remedy = "check `docker node ls`; the agent retries by itself".into();
-    }
-    problem
+    Problem::of(
+        ProblemCode::DOCKER_SWARM_SYNC_FAILED,
+        format_args!("{error:#}"),
+    )
 }

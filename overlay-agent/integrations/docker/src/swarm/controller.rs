@@ -11,7 +11,7 @@ use std::{
 use overlay_api::{
     ApiError, Code,
     service::{ServiceCreate, ServiceUpdate},
-    status::{Problem, Severity},
+    status::Problem,
 };
 use overlay_cluster::names::Labels;
 use overlay_primitives::{
@@ -27,6 +27,7 @@ use super::{
     plan::{Action, Snapshot, Step, builtin_networks, plan, vni_conflicts},
     sctp::closed_port_problems,
     snapshots::SnapshotReader,
+    unallocated_tasks::UnallocatedTasks,
 };
 use crate::{
     Driver,
@@ -57,6 +58,7 @@ pub struct Controller {
     reader: SnapshotReader,
     drainer: TaskDrainer,
     allocations: AllocationRetries,
+    unallocated: UnallocatedTasks,
     problems: Vec<Problem>,
 }
 
@@ -129,6 +131,8 @@ impl Controller {
         if let Err(error) = self.allocations.sync(&driver.docker, &snapshot).await {
             tracing::debug!(%error, "failed to make Docker Swarm retry an allocation");
         }
+        let unallocated = self.unallocated.problems(&driver.docker, &snapshot).await;
+        self.problems.extend_from_slice(unallocated);
         let ids = snapshot.swarm_networks.into_iter().map(|it| it.id);
         let applied = ids
             .filter(|id| self.applied.contains(id) || snapshot.known.by_id(id.as_str()).is_some());
@@ -245,12 +249,13 @@ impl Failure {
 
     fn problem(&self, step: &Step) -> Option<Problem> {
         let is_final = matches!(self.action, Action::Refuse(_));
-        (is_final || self.since.elapsed() > REPORT_DELAY).then(|| Problem {
-            severity: Severity::Warning,
-            code: ProblemCode::DOCKER_REQUEST_REFUSED,
-            subjects: vec![Subject::network(&step.network)],
-            message: format!("cannot {}: {}", step.goal, self.error.message),
-            remedy: self.error.remedy.clone(),
+        (is_final || self.since.elapsed() > REPORT_DELAY).then(|| {
+            Problem::of(
+                ProblemCode::DOCKER_REQUEST_REFUSED,
+                format!("cannot {}: {}", step.goal, self.error.message),
+            )
+            .with_remedy(self.error.remedy.clone())
+            .with_subjects([Subject::network(&step.network)])
         })
     }
 }
@@ -277,18 +282,14 @@ fn builtin_driver_problems(snapshot: &Snapshot) -> Option<Problem> {
     });
     let names = BTreeSet::from_iter(names);
     let names = Vec::from_iter(names.iter().map(String::as_str));
-    (!names.is_empty()).then(|| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_BUILTIN_DRIVER,
-        subjects: Vec::new(),
-        message: format!(
-            "these Swarm networks use Docker's own overlay driver: {}",
-            abbreviate(&names, MAX_LISTED)
-        ),
-        remedy: "`docker stack deploy` does not change an existing network, so add a network with \
-                 another name and the driver `ovl:latest` to the services, and then remove the \
-                 old network"
-            .into(),
+    (!names.is_empty()).then(|| {
+        Problem::of(
+            ProblemCode::DOCKER_BUILTIN_DRIVER,
+            format!(
+                "these Swarm networks use Docker's own overlay driver: {}",
+                abbreviate(&names, MAX_LISTED)
+            ),
+        )
     })
 }
 
@@ -298,18 +299,20 @@ fn vni_problems(driver: &Driver, snapshot: &Snapshot) -> Vec<Problem> {
         return Vec::new();
     }
     let problems = vni_conflicts(snapshot).into_iter();
-    let problems = problems.map(|(docker, network)| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::NETWORK_VNI_SHARED,
-        subjects: vec![Subject::network(&network.name)],
-        message: format!(
-            "Docker's network {} has the same VNI and UDP port as network {}, so it loses \
+    let problems = problems.map(|(docker, network)| {
+        Problem::of(
+            ProblemCode::NETWORK_VNI_SHARED,
+            format!(
+                "Docker's network {} has the same VNI and UDP port as network {}, so it loses \
              traffic between hosts",
-            docker.name, network.name
-        ),
-        remedy: "recreate one of them with another VNI (`--opt \
-                 com.docker.network.driver.overlay.vxlanid_list=NUMBER`)"
-            .into(),
+                docker.name, network.name
+            ),
+        )
+        .with_remedy(
+            "recreate one of them with another VNI (`--opt \
+                 com.docker.network.driver.overlay.vxlanid_list=NUMBER`)",
+        )
+        .with_subjects([Subject::network(&network.name)])
     });
     problems.collect()
 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_cluster::{identity::Role, network::origin::is_orchestrated};
 use overlay_primitives::diagnostic::ProblemCode;
 
@@ -69,19 +69,13 @@ pub async fn share_vxlan_port(
         may_lack_ingress.store(false, Ordering::Relaxed);
         return Ok(None);
     }
-    Ok(Some(Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_SWARM_INGRESS_DOWN,
-        subjects: Vec::new(),
-        message: format!(
+    Ok(Some(Problem::of(
+        ProblemCode::DOCKER_SWARM_INGRESS_DOWN,
+        format!(
             "Docker could not create its ingress network on this host, because the overlay held \
              UDP port {port} when the host joined the swarm"
         ),
-        remedy:
-            "the port is now shared; run `overlay docker enable-swarm` and wait 20 seconds, or \
-                 restart Docker"
-                .into(),
-    }))
+    )))
 }
 
 /// Returns whether the swarm's ingress network has an endpoint on this host.
@@ -109,17 +103,15 @@ pub fn unmanaged_problem(driver: &Driver, info: &SwarmInfo) -> Option<Problem> {
             let address = peer.contact.control.ip();
             peer.role == Role::Manager && info.manager_addresses().any(|it| it == address)
         });
-    (!is_managed).then(|| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::DOCKER_SWARM_UNMANAGED,
-        subjects: Vec::new(),
-        message:
+    (!is_managed).then(|| {
+        Problem::of(
+            ProblemCode::DOCKER_SWARM_UNMANAGED,
             "Swarm services cannot use overlay networks, because no manager of the swarm is a \
-                  manager of the overlay cluster"
-                .into(),
-        remedy: format!(
+                  manager of the overlay cluster",
+        )
+        .with_remedy(format!(
             "promote this node with `overlay node promote`, or promote {managers} with `docker \
              node promote`"
-        ),
+        ))
     })
 }

@@ -11,6 +11,7 @@
 //! | [`controller`] | Swarm managers | Applies the plan, and reports the steps that fail |
 //! | [`drains`] | Swarm managers | Drains the tasks that the swarm is stopping |
 //! | [`allocations`] | Swarm managers | Makes the swarm retry the allocation of a network |
+//! | [`unallocated_tasks`] | Swarm managers | Reports the tasks that get no address |
 //! | [`driver_calls`] | All hosts | Handles the calls that arrive through the managed plugin |
 //! | [`tasks`] | All hosts | Makes local tasks the backends of their services |
 //! | [`host`] | All hosts | Keeps Docker's own networking and the driver `ovl` working |
@@ -25,6 +26,7 @@ mod plan;
 mod sctp;
 mod snapshots;
 mod tasks;
+mod unallocated_tasks;
 
 use std::{
     convert::Infallible,
@@ -38,7 +40,7 @@ use std::{
 use overlay_api::status::Problem;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{Instant, sleep, timeout},
 };
 
@@ -67,7 +69,6 @@ pub struct SwarmSignals {
     pub follow: Notify,
     /// This host's role in a swarm, and when it was read.
     info: Mutex<Option<(SwarmInfo, Instant)>>,
-    pub problems: watch::Sender<Vec<Problem>>,
     /// Whether Docker may lack its ingress network, because this node has held the VXLAN port
     /// exclusively.
     may_lack_ingress: AtomicBool,
@@ -195,12 +196,8 @@ impl Driver {
     }
 
     fn set_swarm_problems(&self, problems: Vec<Problem>) {
-        let before = self.swarm.problems.send_replace(problems.clone());
-        for problem in problems.iter().filter(|it| !before.contains(it)) {
-            tracing::warn!("{}", problem.message);
-        }
-        if before != problems {
-            self.wake.notify_one();
-        }
+        self.agent
+            .problems
+            .set_problem(crate::problem_sources::SWARM, problems);
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_ebpf::abi::Vni;
 use overlay_policy::{PolicyDirection, PolicyMode, PolicySet};
 use overlay_primitives::{
@@ -69,13 +69,11 @@ pub fn closed_port_problems(
         let network = &networks.find(|it| closed.contains(&it.vni))?.name;
         let ports = format!("{ports} of Swarm service {}", service.spec.name);
         let (message, remedy) = describe(&ports, network.as_str(), open_hosts);
-        Some(Problem {
-            severity: Severity::Warning,
-            code: ProblemCode::DOCKER_SWARM_PORT_CLOSED,
-            subjects: vec![Subject::network(network)],
-            message,
-            remedy,
-        })
+        Some(
+            Problem::of(ProblemCode::DOCKER_SWARM_PORT_CLOSED, message)
+                .with_remedy(remedy)
+                .with_subjects([Subject::network(network)]),
+        )
     });
     problems.collect()
 }

@@ -23,16 +23,16 @@ impl KubernetesHandle {
     /// from the kernel.
     pub fn node_problems(&self) -> Vec<NodeProblem> {
         let mut findings = Vec::new();
-        let mut problems = self.problems.external_problems();
+        let mut problems = self.problems.current();
         match self.current.state() {
-            HostState::Failed(reason) => findings.push(Finding::error(
+            HostState::Failed(reason) => findings.push(Finding::new(
                 ProblemCode::AGENT_START_FAILED,
                 errors::start_failed(&reason),
             )),
             HostState::Running(runtime) => {
                 if runtime.is_evicted() {
                     let reason = runtime.status().eviction_reason;
-                    findings.extend(reason.map(|it| Finding::error(ProblemCode::NODE_REMOVED, it)));
+                    findings.extend(reason.map(|it| Finding::new(ProblemCode::NODE_REMOVED, it)));
                 }
                 let outcome = runtime.outcomes().borrow().clone();
                 findings.extend(outcome.problems.iter().cloned());

@@ -7,7 +7,7 @@
 use anyhow::{Context as _, Result};
 use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};
 use kube::{Api, Client, ResourceExt as _, api::ListParams, core::PartialObjectMeta};
-use overlay_api::{cluster::InitRequest, status::Severity};
+use overlay_api::cluster::InitRequest;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_primitives::diagnostic::ProblemCode;
@@ -36,7 +36,6 @@ impl Membership {
         if !own.node.is_manager_eligible() {
             let namespace = self.context.client.default_namespace();
             return Err(problem_error(
-                Severity::Warning,
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
                 "no manager has published a join token yet",
                 &format!("if this persists, check the pods in the namespace {namespace}"),
@@ -45,7 +44,6 @@ impl Membership {
         let writer = self.context.manager_client()?;
         if self.saved_state().await?.is_some() {
             return Err(problem_error(
-                Severity::Warning,
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
                 "Kubernetes has the state of an overlay cluster, whose leader has not published a join \
                  token yet",
@@ -60,7 +58,6 @@ impl Membership {
         }
         if let Some(node) = self.find_node_with_member_id().await? {
             return Err(problem_error(
-                Severity::Warning,
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
                 &format!(
                     "Node {node} belongs to an existing overlay cluster, whose leader has not \

@@ -23,7 +23,7 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
     core::NamespaceResourceScope,
 };
-use overlay_api::{SecretText, status::Severity};
+use overlay_api::SecretText;
 use overlay_config::HostPort;
 use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use serde::de::DeserializeOwned;
@@ -353,7 +353,6 @@ where
         Err(error) => error.to_string(),
     };
     Err(problem_error(
-        Severity::Error,
         ProblemCode::KUBERNETES_OBJECT_MISSING,
         &format!("failed to create the missing {kind} {namespace}/{OBJECT_NAME}: {reason}"),
         "if this persists, apply this release's chart or overlay.yaml, which grants the permission",

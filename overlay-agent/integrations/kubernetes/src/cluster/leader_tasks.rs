@@ -96,7 +96,6 @@ impl LeaderTasks {
                 self.context.leave().await?;
             }
             return Err(problem_error(
-                Severity::Error,
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
                 &format!(
                     "the join token in the Secret `overlay` is for a different cluster than this \
@@ -109,7 +108,6 @@ impl LeaderTasks {
         self.save_state().await?;
         if actual != desired {
             return Err(problem_error(
-                Severity::Error,
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
                 "another manager has taken the cluster over, and this node has not rejoined yet",
                 "if this persists and no other manager is left, delete the Secret `overlay`",
@@ -130,7 +128,7 @@ impl LeaderTasks {
             .await;
         let report = |severity, error: &SaveError| {
             let problem =
-                Problem::from_error(severity, ProblemCode::KUBERNETES_STATE_UNSAVED, error);
+                Problem::of(ProblemCode::KUBERNETES_STATE_UNSAVED, error).with_severity(severity);
             anyhow::Error::from(ProblemError(problem))
         };
         let result = match saved {
@@ -184,12 +182,7 @@ impl LeaderTasks {
         let created = create.await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
             let remedy = "correct the setting `subnets` or `mtu`, and roll out the agents again";
-            problem_error(
-                Severity::Error,
-                ProblemCode::KUBERNETES_NETWORK_FAILED,
-                &message,
-                remedy,
-            )
+            problem_error(ProblemCode::KUBERNETES_NETWORK_FAILED, &message, remedy)
         });
         created.map(drop)
     }

@@ -13,7 +13,6 @@ use anyhow::{Context as _, Result};
 use overlay_api::{
     ApiError,
     cluster::{JoinRequest, LeaveRequest, ManagerAddresses},
-    status::Severity,
 };
 use overlay_api_server::Backend as _;
 use overlay_cluster::{
@@ -267,7 +266,6 @@ impl Context {
 
 fn no_leader_error() -> anyhow::Error {
     problem_error(
-        Severity::Error,
         ProblemCode::KUBERNETES_NO_LEADER,
         "the overlay cluster has no leader",
         NO_LEADER_REMEDY,

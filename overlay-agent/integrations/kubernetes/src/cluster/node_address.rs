@@ -10,7 +10,7 @@ use anyhow::Result;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::{Api, api::ListParams};
-use overlay_api::{node::NodeUpdate, status::Severity};
+use overlay_api::node::NodeUpdate;
 use overlay_api_server::Backend as _;
 use overlay_handlers::agent::node::host_addresses;
 use overlay_node_runtime::api_errors as errors;
@@ -21,7 +21,7 @@ use super::{leader_tasks::LeaderTasks, membership::Membership};
 use crate::{
     api_request,
     kube_api::objects::{self, LocalKubernetesNode},
-    problem_error,
+    problem_error, problem_warning,
 };
 
 impl Membership {
@@ -48,7 +48,6 @@ impl Membership {
         let chosen = candidates.min_by_key(|it| it.is_ipv6() != server.contains(':'));
         chosen.map(|it| vec![it]).ok_or_else(|| {
             problem_error(
-                Severity::Error,
                 ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
                 &format!(
                     "Kubernetes Node {} has no IP address, and this host has no default route",
@@ -82,8 +81,7 @@ impl Membership {
                 .update_node("self".into(), update)
                 .await;
             updated.map_err(|error| {
-                problem_error(
-                    Severity::Warning,
+                problem_warning(
                     ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
                     &format!(
                         "this node keeps its provisional address instead of the address of its \

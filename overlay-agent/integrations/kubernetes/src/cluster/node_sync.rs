@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 use anyhow::Result;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client};
-use overlay_api::status::Severity;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_control::roster::MemberInfo;
 use overlay_handlers::agent::cluster::roster::{ListOwner, MembershipState, Roster};
@@ -27,7 +26,7 @@ use crate::{
         ownership::{HelperPod, MANAGER_ACCOUNT},
         selector::Selector,
     },
-    problem_error,
+    problem_warning,
 };
 
 /// A kubelet registers its deleted Node again, and the pods then keep their network.
@@ -311,8 +310,7 @@ fn tolerate_failed_checks(failed: u32, node: &str) -> Result<()> {
 }
 
 fn unreachable_candidate(node: &str) -> anyhow::Error {
-    problem_error(
-        Severity::Warning,
+    problem_warning(
         ProblemCode::KUBERNETES_SYNC_FAILED,
         &format!(
             "the overlay needs another manager, but the leader cannot connect to node {node} or \
@@ -367,7 +365,7 @@ mod tests {
                 .unwrap_err()
                 .downcast::<ProblemError>()
                 .unwrap();
-            assert_eq!(problem.severity, Severity::Warning);
+            assert_eq!(problem.severity, overlay_api::status::Severity::Warning);
             assert!(problem.message.contains("cannot connect to node edge"));
         }
     }

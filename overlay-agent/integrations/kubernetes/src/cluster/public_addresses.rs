@@ -4,7 +4,6 @@ use std::{net::SocketAddr, time::Duration};
 
 use anyhow::Result;
 use futures_util::future::join_all;
-use overlay_api::status::Severity;
 use overlay_config::HostPort;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::{net::lookup_host, time::timeout};
@@ -13,7 +12,7 @@ use super::{leader_tasks::LeaderTasks, membership::Membership};
 use crate::{
     decisions::members::KubernetesNode,
     kube_api::objects::{LocalKubernetesNode, PUBLIC_ADDRESSES_ANNOTATION},
-    problem_error,
+    problem_warning,
 };
 
 /// Time for which a slow DNS name can delay a join through the other addresses.
@@ -24,8 +23,7 @@ impl Membership {
     /// leaves the previous addresses in effect.
     pub(crate) fn apply_public_addresses(&self, own: &LocalKubernetesNode) -> Result<()> {
         let addresses = own.public_addresses.clone().map_err(|error| {
-            problem_error(
-                Severity::Warning,
+            problem_warning(
                 ProblemCode::KUBERNETES_CONFIG_INVALID,
                 &format!("the annotation {PUBLIC_ADDRESSES_ANNOTATION} is ignored ({error})"),
                 &format!(

@@ -5,7 +5,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
-use overlay_api::{ProblemCode, status::Severity};
+use overlay_api::ProblemCode;
 use overlay_cluster::identity::certificate::CLOCK_TOLERANCE;
 use overlay_handlers::agent::{
     cluster::roster::MembershipState,
@@ -141,7 +141,6 @@ impl Membership {
     ) -> Result<()> {
         if !own.node.is_manager_eligible() {
             return Err(problem_error(
-                Severity::Error,
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
                 "the leader was evicted or runs on an old copy of its disk, so this node does not follow it",
                 &format!(
@@ -179,7 +178,6 @@ impl Membership {
             return Ok(());
         };
         Err(problem_error(
-            Severity::Error,
             ProblemCode::KUBERNETES_NO_LEADER,
             &format!(
                 "this Node cannot take the overlay cluster over, because its clock is {} s ahead of the API server's",

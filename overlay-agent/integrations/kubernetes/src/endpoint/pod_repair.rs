@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Result;
-use overlay_api::{network::Network, status::Severity};
+use overlay_api::network::Network;
 use overlay_cluster::id::NodeId;
 use overlay_cni_host::labels::pod_of;
 use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
@@ -153,7 +153,6 @@ impl PodRepair {
         let names = disconnected.iter();
         let names = Vec::from_iter(names.map(|((namespace, pod), _)| format!("{namespace}/{pod}")));
         Err(problem_error(
-            Severity::Warning,
             ProblemCode::KUBERNETES_POD_DISCONNECTED,
             &format!(
                 "these pods run without a working network interface: {}",

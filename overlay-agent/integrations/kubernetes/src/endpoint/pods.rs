@@ -3,7 +3,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use anyhow::Result;
-use overlay_api::{network::Network, status::Severity};
+use overlay_api::network::Network;
 use overlay_cni_host::plugin::pod_files::PodFiles;
 use overlay_primitives::diagnostic::ProblemCode;
 use tokio::sync::OnceCell;
@@ -68,7 +68,6 @@ impl PodSetup {
         }
         files.sync(has_moved).map(|()| true).map_err(|error| {
             problem_error(
-                Severity::Error,
                 ProblemCode::KUBERNETES_CNI_INSTALL_FAILED,
                 &format!("failed to install the CNI plugin: {error:#}"),
                 "make the Node's CNI directories writable, or select other directories with the \

@@ -16,7 +16,6 @@ use kube::{
     Api, Client,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
-use overlay_api::status::Severity;
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
 use parking_lot::Mutex;
@@ -31,7 +30,7 @@ use crate::{
         node_marks::{MarkKey, NodeMark},
     },
     environment::PodEnvironment,
-    problem_error,
+    problem_error, problem_warning,
 };
 
 /// The token file, relative to the run directory.
@@ -76,9 +75,7 @@ impl Context {
         let client = self.admission.manager_token.client();
         let client = client.context("failed to load the managers' Kubernetes token")?;
         client.map(|client| ManagerClient { client }).ok_or_else(|| {
-            problem_error(
-                Severity::Warning,
-                ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING,
+            problem_error(ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING,
                 "this node cannot write to the Kubernetes API, because no ovl-manager pod has given it the managers' token",
                 &format!(
                     "apply this release's chart or overlay.yaml; if no ovl-manager pod starts on this \
@@ -167,8 +164,7 @@ fn check_mark(name: &str, node: &KubernetesNode, key: MarkKey) -> Result<Owned<N
             false => ("annotation", "annotate"),
         };
         let key = key.name();
-        problem_error(
-            Severity::Warning,
+        problem_warning(
             ProblemCode::KUBERNETES_SYNC_FAILED,
             &format!(
                 "cannot set the {kind} {key} of Node {name}, because it has a value that the \

@@ -11,7 +11,6 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
-use overlay_api::status::Severity;
 use overlay_cluster::{
     id::ClusterId,
     replicated::{backup::Backup, saved::Head},
@@ -202,7 +201,6 @@ pub fn occupied(kind: &str, namespace: &str, name: &str) -> Message {
 pub fn occupied_error(kind: &str, namespace: &str) -> anyhow::Error {
     let cause = occupied(kind, namespace, OBJECT_NAME);
     problem_error(
-        Severity::Error,
         ProblemCode::KUBERNETES_OBJECT_MISSING,
         cause.description(),
         cause.remedy(),

@@ -13,7 +13,6 @@ use overlay_api::{
     Code,
     network::Network,
     network_change::{ChangePhase, NetworkChangeRequest},
-    status::Severity,
 };
 use overlay_config::{Config, Kubernetes};
 use overlay_handlers::agent::network::changes::NetworkChangeApi;
@@ -21,7 +20,7 @@ use overlay_primitives::diagnostic::ProblemCode;
 use tokio::time::{Instant, sleep};
 
 use super::mismatch;
-use crate::{api_request, cluster::leader_tasks::LeaderTasks, problem_error};
+use crate::{api_request, cluster::leader_tasks::LeaderTasks, problem_error, problem_warning};
 
 pub(crate) const CONFIG_MAP: &str = "overlay";
 const CONFIG_KEY: &str = "overlay-agent.toml";
@@ -52,11 +51,10 @@ fn unchanged(
         None => "the pod network does not have the configured `mtu` yet",
     };
     let message = format!("{state}, because {cause}");
-    let (severity, code) = match is_final {
-        true => (Severity::Error, ProblemCode::KUBERNETES_NETWORK_MISMATCH),
-        false => (Severity::Warning, ProblemCode::KUBERNETES_SYNC_FAILED),
-    };
-    problem_error(severity, code, &message, remedy)
+    match is_final {
+        true => problem_error(ProblemCode::KUBERNETES_NETWORK_MISMATCH, &message, remedy),
+        false => problem_warning(ProblemCode::KUBERNETES_SYNC_FAILED, &message, remedy),
+    }
 }
 
 impl LeaderTasks {

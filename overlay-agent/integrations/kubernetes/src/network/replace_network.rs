@@ -14,7 +14,6 @@ use overlay_api::{
     dry_run::{ChangeCall, DryRun},
     network::{Network, NetworkCreate},
     network_change::NetworkChangeRequest,
-    status::Severity,
 };
 use overlay_api_server::Backend as _;
 use overlay_config::Kubernetes;
@@ -132,7 +131,6 @@ impl LeaderTasks {
 
 fn refusal(cause: &str, remedy: &str) -> anyhow::Error {
     problem_error(
-        Severity::Error,
         ProblemCode::KUBERNETES_NETWORK_MISMATCH,
         &format!("the new `subnets` cannot take effect, so the pod network is unchanged: {cause}"),
         remedy,

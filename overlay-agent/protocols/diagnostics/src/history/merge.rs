@@ -5,7 +5,7 @@ use std::{cmp::Reverse, time::Duration};
 use overlay_api::{
     Time,
     history::{ContainerHistory, Failure, History, HistoryPoint, HostHistory},
-    status::{Problem, Severity},
+    status::Problem,
 };
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 
@@ -85,11 +85,10 @@ fn add(sum: &mut HistoryPoint, point: &HistoryPoint) {
 }
 
 fn omission(node: &str) -> Problem {
-    Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::FLOWS_TRUNCATED,
-        subjects: vec![Subject::node(node)],
-        message: format!("{node} had more different failures than its history lists"),
-        remedy: "choose a shorter period, or run `overlay flows` to see the current ones".into(),
-    }
+    Problem::of(
+        ProblemCode::FLOWS_TRUNCATED,
+        format!("{node} had more different failures than its history lists"),
+    )
+    .with_remedy("choose a shorter period, or run `overlay flows` to see the current ones")
+    .with_subjects([Subject::node(node)])
 }

@@ -15,7 +15,7 @@ pub mod visibility;
 use overlay_api::{
     flow::{Flow, FlowFilters},
     overview::NetworkNames,
-    status::{Problem, Severity},
+    status::Problem,
 };
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
@@ -87,30 +87,30 @@ pub fn flow_limit(hosts: usize) -> usize {
 /// Returns a warning that the rates reported by `host` are underestimated, if packets went
 /// uncounted because its flow table is full.
 pub fn uncounted_packets_warning(host: &str, per_second: u64) -> Option<Problem> {
-    (per_second > 0).then(|| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::FLOWS_UNCOUNTED,
-        subjects: vec![Subject::node(host)],
-        message: format!(
-            "the flow table of {host} is full, so {per_second} packets per second are not \
+    (per_second > 0).then(|| {
+        Problem::of(
+            ProblemCode::FLOWS_UNCOUNTED,
+            format!(
+                "the flow table of {host} is full, so {per_second} packets per second are not \
              counted and the rates shown are too low"
-        ),
-        remedy: "run `overlay peers` on that host to see the totals".into(),
+            ),
+        )
+        .with_subjects([Subject::node(host)])
     })
 }
 
 /// Returns a warning that other hosts omit some networks from their reports to this worker, if any
 /// networks are hidden.
 pub fn hidden_networks_warning(names: &NetworkNames) -> Option<Problem> {
-    (!names.hidden.is_empty()).then(|| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::NETWORKS_HIDDEN,
-        subjects: names.hidden.iter().map(Subject::network).collect(),
-        message: format!(
-            "other hosts do not report to this worker about networks that have constraints and \
+    (!names.hidden.is_empty()).then(|| {
+        Problem::of(
+            ProblemCode::NETWORKS_HIDDEN,
+            format!(
+                "other hosts do not report to this worker about networks that have constraints and \
              no containers on this worker: {}",
-            names.hidden.join(", ")
-        ),
-        remedy: "query a manager instead".into(),
+                names.hidden.join(", ")
+            ),
+        )
+        .with_subjects(names.hidden.iter().map(Subject::network))
     })
 }

@@ -84,13 +84,11 @@ impl Visibility {
         if self.shows(problem.code.scope(), &problem.subjects) {
             return problem.clone();
         }
-        Problem {
-            severity: problem.severity,
-            code: ProblemCode::PROBLEM_HIDDEN,
-            subjects: Vec::new(),
-            message: "a problem is not shown, because it may concern a network that this worker cannot see".into(),
-            remedy: "query a manager instead".into(),
-        }
+        Problem::of(
+            ProblemCode::PROBLEM_HIDDEN,
+            "a problem is not shown, because it may concern a network that this worker cannot see",
+        )
+        .with_severity(problem.severity)
     }
 
     fn shows(&self, scope: Scope, subjects: &[Subject]) -> bool {

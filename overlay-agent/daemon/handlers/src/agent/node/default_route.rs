@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_kernel::{
     devices::carrier::{self, LostCarrier},
@@ -82,13 +82,7 @@ pub(crate) async fn carrier_problem(runtime: &NodeRuntime) -> Option<Problem> {
              net/{sysctl_family}/conf/{device}/ignore_routes_with_linkdown=1`"
         );
     }
-    Some(Problem {
-        severity: Severity::Error,
-        code: ProblemCode::UPLINK_NO_CARRIER,
-        subjects: Vec::new(),
-        message,
-        remedy,
-    })
+    Some(Problem::of(ProblemCode::UPLINK_NO_CARRIER, message).with_remedy(remedy))
 }
 
 /// Whether the packets from `vtep` to any of `peers` leave through `device`.

@@ -9,7 +9,7 @@ use overlay_api::{
     ApiError, Code,
     node::{Node, Ping, PingedPath},
     route::Route,
-    status::{PeerPath, Problem, Severity},
+    status::{PeerPath, Problem},
 };
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_ebpf::abi::PeerIndex;
@@ -68,16 +68,15 @@ fn route(machine: &overlay_node::NodeMachine, node: &NodeId) -> Option<Route> {
 
 /// Returns the problem of a pair whose route has no path.
 pub(super) fn no_path_problem(own: &str, peer: &str) -> Problem {
-    Problem {
-        severity: Severity::Error,
-        code: ProblemCode::PEER_BEHIND_NAT,
-        subjects: vec![Subject::node(peer)],
-        message: format!("{peer} does not respond to {own} at any of its addresses"),
-        remedy:
-            "if both nodes are behind NAT, forward the UDP control port to one of them, or allow a \
- relay with `overlay node allow-relay NODE`"
-                .into(),
-    }
+    Problem::of(
+        ProblemCode::PEER_BEHIND_NAT,
+        format!("{peer} does not respond to {own} at any of its addresses"),
+    )
+    .with_remedy(
+        "if both nodes are behind NAT, forward the UDP control port to one of them, or allow a \
+ relay with `overlay node allow-relay NODE`",
+    )
+    .with_subjects([Subject::node(peer)])
 }
 
 pub(super) fn micros(latency: std::time::Duration) -> Option<u64> {
@@ -147,23 +146,22 @@ fn pinged_path(
                 peer: node.index,
                 kind,
             })
-            .map(|cause| Problem {
-                severity: Severity::Error,
-                code: cause.code,
-                subjects: cause.subjects,
-                message: cause.message,
-                remedy: cause.remedy,
+            .map(|cause| {
+                Problem::of(cause.code, cause.message)
+                    .with_remedy(cause.remedy)
+                    .with_subjects(cause.subjects)
             }),
-        None => Some(Problem {
-            severity: Severity::Error,
-            code: ProblemCode::PATH_CLOSED,
-            subjects: vec![Subject::node(&node.name)],
-            message: format!(
-                "the path to {} is closed, so traffic to that node is dropped",
-                node.name
-            ),
-            remedy: "run `overlay status` and `overlay peers` to see the reason".into(),
-        }),
+        None => Some(
+            Problem::of(
+                ProblemCode::PATH_CLOSED,
+                format!(
+                    "the path to {} is closed, so traffic to that node is dropped",
+                    node.name
+                ),
+            )
+            .with_remedy("run `overlay status` and `overlay peers` to see the reason")
+            .with_subjects([Subject::node(&node.name)]),
+        ),
     };
     PingedPath {
         network: kind.into(),

@@ -2,11 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use overlay_api::{
-    ApiError, Code,
-    node::AllowedRelays,
-    status::{Problem, Severity},
-};
+use overlay_api::{ApiError, Code, node::AllowedRelays, status::Problem};
 use overlay_cluster::replicated::row_error::check_min_release;
 use overlay_control::member::CommandProposalError;
 use overlay_node::NodeMachine;
@@ -90,21 +86,20 @@ pub(crate) fn problem(machine: &NodeMachine) -> Option<Problem> {
         abbreviate(&Vec::from_iter(names.iter().copied()), MAX_LISTED_NODES)
     };
     peers.first()?;
-    Some(Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::PEER_RELAYED,
-        subjects: peers
-            .iter()
-            .take(MAX_LISTED_NODES)
-            .map(|it| Subject::node(*it))
-            .collect(),
-        message: format!(
-            "this node has no direct path to {}, so the encrypted traffic is relayed by {}",
-            list(&peers),
-            list(&relays)
+    Some(
+        Problem::of(
+            ProblemCode::PEER_RELAYED,
+            format!(
+                "this node has no direct path to {}, so the encrypted traffic is relayed by {}",
+                list(&peers),
+                list(&relays)
+            ),
+        )
+        .with_subjects(
+            peers
+                .iter()
+                .take(MAX_LISTED_NODES)
+                .map(|it| Subject::node(*it)),
         ),
-        remedy: "no action is needed if the nodes are behind NAT or have no IP family in common; \
-                 otherwise, check the routes and the firewalls between them"
-            .into(),
-    })
+    )
 }

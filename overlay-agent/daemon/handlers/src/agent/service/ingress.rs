@@ -152,7 +152,7 @@ fn port_conflict(machine: &NodeMachine, service: &ClusterService) -> Option<Find
         service.name,
         abbreviate(&users, MAX_LISTED)
     );
-    let finding = Finding::warning(ProblemCode::PUBLISHED_PORT_IN_USE, text);
+    let finding = Finding::new(ProblemCode::PUBLISHED_PORT_IN_USE, text);
     Some(finding.with_subjects([Subject::service(network, &service.name)]))
 }
 

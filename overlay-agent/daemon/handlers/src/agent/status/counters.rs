@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use overlay_api::status::{Drop, Layer, Problem, Severity};
+use overlay_api::status::{Drop, Layer, Problem};
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerKey, PeerStats};
 use overlay_gossip::engine::GossipCounters;
 use overlay_kernel::{
@@ -136,7 +136,7 @@ impl CounterReader {
 }
 
 pub(crate) fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
-    Problem::from_error(Severity::Error, ProblemCode::COUNTERS_UNREADABLE, error)
+    Problem::of(ProblemCode::COUNTERS_UNREADABLE, error)
 }
 
 /// Reads the drop counters of XFRM and the firewall.

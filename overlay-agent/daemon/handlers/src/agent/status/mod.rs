@@ -1,10 +1,12 @@
 //! API handlers for this host's version, status, peers and events.
 
+mod blocked_senders;
 pub(crate) mod counters;
 pub(crate) mod drop_history;
 pub(crate) mod event;
 pub(crate) mod overview;
 pub(crate) mod problems;
+mod quorum;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +22,7 @@ use overlay_api::{
     route::Route,
     status::{
         ClosedPeer, DetailedEncryption, DetailedStatus, Drop, Encryption, Endpoints, EpochStatus,
-        Managers, Nodes, Peer, Problem, SelfNode, Severity, State, Version, VxlanPort,
+        Nodes, Peer, Problem, SelfNode, State, Version, VxlanPort,
     },
 };
 use overlay_cluster::{
@@ -34,9 +36,11 @@ use overlay_cluster::{
 };
 use overlay_dataplane::{
     desired::{LocalEndpoint, NetnsRef},
+    firewall::rule_drop::RuleDrop,
     step::from_mapped_bytes,
 };
-use overlay_diagnostics::finding::Finding;
+use overlay_diagnostics::{finding::Finding, problem_list};
+use overlay_dns::Dns;
 use overlay_ebpf::abi::{DropReason, Vni};
 use overlay_kernel::{
     bpf::PinnedBpf,
@@ -45,7 +49,6 @@ use overlay_kernel::{
     modules::offload,
 };
 use overlay_key_rotation::status::PeerRotationStatus;
-use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
 use overlay_node_runtime::{self as node, ManagerState, NodeRuntime, api_errors as errors};
 use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::sync::broadcast;
@@ -73,6 +76,8 @@ pub struct StatusReporter {
     current: Arc<CurrentNode>,
     problems: Arc<ReportedProblems>,
     integrations: Integrations,
+    /// `None` if DNS is disabled in the configuration.
+    dns: Option<Arc<Dns>>,
     pub counters: Arc<CounterReader>,
 }
 
@@ -82,8 +87,10 @@ impl StatusReporter {
         problems: Arc<ReportedProblems>,
         pins: PathBuf,
         integrations: Integrations,
+        dns: Option<Arc<Dns>>,
     ) -> Self {
         Self {
+            dns,
             integrations,
             current,
             problems,
@@ -112,7 +119,7 @@ impl StatusReporter {
     /// Builds the status, but does not list the other software that uses the VXLAN port.
     pub async fn assemble(&self, counts: DropCounts) -> DetailedStatus {
         let mut problems = counts.problems;
-        problems.extend(self.problems.external_problems());
+        problems.extend(self.problems.current());
         let mut status = DetailedStatus {
             version: env!("CARGO_PKG_VERSION").into(),
             state: State::NoCluster,
@@ -132,7 +139,7 @@ impl StatusReporter {
         let runtime = match self.current.state() {
             HostState::NotMember | HostState::Stopped => {
                 if let Some(why) = self.current.data_plane_failure.lock().as_ref() {
-                    problems.push(Finding::error(ProblemCode::DATA_PLANE_FAILED, why).into());
+                    problems.push(Finding::new(ProblemCode::DATA_PLANE_FAILED, why).into());
                 }
                 status.problems = problems;
                 return status;
@@ -145,9 +152,9 @@ impl StatusReporter {
             HostState::Failed(why) => {
                 status.state = State::Stopped;
                 let finding = match self.current.is_clone() {
-                    true => Finding::error(ProblemCode::NODE_CLONED, &why),
+                    true => Finding::new(ProblemCode::NODE_CLONED, &why),
                     false => {
-                        Finding::error(ProblemCode::AGENT_START_FAILED, errors::start_failed(&why))
+                        Finding::new(ProblemCode::AGENT_START_FAILED, errors::start_failed(&why))
                     }
                 };
                 problems.push(finding.into());
@@ -156,7 +163,6 @@ impl StatusReporter {
             }
             HostState::Running(runtime) => runtime,
         };
-        let host_problems = problems.len();
         let mut node = runtime.status();
         let view = runtime.view();
         status.state = match runtime.manager.state() {
@@ -199,21 +205,18 @@ impl StatusReporter {
         status.encryption =
             encryption_status(&runtime, &view, &node, &status.drops, &self.integrations);
         status.epoch = Some(epoch_status(&view));
-        let managers = managers_status(&runtime, &view, &node);
-        problems.extend(no_quorum_problem(&runtime, &node, &managers));
+        let managers = quorum::managers_status(&runtime, &view, &node);
+        problems.extend(quorum::problem(&runtime, &node, &managers));
         problems.extend(super::node::default_route::carrier_problem(&runtime).await);
         problems.extend(address_mismatch::problems(&runtime, &mut node.gossip));
         problems.extend(gossip_unreachable::problems(
             &node.gossip.tcp_reachable,
             &view,
         ));
-        // A node that is locked out from its managers has a more specific problem.
-        if node.managers.error.is_none() {
-            problems.extend(gossip_unreachable::rejection_problem(
-                &node.gossip.rejecting,
-                &view,
-            ));
-        }
+        problems.extend(gossip_unreachable::rejection_problem(
+            &node.gossip.rejecting,
+            &view,
+        ));
         problems.extend(gossip_unreachable::cut_off_problem(
             &node.gossip.unreachable,
             &view,
@@ -240,19 +243,21 @@ impl StatusReporter {
             shared_with: Vec::new(),
         });
         self.collect_problems(&runtime, &node, &mut problems);
-        problems.extend(self.problems.engine_problems.lock().clone());
+        problems.extend(runtime.failing_requests());
+        match blocked_senders::problems(&runtime, &status.drops).await {
+            Ok(blocked) => problems.extend(blocked),
+            Err(error) => problems.push(unreadable_counters(&error)),
+        }
+        let unanswered = self.dns.iter().flat_map(|it| it.forwarding_failures());
+        problems.extend(unanswered.map(|it| Problem::of(ProblemCode::DNS_FORWARDING_FAILED, it)));
         if let Some(reason) = &node.eviction_reason {
-            // The cluster's managers and nodes no longer matter here, and only a new join helps.
-            problems.truncate(host_problems);
+            // The key rotation's alarm reports the same removal, without its reason.
+            problems.retain(|it| it.code != ProblemCode::NODE_REMOVED);
             problems.push(removal_problem(reason));
-            problems.extend(node.kernel.problems.into_iter().map(Problem::from));
         }
-        for integration in self.integrations.iter() {
-            problems
-                .iter_mut()
-                .for_each(|it| integration.revise_problem(it));
-        }
-        status.problems = problems;
+        let lockout = node.managers.is_locked_out.then_some(ProblemCode::LOCKOUT);
+        let source = self.integrations.iter().find_map(|it| it.member_source());
+        status.problems = problem_list::select(problems, lockout, source);
         status
     }
 
@@ -264,7 +269,7 @@ impl StatusReporter {
     ) {
         let unreachable = node.managers.error.iter();
         let unreachable =
-            unreachable.map(|reason| Finding::error(ProblemCode::MANAGERS_UNREACHABLE, reason));
+            unreachable.map(|reason| Finding::new(ProblemCode::MANAGERS_UNREACHABLE, reason));
         let manager_problems = runtime
             .manager
             .cluster_manager()
@@ -388,18 +393,13 @@ impl StatusReporter {
 }
 
 fn removal_problem(reason: &Message) -> Problem {
-    Problem {
-        severity: Severity::Error,
-        code: ProblemCode::NODE_REMOVED,
-        subjects: Vec::new(),
-        message: format!(
+    Problem::of(
+        ProblemCode::NODE_REMOVED,
+        format!(
             "this node was removed or evicted, so its containers are disconnected ({})",
             reason.description()
         ),
-        remedy: "run `overlay leave --force`; to use the cluster again, then run `overlay join` \
-                 with a token from `overlay token show worker`"
-            .into(),
-    }
+    )
 }
 
 pub(super) fn epoch_status(view: &ClusterView) -> EpochStatus {
@@ -452,6 +452,7 @@ fn encryption_status(
         .collect();
     let barrier = |drop: &&Drop| {
         [BLOCK_POLICY, CLEARTEXT].contains(&drop.reason.as_str())
+            || drop.reason == RuleDrop::LoopbackCleartext.name()
             || drop.reason == DropReason::CleartextEncryptedVni.name()
     };
     let egress = EgressSetting::from_rows(&view.rows);
@@ -488,118 +489,6 @@ fn encryption_status(
     encryption
 }
 
-fn managers_status(
-    runtime: &NodeRuntime,
-    view: &ClusterView,
-    node: &node::RuntimeStatus,
-) -> Managers {
-    let is_manager = |(_, peer): &(_, &overlay_cluster::replicated::view::ViewPeer)| {
-        peer.role == overlay_cluster::identity::Role::Manager
-    };
-    let all: Vec<_> = view.peers.iter().filter(is_manager).collect();
-    let any_reachable = node.managers.error.is_none();
-    // Gossip may lag. If a manager has responded to this node, at least one manager is reachable.
-    let min_reachable = usize::from(any_reachable && node.managers.last_seen.is_some());
-    let count = |is_up: &dyn Fn(&NodeId) -> bool| {
-        let up = all.iter().filter(|(id, _)| **id == view.node || is_up(id));
-        up.count().max(min_reachable)
-    };
-    // Count a manager as missing only if gossip reports it as down, not if its status is still
-    // unknown.
-    let missing = all.len() - count(&|id| !node.gossip.down.contains(id));
-    // With etcd, any one manager is enough.
-    let is_in_etcd = overlay_cluster::replicated::store::StoreRow::read(&view.rows)
-        .etcd
-        .is_some();
-    let missing = if is_in_etcd { 0 } else { missing };
-    let own = runtime
-        .manager
-        .cluster_manager()
-        .map(|managers| managers.status());
-    let leader = own.as_ref().and_then(|own| view.peers.get(&own.leader?));
-    let has_vote = |manager: &&RaftMemberStatus| manager.voting_role == VotingRole::Voter;
-    let voters = |own: &RaftStatus| own.managers.iter().filter(has_vote).count();
-    let is_up = |id: &NodeId| node.gossip.up.contains(id);
-    let is_served = any_reachable && !node.managers.lack_quorum;
-    Managers {
-        total: all.len(),
-        reachable: match &own {
-            Some(own) => working_voters(own, is_up),
-            // This node's own manager is locked or has failed, if it has that role.
-            None if any_reachable => {
-                let up = all.iter().filter(|(id, _)| is_up(id));
-                up.count().max(min_reachable)
-            }
-            None => 0,
-        },
-        voters: own.as_ref().map(voters),
-        quorum: has_quorum(own.as_ref(), is_served, missing, all.len()),
-        leader: leader.map(|peer| peer.name.to_string()),
-    }
-}
-
-/// Counts the voters that work. Only the leader knows which ones replicate, so a follower also
-/// counts those that gossip reports as up.
-fn working_voters(own: &RaftStatus, is_up: impl Fn(&NodeId) -> bool) -> usize {
-    let works = |manager: &&RaftMemberStatus| {
-        manager.voting_role == VotingRole::Voter
-            && (manager.is_reachable || !own.is_leader && manager.node.is_some_and(|it| is_up(&it)))
-    };
-    own.managers.iter().filter(works).count()
-}
-
-/// Estimates whether the managers have a quorum.
-///
-/// `own` is this node's Raft status, if it is a manager. `any_reachable` is true if some manager
-/// responds to this node and does not report a lost quorum.
-/// Gossip reports `missing` out of `all` managers as down.
-///
-/// Only the leader knows which managers respond. A follower communicates only with the leader,
-/// which keeps its role after losing the majority, and a worker may reach any single manager.
-/// Followers and workers therefore also require a majority according to gossip.
-fn has_quorum(own: Option<&RaftStatus>, any_reachable: bool, missing: usize, all: usize) -> bool {
-    let majority = missing * 2 < all;
-    match own {
-        Some(own) if own.is_leader => own.quorum,
-        Some(own) => own.quorum && majority,
-        None => any_reachable && majority,
-    }
-}
-
-/// Returns a problem if the managers have no quorum. Returns `None` if that is already reported,
-/// either by this node's Raft manager or as a failure to reach any manager.
-fn no_quorum_problem(
-    runtime: &NodeRuntime,
-    node: &node::RuntimeStatus,
-    managers: &Managers,
-) -> Option<Problem> {
-    let already_reported = match runtime.manager.cluster_manager() {
-        Some(own) => !own.has_quorum(),
-        None => node.managers.error.is_some(),
-    };
-    let Managers {
-        total, reachable, ..
-    } = managers;
-    let remedy = match reachable * 2 > *total {
-        true => "run `overlay status` on each manager to see why they do not reach each other",
-        false => {
-            "start the managers that are down; if they are permanently lost, run `overlay restore` \
-             on a remaining manager"
-        }
-    };
-    (!managers.quorum && !already_reported).then(|| Problem {
-        severity: Severity::Error,
-        code: ProblemCode::NO_QUORUM,
-        subjects: Vec::new(),
-        message: format!(
-            "the managers have no quorum: {reachable} of {total} appear to be up. The data plane \
-             keeps running, but key rotation and cluster changes are paused until more than half \
-             of the managers are connected"
-        ),
-        remedy: remedy.into(),
-    })
-}
-
 fn node_counts(view: &ClusterView, node: &node::RuntimeStatus) -> Nodes {
     let count = |is: &dyn Fn(&NodeId) -> bool| view.peers.keys().filter(|id| is(id)).count();
     Nodes {
@@ -621,35 +510,4 @@ fn device_name(index: u32) -> Option<String> {
 
     let any = socket(AddressFamily::UNIX, SocketType::DGRAM, None).ok()?;
     index_to_name(any, index).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reachable_leader_without_majority_is_not_a_quorum() {
-        let manager = |is_leader, quorum| RaftStatus {
-            leader: None,
-            is_leader,
-            term: 1,
-            quorum,
-            last_log: 0,
-            applied: 0,
-            managers: Vec::new(),
-            failure: None,
-            findings: Vec::new(),
-        };
-        let (leader, follower) = (manager(true, true), manager(false, true));
-        // Only two of five managers are up.
-        assert!(!has_quorum(Some(&manager(true, false)), true, 3, 5));
-        assert!(!has_quorum(Some(&follower), true, 3, 5));
-        assert!(!has_quorum(None, true, 3, 5));
-        // All managers have recovered, but gossip has not detected that yet.
-        assert!(has_quorum(Some(&leader), true, 3, 5));
-        assert!(has_quorum(Some(&follower), true, 2, 5));
-        assert!(!has_quorum(Some(&manager(false, false)), true, 2, 5));
-        assert!(has_quorum(None, true, 2, 5));
-        assert!(!has_quorum(None, false, 0, 5));
-    }
 }

@@ -1,40 +1,50 @@
 //! Holds the problems that the daemon's integrations report for `overlay status`.
 
-use std::collections::BTreeMap;
-
 use overlay_api::status::Problem;
+use overlay_diagnostics::problem_board::ProblemBoard;
+use overlay_primitives::{diagnostic::ProblemCode, time::Instant};
 use parking_lot::Mutex;
 
 /// Problems outside the node, such as those of Docker, Kubernetes and the metrics server.
-#[derive(Default)]
 pub struct ReportedProblems {
-    /// The current problems with this host's container engine. These are not logged.
-    pub engine_problems: Mutex<Vec<Problem>>,
-    /// All other current problems, keyed by the component that reported each one.
-    external_problems: Mutex<BTreeMap<&'static str, Problem>>,
+    board: Mutex<ProblemBoard>,
+    started: tokio::time::Instant,
+}
+
+impl Default for ReportedProblems {
+    fn default() -> Self {
+        Self {
+            board: Mutex::default(),
+            started: tokio::time::Instant::now(),
+        }
+    }
 }
 
 impl ReportedProblems {
-    /// Sets the problem that the status shows for `source`, or clears it if `problem` is `None`.
-    /// Logs a warning if the problem is new.
-    pub fn set_problem(&self, source: &'static str, problem: Option<Problem>) {
-        let mut reported = self.external_problems.lock();
-        let Some(problem) = problem else {
-            reported.remove(source);
-            return;
-        };
-        if !reported.values().any(|known| *known == problem) {
+    /// Replaces the problems of the component `source`. Logs each new one that fails the status.
+    pub fn set_problem(&self, source: &'static str, problems: impl IntoIterator<Item = Problem>) {
+        let problems = problems.into_iter().collect();
+        let appeared = self.board.lock().set(source, problems, self.now());
+        for problem in appeared.iter().filter(|it| !it.is_reminder()) {
             tracing::warn!("{}: {}", problem.message, problem.remedy);
         }
-        reported.insert(source, problem);
     }
 
-    /// Returns the problems from [`Self::set_problem`], sorted by message and without duplicates.
-    pub fn external_problems(&self) -> Vec<Problem> {
-        let reported = self.external_problems.lock();
-        let mut all: Vec<_> = reported.values().cloned().collect();
-        all.sort_by(|a, b| a.message.cmp(&b.message));
-        all.dedup();
-        all
+    /// Records a failed request. Requests with the same message count as one.
+    pub fn record_failure(&self, problem: Problem) {
+        let key = problem.message.clone();
+        self.board.lock().record_failure(&key, problem, self.now());
+    }
+
+    pub fn end_failures(&self, code: &ProblemCode) {
+        self.board.lock().end_failures(code, None);
+    }
+
+    pub fn current(&self) -> Vec<Problem> {
+        self.board.lock().problems(self.now())
+    }
+
+    fn now(&self) -> Instant {
+        Instant::from_start(self.started.elapsed())
     }
 }

@@ -248,7 +248,7 @@ impl Probing {
             self.reporter.emit(NodeEventKind::Problem(problem.into()));
         }
         for problem in before.difference(&now) {
-            let resolved = Finding::error(problem.code.clone(), &problem.message);
+            let resolved = Finding::new(problem.code.clone(), &problem.message);
             self.reporter.emit(NodeEventKind::Resolved(
                 resolved.with_subjects(problem.subjects.clone()),
             ));

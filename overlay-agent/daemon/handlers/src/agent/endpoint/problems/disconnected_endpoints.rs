@@ -29,7 +29,7 @@ pub(crate) fn finding(view: &ClusterView, endpoint: &LocalEndpoint) -> Option<Fi
              {vni}){REMEDY}run `overlay endpoint detach {vni} {name}`, and attach the container to \
              an existing network"
         );
-        let finding = Finding::error(ProblemCode::ENDPOINT_NETWORK_MISSING, text);
+        let finding = Finding::new(ProblemCode::ENDPOINT_NETWORK_MISSING, text);
         return Some(finding.with_subjects([Subject::endpoint(vni, name)]));
     }
     let address = address_of_another_node(view, endpoint)?;
@@ -38,7 +38,7 @@ pub(crate) fn finding(view: &ClusterView, endpoint: &LocalEndpoint) -> Option<Fi
         "other nodes ignore endpoint {name}, because its address {address} is leased to another \
          node{REMEDY}run `overlay endpoint detach {network} {name}`, and attach the container again"
     );
-    let finding = Finding::error(ProblemCode::ENDPOINT_ADDRESS_UNLEASED, text);
+    let finding = Finding::new(ProblemCode::ENDPOINT_ADDRESS_UNLEASED, text);
     Some(finding.with_subjects([Subject::endpoint(network, name)]))
 }
 

@@ -44,7 +44,7 @@ fn problem(
         network.name,
         view.peers.get(&holder.node)?.name
     ));
-    let finding = Finding::warning(
+    let finding = Finding::new(
         ProblemCode::FLOATING_ADDRESS_CONFLICT,
         text.with_remedy(remedy),
     );

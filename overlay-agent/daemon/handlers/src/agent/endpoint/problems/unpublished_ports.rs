@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_environment::ticks::until_tick;
 use overlay_kernel::{devices::links, namespaces::netns::Netns, rtnl::Handle};
@@ -94,18 +94,11 @@ fn to_problem(found: &[&Unpublished]) -> Option<Problem> {
     if found.len() > MAX_LISTED {
         ports.push(format!("and {} more", found.len() - MAX_LISTED));
     }
-    (!found.is_empty()).then(|| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::ENDPOINT_PORT_UNPUBLISHED,
-        subjects: listed
-            .map(|it| Subject::endpoint(it.network.as_str(), it.endpoint.as_str()))
-            .collect(),
-        message: format!(
+    (!found.is_empty()).then(|| {
+        Problem::of(ProblemCode::ENDPOINT_PORT_UNPUBLISHED, format!(
             "{}, because none of the container's networks has a gateway in the port's IP family",
             ports.join(", ")
-        ),
-        remedy: "run `overlay network update --opt gateway NETWORK` on a manager, or connect the \
-                 container to a network that has a gateway"
-            .to_owned(),
+        )).with_subjects(listed
+            .map(|it| Subject::endpoint(it.network.as_str(), it.endpoint.as_str())))
     })
 }

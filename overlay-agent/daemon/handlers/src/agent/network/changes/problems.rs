@@ -1,6 +1,6 @@
 //! Reports the networks that are not encrypted although they should be.
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_cluster::{encryption::EncryptionRequirement, network_change::NetworkChange};
 use overlay_ebpf::abi::Vni;
 use overlay_node::network_change::ChangeState;
@@ -26,16 +26,14 @@ pub fn problems(runtime: &NodeRuntime) -> Vec<Problem> {
         }
         let name = &network.name;
         let command = format!("run `overlay network update --encrypted {name}` on a manager");
-        let (severity, code, message, remedy) = if change.is_encrypting() {
+        let (code, message, remedy) = if change.is_encrypting() {
             (
-                Severity::Warning,
                 ProblemCode::NETWORK_ENCRYPTING,
                 format!("network {name} is not encrypted yet, because the change is in progress"),
                 format!("{command} to see the nodes that delay it"),
             )
         } else if view.has_lost_encryption(&network) {
             (
-                Severity::Error,
                 ProblemCode::NETWORK_ENCRYPTION_LOST,
                 format!(
                     "the managers list network {name} as unencrypted, but this node has seen \
@@ -45,7 +43,6 @@ pub fn problems(runtime: &NodeRuntime) -> Vec<Problem> {
             )
         } else if is_required {
             (
-                Severity::Warning,
                 ProblemCode::NETWORK_UNENCRYPTED,
                 format!("network {name} is not encrypted, although this cluster requires it"),
                 command,
@@ -53,13 +50,11 @@ pub fn problems(runtime: &NodeRuntime) -> Vec<Problem> {
         } else {
             return None;
         };
-        Some(Problem {
-            severity,
-            code,
-            subjects: vec![Subject::network(name)],
-            message,
-            remedy,
-        })
+        Some(
+            Problem::of(code, message)
+                .with_remedy(remedy)
+                .with_subjects([Subject::network(name)]),
+        )
     });
     problems.collect()
 }
@@ -71,17 +66,11 @@ fn cut_off_problem(runtime: &NodeRuntime, vni: Vni) -> Option<Problem> {
     let nodes = runtime.read(|machine| state.still_cut_off(machine));
     let names = Vec::from_iter(state.names(&nodes).map(ToString::to_string));
     let network = &state.network.name;
-    (!names.is_empty()).then(|| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::NETWORK_NODE_CUT_OFF,
-        subjects: vec![Subject::network(network)],
-        message: format!(
+    (!names.is_empty()).then(|| {
+        Problem::of(ProblemCode::NETWORK_NODE_CUT_OFF, format!(
             "the encryption of network {network} has cut off {}, whose containers may still send \
              cleartext",
             name_list::abbreviate(&names, MAX_LISTED_NODES)
-        ),
-        remedy: "start the agent there and let it reach a manager, or remove the node with \
-                 `overlay node rm --force`"
-            .to_owned(),
+        )).with_subjects([Subject::network(network)])
     })
 }

@@ -6,7 +6,7 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_node_runtime::{NodeRuntime, status::GossipStatus};
 use overlay_primitives::{
@@ -60,18 +60,16 @@ fn family_problem(
         true => ("IPv4", "IPv6"),
         false => ("IPv6", "IPv4"),
     };
-    Some(Problem {
-        severity: Severity::Error,
-        code: ProblemCode::PEER_FAMILY_MISMATCH,
-        subjects,
-        message: format!(
-            "this node advertises only {own}, so it cannot reach the nodes that advertise only \
+    Some(
+        Problem::of(
+            ProblemCode::PEER_FAMILY_MISMATCH,
+            format!(
+                "this node advertises only {own}, so it cannot reach the nodes that advertise only \
              {other}: {names}"
-        ),
-        remedy: "give one side an address in both IP families, and run `overlay node update \
-                 --advertise IPV4,IPV6 NODE` on a manager"
-            .into(),
-    })
+            ),
+        )
+        .with_subjects(subjects),
+    )
 }
 
 /// `routed` is the source address of the host's route to `nodes`.
@@ -84,20 +82,14 @@ fn source_problem(
     let used = sources.iter().find(|it| it.is_ipv4() == routed.is_ipv4());
     let used = used.filter(|_| !sources.contains(&routed))?;
     let (names, subjects) = describe_nodes(view, nodes)?;
-    Some(Problem {
-        severity: Severity::Error,
-        code: ProblemCode::SOURCE_ADDRESS_MISMATCH,
-        subjects,
-        message: format!(
+    Some(Problem::of(ProblemCode::SOURCE_ADDRESS_MISMATCH, format!(
             "this node sends UDP from {used} and gets no response from {names}; the host's route \
              there has the source address {routed}"
-        ),
-        remedy: format!(
+        )).with_remedy(format!(
             "if {used} is not reachable from there, run `overlay node update --advertise {routed} \
              {}` on a manager",
             view.own_name()
-        ),
-    })
+        )).with_subjects(subjects))
 }
 
 /// Returns the names of `nodes` as text and as subjects, or `None` if none of them is a member.

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_diagnostics::finding::Finding;
 use overlay_node_runtime::status::GossipStatus;
@@ -45,7 +45,7 @@ pub fn problems(tcp_reachable: &BTreeSet<NodeId>, view: &ClusterView) -> Vec<Pro
         };
         let ports = udp_blocked_message(port);
         let text = format_args!("{names} {verb} {ports}");
-        let finding = Finding::error(ProblemCode::GOSSIP_BLOCKED, text);
+        let finding = Finding::new(ProblemCode::GOSSIP_BLOCKED, text);
         Some(finding.with_subjects(subjects).into())
     };
     ports.into_iter().filter_map(problem).collect()
@@ -54,16 +54,13 @@ pub fn problems(tcp_reachable: &BTreeSet<NodeId>, view: &ClusterView) -> Vec<Pro
 /// Reports the nodes that reject this node's certificate. Either side's member list can be outdated.
 pub fn rejection_problem(rejecting: &BTreeSet<NodeId>, view: &ClusterView) -> Option<Problem> {
     let (names, subjects) = describe_nodes(view, rejecting)?;
-    Some(Problem {
-        severity: Severity::Error,
-        code: ProblemCode::NODE_REJECTED,
-        subjects,
-        message: format!("this node's certificate is rejected by {names}"),
-        remedy: "run `overlay status` on those nodes, and follow its remedies; if they report no \
-                 problem and `overlay node ls` there does not list this node, run `overlay leave \
-                 --force` on this host, and join again"
-            .into(),
-    })
+    Some(
+        Problem::of(
+            ProblemCode::NODE_REJECTED,
+            format!("this node's certificate is rejected by {names}"),
+        )
+        .with_subjects(subjects),
+    )
 }
 
 /// Reports the nodes from which this node is cut off, as one problem. The cause is unknown.
@@ -83,17 +80,13 @@ pub fn cut_off_problem(
         None => format!("{name} at any known address"),
     }));
     let tried = name_list::abbreviate(&tried, name_list::MAX_LISTED_NODES);
-    Some(Problem {
-        severity: Severity::Error,
-        code: ProblemCode::NODE_UNREACHABLE,
-        subjects: Subject::nodes(&Vec::from_iter(nodes.into_keys())),
-        message: format!("this node gets no response from {tried}"),
-        remedy: "check that each host and its agent are running, that its address is current, and \
-                 that both sites are connected; if a host is permanently lost, run `overlay node \
-                 rm NODE` on a manager that has a quorum, with `--force` if the host may be \
-                 compromised"
-            .into(),
-    })
+    Some(
+        Problem::of(
+            ProblemCode::NODE_UNREACHABLE,
+            format!("this node gets no response from {tried}"),
+        )
+        .with_subjects(Subject::nodes(&Vec::from_iter(nodes.into_keys()))),
+    )
 }
 
 fn udp_blocked_message(port: u16) -> Message {

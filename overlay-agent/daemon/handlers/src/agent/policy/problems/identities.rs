@@ -25,7 +25,7 @@ pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
                  (the `docker.engine` setting) or, for a pod, the Kubernetes API server",
                 endpoint.name
             );
-            let finding = Finding::warning(ProblemCode::POLICY_IDENTITY_PENDING, text);
+            let finding = Finding::new(ProblemCode::POLICY_IDENTITY_PENDING, text);
             problems.extend(problem(endpoint, finding));
         }
     }
@@ -34,7 +34,7 @@ pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
             "policy selectors on other nodes cannot match endpoint {}, because {error}",
             endpoint.name
         );
-        let finding = Finding::warning(ProblemCode::POLICY_IDENTITY_UNPUBLISHED, text);
+        let finding = Finding::new(ProblemCode::POLICY_IDENTITY_UNPUBLISHED, text);
         problems.extend(problem(endpoint, finding));
     }
     problems

@@ -111,14 +111,14 @@ pub(super) fn audit_findings(
                      empty `formerSubnets` (`former_subnets` in overlay.yaml), which starts the \
                      enforcement, or enforce the policies now with `{switch}`"
                 );
-                Finding::warning(ProblemCode::POLICY_AUDIT_MIGRATION, text)
+                Finding::new(ProblemCode::POLICY_AUDIT_MIGRATION, text)
             } else {
                 let text = format_args!(
                     "the policies of network {name} are not enforced: a pod network from an earlier \
                      release starts in audit mode{REMEDY}check the denials with `{review}`, and then \
                      switch the mode on a manager with `{switch}`"
                 );
-                Finding::warning(ProblemCode::POLICY_AUDIT_DEFAULT, text)
+                Finding::new(ProblemCode::POLICY_AUDIT_DEFAULT, text)
             };
             findings.push(finding.with_subjects([Subject::network(&name)]));
         }
@@ -133,7 +133,7 @@ pub(super) fn audit_findings(
              `overlay policy mode` to list and change the modes"
         );
         let subject = network.map(|vni| Subject::network(network_name(view, vni)));
-        let finding = Finding::warning(ProblemCode::POLICY_AUDIT_MODE, text);
+        let finding = Finding::new(ProblemCode::POLICY_AUDIT_MODE, text);
         findings.push(finding.with_subjects(subject));
     }
     findings
@@ -166,7 +166,7 @@ pub(super) fn enforced_migration_finding(
          denied{REMEDY}run `{switch}` and unset that mode after the migration, or confirm the \
          enforcement with `enforce` in place of `audit`"
     );
-    let finding = Finding::warning(ProblemCode::POLICY_MIGRATION_ENFORCED, text);
+    let finding = Finding::new(ProblemCode::POLICY_MIGRATION_ENFORCED, text);
     Some(finding.with_subjects([Subject::network(&name)]))
 }
 
@@ -179,7 +179,7 @@ pub(super) fn host_paths_finding(set: &PolicySet) -> Option<Finding> {
              `overlay flows --filter denial=audit --duration 1m`, and then run \
              `overlay policy mode enforce --host-paths` on a manager"
         );
-        Finding::warning(ProblemCode::POLICY_HOST_PATHS_AUDITED, text)
+        Finding::new(ProblemCode::POLICY_HOST_PATHS_AUDITED, text)
     })
 }
 
@@ -202,7 +202,7 @@ pub(super) fn undecodable_finding(set: &PolicySet, view: &ClusterView) -> Option
             "this node cannot decode {names}; such a policy isolates its whole namespace, and such \
              a mode enforces{REMEDY}upgrade this node, or store the policy or mode again"
         );
-        Finding::error(ProblemCode::POLICY_UNDECODABLE, text)
+        Finding::new(ProblemCode::POLICY_UNDECODABLE, text)
     })
 }
 
@@ -214,8 +214,7 @@ pub(super) fn outdated_finding(view: &ClusterView) -> Option<Finding> {
             "a release without network policies runs on {listed}: policies do not protect the \
              endpoints there, and no selector matches those endpoints{REMEDY}upgrade every node"
         );
-        Finding::warning(ProblemCode::POLICY_NODES_OUTDATED, text)
-            .with_subjects(Subject::nodes(&names))
+        Finding::new(ProblemCode::POLICY_NODES_OUTDATED, text).with_subjects(Subject::nodes(&names))
     })
 }
 
@@ -245,5 +244,5 @@ pub(in crate::agent) fn retained_finding(rows: &Rows) -> Option<Finding> {
          -q --network NAME | xargs overlay policy rm --network NAME` and `overlay policy mode \
          --unset --network NAME`"
     );
-    Some(Finding::warning(ProblemCode::POLICY_RETAINED_HIGH, text))
+    Some(Finding::new(ProblemCode::POLICY_RETAINED_HIGH, text))
 }

@@ -37,7 +37,7 @@ fn describe_usage(
     }
     let (endpoint, held) = usage.by_endpoint.iter().max_by_key(|(_, held)| **held)?;
     let (network, name) = names(*endpoint)?;
-    let finding = Finding::warning(
+    let finding = Finding::new(
         ProblemCode::POLICY_CONNECTIONS_HIGH,
         format_args!(
             "about {total} of this node's {capacity} entries for connections under network \
@@ -58,7 +58,7 @@ pub(crate) fn problem(drops: &[Drop]) -> Option<Problem> {
         return None;
     }
     // The table may have room again, so this is only a warning.
-    let finding = Finding::warning(
+    let finding = Finding::new(
         ProblemCode::POLICY_CONNECTIONS_FULL,
         format_args!(
             "the BPF map `policy_conns` was full, so new connections that the network policies \

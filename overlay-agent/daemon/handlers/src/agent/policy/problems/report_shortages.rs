@@ -30,7 +30,7 @@ pub(crate) async fn problems(
     ];
     let problem = |(entries, sender): (&str, Option<AddressKey>)| {
         let (sender, subject) = name_sender(runtime, sender?)?;
-        let finding = Finding::warning(
+        let finding = Finding::new(
             ProblemCode::REPORT_TABLE_HIGH,
             format_args!(
                 "this node's table of {entries} is nearly full, and {sender} caused the most \

@@ -85,7 +85,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
     Some(match shortage {
         Shortage::Quota { endpoint, held } => {
             let (network, name) = names(endpoint)?;
-            Finding::error(
+            Finding::new(
                 ProblemCode::SERVICE_QUOTA_REACHED,
                 format_args!(
                     "endpoint {name} in network {network} holds {held} of this node's {capacity} \
@@ -97,7 +97,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
         }
         Shortage::LargeShare { endpoint, held } => {
             let (network, name) = names(endpoint)?;
-            Finding::warning(
+            Finding::new(
                 ProblemCode::SERVICE_CONNECTIONS_HIGH,
                 format_args!(
                     "endpoint {name} in network {network} holds {held} of this node's {capacity} \
@@ -113,7 +113,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
             held,
         } => {
             let (network, name) = names(endpoint)?;
-            Finding::error(
+            Finding::new(
                 ProblemCode::SERVICE_SOURCE_PORTS_EXHAUSTED,
                 format_args!(
                     "endpoint {name} in network {network} has {held} connections to the backend \
@@ -124,7 +124,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
             )
             .with_subjects([Subject::endpoint(network, name)])
         }
-        Shortage::Table { held } => Finding::error(
+        Shortage::Table { held } => Finding::new(
             ProblemCode::SERVICE_CONNECTIONS_FULL,
             format_args!(
                 "the BPF map `connections` was full, so new connections to services were \
@@ -132,7 +132,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
                  `data_plane.map_sizes.connections`, or make clients reuse their connections"
             ),
         ),
-        Shortage::ExternalTable { held } => Finding::error(
+        Shortage::ExternalTable { held } => Finding::new(
             ProblemCode::EXTERNAL_CONNECTIONS_FULL,
             format_args!(
                 "the BPF map `external_conns` was nearly full, so new connections to published \
@@ -144,7 +144,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
         ),
         Shortage::ExternalShare { owner, held } => {
             let (owner, subject) = name_owner(runtime, owner)?;
-            Finding::warning(
+            Finding::new(
                 ProblemCode::EXTERNAL_CONNECTIONS_HIGH,
                 format_args!(
                     "{owner} holds the most of this node's {} entries for external clients \

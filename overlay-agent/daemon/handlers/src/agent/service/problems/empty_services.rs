@@ -64,7 +64,7 @@ fn describe(service: &Service) -> Option<Finding> {
         Some(_) => cluster_ip_remedy(&service.backends)?,
         None => service_remedy(&service.backends)?,
     };
-    let finding = Finding::error(
+    let finding = Finding::new(
         ProblemCode::SERVICE_NO_BACKEND,
         format_args!(
             "service {name} in network {network} has no ready backend, so its clients are \

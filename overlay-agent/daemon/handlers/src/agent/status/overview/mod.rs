@@ -24,7 +24,7 @@ use overlay_api::{
     load,
     node::{Node as ListedNode, NodeStatus},
     overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
-    status::{Problem, Severity},
+    status::Problem,
 };
 use overlay_diagnostics::overview::{
     self as rules, DiagnosticRequest, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows,
@@ -324,23 +324,20 @@ pub(crate) fn query_problem(
             "run `overlay status` on that node".to_owned(),
         ),
     };
-    Problem {
-        severity: Severity::Error,
-        code,
-        subjects: vec![Subject::node(name)],
-        message,
-        remedy,
-    }
+    Problem::of(code, message)
+        .with_remedy(remedy)
+        .with_subjects([Subject::node(name)])
 }
 
 /// Returns warnings if the flow list from the node `name` is truncated or missed some packets.
 fn flow_list_problems(name: &str, list: &FlowList) -> impl Iterator<Item = Problem> {
-    let left_out = (list.left_out > 0).then(|| Problem {
-        severity: Severity::Warning,
-        code: ProblemCode::FLOWS_TRUNCATED,
-        subjects: vec![Subject::node(name)],
-        message: format!("{name} has {} more flows that are not shown", list.left_out),
-        remedy: "narrow the list with `--filter`".into(),
+    let left_out = (list.left_out > 0).then(|| {
+        Problem::of(
+            ProblemCode::FLOWS_TRUNCATED,
+            format!("{name} has {} more flows that are not shown", list.left_out),
+        )
+        .with_remedy("narrow the list with `--filter`")
+        .with_subjects([Subject::node(name)])
     });
     left_out.into_iter().chain(rules::uncounted_packets_warning(
         name,

@@ -8,7 +8,7 @@ use overlay_api::{
     flow::{Flow, FlowFilters, Verdict},
     overview::{HostReport, Link, Traffic},
     route::Route,
-    status::{DetailedStatus, Problem, Severity},
+    status::{DetailedStatus, Problem},
 };
 use overlay_control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN};
 use overlay_diagnostics::overview::{
@@ -273,12 +273,10 @@ fn build_links(
             loss_percent: report.and_then(|report| report.loss),
             mtu: report.map(|report| report.mtu.unwrap_or(report.endpoint_mtu)),
             closed: closed.is_some(),
-            blocked: blocked.map(|(code, message, remedy)| Problem {
-                severity: Severity::Error,
-                code,
-                subjects: vec![Subject::node(peer)],
-                message,
-                remedy,
+            blocked: blocked.map(|(code, message, remedy)| {
+                Problem::of(code, message)
+                    .with_remedy(remedy)
+                    .with_subjects([Subject::node(peer)])
             }),
             route: route.cloned(),
         }

@@ -1,0 +1,53 @@
+//! The reasons for which the rules of the gateway, subnet and flow tables drop a packet. Each reason has
+//! an nftables counter with its name.
+
+use std::{net::IpAddr, time::Duration};
+
+macro_rules! reasons {
+    ($($variant:ident = $number:literal, $name:literal, $text:literal;)*) => {
+        /// The numbers are stored in the kernel's record of lost connections, so they never change.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum RuleDrop {
+            $(#[doc = $text] $variant = $number,)*
+        }
+
+        impl RuleDrop {
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            pub const fn text(self) -> &'static str {
+                match self { $(Self::$variant => $text,)* }
+            }
+        }
+    };
+}
+
+reasons! {
+    NoEgress = 1, "no_egress", "The firewall dropped a packet from a network without egress to a destination outside that network.";
+    NotFromNetwork = 2, "not_from_network", "The firewall dropped a packet for an overlay network, because it came from outside that network.";
+    OtherNetwork = 3, "other_network", "The firewall dropped an endpoint's packet for a subnet of the cluster that the host does not route for it.";
+    ForeignSource = 4, "foreign_source", "The firewall dropped a packet whose source address belongs to an overlay network or a LAN behind another interface.";
+    ReversePath = 5, "reverse_path", "The firewall dropped an endpoint's packet, because the host routes its source address through another interface.";
+    LoopbackDestination = 6, "loopback_destination", "The firewall dropped a packet for a loopback address that did not come from the host itself.";
+    TunnelPort = 7, "tunnel_port", "The firewall dropped an endpoint's packet for the overlay's VXLAN port.";
+    IngressOnly = 8, "ingress_only", "The firewall dropped a packet at a gateway that carries only the connections to published ports.";
+    UnknownClusterIp = 9, "unknown_cluster_ip", "The firewall dropped a packet for an address in the Service CIDR that no service has translated.";
+    Untracked = 10, "untracked", "The firewall dropped an egress packet that belongs to no tracked connection, and would have left without NAT.";
+    ForwardingOff = 11, "forwarding_off", "The firewall dropped a packet on an interface on which forwarding is enabled only for the overlay.";
+    OwnedSubnet = 12, "owned_subnet", "The firewall dropped a packet of an owned subnet that was not part of an egress connection.";
+    Diverted = 13, "diverted", "The firewall dropped a packet for a container, because a routing rule sent it to another interface than the gateway.";
+    LoopbackCleartext = 14, "cleartext_on_lo", "The firewall dropped a packet of an encrypted network on `lo`, because the packet would have left the host unencrypted.";
+}
+
+/// A connection from a gateway or a bridge of this host that a rule has dropped within the last minute.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LostConnection {
+    pub rule: RuleDrop,
+    pub source: IpAddr,
+    pub destination: IpAddr,
+    /// The remaining lifetime of the record. Each dropped packet renews it.
+    pub expires_in: Duration,
+}
