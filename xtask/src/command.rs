@@ -149,6 +149,8 @@ pub fn prepend_to_path(dir: &Path) -> Result<OsString> {
 pub fn cargo() -> Command {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsStr::new("cargo").to_owned());
     let mut command = Command::new(cargo);
+    // With this variable, cargo would ignore the incremental cache that `.ci/run` keeps.
+    command.env_remove("CI");
     for (name, _) in std::env::vars_os() {
         let prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_"];
         if prefixes
