@@ -85,7 +85,9 @@ fn status_names_what_keeps_failing_and_ignores_outsiders() -> Result<()> {
         send(lab.netns("a")?, &endpoint, "172.30.0.2")?;
         send(lab.netns("vm")?, "0.0.0.0", &endpoint)?;
         send(lab.netns("outsider")?, "0.0.0.0", &endpoint)?;
-        query_dns(lab.netns("a")?, "example.com.")?;
+        for name in ["example.com.", "example.org."] {
+            query_dns(lab.netns("a")?, name)?;
+        }
         ensure!(reserve().is_err(), "the network has a free address");
         Ok(())
     };
@@ -149,11 +151,10 @@ fn status_names_what_keeps_failing_and_ignores_outsiders() -> Result<()> {
         .run("nft", &format!("-f {}", file.display()))?;
 
     cluster.overlay(1, &["address", "release", "small", reserved[0].trim()])?;
-    reserve()?;
+    cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
     let problems = cluster.status(1)?["problems"].to_string();
-    ensure!(
-        !problems.contains("network_addresses_exhausted"),
-        "{problems}"
-    );
+    for text in ["network_addresses_exhausted", "no_egress"] {
+        ensure!(!problems.contains(text), "{problems}");
+    }
     Ok(())
 }

@@ -88,7 +88,7 @@ impl Forwarder {
         let host = self.host_failures.lasting().map(|count| {
             let resolvers = Vec::from_iter(self.resolvers.lock().iter().map(ToString::to_string));
             let resolvers = resolvers.join(", ");
-            format!("the DNS servers {resolvers} have not responded to the last {count} queries of containers")
+            format!("the DNS servers {resolvers} have not answered the last {count} queries of containers")
         });
         let docker = self.docker_failures.lasting().map(|count| {
             format!("Docker's DNS server has not responded to the last {count} queries for names outside the overlay")
@@ -119,8 +119,10 @@ impl Forwarder {
                 .await;
             // A host without resolvers is not meant to resolve other names.
             if !resolvers.is_empty() {
-                self.host_failures
-                    .record(query.question(), response.is_some());
+                let is_answered = response
+                    .as_ref()
+                    .is_some_and(|it| !Query::is_upstream_failure(it));
+                self.host_failures.record(query.question(), is_answered);
             }
             response
         };

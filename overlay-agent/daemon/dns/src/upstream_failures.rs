@@ -1,6 +1,6 @@
 //! Counts the forwarded queries that an upstream has left unanswered, for the status.
 
-use hickory_proto::op::Query as Question;
+use hickory_proto::{op::Query as Question, rr::Name};
 use overlay_primitives::{
     diagnostic::{FailureStreak, ProblemCode},
     time::Instant,
@@ -10,9 +10,16 @@ use parking_lot::Mutex;
 const CODE: &ProblemCode = &ProblemCode::DNS_FORWARDING_FAILED;
 
 #[derive(Debug)]
+struct Streak {
+    failures: FailureStreak,
+    /// The last two labels of the first name. `None` once another domain has failed too.
+    only_domain: Option<Name>,
+}
+
+#[derive(Debug)]
 pub struct UpstreamFailures {
     started: tokio::time::Instant,
-    streak: Mutex<Option<FailureStreak>>,
+    streak: Mutex<Option<Streak>>,
 }
 
 impl Default for UpstreamFailures {
@@ -25,14 +32,22 @@ impl Default for UpstreamFailures {
 }
 
 impl UpstreamFailures {
-    /// Any response ends the streak, even an error. A name without a dot does not extend it, because
-    /// that is usually a container that has not started yet.
+    /// An answer ends the streak. A name without a dot does not extend it, because that is usually a
+    /// container that has not started yet.
     pub fn record(&self, question: &Question, is_answered: bool) {
         if is_answered {
             self.clear();
         } else if question.name().num_labels() > 1 {
+            let (now, domain) = (self.now(), question.name().trim_to(2));
             let mut streak = self.streak.lock();
-            *streak = Some(FailureStreak::extend(*streak, CODE, self.now()));
+            let earlier = streak.take().filter(|it| !it.failures.has_ended(CODE, now));
+            *streak = Some(Streak {
+                failures: FailureStreak::extend(earlier.as_ref().map(|it| it.failures), CODE, now),
+                only_domain: match earlier {
+                    Some(earlier) => earlier.only_domain.filter(|it| *it == domain),
+                    None => Some(domain),
+                },
+            });
         }
     }
 
@@ -40,10 +55,17 @@ impl UpstreamFailures {
         *self.streak.lock() = None;
     }
 
-    /// Returns the number of unanswered queries if they amount to a problem.
+    /// Returns the number of unanswered queries if they amount to a problem. The failure of a single
+    /// domain does not, because that domain's own servers may be the cause.
     pub fn lasting(&self) -> Option<u64> {
-        let streak = (*self.streak.lock())?;
-        streak.is_problem(CODE, self.now()).then_some(streak.count)
+        let streak = self.streak.lock();
+        let failures = streak
+            .as_ref()
+            .filter(|it| it.only_domain.is_none())?
+            .failures;
+        failures
+            .is_problem(CODE, self.now())
+            .then_some(failures.count)
     }
 
     fn now(&self) -> Instant {

@@ -57,7 +57,7 @@ pub(super) fn add_to_gateway_table(contents: &mut TableContents) {
         .counters
         .extend(reasons.map(|it| it.name().to_owned()));
 
-    // Senders from outside must not fill the sets, even with the address of a local one.
+    // The reverse-path check keeps a sender on another bridge from using the address of a local one.
     let from_bridge = rule()
         .meta(MetaKey::IIFKIND)
         .equals(RuleBuilder::name("bridge"));

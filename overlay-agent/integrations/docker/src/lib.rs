@@ -393,7 +393,13 @@ async fn run_network_sync(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) 
         let networks = driver.agent.cluster_networks().ok();
         let next = match driver.docker.socket().exists() {
             true => driver.sync_networks().await,
-            false => until_tick(POLL_INTERVAL),
+            false => {
+                driver.clear_daemon_problems();
+                for source in [problem_sources::NETWORKS, problem_sources::EVENTS] {
+                    driver.agent.problems.set_problem(source, None);
+                }
+                until_tick(POLL_INTERVAL)
+            }
         };
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,

@@ -55,6 +55,7 @@ impl Driver {
             Ok(docker_networks) => docker_networks,
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
+                self.clear_daemon_problems();
                 let problems = self.unreachable_netns_problems();
                 self.agent
                     .problems

@@ -12,6 +12,13 @@ pub const EVENTS: &str = "docker events";
 pub const SWARM: &str = "docker swarm";
 
 impl Driver {
+    /// Withdraws the problems that other tasks can neither confirm nor end while Docker is down.
+    pub(crate) fn clear_daemon_problems(&self) {
+        for source in [RESTARTS, INTERFACES, PLUGIN, SWARM] {
+            self.agent.problems.set_problem(source, None);
+        }
+    }
+
     /// Withdraws the problems of networks and containers, which have no meaning outside a cluster.
     pub(crate) fn clear_network_problems(&self) {
         let problems = &self.agent.problems;

@@ -15,9 +15,6 @@ use overlay_primitives::{
     time::Instant,
 };
 
-/// Maximum number of senders and rules in one status. Those with the most losses come first.
-const MAX_LOSSES: usize = 8;
-
 /// The connections that one sender keeps losing to one firewall rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastingLoss {
@@ -39,7 +36,7 @@ pub enum Sender<'a> {
     Bridge(&'a str),
 }
 
-/// Groups `lost` by rule and source, and omits the groups that were only brief.
+/// Groups `lost` by rule and source, and omits the groups that were only brief. The largest come first.
 pub fn lasting_losses(mut lost: Vec<LostConnection>) -> Vec<LastingLoss> {
     let code = &ProblemCode::SENDER_BLOCKED;
     // Each record has the same lifetime, so the remaining times are in the order of the drops.
@@ -61,7 +58,6 @@ pub fn lasting_losses(mut lost: Vec<LostConnection>) -> Vec<LastingLoss> {
         });
     let mut losses = Vec::from_iter(losses);
     losses.sort_by_key(|it| std::cmp::Reverse(it.connections));
-    losses.truncate(MAX_LOSSES);
     losses
 }
 

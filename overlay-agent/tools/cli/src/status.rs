@@ -84,18 +84,19 @@ fn render(status: &DetailedStatus, now: Time) -> String {
     if let Some(managers) = &status.managers
         && status.state != State::Evicted
     {
-        let quorum = match (managers.quorum, has_keys(status)) {
-            (true, _) => "",
-            (false, true) => {
-                "; NO QUORUM: traffic continues, but the cluster state cannot be changed"
-            }
-            (false, false) => "; NO QUORUM: the cluster state cannot be changed",
-        };
-        // Workers do not track the leader, so report a missing leader only on a manager.
+        // Workers do not track the leader, and see only their own paths to the managers.
         let is_manager = status
             .node
             .as_ref()
             .is_some_and(|node| node.role == Role::Manager);
+        let quorum = match (managers.quorum, is_manager, has_keys(status)) {
+            (true, ..) => "",
+            (false, false, _) => "; this node reaches NO QUORUM, so changes from here fail",
+            (false, true, true) => {
+                "; NO QUORUM: traffic continues, but the cluster state cannot be changed"
+            }
+            (false, true, false) => "; NO QUORUM: the cluster state cannot be changed",
+        };
         let leader = match &managers.leader {
             Some(leader) => format!(", leader {leader}"),
             None if is_manager => ", no leader".into(),

@@ -115,6 +115,7 @@ impl NodeRuntime {
         let endpoint = self
             .machine
             .update(|machine, now, rng| machine.detach(network, name, now, rng))?;
+        self.leaser.end_shortage(network);
         let attempt = self.machine.desired_attempt();
         if !is_provisional(name) {
             self.reporter.emit(NodeEventKind::EndpointDetached {
@@ -165,6 +166,7 @@ impl NodeRuntime {
     pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
         self.machine
             .update(|machine, _, _| machine.addresses().unreserve(network, address))?;
+        self.leaser.end_shortage(network);
         Ok(self.writer.persist_reservations().await?)
     }
 

@@ -130,15 +130,20 @@ impl AddressLeaser {
         }
     }
 
+    /// Withdraws the report of a shortage, because `network` has had a free address.
+    pub(crate) fn end_shortage(&self, network: &str) {
+        let code = &ProblemCode::NETWORK_ADDRESSES_EXHAUSTED;
+        self.reporter
+            .failures
+            .lock()
+            .end_failures(code, Some(network));
+    }
+
     /// Records the result of an allocation in `network`, so that a lasting shortage fails the status.
     pub(crate) fn record_result<T>(&self, network: &str, result: &Result<T, AttachError>) {
         let code = ProblemCode::NETWORK_ADDRESSES_EXHAUSTED;
         match result {
-            Ok(_) => self
-                .reporter
-                .failures
-                .lock()
-                .end_failures(&code, Some(network)),
+            Ok(_) => self.end_shortage(network),
             Err(AttachError::Lease {
                 reason: PoolError::Empty { .. },
                 error,

@@ -11,7 +11,7 @@ use std::{
     net::SocketAddr,
 };
 
-use overlay_api::status::Problem;
+use overlay_api::{Subject, SubjectKind, status::Problem};
 use overlay_cluster::{
     id::NodeId,
     replicated::view::{EpochsView, ViewVersion},
@@ -254,8 +254,15 @@ impl NodeRuntime {
 
     /// Returns the problems of requests and senders that keep failing.
     pub fn failing_requests(&self) -> Vec<Problem> {
-        let now = self.machine.clock.now();
-        self.reporter.failures.lock().problems(now)
+        let (now, view) = (self.machine.clock.now(), self.view());
+        let is_removed = |subject: &Subject| {
+            let mut networks = view.networks.values();
+            subject.kind == SubjectKind::Network
+                && !networks.any(|it| it.name.as_str() == subject.name)
+        };
+        let mut problems = self.reporter.failures.lock().problems(now);
+        problems.retain(|it| !it.subjects.iter().any(is_removed));
+        problems
     }
 
     pub fn set_address_problem(&self, reason: Option<Message>) {

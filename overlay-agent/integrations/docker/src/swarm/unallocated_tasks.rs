@@ -67,8 +67,8 @@ impl UnallocatedTasks {
             let names = Vec::from_iter(services.map(|it| sanitize_for_error(&it.spec.name)));
             (!names.is_empty()).then(|| {
                 let message = format!(
-                    "Docker Swarm cannot allocate tasks of these services in network {network}, so \
-                     the tasks do not start: {}",
+                    "Docker Swarm cannot allocate tasks of these services, which use network \
+                     {network}: {}",
                     abbreviate(&names, MAX_LISTED)
                 );
                 Problem::of(ProblemCode::DOCKER_SWARM_TASK_UNALLOCATED, message)

@@ -78,6 +78,12 @@ impl Visibility {
         self.shows(scope, &event.subjects)
     }
 
+    /// Whether the caller gets `problem` or its placeholder. A placeholder would turn a reminder into a
+    /// failure.
+    pub fn mentions(&self, problem: &Problem) -> bool {
+        !problem.is_reminder() || self.shows(problem.code.scope(), &problem.subjects)
+    }
+
     /// Returns the problem if the caller may see it, or else a placeholder that reveals only its
     /// severity.
     pub fn redact(&self, problem: &Problem) -> Problem {

@@ -142,6 +142,7 @@ fn build_report(
     let problems = status
         .problems
         .iter()
+        .filter(|problem| visibility.mentions(problem))
         .map(|problem| visibility.redact(problem));
 
     HostReport {
