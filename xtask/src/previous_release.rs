@@ -2,7 +2,7 @@
 //! come from the Git history, and are compiled with the current toolchain.
 //!
 //! `previous-release` in the root `Cargo.toml` specifies the commit. The build reuses the
-//! dependencies compiled for the current release, so only the workspace crates are compiled.
+//! compiled dependencies whose versions have not changed since.
 
 use std::fs;
 use std::path::{Path, PathBuf};
