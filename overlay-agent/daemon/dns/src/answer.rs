@@ -81,6 +81,14 @@ impl Query {
         &self.question
     }
 
+    /// Returns a query for the root's name servers, which every working resolver can answer.
+    pub fn to_root_query(&self) -> Self {
+        Self {
+            question: Question::query(Name::root(), RecordType::NS),
+            ..self.clone()
+        }
+    }
+
     pub fn transport(&self) -> Transport {
         self.transport
     }

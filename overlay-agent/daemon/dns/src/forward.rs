@@ -70,6 +70,10 @@ pub struct Forwarder {
     docker_failures: UpstreamFailures,
 }
 
+fn is_answer(response: &Option<Vec<u8>>) -> bool {
+    (response.as_ref()).is_some_and(|it| !Query::is_upstream_failure(it))
+}
+
 impl Forwarder {
     pub fn new(resolvers: Vec<SocketAddr>, limits: ForwardLimits) -> Self {
         Self {
@@ -119,10 +123,16 @@ impl Forwarder {
                 .await;
             // A host without resolvers is not meant to resolve other names.
             if !resolvers.is_empty() {
-                let is_answered = response
-                    .as_ref()
-                    .is_some_and(|it| !Query::is_upstream_failure(it));
-                self.host_failures.record(query.question(), is_answered);
+                self.host_failures
+                    .record(query.question(), is_answer(&response));
+            }
+            if !is_answer(&response) && self.host_failures.needs_second_opinion() {
+                let root = query.to_root_query();
+                let response = self
+                    .query_in_turn(&root, &resolvers, &self.preferred, open)
+                    .await;
+                self.host_failures
+                    .record(root.question(), is_answer(&response));
             }
             response
         };

@@ -37,7 +37,7 @@ impl UpstreamFailures {
     pub fn record(&self, question: &Question, is_answered: bool) {
         if is_answered {
             self.clear();
-        } else if question.name().num_labels() > 1 {
+        } else if question.name().num_labels() != 1 {
             let (now, domain) = (self.now(), question.name().trim_to(2));
             let mut streak = self.streak.lock();
             let earlier = streak.take().filter(|it| !it.failures.has_ended(CODE, now));
@@ -49,6 +49,13 @@ impl UpstreamFailures {
                 },
             });
         }
+    }
+
+    /// Whether a single domain has just failed for the third time, so that a query for another one
+    /// must show whether the upstream works.
+    pub fn needs_second_opinion(&self) -> bool {
+        let streak = self.streak.lock();
+        (streak.as_ref()).is_some_and(|it| it.only_domain.is_some() && it.failures.count == 3)
     }
 
     pub fn clear(&self) {

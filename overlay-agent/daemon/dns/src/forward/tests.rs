@@ -172,17 +172,12 @@ async fn resolver_that_keeps_failing_is_reported_until_it_is_replaced() {
     let dead = unresponsive_resolver().await;
     let forwarder = Forwarder::new(vec![dead], limits());
     tokio::time::pause();
-    for name in [
-        "db.",
-        "a.example.com.",
-        "b.example.com.",
-        "c.example.com.",
-        "web.",
-        "example.org.",
-    ] {
-        assert_eq!(forwarder.failures().len(), 0, "before {name}");
+    for _ in 0..3 {
+        assert_eq!(forwarder.failures().len(), 0);
         tokio::time::sleep(Duration::from_secs(5)).await;
-        forwarder.forward(&query(name, Transport::Udp)).await;
+        forwarder
+            .forward(&query("example.com.", Transport::Udp))
+            .await;
     }
     assert!(forwarder.failures()[0].contains(&dead.to_string()));
     forwarder.set_resolvers(vec![working_resolver(1).await]);
