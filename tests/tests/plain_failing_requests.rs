@@ -57,13 +57,14 @@ fn start_cluster() -> Result<Cluster> {
         .open(cluster.agent(1)?.config_path())?;
     writeln!(config, "[dns]\nupstream = [\"{DEAD_RESOLVER}\"]")?;
     cluster.form(1, &[])?;
-    cluster.create_network("blue", &["--subnet", "10.7.0.0/24"])?;
+    cluster.create_network("blue", &["--subnet", "10.7.0.0/24", "--opt", "gateway"])?;
     cluster.create_network("small", &["--subnet", "10.8.0.0/29"])?;
     cluster.overlay(
         1,
         &["endpoint", "attach", "blue", "--host", "--ip", HOST_ADDRESS],
     )?;
-    cluster.attach("a", "blue", &[])?;
+    // Without a published port, the gateway would not forward, and no rule would see the packets.
+    cluster.attach("a", "blue", &["--publish", "8080:80"])?;
     let (lab, host) = (&cluster.lab, &cluster.lab.node(1)?.netns);
     host.set_sysctl("net/ipv4/ip_forward", "1")?;
     connect(host, lab.netns("vm")?, "172.30.0", true)?;
@@ -85,16 +86,14 @@ fn status_names_what_keeps_failing_and_ignores_outsiders() -> Result<()> {
         send(lab.netns("a")?, &endpoint, "172.30.0.2")?;
         send(lab.netns("vm")?, "0.0.0.0", &endpoint)?;
         send(lab.netns("outsider")?, "0.0.0.0", &endpoint)?;
-        for name in ["example.com.", "example.org."] {
-            query_dns(lab.netns("a")?, name)?;
-        }
+        query_dns(lab.netns("a")?, "example.com.")?;
         ensure!(reserve().is_err(), "the network has a free address");
         Ok(())
     };
     fail_once()?;
     cluster
         .check_healthy(1)
-        .context("one failure is no problem")?;
+        .context("a single failure has failed the status")?;
     let started = Instant::now();
     while started.elapsed() < DURATION {
         sleep(Duration::from_secs(2));

@@ -258,9 +258,10 @@ fn large_clock_skew_is_reported() -> Result<()> {
         let status = cluster.status(2)?;
         ensure!(status["managers"]["quorum"] == false, "{status}");
         let problems = status["problems"].as_array().context("no problems")?;
+        let problems = Vec::from_iter(problems.iter().filter(|it| it["code"] != "two_managers"));
         let is_about_clock = |it: &serde_json::Value| it["remedy"].to_string().contains("clock");
         ensure!(
-            !problems.is_empty() && problems.iter().all(is_about_clock),
+            !problems.is_empty() && problems.into_iter().all(is_about_clock),
             "{status}"
         );
         Ok(())

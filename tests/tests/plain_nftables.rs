@@ -201,7 +201,7 @@ fn host_traffic_passes() -> [bool; 4] {
 /// marks, or is inactive in a restored copy.
 fn assert_harmless(listing: &str) {
     // Only rules that are checked here lead to these chains.
-    let inner = ["from_endpoints", "from_owned", "published"];
+    let inner = ["dropped", "from_endpoints", "from_owned", "published"];
     let limits = [
         "ifname \"ovl",
         "0x4f000000",

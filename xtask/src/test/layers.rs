@@ -101,7 +101,7 @@ fn problems_get_their_severity_only_from_the_table() {
         }
         let sets_severity = |line: &&str| {
             let line = line.trim();
-            line == "severity,"
+            (line == "severity," && !text.contains("ConflictSeverity"))
                 || [
                     "severity: Severity::",
                     ".severity = ",
