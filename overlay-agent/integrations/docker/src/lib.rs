@@ -394,10 +394,7 @@ async fn run_network_sync(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) 
         let next = match driver.docker.socket().exists() {
             true => driver.sync_networks().await,
             false => {
-                driver.clear_daemon_problems();
-                for source in [problem_sources::NETWORKS, problem_sources::EVENTS] {
-                    driver.agent.problems.set_problem(source, None);
-                }
+                driver.withdraw_problems(problem_sources::Outage::Stopped);
                 until_tick(POLL_INTERVAL)
             }
         };

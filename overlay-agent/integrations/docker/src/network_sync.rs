@@ -25,6 +25,7 @@ use crate::{
         DockerClientError, DockerNetwork,
         ownership::{NetworkMark, owned, owned_network},
     },
+    problem_sources::Outage,
     protocol::DockerId,
 };
 
@@ -48,14 +49,14 @@ impl Driver {
     pub(super) async fn sync_networks(&self) -> Duration {
         self.remove_former_cluster_networks().await;
         let Ok(networks) = self.agent.cluster_networks() else {
-            self.clear_network_problems();
+            self.withdraw_problems(Outage::NotMember);
             return RESYNC_INTERVAL;
         };
         let docker_networks = match self.docker.networks().await {
             Ok(docker_networks) => docker_networks,
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
-                self.clear_daemon_problems();
+                self.withdraw_problems(Outage::Unresponsive);
                 let problems = self.unreachable_netns_problems();
                 self.agent
                     .problems
