@@ -8,7 +8,8 @@ use overlay_api::{ProblemCode, network::Network, status::Problem};
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
 use overlay_config::{Config, Kubernetes, Port};
 use overlay_handlers::agent::{Agent, AgentBackend, cluster::roster::MembershipState};
-use tokio::time::{Instant, sleep};
+use overlay_node_runtime::clock::MonotonicClock;
+use tokio::time::sleep;
 
 use crate::{
     POLL_INTERVAL, ProblemError, RETRY_DELAY,
@@ -27,7 +28,7 @@ pub(super) struct Context {
     pub control_port: Port,
     pub node_name: String,
     pub local_node: Informer<LocalKubernetesNode>,
-    started: Instant,
+    clock: MonotonicClock,
 }
 
 impl Context {
@@ -52,12 +53,12 @@ impl Context {
             control_port: config.control.port,
             client,
             node_name,
-            started: Instant::now(),
+            clock: MonotonicClock::start(),
         })
     }
 
     pub fn now(&self) -> overlay_primitives::time::Instant {
-        overlay_primitives::time::Instant::from_start(self.started.elapsed())
+        self.clock.now()
     }
 
     /// Returns this host's Kubernetes Node, or `None` if it has not been listed yet or does not

@@ -2,20 +2,21 @@
 
 use overlay_api::status::Problem;
 use overlay_diagnostics::problem_board::ProblemBoard;
-use overlay_primitives::{diagnostic::ProblemCode, time::Instant};
+use overlay_node_runtime::clock::MonotonicClock;
+use overlay_primitives::diagnostic::ProblemCode;
 use parking_lot::Mutex;
 
 /// Problems outside the node, such as those of Docker, Kubernetes and the metrics server.
 pub struct ReportedProblems {
     board: Mutex<ProblemBoard>,
-    started: tokio::time::Instant,
+    clock: MonotonicClock,
 }
 
 impl Default for ReportedProblems {
     fn default() -> Self {
         Self {
             board: Mutex::default(),
-            started: tokio::time::Instant::now(),
+            clock: MonotonicClock::start(),
         }
     }
 }
@@ -24,7 +25,7 @@ impl ReportedProblems {
     /// Replaces the problems of the component `source`. Logs each new one that fails the status.
     pub fn set_problem(&self, source: &'static str, problems: impl IntoIterator<Item = Problem>) {
         let problems = problems.into_iter().collect();
-        let appeared = self.board.lock().set(source, problems, self.now());
+        let appeared = self.board.lock().set(source, problems, self.clock.now());
         for problem in appeared.iter().filter(|it| !it.is_reminder()) {
             tracing::warn!("{}: {}", problem.message, problem.remedy);
         }
@@ -33,7 +34,9 @@ impl ReportedProblems {
     /// Records a failed request. Requests with the same message count as one.
     pub fn record_failure(&self, problem: Problem) {
         let key = problem.message.clone();
-        self.board.lock().record_failure(&key, problem, self.now());
+        self.board
+            .lock()
+            .record_failure(&key, problem, self.clock.now());
     }
 
     pub fn end_failures(&self, code: &ProblemCode) {
@@ -41,10 +44,6 @@ impl ReportedProblems {
     }
 
     pub fn current(&self) -> Vec<Problem> {
-        self.board.lock().problems(self.now())
-    }
-
-    fn now(&self) -> Instant {
-        Instant::from_start(self.started.elapsed())
+        self.board.lock().problems(self.clock.now())
     }
 }
