@@ -92,11 +92,10 @@ fn crates_stay_small() {
 #[test]
 fn problems_get_their_severity_only_from_the_table() {
     let root = workspace::root_in_tests().join("overlay-agent");
-    let constructors = ["api/src/status.rs", "diagnostics/src/finding.rs"];
     let mut checked = 0;
     for (path, text) in product_sources(&root) {
         checked += text.matches("Problem::of(").count();
-        if constructors.iter().any(|it| path.ends_with(it)) {
+        if path.ends_with("api/src/status.rs") {
             continue;
         }
         let sets_severity = |line: &&str| {
@@ -114,6 +113,28 @@ fn problems_get_their_severity_only_from_the_table() {
         assert_eq!(line, None, "use `Problem::of` in {}", path.display());
     }
     assert!(checked > 0);
+}
+
+/// `Problem::of` does not know the deployment, so it would ignore these variants of a row.
+#[test]
+fn problems_with_variants_for_an_orchestrator_are_reported_as_findings() {
+    let root = workspace::root_in_tests().join("overlay-agent");
+    let table = root.join("core/primitives/src/diagnostic/problem_code.rs");
+    let table = fs::read_to_string(table).unwrap();
+    let (mut code, mut calls) = ("", BTreeSet::new());
+    for line in table.lines() {
+        if let Some((constant, _)) = line.split_once(" = \"") {
+            code = constant.trim();
+        } else if line.contains("in_swarm:") || line.contains("in_kubernetes:") {
+            calls.insert(format!("Problem::of(ProblemCode::{code},"));
+        }
+    }
+    assert!(!calls.is_empty());
+    for (path, text) in product_sources(&root) {
+        let text = String::from_iter(text.split_whitespace());
+        let call = calls.iter().find(|it| text.contains(*it));
+        assert_eq!(call, None, "use `Finding::new` in {}", path.display());
+    }
 }
 
 #[test]

@@ -10,9 +10,8 @@ use overlay_cluster::{
     replicated::{command::Command, state::ClusterState},
 };
 use overlay_control::raft::{RaftRequest, RaftResponse};
-use overlay_diagnostics::finding::Finding;
 use overlay_primitives::{
-    diagnostic::{ProblemCode, REMEDY, Subject},
+    diagnostic::{Finding, ProblemCode, Subject},
     time::Timestamp,
 };
 use parking_lot::Mutex;
@@ -133,8 +132,7 @@ impl Inner {
             let correct = is_off(time)?;
             let name = self.context.manager_name(manager);
             let text = format_args!(
-                "the clock of manager {name} shows {time}, but most managers report \
-                 {correct}{REMEDY}correct that manager's clock"
+                "the clock of manager {name} shows {time}, but most managers report {correct}"
             );
             Some(
                 Finding::new(ProblemCode::MANAGER_CLOCK_SKEW, text)

@@ -18,10 +18,9 @@ use overlay_control::{
     member::CommandProposalError,
     raft::{RaftRequest, RaftResponse},
 };
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_key_rotation::schedule::{self, RotationStep, ScheduleInput};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{Finding, ProblemCode};
 use tokio::{sync::watch, time::sleep};
 
 use super::{

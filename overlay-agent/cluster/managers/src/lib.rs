@@ -69,7 +69,7 @@ use overlay_cluster::{
 use overlay_key_rotation::{
     RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus,
 };
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{Finding, ProblemCode};
 use overlay_service::index::ServiceIndex;
 use tokio::{
     sync::{Mutex, RwLock, watch},
@@ -88,7 +88,6 @@ pub use self::{
     setup::{Clock, HostClock, HostRandom, Liveness, ManagerSetup, RngSource, Timing},
     start::{await_promotion, bootstrap, open, open_etcd, open_taken_over, remove_store, restore},
 };
-use overlay_diagnostics::finding::Finding;
 
 use crate::store::StateReader;
 

@@ -1,7 +1,7 @@
 //! Status of the managers' Raft group, as shown by `overlay status` and `overlay node ls`.
 
 use overlay_cluster::id::NodeId;
-use overlay_diagnostics::finding::Finding;
+use overlay_primitives::diagnostic::Finding;
 
 /// Status of the Raft group, as seen by one manager.
 #[derive(Debug, Clone, PartialEq, Eq)]

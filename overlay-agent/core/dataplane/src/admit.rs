@@ -18,7 +18,7 @@ use super::{
     desired::{DataPlane, Keying},
     key_id::KeyId,
     objects::{Objects, PolicyAction, StateKey, StateMode, XfrmState, policies_between},
-    problem::{Problem, ProblemSubject, REMEDY_NEW_SLOT, REMEDY_OR_CLEAR},
+    problem::{Problem, ProblemSubject},
 };
 
 /// Removes the SAs that are unsafe to install from `compiled`, and reports a problem for each of
@@ -90,8 +90,8 @@ fn sa_map_entry(
     (value.direction == direction).then_some((map_key, *value))
 }
 
-/// The problem code, reason and remedy to report for a rejected SA.
-type Rejection = (ProblemCode, String, String);
+/// The problem code and the reason to report for a rejected SA.
+type Rejection = (ProblemCode, String);
 
 fn check_installed_sa(
     desired: &XfrmState,
@@ -105,7 +105,6 @@ fn check_installed_sa(
             "the kernel already has an SA with this SPI, and the agent has no record of \
              installing its key"
                 .into(),
-            format!("{REMEDY_NEW_SLOT}{REMEDY_OR_CLEAR}"),
         ));
     };
     if matches!(desired.keying, Keying::Keyed(_)) && entry.key_id != desired_entry.key_id {
@@ -116,7 +115,6 @@ fn check_installed_sa(
                 KeyId(entry.key_id),
                 KeyId(desired_entry.key_id)
             ),
-            REMEDY_NEW_SLOT.into(),
         ));
     }
     if (live.mode, live.reqid, live.replay_window)
@@ -126,7 +124,6 @@ fn check_installed_sa(
             ProblemCode::SA_UNSAFE,
             "the SA in the kernel has different settings (mode, if_id, reqid or replay window)"
                 .into(),
-            REMEDY_NEW_SLOT.into(),
         ));
     }
     // An SA without UDP encapsulation may stay until its key slot is retired, so that every node
@@ -138,7 +135,6 @@ fn check_installed_sa(
             ProblemCode::SA_UNSAFE,
             "the SA in the kernel uses a UDP encapsulation port that differs from esp_in_udp_port"
                 .into(),
-            REMEDY_NEW_SLOT.into(),
         ));
     }
     None
@@ -157,7 +153,6 @@ fn check_new_sa(
             "the SA should have been adopted from the previous agent process, but it is missing \
              from the kernel"
                 .into(),
-            REMEDY_NEW_SLOT.into(),
         )),
         Keying::Keyed(_) if used.contains(&key_id) => {
             let harm = if outbound {
@@ -171,7 +166,6 @@ fn check_new_sa(
                     "key {key_id} has already been used and its SA is missing from the kernel: \
                      installing the key again {harm}"
                 ),
-                REMEDY_NEW_SLOT.into(),
             ))
         }
         Keying::Keyed(_) => None,
@@ -186,7 +180,7 @@ fn reject_sa(
     key: &StateKey,
     desired_entry: &abi::SecurityAssociation,
     outbound: bool,
-    (code, reason, remedy): Rejection,
+    (code, reason): Rejection,
 ) {
     let mut closes = false;
     if outbound {
@@ -224,18 +218,15 @@ fn reject_sa(
         None => ProblemSubject::Node,
     };
     let direction = if outbound { "outbound" } else { "inbound" };
+    let reason = format!(
+        "{direction} SA {} (slot {} lane {}): {reason}",
+        key.spi, desired_entry.slot, desired_entry.lane
+    );
     compiled.problems.push(Problem {
-        code,
-        subject,
-        policies: Vec::new(),
         // A rejected inbound SA also blocks traffic: the peer's packets for that SA cannot be
         // decrypted.
         closes: closes || !outbound,
-        reason: format!(
-            "{direction} SA {} (slot {} lane {}): {reason}",
-            key.spi, desired_entry.slot, desired_entry.lane
-        ),
-        remedy,
+        ..Problem::closing(code, subject, reason)
     });
 }
 
@@ -249,7 +240,6 @@ pub fn choose_map_sizes(compiled: &mut Compiled, configured: &MapSettings, obser
             ProblemCode::MAP_SIZES_DIFFER,
             ProblemSubject::Node,
             "map_sizes differs from the sizes of the loaded BPF maps, which are not resized",
-            "run `overlay dataplane clear`, then apply again; traffic is interrupted in between",
         ));
     }
 }

@@ -4,22 +4,14 @@ use std::fmt;
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
 pub use overlay_policy::PolicyId;
-use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject};
+use overlay_primitives::diagnostic::{
+    Finding, LABELLED_REMEDY, Level, Message, ProblemCode, Subject,
+};
 
 use super::desired::{DataPlane, LocalEndpoint};
 
-/// The remedy for an unusable SA on a node whose keys come from a keys file. In a cluster,
-/// the table of problems replaces this remedy and the next two.
-pub const REMEDY_NEW_SLOT: &str = "generate keys for a new slot with `overlay dataplane keygen --slot …` on both nodes of the \
-     pair, and set that slot in `transmit`";
-pub const REMEDY_ADD_KEYS: &str =
-    "add keys for this pair of nodes to the keys file (`overlay dataplane keygen`)";
-pub const REMEDY_SET_SLOT: &str = "set the peer's `transmit` to a slot that has outbound SAs";
-
-/// A suffix for the remedy of an SA that the agent did not install.
-pub const REMEDY_OR_CLEAR: &str = ", or remove everything with `overlay dataplane clear`";
-
-/// A reason why traffic is blocked, or a warning. Every problem is reported to the operator.
+/// A reason why traffic is blocked, or a warning. It has the facts on which the planner and the
+/// reconciler decide, and reaches the status as a [`Finding`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub code: ProblemCode,
@@ -64,32 +56,29 @@ impl ProblemSubject {
 }
 
 impl Problem {
-    pub fn closing(
-        code: ProblemCode,
-        subject: ProblemSubject,
-        reason: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
+    pub fn closing(code: ProblemCode, subject: ProblemSubject, reason: impl Into<String>) -> Self {
         Self {
+            remedy: code.kind().remedy.into(),
             code,
             subject,
             closes: true,
             reason: reason.into(),
-            remedy: remedy.into(),
             policies: Vec::new(),
         }
     }
 
-    pub fn warning(
-        code: ProblemCode,
-        subject: ProblemSubject,
-        reason: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
+    pub fn warning(code: ProblemCode, subject: ProblemSubject, reason: impl Into<String>) -> Self {
         Self {
             closes: false,
-            ..Self::closing(code, subject, reason, remedy)
+            ..Self::closing(code, subject, reason)
         }
+    }
+
+    /// Replaces the remedy from the table of problems with a more specific one.
+    #[must_use]
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
+        self.remedy = remedy.into();
+        self
     }
 }
 
@@ -105,11 +94,6 @@ impl fmt::Display for ProblemSubject {
 }
 
 impl Problem {
-    /// Returns the text without the severity, which a report shows separately.
-    pub fn message(&self) -> Message {
-        self.message_with(if self.closes { "closed: " } else { "" })
-    }
-
     fn message_with(&self, verdict: &str) -> Message {
         let Self {
             subject,
@@ -123,9 +107,66 @@ impl Problem {
     }
 }
 
+impl From<&Problem> for Finding {
+    fn from(problem: &Problem) -> Self {
+        let (verdict, level) = match problem.closes {
+            true => ("closed: ", Level::Error),
+            false => ("", Level::Warning),
+        };
+        Self::new(problem.code.clone(), problem.message_with(verdict))
+            .with_level(level)
+            .with_subjects(problem.subject.subject())
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = if self.closes { "closed: " } else { "warning: " };
         fmt::Display::fmt(&self.message_with(verdict), f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_primitives::diagnostic::Deployment;
+
+    use super::*;
+
+    #[test]
+    fn level_and_remedy_do_not_depend_on_message_text() {
+        let subject = ProblemSubject::Endpoint {
+            network: "blue".into(),
+            name: "web".into(),
+        };
+        let reason = "a: warning: b; remedy: c";
+        let problem = Problem::closing(ProblemCode::POLICY_RULES_FULL, subject, reason)
+            .with_remedy("Do: this");
+        for (closes, level, verdict) in [
+            (true, Level::Error, "closed: "),
+            (false, Level::Warning, ""),
+        ] {
+            let finding = Finding::from(&Problem {
+                closes,
+                ..problem.clone()
+            });
+            assert_eq!(finding.subjects, [Subject::endpoint("blue", "web")]);
+            let (found, message) = finding.resolve(Deployment::Cluster);
+            assert_eq!((found, message.remedy()), (level, "Do: this"));
+            assert_eq!(
+                message.description(),
+                format!("endpoint web: {verdict}{reason}")
+            );
+        }
+    }
+
+    #[test]
+    fn command_prints_the_remedy_for_a_keys_file_and_the_agent_does_not() {
+        let problem = Problem::closing(ProblemCode::SA_UNSAFE, ProblemSubject::Node, "no key");
+        assert!(problem.to_string().contains("keygen"), "{problem}");
+        let text = Finding::from(&problem).to_string();
+        assert!(
+            text.starts_with("node: closed: no key; remedy: run `overlay keys"),
+            "{text}"
+        );
     }
 }

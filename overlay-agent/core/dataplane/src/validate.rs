@@ -935,7 +935,6 @@ pub fn mark_warnings(settings: &DataPlaneSettings) -> Vec<Problem> {
                      packet marks",
                     layout.mask
                 ),
-                "use the default mark, or make sure that the other software does not run here",
             )
         })
         .collect()

@@ -8,11 +8,10 @@ use overlay_cluster::{
     key::schedule::PublicKey,
 };
 use overlay_ebpf::abi::{PeerIndex, Slot};
-use overlay_primitives::diagnostic::REMEDY;
 
 use super::sa::Direction;
 
-/// A key rotation fault to report to the operator.
+/// A key rotation fault to report to the operator. The table of problems has the remedies.
 ///
 /// An alarm about a peer is raised once per kind, until that peer's agent restarts. Other alarms
 /// stay raised until this agent exits, or until a new generation resolves them.
@@ -20,18 +19,15 @@ use super::sa::Direction;
 pub enum Alarm {
     /// A gossip record has this node's id and generation, but a different ephemeral key.
     #[error(
-        "another agent runs with this node's identity (both have the start counter \
-         {generation}): the disk was cloned, or two agents are running{REMEDY}stop one of the \
-         agents and join its host as a new node"
+        "another agent runs with this node's identity (both have the start counter {generation}): \
+         the disk was cloned, or two agents are running"
     )]
     Cloned { generation: Generation },
     /// This node has already run with its current generation (agent start counter) or a higher one,
     /// according to a peer or to the SAs in the kernel.
     #[error(
-        "this node was started from an old copy of its state: the agent's start counter is \
-         {ours}, but other nodes have already seen it at {known}{REMEDY}restart the agent, which \
-         then continues from the higher number; if this alarm returns, run `overlay leave \
-         --force` and join the cluster again"
+        "this node was started from an old copy of its state: the agent's start counter is {ours}, \
+         but other nodes have already seen it at {known}"
     )]
     GenerationBehind { ours: Generation, known: Generation },
     /// A peer published two different ephemeral keys for the same epoch and generation. This node
@@ -54,7 +50,7 @@ pub enum Alarm {
     #[error(
         "received two different secrets for the same epoch (version of the encryption keys), \
          {kept:?} and {refused:?}, which means that two groups of managers are running \
-         independently{REMEDY}stop one of the groups"
+         independently"
     )]
     ConflictingSecrets { kept: EpochName, refused: EpochName },
     /// The cluster state lists more live epochs than this release supports.
@@ -78,7 +74,7 @@ pub enum Alarm {
     /// This node has been removed from the member list.
     #[error(
         "this node was removed from the cluster, so its encrypted networks are closed (their \
-         traffic is dropped){REMEDY}join the cluster again"
+         traffic is dropped)"
     )]
     Evicted,
 }
@@ -92,12 +88,12 @@ impl Alarm {
                 f,
                 "node {name} published two different keys ({kept} and {refused}) without \
                  restarting its agent, which means that its disk was cloned and two copies are \
-                 running{REMEDY}stop one of the two copies"
+                 running"
             ),
             Self::InvalidPeerKey { public, .. } => write!(
                 f,
                 "node {name} published the invalid public key {public}, from which no encryption \
-                 keys can be derived{REMEDY}treat the node as compromised and evict it"
+                 keys can be derived"
             ),
             Self::SaInstallFailed {
                 direction,
@@ -107,8 +103,7 @@ impl Alarm {
             } => write!(
                 f,
                 "the kernel rejected the IPsec keys for encrypted traffic with node {name} \
-                 {failures} times in a row ({direction:?}, key set {slot}){REMEDY}check the \
-                 agent's log for data plane errors"
+                 {failures} times in a row ({direction:?}, key set {slot})"
             ),
             _ => fmt::Display::fmt(&self, f),
         })

@@ -9,8 +9,8 @@ use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
 use overlay_cluster::{id::NodeId, names::NodeName};
 use overlay_cni_host::AddRequest;
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_diagnostics::problem_list::MemberSource;
 use overlay_managers::saved::ObjectStore;
+use overlay_primitives::diagnostic::Deployment;
 use overlay_transport::control::request_handler::JoinPolicy;
 
 pub type Integrations = Arc<[Arc<dyn Integration>]>;
@@ -58,8 +58,8 @@ pub trait Integration: fmt::Debug + Send + Sync {
         Ok(())
     }
 
-    /// Returns the orchestrator that decides on the members, which changes some remedies.
-    fn member_source(&self) -> Option<MemberSource> {
+    /// Returns the deployment if this integration decides on the members, which changes some remedies.
+    fn deployment(&self) -> Option<Deployment> {
         None
     }
 

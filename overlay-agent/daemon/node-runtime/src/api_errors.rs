@@ -4,7 +4,7 @@ use overlay_api::{ApiError, Code};
 use overlay_cluster::replicated::error::LogCommandError;
 use overlay_control::member::{CommandProposalError, MemberRequestError};
 use overlay_node as node;
-use overlay_primitives::diagnostic::Message;
+use overlay_primitives::diagnostic::{Message, ProblemCode};
 
 use crate::{AttachError, StartError, UpstreamError, gossip::listeners::ListenError};
 
@@ -18,8 +18,7 @@ pub fn start_failed(reason: &Message) -> ApiError {
     with_advice(
         Code::Unavailable,
         &format_args!("this node failed to start: {reason}"),
-        "the agent starts the node automatically once the cause is fixed; if the cause is \
-         permanent, discard the node with `overlay leave --force`",
+        ProblemCode::AGENT_START_FAILED.kind().remedy,
     )
 }
 

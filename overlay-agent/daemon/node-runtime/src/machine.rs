@@ -13,7 +13,7 @@ use overlay_cluster::{
     replicated::{history::EpochStatementError, shared_secrets::SharedSecrets, view::ClusterView},
 };
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_diagnostics::finding::Finding;
+use overlay_diagnostics::finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_endpoint::attach::reservation::Reservation;
 use overlay_gossip::anti_entropy::SyncError;
@@ -177,7 +177,7 @@ impl SharedMachine {
             }
             NodeAction::Alarm(_) if self.state.lock().is_leaving => {}
             NodeAction::Alarm(alarm) => {
-                let alarm = Finding::from_alarm(&alarm, &self.view());
+                let alarm = finding::from_alarm(&alarm, &self.view());
                 self.reporter.emit(NodeEventKind::Alarm(alarm));
             }
             NodeAction::ReportResume(evidence) => {
@@ -187,7 +187,7 @@ impl SharedMachine {
             }
             NodeAction::ReportRejected(rejected) => {
                 self.reporter
-                    .emit(NodeEventKind::Rejected(Finding::from_rejected_endpoint(
+                    .emit(NodeEventKind::Rejected(finding::from_rejected_endpoint(
                         &rejected,
                         &self.view(),
                     )));

@@ -37,12 +37,11 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::PeerIndex;
 use overlay_primitives::{
     address::family::Family,
-    diagnostic::{LABELLED_REMEDY, ProblemCode},
+    diagnostic::{Deployment, Finding, LABELLED_REMEDY, ProblemCode},
     shared_map::{SharedMap, SharedSet},
 };
 
 pub use self::scoped::changes_host_objects;
-use overlay_diagnostics::finding::Finding;
 use overlay_kernel::{
     devices::{endpoint_link::find_namespace_process, engine_bridge, links},
     host::{Host, HostError},
@@ -51,6 +50,7 @@ use overlay_kernel::{
     polled_state::{MapCopies, PolledState},
     underlay::{self, add_routes},
 };
+use overlay_policy::PolicyId;
 use overlay_syscalls::work_timer::WorkTimer;
 
 /// Minimum interval between polls of the kernel state that has no change notifications.
@@ -287,6 +287,8 @@ pub struct Reconciler {
     polled: Option<PolledState>,
     map_copies: MapCopies,
     problems: BTreeSet<Finding>,
+    /// See [`crate::ApplyOutcome::oversized_policies`].
+    oversized_policies: BTreeSet<(ProblemCode, PolicyId)>,
     /// The most recently reported decision about steering ESP across CPUs.
     steering_decision: Option<SteeringDecision>,
     /// The host-side device names of the endpoints whose network namespace was deleted.
@@ -317,6 +319,7 @@ impl Reconciler {
             polled: None,
             map_copies: MapCopies::default(),
             problems: BTreeSet::new(),
+            oversized_policies: BTreeSet::new(),
             steering_decision: None,
             missing_netns: BTreeSet::new(),
             moved: BTreeMap::new(),
@@ -365,6 +368,10 @@ impl Reconciler {
 
     pub const fn problems(&self) -> &BTreeSet<Finding> {
         &self.problems
+    }
+
+    pub const fn oversized_policies(&self) -> &BTreeSet<(ProblemCode, PolicyId)> {
+        &self.oversized_policies
     }
 
     /// Returns the host-side device names of the endpoints whose namespace did not exist at the
@@ -859,14 +866,19 @@ impl Reconciler {
                 .map(to_finding),
         );
         if self.has_checked {
+            // Only `overlay dataplane watch` prints these events.
+            let text = |it: &Finding| it.resolve(Deployment::KeysFile).1.to_string();
             for problem in now.difference(&self.problems) {
-                emit(DriftEvent::Problem(problem.to_string()));
+                emit(DriftEvent::Problem(text(problem)));
             }
             for problem in self.problems.difference(&now) {
-                emit(DriftEvent::Resolved(problem.to_string()));
+                emit(DriftEvent::Resolved(text(problem)));
             }
         }
         self.problems = now;
+        self.oversized_policies = (report.problems.iter())
+            .flat_map(|it| it.policies.iter().map(|id| (it.code.clone(), id.clone())))
+            .collect();
     }
 }
 

@@ -23,11 +23,10 @@ use overlay_dataplane::{
     routing::Routing,
     step::Step,
 };
-use overlay_diagnostics::finding::{Finding, Severity};
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
 use overlay_kernel::{bpf, devices::neighbours, host::Host, monitor::NetlinkMonitor};
 use overlay_policy::PolicySet;
-use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{Finding, Level, Message, ProblemCode, Subject};
 use overlay_storage::{
     Directories,
     applied_policies::AppliedPolicies,
@@ -361,9 +360,7 @@ impl HostDataPath {
         if let Some(report) = report {
             let closing = report.problems.iter().filter(|problem| problem.closes);
             let closed = closing.filter_map(|problem| match &problem.subject {
-                ProblemSubject::Network(vni, _) => {
-                    Some((*vni, Finding::from(problem).with_cluster_remedy().message))
-                }
+                ProblemSubject::Network(vni, _) => Some((*vni, Finding::from(problem).message())),
                 _ => None,
             });
             self.closed = closed.collect();
@@ -386,11 +383,8 @@ impl HostDataPath {
                 .unwrap_or_default(),
             local_endpoints: desired.local_endpoints.len(),
             remote_endpoints: desired.remote_endpoints.len(),
-            problems: reconciler
-                .problems()
-                .iter()
-                .map(|problem| problem.clone().with_cluster_remedy())
-                .collect(),
+            problems: reconciler.problems().clone(),
+            oversized_policies: reconciler.oversized_policies().clone(),
             failed_endpoints: BTreeMap::new(),
             missing_netns: reconciler.endpoints_without_netns().clone(),
             moved: reconciler.moved_endpoints().clone(),
@@ -432,7 +426,7 @@ impl HostDataPath {
                     true => ProblemCode::POLICY_BYPASSED,
                     false => ProblemCode::KERNEL_CHANGE_FAILED,
                 };
-                let finding = Finding::new(code, text).with_severity(Severity::Error);
+                let finding = Finding::new(code, text).with_level(Level::Error);
                 outcome
                     .problems
                     .insert(finding.with_subjects(step_subject(desired, &failure.step)));
@@ -450,10 +444,7 @@ impl HostDataPath {
                 }
             }
             for step in &report.unsettled {
-                let text = format_args!(
-                    "{step}: this change was applied and then reverted{REMEDY}find the other \
-                     software that reverts it"
-                );
+                let text = format_args!("{step}: this change was applied and then reverted");
                 let finding = Finding::new(ProblemCode::KERNEL_CHANGE_REVERTED, text);
                 outcome
                     .problems
@@ -472,7 +463,7 @@ impl HostDataPath {
             if !is_installed {
                 let reason = || match (&self.problem, closing) {
                     (Some(problem), _) => problem.clone(),
-                    (None, Some(problem)) => Finding::from(problem).with_cluster_remedy().message,
+                    (None, Some(problem)) => Finding::from(problem).message(),
                     (None, None) => "the endpoint's device does not exist".into(),
                 };
                 outcome

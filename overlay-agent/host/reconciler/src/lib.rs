@@ -39,12 +39,11 @@ use overlay_dataplane::{
     path_mtu::PathRoute,
     routing::{FloatingClaim, OrchestratorServices},
 };
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_key_rotation::{AdoptedSa, SaUsage, SlotKey, Transmit, sas::InstalledSa};
-use overlay_policy::PolicySet;
+use overlay_policy::{PolicyId, PolicySet};
 use overlay_primitives::{
-    diagnostic::Message,
+    diagnostic::{Finding, Message, ProblemCode},
     shared_map::{SharedMap, SharedSet},
 };
 use parking_lot::Mutex;
@@ -83,6 +82,8 @@ pub struct ApplyOutcome {
     pub remote_endpoints: usize,
     /// The problems that keep the kernel from matching the desired data plane.
     pub problems: BTreeSet<Finding>,
+    /// The policies to reduce, each with the code of the problem about the limit that it exceeds.
+    pub oversized_policies: BTreeSet<(ProblemCode, PolicyId)>,
     /// The reason for each endpoint that could not be set up, keyed by host-side device name.
     pub failed_endpoints: BTreeMap<String, Message>,
     /// The host-side device names of the endpoints whose network namespace was deleted.

@@ -111,8 +111,7 @@ fn problem(network: &str, containers: &[&str], setting: EgressSetting) -> Proble
         ),
         false => (
             "this cluster gives encrypted networks no egress by default",
-            "run `overlay network egress-default on` on a manager, and restart the containers; \
-             if they need no egress, create the network with `--internal`",
+            ProblemCode::DOCKER_EGRESS_OFF.kind().remedy,
         ),
     };
     let listed = abbreviate(containers, MAX_LISTED);

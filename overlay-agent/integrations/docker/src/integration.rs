@@ -6,10 +6,10 @@ use futures_util::{TryFutureExt as _, future::BoxFuture};
 use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_diagnostics::problem_list::MemberSource;
 use overlay_handlers::integration::{Integration, Orchestrator};
 use overlay_kernel::namespaces::netns_sandbox::is_sandbox;
 use overlay_policy::EndpointIdentity;
+use overlay_primitives::diagnostic::Deployment;
 use overlay_transport::control::request_handler::JoinPolicy;
 
 use crate::{
@@ -61,9 +61,9 @@ impl Integration for DockerIntegration {
             .map_or(Ok(()), |it| commands::check_removal(&it, node))
     }
 
-    fn member_source(&self) -> Option<MemberSource> {
+    fn deployment(&self) -> Option<Deployment> {
         let follows = self.driver().is_ok_and(|it| it.agent.follows_swarm());
-        follows.then_some(MemberSource::Swarm)
+        follows.then_some(Deployment::Swarm)
     }
 
     fn upgrade_endpoints(&self, endpoints: &mut [LocalEndpoint], state_directory: &Path) {

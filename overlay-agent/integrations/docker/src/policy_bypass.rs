@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_api::status::Problem;
 use overlay_dataplane::engine_bridge::ENGINE_BRIDGE;
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
 use overlay_policy::{Identity, PolicyDirection, PolicySet};
 use overlay_primitives::{
-    diagnostic::{ProblemCode, REMEDY, Subject},
+    diagnostic::{Finding, ProblemCode, REMEDY, Subject},
     text::name_list::abbreviate,
 };
 

@@ -14,7 +14,10 @@ use kube::{
     api::{ListParams, Patch, PatchParams},
 };
 use overlay_control::roster::MemberInfo;
-use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
+use overlay_primitives::{
+    diagnostic::{ProblemCode, REMEDY},
+    ownership::Owned,
+};
 use serde_json::json;
 
 use super::{api_request, context::Context, events::EventUpdate};
@@ -101,13 +104,10 @@ impl NodeController {
 fn foreign_condition(node: &str) -> anyhow::Error {
     problem_warning(
         ProblemCode::KUBERNETES_SYNC_FAILED,
-        &format!(
+        format_args!(
             "Node {node} receives no pods, because other software has set its condition \
-             {NETWORK_UNAVAILABLE}"
-        ),
-        &format!(
-            "`kubectl describe node {node}` shows the reason; if it no longer applies, remove the \
-             condition (see \"Uninstall\" in docs/kubernetes.md)"
+             {NETWORK_UNAVAILABLE}{REMEDY}`kubectl describe node {node}` shows the reason; if it \
+             no longer applies, remove the condition (see \"Uninstall\" in docs/kubernetes.md)"
         ),
     )
 }

@@ -11,10 +11,12 @@ use overlay_primitives::diagnostic::{Message, ProblemCode};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
 
-use super::{POLL_INTERVAL, ProblemError, context::Context, problem};
+use super::{POLL_INTERVAL, ProblemError, context::Context};
 use crate::decisions::{
     conditions::{AgentEvidence, ConditionPlanner},
-    health::{Health, HealthState, HealthTracker, Observation, Progress, ignored_cni_config},
+    health::{
+        Health, HealthState, HealthTracker, Observation, Progress, ignored_cni_config, message_of,
+    },
 };
 
 /// Interval between health checks once the agent has started.
@@ -109,16 +111,10 @@ pub(super) fn without_controller(problem: &Problem) -> Health {
 /// Returns the status problem for a container runtime that ignores the CNI configuration. The other
 /// faults in a [`Health`] originate from the status.
 fn cni_config_problem() -> Problem {
-    let cause = ignored_cni_config();
-    problem(
+    Problem::of(
         ProblemCode::KUBERNETES_CNI_INSTALL_FAILED,
-        cause.description(),
-        cause.remedy(),
+        ignored_cni_config(),
     )
-}
-
-fn message_of(problem: &Problem) -> Message {
-    Message::from(problem.message.as_str()).with_remedy(&problem.remedy)
 }
 
 /// Returns the cause of a failed setup, or `None` if the failure is not a fault of this host.

@@ -6,18 +6,18 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use overlay_api::{ApiError, Code, ProblemCode};
+use overlay_api::{ApiError, Code, ProblemCode, status::Problem};
 use overlay_cluster::names::NodeName;
 use overlay_cni_host::{AddRequest, labels::pod_of};
 use overlay_config::Config;
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_diagnostics::problem_list::MemberSource;
 use overlay_handlers::{
     agent::Agent,
     integration::{CommandHost, Integration},
 };
 use overlay_managers::saved::ObjectStore;
 use overlay_policy::EndpointIdentity;
+use overlay_primitives::diagnostic::Deployment;
 use overlay_transport::control::request_handler::JoinPolicy;
 use tokio::{sync::watch, task::JoinHandle};
 
@@ -27,7 +27,7 @@ use crate::{
     controller::Controller,
     endpoint::{new_pods::policies_unknown, pod_labels::PodIdentities},
     environment::{OwnPod, PodEnvironment},
-    health, kubectl, problem, readiness_probe,
+    health, kubectl, readiness_probe,
 };
 
 #[derive(Debug)]
@@ -74,11 +74,8 @@ impl KubernetesIntegration {
                     controller.run().await;
                 }
                 Err(error) => {
-                    let problem = problem(
-                        ProblemCode::KUBERNETES_CONFIG_INVALID,
-                        &format!("{error:#}"),
-                        "check the chart's values or the settings in overlay.yaml",
-                    );
+                    let problem =
+                        Problem::of(ProblemCode::KUBERNETES_CONFIG_INVALID, format!("{error:#}"));
                     health.send_replace(Some(health::without_controller(&problem)));
                     agent.problems.set_problem("kubernetes", Some(problem));
                 }
@@ -99,8 +96,8 @@ impl Integration for KubernetesIntegration {
         Some(Arc::new(StateSecrets::new(self.admission.clone()?)))
     }
 
-    fn member_source(&self) -> Option<MemberSource> {
-        self.is_enabled().then_some(MemberSource::Kubernetes)
+    fn deployment(&self) -> Option<Deployment> {
+        self.is_enabled().then_some(Deployment::Kubernetes)
     }
 
     fn check_rename(&self, node: &NodeName) -> Result<(), ApiError> {

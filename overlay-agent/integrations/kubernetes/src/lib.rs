@@ -70,7 +70,7 @@ mod test_pod;
 use std::{fmt::Display, time::Duration};
 
 use overlay_api::status::{Problem, Severity};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 use tokio::time::timeout;
 
 pub use self::{
@@ -96,25 +96,19 @@ const API_TIMEOUT: Duration = Duration::from_secs(30);
 #[error("{}", .0.message)]
 struct ProblemError(Problem);
 
-fn problem(code: ProblemCode, message: &str, remedy: &str) -> Problem {
-    Problem::of(code, message).with_remedy(remedy)
-}
-
-fn problem_error(code: ProblemCode, message: &str, remedy: &str) -> anyhow::Error {
-    ProblemError(problem(code, message, remedy)).into()
+fn problem_error(code: ProblemCode, text: impl Display) -> anyhow::Error {
+    ProblemError(Problem::of(code, text)).into()
 }
 
 /// Like [`problem_error`], for the milder case of a code that is usually an error.
-fn problem_warning(code: ProblemCode, message: &str, remedy: &str) -> anyhow::Error {
-    ProblemError(problem(code, message, remedy).with_severity(Severity::Warning)).into()
+fn problem_warning(code: ProblemCode, text: impl Display) -> anyhow::Error {
+    ProblemError(Problem::of(code, text).with_severity(Severity::Warning)).into()
 }
 
 fn api_server_error(reason: &dyn Display) -> anyhow::Error {
     problem_warning(
         ProblemCode::KUBERNETES_API_UNREACHABLE,
-        &format!("a request to the Kubernetes API server failed ({reason})"),
-        "the Services and NetworkPolicies that are already known stay in effect; if the API server \
-         is running, check kube-proxy and the overlay's RBAC roles",
+        format!("a request to the Kubernetes API server failed ({reason})"),
     )
 }
 
@@ -122,9 +116,11 @@ fn api_server_error(reason: &dyn Display) -> anyhow::Error {
 fn permission_error(reason: &str) -> anyhow::Error {
     problem_error(
         ProblemCode::KUBERNETES_API_UNREACHABLE,
-        &format!("the agent lacks a permission in Kubernetes, so it misses changes ({reason})"),
-        "apply the whole chart or manifest of this release instead of changing only the image, \
-         or add the permission to the ClusterRole `overlay`",
+        format_args!(
+            "the agent lacks a permission in Kubernetes, so it misses changes \
+             ({reason}){REMEDY}apply the whole chart or manifest of this release instead of \
+             changing only the image, or add the permission to the ClusterRole `overlay`"
+        ),
     )
 }
 

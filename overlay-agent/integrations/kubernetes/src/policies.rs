@@ -116,10 +116,9 @@ impl PolicyWatch {
         };
         Err(problem_error(
             ProblemCode::KUBERNETES_POLICY_UNSUPPORTED,
-            &format!(
+            format!(
                 "parts of these NetworkPolicies are not understood, and allow no traffic: {warnings}"
             ),
-            "correct the policies, or upgrade the overlay if they use a newer Kubernetes feature",
         ))
     }
 }

@@ -98,13 +98,13 @@ impl ServiceSync {
                 let estimated = &desired.cluster_ip_rules.estimated_service_subnets;
                 if tracked.network.encrypted && !estimated.is_empty() {
                     let subnets = Vec::from_iter(estimated.iter().map(IpNet::to_string)).join(", ");
-                    checked = checked.and(Err(problem_error(ProblemCode::KUBERNETES_SERVICE_CIDR_UNKNOWN,
-                        &format!(
+                    checked = checked.and(Err(problem_error(
+                        ProblemCode::KUBERNETES_SERVICE_CIDR_UNKNOWN,
+                        format!(
                             "Kubernetes does not report its Service CIDR, so pods can only reach \
                              Services in the estimated range {subnets}, which may be wider than \
                              the actual CIDR"
                         ),
-                        "set the chart's value `serviceSubnets`, or `service_subnets` in overlay.yaml",
                     )));
                 }
             }

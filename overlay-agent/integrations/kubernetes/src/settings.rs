@@ -49,8 +49,7 @@ impl PodSetup {
         found.map_or(Ok(true), |found| {
             Err(problem_error(
                 ProblemCode::KUBERNETES_NETWORK_MISMATCH,
-                found.description(),
-                found.remedy(),
+                found,
             ))
         })
     }

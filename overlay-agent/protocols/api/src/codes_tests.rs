@@ -76,6 +76,51 @@ fn write_reference() {
     fs::write(document_path(), page + &generate_reference()).unwrap();
 }
 
+fn problem_codes() -> impl Iterator<Item = ProblemCode> {
+    let rows = ProblemCode::ALL.iter();
+    let reported = rows.filter(|it| !it.meaning.starts_with("Only release "));
+    reported.map(|it| serde_json::from_value(it.name.into()).unwrap())
+}
+
+#[test]
+fn every_problem_of_this_release_has_a_remedy() {
+    for code in problem_codes() {
+        let remedy = Problem::of(code.clone(), "text").remedy;
+        assert!(!code.kind().remedy.is_empty(), "{code:?} has no remedy");
+        assert!(
+            !remedy.is_empty() && !remedy.ends_with('.'),
+            "{code:?}: {remedy}"
+        );
+    }
+}
+
+#[test]
+fn remedies_name_only_commands_and_options_that_exist() {
+    let page = fs::read_to_string(crate::docs::path("reference/commands.md")).unwrap();
+    let sections = Vec::from_iter(page.split("\n### `").filter_map(|it| it.split_once('`')));
+    for code in problem_codes() {
+        let kind = code.kind();
+        let remedies = [
+            kind.remedy,
+            kind.in_cluster,
+            kind.in_swarm,
+            kind.in_kubernetes,
+        ];
+        let quoted = remedies
+            .iter()
+            .flat_map(|it| it.split('`').skip(1).step_by(2));
+        let commands = quoted.flat_map(|it| it.split(" | xargs "));
+        for command in commands.filter(|it| it.starts_with("overlay ")) {
+            let exists = |(name, help): &(&str, &str)| {
+                let mut options = command.split(' ').filter(|it| it.starts_with("--"));
+                format!("{command} ").starts_with(&format!("{name} "))
+                    && options.all(|it| help.contains(it))
+            };
+            assert!(sections.iter().any(exists), "{code:?}: `{command}`");
+        }
+    }
+}
+
 #[test]
 fn problem_and_event_codes_are_unique_and_in_snake_case() {
     for rows in [ProblemCode::ALL, EventCode::ALL] {

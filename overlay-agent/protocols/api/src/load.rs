@@ -34,41 +34,34 @@ impl Load {
             soft_interrupts_percent: percent(busiest.as_micros(), time.as_micros()),
             limit: None,
         };
-        load.limit = find_limit(&load)
-            .map(|(code, message, remedy)| Problem::of(code, message).with_remedy(remedy));
+        load.limit = find_limit(&load);
         load
     }
 }
 
-fn find_limit(load: &Load) -> Option<(ProblemCode, String, &'static str)> {
+fn find_limit(load: &Load) -> Option<Problem> {
     let device = load.device.as_ref();
     let is_full = |percent: u8| percent >= SATURATION_PERCENT;
     if let Some(device) = device.filter(|it| it.used_percent.is_some_and(is_full)) {
         let (name, used) = (&device.name, device.used_percent?);
         let gigabits = f64::from(device.speed_megabits?) / 1000.0;
-        return Some((
+        return Some(Problem::of(
             ProblemCode::LINK_SATURATED,
             format!("{name} is using {used}% of its {gigabits} Gbit/s link"),
-            "give the host a faster link, or run containers that exchange a lot of traffic \
-                 on the same host",
         ));
     }
     if let Some(device) = device.filter(|device| has_queue_drops(device)) {
         let (name, dropped) = (&device.name, device.dropped_per_second);
-        return Some((
+        return Some(Problem::of(
             ProblemCode::QUEUE_DROPS,
             format!("the queues of {name} drop {dropped} packets per second"),
-            "find the queue with `tc -s qdisc` and `ethtool -S`, then raise its limit or \
-                 enlarge the ring buffers with `ethtool -G`",
         ));
     }
     let percent = load.soft_interrupts_percent;
     is_full(percent).then(|| {
-        (
+        Problem::of(
             ProblemCode::CPU_SATURATED,
             format!("one CPU spends {percent}% of its time in soft interrupts"),
-            "spread packet processing across more CPUs; run `overlay doctor` on that host \
-                 for instructions",
         )
     })
 }

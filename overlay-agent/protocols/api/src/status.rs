@@ -7,7 +7,7 @@ use overlay_dataplane::dropped::is_routine;
 pub use overlay_dataplane::esp_offload::EspOffload;
 use overlay_ebpf::abi::{DropReason, PeerIndex};
 use overlay_paths::probe::PathKind;
-use overlay_primitives::diagnostic::{Level, Message, ProblemCode, Subject};
+use overlay_primitives::diagnostic::{Deployment, Finding, Level, Message, ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -308,16 +308,6 @@ impl From<Level> for Severity {
     }
 }
 
-impl Severity {
-    /// Returns `wanted` if the table of problems allows it for `code`, and the code's usual severity
-    /// otherwise.
-    pub fn for_code(code: &ProblemCode, wanted: Option<Self>) -> Self {
-        let levels = code.kind().levels;
-        let is_allowed = |wanted: &Self| levels.iter().any(|it| Self::from(*it) == *wanted);
-        wanted.filter(is_allowed).unwrap_or(levels[0].into())
-    }
-}
-
 /// A fault or risk that the agent has detected, with advice on how to resolve it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
@@ -337,12 +327,13 @@ impl Problem {
     /// Creates a problem with the severity that the table of problems declares for `code`. The remedy is
     /// the part of `text` after [`REMEDY`](super::REMEDY), or else the table's.
     pub fn of(code: ProblemCode, text: impl std::fmt::Display) -> Self {
-        let (severity, general) = (Severity::for_code(&code, None), code.kind().remedy);
-        let mut problem = Self::from_error(severity, code, &text);
-        if problem.remedy.is_empty() {
-            problem.remedy = general.into();
-        }
-        problem
+        Finding::new(code, text).into()
+    }
+
+    /// Converts a finding, with the level and the remedy that the table declares for `deployment`.
+    pub fn from_finding(finding: Finding, deployment: Deployment) -> Self {
+        let (level, message) = finding.resolve(deployment);
+        Self::from_error(level.into(), finding.code, &message).with_subjects(finding.subjects)
     }
 
     /// Replaces the remedy, unless `remedy` is empty.
@@ -361,10 +352,13 @@ impl Problem {
         self
     }
 
-    /// Selects another of the severities that the table allows for the code.
+    /// Selects another of the severities that the table allows for the code, and ignores any other.
     #[must_use]
     pub fn with_severity(mut self, severity: Severity) -> Self {
-        self.severity = Severity::for_code(&self.code, Some(severity));
+        let mut levels = self.code.kind().levels.iter();
+        if levels.any(|it| Severity::from(*it) == severity) {
+            self.severity = severity;
+        }
         self
     }
 
@@ -407,6 +401,12 @@ impl Problem {
     )]
     pub fn new(severity: Severity, text: &impl std::fmt::Display) -> Self {
         Self::from_error(severity, ProblemCode::UNKNOWN, text)
+    }
+}
+
+impl From<Finding> for Problem {
+    fn from(finding: Finding) -> Self {
+        Self::from_finding(finding, Deployment::Cluster)
     }
 }
 

@@ -5,44 +5,16 @@ use std::collections::BTreeSet;
 use overlay_api::status::Problem;
 use overlay_primitives::diagnostic::ProblemCode;
 
-/// An orchestrator that decides on the cluster's members.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberSource {
-    Swarm,
-    Kubernetes,
-}
-
 /// Omits each problem whose cause is among the `detected` ones or is `other_cause`. A hidden problem
 /// still hides its own consequences.
-pub fn select(
-    detected: Vec<Problem>,
-    other_cause: Option<ProblemCode>,
-    source: Option<MemberSource>,
-) -> Vec<Problem> {
+pub fn select(detected: Vec<Problem>, other_cause: Option<ProblemCode>) -> Vec<Problem> {
     let present = BTreeSet::from_iter(detected.iter().map(|it| it.code.clone()).chain(other_cause));
     let is_shown = |it: &Problem| !it.code.causes().any(|cause| present.contains(cause));
-    let shown = detected.into_iter().filter(is_shown);
-    shown.map(|it| for_source(it, source)).collect()
-}
-
-fn for_source(problem: Problem, source: Option<MemberSource>) -> Problem {
-    let kind = problem.code.kind();
-    match source {
-        Some(MemberSource::Swarm) => {
-            let severity = kind.level_in_swarm.map_or(problem.severity, Into::into);
-            problem.with_remedy(kind.in_swarm).with_severity(severity)
-        }
-        Some(MemberSource::Kubernetes) if !kind.in_kubernetes.is_empty() => {
-            let remedy = format!("{}; otherwise, {}", kind.in_kubernetes, problem.remedy);
-            problem.with_remedy(remedy)
-        }
-        _ => problem,
-    }
+    detected.into_iter().filter(is_shown).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use overlay_api::status::Severity;
     use overlay_primitives::diagnostic::ProblemCode as C;
 
     use super::*;
@@ -51,7 +23,7 @@ mod tests {
         let problems = detected
             .iter()
             .map(|code| Problem::of(code.clone(), "text"));
-        let selected = select(problems.collect(), other_cause, None);
+        let selected = select(problems.collect(), other_cause);
         selected.into_iter().map(|it| it.code).collect()
     }
 
@@ -125,26 +97,5 @@ mod tests {
             }
             assert_eq!(level, [], "the causes of {} form a cycle", row.name);
         }
-    }
-
-    #[test]
-    fn orchestrator_changes_only_the_remedies_that_the_table_names() {
-        let show = |code, source| {
-            let problem = Problem::of(code, "text").with_remedy("by hand");
-            let problem = select(vec![problem], None, source).remove(0);
-            (problem.severity, problem.remedy)
-        };
-        let (swarm, kubernetes) = (Some(MemberSource::Swarm), Some(MemberSource::Kubernetes));
-        let unchanged = (Severity::Error, "by hand".to_owned());
-        assert_eq!(show(C::TWO_MANAGERS, None), unchanged);
-        assert_eq!(show(C::TWO_MANAGERS, kubernetes), unchanged);
-        assert_eq!(show(C::PATH_BLOCKED, swarm), unchanged);
-        let (severity, remedy) = show(C::TWO_MANAGERS, swarm);
-        assert!(severity == Severity::Warning && remedy.contains("docker node promote"));
-        assert!(
-            show(C::NO_QUORUM, kubernetes)
-                .1
-                .ends_with("takeover; otherwise, by hand")
-        );
     }
 }

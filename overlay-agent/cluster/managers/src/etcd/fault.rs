@@ -11,15 +11,14 @@ pub enum Fault {
     Etcd(#[from] EtcdError),
     /// The text says how the state in etcd differs from the state that the cluster had.
     #[error(
-        "the cluster state in etcd was rolled back or damaged: {0}{LABELLED_REMEDY}run `overlay \
-         store repair` on a manager that has been running since before etcd changed; if there is \
-         none, run `overlay restore --store` with the cluster key"
+        "the cluster state in etcd was rolled back or damaged: {0}{LABELLED_REMEDY}{remedy}",
+        remedy = ProblemCode::STORE_ROLLED_BACK.kind().remedy
     )]
     RolledBack(String),
     #[error(
         "this manager lacks the key of the cluster state in etcd, and no other manager has \
-         supplied it{LABELLED_REMEDY}start another manager; if all are lost, run `overlay restore \
-         --store` with the cluster key"
+         supplied it{LABELLED_REMEDY}{remedy}",
+        remedy = ProblemCode::STORE_KEY_MISSING.kind().remedy
     )]
     KeyMissing,
     #[error(

@@ -41,8 +41,8 @@ pub use self::{
     fault::Fault,
     transfer::{check_target, read_state},
 };
-use overlay_diagnostics::finding::Finding;
 use overlay_etcd::EtcdError;
+use overlay_primitives::diagnostic::Finding;
 
 use self::{run::Lease, storage::Storage, witnesses::Witnesses, write::Queued};
 use super::{

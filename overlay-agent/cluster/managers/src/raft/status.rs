@@ -3,8 +3,7 @@
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 use openraft::{RaftMetrics, ServerState};
-use overlay_diagnostics::finding::Finding;
-use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{Finding, LABELLED_REMEDY, ProblemCode, Subject};
 use tokio::time::{Instant, sleep};
 
 use super::RaftLog;
@@ -239,17 +238,12 @@ impl RaftLog {
         if let Some(failure) = &failure {
             findings.push(Finding::new(
                 ProblemCode::MANAGER_STOPPED,
-                format_args!(
-                    "this manager has stopped ({failure}){REMEDY}check this host's disk and \
-                     restart the agent"
-                ),
+                format_args!("this manager has stopped ({failure})"),
             ));
         } else if !quorum {
             let text = format_args!(
                 "the managers have no quorum: {}. The data plane keeps running, but key rotation \
-                 and cluster changes are paused until quorum is restored{LABELLED_REMEDY}start \
-                 the unreachable managers, or fix this host's connection to them; if they are \
-                 permanently lost, run `overlay restore` on this manager",
+                 and cluster changes are paused until quorum is restored",
                 self.describe_unreachable()
             );
             findings.push(Finding::new(ProblemCode::NO_QUORUM, text));
@@ -267,10 +261,7 @@ impl RaftLog {
                 }
             };
             let name = self.context.manager_name(manager);
-            let text = format_args!(
-                "manager {name} {state} while too few managers are reachable{REMEDY}start the \
-                 managers that `overlay node ls` shows as unreachable"
-            );
+            let text = format_args!("manager {name} {state} while too few managers are reachable");
             findings.push(
                 Finding::new(ProblemCode::MANAGER_VOTE_PENDING, text)
                     .with_subjects([Subject::node(&name)]),
@@ -282,10 +273,8 @@ impl RaftLog {
             && listed.len() <= 2
             && self.context.lacks_saved_state.load(Ordering::Relaxed)
         {
-            let text = format_args!(
-                "a cluster with two managers loses quorum when either one is down{REMEDY}use one \
-                 or three managers: run `overlay node promote NODE` or `overlay node demote NODE`"
-            );
+            let text =
+                format_args!("a cluster with two managers loses quorum when either one is down");
             findings.push(Finding::new(ProblemCode::TWO_MANAGERS, text));
         }
         RaftStatus {

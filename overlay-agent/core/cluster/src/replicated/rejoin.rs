@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use overlay_ebpf::abi::PeerIndex;
 use overlay_primitives::{
-    diagnostic::{LABELLED_REMEDY, Message},
+    diagnostic::Message,
     text::name_list::{MAX_LISTED_NODES, abbreviate},
     time::Timestamp,
 };
@@ -92,9 +92,7 @@ pub fn wait_message(log: &ClusterState, digests: &Digests, now: Timestamp) -> Op
     let names = abbreviate(&names, MAX_LISTED_NODES);
     Some(Message::from_display(&format_args!(
         "these nodes have not rejoined since the restore: {names}; the managers keep the old keys \
-         and lease no address blocks until the nodes rejoin, or at most until \
-         {until}{LABELLED_REMEDY}run `overlay join` on each surviving node, and remove each lost \
-         node with `overlay node rm NODE`"
+         and lease no address blocks until the nodes rejoin, or at most until {until}"
     )))
 }
 

@@ -49,13 +49,16 @@ pub fn compile(
         return;
     }
     if (flags.iter()).any(|it| it & (PolicyTarget::AUDIT | PolicyTarget::ENFORCE_HOST) == 0) {
-        problems.push(Problem::warning(
+        let reason = "network policies are only audited on docker_gwbridge, which release 0.5 did \
+                      not filter";
+        let remedy = "check the denials with `overlay events --filter event=audit`, and then run \
+                      `overlay policy mode enforce --host-paths` on a manager";
+        let problem = Problem::warning(
             ProblemCode::POLICY_HOST_PATHS_AUDITED,
             ProblemSubject::Node,
-            "network policies are only audited on docker_gwbridge, which release 0.5 did not filter",
-            "check the denials with `overlay events --filter event=audit`, and then run \
-             `overlay policy mode enforce --host-paths` on a manager",
-        ));
+            reason,
+        );
+        problems.push(problem.with_remedy(remedy));
     }
     let mut attach = |program, device: &str| {
         objects.attachments.insert(Attachment {

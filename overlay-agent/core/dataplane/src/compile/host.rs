@@ -234,7 +234,6 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                     "the endpoint's IPv6 addresses and routes are not configured, because its \
                      MTU is {mtu} and IPv6 needs at least {MIN_INNER_MTU_IPV6}"
                 ),
-                "raise the MTU of the underlay, or remove the IPv6 addresses and routes",
             ));
         }
         // If a container runtime moves the interface into the container, the runtime also assigns
@@ -371,8 +370,6 @@ fn compile_attachments(
                 ProblemCode::XDP_UNAVAILABLE,
                 ProblemSubject::Node,
                 format!("{device} runs without XDP, which reduces performance: {reason}"),
-                "remove `xdp` from the settings, or fix the cause that the driver reports and \
-                 restart the agent",
             )),
         }
     }

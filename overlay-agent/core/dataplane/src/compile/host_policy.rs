@@ -19,35 +19,35 @@ pub(super) fn problems(desired: &DataPlane, underlay: &UnderlayState) -> Vec<Pro
             ProblemCode::MODULE_FORBIDDEN,
             ProblemSubject::Node,
             format!("{module}, but every network needs this module"),
-            "remove that rule if this host is allowed to load the module",
         )
     });
     // An encrypted network reports the module itself, as long as this node has that network.
     let has_encrypted = desired.needs_ipsec();
     let ipsec = underlay.forbidden_modules.iter();
-    let ipsec = ipsec.filter(|it| it.for_ipsec && !has_encrypted).map(|module| {
-        Problem::warning(
+    let ipsec = ipsec.filter(|it| it.for_ipsec && !has_encrypted);
+    let ipsec = ipsec.map(|module| {
+        let reason = format!("an encrypted network could not work on this node, because {module}");
+        let remedy = "remove that rule if this host needs encrypted networks, or restart the \
+                      agent to clear this warning";
+        let problem = Problem::warning(
             ProblemCode::NETWORK_MODULE_FORBIDDEN,
             ProblemSubject::Node,
-            format!("an encrypted network could not work on this node, because {module}"),
-            "remove that rule if this host needs encrypted networks, or restart the agent to clear this warning",
-        )
+            reason,
+        );
+        problem.with_remedy(remedy)
     });
     egress.chain(modules).chain(ipsec).collect()
 }
 
-/// Returns the reason and the remedy to report when encrypted networks are closed because the host
-/// forbids an IPsec kernel module. Returns `None` if no such module is forbidden.
-pub(super) fn ipsec_forbidden_reason(underlay: &UnderlayState) -> Option<(String, &'static str)> {
+/// Returns the reason to report when encrypted networks are closed because the host forbids an IPsec
+/// kernel module. Returns `None` if no such module is forbidden.
+pub(super) fn ipsec_forbidden_reason(underlay: &UnderlayState) -> Option<String> {
     let modules = underlay.forbidden_modules.iter().filter(|it| it.for_ipsec);
     let modules: Vec<_> = modules.map(ToString::to_string).collect();
     (!modules.is_empty()).then(|| {
-        (
-            format!(
-                "the network is encrypted, but this kernel cannot do IPsec: {}",
-                modules.join(", and ")
-            ),
-            "find out why the module is forbidden, update the kernel if it has a vulnerability, and then remove the rule",
+        format!(
+            "the network is encrypted, but this kernel cannot do IPsec: {}",
+            modules.join(", and ")
         )
     })
 }
@@ -62,18 +62,21 @@ fn egress_problem(desired: &DataPlane, block: &EgressBlock) -> Option<Problem> {
     } else {
         "a rule in"
     };
-    Some(Problem::warning(
+    let reason = format!(
+        "{cause} firewall {} blocks egress from {}",
+        block.chain, block.subnet
+    );
+    let remedy = format!(
+        "to allow egress, remove the rule, or accept the traffic of interface {} before it \
+         (firewalld: add `ovlg+` to a zone that forwards)",
+        gateway_name(block.vni)
+    );
+    let problem = Problem::warning(
         ProblemCode::NETWORK_EGRESS_BLOCKED,
         ProblemSubject::Network(network.vni, network.name.clone()),
-        format!(
-            "{cause} firewall {} blocks egress from {}",
-            block.chain, block.subnet
-        ),
-        format!(
-            "to allow egress, remove the rule, or accept the traffic of interface {} before it (firewalld: add `ovlg+` to a zone that forwards)",
-            gateway_name(block.vni)
-        ),
-    ))
+        reason,
+    );
+    Some(problem.with_remedy(remedy))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::{
     guard::{block_policy_key, marked_block_policy_key},
     key_id::KeyId,
     objects::{Encap, Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
-    problem::{Problem, ProblemSubject, REMEDY_ADD_KEYS},
+    problem::{Problem, ProblemSubject},
 };
 
 /// Size of an inbound SA's anti-replay window in packets, which is the kernel's maximum. Packets are
@@ -42,7 +42,6 @@ pub fn compile(
             ProblemSubject::Peer(peer.peer.index, peer.peer.name.clone()),
             "the peer shares an encrypted network with this node but has no SA, so this node \
              cannot receive encrypted traffic from the peer",
-            REMEDY_ADD_KEYS,
         ));
     }
     for sa in desired_sas(inputs, peer) {

@@ -150,7 +150,6 @@ fn without_missing_endpoints<'a>(
                 ProblemSubject::endpoint(desired, endpoint),
                 "its network namespace does not exist, so the endpoint is not configured in the \
                  kernel",
-                "create the namespace and apply again, or remove the endpoint",
             ));
         }
         !is_missing

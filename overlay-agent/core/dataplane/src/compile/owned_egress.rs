@@ -63,19 +63,21 @@ pub(super) fn compile(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec
             Some(None) => {}
             Some(Some(route)) => {
                 let name = plan.desired.networks[&owned.vni].name.clone();
-                problems.push(Problem::warning(
+                let reason = format!(
+                    "the machines in the owned subnet {} have no egress, because the subnet \
+                     overlaps this host's route to {route}",
+                    owned.subnet
+                );
+                let remedy = format!(
+                    "use another subnet, or route it yourself with `ip route add {} via {}`",
+                    owned.subnet, owned.via
+                );
+                let problem = Problem::warning(
                     ProblemCode::OWNED_SUBNET_ROUTE_OVERLAP,
                     ProblemSubject::Network(owned.vni, name),
-                    format!(
-                        "the machines in the owned subnet {} have no egress, because the subnet \
-                         overlaps this host's route to {route}",
-                        owned.subnet
-                    ),
-                    format!(
-                        "use another subnet, or route it yourself with `ip route add {} via {}`",
-                        owned.subnet, owned.via
-                    ),
-                ));
+                    reason,
+                );
+                problems.push(problem.with_remedy(remedy));
                 continue;
             }
             None => continue,

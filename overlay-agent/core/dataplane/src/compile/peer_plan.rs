@@ -11,7 +11,7 @@ use crate::{
     desired::{Peer, UdpRoute},
     objects::Neighbour,
     path::PathKind,
-    problem::{Problem, ProblemSubject, REMEDY_SET_SLOT},
+    problem::{Problem, ProblemSubject},
     underlay::UnderlayRoute,
 };
 
@@ -107,30 +107,34 @@ impl<'a> Inputs<'a> {
         };
         let (plain_route, encrypted_route) = (route(false), route(true));
         if has_local_vtep && plain && plain_route.is_none() {
-            problems.push(Problem::closing(
-                ProblemCode::PEER_ROUTE_MISSING,
-                subject(),
-                format!("no route to the peer's VTEP {}", peer.vtep),
-                format!(
+            problems.push(
+                Problem::closing(
+                    ProblemCode::PEER_ROUTE_MISSING,
+                    subject(),
+                    format!("no route to the peer's VTEP {}", peer.vtep),
+                )
+                .with_remedy(format!(
                     "add a route (check the result with `ip route get {}`)",
                     peer.vtep
-                ),
-            ));
+                )),
+            );
         } else if has_local_vtep && encrypted && encrypted_route.is_none() {
             let mark = self.desired.settings.mark.value;
             let (qualifier, mark) = match self.underlay.marked_routes {
                 Some(_) => (" for encrypted packets", format!(" mark {mark:#x}")),
                 None => ("", String::new()),
             };
-            problems.push(Problem::closing(
-                ProblemCode::PEER_ROUTE_MISSING,
-                subject(),
-                format!("no route to the peer's VTEP {}{qualifier}", peer.vtep),
-                format!(
+            problems.push(
+                Problem::closing(
+                    ProblemCode::PEER_ROUTE_MISSING,
+                    subject(),
+                    format!("no route to the peer's VTEP {}{qualifier}", peer.vtep),
+                )
+                .with_remedy(format!(
                     "add a route (check the result with `ip route get {}{mark}`)",
                     peer.vtep
-                ),
-            ));
+                )),
+            );
         }
         if plain && is_translated(peer) {
             let crossed = peer
@@ -145,7 +149,6 @@ impl<'a> Inputs<'a> {
                     "the path to the peer crosses {crossed}, so the peer's endpoints in \
                      unencrypted networks are unreachable"
                 ),
-                "encrypt those networks with `overlay network update --encrypted NAME`",
             ));
         }
         if plain
@@ -155,23 +158,21 @@ impl<'a> Inputs<'a> {
                 .find(|device| self.underlay.lacks_ethernet(device))
         {
             plain = false;
-            problems.push(Problem::closing(
-                ProblemCode::PEER_DEVICE_UNSUPPORTED,
-                subject(),
-                format!(
-                    "the route to the peer uses {device}, which does not carry Ethernet frames, \
-                     so the peer's endpoints in unencrypted networks are unreachable"
-                ),
-                "encrypt each unencrypted network with `overlay network update --encrypted NAME`, \
-                 or route to the peer through an Ethernet device",
-            ));
+            let reason = format!(
+                "the route to the peer uses {device}, which does not carry Ethernet frames, so the \
+                 peer's endpoints in unencrypted networks are unreachable"
+            );
+            let remedy = "encrypt each unencrypted network with `overlay network update \
+                          --encrypted NAME`, or route to the peer through an Ethernet device";
+            let problem = Problem::closing(ProblemCode::PEER_DEVICE_UNSUPPORTED, subject(), reason);
+            problems.push(problem.with_remedy(remedy));
         }
         let mut may_transmit =
             encrypted && self.underlay.features.ipsec && encrypted_route.is_some();
         if encrypted && self.underlay.features.ipsec {
-            for (code, reason, remedy) in self.encryption_obstacles(peer, encrypted_route) {
+            for problem in self.encryption_obstacles(peer, encrypted_route) {
                 may_transmit = false;
-                problems.push(Problem::closing(code, subject(), reason, remedy));
+                problems.push(problem);
             }
         }
         Some(PeerPlan {
@@ -188,19 +189,16 @@ impl<'a> Inputs<'a> {
         })
     }
 
-    /// Returns the code, reason and remedy of each host setting or input that prevents sending
-    /// encrypted traffic to the peer.
-    fn encryption_obstacles(
-        self,
-        peer: &Peer,
-        route: Option<&UnderlayRoute>,
-    ) -> Vec<(ProblemCode, String, String)> {
+    /// Returns a problem for each host setting or input that prevents sending encrypted traffic to
+    /// the peer.
+    fn encryption_obstacles(self, peer: &Peer, route: Option<&UnderlayRoute>) -> Vec<Problem> {
+        let subject = || ProblemSubject::Peer(peer.index, peer.name.clone());
         let mut obstacles = Vec::new();
         if peer.transmit.is_none() {
-            obstacles.push((
+            obstacles.push(Problem::closing(
                 ProblemCode::TRANSMIT_SLOT_MISSING,
-                "the peer has no transmit slot".to_owned(),
-                REMEDY_SET_SLOT.to_owned(),
+                subject(),
+                "the peer has no transmit slot",
             ));
         }
         let mut devices = route.into_iter().flat_map(UnderlayRoute::devices);
@@ -208,36 +206,39 @@ impl<'a> Inputs<'a> {
             .clone()
             .find(|device| self.underlay.disable_xfrm.contains(*device))
         {
-            obstacles.push((
-                ProblemCode::XFRM_DISABLED,
-                format!(
-                    "disable_xfrm is set for {device}, so packets sent through that device \
-                     bypass all IPsec policies"
-                ),
-                format!(
+            obstacles.push(
+                Problem::closing(
+                    ProblemCode::XFRM_DISABLED,
+                    subject(),
+                    format!(
+                        "disable_xfrm is set for {device}, so packets sent through that device \
+                         bypass all IPsec policies"
+                    ),
+                )
+                .with_remedy(format!(
                     "run `sysctl -w net.ipv4.conf.{device}.disable_xfrm=0 \
                      net.ipv4.conf.all.disable_xfrm=0`"
-                ),
-            ));
+                )),
+            );
         }
         if let Some((device, kind)) = devices
             .find_map(|device| Some((device, self.underlay.unsupported_link_layers.get(device)?)))
         {
-            obstacles.push((
+            obstacles.push(Problem::closing(
                 ProblemCode::PEER_DEVICE_UNSUPPORTED,
+                subject(),
                 format!(
                     "the route to the peer uses {device}, whose {kind} header the BPF program \
                      underlay_audit cannot parse, so overlay traffic cannot leave through that \
                      device"
                 ),
-                "route to the peer through an Ethernet or IP device".to_owned(),
             ));
         }
         if peer.vtep.is_ipv6() && !self.underlay.features.ipv6 {
-            obstacles.push((
+            obstacles.push(Problem::closing(
                 ProblemCode::IPV6_UNAVAILABLE,
-                "IPv6 is unavailable in this kernel".to_owned(),
-                "boot without ipv6.disable=1, or use IPv4 VTEPs".to_owned(),
+                subject(),
+                "IPv6 is unavailable in this kernel",
             ));
         }
         obstacles

@@ -171,7 +171,6 @@ impl<'a> Plan<'a> {
                 ProblemCode::NETWORK_MTU_INVALID,
                 ProblemSubject::Network(proposed.vni, proposed.name.clone()),
                 format!("the network's MTU is {mtu}, and IPv6 needs at least {MIN_INNER_MTU_IPV6}"),
-                "raise the MTU of the underlay",
             ));
         }
         let mtu = mtu.filter(|_| found.is_empty());
@@ -195,7 +194,6 @@ impl<'a> Plan<'a> {
                      network's containers on this host cannot reach those addresses",
                     clash.subnet, clash.route, clash.what
                 ),
-                "recreate the network with a different subnet, or change that route",
             ));
         }
         let others = self
@@ -211,13 +209,9 @@ impl<'a> Plan<'a> {
                     "device {device} uses the same VNI and UDP port, so it receives no traffic \
                      from the other nodes"
                 ),
-                "recreate the network with a different VNI (`--opt vni=NUMBER`), or configure \
-                 the other software to use a different port",
             ));
         }
-        let mut close = |code, reason: String, remedy: &str| {
-            problems.push(Problem::closing(code, subject(), reason, remedy));
-        };
+
         let limit = |mtu: Option<u32>| mtu.map(|it| it.min(network.mtu_at_most.unwrap_or(it)));
         let mtu = match self.network_mtu(network, network.mtu) {
             Ok(derived) if network.mtu.is_none() => Ok(limit(derived)),
@@ -234,45 +228,45 @@ impl<'a> Plan<'a> {
             .insert(network.vni, usable.unwrap_or(MIN_INNER_MTU_IPV6));
         let mut open = true;
         if network.encrypted
-            && let Some((reason, remedy)) =
-                super::host_policy::ipsec_forbidden_reason(self.underlay)
+            && let Some(reason) = super::host_policy::ipsec_forbidden_reason(self.underlay)
         {
             open = false;
-            close(ProblemCode::NETWORK_MODULE_FORBIDDEN, reason, remedy);
+            problems.push(Problem::closing(
+                ProblemCode::NETWORK_MODULE_FORBIDDEN,
+                subject(),
+                reason,
+            ));
         } else if network.encrypted && !self.underlay.features.ipsec {
             open = false;
-            close(
+            problems.push(Problem::closing(
                 ProblemCode::NETWORK_IPSEC_UNAVAILABLE,
-                "the network is encrypted, but this kernel cannot do IPsec (ESP with \
-                 AES-GCM and XFRM interfaces are required)"
-                    .into(),
-                "run `overlay doctor` to see what is missing; load the modules esp4, esp6 and \
-                 xfrm_interface, or use a kernel that has them",
-            );
+                subject(),
+                "the network is encrypted, but this kernel cannot do IPsec (ESP with AES-GCM and \
+                 XFRM interfaces are required)",
+            ));
         }
         if network.encrypted && !self.underlay.features.nft {
             open = false;
-            close(
+            problems.push(Problem::closing(
                 ProblemCode::NETWORK_NFT_MISSING,
+                subject(),
                 "the network is encrypted, but the kernel has no nftables, so the agent cannot \
-                 prevent local processes from injecting packets"
-                    .into(),
-                "load the kernel module nf_tables, and restart the agent",
-            );
+                 prevent local processes from injecting packets",
+            ));
         }
         if network.replicate {
             let targets = self.flood_targets(network.vni);
             if targets.len() > abi::network::FLOOD_TARGETS_MAX as usize {
                 open = false;
-                close(
+                problems.push(Problem::closing(
                     ProblemCode::NETWORK_FLOOD_LIMIT,
+                    subject(),
                     format!(
                         "the network replicates broadcasts to {} targets, but the limit is {}",
                         targets.len(),
                         abi::network::FLOOD_TARGETS_MAX
                     ),
-                    "set replicate = false, or split the network",
-                );
+                ));
             } else {
                 self.flood.insert(network.vni, targets);
             }
@@ -285,47 +279,39 @@ impl<'a> Plan<'a> {
                 .any(|conflict| conflict.leaks_cleartext)
         {
             open = false;
-            close(
+            problems.push(Problem::closing(
                 ProblemCode::NETWORK_XFRM_CONFLICT,
+                subject(),
                 "the network is encrypted, but XFRM policies of other software would let its \
-                 traffic leave the host unencrypted"
-                    .into(),
-                "remove those policies (each is listed as a separate problem)",
-            );
+                 traffic leave the host unencrypted",
+            ));
         }
+        let invalid_mtu =
+            |reason: String| Problem::closing(ProblemCode::NETWORK_MTU_INVALID, subject(), reason);
         match mtu {
             Ok(Some(mtu)) => {
                 if open {
                     self.open_networks.insert(network.vni, mtu);
                 }
             }
-            Ok(None) => close(
-                ProblemCode::NETWORK_MTU_INVALID,
-                "the network's MTU cannot be determined, because there is no path to a peer and \
-                 no device has a VTEP address of this node"
-                    .into(),
-                "assign this node's address to an underlay device; with a data-plane file, you \
-                 can also correct node.vteps",
-            ),
-            Err(error @ MtuError::ManualTooLarge { .. }) => close(
-                ProblemCode::NETWORK_MTU_INVALID,
-                error.to_string(),
-                "omit mtu so that it is calculated automatically, lower it, or raise the MTU of \
-                 the underlay",
-            ),
+            Ok(None) => {
+                let reason = "the network's MTU cannot be determined, because there is no path to \
+                              a peer and no device has a VTEP address of this node";
+                let remedy = "assign this node's address to an underlay device; with a data-plane \
+                              file, you can also correct node.vteps";
+                problems.push(invalid_mtu(reason.into()).with_remedy(remedy));
+            }
+            Err(error @ MtuError::ManualTooLarge { .. }) => {
+                let remedy = "omit mtu so that it is calculated automatically, lower it, or raise \
+                              the MTU of the underlay";
+                problems.push(invalid_mtu(error.to_string()).with_remedy(remedy));
+            }
             Err(error @ MtuError::ManualTooSmall { .. }) => {
-                close(
-                    ProblemCode::NETWORK_MTU_INVALID,
-                    error.to_string(),
-                    "omit mtu so that it is calculated automatically, or raise it",
-                );
+                let remedy = "omit mtu so that it is calculated automatically, or raise it";
+                problems.push(invalid_mtu(error.to_string()).with_remedy(remedy));
             }
             Err(error @ MtuError::PathTooSmall { .. }) => {
-                close(
-                    ProblemCode::NETWORK_MTU_INVALID,
-                    error.to_string(),
-                    "raise the MTU of the underlay",
-                );
+                problems.push(invalid_mtu(error.to_string()));
             }
         }
     }
@@ -391,15 +377,17 @@ pub fn report_node_problems(inputs: Inputs<'_>, problems: &mut Vec<Problem>) {
     let Inputs { desired, underlay } = inputs;
     for vtep in &desired.node.vteps {
         if !underlay.vteps.contains_key(vtep) {
-            problems.push(Problem::closing(
-                ProblemCode::VTEP_UNASSIGNED,
-                ProblemSubject::Node,
-                format!("VTEP address {vtep} is not assigned to any device"),
-                format!(
+            problems.push(
+                Problem::closing(
+                    ProblemCode::VTEP_UNASSIGNED,
+                    ProblemSubject::Node,
+                    format!("VTEP address {vtep} is not assigned to any device"),
+                )
+                .with_remedy(format!(
                     "assign the address to an underlay device (`ip address add {vtep}/… dev \
                          …`); with a data-plane file, you can also correct node.vteps"
-                ),
-            ));
+                )),
+            );
         }
     }
     for conflict in &underlay.xfrm_conflicts {
@@ -415,8 +403,6 @@ pub fn report_node_problems(inputs: Inputs<'_>, problems: &mut Vec<Problem>) {
                 "conflict with the XFRM (IPsec) configuration of other software: {}: {}",
                 conflict.object, conflict.effect
             ),
-            "remove the conflicting policy or SA, or change its priority and selector (see \
-                 `ip xfrm policy` and `ip xfrm state`)",
         ));
     }
     if let Some(port) = desired.settings.esp_in_udp_port
@@ -435,8 +421,6 @@ pub fn report_node_problems(inputs: Inputs<'_>, problems: &mut Vec<Problem>) {
                      not receive ESP packets that have the overlay's SPIs",
                 sockets.join(", ")
             ),
-            "set a different esp_in_udp_port on every node, unless the other software is an \
-                 IKE daemon that uses different SPIs",
         ));
     }
     if !underlay.features.nft {
@@ -445,16 +429,17 @@ pub fn report_node_problems(inputs: Inputs<'_>, problems: &mut Vec<Problem>) {
             ProblemSubject::Node,
             "the kernel has no nftables, so local processes can inject packets into \
                  unencrypted networks",
-            "load the kernel module nf_tables, and restart the agent",
         ));
     }
     for table in underlay.owned_tables.iter().filter(|_| inputs.has_ipsec()) {
         let remedy = table.remedy();
-        problems.push(Problem::warning(
-            ProblemCode::FIREWALL_TABLE_OWNED,
-            ProblemSubject::Node,
-            table.to_string(),
-            remedy,
-        ));
+        problems.push(
+            Problem::warning(
+                ProblemCode::FIREWALL_TABLE_OWNED,
+                ProblemSubject::Node,
+                table.to_string(),
+            )
+            .with_remedy(remedy),
+        );
     }
 }

@@ -55,7 +55,6 @@ pub fn compile(desired: &DataPlane, maps: &mut MapEntries, problems: &mut Vec<Pr
                  backends of {} services reject external clients, including those of {first}",
                 incomplete.len()
             ),
-            "publish fewer ports, or move backends of published services to other nodes",
         ));
     }
 }

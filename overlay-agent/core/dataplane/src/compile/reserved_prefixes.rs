@@ -31,7 +31,6 @@ pub(super) fn problems(objects: &Objects, foreign: &BTreeSet<String>) -> Vec<Pro
                     "the overlay's firewall drops the {traffic} traffic of interface {device}, \
                      because its name starts with `{prefix}`"
                 ),
-                "rename the interface if it needs that traffic",
             )
         })
     });

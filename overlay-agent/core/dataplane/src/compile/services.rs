@@ -195,7 +195,6 @@ fn report(omitted: &Omitted<'_>, Limits { ports, backends }: Limits, problems: &
                  service), so {} services are missing backends on this node, including {first}",
                 omitted.truncated.len()
             ),
-            "remove services, or attach this node to fewer networks",
         ));
     }
     if let Some(first) = omitted.skipped.first() {
@@ -208,7 +207,6 @@ fn report(omitted: &Omitted<'_>, Limits { ports, backends }: Limits, problems: &
                  including {first}, and their backends do not see the client addresses",
                 omitted.skipped.len()
             ),
-            "remove services if the backends need to see the client addresses",
         ));
     }
 }

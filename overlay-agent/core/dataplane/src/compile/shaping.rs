@@ -74,7 +74,6 @@ pub(super) fn problem(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Option<Probl
             ProblemSubject::endpoint(plan.desired, endpoint),
             "the rate at which the endpoint sends cannot be limited, because this host lacks the \
              kernel module macvlan or nf_tables",
-            "allow both modules, and restart the agent",
         )
     })
 }

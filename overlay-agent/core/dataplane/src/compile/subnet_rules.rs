@@ -111,17 +111,19 @@ pub(super) fn report(plan: &Plan<'_>, objects: &Objects, problems: &mut Vec<Prob
         } else {
             "ip -6"
         };
-        problems.push(Problem::warning(
+        let reason = format!(
+            "the host cannot reach the network's containers, and egress and published ports do not \
+             work: the host's routing rules {effect}"
+        );
+        let remedy = format!(
+            "find the rule with `{ip} rule`, and change it, or exempt the subnet from its table \
+             with `{ip} route replace throw {subnet} table TABLE`"
+        );
+        let problem = Problem::warning(
             ProblemCode::NETWORK_ROUTE_DIVERTED,
             ProblemSubject::Network(network.vni, network.name.clone()),
-            format!(
-                "the host cannot reach the network's containers, and egress and published ports do \
-                 not work: the host's routing rules {effect}"
-            ),
-            format!(
-                "find the rule with `{ip} rule`, and change it, or exempt the subnet from its table \
-                 with `{ip} route replace throw {subnet} table TABLE`"
-            ),
-        ));
+            reason,
+        );
+        problems.push(problem.with_remedy(remedy));
     }
 }

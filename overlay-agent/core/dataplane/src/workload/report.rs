@@ -49,8 +49,6 @@ pub fn problems(desired: &DataPlane, observed: &Objects) -> Vec<Problem> {
                  interfaces ({})",
                 changed.join("; ")
             ),
-            "if a change is unintended, restart the container, or detach its endpoint and attach \
-             it again",
         ))
     });
     problems.collect()
@@ -66,6 +64,5 @@ pub fn deletion_problem(desired: &DataPlane, endpoint: &LocalEndpoint) -> Proble
              container may have deleted it on purpose",
             endpoint.interface
         ),
-        "to reconnect the container, restart it, or detach the endpoint and attach it again",
     )
 }

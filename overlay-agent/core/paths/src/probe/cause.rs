@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, net::SocketAddr};
 use overlay_cluster::log::settings::ClusterSettings;
 use overlay_dataplane::path::PathKind;
 use overlay_ebpf::packet::mtu::MIN_INNER_MTU_IPV6;
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_primitives::diagnostic::{Finding, LABELLED_REMEDY, ProblemCode, Subject};
 
 use super::PathReport;
 
@@ -78,15 +78,6 @@ pub struct ObservedPath<'a> {
     pub receives_from_peer: bool,
 }
 
-/// A problem that affects one or more paths.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PathProblem {
-    pub message: String,
-    pub remedy: String,
-    pub code: ProblemCode,
-    pub subjects: Vec<Subject>,
-}
-
 /// A fault of a path. Paths with equal faults are reported together as one problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
@@ -130,7 +121,7 @@ impl Fault {
         })
     }
 
-    fn explain(self, paths: &[ObservedPath<'_>]) -> PathProblem {
+    fn explain(self, paths: &[ObservedPath<'_>]) -> Finding {
         let names = Vec::from_iter(paths.iter().map(|it| it.name));
         let nodes = format_node_list(&names);
         let subjects = Subject::nodes(&names);
@@ -192,12 +183,8 @@ impl Fault {
                 if has_zero_checksum {
                     remedy.push_str(ZERO_CHECKSUM_REMEDY);
                 }
-                PathProblem {
-                    code: ProblemCode::PATH_BLOCKED,
-                    subjects,
-                    message: format!("{symptom}: {reach}"),
-                    remedy,
-                }
+                let text = format_args!("{symptom}: {reach}{LABELLED_REMEDY}{remedy}");
+                Finding::new(ProblemCode::PATH_BLOCKED, text).with_subjects(subjects)
             }
             Self::MtuTooSmall {
                 kind,
@@ -208,19 +195,14 @@ impl Fault {
                     PathKind::Plain => "unencrypted",
                     PathKind::Encrypted => "encrypted",
                 };
-                PathProblem {
-                    code: ProblemCode::PATH_MTU_TOO_SMALL,
-                    subjects,
-                    message: format!(
-                        "packets of {networks} networks larger than {mtu} bytes are lost on the \
-                         path to {nodes}, but containers send up to {endpoint_mtu} bytes"
-                    ),
-                    remedy: format!(
-                        "raise the MTU of the devices on the path, allow ICMP \"fragmentation \
-                         needed\" messages, or run `overlay network update --opt mtu={mtu} \
-                         NETWORK`"
-                    ),
-                }
+                let text = format_args!(
+                    "packets of {networks} networks larger than {mtu} bytes are lost on the path \
+                     to {nodes}, but containers send up to {endpoint_mtu} \
+                     bytes{LABELLED_REMEDY}raise the MTU of the devices on the path, allow ICMP \
+                     \"fragmentation needed\" messages, or run `overlay network update --opt \
+                     mtu={mtu} NETWORK`"
+                );
+                Finding::new(ProblemCode::PATH_MTU_TOO_SMALL, text).with_subjects(subjects)
             }
         }
     }
@@ -252,7 +234,7 @@ fn format_node_list(names: &[&str]) -> String {
 
 /// Returns the problems of the observed paths. A fault that several paths share becomes a single
 /// problem.
-pub fn problems<'a>(observed: impl IntoIterator<Item = ObservedPath<'a>>) -> Vec<PathProblem> {
+pub fn problems<'a>(observed: impl IntoIterator<Item = ObservedPath<'a>>) -> Vec<Finding> {
     let mut faults: BTreeMap<Fault, Vec<ObservedPath<'a>>> = BTreeMap::new();
     for path in observed {
         if let Some(fault) = Fault::from_observed(&path) {

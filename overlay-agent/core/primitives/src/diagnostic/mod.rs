@@ -7,6 +7,7 @@
 mod code;
 mod event_code;
 mod failure_streak;
+mod finding;
 mod message;
 mod problem_code;
 mod problem_kind;
@@ -16,8 +17,9 @@ pub use self::{
     code::{CodeInfo, Scope},
     event_code::EventCode,
     failure_streak::FailureStreak,
+    finding::Finding,
     message::{LABELLED_REMEDY, Message, REMEDY, RemedySeparator},
     problem_code::ProblemCode,
-    problem_kind::{Level, ProblemKind},
+    problem_kind::{Deployment, Level, ProblemKind},
     subject::{Subject, SubjectKind},
 };

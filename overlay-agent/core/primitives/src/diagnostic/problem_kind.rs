@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::ProblemCode;
 
 /// How serious a problem is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// A warning that recalls a choice of the operator or a workload, limits a report, or concerns
     /// something that still works. The node counts as healthy.
@@ -13,6 +13,19 @@ pub enum Level {
     Warning,
     Error,
     Alarm,
+}
+
+/// Who decides on a host's keys and on the cluster's members. It selects a variant of a [`ProblemKind`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Deployment {
+    /// The `overlay dataplane` commands, without a cluster.
+    KeysFile,
+    /// A cluster whose operator chooses the members.
+    #[default]
+    Cluster,
+    /// A cluster that follows a Docker Swarm.
+    Swarm,
+    Kubernetes,
 }
 
 /// What all problems with one code have in common. An empty text means that there is none.
@@ -28,7 +41,7 @@ pub struct ProblemKind {
     pub hidden_by: &'static [ProblemCode],
     /// Like `hidden_by`, for a whole section of the table.
     pub(super) section_hidden_by: &'static [ProblemCode],
-    /// The remedy, unless the reporter has a more specific one.
+    /// The remedy, unless the reporter knows a name, an address or a cause that gives a better one.
     pub remedy: &'static str,
     /// Replaces a remedy that refers to a keys file, because a cluster gets its keys from the managers.
     pub in_cluster: &'static str,

@@ -64,22 +64,22 @@ pub async fn serve(
 }
 
 fn bind_problem(address: SocketAddr, error: &io::Error) -> Problem {
+    let problem = |reason: &str| {
+        let message = format!("cannot serve metrics at {address}: {reason}");
+        Problem::of(ProblemCode::METRICS_UNAVAILABLE, message)
+    };
     let (reason, remedy) = match error.kind() {
         io::ErrorKind::AddrInUse => (
-            "another program is using the port".to_owned(),
+            "another program is using the port",
             "stop that program (`ss -ltnp` shows it), or set another port in `metrics.listen` \
              and restart the agent",
         ),
         io::ErrorKind::AddrNotAvailable => (
-            "the address is not assigned to this host".to_owned(),
+            "the address is not assigned to this host",
             "assign the address to this host, or set another address in `metrics.listen` and \
              restart the agent",
         ),
-        _ => (
-            error.to_string(),
-            "set another address in `metrics.listen` and restart the agent",
-        ),
+        _ => return problem(&error.to_string()),
     };
-    let message = format!("cannot serve metrics at {address}: {reason}");
-    Problem::of(ProblemCode::METRICS_UNAVAILABLE, message).with_remedy(remedy)
+    problem(reason).with_remedy(remedy)
 }

@@ -7,8 +7,7 @@ use overlay_cluster::{
     replicated::{history::Evidence, view::ClusterView},
 };
 use overlay_control::member::MemberRequest;
-use overlay_diagnostics::finding::Finding;
-use overlay_primitives::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
+use overlay_primitives::diagnostic::{Finding, LABELLED_REMEDY, ProblemCode, Subject};
 use tokio::time::sleep;
 
 use super::{

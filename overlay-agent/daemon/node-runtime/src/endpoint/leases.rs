@@ -151,12 +151,7 @@ impl AddressLeaser {
                 let text = format_args!(
                     "this node keeps finding no free address in network {network}: {error}"
                 );
-                let mut problem =
-                    Problem::of(code, text).with_subjects([Subject::network(network)]);
-                // The managers' rejection of a lease has no separate remedy.
-                if problem.remedy.is_empty() {
-                    problem.remedy = "see `overlay endpoint ls --all` and `overlay address ls` for addresses to free".into();
-                }
+                let problem = Problem::of(code, text).with_subjects([Subject::network(network)]);
                 let now = self.machine.clock.now();
                 self.reporter
                     .failures

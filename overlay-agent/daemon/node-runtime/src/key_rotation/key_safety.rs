@@ -3,12 +3,11 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use overlay_diagnostics::finding::Finding;
 use overlay_environment::ticks::until_tick;
 use overlay_key_rotation::status::PeerRotationStatus;
 use overlay_node::{NodeMachine, RESUME_CHECK_INTERVAL};
 use overlay_primitives::{
-    diagnostic::{ProblemCode, REMEDY, Subject},
+    diagnostic::{Finding, ProblemCode, REMEDY, Subject},
     text::name_list::{MAX_LISTED_NODES, abbreviate},
     time::Instant,
 };
@@ -40,8 +39,7 @@ pub(crate) fn findings(
     let resumed = recent.map(|(_, evidence)| {
         let text = format_args!(
             "this host resumed from a snapshot within the last hour ({evidence}); the agent has \
-             discarded the old keys, but the packets until then may have reused \
-             nonces{REMEDY}take snapshots of this host without its memory"
+             discarded the old keys, but the packets until then may have reused nonces"
         );
         Finding::new(ProblemCode::NODE_RESUMED, text)
     });

@@ -8,7 +8,7 @@ use overlay_cluster::{
     id::{EpochName, NodeId},
     replicated::{history::EpochStatementError, shared_secrets::SharedSecrets},
 };
-use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message, ProblemCode};
+use overlay_primitives::diagnostic::{Message, ProblemCode};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -198,7 +198,7 @@ fn describe_missing(
     Message::from_display(&format_args!(
         "no reachable node has the secret of key epoch {epoch}, so this node cannot create \
          encryption keys for that epoch ({responded} of {asked} queried members responded{later}; \
-         {managers}){LABELLED_REMEDY}start or unlock a manager, or restore the connection to one"
+         {managers})"
     ))
 }
 

@@ -12,10 +12,12 @@ use overlay_cluster::{
 };
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_dataplane::dropped::Flow;
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_node::denial::{Denial, throttle::OmittedDenials};
-use overlay_primitives::{diagnostic::Message, time::Timestamp};
+use overlay_primitives::{
+    diagnostic::{Finding, Message},
+    time::Timestamp,
+};
 use overlay_service::{row::ServiceAttributes, selection::BackendReason};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
@@ -249,7 +251,7 @@ impl fmt::Display for NodeEventKind {
             Self::Rejected(text) => write!(f, "rejected endpoint: {text}"),
             Self::Repaired { text } | Self::Underlay { text } => f.write_str(text),
             Self::Problem(text) => write!(f, "problem: {text}"),
-            Self::Resolved(text) => write!(f, "resolved: {text}"),
+            Self::Resolved(finding) => write!(f, "resolved: {}", finding.description()),
             Self::Dropped(dropped) => write!(f, "dropped: {}", dropped.reason.text()),
             Self::Denied { denial, .. } => write!(f, "{denial}"),
             Self::DenialsOmitted(omitted) if omitted.was_map_full => f.write_str(

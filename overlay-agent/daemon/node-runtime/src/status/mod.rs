@@ -16,7 +16,7 @@ use overlay_cluster::{
     id::NodeId,
     replicated::view::{EpochsView, ViewVersion},
 };
-use overlay_diagnostics::finding::Finding;
+use overlay_diagnostics::finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_gossip::engine::GossipCounters;
 use overlay_key_rotation::{
@@ -24,9 +24,8 @@ use overlay_key_rotation::{
     status::{PeerRotationStatus, peers},
 };
 use overlay_node::NodeMachine;
-use overlay_paths::probe::cause::PathProblem;
 use overlay_primitives::{
-    diagnostic::{Message, ProblemCode},
+    diagnostic::{Finding, Message, ProblemCode},
     time::Timestamp,
 };
 use overlay_reconciler::ApplyOutcome;
@@ -60,7 +59,7 @@ pub struct RuntimeStatus {
     /// The node's unresolved problems, except for unreachable managers, which `managers` reports.
     pub problems: BTreeSet<Finding>,
     /// The current problems on the data paths to other nodes.
-    pub paths: BTreeSet<PathProblem>,
+    pub paths: BTreeSet<Finding>,
 }
 
 /// The liveness of the other nodes according to gossip, and the gossip protocol's counters.
@@ -221,12 +220,12 @@ impl NodeRuntime {
             eviction_reason: (state.eviction_reason.clone()).or_else(|| self.earlier_removal()),
             alarms: alarms
                 .take(MAX_ALARMS)
-                .map(|it| Finding::from_alarm(it, view))
+                .map(|it| finding::from_alarm(it, view))
                 .collect(),
             rejected: machine
                 .remote()
                 .rejected()
-                .map(|it| Finding::from_rejected_endpoint(it, view))
+                .map(|it| finding::from_rejected_endpoint(it, view))
                 .collect(),
             problems: problems
                 .into_iter()

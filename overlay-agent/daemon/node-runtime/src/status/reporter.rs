@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use overlay_diagnostics::{finding::Finding, problem_board::ProblemBoard};
+use overlay_diagnostics::problem_board::ProblemBoard;
 use overlay_primitives::{
-    diagnostic::{Message, ProblemCode},
+    diagnostic::{Finding, Message, ProblemCode},
     time::Timestamp,
 };
 use overlay_transport::control::client::ControlClient;
@@ -58,7 +58,8 @@ impl Reporter {
 
     /// Returns the message of the problem with this code, if it is unresolved.
     pub fn problem_message(&self, code: &ProblemCode) -> Option<Message> {
-        self.problems.lock().get(code).cloned()
+        let problems = self.problems.lock();
+        Some(Finding::new(code.clone(), problems.get(code)?).message())
     }
 
     /// Returns all unresolved problems.

@@ -83,7 +83,7 @@ fn describe(ports: &str, network: &str, open_hosts: &[String]) -> (String, Strin
     let reason = format!(
         "the policies of network {network} cannot filter the SCTP ports that the swarm publishes"
     );
-    let remedy = "publish the ports with `mode: host`, to which policies apply";
+    let remedy = ProblemCode::DOCKER_SWARM_PORT_CLOSED.kind().remedy;
     if open_hosts.is_empty() {
         let message = format!("the agent has closed {ports}, because {reason}");
         return (message, remedy.into());

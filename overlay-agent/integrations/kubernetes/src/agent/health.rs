@@ -3,25 +3,24 @@
 
 use std::collections::BTreeSet;
 
-use overlay_api::status::{Problem, Severity};
+use overlay_api::status::Problem;
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::endpoint_name::host_device_name;
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
 use overlay_handlers::agent::{
     endpoint::gateways::find_gateway, node::current_node::HostState,
     paths::problems::gossip_unreachable,
 };
 use overlay_node_runtime::api_errors as errors;
-use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_primitives::diagnostic::{Deployment, Finding, ProblemCode};
 
 use super::KubernetesHandle;
-use crate::decisions::health::{Health, NodeProblem, Progress};
+use crate::decisions::health::{Health, Progress};
 
 impl KubernetesHandle {
     /// Returns the problems of this host that can affect pods. Unlike the status, this reads nothing
     /// from the kernel.
-    pub fn node_problems(&self) -> Vec<NodeProblem> {
+    pub fn node_problems(&self) -> Vec<Problem> {
         let mut findings = Vec::new();
         let mut problems = self.problems.current();
         match self.current.state() {
@@ -36,7 +35,7 @@ impl KubernetesHandle {
                 }
                 let outcome = runtime.outcomes().borrow().clone();
                 findings.extend(outcome.problems.iter().cloned());
-                findings.extend(runtime.probing.problems().iter().map(Finding::from));
+                findings.extend(runtime.probing.problems());
                 let tcp_reachable = runtime.tcp_reachable_peers();
                 problems.extend(gossip_unreachable::problems(
                     &tcp_reachable,
@@ -45,14 +44,8 @@ impl KubernetesHandle {
             }
             _ => {}
         }
-        let all = findings.into_iter().map(Problem::from).chain(problems);
-        all.map(|problem| NodeProblem {
-            code: problem.code,
-            subjects: problem.subjects,
-            is_error: problem.severity != Severity::Warning,
-            message: Message::from(problem.message).with_remedy(problem.remedy),
-        })
-        .collect()
+        let resolve = |finding| Problem::from_finding(finding, Deployment::Kubernetes);
+        findings.into_iter().map(resolve).chain(problems).collect()
     }
 
     /// Returns whether the kernel carries the traffic of network `vni`. The host's gateway is an

@@ -11,8 +11,10 @@ impl KubernetesHandle {
             return;
         };
         let outcome = runtime.outcomes().borrow().clone();
-        let problems = outcome.problems.iter();
-        let named = problems.flat_map(|it| it.policies.iter().map(move |id| (&it.code, id)));
+        let named = outcome
+            .oversized_policies
+            .iter()
+            .map(|(code, id)| (code, id));
         let report = PolicyOverflows::new(named);
         let published =
             runtime.read(|machine| machine.node_row::<PolicyOverflows>(machine.view().node));

@@ -10,7 +10,7 @@ use kube::{Api, Client, ResourceExt as _, api::ListParams, core::PartialObjectMe
 use overlay_api::cluster::InitRequest;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 
 use super::{
     join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
@@ -37,17 +37,21 @@ impl Membership {
             let namespace = self.context.client.default_namespace();
             return Err(problem_error(
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
-                "no manager has published a join token yet",
-                &format!("if this persists, check the pods in the namespace {namespace}"),
+                format_args!(
+                    "no manager has published a join token yet{REMEDY}if this persists, check the \
+                     pods in the namespace {namespace}"
+                ),
             ));
         }
         let writer = self.context.manager_client()?;
         if self.saved_state().await?.is_some() {
             return Err(problem_error(
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
-                "Kubernetes has the state of an overlay cluster, whose leader has not published a join \
-                 token yet",
-                "wait a minute; to create a new cluster instead, delete the Secret `overlay-state`",
+                format_args!(
+                    "Kubernetes has the state of an overlay cluster, whose leader has not \
+                     published a join token yet{REMEDY}wait a minute; to create a new cluster \
+                     instead, delete the Secret `overlay-state`"
+                ),
             ));
         }
         if own.node.agent.is_some() {
@@ -59,11 +63,11 @@ impl Membership {
         if let Some(node) = self.find_node_with_member_id().await? {
             return Err(problem_error(
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
-                &format!(
+                format_args!(
                     "Node {node} belongs to an existing overlay cluster, whose leader has not \
-                     published a join token yet"
+                     published a join token yet{REMEDY}if this persists, start that Node, or \
+                     delete it if it is permanently lost"
                 ),
-                "if this persists, start that Node, or delete it if it is permanently lost",
             ));
         }
         let (name, labels) = self.identity()?;

@@ -354,8 +354,7 @@ where
     };
     Err(problem_error(
         ProblemCode::KUBERNETES_OBJECT_MISSING,
-        &format!("failed to create the missing {kind} {namespace}/{OBJECT_NAME}: {reason}"),
-        "if this persists, apply this release's chart or overlay.yaml, which grants the permission",
+        format!("failed to create the missing {kind} {namespace}/{OBJECT_NAME}: {reason}"),
     ))
 }
 

@@ -15,7 +15,7 @@ use overlay_ebpf::abi::Vni;
 use overlay_handlers::agent::cluster::roster::MembershipState;
 use overlay_managers::saved::SaveError;
 use overlay_policy::pod_mode::{self, is_from_migration};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 use tokio::{
     sync::{Mutex, OnceCell},
     time::{Instant, sleep},
@@ -97,20 +97,21 @@ impl LeaderTasks {
             }
             return Err(problem_error(
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
-                &format!(
+                format!(
                     "the join token in the Secret `overlay` is for a different cluster than this \
                      node's cluster {cluster}"
                 ),
-                "run `overlay leave --force` on each node of the unwanted cluster, then restart \
-                 the pods on those nodes",
             ));
         }
         self.save_state().await?;
         if actual != desired {
             return Err(problem_error(
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
-                "another manager has taken the cluster over, and this node has not rejoined yet",
-                "if this persists and no other manager is left, delete the Secret `overlay`",
+                format_args!(
+                    "another manager has taken the cluster over, and this node has not rejoined \
+                     yet{REMEDY}if this persists and no other manager is left, delete the Secret \
+                     `overlay`"
+                ),
             ));
         }
         self.secret.renew_lease().await?;
@@ -181,8 +182,7 @@ impl LeaderTasks {
         };
         let created = create.await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
-            let remedy = "correct the setting `subnets` or `mtu`, and roll out the agents again";
-            problem_error(ProblemCode::KUBERNETES_NETWORK_FAILED, &message, remedy)
+            problem_error(ProblemCode::KUBERNETES_NETWORK_FAILED, message)
         });
         created.map(drop)
     }

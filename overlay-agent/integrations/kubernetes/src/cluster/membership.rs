@@ -41,9 +41,6 @@ use crate::{
 /// Upper limit of the random delay that is added to the retries of a long failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
-const NO_LEADER_REMEDY: &str = "start a control-plane Node or a Node labelled `manager`, or delete those \
-    Nodes if they are permanently lost; if the cluster state is saved, one then takes over within two minutes";
-
 /// Keeps this host in the Kubernetes cluster's overlay.
 pub(crate) struct Membership {
     pub(crate) context: Arc<Context>,
@@ -268,6 +265,5 @@ fn no_leader_error() -> anyhow::Error {
     problem_error(
         ProblemCode::KUBERNETES_NO_LEADER,
         "the overlay cluster has no leader",
-        NO_LEADER_REMEDY,
     )
 }

@@ -14,7 +14,7 @@ use overlay_api::node::NodeUpdate;
 use overlay_api_server::Backend as _;
 use overlay_handlers::agent::node::host_addresses;
 use overlay_node_runtime::api_errors as errors;
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 use overlay_storage::provisional_address;
 
 use super::{leader_tasks::LeaderTasks, membership::Membership};
@@ -49,11 +49,10 @@ impl Membership {
         chosen.map(|it| vec![it]).ok_or_else(|| {
             problem_error(
                 ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
-                &format!(
+                format!(
                     "Kubernetes Node {} has no IP address, and this host has no default route",
                     self.context.node_name
                 ),
-                "set kubelet's `--node-ip` option",
             )
         })
     }
@@ -83,12 +82,12 @@ impl Membership {
             updated.map_err(|error| {
                 problem_warning(
                     ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
-                    &format!(
+                    format_args!(
                         "this node keeps its provisional address instead of the address of its \
-                         Kubernetes Node ({})",
+                         Kubernetes Node ({}){REMEDY}if this persists, set kubelet's `--node-ip` \
+                         option to an address of this host",
                         error.message
                     ),
-                    "if this persists, set kubelet's `--node-ip` option to an address of this host",
                 )
             })?;
         }

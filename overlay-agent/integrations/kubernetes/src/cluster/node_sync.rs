@@ -11,7 +11,11 @@ use kube::{Api, Client};
 use overlay_cluster::{id::NodeId, identity::Role};
 use overlay_control::roster::MemberInfo;
 use overlay_handlers::agent::cluster::roster::{ListOwner, MembershipState, Roster};
-use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned, shared_map::SharedMap};
+use overlay_primitives::{
+    diagnostic::{ProblemCode, REMEDY},
+    ownership::Owned,
+    shared_map::SharedMap,
+};
 use tokio::time::sleep;
 
 use super::admission::Admission;
@@ -312,11 +316,11 @@ fn tolerate_failed_checks(failed: u32, node: &str) -> Result<()> {
 fn unreachable_candidate(node: &str) -> anyhow::Error {
     problem_warning(
         ProblemCode::KUBERNETES_SYNC_FAILED,
-        &format!(
-            "the overlay needs another manager, but the leader cannot connect to node {node} or \
-             to any other candidate"
+        format_args!(
+            "the overlay needs another manager, but the leader cannot connect to node {node} or to \
+             any other candidate{REMEDY}allow TCP connections from the managers to the control \
+             port of the Nodes"
         ),
-        "allow TCP connections from the managers to the control port of the Nodes",
     )
 }
 

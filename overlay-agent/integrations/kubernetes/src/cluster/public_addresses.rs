@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use anyhow::Result;
 use futures_util::future::join_all;
 use overlay_config::HostPort;
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 use tokio::{net::lookup_host, time::timeout};
 
 use super::{leader_tasks::LeaderTasks, membership::Membership};
@@ -25,9 +25,9 @@ impl Membership {
         let addresses = own.public_addresses.clone().map_err(|error| {
             problem_warning(
                 ProblemCode::KUBERNETES_CONFIG_INVALID,
-                &format!("the annotation {PUBLIC_ADDRESSES_ANNOTATION} is ignored ({error})"),
-                &format!(
-                    "correct or remove the annotation on Node {}",
+                format_args!(
+                    "the annotation {PUBLIC_ADDRESSES_ANNOTATION} is ignored \
+                     ({error}){REMEDY}correct or remove the annotation on Node {}",
                     self.context.node_name
                 ),
             )

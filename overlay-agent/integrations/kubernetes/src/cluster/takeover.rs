@@ -12,6 +12,7 @@ use overlay_handlers::agent::{
     recovery::takeover::{NewMember, TakeoverOutcome},
 };
 use overlay_managers::saved::{Revision, SaveError, SavedState};
+use overlay_primitives::diagnostic::REMEDY;
 use tokio::time::sleep;
 
 use super::membership::Membership;
@@ -142,10 +143,11 @@ impl Membership {
         if !own.node.is_manager_eligible() {
             return Err(problem_error(
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
-                "the leader was evicted or runs on an old copy of its disk, so this node does not follow it",
-                &format!(
-                    "delete the leader's Node, or let this Node take over with `kubectl label node {} \
-                     node-role.kubernetes.io/control-plane=`, and remove that label afterwards",
+                format_args!(
+                    "the leader was evicted or runs on an old copy of its disk, so this node does \
+                     not follow it{REMEDY}delete the leader's Node, or let this Node take over \
+                     with `kubectl label node {} node-role.kubernetes.io/control-plane=`, and \
+                     remove that label afterwards",
                     self.context.node_name
                 ),
             ));
@@ -179,11 +181,11 @@ impl Membership {
         };
         Err(problem_error(
             ProblemCode::KUBERNETES_NO_LEADER,
-            &format!(
-                "this Node cannot take the overlay cluster over, because its clock is {} s ahead of the API server's",
+            format_args!(
+                "this Node cannot take the overlay cluster over, because its clock is {} s ahead \
+                 of the API server's{REMEDY}synchronize both clocks, for example with NTP",
                 lead.as_secs()
             ),
-            "synchronize both clocks, for example with NTP",
         ))
     }
 

@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use overlay_api::status::{Problem, Severity};
 use overlay_cluster::rows::{NodeRowValue, RowValue};
 use overlay_primitives::{
     diagnostic::{Message, ProblemCode, Subject, SubjectKind},
@@ -151,14 +152,8 @@ pub(super) fn bounded_line(text: &str, max_bytes: usize) -> String {
     visible.take_while(fits).collect()
 }
 
-/// One of the problems that `overlay status` lists.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeProblem {
-    pub code: ProblemCode,
-    pub subjects: Vec<Subject>,
-    /// Whether the problem is more serious than a warning.
-    pub is_error: bool,
-    pub message: Message,
+pub fn message_of(problem: &Problem) -> Message {
+    Message::from(problem.message.as_str()).with_remedy(&problem.remedy)
 }
 
 /// The state of one prerequisite for running pods.
@@ -173,7 +168,7 @@ pub enum Progress {
 /// Everything that the agent's health depends on.
 #[derive(Debug, Clone, Default)]
 pub struct Observation {
-    pub problems: Vec<NodeProblem>,
+    pub problems: Vec<Problem>,
     /// Whether the kernel carries the pod network's traffic.
     pub data_path: Progress,
     /// Whether this agent process has checked its settings and installed the CNI plugin.
@@ -214,23 +209,23 @@ impl Observation {
         if let Some(cause) = self.own_fault() {
             // The user may have changed a setting to cure the fault, and must learn that it failed.
             let mismatch = self.first_of(&[ProblemCode::KUBERNETES_NETWORK_MISMATCH]);
-            return fault(true, mismatch.unwrap_or(cause), FAULT_DELAY);
+            return fault(true, &mismatch.unwrap_or(cause), FAULT_DELAY);
         }
         if let Some(cause) = self.isolation() {
-            let mut assessment = fault(true, cause, ISOLATION_DELAY);
+            let mut assessment = fault(true, &cause, ISOLATION_DELAY);
             assessment.health.is_isolated = true;
             return assessment;
         }
         let is_open = self.data_path == Progress::Done;
         let stops_pods = !(is_open && self.has_cni_config);
         if let Some(cause) = self.first_of(&SETTING_FAULTS) {
-            return fault(stops_pods, cause, FAULT_DELAY);
+            return fault(stops_pods, &cause, FAULT_DELAY);
         }
         if !is_open || self.setup != Progress::Done {
             let unexplained =
                 Message::from("the agent has not finished setting up the pod network");
-            let cause = self.first_of(&START_OBSTACLES).unwrap_or(&unexplained);
-            return fault(stops_pods, cause, START_TIMEOUT);
+            let cause = self.first_of(&START_OBSTACLES).unwrap_or(unexplained);
+            return fault(stops_pods, &cause, START_TIMEOUT);
         }
         // The kubelet's report does not depend on the agent's readiness, so this cannot deadlock. The
         // Node is already not ready, so it needs no `NetworkUnavailable`.
@@ -249,15 +244,15 @@ impl Observation {
 
     /// Returns the fault on this host that keeps new pods from starting or from reaching other
     /// Nodes.
-    fn own_fault(&self) -> Option<&Message> {
+    fn own_fault(&self) -> Option<Message> {
         let failed =
             [&self.data_path, &self.setup]
                 .into_iter()
                 .find_map(|progress| match progress {
-                    Progress::Failed(cause) => Some(cause),
+                    Progress::Failed(cause) => Some(cause.clone()),
                     Progress::Pending | Progress::Done => None,
                 });
-        let closes_paths = |problem: &&NodeProblem| {
+        let closes_paths = |problem: &&Problem| {
             let mut subjects = problem.subjects.iter();
             PATH_FAULTS.contains(&problem.code)
                 && !self.unreachable_peers.is_empty()
@@ -265,12 +260,12 @@ impl Observation {
         };
         self.first_of(&HOST_FAULTS)
             .or(failed)
-            .or_else(|| Some(&self.errors().find(closes_paths)?.message))
+            .or_else(|| self.errors().find(closes_paths).map(message_of))
     }
 
     /// Returns the error that cuts this Node off from all of its peers, such as a firewall rule. One
     /// unreachable peer is not enough, because the fault could be on either host.
-    fn isolation(&self) -> Option<&Message> {
+    fn isolation(&self) -> Option<Message> {
         let is_unreachable = |subject: &Subject| {
             subject.kind == SubjectKind::Node && self.unreachable_peers.contains(&subject.name)
         };
@@ -278,17 +273,19 @@ impl Observation {
         let peers: BTreeSet<_> = subjects.filter(|it| is_unreachable(it)).collect();
         let mut errors = self.errors();
         let first = errors.find(|it| it.subjects.iter().any(is_unreachable))?;
-        (peers.len() > 1).then_some(&first.message)
+        (peers.len() > 1).then(|| message_of(first))
     }
 
-    fn errors(&self) -> impl Iterator<Item = &NodeProblem> {
-        self.problems.iter().filter(|it| it.is_error)
+    fn errors(&self) -> impl Iterator<Item = &Problem> {
+        self.problems
+            .iter()
+            .filter(|it| it.severity != Severity::Warning)
     }
 
     /// Returns the message of the problem whose code comes first in `codes`.
-    fn first_of(&self, codes: &[ProblemCode]) -> Option<&Message> {
+    fn first_of(&self, codes: &[ProblemCode]) -> Option<Message> {
         let find = |code: &ProblemCode| self.problems.iter().find(|it| it.code == *code);
-        codes.iter().find_map(find).map(|it| &it.message)
+        codes.iter().find_map(find).map(message_of)
     }
 }
 

@@ -154,11 +154,10 @@ impl PodRepair {
         let names = Vec::from_iter(names.map(|((namespace, pod), _)| format!("{namespace}/{pod}")));
         Err(problem_error(
             ProblemCode::KUBERNETES_POD_DISCONNECTED,
-            &format!(
+            format!(
                 "these pods run without a working network interface: {}",
                 abbreviate(&names, MAX_NAMES)
             ),
-            "delete the pods, and recreate those that have no controller",
         ))
     }
 

@@ -69,9 +69,7 @@ impl PodSetup {
         files.sync(has_moved).map(|()| true).map_err(|error| {
             problem_error(
                 ProblemCode::KUBERNETES_CNI_INSTALL_FAILED,
-                &format!("failed to install the CNI plugin: {error:#}"),
-                "make the Node's CNI directories writable, or select other directories with the \
-                 chart's values `cni.binDir` and `cni.confDir`",
+                format!("failed to install the CNI plugin: {error:#}"),
             )
         })
     }

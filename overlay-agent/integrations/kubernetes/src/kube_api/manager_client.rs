@@ -17,7 +17,10 @@ use kube::{
     api::{DeleteParams, Patch, PatchParams, Preconditions},
 };
 use overlay_cluster::{id::NodeId, identity::Role};
-use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
+use overlay_primitives::{
+    diagnostic::{ProblemCode, REMEDY},
+    ownership::Owned,
+};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -74,15 +77,16 @@ impl Context {
     pub(crate) fn manager_client(&self) -> Result<ManagerClient> {
         let client = self.admission.manager_token.client();
         let client = client.context("failed to load the managers' Kubernetes token")?;
-        client.map(|client| ManagerClient { client }).ok_or_else(|| {
-            problem_error(ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING,
-                "this node cannot write to the Kubernetes API, because no ovl-manager pod has given it the managers' token",
-                &format!(
-                    "apply this release's chart or overlay.yaml; if no ovl-manager pod starts on this \
-                     node, run `kubectl label --overwrite node {} {ROLE_LABEL}=manager`",
-                    self.node_name
-                ),
-            )
+        let client = client.map(|client| ManagerClient { client });
+        client.ok_or_else(|| {
+            let text = format_args!(
+                "this node cannot write to the Kubernetes API, because no ovl-manager pod has \
+                 given it the managers' token{REMEDY}apply this release's chart or overlay.yaml; \
+                 if no ovl-manager pod starts on this node, run `kubectl label --overwrite node \
+                 {} {ROLE_LABEL}=manager`",
+                self.node_name
+            );
+            problem_error(ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING, text)
         })
     }
 }
@@ -166,12 +170,10 @@ fn check_mark(name: &str, node: &KubernetesNode, key: MarkKey) -> Result<Owned<N
         let key = key.name();
         problem_warning(
             ProblemCode::KUBERNETES_SYNC_FAILED,
-            &format!(
+            format_args!(
                 "cannot set the {kind} {key} of Node {name}, because it has a value that the \
-                 overlay did not write"
-            ),
-            &format!(
-                "if no other software needs that value, run `kubectl {verb} node {name} {key}-`"
+                     overlay did not write{REMEDY}if no other software needs that value, run \
+                     `kubectl {verb} node {name} {key}-`"
             ),
         )
     })

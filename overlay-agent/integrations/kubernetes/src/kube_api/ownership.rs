@@ -200,9 +200,5 @@ pub fn occupied(kind: &str, namespace: &str, name: &str) -> Message {
 /// Like [`occupied`], for the join Secret and the Lease.
 pub fn occupied_error(kind: &str, namespace: &str) -> anyhow::Error {
     let cause = occupied(kind, namespace, OBJECT_NAME);
-    problem_error(
-        ProblemCode::KUBERNETES_OBJECT_MISSING,
-        cause.description(),
-        cause.remedy(),
-    )
+    problem_error(ProblemCode::KUBERNETES_OBJECT_MISSING, cause)
 }

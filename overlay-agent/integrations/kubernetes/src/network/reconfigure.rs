@@ -16,7 +16,7 @@ use overlay_api::{
 };
 use overlay_config::{Config, Kubernetes};
 use overlay_handlers::agent::network::changes::NetworkChangeApi;
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 use tokio::time::{Instant, sleep};
 
 use super::mismatch;
@@ -52,8 +52,14 @@ fn unchanged(
     };
     let message = format!("{state}, because {cause}");
     match is_final {
-        true => problem_error(ProblemCode::KUBERNETES_NETWORK_MISMATCH, &message, remedy),
-        false => problem_warning(ProblemCode::KUBERNETES_SYNC_FAILED, &message, remedy),
+        true => problem_error(
+            ProblemCode::KUBERNETES_NETWORK_MISMATCH,
+            format_args!("{message}{REMEDY}{remedy}"),
+        ),
+        false => problem_warning(
+            ProblemCode::KUBERNETES_SYNC_FAILED,
+            format_args!("{message}{REMEDY}{remedy}"),
+        ),
     }
 }
 

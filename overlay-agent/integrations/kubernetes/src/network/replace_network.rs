@@ -17,7 +17,10 @@ use overlay_api::{
 };
 use overlay_api_server::Backend as _;
 use overlay_config::Kubernetes;
-use overlay_primitives::{address::family::nets_overlap, diagnostic::ProblemCode};
+use overlay_primitives::{
+    address::family::nets_overlap,
+    diagnostic::{ProblemCode, REMEDY},
+};
 
 use super::{mismatch, pod_network};
 use crate::{
@@ -132,7 +135,9 @@ impl LeaderTasks {
 fn refusal(cause: &str, remedy: &str) -> anyhow::Error {
     problem_error(
         ProblemCode::KUBERNETES_NETWORK_MISMATCH,
-        &format!("the new `subnets` cannot take effect, so the pod network is unchanged: {cause}"),
-        remedy,
+        format_args!(
+            "the new `subnets` cannot take effect, so the pod network is unchanged: \
+             {cause}{REMEDY}{remedy}"
+        ),
     )
 }

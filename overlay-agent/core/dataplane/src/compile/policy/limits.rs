@@ -66,12 +66,12 @@ impl Limits {
                      so all of its {direction} traffic {effect}",
                     self.rules
                 ),
-                format!(
-                    "reduce the number of peers and ports in {} (a rule needs entries for every \
-                     combination of a peer and a port)",
-                    describe(largest.as_ref())
-                ),
-            );
+            )
+            .with_remedy(format!(
+                "reduce the number of peers and ports in {} (a rule needs entries for every \
+                 combination of a peer and a port)",
+                describe(largest.as_ref())
+            ));
             problems.push(Problem {
                 closes: mode == PolicyMode::Enforce,
                 policies: Vec::from_iter(largest.clone()),
@@ -97,7 +97,6 @@ impl Limits {
                     self.blocks,
                     with_omitted(first, others)
                 ),
-                "merge `cidr` and `except` entries into fewer, larger prefixes",
             );
             let of_network = omitted.iter().filter(|it| it.0 == vni);
             problems.push(Problem {
@@ -126,12 +125,12 @@ impl Limits {
                     self.selectors,
                     with_omitted(first, others)
                 ),
-                format!(
-                    "use fewer different selectors and `ipBlock`s for these addresses in {}, for \
-                     example by selecting one common label",
-                    describe(policy.as_ref())
-                ),
-            );
+            )
+            .with_remedy(format!(
+                "use fewer different selectors and `ipBlock`s for these addresses in {}, for \
+                 example by selecting one common label",
+                describe(policy.as_ref())
+            ));
             problems.push(Problem {
                 policies: Vec::from_iter(policy),
                 ..problem

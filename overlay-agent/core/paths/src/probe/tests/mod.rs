@@ -294,18 +294,28 @@ fn same_fault_on_many_paths_is_reported_as_one_problem() {
     };
     let found = problems([observed("host-3", PathKind::Plain, unreachable)]);
     assert_eq!(
-        found[0].message,
+        found[0].description(),
         "host-3 receives this node's traffic on TCP 7790 but not on UDP 4789 (VXLAN): containers \
          on this host and containers there cannot reach each other"
     );
-    assert!(found[0].remedy.contains("allow UDP 4789"), "{found:?}");
-    assert!(!found[0].remedy.contains("checksum"), "{found:?}");
+    assert!(
+        found[0].message().remedy().contains("allow UDP 4789"),
+        "{found:?}"
+    );
+    assert!(
+        !found[0].message().remedy().contains("checksum"),
+        "{found:?}"
+    );
     for (kind, is_udp) in [(PathKind::Plain, true), (PathKind::Encrypted, false)] {
         let found = problems([ObservedPath {
             address: "[2001:db8::3]:7790".parse().unwrap(),
             ..observed("host-3", kind, unreachable)
         }]);
-        assert_eq!(found[0].remedy.contains("checksum"), is_udp, "{found:?}");
+        assert_eq!(
+            found[0].message().remedy().contains("checksum"),
+            is_udp,
+            "{found:?}"
+        );
     }
     // Without a response at the same address, nothing points to a firewall.
     for (evidence, advice) in [
@@ -316,7 +326,8 @@ fn same_fault_on_many_paths_is_reported_as_one_problem() {
             evidence,
             ..observed("host-3", PathKind::Encrypted, unreachable)
         }]);
-        let (message, remedy) = (&found[0].message, &found[0].remedy);
+        let text = found[0].message();
+        let (message, remedy) = (text.description(), text.remedy());
         assert!(
             message.starts_with("probes to host-3 at 203.0.113.7 over IP protocol 50")
                 && remedy.contains(advice)
@@ -329,13 +340,16 @@ fn same_fault_on_many_paths_is_reported_as_one_problem() {
         address: "[2001:db8::3]:7790".parse().unwrap(),
         ..observed("host-3", PathKind::Plain, unreachable)
     }]);
-    assert!(found[0].message.contains("no leased address"), "{found:?}");
-    assert!(!found[0].remedy.contains("UDP"), "{found:?}");
+    assert!(
+        found[0].description().contains("no leased address"),
+        "{found:?}"
+    );
+    assert!(!found[0].message().remedy().contains("UDP"), "{found:?}");
     let all = ["a", "b", "c", "d"].map(|name| observed(name, PathKind::Encrypted, unreachable));
     let found = problems(all);
     assert_eq!(found.len(), 1);
     assert!(
-        found[0].message.starts_with(
+        found[0].description().starts_with(
             "a, b and 2 other nodes receive this node's traffic on TCP 7790 but not on IP protocol 50"
         ),
         "{found:?}"
@@ -347,7 +361,7 @@ fn same_fault_on_many_paths_is_reported_as_one_problem() {
     };
     let found = problems([observed("a", PathKind::Plain, narrow)]);
     assert!(
-        found[0].message.contains("larger than 1200 bytes"),
+        found[0].description().contains("larger than 1200 bytes"),
         "{found:?}"
     );
     let above_minimum = PathReport {

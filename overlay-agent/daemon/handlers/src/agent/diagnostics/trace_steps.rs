@@ -13,7 +13,6 @@ use overlay_api::{
 };
 use overlay_dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name};
 use overlay_diagnostics::{
-    finding::Finding,
     overview::visibility::Visibility,
     trace::{SocketReport, SourceReport, TraceAction, TraceStep, TunnelReport},
 };
@@ -223,7 +222,7 @@ pub fn find_mtu_problem(runtime: &NodeRuntime, node: &str) -> Option<Problem> {
     let (mut problems, subject) = (runtime.probing.problems().into_iter(), Subject::node(node));
     let found = problems
         .find(|it| it.code == ProblemCode::PATH_MTU_TOO_SMALL && it.subjects.contains(&subject));
-    found.map(|it| Finding::from(&it).into())
+    found.map(Problem::from)
 }
 
 /// Must run in the container's network namespace.

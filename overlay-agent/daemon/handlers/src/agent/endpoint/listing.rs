@@ -87,7 +87,7 @@ pub(crate) fn to_api_endpoint(runtime: &NodeRuntime, endpoint: &LocalEndpoint) -
         owns: endpoint.exposed.owns.clone(),
         problem: runtime
             .endpoint_problem(endpoint.vni, &device)
-            .or_else(|| Some(disconnected_endpoints::finding(&view, endpoint)?.message))
+            .or_else(|| Some(disconnected_endpoints::finding(&view, endpoint)?.message()))
             .map(|reason| reason.to_string()),
     }
 }

@@ -11,7 +11,7 @@ use overlay_endpoint::owned_limits::WorkerSubnets;
 use overlay_environment::ticks::until_tick;
 use overlay_kernel::routing::{direct_subnets, routing_watch::RoutingWatch};
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
-use overlay_primitives::diagnostic::{Message, ProblemCode, REMEDY};
+use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::time::Instant;
 
 use crate::agent::cluster::lookup::{visible_rows, write_rows};
@@ -82,8 +82,7 @@ pub(crate) async fn track_direct_subnets(runtime: Arc<NodeRuntime>) {
         let problem = refused.map(|(grant, error)| {
             let reason = Message::from_display(&error);
             Message::from_display(&format_args!(
-                "this node drops the traffic for a subnet of endpoint {}: {}{REMEDY}detach the \
-                 endpoint, evict its node, or check `overlay node allow-owns`",
+                "this node drops the traffic for a subnet of endpoint {}: {}",
                 grant.endpoint,
                 reason.description()
             ))

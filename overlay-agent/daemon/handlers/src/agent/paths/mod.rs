@@ -72,10 +72,6 @@ pub(super) fn no_path_problem(own: &str, peer: &str) -> Problem {
         ProblemCode::PEER_BEHIND_NAT,
         format!("{peer} does not respond to {own} at any of its addresses"),
     )
-    .with_remedy(
-        "if both nodes are behind NAT, forward the UDP control port to one of them, or allow a \
- relay with `overlay node allow-relay NODE`",
-    )
     .with_subjects([Subject::node(peer)])
 }
 
@@ -146,11 +142,7 @@ fn pinged_path(
                 peer: node.index,
                 kind,
             })
-            .map(|cause| {
-                Problem::of(cause.code, cause.message)
-                    .with_remedy(cause.remedy)
-                    .with_subjects(cause.subjects)
-            }),
+            .map(Problem::from),
         None => Some(
             Problem::of(
                 ProblemCode::PATH_CLOSED,
@@ -159,7 +151,6 @@ fn pinged_path(
                     node.name
                 ),
             )
-            .with_remedy("run `overlay status` and `overlay peers` to see the reason")
             .with_subjects([Subject::node(&node.name)]),
         ),
     };

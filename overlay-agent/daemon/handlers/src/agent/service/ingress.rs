@@ -7,12 +7,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use overlay_api::service::PublishedService;
-use overlay_diagnostics::finding::Finding;
 use overlay_environment::ticks::until_tick;
 use overlay_node::NodeMachine;
 use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::{
-    diagnostic::{Message, ProblemCode, REMEDY, Subject},
+    diagnostic::{Finding, Message, ProblemCode, Subject},
     text::name_list::abbreviate,
 };
 use overlay_service::row::ClusterService;
@@ -86,8 +85,7 @@ pub(crate) async fn check_ports(runtime: &NodeRuntime, is_publishing: bool) -> b
     let is_listed = listed.is_ok();
     let problem = listed.err().map(|error| {
         Message::from_display(&format_args!(
-            "cannot open newly published ports, because listing the host's sockets failed: \
-             {error}{REMEDY}allow the agent to read /proc/net"
+            "cannot open newly published ports, because listing the host's sockets failed: {error}"
         ))
     });
     runtime.set_problem(ProblemCode::PUBLISHED_PORTS_UNCHECKED, problem);
@@ -147,8 +145,7 @@ fn port_conflict(machine: &NodeMachine, service: &ClusterService) -> Option<Find
     let network = network_name(machine, service);
     let text = format!(
         "service {} in network {network} does not get all of its published ports on this node, \
-         because {}{REMEDY}free the port (see `ss -tulnp` and `overlay endpoint ls`), or publish \
-         the service on another port",
+         because {}",
         service.name,
         abbreviate(&users, MAX_LISTED)
     );

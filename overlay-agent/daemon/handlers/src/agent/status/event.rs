@@ -84,7 +84,7 @@ pub(crate) fn to_api(event: NodeEvent) -> Event {
             (Kind::Agent, "repair", text)
         }
         NodeEventKind::Problem(finding) => (Kind::Agent, "problem", finding.to_string()),
-        NodeEventKind::Resolved(finding) => (Kind::Agent, "solved", finding.to_string()),
+        NodeEventKind::Resolved(finding) => (Kind::Agent, "solved", finding.description().into()),
         NodeEventKind::Dropped(dropped) => {
             let node::DropSummary {
                 reason,

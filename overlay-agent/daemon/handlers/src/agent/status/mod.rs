@@ -39,7 +39,7 @@ use overlay_dataplane::{
     firewall::rule_drop::RuleDrop,
     step::from_mapped_bytes,
 };
-use overlay_diagnostics::{finding::Finding, problem_list};
+use overlay_diagnostics::problem_list;
 use overlay_dns::Dns;
 use overlay_ebpf::abi::{DropReason, Vni};
 use overlay_kernel::{
@@ -50,7 +50,7 @@ use overlay_kernel::{
 };
 use overlay_key_rotation::status::PeerRotationStatus;
 use overlay_node_runtime::{self as node, ManagerState, NodeRuntime, api_errors as errors};
-use overlay_primitives::diagnostic::{Message, ProblemCode};
+use overlay_primitives::diagnostic::{Finding, Message, ProblemCode};
 use tokio::sync::broadcast;
 
 use self::{
@@ -165,6 +165,8 @@ impl StatusReporter {
         };
         let mut node = runtime.status();
         let view = runtime.view();
+        let deployment = self.integrations.iter().find_map(|it| it.deployment());
+        let resolve = |finding| Problem::from_finding(finding, deployment.unwrap_or_default());
         status.state = match runtime.manager.state() {
             _ if node.eviction_reason.is_some() => State::Evicted,
             ManagerState::Locked => State::Locked,
@@ -206,7 +208,7 @@ impl StatusReporter {
             encryption_status(&runtime, &view, &node, &status.drops, &self.integrations);
         status.epoch = Some(epoch_status(&view));
         let managers = quorum::managers_status(&runtime, &view, &node);
-        problems.extend(quorum::problem(&runtime, &node, &managers));
+        problems.extend(quorum::problem(&runtime, &node, &managers).map(resolve));
         problems.extend(super::node::default_route::carrier_problem(&runtime).await);
         problems.extend(address_mismatch::problems(&runtime, &mut node.gossip));
         problems.extend(gossip_unreachable::problems(
@@ -242,7 +244,7 @@ impl StatusReporter {
             port,
             shared_with: Vec::new(),
         });
-        self.collect_problems(&runtime, &node, &mut problems);
+        problems.extend(self.findings(&runtime, &node).into_iter().map(resolve));
         problems.extend(runtime.failing_requests());
         match blocked_senders::problems(&runtime, &status.drops).await {
             Ok(blocked) => problems.extend(blocked),
@@ -253,20 +255,14 @@ impl StatusReporter {
         if let Some(reason) = &node.eviction_reason {
             // The key rotation's alarm reports the same removal, without its reason.
             problems.retain(|it| it.code != ProblemCode::NODE_REMOVED);
-            problems.push(removal_problem(reason));
+            problems.push(resolve(removal_finding(reason)));
         }
         let lockout = node.managers.is_locked_out.then_some(ProblemCode::LOCKOUT);
-        let source = self.integrations.iter().find_map(|it| it.member_source());
-        status.problems = problem_list::select(problems, lockout, source);
+        status.problems = problem_list::select(problems, lockout);
         status
     }
 
-    fn collect_problems(
-        &self,
-        runtime: &NodeRuntime,
-        node: &node::RuntimeStatus,
-        problems: &mut Vec<Problem>,
-    ) {
+    fn findings(&self, runtime: &NodeRuntime, node: &node::RuntimeStatus) -> Vec<Finding> {
         let unreachable = node.managers.error.iter();
         let unreachable =
             unreachable.map(|reason| Finding::new(ProblemCode::MANAGERS_UNREACHABLE, reason));
@@ -274,7 +270,7 @@ impl StatusReporter {
             .manager
             .cluster_manager()
             .map(|own| own.status().findings);
-        let findings = (node.alarms.iter().cloned())
+        (node.alarms.iter().cloned())
             .chain(runtime.findings())
             .chain(runtime.read(ingress::findings))
             .chain(unreachable)
@@ -284,8 +280,8 @@ impl StatusReporter {
             .chain(runtime.read(|it| policy_problems::findings(it, &self.integrations)))
             .chain(retained_finding(&visible_rows(runtime)))
             .chain(manager_problems.unwrap_or_default())
-            .chain(node.paths.iter().map(Finding::from));
-        problems.extend(findings.map(Problem::from));
+            .chain(node.paths.iter().cloned())
+            .collect()
     }
 
     pub(super) fn peers(&self) -> Result<Vec<Peer>, ApiError> {
@@ -392,8 +388,8 @@ impl StatusReporter {
     }
 }
 
-fn removal_problem(reason: &Message) -> Problem {
-    Problem::of(
+fn removal_finding(reason: &Message) -> Finding {
+    Finding::new(
         ProblemCode::NODE_REMOVED,
         format!(
             "this node was removed or evicted, so its containers are disconnected ({})",

@@ -1,10 +1,10 @@
 //! Reports how many managers this node reaches, and whether they have a quorum.
 
-use overlay_api::status::{Managers, Problem};
+use overlay_api::status::Managers;
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
 use overlay_managers::status::{RaftMemberStatus, RaftStatus, VotingRole};
 use overlay_node_runtime::{self as node, NodeRuntime};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{Finding, LABELLED_REMEDY, ProblemCode};
 
 pub(super) fn managers_status(
     runtime: &NodeRuntime,
@@ -94,7 +94,7 @@ pub(super) fn problem(
     runtime: &NodeRuntime,
     node: &node::RuntimeStatus,
     managers: &Managers,
-) -> Option<Problem> {
+) -> Option<Finding> {
     let own = runtime.manager.cluster_manager();
     let is_reported = match &own {
         Some(own) => !own.has_quorum(),
@@ -106,7 +106,7 @@ pub(super) fn problem(
 
 /// A worker sees only its own paths to the managers, so it names its observation, and leaves the
 /// diagnosis to them. `is_told` is true if the managers themselves report that they lack a quorum.
-fn describe(managers: &Managers, is_manager: bool, is_told: bool) -> Problem {
+fn describe(managers: &Managers, is_manager: bool, is_told: bool) -> Finding {
     let (reachable, total) = (managers.reachable, managers.total);
     let observation = match is_told && !is_manager {
         true => "the managers that respond to this node have no quorum".to_owned(),
@@ -121,11 +121,11 @@ fn describe(managers: &Managers, is_manager: bool, is_told: bool) -> Problem {
         }
         false => "run `overlay status` on each manager to see whether they reach each other",
     };
-    let message = format!(
-        "{observation}. The data plane keeps running, but key rotation and cluster changes need more \
-         than half of the managers"
+    let text = format_args!(
+        "{observation}. The data plane keeps running, but key rotation and cluster changes need \
+         more than half of the managers{LABELLED_REMEDY}{remedy}"
     );
-    Problem::of(ProblemCode::NO_QUORUM, message).with_remedy(remedy)
+    Finding::new(ProblemCode::NO_QUORUM, text)
 }
 
 #[cfg(test)]
@@ -172,15 +172,19 @@ mod tests {
             (false, "reaches 2 of 5"),
         ] {
             let problem = describe(&managers, false, is_told);
-            assert!(problem.message.contains(observation), "{problem:?}");
+            assert!(problem.description().contains(observation), "{problem:?}");
             assert!(
-                problem.remedy.starts_with("run `overlay status`"),
+                problem
+                    .message()
+                    .remedy()
+                    .starts_with("run `overlay status`"),
                 "{problem:?}"
             );
         }
         assert!(
             describe(&managers, true, false)
-                .remedy
+                .message()
+                .remedy()
                 .contains("overlay restore")
         );
     }

@@ -14,17 +14,17 @@ use std::{
 
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::path_mtu::MeasuredMtus;
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::PeerIndex;
 use overlay_node::tcp_checks::TcpChecks;
 use overlay_paths::{
     probe::{
         PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE, WATCH_INTERVAL,
-        cause::{self, Evidence, ObservedPath, PathProblem},
+        cause::{self, Evidence, ObservedPath},
         echo,
     },
     traversal::PeerRoute,
 };
+use overlay_primitives::diagnostic::Finding;
 use overlay_reconciler::{ApplyOutcome, probe_netns::ProbeNetns};
 use overlay_transport::control::client::ControlClient;
 use parking_lot::Mutex;
@@ -58,7 +58,7 @@ pub struct Probing {
     netns: ProbeNetns,
     pins: PathBuf,
     prober: Mutex<Prober>,
-    problems: Mutex<BTreeSet<PathProblem>>,
+    problems: Mutex<BTreeSet<Finding>>,
     /// The TCP checks of the peers whose probes are lost.
     checks: Mutex<TcpChecks>,
     /// The paths that an operator watches, most important first. Each update starts one probe on
@@ -156,7 +156,7 @@ impl Probing {
     }
 
     /// Returns the current problems on the paths to nodes that are up.
-    pub fn problems(&self) -> BTreeSet<PathProblem> {
+    pub fn problems(&self) -> BTreeSet<Finding> {
         self.problems.lock().clone()
     }
 
@@ -245,13 +245,10 @@ impl Probing {
         let now = self.diagnose_paths(&faulty);
         let before = std::mem::replace(&mut *self.problems.lock(), now.clone());
         for problem in now.difference(&before) {
-            self.reporter.emit(NodeEventKind::Problem(problem.into()));
+            self.reporter.emit(NodeEventKind::Problem(problem.clone()));
         }
         for problem in before.difference(&now) {
-            let resolved = Finding::new(problem.code.clone(), &problem.message);
-            self.reporter.emit(NodeEventKind::Resolved(
-                resolved.with_subjects(problem.subjects.clone()),
-            ));
+            self.reporter.emit(NodeEventKind::Resolved(problem.clone()));
         }
     }
 
@@ -267,7 +264,7 @@ impl Probing {
     }
 
     /// Diagnoses `path` on the assumption that it is unreachable, for use after a failed ping.
-    pub fn diagnose_path(&self, path: PathId) -> Option<PathProblem> {
+    pub fn diagnose_path(&self, path: PathId) -> Option<Finding> {
         let prober = self.prober.lock();
         let report = PathReport {
             reachable: Some(false),
@@ -281,10 +278,7 @@ impl Probing {
 
     /// Finds the causes of faulty paths. Paths to nodes that gossip does not report as up are
     /// skipped, because such paths are expected to fail.
-    fn diagnose_paths(
-        &self,
-        faulty: &BTreeMap<PathId, (PathReport, bool)>,
-    ) -> BTreeSet<PathProblem> {
+    fn diagnose_paths(&self, faulty: &BTreeMap<PathId, (PathReport, bool)>) -> BTreeSet<Finding> {
         if faulty.is_empty() {
             return BTreeSet::new();
         }

@@ -22,11 +22,12 @@ fn working() -> Observation {
 }
 
 fn with_error(mut observation: Observation, code: &ProblemCode, peers: &[&str]) -> Observation {
-    observation.problems.push(NodeProblem {
+    observation.problems.push(Problem {
+        severity: Severity::Error,
         code: code.clone(),
         subjects: Subject::nodes(peers),
-        is_error: true,
-        message: Message::from(code.as_str()).with_remedy("repair it"),
+        message: code.as_str().into(),
+        remedy: "repair it".into(),
     });
     observation
 }
@@ -207,7 +208,7 @@ fn isolation_is_reworded_only_every_few_minutes() {
     let mut tracker = HealthTracker::default();
     let mut messages = BTreeSet::new();
     for second in 0..400 {
-        blocked.problems[0].message = Message::from(format!("{second} nodes"));
+        blocked.problems[0].message = format!("{second} nodes");
         let health = tracker.update(&blocked, at(second));
         messages.extend(health.map(|it| it.message.clone()));
     }

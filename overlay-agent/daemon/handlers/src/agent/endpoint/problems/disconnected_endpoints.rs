@@ -6,10 +6,9 @@
 use overlay_api::status::Problem;
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_diagnostics::finding::Finding;
 use overlay_endpoint::{attach::leases::address_of_another_node, gateway::has_network};
 use overlay_node::NodeMachine;
-use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{Finding, ProblemCode, REMEDY, Subject};
 
 pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
     let endpoints = machine.endpoints().iter();

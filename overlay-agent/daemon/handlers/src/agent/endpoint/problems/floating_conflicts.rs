@@ -2,9 +2,8 @@
 
 use overlay_api::status::Problem;
 use overlay_dataplane::routing::FloatingClaim;
-use overlay_diagnostics::finding::Finding;
 use overlay_node::NodeMachine;
-use overlay_primitives::diagnostic::{Message, ProblemCode, Subject};
+use overlay_primitives::diagnostic::{ProblemCode, Subject};
 
 pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
     let claims = machine.lookup().floating_claims();
@@ -25,29 +24,23 @@ fn problem(
     let network = view.networks.get(&claim.vni)?;
     let mut local = machine.endpoints().iter();
     let endpoint = local.find(|it| (it.vni, it.mac) == (claim.vni, claim.mac))?;
-    let remedy = match network.replicate {
-        true => {
-            "check that keepalived runs in both containers with the same `virtual_router_id`, or \
-             delete the address from this container's interface"
-        }
-        false => {
-            "this network does not deliver multicast, so set `unicast_peer` in keepalived or use a \
-             network with `--opt replicate`; if keepalived has exited, delete the address from the \
-             container's interface"
-        }
-    };
-    let text = Message::from(format!(
+    let text = format!(
         "endpoint {} has the floating address {} in network {}, but another endpoint on {} holds \
          that address",
         endpoint.name,
         claim.address,
         network.name,
         view.peers.get(&holder.node)?.name
-    ));
-    let finding = Finding::new(
-        ProblemCode::FLOATING_ADDRESS_CONFLICT,
-        text.with_remedy(remedy),
     );
     let subject = Subject::endpoint(&network.name, &endpoint.name);
-    Some(finding.with_subjects([subject]).into())
+    let problem =
+        Problem::of(ProblemCode::FLOATING_ADDRESS_CONFLICT, text).with_subjects([subject]);
+    Some(match network.replicate {
+        true => problem,
+        false => problem.with_remedy(
+            "this network does not deliver multicast, so set `unicast_peer` in keepalived or use a \
+             network with `--opt replicate`; if keepalived has exited, delete the address from the \
+             container's interface",
+        ),
+    })
 }

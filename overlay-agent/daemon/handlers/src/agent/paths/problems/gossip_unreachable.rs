@@ -7,18 +7,13 @@ use std::{
 
 use overlay_api::status::Problem;
 use overlay_cluster::{id::NodeId, replicated::view::ClusterView};
-use overlay_diagnostics::finding::Finding;
 use overlay_node_runtime::status::GossipStatus;
 use overlay_primitives::{
-    diagnostic::{Message, ProblemCode, Subject},
+    diagnostic::{Finding, Message, ProblemCode, Subject},
     text::name_list,
 };
 
 use super::address_mismatch::describe_nodes;
-
-/// The other node may know a cause that this node cannot observe, such as a wrong source address.
-const UDP_REMEDY: &str = "run `overlay status` on both nodes; if neither names a cause, check that \
-                          this UDP port passes in both directions";
 
 /// Explains why gossip reports `node` as down, if the node is reachable over TCP at `control`.
 /// Returns `None` otherwise.
@@ -90,7 +85,8 @@ pub fn cut_off_problem(
 }
 
 fn udp_blocked_message(port: u16) -> Message {
-    Message::from(format!("on TCP {port} but not on UDP {port}")).with_remedy(UDP_REMEDY)
+    let remedy = ProblemCode::GOSSIP_BLOCKED.kind().remedy;
+    Message::from(format!("on TCP {port} but not on UDP {port}")).with_remedy(remedy)
 }
 
 #[cfg(test)]
@@ -136,14 +132,15 @@ mod tests {
         gossip.tcp_reachable = [id(2)].into();
         let port = control.port();
         let text = format!("on TCP {port} but not on UDP {port}");
-        let reason = format!("responds {text}: {UDP_REMEDY}");
+        let remedy = ProblemCode::GOSSIP_BLOCKED.kind().remedy;
+        let reason = format!("responds {text}: {remedy}");
         assert_eq!(down_reason(&gossip, &id(2), control), Some(reason));
         let name = |n| view.peers[&id(n)].name.as_str();
         let [problem] = &problems(&gossip.tcp_reachable, &view)[..] else {
             panic!("one problem");
         };
         assert_eq!(problem.message, format!("{} responds {text}", name(2)));
-        assert_eq!(problem.remedy, UDP_REMEDY);
+        assert_eq!(problem.remedy, remedy);
 
         gossip.tcp_reachable = [id(2), id(3)].into();
         let [problem] = &problems(&gossip.tcp_reachable, &view)[..] else {

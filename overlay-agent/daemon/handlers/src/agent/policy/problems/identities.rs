@@ -2,10 +2,9 @@
 
 use overlay_api::status::Problem;
 use overlay_dataplane::desired::LocalEndpoint;
-use overlay_diagnostics::finding::Finding;
 use overlay_node::NodeMachine;
 use overlay_policy::EndpointIdentity;
-use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{Finding, ProblemCode, Subject};
 
 /// Reports the local endpoints whose identities are unknown on this node or on the other nodes.
 pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
@@ -21,8 +20,7 @@ pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
         {
             let text = format_args!(
                 "the labels of endpoint {} are not known yet, so no policy rule allows its \
-                 connections{REMEDY}if this persists, check that the agent can reach the Docker API \
-                 (the `docker.engine` setting) or, for a pod, the Kubernetes API server",
+                 connections",
                 endpoint.name
             );
             let finding = Finding::new(ProblemCode::POLICY_IDENTITY_PENDING, text);

@@ -7,7 +7,6 @@ pub(crate) mod report_shortages;
 use std::{collections::BTreeMap, sync::Arc};
 
 use overlay_cluster::{replicated::view::ClusterView, rows::log::Rows};
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::Vni;
 use overlay_node::NodeMachine;
 use overlay_policy::{
@@ -16,7 +15,7 @@ use overlay_policy::{
     row,
 };
 use overlay_primitives::{
-    diagnostic::{ProblemCode, REMEDY, Subject},
+    diagnostic::{Finding, ProblemCode, REMEDY, Subject},
     text::name_list::abbreviate,
 };
 
@@ -128,10 +127,8 @@ pub(super) fn audit_findings(
         if let Some(names) = namespaces.into_iter().collect::<Option<Vec<&str>>>() {
             scope = format!("namespace {} of {scope}", abbreviate(&names, MAX_LISTED));
         }
-        let text = format_args!(
-            "audit mode is set for {scope}, so denied connections are only reported{REMEDY}run \
-             `overlay policy mode` to list and change the modes"
-        );
+        let text =
+            format_args!("audit mode is set for {scope}, so denied connections are only reported");
         let subject = network.map(|vni| Subject::network(network_name(view, vni)));
         let finding = Finding::new(ProblemCode::POLICY_AUDIT_MODE, text);
         findings.push(finding.with_subjects(subject));
@@ -175,9 +172,7 @@ pub(super) fn host_paths_finding(set: &PolicySet) -> Option<Finding> {
     (!set.modes.enforces_host_paths && isolates_egress()).then(|| {
         let text = format_args!(
             "egress rules are only audited for connections to an endpoint's own node and for \
-             forwarded DNS queries, which release 0.5 always allowed{REMEDY}check the denials with \
-             `overlay flows --filter denial=audit --duration 1m`, and then run \
-             `overlay policy mode enforce --host-paths` on a manager"
+             forwarded DNS queries, which release 0.5 always allowed"
         );
         Finding::new(ProblemCode::POLICY_HOST_PATHS_AUDITED, text)
     })
@@ -200,7 +195,7 @@ pub(super) fn undecodable_finding(set: &PolicySet, view: &ClusterView) -> Option
         let names = abbreviate(&names, MAX_LISTED);
         let text = format_args!(
             "this node cannot decode {names}; such a policy isolates its whole namespace, and such \
-             a mode enforces{REMEDY}upgrade this node, or store the policy or mode again"
+             a mode enforces"
         );
         Finding::new(ProblemCode::POLICY_UNDECODABLE, text)
     })
@@ -212,7 +207,7 @@ pub(super) fn outdated_finding(view: &ClusterView) -> Option<Finding> {
         let listed = abbreviate(&names, MAX_LISTED);
         let text = format_args!(
             "a release without network policies runs on {listed}: policies do not protect the \
-             endpoints there, and no selector matches those endpoints{REMEDY}upgrade every node"
+             endpoints there, and no selector matches those endpoints"
         );
         Finding::new(ProblemCode::POLICY_NODES_OUTDATED, text).with_subjects(Subject::nodes(&names))
     })
@@ -239,10 +234,8 @@ pub(in crate::agent) fn retained_finding(rows: &Rows) -> Option<Finding> {
         ),
     };
     let text = format_args!(
-        "the policies and modes of the removed networks {names} use {total} of {MAX_COPIES} entries \
-         in the cluster state, and {effect}{REMEDY}delete the unneeded ones with `overlay policy ls \
-         -q --network NAME | xargs overlay policy rm --network NAME` and `overlay policy mode \
-         --unset --network NAME`"
+        "the policies and modes of the removed networks {names} use {total} of {MAX_COPIES} \
+         entries in the cluster state, and {effect}"
     );
     Some(Finding::new(ProblemCode::POLICY_RETAINED_HIGH, text))
 }

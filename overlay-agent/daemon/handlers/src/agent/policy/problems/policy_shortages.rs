@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 
 use overlay_api::status::{Drop, Problem};
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{DropReason, EndpointKey};
 use overlay_kernel::bpf::{BpfError, PolicyUsage};
 use overlay_node_runtime::NodeRuntime;
-use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{Finding, ProblemCode, Subject};
 use tokio::task::spawn_blocking;
 
 use crate::agent::{
@@ -42,8 +41,7 @@ fn describe_usage(
         format_args!(
             "about {total} of this node's {capacity} entries for connections under network \
              policies are in use, and endpoint {name} in network {network} holds the most (about \
-             {held}), so its connections may be evicted or dropped{REMEDY}make the container reuse \
-             its connections and UDP sockets, or increase `data_plane.map_sizes.policy_connections`"
+             {held}), so its connections may be evicted or dropped"
         ),
     );
     let subject = Subject::endpoint(network, name);
@@ -62,8 +60,7 @@ pub(crate) fn problem(drops: &[Drop]) -> Option<Problem> {
         ProblemCode::POLICY_CONNECTIONS_FULL,
         format_args!(
             "the BPF map `policy_conns` was full, so new connections that the network policies \
-             allow were dropped (packets in the last hour: {packets}){REMEDY}increase \
-             `data_plane.map_sizes.policy_connections`, or make clients reuse their connections"
+             allow were dropped (packets in the last hour: {packets})"
         ),
     );
     Some(finding.into())

@@ -4,11 +4,10 @@ use std::path::PathBuf;
 
 use overlay_api::status::Problem;
 use overlay_dataplane::step::from_mapped_bytes;
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{AddressKey, ReportTable, ReportUser, Vni};
 use overlay_kernel::bpf::{BpfError, ReportUsage};
 use overlay_node_runtime::NodeRuntime;
-use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{Finding, ProblemCode, Subject};
 use tokio::task::spawn_blocking;
 
 /// Returns a problem for each of the two tables that is nearly full.
@@ -34,8 +33,7 @@ pub(crate) async fn problems(
             ProblemCode::REPORT_TABLE_HIGH,
             format_args!(
                 "this node's table of {entries} is nearly full, and {sender} caused the most \
-                 entries, so some of that traffic is not reported in detail{REMEDY}check that \
-                 sender for a scan, or make it reuse its connections"
+                 entries, so some of that traffic is not reported in detail"
             ),
         );
         Some(Problem::from(finding.with_subjects([subject])))

@@ -6,18 +6,14 @@ use overlay_api::{
     service::Service,
     status::{Drop, Problem},
 };
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::EndpointKey;
 use overlay_kernel::bpf::{BpfError, PinnedBpf, may_have_many_connections};
 use overlay_node_runtime::{ConnectionCounts, NodeRuntime};
-use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{Finding, ProblemCode, Subject};
 use overlay_service::table_usage::{ExternalOwner, Shortage, TableUsage};
 use tokio::task::spawn_blocking;
 
 use crate::agent::status::drop_history::recent_packets;
-
-const REUSE_OR_RESIZE: &str = "make the container reuse its connections and UDP sockets, or \
-                               increase `data_plane.map_sizes.connections`";
 
 /// Returns a problem for each current shortage. The connection tables are large, so they are read
 /// only if connections were rejected recently or many entries may be in use.
@@ -90,7 +86,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
                 format_args!(
                     "endpoint {name} in network {network} holds {held} of this node's {capacity} \
                      entries for connections to services and has reached its quota, so its new \
-                     connections are rejected{REMEDY}{REUSE_OR_RESIZE}"
+                     connections are rejected"
                 ),
             )
             .with_subjects([Subject::endpoint(network, name)])
@@ -101,8 +97,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
                 ProblemCode::SERVICE_CONNECTIONS_HIGH,
                 format_args!(
                     "endpoint {name} in network {network} holds {held} of this node's {capacity} \
-                     entries for connections to services, and is approaching its \
-                     quota{REMEDY}{REUSE_OR_RESIZE}"
+                     entries for connections to services, and is approaching its quota"
                 ),
             )
             .with_subjects([Subject::endpoint(network, name)])
@@ -117,9 +112,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
                 ProblemCode::SERVICE_SOURCE_PORTS_EXHAUSTED,
                 format_args!(
                     "endpoint {name} in network {network} has {held} connections to the backend \
-                     {backend}, so new ones find no free source port and are rejected{REMEDY}make \
-                     the container reuse its connections and UDP sockets, or add backends to the \
-                     service"
+                     {backend}, so new ones find no free source port and are rejected"
                 ),
             )
             .with_subjects([Subject::endpoint(network, name)])
@@ -127,18 +120,15 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
         Shortage::Table { held } => Finding::new(
             ProblemCode::SERVICE_CONNECTIONS_FULL,
             format_args!(
-                "the BPF map `connections` was full, so new connections to services were \
-                 rejected, and {held} of its {capacity} entries are still in use{REMEDY}increase \
-                 `data_plane.map_sizes.connections`, or make clients reuse their connections"
+                "the BPF map `connections` was full, so new connections to services were rejected, \
+                 and {held} of its {capacity} entries are still in use"
             ),
         ),
         Shortage::ExternalTable { held } => Finding::new(
             ProblemCode::EXTERNAL_CONNECTIONS_FULL,
             format_args!(
                 "the BPF map `external_conns` was nearly full, so new connections to published \
-                 services were rejected, and {held} of its {} entries are still in use{REMEDY}\
-                 increase `data_plane.map_sizes.external_connections`, or spread the external \
-                 clients over more nodes",
+                 services were rejected, and {held} of its {} entries are still in use",
                 usage.external_capacity
             ),
         ),
@@ -148,8 +138,7 @@ fn describe(shortage: Shortage, usage: &TableUsage, runtime: &NodeRuntime) -> Op
                 ProblemCode::EXTERNAL_CONNECTIONS_HIGH,
                 format_args!(
                     "{owner} holds the most of this node's {} entries for external clients \
-                     ({held}), so its new connections are rejected first{REMEDY}check its clients \
-                     for a flood or for leaked connections",
+                     ({held}), so its new connections are rejected first",
                     usage.external_capacity
                 ),
             )

@@ -10,11 +10,10 @@ use overlay_api::{
     status::Problem,
 };
 use overlay_dataplane::step::from_mapped_bytes;
-use overlay_diagnostics::finding::Finding;
 use overlay_ebpf::abi::{AddressKey, Vni};
 use overlay_kernel::bpf::{self, BpfError};
 use overlay_node_runtime::{ConnectionCounts, NodeRuntime};
-use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
+use overlay_primitives::diagnostic::{Finding, ProblemCode, REMEDY, Subject};
 use overlay_service::selection::BackendReason;
 use tokio::task::spawn_blocking;
 

@@ -286,27 +286,18 @@ pub(crate) fn query_problem(
     let name = &node.name;
     let routed = runtime.read(|machine| machine.reachability().gossip_address(&node.id));
     let control = routed.unwrap_or(node.control);
-    let (code, message, remedy) = match error {
-        OverviewError::ConnectionRefused => (
+    let problem = match error {
+        OverviewError::ConnectionRefused => Problem::of(
             ProblemCode::HOST_REFUSED,
             format!("cannot reach the agent on {name}: connections to {control} are refused"),
-            "run `systemctl start overlay-agent` on that node, whose containers keep working \
-             without the agent; if the agent is running, check that the address is current and \
-             that the port is open"
-                .to_owned(),
         ),
-        OverviewError::Timeout => (
+        OverviewError::Timeout => Problem::of(
             ProblemCode::HOST_SLOW,
             format!("{name} is reachable but responds too slowly"),
-            "the node may be overloaded or on a high-latency link; run `overlay status \
-             --cluster` on it"
-                .to_owned(),
         ),
-        OverviewError::Unreachable => (
-            ProblemCode::HOST_UNREACHABLE,
-            format!("{name} does not respond at {control}"),
+        OverviewError::Unreachable => {
             // Gossip is independent evidence, so only its verdict justifies an eviction.
-            match node.status {
+            let remedy = match node.status {
                 NodeStatus::Down => format!(
                     "check that the host is running and connected, and that the address is current; \
                      if the host is permanently lost, run `overlay node rm --force {name}`"
@@ -316,17 +307,16 @@ pub(crate) fn query_problem(
                      on the path have the same MTU",
                     control.port()
                 ),
-            },
-        ),
-        OverviewError::Failed(why) => (
+            };
+            let text = format!("{name} does not respond at {control}");
+            Problem::of(ProblemCode::HOST_UNREACHABLE, text).with_remedy(remedy)
+        }
+        OverviewError::Failed(why) => Problem::of(
             ProblemCode::HOST_QUERY_FAILED,
             format!("failed to query {name}: {}", visible::escape_line(why)),
-            "run `overlay status` on that node".to_owned(),
         ),
     };
-    Problem::of(code, message)
-        .with_remedy(remedy)
-        .with_subjects([Subject::node(name)])
+    problem.with_subjects([Subject::node(name)])
 }
 
 /// Returns warnings if the flow list from the node `name` is truncated or missed some packets.
@@ -336,7 +326,6 @@ fn flow_list_problems(name: &str, list: &FlowList) -> impl Iterator<Item = Probl
             ProblemCode::FLOWS_TRUNCATED,
             format!("{name} has {} more flows that are not shown", list.left_out),
         )
-        .with_remedy("narrow the list with `--filter`")
         .with_subjects([Subject::node(name)])
     });
     left_out.into_iter().chain(rules::uncounted_packets_warning(

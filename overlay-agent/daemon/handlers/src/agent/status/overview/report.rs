@@ -21,7 +21,7 @@ use overlay_paths::probe::{
     PathId, PathKind,
     cause::{WireProtocol, inconclusive_remedy},
 };
-use overlay_primitives::diagnostic::{ProblemCode, Subject};
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY, Subject};
 
 use super::sampler::{HostSample, OverviewSampler, TrafficSample};
 use crate::agent::{
@@ -236,18 +236,18 @@ fn build_links(
         let closed = closed_peer(path, peer);
         let route = routes.get(&path.peer);
         let blocked = match closed {
-            _ if has_no_path(path) => {
-                let problem = paths::no_path_problem(&own, peer);
-                Some((problem.code, problem.message, problem.remedy))
-            }
-            Some(closed) => Some((
-                ProblemCode::PATH_CLOSED,
-                format!(
-                    "{own} has no keys for {peer} and drops encrypted-network traffic to it: {}",
+            _ if has_no_path(path) => Some(paths::no_path_problem(&own, peer)),
+            Some(closed) => {
+                let text = format_args!(
+                    "{own} has no keys for {peer} and drops encrypted-network traffic to it: \
+                     {}{REMEDY}run `overlay keys status` and `overlay status` on both nodes",
                     closed.why
-                ),
-                "run `overlay keys status` and `overlay status` on both nodes".to_owned(),
-            )),
+                );
+                Some(
+                    Problem::of(ProblemCode::PATH_CLOSED, text)
+                        .with_subjects([Subject::node(peer)]),
+                )
+            }
             None => is_unreachable(path).then(|| {
                 let member = view.member_at(path.peer);
                 let protocol = match member {
@@ -259,11 +259,11 @@ fn build_links(
                 let address = route.and_then(|it| it.address);
                 let at = address.map_or(String::new(), |it| format!(" at {}", it.ip()));
                 let is_rejected = runtime.read(|it| it.is_rejected_on(*path));
-                (
-                    ProblemCode::PATH_BLOCKED,
-                    format!("{peer} does not respond to probes from {own} over {protocol}{at}"),
-                    lost_probes_remedy(&own, protocol, is_rejected),
-                )
+                let text =
+                    format!("{peer} does not respond to probes from {own} over {protocol}{at}");
+                Problem::of(ProblemCode::PATH_BLOCKED, text)
+                    .with_remedy(lost_probes_remedy(&own, protocol, is_rejected))
+                    .with_subjects([Subject::node(peer)])
             }),
         };
         Link {
@@ -274,11 +274,7 @@ fn build_links(
             loss_percent: report.and_then(|report| report.loss),
             mtu: report.map(|report| report.mtu.unwrap_or(report.endpoint_mtu)),
             closed: closed.is_some(),
-            blocked: blocked.map(|(code, message, remedy)| {
-                Problem::of(code, message)
-                    .with_remedy(remedy)
-                    .with_subjects([Subject::node(peer)])
-            }),
+            blocked,
             route: route.cloned(),
         }
     };
@@ -314,7 +310,7 @@ mod tests {
         replicated::view::ClusterView,
         testing::{self, BLUE, GREEN, id, vni},
     };
-    use overlay_diagnostics::finding::Finding;
+    use overlay_diagnostics::finding;
     use overlay_ebpf::abi::MacAddr;
     use overlay_endpoint::claims::{RejectedEndpoint, RejectionReason};
 
@@ -352,7 +348,7 @@ mod tests {
                 mac: MacAddr([2, 0, 0, 0, 0, 1]),
                 reason: RejectionReason::NotLeased(testing::ip(network, 3, 9)),
             };
-            NodeEventKind::Rejected(Finding::from_rejected_endpoint(&rejected, &view))
+            NodeEventKind::Rejected(finding::from_rejected_endpoint(&rejected, &view))
         };
         let text = || "10.0.3.9".to_owned();
         let events = [
