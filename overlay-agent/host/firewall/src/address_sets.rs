@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_nftables::{DataType, Element, Set, TableContents, octets};
+use overlay_nftables::{DataType, Element, Set, TableContents, address_from_octets, octets};
 use overlay_primitives::address::family::Family;
 
 /// The IP family and name of each set.
@@ -23,10 +23,7 @@ impl AddressSets {
             table.add_set(Set {
                 name: name.to_owned(),
                 flags: 0,
-                key: match family {
-                    Family::V4 => DataType::IPV4_ADDRESS,
-                    Family::V6 => DataType::IPV6_ADDRESS,
-                },
+                key: DataType::address(family),
                 value: None,
                 elements: addresses.map(|it| Element::new(octets(*it))).collect(),
             });
@@ -41,10 +38,6 @@ impl AddressSets {
         let keys = sets
             .flat_map(|set| &set.elements)
             .map(|it| it.key.as_slice());
-        keys.filter_map(|key| match <[u8; 4]>::try_from(key) {
-            Ok(octets) => Some(IpAddr::from(octets)),
-            Err(_) => <[u8; 16]>::try_from(key).ok().map(IpAddr::from),
-        })
-        .collect()
+        keys.filter_map(address_from_octets).collect()
     }
 }

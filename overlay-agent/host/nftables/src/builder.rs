@@ -43,6 +43,14 @@ pub fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
+/// Reverses [`octets`]. Returns `None` for a length that no address has.
+pub fn address_from_octets(octets: &[u8]) -> Option<IpAddr> {
+    match <[u8; 4]>::try_from(octets) {
+        Ok(octets) => Some(octets.into()),
+        Err(_) => <[u8; 16]>::try_from(octets).ok().map(IpAddr::from),
+    }
+}
+
 /// A rule under construction. A condition consists of a method that loads a value, such as
 /// [`Self::meta`], followed by a test, such as [`Self::equals`].
 #[derive(Debug, Clone, Default)]
@@ -152,6 +160,22 @@ impl RuleBuilder {
         self.family(family).payload(Header::NETWORK, offset, len)
     }
 
+    /// Moves the preceding load of a header field or a [`MetaKey`] to a later part of a concatenation. The part starts `index`
+    /// words of 4 bytes after the first one.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the rule does not end with such a load.
+    pub fn at_word(mut self, index: u32) -> Self {
+        match self.rule.expressions.last_mut() {
+            Some(Expression::Payload { to, .. } | Expression::Meta { to, .. }) => {
+                *to = Register::word(index)
+            }
+            other => panic!("cannot move {other:?}"),
+        }
+        self
+    }
+
     pub fn address_is(self, side: Side, address: IpAddr) -> Self {
         let loaded = self.address(IpFamily::from_address(address), side);
         loaded.equals(octets(address))
@@ -180,14 +204,15 @@ impl RuleBuilder {
 
     /// Sets these bits in the loaded number, which is in host byte order.
     pub fn or(self, bits: u32) -> Self {
-        self.bitwise((!bits).to_ne_bytes().into(), bits.to_ne_bytes().into())
+        self.bitwise((!bits).to_ne_bytes(), bits.to_ne_bytes())
     }
 
-    fn bitwise(self, mask: Vec<u8>, xor: Vec<u8>) -> Self {
+    /// Replaces the loaded value with `(value & mask) ^ xor`.
+    pub fn bitwise(self, mask: impl Into<Vec<u8>>, xor: impl Into<Vec<u8>>) -> Self {
         self.then(Expression::Bitwise {
             from: REGISTER,
-            mask,
-            xor,
+            mask: mask.into(),
+            xor: xor.into(),
             to: REGISTER,
         })
     }

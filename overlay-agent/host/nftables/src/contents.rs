@@ -115,12 +115,18 @@ impl TableContents {
             let mut chains = expected.chains.iter();
             chains.find_map(|(chain, rules)| rule_difference(&self.chain(&chain.name)?.1, rules))
         };
+        let in_counters = || {
+            let [found, wanted] =
+                [self, expected].map(|it| it.counters.iter().map(|it| (it, ())).collect());
+            difference("counter", found, wanted)
+        };
         self.structural_difference(expected)
+            .or_else(in_counters)
             .or_else(in_sets)
             .or_else(in_rules)
     }
 
-    /// Like [`Self::difference`], but ignores rules and sets.
+    /// Like [`Self::difference`], but ignores counters, rules and sets.
     fn structural_difference(&self, expected: &Self) -> Option<String> {
         if self.flags != expected.flags {
             return Some("has unexpected flags, such as `dormant`".to_owned());
@@ -129,13 +135,9 @@ impl TableContents {
         let [found, wanted] =
             tables.map(|it| it.chains.iter().map(|it| (&it.0.name, &it.0)).collect());
         let in_chains = difference("chain", found, wanted);
-        let [found, wanted] = tables.map(|it| it.counters.iter().map(|it| (it, ())).collect());
-        let in_counters = difference("counter", found, wanted);
         let [found, wanted] =
             tables.map(|it| it.flowtables.iter().map(|it| (&it.name, it)).collect());
-        in_chains
-            .or(in_counters)
-            .or(difference("flowtable", found, wanted))
+        in_chains.or(difference("flowtable", found, wanted))
     }
 
     /// Adds the changes that replace any table of this name with these contents.
@@ -159,8 +161,8 @@ impl TableContents {
         }
     }
 
-    /// Adds the changes that turn `installed` into these contents. If only rules and sets differ,
-    /// the other objects stay as they are, and the counters keep their values.
+    /// Adds the changes that turn `installed` into these contents. If only rules and sets differ or
+    /// counters are missing, the other objects stay as they are, and the counters keep their values.
     pub fn update(&self, table: &TableId, installed: &Self, batch: &mut Batch) {
         let can_update = |set: &Set| {
             installed.sets.get(&set.name).is_none_or(|old| {
@@ -168,8 +170,14 @@ impl TableContents {
                 is_plain || old == set
             })
         };
-        if installed.structural_difference(self).is_some() || !self.sets.values().all(can_update) {
+        if installed.structural_difference(self).is_some()
+            || !installed.counters.is_subset(&self.counters)
+            || !self.sets.values().all(can_update)
+        {
             return self.replace(table, batch);
+        }
+        for name in self.counters.difference(&installed.counters) {
+            batch.add_counter(table, name, (0, 0));
         }
         for (name, set) in &self.sets {
             let Some(old) = installed.sets.get(name) else {

@@ -40,6 +40,8 @@ impl MetaKey {
     pub const OIFNAME: Self = Self(7);
     pub const NFPROTO: Self = Self(15);
     pub const L4PROTO: Self = Self(16);
+    /// A pseudo-random number of 4 bytes.
+    pub const RANDOM: Self = Self(24);
     pub const IIFKIND: Self = Self(26);
     pub const OIFKIND: Self = Self(27);
 }

@@ -37,7 +37,7 @@ mod tests;
 
 pub use self::{
     batch::{Batch, Position},
-    builder::{RuleBuilder, Side, TCP, UDP, octets},
+    builder::{RuleBuilder, Side, TCP, UDP, address_from_octets, octets},
     component::Component,
     contents::TableContents,
     copying::{COPYING_TARGETS, RuleKind, has_copying_entry},

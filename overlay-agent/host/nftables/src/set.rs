@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use overlay_primitives::address::family::Family as IpFamily;
+
 use super::{
     attribute::{Attributes, Writer},
     expression::Verdict,
@@ -28,6 +30,13 @@ impl DataType {
     pub const FAMILY_PAIR: Self = Self { id: 130, len: 8 };
     /// A route type (`RTN_*`).
     pub const ADDRESS_TYPE: Self = Self { id: 38, len: 4 };
+
+    pub const fn address(family: IpFamily) -> Self {
+        match family {
+            IpFamily::V4 => Self::IPV4_ADDRESS,
+            IpFamily::V6 => Self::IPV6_ADDRESS,
+        }
+    }
 
     /// Returns the concatenation of at most five types. Each part is padded to a multiple of 4 bytes.
     pub fn concatenate(parts: &[Self]) -> Self {
@@ -68,7 +77,7 @@ impl Set {
     /// Rules add the elements, and each element expires (`NFT_SET_EVAL | NFT_SET_TIMEOUT`).
     pub const DYNAMIC: u32 = 0x30;
     /// The size of a dynamic set. The kernel's default would let a scan fill megabytes.
-    pub(super) const MAX_DYNAMIC_ELEMENTS: u32 = 1024;
+    pub(super) const MAX_DYNAMIC_ELEMENTS: u32 = 4096;
 
     pub const fn is_dynamic(&self) -> bool {
         self.flags & Self::DYNAMIC == Self::DYNAMIC
