@@ -31,6 +31,7 @@ pub mod policy_tracking;
 pub mod port_range;
 mod queued_devices;
 pub mod recent;
+mod rejected_sender;
 mod relay_link;
 mod report_usage;
 pub mod security_association;
@@ -74,6 +75,7 @@ pub use policy_tracking::{
 pub use port_range::PortRangeKey;
 pub use queued_devices::QueuedDevices;
 pub use recent::{RecentTuples, Record};
+pub use rejected_sender::{RejectedFrames, RejectedSender};
 pub use relay_link::RelayLink;
 pub use report_usage::{ReportTable, ReportUser};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
@@ -115,6 +117,7 @@ pub mod map {
     pub const FLOOD_LISTS: &str = "flood_lists";
     pub const SAS: &str = "sas";
     pub const DROPS: &str = "drops";
+    pub const REJECTED_SENDERS: &str = "rejected_senders";
     pub const PEER_STATS: &str = "peer_stats";
     pub const EVENTS: &str = "events";
     pub const SAMPLES: &str = "samples";
@@ -175,7 +178,7 @@ pub mod map {
     pub const BRIDGE_PORTS: &str = "bridge_ports";
 
     /// The names of all maps in the BPF object, in the order in which a packet's path uses them.
-    pub const ALL: [&str; 73] = [
+    pub const ALL: [&str; 74] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -238,6 +241,7 @@ pub mod map {
         VTEPS,
         MEMBERSHIPS,
         DROPS,
+        REJECTED_SENDERS,
         PEER_STATS,
         EVENTS,
         SAMPLES,

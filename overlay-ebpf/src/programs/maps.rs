@@ -14,6 +14,7 @@ use aya_ebpf::{
     helpers::bpf_ktime_get_coarse_ns,
     macros::btf_map,
 };
+use bytemuck::Zeroable as _;
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, BridgePort, Config, Connection,
     ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, DeviceFlags,
@@ -23,9 +24,9 @@ use overlay_ebpf::abi::{
     NetworkKey, NextHop, OwnFragments, POLICY_FRAGMENTS, PacketCount, Peer, PeerKey, PeerStats,
     PolicyBucket, PolicyClassKey, PolicyDenialKey, PolicyOwners, PolicyPacket, PolicyPeer,
     PolicyPorts, PolicyRule, PolicyRuleKey, PolicyState, PolicyTarget, PortRangeKey, PrefixKey,
-    QueuedDevices, Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples, RelayLink, ReportUser,
-    SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey, TotalUsage,
-    Translation, UdpPath, Vtep, VtepKey, Watch,
+    QueuedDevices, Quota, REFUSALS_LEN, ReceivedFlow, RecentTuples, RejectedFrames, RejectedSender,
+    RelayLink, ReportUser, SecurityAssociation, SecurityAssociationKey, SentFlow, Service,
+    ServiceKey, TotalUsage, Translation, UdpPath, Vtep, VtepKey, Watch,
     express::{FlowBucket, Usage},
 };
 
@@ -193,6 +194,9 @@ static PEER_STATS: PerCpuHashMap<PeerKey, PeerStats, 64, NO_PREALLOC> = PerCpuHa
 /// Sampled drop events. The ring buffers have no value type, because libbpf rejects one that does.
 #[btf_map(name = "events")]
 pub static EVENTS: RingBuf<(), 4096> = RingBuf::new();
+#[btf_map(name = "rejected_senders")]
+static REJECTED_SENDERS: LruHashMap<RejectedSender, RejectedFrames, { RejectedSender::CAPACITY }> =
+    LruHashMap::new();
 /// The same drops as in `events`, with packet data, for the agent. It is a separate map because a
 /// ring buffer supports only one reader.
 #[btf_map(name = "samples")]
@@ -458,6 +462,14 @@ pub fn last_refusal(key: &AddressKey, may_add: bool) -> Option<&'static mut u64>
     };
     // SAFETY: other CPUs also write this entry, always with a single store.
     entry.map(|tick| unsafe { &mut *tick })
+}
+
+/// Returns a sender's rejected frames, and creates an empty entry if it has none.
+#[inline(always)]
+pub fn rejected_frames(key: &RejectedSender) -> Option<&'static mut RejectedFrames> {
+    let entry = get_or_insert!(REJECTED_SENDERS, key, RejectedFrames::zeroed());
+    // SAFETY: other CPUs also write this entry, but no forwarding decision depends on it.
+    entry.map(|frames| unsafe { &mut *frames })
 }
 
 /// Records the time at which a GSO packet was sent. Returns `false` if the packet already has a

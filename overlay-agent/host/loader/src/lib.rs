@@ -50,6 +50,7 @@ mod policy_usage;
 mod probe;
 mod qdiscs;
 mod refusals;
+mod rejected_senders;
 mod report_usage;
 mod services;
 mod single;
@@ -92,6 +93,7 @@ pub use self::{
     probe::{attach_redirect_peer_probe, is_jit_enabled, supports_decap_l3, supports_tcx},
     qdiscs::{ConfiguredQdiscs, configured_qdiscs},
     refusals::recent_refusals,
+    rejected_senders::rejected_senders,
     report_usage::ReportUsage,
     table::Table,
     verify::{ProgramReport, ProgramVerdict, check_kernel},

@@ -59,6 +59,11 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::RELAY_LINKS => hash::<abi::PeerKey, abi::RelayLink>(),
         map::MEMBERSHIPS => hash::<abi::MembershipKey, abi::Membership>(),
         map::DROPS => per_cpu::<abi::CounterKey, abi::PacketCount>(),
+        map::REJECTED_SENDERS => (
+            LRU_HASH,
+            size_of::<abi::RejectedSender>(),
+            size_of::<abi::RejectedFrames>(),
+        ),
         map::PEER_STATS => per_cpu::<abi::PeerKey, abi::PeerStats>(),
         map::EXPRESS_FLOWS => (
             ARRAY,
@@ -345,6 +350,7 @@ mod tests {
                 map::LANE_STATS,
                 map::RECEIVED_FLOWS,
                 map::DROPS,
+                map::REJECTED_SENDERS,
                 map::SAMPLES,
                 map::WATCH,
                 map::CAPTURED,

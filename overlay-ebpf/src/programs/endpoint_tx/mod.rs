@@ -14,6 +14,7 @@ mod lane;
 mod mss;
 mod neighbour;
 mod next_hop;
+mod rejected_senders;
 mod replicate;
 mod stale_mac;
 mod tx_cache;

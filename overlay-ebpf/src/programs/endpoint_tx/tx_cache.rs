@@ -172,6 +172,7 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
         Err(mut drop) => {
             drop.reason = super::refine_reason(&ctx, drop.reason);
             flow_stats::count_rejected(&ctx, &drop);
+            super::rejected_senders::record(skb, drop.reason);
             report::dropped(&ctx, &drop)
         }
     }
