@@ -45,13 +45,16 @@ pub(super) struct BaseChains {
 }
 
 impl BaseChains {
-    /// Records a new or changed chain. Returns whether tunnel traffic traverses it.
+    /// Records a new or changed chain. Returns whether tunnel traffic traverses it, or whether it is
+    /// the first NAT chain.
     pub(super) fn insert(&mut self, table: TableId, chain: Chain) -> bool {
         let is_traversed = filtered_traffic(&table, &chain).is_some();
         if is_traversed {
             self.candidates.insert((table, chain.name));
         } else if is_foreign_nat(&table, &chain) {
+            let is_first = self.nat_candidates.is_empty();
             self.nat_candidates.insert((table, chain.name));
+            return is_first;
         }
         is_traversed
     }
