@@ -79,7 +79,7 @@ problems! {
             in_kubernetes: AWAIT_TAKEOVER,
         };
         MANAGER_ROLE_FAILED = "manager_role_failed", Node, Error, "This node was given the manager role but cannot start acting as a manager, or lost the role but cannot stop." {
-            remedy: "check this host's disk and the agent's log; to do without this manager, run `overlay node demote NODE` on another one",
+            remedy: "check this host's disk and the agent's log, and restart the agent",
         };
         MANAGER_STOPPED = "manager_stopped", Node, Error, "This manager has stopped replicating the cluster state (Raft), usually because of a disk error." {
             remedy: "check this host's disk and restart the agent",
@@ -89,7 +89,7 @@ problems! {
         };
         MANAGER_NOT_REPLICATING = "manager_not_replicating", Node, Error, "A node has the manager role, but does not vote or does not accept the leader's Raft log. The cluster tolerates fewer failures than its number of managers suggests." {
             hidden_by: &[C::LOCKOUT],
-            remedy: "run `overlay status` on that manager and follow its remedy, or demote it and promote another node",
+            remedy: "run `overlay status` on that manager and follow its remedy, or demote it and promote another node (in a swarm, with `docker node`)",
         };
         MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, Error, "The system clock of one manager differs too much from the clocks of the majority of managers." {
             remedy: "correct that manager's clock",
@@ -103,7 +103,7 @@ problems! {
             remedy: "check etcd with `etcdctl endpoint health`, and that this host reaches the endpoints that `overlay store show` lists",
         };
         STORE_FULL = "store_full", Node, Error, "The etcd that holds the cluster state has reached its size quota. Traffic continues, but changes to the cluster fail." {
-            remedy: "free space with `etcdctl compaction` and `etcdctl defrag`, or raise etcd's `--quota-backend-bytes`, and then run `etcdctl alarm disarm`",
+            remedy: "free space with `etcdctl compaction REVISION` and `etcdctl defrag`, or raise etcd's `--quota-backend-bytes`, and then run `etcdctl alarm disarm`",
         };
         STORE_ROLLED_BACK = "store_rolled_back", Node, Error, "The cluster state in etcd is outdated, missing or modified, usually because etcd was restored from a snapshot. This manager does not use that state." {
             remedy: "run `overlay store repair` on a manager that has been running since before etcd changed; if there is none, run `overlay restore --store` with the cluster key",
@@ -171,8 +171,8 @@ problems! {
             in_cluster: ROTATE_KEYS,
         };
         SA_FOREIGN = "sa_foreign", Node, Error | Warning, "The kernel has an IPsec key (security association) that the agent has no record of, under an identifier that the overlay needs. Encrypted traffic that needs this identifier is dropped until the keys are rotated." {
-            remedy: "generate keys for a new slot with `overlay dataplane keygen --slot …` on both nodes of the pair, and set that slot in `transmit`, or remove everything with `overlay dataplane clear`",
-            in_cluster: "run `overlay keys status` to see what is missing, and `overlay keys rotate` to generate new keys, or remove everything with `overlay dataplane clear`",
+            remedy: "generate keys for a new slot with `overlay dataplane keygen --slot …` on both nodes of the pair, and set that slot in `transmit`, or remove everything with `overlay dataplane clear`, which stops this host's overlay traffic",
+            in_cluster: "run `overlay keys status` to see what is missing, and `overlay keys rotate` to generate new keys, or remove everything with `overlay dataplane clear`, which stops this host's overlay traffic",
         };
         TRANSMIT_SLOT_MISSING = "transmit_slot_missing", Node, Error, "No encryption key is selected for sending to another node, so traffic to that node on encrypted networks is dropped." {
             hidden_by: &[C::LOCKOUT],
@@ -215,6 +215,7 @@ problems! {
         };
         MAP_SIZES_DIFFER = "map_sizes_differ", Node, Warning, "The `map_sizes` setting differs from the sizes of the tables (BPF maps) that are already in the kernel. The old sizes stay in effect until the data plane is cleared and set up again." {
             remedy: "run `overlay dataplane clear`, then apply again; traffic is interrupted in between",
+            in_cluster: "stop the agent, run `overlay dataplane clear`, and start the agent; traffic is interrupted in between",
         };
         DATA_PLANE_FAILED = "data_plane_failed", Any, Error, "The agent cannot read or update the overlay's network configuration in the kernel, so changes may not take effect on this node." {
             remedy: RUN_DOCTOR,
@@ -287,7 +288,7 @@ problems! {
             remedy: "find out why the module is forbidden, update the kernel if it has a vulnerability, and then remove the rule",
         };
         NETWORK_EGRESS_BLOCKED = "network_egress_blocked", Subjects, Warning, "The host's firewall blocks outbound traffic (egress) from all containers of a network to destinations outside the overlay." {
-            remedy: "accept the forwarded traffic of the interfaces `ovlg+` in the host's firewall",
+            remedy: "to allow egress, remove the firewall rule that blocks it, or accept the traffic of the network's gateway before that rule",
         };
         NETWORK_NFT_MISSING = "network_nft_missing", Subjects, Error, "This node drops the traffic of an encrypted network, because the kernel has no nftables (module nf_tables)." {
             remedy: "load the kernel module nf_tables, and restart the agent",
@@ -297,6 +298,7 @@ problems! {
         };
         NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, Error, "This node drops the traffic of a network, because each broadcast would have to be copied to more destinations than the data plane supports." {
             remedy: "set replicate = false, or split the network",
+            in_cluster: "run `overlay network update --opt replicate=false NETWORK` on a manager, or split the network",
         };
         NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, Error, "This node drops the traffic of a network, because the network's MTU cannot be determined, is too small, or is too large for the network between the hosts." {
             remedy: "raise the MTU of the underlay",
