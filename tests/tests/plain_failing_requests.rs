@@ -16,9 +16,16 @@ use overlay_tests::{
 };
 use serde_json::Value;
 
-const HOST_ADDRESS: &str = "10.7.0.200";
-/// Longer than the delay of each problem.
-const DURATION: Duration = Duration::from_secs(11);
+const BLUE_GATEWAY: &str = "10.7.0.200";
+const RED_GATEWAY: &str = "10.6.0.200";
+const RED_BROADCAST: &str = "10.6.0.255";
+const FOREIGN_MAC: &str = "02:00:00:00:00:99";
+/// The delay of each problem.
+const DELAY: Duration = Duration::from_secs(10);
+/// Longer than the interval at which the firewall samples a sender.
+const ROUND_INTERVAL: Duration = Duration::from_millis(2500);
+/// More datagrams than the firewall can hold samples.
+const FLOOD: usize = 5000;
 /// An address of the lab at which nothing listens.
 const DEAD_RESOLVER: &str = "172.30.0.2";
 
@@ -42,37 +49,119 @@ fn connect(host: &Netns, netns: &Netns, prefix: &str, is_bridged: bool) -> Resul
         .map(drop)
 }
 
-/// Sends one datagram from a new port.
-fn send(netns: &Netns, source: &str, destination: &str) -> Result<()> {
-    let send = || UdpSocket::bind((source, 0))?.send_to(b"lost", (destination, 9));
-    Ok(netns.enter(send)?.map(drop)?)
+/// Sends `count` datagrams of one flow.
+fn send(netns: &Netns, source: &str, destination: &str, count: usize) -> Result<()> {
+    let send = || {
+        let socket = UdpSocket::bind((source, 4000))?;
+        socket.set_broadcast(true)?;
+        (0..count).try_for_each(|_| socket.send_to(b"lost", (destination, 9)).map(drop))
+    };
+    Ok(netns.enter(send)??)
 }
 
 fn start_cluster() -> Result<Cluster> {
-    let names = ["a", "vm", "outsider"].into_iter();
+    let names = ["a", "scanner", "nested", "vm", "outsider"].into_iter();
     let node = names.fold(NodeSpec::new(), |node, name| node.container(name, &[]));
     let mut cluster = Cluster::new(Spec::new().node(node))?;
     let mut config = File::options()
         .append(true)
         .open(cluster.agent(1)?.config_path())?;
     writeln!(config, "[dns]\nupstream = [\"{DEAD_RESOLVER}\"]")?;
-    cluster.form(1, &[])?;
-    cluster.create_network("blue", &["--subnet", "10.7.0.0/24", "--opt", "gateway"])?;
-    cluster.create_network("small", &["--subnet", "10.8.0.0/29"])?;
-    cluster.overlay(
-        1,
-        &["endpoint", "attach", "blue", "--host", "--ip", HOST_ADDRESS],
-    )?;
-    // Without a published port, the gateway would not forward, and no rule would see the packets.
-    cluster.attach("a", "blue", &["--publish", "8080:80"])?;
-    let (lab, host) = (&cluster.lab, &cluster.lab.node(1)?.netns);
+    let host = &cluster.lab.node(1)?.netns;
     host.set_sysctl("net/ipv4/ip_forward", "1")?;
+    let hook = "type nat hook prerouting priority dstnat";
+    let rule = format!("ip daddr {BLUE_GATEWAY} udp dport 9 dnat to 172.30.0.2");
+    host.run(
+        "nft",
+        &format!("table ip admin {{ chain ports {{ {hook} ; {rule} ; }} ; }}"),
+    )?;
+    cluster.form(1, &[])?;
+    cluster.create_network("small", &["--subnet", "10.8.0.0/29"])?;
+    for (network, subnet, host_address) in [
+        ("blue", "10.7.0.0/24", Some(BLUE_GATEWAY)),
+        ("red", "10.6.0.0/24", Some(RED_GATEWAY)),
+        ("green", "10.5.0.0/24", None),
+    ] {
+        cluster.create_network(network, &["--subnet", subnet, "--opt", "gateway"])?;
+        if let Some(address) = host_address {
+            cluster.overlay(
+                1,
+                &["endpoint", "attach", network, "--host", "--ip", address],
+            )?;
+        }
+    }
+    cluster.attach("a", "blue", &[])?;
+    cluster.attach("nested", "blue", &[])?;
+    // Only a gateway with egress or a published port forwards.
+    cluster.attach("scanner", "red", &["--publish", "8080:80"])?;
+    let (lab, host) = (&cluster.lab, &cluster.lab.node(1)?.netns);
     connect(host, lab.netns("vm")?, "172.30.0", true)?;
     connect(host, lab.netns("outsider")?, "198.51.100", false)?;
-    lab.netns("a")?
-        .ip(&format!("route add 172.30.0.0/24 via {HOST_ADDRESS}"))?;
+    lab.netns("vm")?.ip("address add 172.30.0.3/24 dev lan")?;
+    lab.netns("scanner")?
+        .ip(&format!("route add 172.30.0.0/24 via {RED_GATEWAY}"))?;
+    let nested = lab.netns("nested")?;
+    nested.ip(&format!(
+        "link add inner link eth0 address {FOREIGN_MAC} up type macvlan"
+    ))?;
+    nested.ip("address add 10.4.0.2/24 dev inner")?;
     cluster.wait_until_healthy()?;
     Ok(cluster)
+}
+
+/// Each row is a problem's code, followed by parts of its message and its remedy.
+const EXPECTED: [&[&str]; 8] = [
+    &[
+        "sender_isolated",
+        "endpoint a ",
+        "translated_no_egress",
+        "to 172.30.0.2",
+        "blue --opt egress",
+    ],
+    &[
+        "sender_isolated",
+        "endpoint scanner ",
+        "no_egress",
+        "red --opt egress",
+    ],
+    &[
+        "sender_isolated",
+        "endpoint nested ",
+        "SpoofedMac",
+        FOREIGN_MAC,
+        "--mac",
+    ],
+    &[
+        "sender_blocked",
+        "172.30.0.2 on the bridge vms",
+        "not_from_network",
+        "endpoint attach",
+    ],
+    &[
+        "sender_blocked",
+        "172.30.0.3 on the bridge vms",
+        "unreachable_route",
+        "endpoint attach",
+    ],
+    &[
+        "sender_isolated",
+        "this host ",
+        "SpoofedAddress",
+        "from 172.30.0.1",
+        "--owns",
+    ],
+    &["dns_forwarding_failed", DEAD_RESOLVER, "dns.upstream"],
+    &["network_addresses_exhausted", "network small"],
+];
+
+fn missing_problem(status: &Value) -> Option<&'static [&'static str]> {
+    EXPECTED.into_iter().find(|texts| {
+        let mut problems = status["problems"].as_array().into_iter().flatten();
+        !problems.any(|it| {
+            let problem = it.to_string();
+            it["remedy"] != "" && texts.iter().all(|text| problem.contains(text))
+        })
+    })
 }
 
 #[test]
@@ -83,65 +172,60 @@ fn status_names_what_keeps_failing_and_ignores_outsiders() -> Result<()> {
     let reserve = || cluster.overlay(1, &["address", "reserve", "small"]);
     let reserved = Vec::from_iter((0..8).map_while(|_| reserve().ok()));
     let fail_once = || -> Result<()> {
-        send(lab.netns("a")?, &endpoint, "172.30.0.2")?;
-        send(lab.netns("vm")?, "0.0.0.0", &endpoint)?;
-        send(lab.netns("outsider")?, "0.0.0.0", &endpoint)?;
+        send(lab.netns("a")?, &endpoint, BLUE_GATEWAY, 1)?;
+        send(lab.netns("scanner")?, "0.0.0.0", "172.30.0.2", 1)?;
+        send(lab.netns("nested")?, "0.0.0.0", "10.4.0.3", 1)?;
+        send(lab.netns("vm")?, "172.30.0.2", &endpoint, 1)?;
+        send(lab.netns("vm")?, "172.30.0.3", "10.5.0.9", 1)?;
+        send(host, "172.30.0.1", &endpoint, 1)?;
+        // Discovery protocols and outsiders cause only noise.
+        send(host, "172.30.0.1", RED_BROADCAST, 1)?;
+        send(lab.netns("outsider")?, "0.0.0.0", &endpoint, 1)?;
+        send(lab.netns("outsider")?, "0.0.0.0", "10.5.0.9", 1)?;
         query_dns(lab.netns("a")?, "example.com.")?;
         ensure!(reserve().is_err(), "the network has a free address");
         Ok(())
     };
     fail_once()?;
+    send(lab.netns("scanner")?, "0.0.0.0", "172.30.0.2", FLOOD)?;
     cluster
         .check_healthy(1)
         .context("a single failure has failed the status")?;
-    let started = Instant::now();
-    while started.elapsed() < DURATION {
-        sleep(Duration::from_secs(2));
+    let (deadline, mut rounds) = (Instant::now() + SETTLE_TIMEOUT + DELAY, 1);
+    let status = loop {
+        sleep(ROUND_INTERVAL);
         fail_once()?;
-    }
+        rounds += 1;
+        let status = cluster.status(1)?;
+        match missing_problem(&status) {
+            Some(texts) => ensure!(Instant::now() < deadline, "no {texts:?} in {status}"),
+            None => break status,
+        }
+    };
 
-    for (code, texts) in [
-        (
-            "sender_isolated",
-            &["endpoint a ", "no_egress", "blue --opt egress"][..],
-        ),
-        (
-            "sender_blocked",
-            &[
-                "172.30.0.2 on the bridge vms",
-                "not_from_network",
-                "endpoint attach",
-            ],
-        ),
-        ("dns_forwarding_failed", &[DEAD_RESOLVER, "dns.upstream"]),
-        ("network_addresses_exhausted", &["network small"]),
+    for noise in ["198.51.100.2", RED_BROADCAST] {
+        ensure!(!status["problems"].to_string().contains(noise), "{status}");
+    }
+    for (reason, expected) in [
+        ("translated_no_egress", rounds),
+        ("no_egress", rounds + FLOOD),
+        ("not_from_network", 2 * rounds),
+        ("unreachable_route", 2 * rounds),
     ] {
-        let problem = cluster.wait_for_problem(1, code, SETTLE_TIMEOUT)?;
-        let (text, has_remedy) = (problem.to_string(), problem["remedy"] != "");
+        let mut drops = status["drops"].as_array().into_iter().flatten();
+        let packets = drops
+            .find(|it| it["reason"] == reason)
+            .map(|it| &it["packets"]);
         ensure!(
-            has_remedy && texts.iter().all(|it| text.contains(it)),
-            "{text}"
+            packets == Some(&expected.into()),
+            "{reason} is not {expected}: {status}"
         );
     }
-    let status = cluster.status(1)?;
-    ensure!(
-        !status["problems"].to_string().contains("198.51.100.2"),
-        "{status}"
-    );
-    let packets = |reason: &str| {
-        let mut drops = status["drops"].as_array().into_iter().flatten();
-        drops
-            .find(|it| it["reason"] == reason)
-            .map(|it| &it["packets"])
-            .and_then(Value::as_u64)
-    };
-    let rounds = packets("no_egress").context("no_egress is not counted")?;
-    ensure!(packets("not_from_network") == Some(2 * rounds), "{status}");
 
-    // A saved ruleset contains the recorded connections, and must still load at boot.
+    // A saved ruleset contains the samples, and must still load at boot.
     let saved = host.run("nft", "list ruleset")?;
     ensure!(
-        saved.contains(&format!("172.30.0.2 . {endpoint} . ")),
+        saved.contains(&format!("172.30.0.2 . {endpoint} ")),
         "{saved}"
     );
     let file = lab.directory().join("saved.nft");
@@ -152,7 +236,7 @@ fn status_names_what_keeps_failing_and_ignores_outsiders() -> Result<()> {
     cluster.overlay(1, &["address", "release", "small", reserved[0].trim()])?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
     let problems = cluster.status(1)?["problems"].to_string();
-    for text in ["network_addresses_exhausted", "no_egress"] {
+    for text in ["network_addresses_exhausted", "endpoint a "] {
         ensure!(!problems.contains(text), "{problems}");
     }
     Ok(())

@@ -116,6 +116,8 @@ impl Tables {
                 subnets: ["10.7.0.0/24", "fd07::/64"]
                     .map(|it| it.parse().unwrap())
                     .into(),
+                without_gateway: ["fd07::/64".parse().unwrap()].into(),
+                uplinks: ["eth0".to_owned()].into(),
             },
             has_flowtable: false,
         }
@@ -130,6 +132,7 @@ impl Tables {
         subnets::install(&self.view, Some(&self.filter))
             .await
             .unwrap();
+        gateways::save_filter(&self.run, Some(&self.filter)).unwrap();
         filtered_subnets::write(&self.run, Some(&self.filter)).unwrap();
     }
 
@@ -142,7 +145,9 @@ impl Tables {
         let observed = self.view.observe().await.unwrap();
         assert_eq!(observed.as_ref(), Some(&self.firewall), "{situation}");
         assert!(self.is_gateway_intact().await, "{situation}");
-        let filter = subnets::observe(&self.view, None, &self.run).await.unwrap();
+        let filter = subnets::observe(&self.view, None, &self.run, &self.run)
+            .await
+            .unwrap();
         assert_eq!(filter.as_ref(), Some(&self.filter), "{situation}");
         let expected = self.has_flowtable.then_some(FlowTable::Installed);
         assert_eq!(

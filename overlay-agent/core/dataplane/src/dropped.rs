@@ -1,7 +1,7 @@
 //! Decodes the dropped packets that the BPF programs report: extracts the container's frame, and
 //! its source, destination and protocol.
 
-use std::fmt;
+use std::{fmt, net::IpAddr};
 
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use overlay_ebpf::abi::{Direction, DropReason, DroppedPacket, MacAddr};
@@ -50,6 +50,25 @@ fn slice_packet(data: &[u8], is_l3: bool) -> Option<LaxSlicedPacket<'_>> {
     } else {
         LaxSlicedPacket::from_ethernet(data).ok()
     }
+}
+
+/// Returns the source and the destination address of an Ethernet frame with IP or ARP.
+pub fn network_addresses(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    let ipv4 = |octets: &[u8]| <[u8; 4]>::try_from(octets).ok().map(IpAddr::from);
+    Some(match slice_packet(frame, false)?.net? {
+        LaxNetSlice::Ipv4(ip) => (
+            ip.header().source().into(),
+            ip.header().destination().into(),
+        ),
+        LaxNetSlice::Ipv6(ip) => (
+            ip.header().source().into(),
+            ip.header().destination().into(),
+        ),
+        LaxNetSlice::Arp(arp) => (
+            ipv4(arp.sender_protocol_addr())?,
+            ipv4(arp.target_protocol_addr())?,
+        ),
+    })
 }
 
 /// The source, destination and protocol of a frame, formatted for display.
@@ -214,6 +233,20 @@ mod tests {
             flow("02:00:00:00:00:09", "ff:ff:ff:ff:ff:ff", "arp")
         );
         assert_eq!(Flow::from_frame(&[1; 5], false), None);
+    }
+
+    #[test]
+    fn addresses_are_found_in_ip_and_in_arp() {
+        let expected = Some(([10, 0, 9, 1].into(), [10, 0, 9, 2].into()));
+        let arp = [
+            &[0xff; 12][..],
+            &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1],
+            &[2, 0, 0, 0, 0, 1, 10, 0, 9, 1],
+            &[0, 0, 0, 0, 0, 0, 10, 0, 9, 2],
+        ];
+        assert_eq!(network_addresses(&arp.concat()), expected);
+        assert_eq!(network_addresses(&frame()[..34]), expected);
+        assert_eq!(network_addresses(&frame()[..33]), None);
     }
 
     proptest! {

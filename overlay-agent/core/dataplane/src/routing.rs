@@ -372,4 +372,13 @@ impl Gateway {
     pub fn forwards(&self) -> bool {
         self.egress || !self.ports.is_empty() || !self.lans.own.is_empty()
     }
+
+    /// Whether the kernel may forward the packets from this gateway. `all` are the host's gateways.
+    pub fn has_forwarding_enabled(&self, all: &[Self]) -> bool {
+        // The endpoints behind any gateway can connect to the services that the host publishes.
+        self.forwards()
+            || all
+                .iter()
+                .any(|it| !it.ingress.service_addresses.is_empty())
+    }
 }

@@ -136,6 +136,16 @@ pub struct UnderlayState {
 }
 
 impl UnderlayState {
+    /// Returns the devices that hold a VTEP address or lead to a known default router.
+    pub fn uplink_devices(&self) -> BTreeSet<String> {
+        let routers = self
+            .uplinks
+            .values()
+            .flat_map(|it| it.device_names.values());
+        let vteps = self.vteps.values().map(|it| &it.device);
+        vteps.chain(routers).cloned().collect()
+    }
+
     /// Whether the device holds a local VTEP or is on a known route to a peer.
     pub fn is_underlay_device(&self, device: &str) -> bool {
         let mut route_devices = self.routes.values().flat_map(UnderlayRoute::devices);

@@ -141,7 +141,33 @@ pub fn subnet_filter(
             .collect();
         insert_without(subnet, &holes, &mut subnets);
     }
-    (!subnets.is_empty()).then_some(SubnetFilter { subnets })
+    let mut without_gateway = subnets.clone();
+    without_gateway.retain(|subnet| {
+        !routing
+            .gateways
+            .iter()
+            .any(|it| leads_to(it, subnet, routing))
+    });
+    let uplinks = match without_gateway.is_empty() {
+        true => BTreeSet::new(),
+        false => underlay.uplink_devices(),
+    };
+    (!subnets.is_empty()).then_some(SubnetFilter {
+        subnets,
+        without_gateway,
+        uplinks,
+    })
+}
+
+/// Whether the agent routes `subnet` through `gateway`.
+fn leads_to(gateway: &Gateway, subnet: &IpNet, routing: &Routing) -> bool {
+    let is_own = |it: &&IpNet| gateway.addresses.iter().any(|own| it.contains(own));
+    let own = routing.cluster_subnets.iter().filter(is_own).copied();
+    let services = gateway.routed_services().map(IpNet::from);
+    let lans = gateway.lans.remote.keys().copied();
+    own.chain(services)
+        .chain(lans)
+        .any(|it| it.contains(subnet))
 }
 
 /// Inserts the largest prefixes within `subnet` that overlap none of `holes`.
@@ -239,6 +265,21 @@ mod tests {
         host.routing.gateways.clear();
         assert_eq!(filtered(&host, "10.0.0.0/8"), "");
         assert_eq!(filtered(&host, "10.0.9.0/25"), "10.0.9.128/25");
+    }
+
+    #[test]
+    fn unreachable_routes_are_counted_only_for_subnets_without_a_gateway() {
+        let (mut host, other) = (host(&[]), net("10.0.8.0/24"));
+        host.routing.gateways[0].addresses = vec!["10.0.9.254".parse().unwrap()];
+        let counted = |host: &mut DataPlane| {
+            host.routing.cluster_subnets = host.routing.gateway_subnets.clone();
+            let underlay = underlay_state(host);
+            let filter = subnet_filter(&host.routing, &underlay, &desired_routes(host, &underlay));
+            filter.map(|it| (it.without_gateway, it.uplinks.is_empty()))
+        };
+        assert_eq!(counted(&mut host), Some(([].into(), true)));
+        host.routing.gateway_subnets.insert(other);
+        assert_eq!(counted(&mut host), Some(([other].into(), false)));
     }
 
     #[test]

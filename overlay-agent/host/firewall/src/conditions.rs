@@ -14,7 +14,8 @@ use overlay_primitives::address::family::Family;
 /// `IPS_CONFIRMED` and `IPS_DST_NAT`.
 pub(super) const CONFIRMED: u32 = 1 << 3;
 pub(super) const DNAT: u32 = 1 << 5;
-/// `RTN_LOCAL`.
+/// `RTN_UNICAST` and `RTN_LOCAL`.
+pub(super) const UNICAST: u32 = 1;
 pub(super) const LOCAL: u32 = 2;
 
 pub(super) fn rule() -> RuleBuilder {
@@ -78,6 +79,8 @@ pub(super) trait Conditions: Sized {
     fn local(self, side: Side) -> Self;
     /// `fib saddr . iif oif missing`
     fn without_reverse_path(self) -> Self;
+    /// `fib daddr . mark oif missing`. It also matches if the route is local.
+    fn without_route(self) -> Self;
     /// `iif != lo` or `oif != lo`
     fn not_loopback(self, device: MetaKey) -> Self;
     /// Matches every packet in the rule that the agent installs, and no packet in a copy that `nft`
@@ -94,6 +97,7 @@ pub(super) trait Conditions: Sized {
 /// `NFTA_FIB_F_*` and `NFT_FIB_RESULT_*`.
 const FIB_SOURCE: u32 = 1;
 const FIB_DESTINATION: u32 = 1 << 1;
+const FIB_MARK: u32 = 1 << 2;
 const FIB_INPUT_DEVICE: u32 = 1 << 3;
 const FIB_PRESENT: u32 = 1 << 5;
 const FIB_RESULT_DEVICE: u32 = 1;
@@ -103,6 +107,16 @@ const FIB_RESULT_TYPE: u32 = 3;
 const LOOPBACK_INDEX: u32 = 1;
 /// `NFT_RT_XFRM`.
 const ROUTE_HAS_XFRM: u32 = 4;
+
+/// Matches if the route lookup by the fields in `flags` finds no output device.
+fn without_output_device(start: RuleBuilder, flags: u32) -> RuleBuilder {
+    let load = Expression::Fib {
+        flags: flags | FIB_PRESENT,
+        result: FIB_RESULT_DEVICE,
+        to: Register::FIRST,
+    };
+    start.then(load).equals([0; 4])
+}
 
 impl Conditions for RuleBuilder {
     fn accept(self) -> Self {
@@ -164,13 +178,11 @@ impl Conditions for RuleBuilder {
     }
 
     fn without_reverse_path(self) -> Self {
-        let flags = FIB_SOURCE | FIB_INPUT_DEVICE | FIB_PRESENT;
-        let load = Expression::Fib {
-            flags,
-            result: FIB_RESULT_DEVICE,
-            to: Register::FIRST,
-        };
-        self.then(load).equals([0; 4])
+        without_output_device(self, FIB_SOURCE | FIB_INPUT_DEVICE)
+    }
+
+    fn without_route(self) -> Self {
+        without_output_device(self, FIB_DESTINATION | FIB_MARK)
     }
 
     fn not_loopback(self, device: MetaKey) -> Self {

@@ -24,7 +24,7 @@ use super::{
     drops::{self, Drops as _},
     owned_rules, published_rules,
     routed_rules::RoutedRules,
-    uplink_rules,
+    unforwarded_rules, uplink_rules,
 };
 
 pub(super) const FROM_ENDPOINTS: &str = "from_endpoints";
@@ -37,7 +37,7 @@ const DNS_PORT: u16 = 53;
 
 pub(super) fn contents(table: &GatewayTable) -> TableContents {
     let mut contents = TableContents::default();
-    drops::add_to_gateway_table(&mut contents);
+    drops::add_to_gateway_table(&mut contents, &table.uplinks);
     contents.add_chain(FROM_ENDPOINTS, None, endpoint_ingress_rules(table));
     contents.add_chain(
         "prerouting",
@@ -49,6 +49,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
     let subnets = subnets.flat_map(|it| gateway_subnets(table, it)).collect();
     uplink_rules::add_chains(&mut contents, table, &subnets);
     owned_rules::add_chains(&mut contents, table);
+    unforwarded_rules::add_chains(&mut contents, table);
     if let Some(routed) = routed_rules(table) {
         routed.add_to(&mut contents);
     }
@@ -271,6 +272,8 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     for gateway in &table.gateways {
         rules.extend(accept_subnets(to(gateway), Source, &gateway.lans.own));
     }
+    // These packets arrive only if the host forwards on all devices. The prerouting hook counts them.
+    rules.extend(unforwarded_rules::from_closed_gateways(table).map(RuleBuilder::discard));
     rules.push(to_gateways().drop_and_record(RuleDrop::NotFromNetwork));
     let to_cluster = with_subnets(rule(), Destination, &table.cluster_subnets).into_iter();
     rules.extend(to_cluster.map(|it| {
@@ -305,6 +308,10 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
                 .egress
                 .then(|| from(gateway).drop_as(RuleDrop::Untracked)),
         );
+    }
+    if table.has_foreign_nat {
+        let translated = rule().with_status(DNAT).input(&any_gateway());
+        rules.push(translated.drop_and_record(RuleDrop::Translated));
     }
     rules.push(from_gateways().drop_and_record(RuleDrop::NoEgress));
     for (family, device) in &table.forwarding_devices {

@@ -11,10 +11,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use overlay_dataplane::{
+    firewall::rule_drop::RuleDrop,
     objects::{Firewall, FlowTable, ForeignChain, OwnedTable, PacketMark},
     underlay::KernelFeatures,
 };
-use overlay_nftables::{Family, Query, TableId};
+use overlay_nftables::{Family, NamedObject, Query, TableId};
 use overlay_primitives::diagnostic::REMEDY;
 use overlay_subprocess::RunError;
 
@@ -44,6 +45,7 @@ mod routed_rules;
 pub mod subnets;
 mod table;
 mod table_changes;
+mod unforwarded_rules;
 mod uplink_rules;
 
 #[derive(Debug, thiserror::Error)]
@@ -106,8 +108,15 @@ pub struct PacketCounter {
     pub bytes: u64,
 }
 
-/// The named counters of table `inet overlay`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+impl PacketCounter {
+    fn find(objects: &[NamedObject], name: &str) -> Option<Self> {
+        let (packets, bytes) = objects.iter().find(|it| it.name == name)?.counter?;
+        Some(Self { packets, bytes })
+    }
+}
+
+/// The named counters of the overlay's tables.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FirewallCounters {
     /// Dropped packets that local processes sent to the overlay's VXLAN port.
     pub local_injection: PacketCounter,
@@ -117,6 +126,8 @@ pub struct FirewallCounters {
     /// Dropped packets that were about to leave the host unencrypted. `None` if this rule is not
     /// installed because the XFRM block policies are sufficient.
     pub cleartext: Option<PacketCounter>,
+    /// The other reasons for which a packet has been dropped.
+    pub by_rule: Vec<(RuleDrop, PacketCounter)>,
 }
 
 fn hint(stderr: &str) -> &'static str {
@@ -285,10 +296,14 @@ async fn replace_flow_table(table: Option<&FlowTable>) -> Result<(), FirewallErr
     Ok(Nftables::default().run(replace).await?)
 }
 
-/// Returns the drop counters of `inet overlay`, or `None` if the table does not exist.
+/// Returns the drop counters of all tables, or `None` if `inet overlay` does not exist.
 pub async fn counters() -> Result<Option<FirewallCounters>, FirewallError> {
-    let query = Query::objects(&TableId::new(Family::INET, table::NAME));
-    let nftables = Nftables::default();
-    let objects = nftables.run(move |socket| socket.list(&query)).await?;
-    Ok(table::parse_counters(&objects))
+    let read = |socket: &NftablesSocket| {
+        let mut objects = Vec::new();
+        for table in [table::NAME, gateway::NAME, subnets::NAME, flows::NAME] {
+            objects.extend(socket.list(&Query::objects(&TableId::new(Family::INET, table)))?);
+        }
+        Ok(objects)
+    };
+    Ok(table::parse_counters(&Nftables::default().run(read).await?))
 }

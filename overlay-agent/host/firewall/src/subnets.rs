@@ -1,5 +1,6 @@
 //! Defines, installs and observes the table `inet overlay_subnets`. It drops a packet for a container
-//! if a routing rule has sent the packet to another device than a gateway.
+//! if a routing rule has sent the packet to another device than a gateway. It also counts the received
+//! packets that meet the overlay's `unreachable` routes.
 
 use std::path::Path;
 
@@ -7,17 +8,18 @@ use overlay_dataplane::{
     firewall::rule_drop::RuleDrop, objects::SubnetFilter, underlay::KernelFeatures,
 };
 use overlay_nftables::{Hook, MetaKey, RuleBuilder, Side, TableContents, Verdict};
-use overlay_storage::filtered_subnets;
+use overlay_storage::{filtered_subnets, gateways};
 
 use super::{
     FirewallError, FirewallView,
     conditions::{Conditions as _, any_gateway, filter, rule, with_subnets},
-    drops::Drops as _,
+    drops::{self, BEFORE_ROUTING, Drops as _},
     has_nft,
 };
 
 pub(super) const NAME: &str = "overlay_subnets";
 pub(super) const DIVERTED: &str = "diverted";
+const FIND_ROUTE: &str = "find_route";
 
 fn contents(desired: &SubnetFilter) -> TableContents {
     let mut table = TableContents::default();
@@ -28,13 +30,19 @@ fn contents(desired: &SubnetFilter) -> TableContents {
     let bridged = bridged
         .meta(MetaKey::OIFKIND)
         .equals(RuleBuilder::name("bridge"));
-    let bridged = bridged.local(Side::Source).negated().accept();
+    let bridged = bridged.local(Side::Source).negated();
+    // The prerouting hook cannot tell a bridged frame from a packet without a route.
+    let mut rules = match desired.without_gateway.is_empty() {
+        true => Vec::new(),
+        false => Vec::from(drops::stop_sampling(&bridged)),
+    };
     let leaving = rule()
         .not_loopback(MetaKey::OIF)
         .unless_restored()
         .drop_as(RuleDrop::Diverted);
     let leaving = leaving.comment("packets for containers leave only through a gateway");
-    table.add_chain(DIVERTED, None, [bridged, leaving]);
+    rules.extend([bridged.accept(), leaving]);
+    table.add_chain(DIVERTED, None, rules);
     // Only the postrouting hook knows the output device after a mark has changed the route.
     let rules = with_subnets(rule(), Side::Destination, &desired.subnets).into_iter();
     let rules = rules.map(|it| {
@@ -42,7 +50,29 @@ fn contents(desired: &SubnetFilter) -> TableContents {
         diverted.verdict(Verdict::Goto(DIVERTED.into()))
     });
     table.add_chain("postrouting", filter(Hook::POSTROUTING, -300), rules);
+    if !desired.without_gateway.is_empty() {
+        count_unreachable(&mut table, desired);
+    }
     table
+}
+
+/// The host's own processes need no counter, because their system call fails before a packet exists.
+fn count_unreachable(table: &mut TableContents, desired: &SubnetFilter) {
+    table.counters.insert(RuleDrop::Unreachable.name().into());
+    drops::add_recorder(table, &desired.uplinks);
+    let routable = [
+        rule().without_route().negated().accept(),
+        rule().local(Side::Destination).accept(),
+    ];
+    let lost = rule().record_unrouted(RuleDrop::Unreachable);
+    table.add_chain(FIND_ROUTE, None, routable.into_iter().chain(lost));
+    let rules = with_subnets(rule(), Side::Destination, &desired.without_gateway).into_iter();
+    let rules = rules.map(|it| it.verdict(Verdict::Goto(FIND_ROUTE.into())));
+    table.add_chain(
+        "prerouting",
+        filter(Hook::PREROUTING, BEFORE_ROUTING),
+        rules,
+    );
 }
 
 /// Returns the filter if the kernel and the file in `state_dir` agree on it, and an empty filter if
@@ -51,6 +81,7 @@ pub async fn observe(
     view: &FirewallView,
     features: Option<KernelFeatures>,
     state_dir: &Path,
+    run_dir: &Path,
 ) -> Result<Option<SubnetFilter>, FirewallError> {
     if !has_nft(view, features).await {
         return Ok(None);
@@ -59,8 +90,14 @@ pub async fn observe(
     let snapshot = view.own.snapshot().await?;
     Ok(match (snapshot.table(NAME), stored) {
         (None, Ok(None)) => None,
-        (Some(table), Ok(Some(stored))) if table.difference(&contents(&stored)).is_none() => {
-            Some(stored)
+        (Some(table), Ok(Some(stored))) => {
+            // A filter that was restored at boot has only its subnets.
+            let recorded = gateways::read_filter(run_dir).filter(|it| it.subnets == stored.subnets);
+            let mut candidates = recorded.into_iter().chain([stored]);
+            Some(
+                (candidates.find(|it| table.difference(&contents(it)).is_none()))
+                    .unwrap_or_default(),
+            )
         }
         _ => Some(SubnetFilter::default()),
     })

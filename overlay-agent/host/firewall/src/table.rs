@@ -2,6 +2,7 @@
 
 use overlay_dataplane::{
     endpoint_name::ENDPOINT_PREFIX,
+    firewall::rule_drop::RuleDrop,
     objects::{
         DATAGRAM_DEVICE, Firewall, FirewallLayout, GRO_DEVICE, HOP_DEVICE, PacketMark,
         REENTRY_DEVICE, SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
@@ -16,6 +17,7 @@ use super::{
     FirewallCounters, PacketCounter,
     address_sets::AddressSets,
     conditions::{Conditions as _, filter, rule},
+    drops::{self, Drops as _},
 };
 
 pub(super) const NAME: &str = "overlay";
@@ -49,6 +51,9 @@ pub(super) fn contents(firewall: &Firewall) -> TableContents {
     table
         .counters
         .extend([LOCAL_INJECTION, STRAY].map(String::from));
+    if firewall.layout == FirewallLayout::Current {
+        table.counters.insert(RuleDrop::ShapedCopy.name().into());
+    }
     VTEPS.add_to(&mut table, &firewall.local_vteps);
     table.add_chain(
         "prerouting",
@@ -72,7 +77,7 @@ pub(super) fn contents(firewall: &Firewall) -> TableContents {
 
 /// Whether the prerouting chain has the arrangement that release 0.5 introduced.
 fn has_layout_of_0_5(firewall: &Firewall) -> bool {
-    [FirewallLayout::Current, FirewallLayout::V0_6].contains(&firewall.layout)
+    firewall.layout >= FirewallLayout::V0_6
 }
 
 /// Every packet that the host receives or forwards passes these rules. Comparing a device name and
@@ -81,7 +86,11 @@ fn prerouting_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
     let mut rules = esp_rules(firewall, Side::Destination, RECEIVED_ESP_COMMENT);
     // An upper device takes every frame from its lower device, but leaves it a copy of each
     // multicast frame. The copies are expected, so they are not counted as stray packets.
-    let from_endpoint = rule().input(&format!("{ENDPOINT_PREFIX}*")).discard();
+    let from_endpoint = rule().input(&format!("{ENDPOINT_PREFIX}*"));
+    let from_endpoint = match firewall.layout {
+        FirewallLayout::Current => from_endpoint.drop_as(RuleDrop::ShapedCopy),
+        _ => from_endpoint.discard(),
+    };
     let guard = (firewall.guards_endpoints).then(|| from_endpoint.comment(ENDPOINT_COMMENT));
     if has_layout_of_0_5(firewall) {
         rules.extend(guard);
@@ -139,7 +148,7 @@ fn output_rules(firewall: &Firewall) -> Vec<RuleBuilder> {
     let mut rules = esp_rules(firewall, Side::Source, SENT_ESP_COMMENT);
     let vxlan = || to_port(rule(), firewall.port).comment(INJECTION_COMMENT);
     match firewall.shared {
-        None if firewall.layout == FirewallLayout::Current => {
+        None if firewall.layout >= FirewallLayout::V0_7 => {
             rules.push(count_and_drop(vxlan().unless_restored(), LOCAL_INJECTION));
         }
         None => rules.push(count_and_drop(vxlan(), LOCAL_INJECTION)),
@@ -217,6 +226,7 @@ pub(super) fn parse(table: &TableContents) -> Firewall {
         return firewall;
     };
     for layout in [
+        FirewallLayout::V0_7,
         FirewallLayout::V0_6,
         FirewallLayout::V0_4,
         FirewallLayout::V0_3,
@@ -259,16 +269,14 @@ pub(super) fn packet_mark(rule: &Rule) -> Option<PacketMark> {
     })
 }
 
-/// Extracts the drop counters from the table's stateful objects.
+/// Extracts the drop counters from the tables' stateful objects.
 pub(super) fn parse_counters(objects: &[NamedObject]) -> Option<FirewallCounters> {
-    let count = |name: &str| {
-        let (packets, bytes) = objects.iter().find(|it| it.name == name)?.counter?;
-        Some(PacketCounter { packets, bytes })
-    };
+    let count = |name| PacketCounter::find(objects, name);
     Some(FirewallCounters {
         local_injection: count(LOCAL_INJECTION)?,
         stray: count(STRAY)?,
         cleartext: count(CLEARTEXT),
+        by_rule: drops::parse_counters(objects),
     })
 }
 
@@ -323,12 +331,14 @@ mod tests {
     #[test]
     fn firewall_tables_from_earlier_releases_are_recognized() {
         for layout in [
+            FirewallLayout::V0_7,
             FirewallLayout::V0_6,
             FirewallLayout::V0_4,
             FirewallLayout::V0_3,
         ] {
             let firewall = Firewall {
                 layout,
+                guards_endpoints: layout == FirewallLayout::V0_7,
                 ..firewall()
             };
             assert_eq!(parse(&contents(&firewall)), firewall);

@@ -7,7 +7,7 @@ use overlay_dataplane::{
     step::Step,
 };
 use overlay_firewall as firewall;
-use overlay_storage::filtered_subnets;
+use overlay_storage::{filtered_subnets, gateways};
 
 use super::{
     host::{Host, HostError},
@@ -38,6 +38,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::SubnetFilter(change) => {
             // The kernel comes first, so that a full disk cannot cause a packet leak.
             firewall::subnets::install(&host.firewall, change.value()).await?;
+            gateways::save_filter(&host.directories.run, change.value())?;
             filtered_subnets::write(&host.directories.state, change.value())?;
         }
         Step::MarkRule(change) => policy_routing::apply_rule(&host.rtnl, change).await?,

@@ -63,6 +63,7 @@ pub async fn observe(
             &host.firewall,
             host.features,
             &host.directories.state,
+            &host.directories.run,
         )
         .await?,
         table_routes: policy_routing::observe_routes(&host.rtnl, &devices, &rules).await?,

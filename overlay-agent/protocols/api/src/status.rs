@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use overlay_cluster::id::ClusterId;
-use overlay_dataplane::dropped::is_routine;
 pub use overlay_dataplane::esp_offload::EspOffload;
+use overlay_dataplane::{dropped::is_routine, firewall::rule_drop::RuleDrop};
 use overlay_ebpf::abi::{DropReason, PeerIndex};
 use overlay_paths::probe::PathKind;
 use overlay_primitives::diagnostic::{Deployment, Finding, Level, Message, ProblemCode, Subject};
@@ -257,6 +257,7 @@ impl Drop {
             {
                 false
             }
+            name if name == RuleDrop::ShapedCopy.name() => false,
             name if transient.contains(&name) => recent >= MIN_TRANSIENT_PACKETS,
             _ => recent > 0,
         }
@@ -497,6 +498,7 @@ mod tests {
             ("NoSa", 1, true),
             ("NoSa", 0, false),
             ("Autoconfiguration", 5000, false),
+            ("shaped_copy", 5000, false),
             ("UnknownPort", 99, false),
             ("UnknownPort", 100, true),
             ("UnknownNetwork", 1, false),

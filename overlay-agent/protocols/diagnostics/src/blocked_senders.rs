@@ -1,28 +1,27 @@
-//! Decides which drops by the overlay's own rules are a problem, and names the sender, the rule and the
-//! setting that would allow the traffic.
+//! Decides which drops by the overlay's firewall rules and routes are a problem, and names the sender, the
+//! rule and the setting that would allow the traffic.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use overlay_api::status::Problem;
-use overlay_dataplane::{
-    desired::LocalEndpoint,
-    dropped::{Flow, captured_bytes},
-    firewall::rule_drop::{LostConnection, RuleDrop},
-};
-use overlay_ebpf::abi::{Direction, DropReason, DroppedPacket, MacAddr};
+use overlay_dataplane::firewall::rule_drop::{LostPacket, RuleDrop};
 use overlay_primitives::{
     diagnostic::{FailureStreak, ProblemCode, Subject},
     time::Instant,
 };
 
-/// The connections that one sender keeps losing to one firewall rule.
+/// The packets that one sender keeps losing to one rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastingLoss {
     rule: RuleDrop,
     pub source: IpAddr,
-    /// The destination of the latest connection.
+    /// The destination of the latest sample.
     destination: IpAddr,
-    connections: u64,
+    samples: u64,
 }
 
 /// The owner of a source address.
@@ -36,13 +35,18 @@ pub enum Sender<'a> {
     Bridge(&'a str),
 }
 
-/// Groups `lost` by rule and source, and omits the groups that were only brief. The largest come first.
-pub fn lasting_losses(mut lost: Vec<LostConnection>) -> Vec<LastingLoss> {
+/// Groups `lost` by rule and source, and omits the groups that were only brief. The steadiest come first.
+pub fn lasting_losses(mut lost: Vec<LostPacket>) -> Vec<LastingLoss> {
     let code = &ProblemCode::SENDER_BLOCKED;
-    // Each record has the same lifetime, so the remaining times are in the order of the drops.
-    lost.sort_by_key(|it| it.expires_in);
+    // Each sample has the same lifetime, so the remaining times are in the order of the drops.
+    lost.sort_by_key(|it| Reverse(it.expires_in));
+    // A TCP connection is one failure, however long it retransmits.
+    let mut connections = BTreeSet::new();
+    lost.retain(|it| {
+        it.tcp_port.is_none() || connections.insert((it.source, it.destination, it.tcp_port))
+    });
     let mut groups = BTreeMap::<_, (FailureStreak, IpAddr)>::new();
-    for it in lost {
+    for it in lost.into_iter().rev() {
         let earlier = groups.get(&(it.rule, it.source)).map(|it| it.0);
         let streak = FailureStreak::extend(earlier, code, Instant::from_start(it.expires_in));
         groups.insert((it.rule, it.source), (streak, it.destination));
@@ -54,10 +58,10 @@ pub fn lasting_losses(mut lost: Vec<LostConnection>) -> Vec<LastingLoss> {
             rule,
             source,
             destination,
-            connections: streak.count,
+            samples: streak.count,
         });
     let mut losses = Vec::from_iter(losses);
-    losses.sort_by_key(|it| std::cmp::Reverse(it.connections));
+    losses.sort_by_key(|it| Reverse(it.samples));
     losses
 }
 
@@ -72,8 +76,7 @@ impl LastingLoss {
                 endpoint_remedy(rule, network),
                 vec![Subject::network(network), Subject::endpoint(network, name)],
             ),
-            // A remote endpoint can address only this host, so the host has translated the destination.
-            (Sender::Remote { network }, RuleDrop::NoEgress) => (
+            (Sender::Remote { network }, RuleDrop::Translated) => (
                 ProblemCode::SENDER_BLOCKED,
                 format!("{source} in network {network}"),
                 format!(
@@ -83,7 +86,7 @@ impl LastingLoss {
                 ),
                 vec![Subject::network(network)],
             ),
-            (Sender::Bridge(device), RuleDrop::NotFromNetwork) => (
+            (Sender::Bridge(device), RuleDrop::NotFromNetwork | RuleDrop::Unreachable) => (
                 ProblemCode::SENDER_BLOCKED,
                 format!("{source} on the bridge {device}"),
                 "only the members of an overlay network can reach its addresses; attach the sender \
@@ -94,7 +97,7 @@ impl LastingLoss {
             _ => return None,
         };
         let message = format!(
-            "{who} keeps losing connections to the overlay's firewall rule `{}`, most recently to \
+            "{who} keeps losing connections to the overlay's rule `{}`, most recently to \
              {destination}",
             self.rule.name()
         );
@@ -108,64 +111,15 @@ impl LastingLoss {
 
 fn endpoint_remedy(rule: RuleDrop, network: &str) -> String {
     match rule {
-        RuleDrop::NoEgress | RuleDrop::IngressOnly => format!(
+        RuleDrop::NoEgress | RuleDrop::Translated | RuleDrop::IngressOnly => format!(
             "if the endpoint needs egress, run `overlay network update {network} --opt egress` on a manager"
         ),
-        RuleDrop::NotFromNetwork | RuleDrop::OtherNetwork => {
+        RuleDrop::NotFromNetwork | RuleDrop::OtherNetwork | RuleDrop::Unreachable => {
             "networks are isolated from each other; attach the endpoint to the destination's network too".into()
         }
         RuleDrop::UnknownClusterIp => "no Service has this ClusterIP and port; check `kubectl get services --all-namespaces`".into(),
+        RuleDrop::ReversePath => "route the endpoint's `--owns` subnet through the gateway on this host".into(),
         _ => "no setting allows this traffic; `overlay status` explains the rule in its list of drops".into(),
-    }
-}
-
-/// A unicast packet that the BPF programs have dropped because its source is not the endpoint's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ForeignSource {
-    pub vni: u32,
-    pub mac: MacAddr,
-    source: IpAddr,
-    destination: IpAddr,
-}
-
-impl ForeignSource {
-    pub fn from_packet(packet: &DroppedPacket) -> Option<Self> {
-        if (packet.reason, packet.direction)
-            != (DropReason::SpoofedAddress, Direction::FromEndpoint)
-        {
-            return None;
-        }
-        let frame = captured_bytes(packet);
-        let flow = Flow::from_frame(frame, false)?;
-        let (source, destination) = (flow.source.parse().ok()?, flow.destination.parse().ok()?);
-        // Discovery protocols use every interface, and need no response.
-        let is_unicast = frame.first()? & 1 == 0;
-        is_unicast.then_some(Self {
-            vni: packet.vni,
-            mac: MacAddr(*frame.get(6..)?.first_chunk()?),
-            source,
-            destination,
-        })
-    }
-
-    /// `endpoint` is the sender, and `network` the name of its network.
-    pub fn problem(&self, endpoint: &LocalEndpoint, network: &str) -> Problem {
-        let (source, destination, name) = (self.source, self.destination, &endpoint.name);
-        let loss = format!(
-            "keeps losing packets from {source} to {destination} to the overlay's rule `{}`, because \
-             {source} is not its address in network {network}",
-            DropReason::SpoofedAddress.name()
-        );
-        let problem = match endpoint.is_gateway() {
-            true => Problem::of(ProblemCode::SENDER_BLOCKED, format!("this host {loss}")).with_remedy(format!(
-                "the host routes {destination} into that network; narrow the `--owns` subnet that \
-                 contains it, or use this host's address in the network"
-            )),
-            false => Problem::of(ProblemCode::SENDER_ISOLATED, format!("endpoint {name} {loss}"))
-                .with_remedy("if the endpoint is a router for that address, attach it with `--owns SUBNET`")
-                .with_subjects([Subject::endpoint(network, name)]),
-        };
-        problem.with_subjects([Subject::network(network)])
     }
 }
 
@@ -173,16 +127,14 @@ impl ForeignSource {
 mod tests {
     use std::time::Duration;
 
-    use overlay_dataplane::{desired::NetnsRef, testing};
-    use overlay_ebpf::abi::SNAP_LEN;
-
     use super::*;
 
     fn losses(drops: &[(RuleDrop, u8, u64)]) -> Vec<LastingLoss> {
-        let lost = drops.iter().map(|&(rule, source, second)| LostConnection {
+        let lost = drops.iter().map(|&(rule, source, second)| LostPacket {
             rule,
             source: [10, 0, 0, source].into(),
             destination: [10, 0, 1, second as u8].into(),
+            tcp_port: None,
             expires_in: Duration::from_secs(second),
         });
         lasting_losses(lost.collect())
@@ -198,6 +150,26 @@ mod tests {
             panic!("one loss");
         };
         assert_eq!(loss.destination, IpAddr::from([10, 0, 1, 50]));
+    }
+
+    #[test]
+    fn retransmissions_of_one_tcp_connection_are_one_failure() {
+        let count = |ports: [Option<u16>; 3]| {
+            let lost = ports
+                .into_iter()
+                .zip([10, 30, 50])
+                .map(|(tcp_port, second)| LostPacket {
+                    rule: RuleDrop::NoEgress,
+                    source: [10, 0, 0, 1].into(),
+                    destination: [10, 0, 1, 1].into(),
+                    tcp_port,
+                    expires_in: Duration::from_secs(second),
+                });
+            lasting_losses(lost.collect()).len()
+        };
+        assert_eq!(count([Some(1); 3]), 0);
+        assert_eq!(count([1, 2, 3].map(Some)), 1);
+        assert_eq!(count([None; 3]), 1);
     }
 
     #[test]
@@ -223,7 +195,7 @@ mod tests {
             ),
             (
                 remote,
-                RuleDrop::NoEgress,
+                RuleDrop::Translated,
                 Some((false, "10.0.0.1", "translates")),
             ),
             (
@@ -231,6 +203,13 @@ mod tests {
                 RuleDrop::NotFromNetwork,
                 Some((false, "docker0", "network connect")),
             ),
+            (
+                bridge,
+                RuleDrop::Unreachable,
+                Some((false, "docker0", "network connect")),
+            ),
+            // Any remote container can route its packets through this host.
+            (remote, RuleDrop::NoEgress, None),
             (remote, RuleDrop::ForeignSource, None),
             (bridge, RuleDrop::ForwardingOff, None),
         ] {
@@ -242,38 +221,5 @@ mod tests {
                 assert!(problem.remedy.contains(setting), "{problem:?}");
             }
         }
-    }
-
-    #[test]
-    fn foreign_source_fails_the_status_only_for_unicast_from_the_host() {
-        let frame = [
-            &[2, 0, 0, 0, 0, 9, 2, 0, 0, 0, 0, 1, 8, 0][..],
-            &[
-                0x45, 0, 0, 20, 0, 0, 0, 0, 64, 253, 0, 0, 10, 1, 1, 3, 10, 1, 2, 9,
-            ],
-        ]
-        .concat();
-        let mut packet = DroppedPacket {
-            time: 0,
-            reason: DropReason::SpoofedAddress,
-            direction: Direction::FromEndpoint,
-            ifindex: 1,
-            length: 34,
-            vni: 4096,
-            peer: 0,
-            shown: 34,
-            bare: 0,
-            bytes: [0; SNAP_LEN],
-        };
-        packet.bytes[..frame.len()].copy_from_slice(&frame);
-        let loss = ForeignSource::from_packet(&packet).unwrap();
-        assert_eq!(loss.mac, MacAddr([2, 0, 0, 0, 0, 1]));
-        let mut endpoint = testing::local(4096, 1);
-        assert!(loss.problem(&endpoint, "blue").is_reminder());
-        endpoint.netns = NetnsRef::Host;
-        let problem = loss.problem(&endpoint, "blue");
-        assert!(!problem.is_reminder() && problem.message.contains("from 10.1.1.3 to 10.1.2.9"));
-        packet.bytes[0] = 1;
-        assert_eq!(ForeignSource::from_packet(&packet), None);
     }
 }

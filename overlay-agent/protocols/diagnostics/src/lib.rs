@@ -25,4 +25,5 @@ pub mod policy_report;
 pub mod problem_board;
 pub mod problem_list;
 pub mod redaction;
+pub mod rejected_senders;
 pub mod trace;

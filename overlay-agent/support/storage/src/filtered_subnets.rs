@@ -12,7 +12,10 @@ const FILE_NAME: &str = "filtered-subnets.json";
 pub fn read(state_dir: &Path) -> Result<Option<SubnetFilter>, StateError> {
     let remedy = "the agent replaces the file when it starts";
     let subnets = atomic_file::read_json(&state_dir.join(FILE_NAME), remedy)?;
-    Ok(subnets.map(|subnets| SubnetFilter { subnets }))
+    Ok(subnets.map(|subnets| SubnetFilter {
+        subnets,
+        ..SubnetFilter::default()
+    }))
 }
 
 /// Replaces the file, or removes it if `filter` is `None`.

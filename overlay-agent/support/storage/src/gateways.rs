@@ -3,12 +3,13 @@
 
 use std::path::Path;
 
-use overlay_dataplane::objects::GatewayTable;
+use overlay_dataplane::objects::{GatewayTable, SubnetFilter};
 use serde::{Deserialize, Serialize};
 
 use super::{StateError, atomic_file};
 
 const TABLE_FILE: &str = "gateway-table.json";
+const FILTER_FILE: &str = "subnet-filter.json";
 const ROUTES_MARKER_FILE: &str = "unreachable-routes";
 
 /// The content of [`TABLE_FILE`].
@@ -29,6 +30,19 @@ pub fn save_table(run_dir: &Path, table: Option<&GatewayTable>) -> Result<(), St
     match table {
         Some(table) => atomic_file::replace_json(&run_dir.join(TABLE_FILE), &TableRecord { table }),
         None => atomic_file::remove(&run_dir.join(TABLE_FILE)),
+    }
+}
+
+/// Reads the last installed subnet filter, including the parts that a boot does not restore. Returns
+/// `None` if the file is missing or damaged.
+pub fn read_filter(run_dir: &Path) -> Option<SubnetFilter> {
+    atomic_file::read_json(&run_dir.join(FILTER_FILE), "").ok()?
+}
+
+pub fn save_filter(run_dir: &Path, filter: Option<&SubnetFilter>) -> Result<(), StateError> {
+    match filter {
+        Some(filter) => atomic_file::replace_json(&run_dir.join(FILTER_FILE), filter),
+        None => atomic_file::remove(&run_dir.join(FILTER_FILE)),
     }
 }
 

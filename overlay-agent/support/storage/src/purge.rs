@@ -60,6 +60,7 @@ const RUN_ENTRIES: &[&str] = &[
     "policies.json",
     "readiness.json",
     "readiness.sock",
+    "subnet-filter.json",
     "sysctls.json",
     "unreachable-routes",
 ];

@@ -66,6 +66,8 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         has_portmap: (routing.gateways.iter()).any(|gateway| has_portmap(plan, gateway)),
         publishes_last: routing.orchestrated.is_some(),
         routed_exceptions: Default::default(),
+        uplinks: plan.underlay.uplink_devices(),
+        has_foreign_nat: plan.underlay.has_foreign_nat,
         marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
         uplink_marks: return_paths::compile(routing, plan.underlay, backend_rules, objects),
@@ -108,10 +110,7 @@ fn gateway_sysctls(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
         let path = format!("net/{family}/conf/{device}/{name}");
         objects.sysctls.insert(path, u8::from(on).to_string());
     };
-    // The endpoints behind any gateway can connect to the services that the host publishes.
-    let mut gateways = plan.desired.routing.gateways.iter();
-    let forwards =
-        gateway.forwards() || gateways.any(|it| !it.ingress.service_addresses.is_empty());
+    let forwards = gateway.has_forwarding_enabled(&plan.desired.routing.gateways);
     set("ipv4", "forwarding", forwards);
     let mut ports = gateway.ports.iter();
     set(

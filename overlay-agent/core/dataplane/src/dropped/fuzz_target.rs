@@ -41,6 +41,10 @@ pub fn dropped(input: &[u8]) -> bool {
         packet_range.start <= inner.start && inner.end <= packet_range.end
     }));
     let flow = Flow::from_frame(inner.unwrap_or(whole), inner.is_none() && packet.bare != 0);
+    let addresses = dropped::network_addresses(whole);
+    assert!(
+        addresses.is_none_or(|(source, destination)| source.is_ipv4() == destination.is_ipv4())
+    );
     // The flow is printed on a terminal, so it must not contain control characters.
     flow.is_some_and(|flow| {
         let Flow {

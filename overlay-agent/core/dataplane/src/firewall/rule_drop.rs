@@ -1,11 +1,11 @@
-//! The reasons for which the rules of the gateway, subnet and flow tables drop a packet. Each reason has
-//! an nftables counter with its name.
+//! The reasons for which the overlay's firewall rules and routes drop a packet. Each reason has an
+//! nftables counter with its name.
 
 use std::{net::IpAddr, time::Duration};
 
 macro_rules! reasons {
     ($($variant:ident = $number:literal, $name:literal, $text:literal;)*) => {
-        /// The numbers are stored in the kernel's record of lost connections, so they never change.
+        /// The numbers are stored in the kernel's samples of lost packets, so they never change.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum RuleDrop {
             $(#[doc = $text] $variant = $number,)*
@@ -40,14 +40,19 @@ reasons! {
     OwnedSubnet = 12, "owned_subnet", "The firewall dropped a packet of an owned subnet that was not part of an egress connection.";
     Diverted = 13, "diverted", "The firewall dropped a packet for a container, because a routing rule sent it to another interface than the gateway.";
     LoopbackCleartext = 14, "cleartext_on_lo", "The firewall dropped a packet of an encrypted network on `lo`, because the packet would have left the host unencrypted.";
+    Unreachable = 15, "unreachable_route", "The overlay's `unreachable` route rejected a packet for a network or a subnet to which this host has no gateway.";
+    ShapedCopy = 16, "shaped_copy", "The firewall dropped the host's copy of a multicast frame from an endpoint with a rate limit. The frame itself was processed as usual.";
+    Translated = 17, "translated_no_egress", "The firewall dropped a packet from a network without egress, after a rule of the host had translated its destination to an address outside that network.";
 }
 
-/// A connection from a gateway or a bridge of this host that a rule has dropped within the last minute.
+/// A sample of the packets from a gateway or a bridge of this host that were dropped within the last minute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LostConnection {
+pub struct LostPacket {
     pub rule: RuleDrop,
     pub source: IpAddr,
     pub destination: IpAddr,
-    /// The remaining lifetime of the record. Each dropped packet renews it.
+    /// The source port of a TCP segment, which tells retransmissions from new connections.
+    pub tcp_port: Option<u16>,
+    /// The remaining lifetime of the sample.
     pub expires_in: Duration,
 }

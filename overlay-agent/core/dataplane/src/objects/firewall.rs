@@ -46,15 +46,16 @@ pub struct Firewall {
 }
 
 /// The arrangement of the rules in `inet overlay`. The layouts of earlier releases are equally safe,
-/// but slower, or harmful in a saved ruleset.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// but are slower, are harmful in a saved ruleset, or lack a counter. Later layouts compare as greater.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FirewallLayout {
-    #[default]
-    Current,
+    V0_3,
+    V0_4,
     /// Releases 0.5 and 0.6.
     V0_6,
-    V0_4,
-    V0_3,
+    V0_7,
+    #[default]
+    Current,
 }
 
 impl Firewall {

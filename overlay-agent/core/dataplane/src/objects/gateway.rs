@@ -48,6 +48,12 @@ pub struct GatewayTable {
     pub publishes_last: bool,
     #[serde(default)]
     pub routed_exceptions: RoutedExceptions,
+    /// The devices behind which no sender counts as local when it loses packets.
+    #[serde(default)]
+    pub uplinks: BTreeSet<String>,
+    /// Whether other software has a NAT chain, so that the host tracks connections anyway.
+    #[serde(default)]
+    pub has_foreign_nat: bool,
 }
 
 /// The addresses that the masquerading for [`RoutedRanges`](crate::routing::RoutedRanges) treats

@@ -3,15 +3,21 @@
 use std::{collections::BTreeSet, fmt};
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
 use super::{Change, Drift};
 
 /// The destinations whose packets may leave the host's IP stack only through a gateway. The filter
 /// runs after routing, so it holds whichever routing rule has selected the route.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubnetFilter {
     /// Empty if the table differs from the file from which the next boot restores it.
     pub subnets: BTreeSet<IpNet>,
+    /// The `subnets` to which no gateway of this host leads. The filter counts the packets that their
+    /// `unreachable` routes reject.
+    pub without_gateway: BTreeSet<IpNet>,
+    /// See [`GatewayTable::uplinks`](super::GatewayTable::uplinks). Empty if `without_gateway` is.
+    pub uplinks: BTreeSet<String>,
 }
 
 impl fmt::Display for Change<(), SubnetFilter> {

@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_cluster::replicated::view::ClusterView;
 use overlay_dataplane::dropped::{self, Flow, is_routine};
-use overlay_diagnostics::blocked_senders::ForeignSource;
 use overlay_ebpf::abi::{DroppedPacket, PeerIndex};
 use overlay_environment::ticks::until_tick;
 use overlay_kernel::bpf::{self, RingBufReader};
@@ -49,31 +48,11 @@ pub(crate) async fn emit_drop_events(
             let now = (reporter.wall_time(), bpf::monotonic_now());
             let others = std::iter::from_fn(|| samples.try_next());
             let packets = std::iter::once(first).chain(others).filter_map(Result::ok);
-            let packets = Vec::from_iter(packets);
-            record_blocked_senders(&machine, &reporter, &packets);
-            for (dropped, time) in aggregate(packets.into_iter(), &machine.view(), now) {
+            for (dropped, time) in aggregate(packets, &machine.view(), now) {
                 reporter
                     .events
                     .push(time, NodeEventKind::Dropped(Box::new(dropped)));
             }
-        }
-    }
-}
-
-/// Records one failure for each endpoint that has lost a packet to the source address check.
-fn record_blocked_senders(machine: &SharedMachine, reporter: &Reporter, packets: &[DroppedPacket]) {
-    let losses = packets.iter().filter_map(ForeignSource::from_packet);
-    let losses = BTreeMap::from_iter(losses.map(|it| ((it.vni, it.mac), it)));
-    let view = machine.view();
-    for ((vni, mac), loss) in losses {
-        let problem = machine.read(|machine| {
-            let mut endpoints = machine.endpoints().iter();
-            let endpoint = endpoints.find(|it| it.vni.get() == vni && it.mac == mac)?;
-            Some(loss.problem(endpoint, view.networks.get(&endpoint.vni)?.name.as_str()))
-        });
-        if let Some(problem) = problem {
-            let (key, now) = (format!("{vni} {mac}"), machine.clock.now());
-            reporter.failures.lock().record_failure(&key, problem, now);
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, io};
 
-pub use overlay_firewall::drops::lost_connections;
+pub use overlay_firewall::drops::lost_packets;
 use overlay_firewall::{self as firewall, FirewallCounters};
 use serde::Serialize;
 
@@ -52,27 +52,17 @@ pub async fn read() -> Result<Vec<KernelDropCounter>, DropCountersError> {
         Err(_) if !firewall::is_nft_available().await => None,
         result => result?,
     };
-    let mut drops = collect_counters(errors, firewall);
-    if firewall.is_some() {
-        let by_rule = firewall::drops::counters().await?.into_iter();
-        drops.extend(by_rule.map(|(reason, count)| KernelDropCounter {
-            counter: reason.name().to_owned(),
-            packets: Some(count.packets),
-            bytes: Some(count.bytes),
-            text: reason.text(),
-        }));
-    }
-    Ok(drops)
+    Ok(collect_counters(errors, firewall))
 }
 
 /// Returns the drop counters of the XFRM block policies and of the overlay's firewall rules, even
-/// if they are zero, followed by the nonzero XFRM error counters.
+/// if they are zero, followed by the other counters that are not zero.
 fn collect_counters(
     mut errors: BTreeMap<String, u64>,
     firewall: Option<FirewallCounters>,
 ) -> Vec<KernelDropCounter> {
-    let injected = firewall.map(|counters| counters.local_injection);
-    let stray = firewall.map(|counters| counters.stray);
+    let injected = firewall.as_ref().map(|counters| counters.local_injection);
+    let stray = firewall.as_ref().map(|counters| counters.stray);
     let mut drops = vec![
         KernelDropCounter {
             counter: BLOCK_POLICY.to_owned(),
@@ -96,7 +86,7 @@ fn collect_counters(
                  attached.",
         },
     ];
-    let cleartext = firewall.and_then(|counters| counters.cleartext);
+    let cleartext = firewall.as_ref().and_then(|counters| counters.cleartext);
     drops.extend(cleartext.map(|count| KernelDropCounter {
         counter: CLEARTEXT.to_owned(),
         packets: Some(count.packets),
@@ -104,6 +94,13 @@ fn collect_counters(
         text: "The firewall dropped a packet of an encrypted network, because the packet would \
              have left the host unencrypted. This check is used when other software shares the \
              VXLAN port.",
+    }));
+    let by_rule = firewall.into_iter().flat_map(|counters| counters.by_rule);
+    drops.extend(by_rule.map(|(reason, count)| KernelDropCounter {
+        counter: reason.name().to_owned(),
+        packets: Some(count.packets),
+        bytes: Some(count.bytes),
+        text: reason.text(),
     }));
     let occurred = errors.into_iter().filter(|(_, packets)| *packets > 0);
     drops.extend(occurred.map(|(counter, packets)| KernelDropCounter {
@@ -117,6 +114,8 @@ fn collect_counters(
 
 #[cfg(test)]
 mod tests {
+    use overlay_dataplane::firewall::rule_drop::RuleDrop;
+
     use super::*;
 
     fn packets(drops: &[KernelDropCounter]) -> Vec<(&str, Option<u64>)> {
@@ -139,6 +138,7 @@ mod tests {
             local_injection: count(2, 120),
             stray: count(1, 60),
             cleartext: None,
+            by_rule: vec![(RuleDrop::NoEgress, count(4, 240))],
         };
         let drops = collect_counters(errors.into(), Some(counters));
         assert_eq!(
@@ -147,6 +147,7 @@ mod tests {
                 (BLOCK_POLICY, Some(0)),
                 (LOCAL_INJECTION, Some(2)),
                 (STRAY, Some(1)),
+                ("no_egress", Some(4)),
                 ("XfrmInStateProtoError", Some(3)),
             ]
         );

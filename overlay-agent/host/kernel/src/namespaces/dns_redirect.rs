@@ -27,6 +27,9 @@ use tokio::task::spawn_blocking;
 
 const REDIRECT_TABLE: &str = "overlay_dns";
 const NAMES_TABLE: &str = "overlay_names";
+/// The counters of the responses and of the queries that [`NAMES_TABLE`] drops.
+const UNKNOWN_NAME: &str = "unknown_name";
+const NO_EGRESS: &str = "no_egress";
 const OUTPUT: &str = "output";
 const INPUT: &str = "input";
 const ZONE: &str = "before_tracking";
@@ -191,12 +194,16 @@ fn names_table(spec: DnsRedirectSpec, allowed: &AllowedNames) -> Batch {
         .payload(Header::TRANSPORT, 10, 2)
         .and([0x80, 0x0f])
         .equals([0x80, 0x03])
+        .then(Expression::NamedCounter(UNKNOWN_NAME.into()))
         .verdict(Verdict::Drop);
     let table = TableId::new(Family::IPV4, NAMES_TABLE);
     let mut batch = Batch::default();
     // Replace any table that a previous agent left behind.
     batch.destroy_table(&table);
     batch.add_table(&table, 0);
+    for counter in [UNKNOWN_NAME, NO_EGRESS] {
+        batch.add_counter(&table, counter, (0, 0));
+    }
     let base = BaseChain::new("filter", Hook::INPUT, 0);
     batch.add_base_chain(&table, INPUT, base);
     batch.add_rule(&table, &rule.build(INPUT), Position::Last);
@@ -235,7 +242,8 @@ fn query_filter(spec: DnsRedirectSpec, names: &BTreeSet<String>) -> Vec<RuleBuil
         }
         rules.push(query.verdict(Verdict::Accept));
     }
-    rules.push(rule().verdict(Verdict::Drop));
+    let others = rule().then(Expression::NamedCounter(NO_EGRESS.into()));
+    rules.push(others.verdict(Verdict::Drop));
     rules
 }
 

@@ -9,12 +9,14 @@ use std::{io, net::Ipv4Addr};
 use overlay_ebpf::packet::ip_protocol::SCTP;
 use overlay_firewall::nftables::NftablesSocket;
 use overlay_nftables::{
-    BaseChain, Batch, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP, Verdict,
+    BaseChain, Batch, Expression, Family, Hook, Position, RuleBuilder, Side, TCP, TableId, UDP,
+    Verdict,
 };
 use overlay_primitives::address::family::Family as IpFamily;
 
 const TABLE: &str = "overlay_ingress";
 const INPUT: &str = "input";
+const COUNTER: &str = "unencrypted_ingress";
 
 /// Drops the TCP and UDP packets that arrive for `address` in the calling thread's network
 /// namespace, and the SCTP packets if `drops_sctp` is set. Replaces the rules of an earlier call.
@@ -23,11 +25,13 @@ pub fn install(address: Ipv4Addr, drops_sctp: bool) -> io::Result<()> {
     let mut batch = Batch::default();
     batch.destroy_table(&table);
     batch.add_table(&table, 0);
+    batch.add_counter(&table, COUNTER, (0, 0));
     batch.add_base_chain(&table, INPUT, BaseChain::new("filter", Hook::INPUT, 0));
     for protocol in [TCP, UDP].into_iter().chain(drops_sctp.then_some(SCTP)) {
         let rule = RuleBuilder::for_family(IpFamily::V4)
             .address_is(Side::Destination, address.into())
             .protocol(protocol)
+            .then(Expression::NamedCounter(COUNTER.into()))
             .verdict(Verdict::Drop);
         batch.add_rule(&table, &rule.build(INPUT), Position::Last);
     }

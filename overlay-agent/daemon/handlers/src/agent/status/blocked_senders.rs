@@ -1,38 +1,85 @@
-//! Finds out who has sent the connections that the overlay's firewall rules have dropped.
+//! Finds out who has sent the packets that the overlay's rules, routes and source checks have dropped.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, path::PathBuf};
 
 use ipnet::IpNet;
 use overlay_api::status::{Drop, Problem};
 use overlay_dataplane::firewall::rule_drop::RuleDrop;
-use overlay_diagnostics::blocked_senders::{Sender, lasting_losses};
+use overlay_diagnostics::{
+    blocked_senders::{Sender, lasting_losses},
+    rejected_senders,
+};
+use overlay_ebpf::abi::{DropReason, RejectedSender};
 use overlay_kernel::{
-    counters::drops::lost_connections,
+    bpf,
+    counters::drops::lost_packets,
     devices::links::{self, LinkDevice, LinkKind},
     routing::routes,
     rtnl::Handle,
 };
 use overlay_node_runtime::NodeRuntime;
+use tokio::task::spawn_blocking;
 
-/// Maximum number of senders and rules in one status. Those with the most losses come first.
+/// Maximum number of senders and rules in one status, of which reminders get the last places.
 const MAX_PROBLEMS: usize = 8;
 
-/// Reads the kernel's record of lost connections only if `drops` shows that a rule has dropped packets.
+/// Reads a record of the kernel only if `drops` shows that it can have entries.
 pub(super) async fn problems(
     runtime: &NodeRuntime,
+    pins: PathBuf,
     drops: &[Drop],
 ) -> anyhow::Result<Vec<Problem>> {
-    let has_dropped = |rule: &RuleDrop| drops.iter().any(|it| it.reason == rule.name());
-    if !RuleDrop::ALL.iter().any(has_dropped) {
-        return Ok(Vec::new());
+    let has_dropped = |reason: &str| drops.iter().any(|it| it.reason == reason);
+    let mut problems = Vec::new();
+    if (RuleDrop::ALL.iter().map(|it| it.name())).any(has_dropped) {
+        problems.extend(firewall_problems(runtime).await?);
     }
-    let losses = lasting_losses(lost_connections().await?);
+    if (RejectedSender::REASONS
+        .iter()
+        .copied()
+        .map(DropReason::name))
+    .any(has_dropped)
+    {
+        problems.extend(source_check_problems(runtime, pins).await?);
+    }
+    problems.sort_by_key(Problem::is_reminder);
+    problems.truncate(MAX_PROBLEMS);
+    Ok(problems)
+}
+
+async fn source_check_problems(
+    runtime: &NodeRuntime,
+    pins: PathBuf,
+) -> anyhow::Result<Vec<Problem>> {
+    let senders = spawn_blocking(move || bpf::rejected_senders(&pins)).await??;
+    let (view, endpoints, now) = (runtime.view(), runtime.endpoints(), bpf::monotonic_now());
+    let lasting = (senders.iter()).filter(|(_, frames)| rejected_senders::is_lasting(frames, now));
+    let problems = lasting.filter_map(|(sender, frames)| {
+        let mut local = endpoints.iter();
+        let endpoint = local.find(|it| it.vni.get() == sender.vni && it.mac.0 == sender.mac)?;
+        let network = view.networks.get(&endpoint.vni)?.name.as_str();
+        rejected_senders::problem(sender, frames, endpoint, network)
+    });
+    Ok(problems.collect())
+}
+
+async fn firewall_problems(runtime: &NodeRuntime) -> anyhow::Result<Vec<Problem>> {
+    let losses = lasting_losses(lost_packets().await?);
     if losses.is_empty() {
         return Ok(Vec::new());
     }
     let (view, endpoints) = (runtime.view(), runtime.endpoints());
     let bridged = bridged_subnets(runtime).await?;
     let identify = |source: IpAddr| {
+        let mut routers = endpoints.iter().filter(|it| !it.is_gateway());
+        if let Some(router) =
+            routers.find(|it| it.exposed.owns.iter().any(|lan| lan.contains(&source)))
+        {
+            return Some(Sender::Endpoint {
+                network: view.networks.get(&router.vni)?.name.as_str(),
+                name: &router.name,
+            });
+        }
         let mut networks = view.networks.values();
         let Some(network) =
             networks.find(|it| it.subnets.values().any(|own| own.is_usable(source)))
@@ -56,7 +103,7 @@ pub(super) async fn problems(
     let problems = losses
         .iter()
         .filter_map(|it| it.problem(identify(it.source)?));
-    Ok(problems.take(MAX_PROBLEMS).collect())
+    Ok(problems.collect())
 }
 
 /// Returns the subnets of the bridges that connect only containers and virtual machines, each with the

@@ -246,12 +246,13 @@ impl StatusReporter {
         });
         problems.extend(self.findings(&runtime, &node).into_iter().map(resolve));
         problems.extend(runtime.failing_requests());
-        match blocked_senders::problems(&runtime, &status.drops).await {
+        let pins = self.counters.pins().to_owned();
+        match blocked_senders::problems(&runtime, pins, &status.drops).await {
             Ok(blocked) => problems.extend(blocked),
             Err(error) => problems.push(unreadable_counters(&error)),
         }
         let unanswered = self.dns.iter().flat_map(|it| it.forwarding_failures());
-        problems.extend(unanswered.map(|it| Problem::of(ProblemCode::DNS_FORWARDING_FAILED, it)));
+        problems.extend(unanswered.map(resolve));
         if let Some(reason) = &node.eviction_reason {
             // The key rotation's alarm reports the same removal, without its reason.
             problems.retain(|it| it.code != ProblemCode::NODE_REMOVED);
