@@ -42,6 +42,9 @@ impl Underlay {
     pub(super) fn new(prefix: &str, spec: &Spec) -> Result<Self> {
         let netns = Netns::new(&format!("{prefix}-wire"))?;
         disable_dad(&netns)?;
+        // Each node gets a small table of TCP sockets, because it is created from this namespace.
+        // Every read of `/proc/net/tcp` would otherwise walk the large table of the whole machine.
+        netns.set_sysctl("net/ipv4/tcp_child_ehash_entries", "8192")?;
         match spec.topology {
             Topology::Switch => create_bridge(&netns, BRIDGE, spec.mtu)?,
             Topology::Router => {
@@ -84,7 +87,8 @@ impl Underlay {
         node: &NodeSpec,
         spec: &Spec,
     ) -> Result<Netns> {
-        let netns = Netns::new(&format!("{prefix}-n{index}"))?;
+        let name = format!("{prefix}-n{index}");
+        let netns = self.netns.enter(|| Netns::new(&name))??;
         disable_dad(&netns)?;
         if self.topology == Topology::Cable {
             return self.attach_to_cable(netns, index, node, spec);
