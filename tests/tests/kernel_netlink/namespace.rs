@@ -35,16 +35,21 @@ impl Namespace {
 
     /// Runs a command in the namespace and returns its stdout. Panics if the command fails.
     pub fn command(&self, line: &str) -> String {
-        command(&format!("nsenter --net={} {line}", self.path()))
+        self.enter(|| command(line))
     }
 
-    /// Reads a file on a thread in the namespace, without the delay of starting a process.
     pub fn read(&self, path: &str) -> String {
-        let read = || {
+        self.enter(|| fs::read_to_string(path).expect(path))
+    }
+
+    /// Runs `work` on a thread in the namespace. Starting `nsenter` would be slow in a guest.
+    fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let run = || {
             move_into_link_name_space(self.0.as_fd(), None).expect("enter the namespace");
-            fs::read_to_string(path).expect(path)
+            work()
         };
-        thread::scope(|scope| scope.spawn(read).join()).expect("read a file")
+        let result = thread::scope(|scope| scope.spawn(run).join());
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     pub fn json(&self, line: &str) -> Value {
