@@ -47,6 +47,11 @@ describe_files() {
     find "$@" ! -type d -printf '%p %m %U:%G %s %T@ %l\n' | sort
 }
 
+# read_sysctls DIRECTORY...: prints `PATH:VALUE` for the settings below /proc/sys/net, faster than sysctl(8).
+read_sysctls() {
+    (cd /proc/sys/net && grep --recursive --no-messages '' "$@") || true
+}
+
 # retry COMMAND...: repeats a command for up to a minute, until it succeeds.
 retry() {
     deadline=$(($(date +%s) + 60))

@@ -18,6 +18,6 @@ END
     # The kernel lists neighbours in the order of a hash table, which changes when the table grows.
     { ip neighbour | grep -E 'PERMANENT|managed'; ip neighbour show proxy; } | sort
     nft --stateless list ruleset 2> /dev/null
-    sysctl net.ipv4 net.ipv6 net.core net.bridge 2> /dev/null | grep -vE "\.($borrowed_sysctls) = "
+    read_sysctls ipv4 ipv6 core bridge | grep -vE "/($borrowed_sysctls):"
     describe_files /etc /opt /run/docker /usr/lib/cni /usr/lib/netavark /usr/lib/sysctl.d /usr/lib/systemd/network
 }
