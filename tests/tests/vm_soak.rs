@@ -47,7 +47,7 @@ const DESCRIPTOR_TOLERANCE: u64 = 2;
 
 #[test]
 fn one_round_sends_no_cleartext_leaks_no_kernel_object_and_loses_no_connection() -> Result<()> {
-    let mut soak = Soak::start()?;
+    let mut soak = Soak::start(Spec::new())?;
     soak.round(1).with_context(|| soak.cluster.diagnostics())?;
     soak.finish()
 }
@@ -59,7 +59,8 @@ fn rotations_churn_and_killed_agents_leak_nothing_and_lose_no_connection() -> Re
         Ok(minutes) => minutes.parse().context("parse OVERLAY_SOAK_MINUTES")?,
         Err(_) => 30,
     };
-    let mut soak = Soak::start()?;
+    // The agent's buffers, and so its memory, depend on the sizes of the maps.
+    let mut soak = Soak::start(Spec::new().default_map_sizes())?;
     let started = Instant::now();
     let (mut memory, mut descriptors) = (Vec::new(), Vec::new());
     let mut rounds = 0;
@@ -135,14 +136,14 @@ struct Soak {
 }
 
 impl Soak {
-    fn start() -> Result<Self> {
+    fn start(spec: Spec) -> Result<Self> {
         let node = |index| {
             NodeSpec::new()
                 .container(&format!("client-{index}"), &[])
                 .container(&format!("web-{index}"), &[])
         };
-        let spec = NODES.map(node).into_iter().fold(Spec::new(), Spec::node);
-        let mut cluster = Cluster::with_managers(spec.default_map_sizes(), 3)?;
+        let spec = NODES.map(node).into_iter().fold(spec, Spec::node);
+        let mut cluster = Cluster::with_managers(spec, 3)?;
         let capture = cluster.lab.capture()?;
         cluster.create_network("blue", &["--opt=encrypted", "--subnet=10.0.9.0/24"])?;
         let (web, jobs) = (
