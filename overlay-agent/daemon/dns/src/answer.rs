@@ -83,10 +83,14 @@ impl Query {
 
     /// Returns a query for the root's name servers, which every working resolver can answer.
     pub fn to_root_query(&self) -> Self {
-        Self {
+        let mut root = Self {
             question: Question::query(Name::root(), RecordType::NS),
+            names_incomplete: false,
             ..self.clone()
-        }
+        };
+        // Many resolvers refuse a query without this flag.
+        root.metadata.recursion_desired = true;
+        root
     }
 
     pub fn transport(&self) -> Transport {

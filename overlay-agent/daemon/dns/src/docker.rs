@@ -21,7 +21,10 @@ use overlay_kernel::namespaces::{
     netns_worker::NetnsWorker,
 };
 use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpSocket, UdpSocket};
+use tokio::{
+    net::{TcpSocket, UdpSocket},
+    sync::watch,
+};
 
 use super::{
     answer::{Query, Transport},
@@ -76,6 +79,8 @@ pub fn open(allowed: AllowedNames) -> Result<(StdSockets, DnsRedirect, Netns), S
 pub struct DockerDnsServer {
     netns: Arc<Netns>,
     netns_worker: NetnsWorker,
+    /// Dropping this sender cancels the pending queries, which would keep the namespace alive.
+    lifetime: watch::Sender<()>,
 }
 
 impl DockerDnsServer {
@@ -83,24 +88,36 @@ impl DockerDnsServer {
         Self {
             netns: Arc::new(netns),
             netns_worker,
+            lifetime: watch::Sender::new(()),
         }
     }
 
     /// Forwards `query` to Docker's DNS server and returns the response to send to the client.
-    pub async fn query(&self, query: &Query) -> io::Result<Vec<u8>> {
-        let transport = query.transport();
-        let opened = self
-            .netns_worker
-            .run(&self.netns, move || marked_socket(transport));
-        let socket = opened
-            .await
-            .map_err(|error: NetnsError| io::Error::other(error))??;
-        let socket = match transport {
-            Transport::Udp => QuerySocket::Udp(UdpSocket::from_std(socket.into())?),
-            Transport::Tcp => QuerySocket::Tcp(TcpSocket::from_std_stream(socket.into())),
-        };
-        exchange(query, socket, super::ADDRESS.into()).await
+    /// Returns `None` if this client is dropped first.
+    pub fn query(&self, query: Query) -> impl Future<Output = Option<io::Result<Vec<u8>>>> + use<> {
+        let (netns, worker) = (Arc::clone(&self.netns), self.netns_worker.clone());
+        let mut lifetime = self.lifetime.subscribe();
+        async move {
+            tokio::select! {
+                biased;
+                _dropped = lifetime.changed() => None,
+                response = query_in(&netns, &worker, &query) => Some(response),
+            }
+        }
     }
+}
+
+async fn query_in(netns: &Arc<Netns>, worker: &NetnsWorker, query: &Query) -> io::Result<Vec<u8>> {
+    let transport = query.transport();
+    let opened = worker.run(netns, move || marked_socket(transport));
+    let socket = opened
+        .await
+        .map_err(|error: NetnsError| io::Error::other(error))??;
+    let socket = match transport {
+        Transport::Udp => QuerySocket::Udp(UdpSocket::from_std(socket.into())?),
+        Transport::Tcp => QuerySocket::Tcp(TcpSocket::from_std_stream(socket.into())),
+    };
+    exchange(query, socket, super::ADDRESS.into()).await
 }
 
 fn marked_socket(transport: Transport) -> io::Result<Socket> {

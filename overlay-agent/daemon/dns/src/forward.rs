@@ -18,6 +18,8 @@ use std::{
 };
 
 use hickory_proto::op::{Query as Question, ResponseCode};
+use overlay_node_runtime::clock::MonotonicClock;
+use overlay_primitives::diagnostic::{Finding, ProblemCode, REMEDY};
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
@@ -29,7 +31,7 @@ use super::{
     docker::DockerDnsServer,
     exchange::{QuerySocket, exchange},
     own_servers::OwnServers,
-    upstream_failures::UpstreamFailures,
+    upstream_failures::{Outcome, UpstreamFailures},
 };
 
 /// Concurrency limits and timeouts for forwarded DNS queries.
@@ -70,32 +72,44 @@ pub struct Forwarder {
     docker_failures: UpstreamFailures,
 }
 
-fn is_answer(response: &Option<Vec<u8>>) -> bool {
-    (response.as_ref()).is_some_and(|it| !Query::is_upstream_failure(it))
+fn outcome_of(response: Option<&[u8]>) -> Outcome {
+    match response.is_none_or(Query::is_upstream_failure) {
+        true => Outcome::Failed,
+        false => Outcome::Answered,
+    }
 }
 
 impl Forwarder {
     pub fn new(resolvers: Vec<SocketAddr>, limits: ForwardLimits) -> Self {
+        let clock = MonotonicClock::start();
         Self {
             permits: Semaphore::new(limits.max_in_flight),
             limits,
             resolvers: Mutex::new(resolvers.into()),
             preferred: AtomicUsize::new(0),
             in_flight: Mutex::default(),
-            host_failures: UpstreamFailures::default(),
-            docker_failures: UpstreamFailures::default(),
+            host_failures: UpstreamFailures::new(clock),
+            docker_failures: UpstreamFailures::new(clock),
         }
     }
 
     /// Describes each upstream that has stopped responding.
-    pub fn failures(&self) -> Vec<String> {
+    pub fn failures(&self) -> Vec<Finding> {
         let host = self.host_failures.lasting().map(|count| {
             let resolvers = Vec::from_iter(self.resolvers.lock().iter().map(ToString::to_string));
             let resolvers = resolvers.join(", ");
-            format!("the DNS servers {resolvers} have not answered the last {count} queries of containers")
+            let text = format_args!(
+                "the DNS servers {resolvers} have not answered the last {count} queries of containers"
+            );
+            Finding::new(ProblemCode::DNS_FORWARDING_FAILED, text)
         });
         let docker = self.docker_failures.lasting().map(|count| {
-            format!("Docker's DNS server has not responded to the last {count} queries for names outside the overlay")
+            let text = format_args!(
+                "Docker's DNS server and its upstream servers have not answered the last {count} \
+                 queries for names outside the overlay{REMEDY}check the servers in the containers' \
+                 `--dns`, in `dns` of Docker's daemon.json, or in the host's /etc/resolv.conf"
+            );
+            Finding::new(ProblemCode::DNS_FORWARDING_FAILED, text)
         });
         host.into_iter().chain(docker).collect()
     }
@@ -116,26 +130,33 @@ impl Forwarder {
     /// responds. Returns `None` if even the error response cannot be encoded.
     pub async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
         let resolvers = Arc::clone(&self.resolvers.lock());
-        let open = |resolver| QuerySocket::in_host_netns(query.transport(), resolver);
         let response = async {
-            let response = self
-                .query_in_turn(query, &resolvers, &self.preferred, open)
-                .await;
+            let response = query_host(&self.limits, query, &resolvers, &self.preferred).await;
             // A host without resolvers is not meant to resolve other names.
             if !resolvers.is_empty() {
-                self.host_failures
-                    .record(query.question(), is_answer(&response));
-            }
-            if !is_answer(&response) && self.host_failures.needs_second_opinion() {
-                let root = query.to_root_query();
-                let response = self
-                    .query_in_turn(&root, &resolvers, &self.preferred, open)
-                    .await;
-                self.host_failures
-                    .record(root.question(), is_answer(&response));
+                let outcome = outcome_of(response.as_deref());
+                (self.host_failures).record(query.question(), outcome, || self.probe_host(query));
             }
             response
         };
+        self.with_limits(query, response).await
+    }
+
+    /// Queries the host's resolvers for the root zone, over the transport of the `failed` query.
+    fn probe_host(&self, failed: &Query) -> impl Future<Output = Option<Outcome>> + use<> {
+        let (limits, root) = (self.limits.clone(), failed.to_root_query());
+        let resolvers = Arc::clone(&self.resolvers.lock());
+        let first = AtomicUsize::new(self.preferred.load(Ordering::Relaxed));
+        async move {
+            let response = query_host(&limits, &root, &resolvers, &first).await;
+            Some(outcome_of(response.as_deref()))
+        }
+    }
+
+    /// Like [`Self::forward`], but for a client whose failures the status does not report.
+    pub async fn forward_unreported(&self, query: &Query) -> Option<Vec<u8>> {
+        let resolvers = Arc::clone(&self.resolvers.lock());
+        let response = query_host(&self.limits, query, &resolvers, &self.preferred);
         self.with_limits(query, response).await
     }
 
@@ -146,8 +167,7 @@ impl Forwarder {
         let limit = self.limits.max_per_question;
         let _guard = InFlightGuard::try_acquire(&self.in_flight, query.question(), limit)?;
         let (resolvers, first) = (Arc::clone(&self.resolvers.lock()), AtomicUsize::new(0));
-        let open = |resolver| QuerySocket::in_host_netns(query.transport(), resolver);
-        self.query_in_turn(query, &resolvers, &first, open).await
+        query_host(&self.limits, query, &resolvers, &first).await
     }
 
     pub fn is_in_flight(&self, question: &Question) -> bool {
@@ -162,30 +182,57 @@ impl Forwarder {
         servers: &[SocketAddr],
     ) -> Option<Vec<u8>> {
         let open = |server| own.open(query.transport(), server);
-        let response = self.query_in_turn(query, servers, &own.preferred, open);
+        let response = query_in_turn(&self.limits, query, servers, &own.preferred, open);
         self.with_limits(query, response).await
     }
 
     /// Forwards `query` to Docker's DNS server and returns the response, or SERVFAIL on failure.
     /// Returns `None` if even the error response cannot be encoded.
+    ///
+    /// Docker's server is meant to fail for a container without egress, so only the queries of a
+    /// container that `has_egress` count for [`Self::failures`].
     pub async fn forward_to_docker(
         &self,
         query: &Query,
         server: &DockerDnsServer,
+        has_egress: bool,
     ) -> Option<Vec<u8>> {
+        let send = |query: &Query| server.query(query.clone());
+        self.forward_with_one_attempt(query, send, has_egress).await
+    }
+
+    /// Implements [`Self::forward_to_docker`], with `send` in place of [`DockerDnsServer::query`].
+    async fn forward_with_one_attempt<F>(
+        &self,
+        query: &Query,
+        send: impl Fn(&Query) -> F,
+        has_egress: bool,
+    ) -> Option<Vec<u8>>
+    where
+        F: Future<Output = Option<io::Result<Vec<u8>>>> + Send + 'static,
+    {
+        // Docker's server tries several upstream resolvers itself, so it gets the total timeout.
+        let limit = self.limits.total_timeout;
+        let attempt = |query: &Query| {
+            let sent = timeout(limit, send(query));
+            async { (sent.await).unwrap_or_else(|elapsed| Some(Err(elapsed.into()))) }
+        };
+        let probe = || {
+            let root = attempt(&query.to_root_query());
+            async { Some(outcome_of(root.await?.ok().as_deref())) }
+        };
         let response = async {
-            // Docker's server tries several upstream resolvers itself, so it gets the total
-            // timeout.
-            match timeout(self.limits.total_timeout, server.query(query)).await {
-                Ok(Ok(response)) => {
-                    self.docker_failures.clear();
-                    return Some(response);
-                }
-                Ok(Err(error)) => tracing::debug!("query to Docker's DNS server failed: {error}"),
-                Err(_) => tracing::debug!("query to Docker's DNS server timed out"),
+            let response = (attempt(query).await?)
+                .inspect_err(|error| {
+                    tracing::debug!("query to Docker's DNS server failed: {error}")
+                })
+                .ok();
+            // A host without resolvers is not meant to resolve other names.
+            if has_egress && !self.resolvers.lock().is_empty() {
+                let outcome = outcome_of(response.as_deref());
+                (self.docker_failures).record(query.question(), outcome, probe);
             }
-            self.docker_failures.record(query.question(), false);
-            None
+            response
         };
         self.with_limits(query, response).await
     }
@@ -220,43 +267,54 @@ impl Forwarder {
         };
         response.await.or_else(failure)
     }
+}
 
-    /// Tries each resolver, starting at the index `preferred`, on a socket from `open`.
-    async fn query_in_turn<F: Future<Output = io::Result<QuerySocket>>>(
-        &self,
-        query: &Query,
-        resolvers: &[SocketAddr],
-        preferred: &AtomicUsize,
-        open: impl Fn(SocketAddr) -> F,
-    ) -> Option<Vec<u8>> {
-        let end = Instant::now() + self.limits.total_timeout;
-        let first = preferred.load(Ordering::Relaxed);
-        let mut last_failure = None;
-        for step in 0..resolvers.len() {
-            let index = (first + step) % resolvers.len();
-            let deadline = end.min(Instant::now() + self.limits.resolver_timeout);
-            let attempt = async {
-                let socket = open(resolvers[index]).await?;
-                exchange(query, socket, resolvers[index]).await
-            };
-            match timeout_at(deadline, attempt).await {
-                Ok(Ok(response)) if Query::is_upstream_failure(&response) => {
-                    last_failure = Some(response)
-                }
-                Ok(Ok(response)) => {
-                    preferred.store(index, Ordering::Relaxed);
-                    return Some(response);
-                }
-                Ok(Err(error)) => {
-                    tracing::debug!(resolver = %resolvers[index], "query to the upstream resolver failed: {error}");
-                }
-                Err(_) => {
-                    tracing::debug!(resolver = %resolvers[index], "query to the upstream resolver timed out")
-                }
+/// Like [`query_in_turn`], from the agent's network namespace.
+async fn query_host(
+    limits: &ForwardLimits,
+    query: &Query,
+    resolvers: &[SocketAddr],
+    preferred: &AtomicUsize,
+) -> Option<Vec<u8>> {
+    let open = |resolver| QuerySocket::in_host_netns(query.transport(), resolver);
+    query_in_turn(limits, query, resolvers, preferred, open).await
+}
+
+/// Tries each resolver, starting at the index `preferred`, on a socket from `open`.
+async fn query_in_turn<F: Future<Output = io::Result<QuerySocket>>>(
+    limits: &ForwardLimits,
+    query: &Query,
+    resolvers: &[SocketAddr],
+    preferred: &AtomicUsize,
+    open: impl Fn(SocketAddr) -> F,
+) -> Option<Vec<u8>> {
+    let end = Instant::now() + limits.total_timeout;
+    let first = preferred.load(Ordering::Relaxed);
+    let mut last_failure = None;
+    for step in 0..resolvers.len() {
+        let index = (first + step) % resolvers.len();
+        let deadline = end.min(Instant::now() + limits.resolver_timeout);
+        let attempt = async {
+            let socket = open(resolvers[index]).await?;
+            exchange(query, socket, resolvers[index]).await
+        };
+        match timeout_at(deadline, attempt).await {
+            Ok(Ok(response)) if Query::is_upstream_failure(&response) => {
+                last_failure = Some(response)
+            }
+            Ok(Ok(response)) => {
+                preferred.store(index, Ordering::Relaxed);
+                return Some(response);
+            }
+            Ok(Err(error)) => {
+                tracing::debug!(resolver = %resolvers[index], "query to the upstream resolver failed: {error}");
+            }
+            Err(_) => {
+                tracing::debug!(resolver = %resolvers[index], "query to the upstream resolver timed out")
             }
         }
-        last_failure
     }
+    last_failure
 }
 
 /// Counts one in-flight query against the per-question limit until dropped.

@@ -61,7 +61,7 @@ impl HostForwarder {
 
     pub(super) async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
         if self.is_only_server {
-            return self.forwarder.forward(query).await;
+            return self.forwarder.forward_unreported(query).await;
         }
         let response = match &self.loop_probe {
             Some(probe) => self.forward_unless_looping(query, probe).await,

@@ -13,7 +13,7 @@
 //! - [`sockets`]: opens the sockets in a container's network namespace
 //! - [`serve`]: serves queries on those sockets
 //! - [`forward`] and [`exchange`]: query upstream servers
-//! - [`upstream_failures`]: counts the queries that they leave unanswered
+//! - [`upstream_failures`]: detects an upstream that has stopped working
 //! - [`host`]: forwards the queries of the host's own processes
 //! - [`own_servers`]: reaches the upstream servers that are requested for one container
 //! - [`docker`]: cooperates with Docker's embedded DNS server
@@ -49,6 +49,7 @@ use overlay_dataplane::desired::NetnsRef;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_environment::ticks::until_tick;
 pub use overlay_node::dns_names as names;
+use overlay_primitives::diagnostic::Finding;
 use parking_lot::Mutex;
 use tokio::{
     sync::Mutex as AsyncMutex,
@@ -218,7 +219,7 @@ impl Dns {
     }
 
     /// Describes each upstream that has stopped responding to the containers' queries.
-    pub fn forwarding_failures(&self) -> Vec<String> {
+    pub fn forwarding_failures(&self) -> Vec<Finding> {
         self.shared.forwarder.failures()
     }
 

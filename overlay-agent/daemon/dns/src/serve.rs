@@ -329,7 +329,9 @@ impl ResolverContext {
             }
             // The container may have gained egress since the last update.
             self.update_docker_filter();
-            return forwarder.forward_to_docker(query, server).await;
+            let names = Arc::clone(&self.shared.names.lock());
+            let has_egress = names.forwarding(&scope.endpoints, true) == DnsForwarding::Allowed;
+            return forwarder.forward_to_docker(query, server, has_egress).await;
         }
         let own = self.own_servers().await;
         let (all, inside) = (&own.requested.servers, &own.requested.from_container);

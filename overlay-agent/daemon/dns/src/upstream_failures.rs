@@ -1,81 +1,117 @@
-//! Counts the forwarded queries that an upstream has left unanswered, for the status.
+//! Decides from the forwarded queries whether an upstream has stopped working, for the status.
+//!
+//! Failed queries do not prove that, because the servers of the queried domains may be the cause. A
+//! background task therefore probes the upstream with a query for the root zone.
 
-use hickory_proto::{op::Query as Question, rr::Name};
+use std::time::Duration;
+
+use hickory_proto::op::Query as Question;
+use overlay_node_runtime::clock::MonotonicClock;
 use overlay_primitives::{
     diagnostic::{FailureStreak, ProblemCode},
     time::Instant,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::task::JoinSet;
 
 const CODE: &ProblemCode = &ProblemCode::DNS_FORWARDING_FAILED;
+/// Number of failed queries in a row after which the upstream is probed.
+const FAILURES_BEFORE_PROBE: u64 = 3;
+/// Minimum time between the starts of two probes. It is below the problem's delay, so that a streak
+/// has had a probe when it is due.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
-struct Streak {
-    failures: FailureStreak,
-    /// The last two labels of the first name. `None` once another domain has failed too.
-    only_domain: Option<Name>,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Answered,
+    /// The response is missing, or reports a failure of the server.
+    Failed,
 }
 
 #[derive(Debug)]
 pub struct UpstreamFailures {
-    started: tokio::time::Instant,
-    streak: Mutex<Option<Streak>>,
+    clock: MonotonicClock,
+    state: Mutex<State>,
 }
 
-impl Default for UpstreamFailures {
-    fn default() -> Self {
-        Self {
-            started: tokio::time::Instant::now(),
-            streak: Mutex::default(),
-        }
-    }
+#[derive(Debug, Default)]
+struct State {
+    streak: Option<Streak>,
+    probed_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Streak {
+    failures: FailureStreak,
+    has_probe_failed: bool,
+    /// At most one task. The end of the streak aborts it, so that its result cannot affect a later streak.
+    probe: JoinSet<Option<Outcome>>,
 }
 
 impl UpstreamFailures {
-    /// An answer ends the streak. A name without a dot does not extend it, because that is usually a
-    /// container that has not started yet.
-    pub fn record(&self, question: &Question, is_answered: bool) {
-        if is_answered {
-            self.clear();
-        } else if question.name().num_labels() != 1 {
-            let (now, domain) = (self.now(), question.name().trim_to(2));
-            let mut streak = self.streak.lock();
-            let earlier = streak.take().filter(|it| !it.failures.has_ended(CODE, now));
-            *streak = Some(Streak {
-                failures: FailureStreak::extend(earlier.as_ref().map(|it| it.failures), CODE, now),
-                only_domain: match earlier {
-                    Some(earlier) => earlier.only_domain.filter(|it| *it == domain),
-                    None => Some(domain),
-                },
-            });
+    pub fn new(clock: MonotonicClock) -> Self {
+        Self {
+            clock,
+            state: Mutex::default(),
         }
     }
 
-    /// Whether a single domain has just failed for the third time, so that a query for another one
-    /// must show whether the upstream works.
-    pub fn needs_second_opinion(&self) -> bool {
-        let streak = self.streak.lock();
-        (streak.as_ref()).is_some_and(|it| it.only_domain.is_some() && it.failures.count == 3)
+    /// Records the outcome of a client's query, and spawns `probe` if a probe is due. The probe must end
+    /// in bounded time. It yields `None` if it was cancelled.
+    ///
+    /// Names without a dot are ignored. They usually belong to containers, which Docker's server resolves
+    /// without its upstream. The root is such a name too, so a probe that a forwarding loop sends back
+    /// cannot cause another probe.
+    pub fn record<F>(&self, question: &Question, outcome: Outcome, probe: impl FnOnce() -> F)
+    where
+        F: Future<Output = Option<Outcome>> + Send + 'static,
+    {
+        if question.name().num_labels() < 2 {
+            return;
+        }
+        if outcome == Outcome::Answered {
+            return self.clear();
+        }
+        let now = self.clock.now();
+        let State { streak, probed_at } = &mut *self.state_at(now);
+        let failures = FailureStreak::extend(streak.as_ref().map(|it| it.failures), CODE, now);
+        let streak = streak.get_or_insert_with(|| Streak {
+            failures,
+            has_probe_failed: false,
+            probe: JoinSet::new(),
+        });
+        streak.failures = failures;
+        // The probes continue after one has failed, because a single lost packet can cause that.
+        if failures.count >= FAILURES_BEFORE_PROBE
+            && streak.probe.is_empty()
+            && probed_at.is_none_or(|at| now.since(at) >= PROBE_INTERVAL)
+        {
+            *probed_at = Some(now);
+            streak.probe.spawn(probe());
+        }
     }
 
     pub fn clear(&self) {
-        *self.streak.lock() = None;
+        self.state.lock().streak = None;
     }
 
-    /// Returns the number of unanswered queries if they amount to a problem. The failure of a single
-    /// domain does not, because that domain's own servers may be the cause.
+    /// Returns the number of failed queries if they amount to a problem.
     pub fn lasting(&self) -> Option<u64> {
-        let streak = self.streak.lock();
-        let failures = streak
-            .as_ref()
-            .filter(|it| it.only_domain.is_none())?
-            .failures;
-        failures
-            .is_problem(CODE, self.now())
-            .then_some(failures.count)
+        let now = self.clock.now();
+        let state = self.state_at(now);
+        let streak = state.streak.as_ref()?;
+        (streak.has_probe_failed && streak.failures.is_problem(CODE, now))
+            .then_some(streak.failures.count)
     }
 
-    fn now(&self) -> Instant {
-        Instant::from_start(self.started.elapsed())
+    /// Locks the state, and applies the result of a finished probe and the expiry of the streak.
+    fn state_at(&self, now: Instant) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        state.streak.take_if(|streak| {
+            let probed = streak.probe.try_join_next().and_then(|it| it.ok()?);
+            streak.has_probe_failed |= probed == Some(Outcome::Failed);
+            probed == Some(Outcome::Answered) || streak.failures.has_ended(CODE, now)
+        });
+        state
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of DNS forwarding against mock resolvers on the loopback interface.
 
+mod failures;
+
 use std::{net::Ipv4Addr, str::FromStr as _};
 
 use hickory_proto::{
@@ -18,16 +20,26 @@ use crate::{
     names::DnsNames,
 };
 
+const HOST: ForwardTarget<'static> = ForwardTarget::Host { search: &[] };
+
 fn query(name: &str, transport: Transport) -> Query {
+    query_to(HOST, name, transport, true)
+}
+
+fn query_to(
+    target: ForwardTarget<'_>,
+    name: &str,
+    transport: Transport,
+    is_recursive: bool,
+) -> Query {
     let mut message = Message::new(4711, MessageType::Query, OpCode::Query);
-    message.metadata.recursion_desired = true;
+    message.metadata.recursion_desired = is_recursive;
     message.add_query(Question::query(
         Name::from_str(name).unwrap(),
         RecordType::A,
     ));
     let bytes = message.to_vec().unwrap();
-    let others = ForwardTarget::Host { search: &[] };
-    match handle_query(&bytes, transport, &DnsNames::default(), &[], others, 0) {
+    match handle_query(&bytes, transport, &DnsNames::default(), &[], target, 0) {
         QueryVerdict::Forward(query) => query,
         other => panic!("{other:?}"),
     }
@@ -165,23 +177,6 @@ async fn responses_with_wrong_id_or_question_are_ignored() {
         .forward(&query("example.com.", Transport::Udp))
         .await;
     assert_eq!(parse_response(response), expected_response(1));
-}
-
-#[tokio::test]
-async fn resolver_that_keeps_failing_is_reported_until_it_is_replaced() {
-    let dead = unresponsive_resolver().await;
-    let forwarder = Forwarder::new(vec![dead], limits());
-    tokio::time::pause();
-    for _ in 0..3 {
-        assert_eq!(forwarder.failures().len(), 0);
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        forwarder
-            .forward(&query("example.com.", Transport::Udp))
-            .await;
-    }
-    assert!(forwarder.failures()[0].contains(&dead.to_string()));
-    forwarder.set_resolvers(vec![working_resolver(1).await]);
-    assert_eq!(forwarder.failures().len(), 0);
 }
 
 #[tokio::test]
