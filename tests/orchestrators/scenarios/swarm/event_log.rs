@@ -26,6 +26,8 @@ pub struct EventLog {
     oldest: usize,
     /// Whether open streams end, and new subscriptions fail.
     pub is_down: bool,
+    /// Whether an authorization plugin denies new subscriptions.
+    pub is_forbidden: bool,
     /// The parameter `since` of each accepted subscription.
     pub accepted: Vec<Option<Duration>>,
     /// Each open subscription holds a clone.

@@ -4,6 +4,7 @@ use std::{io, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_api_server::Backend as _;
+use overlay_tests::cluster::check_problem_text;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -110,6 +111,35 @@ fn agent_keeps_one_subscription() -> Result<()> {
         world.simulation.advance(REACTION_TIME)?;
         let after = with_daemon(&world, counts);
         ensure!(after == (1, 2), "open and accepted: {after:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn only_a_lasting_refusal_of_the_subscription_is_reported() -> Result<()> {
+    const CODE: &str = "docker_events_refused";
+    Simulation::run(|simulation| {
+        let world = World::set_up(simulation, &[HOST])?;
+        let expect_after = |seconds, is_reported| {
+            world.simulation.advance(Duration::from_secs(seconds))?;
+            check_problem_text(&world.simulation.status(HOST)?, CODE, is_reported)
+        };
+        // A daemon that is only unavailable has refused nothing.
+        with_daemon(&world, |it| it.events.is_down = true);
+        expect_after(13, false)?;
+
+        with_daemon(&world, |it| {
+            (it.events.is_down, it.events.is_forbidden) = (false, true);
+        });
+        expect_after(8, false)?;
+        expect_after(5, true)?;
+        for text in ["denied by plugin opa", "GET /events"] {
+            check_problem_text(&world.simulation.status(HOST)?, text, true)?;
+        }
+
+        with_daemon(&world, |it| it.events.is_forbidden = false);
+        expect_after(REACTION_TIME.as_secs(), false)?;
+        ensure!(with_daemon(&world, |it| it.events.open_subscriptions()) == 1);
         Ok(())
     })
 }

@@ -49,6 +49,12 @@ pub fn serve(docker: SharedDocker, host: u8, path: PathBuf) -> Result<()> {
 
 /// Streams the events that `request` selects, until the daemon's event stream is down.
 fn events(docker: &SharedDocker, host: u8, request: &Request) -> Result<Response<Body>> {
+    if (docker.borrow().daemons.get(&host)).is_some_and(|it| it.events.is_forbidden) {
+        return json_response((
+            403,
+            json!({"message": "authorization denied by plugin opa"}),
+        ));
+    }
     let mut subscription = Ok(None);
     docker.send_modify(|it| {
         subscription = it
