@@ -5,6 +5,7 @@ mod event_log;
 mod events;
 mod refusals;
 mod socket;
+mod unallocated_tasks;
 mod world;
 
 use std::time::Duration;

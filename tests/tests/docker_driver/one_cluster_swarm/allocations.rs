@@ -1,4 +1,4 @@
-//! Tests that a network does not stay unallocated after a transient failure of the plugin.
+//! Tests the networks and tasks that the swarm fails to allocate.
 
 use std::{
     fs,
@@ -7,7 +7,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::{cluster::SETTLE_TIMEOUT, lab::eventually};
+use overlay_tests::{
+    cluster::{SETTLE_TIMEOUT, check_problem_text},
+    lab::eventually,
+};
+use serde_json::json;
 
 use super::{docker, with_swarm};
 
@@ -53,5 +57,34 @@ fn swarm_retries_a_failed_allocation() -> Result<()> {
             ensure!(services[0].is_null(), "{services}");
             Ok(())
         })
+    })
+}
+
+#[test]
+#[ignore = "waits up to 40 seconds for two listings of the tasks: run with --long"]
+fn tasks_without_a_free_address_are_reported() -> Result<()> {
+    const CODE: &str = "docker_swarm_task_unallocated";
+    with_swarm(|cluster, hosts| {
+        // No node satisfies the constraint, so no container starts. The tasks of `idle` have their
+        // addresses, and are not reported.
+        for (name, subnet, replicas) in [("idle", "10.0.8.0/29", 1), ("full", "10.0.9.0/29", 8)] {
+            let create = "network create -d ovl:latest --subnet";
+            docker(hosts, 2, create, &[subnet, &format!("{name}-net")])?;
+            let task = json!({
+                "ContainerSpec": {"Image": "box"},
+                "Networks": [{"Target": format!("{name}-net")}],
+                "Placement": {"Constraints": ["node.hostname==nowhere"]},
+            });
+            let mode = json!({"Replicated": {"Replicas": replicas}});
+            let service = json!({"Name": name, "TaskTemplate": task, "Mode": mode});
+            hosts.api(2, "POST", "/services/create", Some(&service))?;
+        }
+        for node in [1, 2] {
+            let problem = cluster.wait_for_problem(node, CODE, SETTLE_TIMEOUT)?;
+            let message = problem["message"].as_str().context("no message")?;
+            ensure!(message.ends_with("network full-net: full"), "{problem}");
+            check_problem_text(&cluster.status(node)?, "idle", false)?;
+        }
+        Ok(())
     })
 }
