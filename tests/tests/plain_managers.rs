@@ -1,6 +1,8 @@
 //! Tests manager failures, network partitions, nodes that leave and rejoin, configuration reloads
 //! and systemd notifications.
 
+mod cut_off_worker;
+
 use std::{
     collections::BTreeSet,
     fs,
@@ -134,13 +136,18 @@ fn five_managers_tolerate_two_failures_and_report_quorum_loss_at_three() -> Resu
 
 #[test]
 fn partitioned_leader_commits_nothing_and_catches_up_after_healing() -> Result<()> {
-    let cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d"]), 3)?;
-    partition_the_leader(cluster, "2 of 3 managers are needed")
+    let mut cluster = Cluster::with_managers(spec_with_containers(&["a", "b", "c", "d"]), 3)?;
+    check_partitioned_leader(&mut cluster, "2 of 3 managers are needed")?;
+    cut_off_worker::check(&cluster).context("cut the worker off from healthy managers")
 }
 
 /// Runs on three managers and a worker, with either store. The partitioned leader must refuse a
 /// change with an error that contains `refusal`.
 pub fn partition_the_leader(mut cluster: Cluster, refusal: &str) -> Result<()> {
+    check_partitioned_leader(&mut cluster, refusal)
+}
+
+fn check_partitioned_leader(cluster: &mut Cluster, refusal: &str) -> Result<()> {
     const WORKER: u32 = 4;
     let containers = ["a", "b", "c", "d"];
     cluster.create_connected_network("green", &["--subnet", "10.7.0.0/16"], &containers)?;
@@ -167,9 +174,9 @@ pub fn partition_the_leader(mut cluster: Cluster, refusal: &str) -> Result<()> {
     cluster.overlay(majority[0], &["network", "rm", "--yes", "old"])?;
     cluster.wait_for_network(WORKER, "red")?;
 
-    wait_for_quorum_state(&cluster, leader, false)?;
-    crate::plain_recovery::check_no_silent_outdated_answer(&cluster, leader, refusal)?;
-    let known = network_names(&cluster, leader)?;
+    wait_for_quorum_state(cluster, leader, false)?;
+    crate::plain_recovery::check_no_silent_outdated_answer(cluster, leader, refusal)?;
+    let known = network_names(cluster, leader)?;
     ensure!(
         known.contains("old") && !known.contains("red"),
         "node {leader} is not cut off: {known:?}"
@@ -180,7 +187,7 @@ pub fn partition_the_leader(mut cluster: Cluster, refusal: &str) -> Result<()> {
         .with_context(|| cluster.diagnostics())?;
 
     cluster.lab.underlay.heal()?;
-    wait_for_quorum_state(&cluster, leader, true)?;
+    wait_for_quorum_state(cluster, leader, true)?;
     eventually(SETTLE_TIMEOUT, || {
         let leaders: BTreeSet<u32> = (1..=3)
             .map(|node| cluster.leader(node))
@@ -200,7 +207,7 @@ pub fn partition_the_leader(mut cluster: Cluster, refusal: &str) -> Result<()> {
     let expected = ["after", "green", "red"].map(str::to_owned);
     for node in 1..=WORKER {
         cluster.wait_for_network(node, "after")?;
-        let known = network_names(&cluster, node)?;
+        let known = network_names(cluster, node)?;
         ensure!(
             known == BTreeSet::from(expected.clone()),
             "node {node} knows {known:?}"
