@@ -1,5 +1,8 @@
 //! The Docker tests that restart no Docker daemon, and can therefore share two hosts.
 
+mod dead_resolvers;
+mod new_containers;
+
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
@@ -54,12 +57,6 @@ fn clean_up(cluster: &Cluster, hosts: &DockerHosts) -> Result<()> {
     Ok(())
 }
 
-/// Retries a check that should pass on the first attempt. On a busy machine, a host may learn of a
-/// new container too late for one attempt.
-fn try_three_times(mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    check().or_else(|_| check()).or_else(|_| check())
-}
-
 #[test]
 fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
     with_hosts(|cluster, hosts| {
@@ -101,35 +98,7 @@ fn network_created_on_one_host_works_on_all_hosts() -> Result<()> {
             })?;
         }
 
-        // A new container loses neither its first packet nor the reply.
-        let first = [
-            "run",
-            "--rm",
-            "--network=blue",
-            "box",
-            "ping",
-            "-c2",
-            "-i0.2",
-            "-W2",
-        ];
-        for (node, target) in [(1, &db), (2, &web)] {
-            try_three_times(|| {
-                let ping = [&first[..], &[target.as_str()]].concat();
-                let text = hosts.docker_output(node, &ping)?.stdout;
-                ensure!(text.contains(" 0% packet loss"), "{text}");
-                Ok(())
-            })?;
-        }
-        // A recreated container is reachable immediately, whichever address it gets.
-        for _ in 0..2 {
-            try_three_times(|| {
-                hosts.docker(1, &["rm", "-f", "web"])?;
-                run_container(hosts, 1, "web", &["--network", "blue"])?;
-                let new_ip = container_ip(hosts, 1, "web", "blue")?;
-                ping(hosts, 2, "db", &new_ip)?;
-                ping(hosts, 1, "web", &db)
-            })?;
-        }
+        new_containers::check_first_packets(cluster, hosts)?;
 
         // A new container takes over the name of a renamed container.
         hosts.docker(1, &["rename", "web", "old"])?;
@@ -394,8 +363,11 @@ fn container_egress_follows_network_options() -> Result<()> {
                 serve,
             ],
         )?;
+        eventually(SETTLE_TIMEOUT, || {
+            hosts.exec(1, "web", &["wget", "-qO-", "127.0.0.1"])
+        })?;
         let mut curl = hosts.command(2, "curl")?;
-        curl.args(["-sS", "-m5", "--retry", "5", "--retry-all-errors"]);
+        curl.args(["-sS", "-m5"]);
         let out = cluster.address(1)?;
         let text = command::capture(curl.arg(format!("http://{out}:8080/")), SETTLE_TIMEOUT)?;
         ensure!(text.contains("hello"), "{text}");
