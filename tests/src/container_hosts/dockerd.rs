@@ -29,13 +29,6 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(180);
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
-/// The path and the text of a seccomp profile without rules. runc would compile the several hundred
-/// rules of the default profile for every container.
-const SECCOMP_PROFILE: [&str; 2] = [
-    "/run/seccomp.json",
-    r#"{"defaultAction": "SCMP_ACT_ALLOW"}"#,
-];
-
 /// The name of the test image, and the path of its archive in the daemon's root directory.
 const IMAGE: [&str; 2] = ["box", "/box.tar"];
 
@@ -77,9 +70,7 @@ impl Dockerd {
             self.containerd = Some(containerd);
         }
         let arguments = ["--userland-proxy=false", "--containerd", CONTAINERD_SOCKET];
-        let [profile, rules] = SECCOMP_PROFILE;
-        fs::write(host.path(profile), rules).context("write the seccomp profile")?;
-        let arguments = [&arguments[..], &["--seccomp-profile", profile], options].concat();
+        let arguments = [&arguments, options].concat();
         let mut dockerd = self.spawn(host, "dockerd", &arguments)?;
         self.wait_until_ready(&mut dockerd, || {
             let response = self.request(host, "GET", "/_ping", None);
