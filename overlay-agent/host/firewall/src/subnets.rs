@@ -31,7 +31,7 @@ fn contents(desired: &SubnetFilter) -> TableContents {
         .meta(MetaKey::OIFKIND)
         .equals(RuleBuilder::name("bridge"));
     let bridged = bridged.local(Side::Source).negated();
-    // The prerouting hook cannot tell a bridged frame from a packet without a route.
+    // The prerouting hook cannot distinguish a bridged frame from a packet without a route.
     let mut rules = match desired.without_gateway.is_empty() {
         true => Vec::new(),
         false => Vec::from(drops::stop_sampling(&bridged)),

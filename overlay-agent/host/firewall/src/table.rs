@@ -377,9 +377,13 @@ mod tests {
         for name in intact.sets.keys() {
             alteration(|table| table.sets.retain(|it, _| it != name));
         }
-        for name in &intact.counters {
+        for name in [LOCAL_INJECTION, STRAY] {
             alteration(|table| table.counters.retain(|it| it != name));
         }
+        // Release 0.7 had only those counters, so the agent upgrades such a table without an alarm.
+        let mut table = intact;
+        (table.counters).retain(|it| [LOCAL_INJECTION, STRAY].contains(&it.as_str()));
+        assert_eq!(parse(&table).layout, FirewallLayout::V0_7);
     }
 
     #[test]
