@@ -3,12 +3,14 @@
 //! The fixture describes node 1 of three. It has two local endpoints, each on an unencrypted and an
 //! encrypted network. The same networks extend to one IPv4 peer and one IPv6 peer.
 
+use std::collections::BTreeMap;
+
 use bytemuck::Zeroable as _;
 use overlay_dataplane::objects::PolicyEntries;
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
     LocalPort, LocalPortKey, Location, MarkLayout, Membership, MembershipKey, Network,
-    NetworkFlags, NetworkKey, Peer, PeerKey, SaDirection, SecurityAssociation,
+    NetworkFlags, NetworkKey, Peer, PeerKey, PrefixKey, SaDirection, SecurityAssociation,
     SecurityAssociationKey, TxState, Vtep, VtepKey, VtepRole, ids::mapped,
 };
 use overlay_kernel::bpf::ObservedMaps;
@@ -139,6 +141,7 @@ pub const SPI4: u32 = PEER4 << 12 | 0x34 << 4 | 1;
 pub struct MapFixture {
     pub maps: ObservedMaps,
     pub policies: PolicyEntries,
+    pub prefixes: BTreeMap<PrefixKey, Address>,
 }
 
 impl Default for MapFixture {
@@ -149,6 +152,7 @@ impl Default for MapFixture {
                 ..ObservedMaps::default()
             },
             policies: PolicyEntries::default(),
+            prefixes: BTreeMap::new(),
         };
         for (vni, flags, port_a, port_b) in [
             (PLAIN, 0, device::A, device::B),

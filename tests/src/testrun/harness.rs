@@ -16,7 +16,11 @@ use aya::{
     programs::Program,
 };
 use bytemuck::{CheckedBitPattern, Pod, Zeroable};
-use overlay_dataplane::{desired::MapSizes, dropped, objects::PolicyEntries};
+use overlay_dataplane::{
+    desired::MapSizes,
+    dropped,
+    objects::{Change, PolicyEntries},
+};
 use overlay_ebpf::abi::{
     ABI_VERSION, Config, Direction, DropEvent, DropReason, DroppedPacket, PacketCount, PeerKey,
     PeerStats, QueuedDevices, SNAP_LEN, Watch, map, program,
@@ -629,6 +633,14 @@ impl Harness {
                 )+};
             }
             make_equal!(local_ports networks addresses endpoints peers flood_lists sas vteps memberships);
+            let prefixes = maps.prefixes.read()?;
+            if prefixes != fixture.prefixes {
+                let removed = prefixes.into_keys().map(Change::Remove);
+                let set = (fixture.prefixes.iter()).map(|(key, owner)| Change::Set(*key, *owner));
+                for change in removed.chain(set) {
+                    maps.prefixes.apply_change(&change)?;
+                }
+            }
             if let Some(table) = &mut maps.udp_paths {
                 for key in actual.udp_paths.keys() {
                     table.delete(key)?;

@@ -15,6 +15,7 @@ mod encapsulate;
 mod esp_in_udp;
 mod flood;
 mod flow_cache;
+mod gateway_sources;
 mod internal;
 mod malformed;
 mod mss;
@@ -52,6 +53,8 @@ tables! {
     nd_is_answered_for_other_endpoints_only: nd;
     /// Tests the source address checks in `endpoint_tx`.
     spoofed_sources_are_dropped: anti_spoofing;
+    /// Tests the source address check of a gateway that forwards.
+    external_sources_are_not_sent_to_peers: gateway_sources;
     /// Tests the header validation in `endpoint_tx`.
     malformed_frames_are_dropped: malformed;
     /// Tests the path MTU checks in `endpoint_tx`.

@@ -7,6 +7,7 @@
 
 mod autoconfiguration;
 mod encapsulate;
+mod external_source;
 mod fast_path;
 mod inner_flow;
 mod jumbo;

@@ -16,6 +16,7 @@ use overlay_ebpf::{
 };
 
 use super::{
+    external_source,
     neighbour::{self, Neighbour},
     stale_mac,
 };
@@ -24,7 +25,9 @@ use crate::programs::{
     frame::{self, Frame as _, SkBuffFields as _},
     maps, policy,
     report::{self, Drop},
-    service, words,
+    service,
+    subprog::Bool,
+    words,
 };
 
 /// The result of resolving a frame in the maps: either a TC verdict that ends its processing, or
@@ -77,7 +80,7 @@ pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Dr
         }
     } else if !(is_cacheable && flow.generation == unmarked) {
         flow.generation = 0;
-        let resolution = Resolution(resolve_flow(ctx.skb.skb, slot));
+        let resolution = Resolution(resolve_flow(ctx.skb.skb, slot, is_for_service.into()));
         let unmarked = stored_generation(flow, generation);
         match resolution {
             Resolution::CACHEABLE | Resolution::COUNTED if generation == 0 => {}
@@ -152,12 +155,12 @@ fn claim(key: FlowKey) -> Option<(u32, &'static mut SentFlow)> {
 /// once per branch in here.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
+extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32, is_for_service: Bool) -> i32 {
     let Some(flow) = maps::sent_flow(slot) else {
         return TC_DROP;
     };
     let ctx = TcContext::new(skb);
-    match resolve(&ctx, flow) {
+    match resolve(&ctx, flow, is_for_service) {
         Ok(resolution @ (Resolution::CACHEABLE | Resolution::UNCACHEABLE)) => {
             if flow.network.flags & NetworkFlags::POLICIES != 0 {
                 flow.network.flags |= selected_ends(skb, flow.vni, flow.ifindex);
@@ -196,7 +199,7 @@ extern "C" fn selected_ends(skb: *mut __sk_buff, vni: u32, ifindex: u32) -> u32 
 }
 
 #[inline(always)]
-fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<Resolution, Drop> {
+fn resolve(ctx: &TcContext, flow: &mut SentFlow, is_for_service: Bool) -> Result<Resolution, Drop> {
     let ifindex = ctx.ifindex();
     let drop = |reason| Drop::new(reason, Direction::FromEndpoint);
     let port = maps::local_port(&LocalPortKey { ifindex }).ok_or(drop(DropReason::UnknownPort))?;
@@ -261,6 +264,9 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<Resolution, Drop> {
             flow.ifindex |= SERVICE_CLIENT;
         }
         return Ok(resolution);
+    }
+    if !is_for_service.is_true() && external_source::is_refused(ctx, vni) {
+        return Err(drop(DropReason::SpoofedAddress));
     }
     let peer = maps::peer(&PeerKey {
         peer: endpoint.peer,

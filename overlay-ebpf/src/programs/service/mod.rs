@@ -19,7 +19,7 @@
 //! - [`mesh`] runs on the backend's node, and returns replies to an external client's ingress node.
 
 mod action;
-mod cluster_ip;
+pub mod cluster_ip;
 pub mod direct;
 mod fast_path;
 mod fragment;

@@ -1,6 +1,5 @@
 //! Tests that a busy endpoint or service does not take a neighbour's entries in a shared table.
 
-use overlay_dataplane::objects::Change;
 use overlay_ebpf::{
     abi::{
         Address, AddressKey, BackendKey, ConnectionKeys, Ip, NetworkFlags, PolicyDenialKey,
@@ -139,13 +138,7 @@ fn external_connections_of_a_removed_service_are_reused(node: &mut Node<'_>) {
         mac: GATEWAY.mac,
         reserved: [0; 2],
     };
-    let change_prefixes = |node: &mut Node<'_>, change: Change<PrefixKey, Address>| {
-        let changed = node
-            .harness
-            .change_maps(|maps| maps.prefixes.apply_change(&change));
-        changed.unwrap();
-    };
-    change_prefixes(node, Change::Set(everything, gateway));
+    node.fixture.prefixes.insert(everything, gateway);
     let client = TestEndpoint {
         ip4: [192, 0, 2, 7],
         ..GATEWAY
@@ -161,7 +154,7 @@ fn external_connections_of_a_removed_service_are_reused(node: &mut Node<'_>) {
         }
         node.fixture.maps.addresses.remove(&key(mapped(vip.ip4)));
     }
-    change_prefixes(node, Change::Remove(everything));
+    node.fixture.prefixes.clear();
 }
 
 fn port_scan_does_not_hide_the_denials_of_a_neighbour(node: &mut Node<'_>) {

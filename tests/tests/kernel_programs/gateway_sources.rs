@@ -1,0 +1,90 @@
+//! Tests that `endpoint_tx` drops the frames of a forwarding gateway whose source a peer would refuse.
+
+use overlay_ebpf::abi::{Address, AddressKey, PrefixKey, ids::mapped};
+use overlay_tests::testrun::{
+    Row,
+    fixture::{A, B, C, MapFixture, PEER4, PLAIN, TestEndpoint, device},
+    frames::Ip6,
+    row,
+};
+
+use super::common::*;
+
+const GATEWAY: TestEndpoint = TestEndpoint {
+    mac: [2, b'g', 0, 0, 0, 1],
+    ..A
+};
+
+/// Returns the gateway's MAC with addresses outside the network.
+const fn outside(last: u8) -> TestEndpoint {
+    TestEndpoint {
+        ip4: [198, 51, 100, last],
+        ip6: [0xfd, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, last],
+        ..GATEWAY
+    }
+}
+
+const IN_LAN: TestEndpoint = outside(1);
+const EXTERNAL: TestEndpoint = outside(2);
+
+const fn key(address: Ip6) -> AddressKey {
+    AddressKey {
+        vni: PLAIN,
+        address,
+    }
+}
+
+fn add_gateway(fixture: &mut MapFixture) {
+    fixture.add_local(PLAIN, GATEWAY, device::A);
+    for (length, address, reserved) in [
+        (PrefixKey::VNI_BITS, [0; 16], [0; 2]),
+        (PrefixKey::WHOLE, mapped(IN_LAN.ip4), Address::HOST_LAN),
+        (PrefixKey::WHOLE, IN_LAN.ip6, Address::HOST_LAN),
+    ] {
+        let (first, mac) = (key(address), GATEWAY.mac);
+        let prefixes = &mut fixture.prefixes;
+        prefixes.insert(PrefixKey { length, first }, Address { mac, reserved });
+    }
+}
+
+fn add_gateway_and_backend(fixture: &mut MapFixture) {
+    add_gateway(fixture);
+    for address in [mapped(C.ip4), C.ip6] {
+        let entry = fixture.maps.addresses.entry(key(address));
+        entry.and_modify(|it| it.reserved = Address::BACKEND);
+    }
+}
+
+pub fn rows() -> Vec<Row> {
+    let tx = |what: &str, inner: &Inner| {
+        row(format!("{} {what}", inner.name), program::ENDPOINT_TX).packet(inner.frame.clone())
+    };
+    let is_sent = |what: &str, inner: Inner| {
+        tx(what, &inner)
+            .redirects(outer4(TO_NIC4, PLAIN, &inner))
+            .leaves_marked(0, ORIGIN_PLAINTEXT)
+            .sent(PEER4, inner.frame.len())
+    };
+    let link_local = TestEndpoint {
+        ip6: GATEWAY.link_local(),
+        ..GATEWAY
+    };
+    let mut rows = vec![
+        is_sent("from the link-local address is sent", ping6(link_local, C)).with_maps(add_gateway),
+    ];
+    for ping in [ping4, ping6] {
+        rows.extend([
+            is_sent("from the gateway's address is sent", ping(GATEWAY, C)).with_maps(add_gateway),
+            is_sent("from the host's LAN is sent", ping(IN_LAN, C)).with_maps(add_gateway),
+            is_sent("from outside is sent to a backend", ping(EXTERNAL, C))
+                .with_maps(add_gateway_and_backend),
+            tx("from outside is not sent to a peer", &ping(EXTERNAL, C))
+                .with_maps(add_gateway)
+                .drops(Reason::SpoofedAddress),
+            tx("from outside reaches a local endpoint", &ping(EXTERNAL, B))
+                .with_maps(add_gateway)
+                .redirects(ping(EXTERNAL, B).frame),
+        ]);
+    }
+    rows
+}
