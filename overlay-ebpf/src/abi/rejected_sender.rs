@@ -22,7 +22,7 @@ impl RejectedSender {
     /// Number of entries in the map.
     pub const CAPACITY: usize = 1 << 10;
     /// The drop reasons that the map records.
-    pub const REASONS: &[DropReason] = &[
+    pub const REASONS: &[DropReason; 3] = &[
         DropReason::VlanTag,
         DropReason::SpoofedMac,
         DropReason::SpoofedAddress,

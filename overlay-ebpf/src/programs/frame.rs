@@ -331,3 +331,13 @@ pub fn xdp_length(ctx: &XdpContext) -> u32 {
     // SAFETY: the context pointer is the one that the kernel passed to this program.
     unsafe { bpf_xdp_get_buff_len(ctx.as_ptr().cast()) as u32 }
 }
+
+/// Returns how many bytes of a packet fit into a buffer of `ROOM` bytes. For an empty packet, the
+/// result is `ROOM`, and the load fails.
+#[inline(always)]
+pub fn load_len<const ROOM: usize>(packet_len: u32) -> u32 {
+    const { assert!(ROOM.is_power_of_two()) };
+    // The mask proves to the verifier that the length is not 0. Before Linux 6.2, it cannot infer
+    // that from a comparison.
+    (packet_len.min(ROOM as u32).wrapping_sub(1) & (ROOM as u32 - 1)) + 1
+}

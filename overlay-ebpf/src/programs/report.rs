@@ -269,10 +269,7 @@ fn write_packet(
         (*packet).vni = drop.vni;
         (*packet).peer = drop.peer;
         (*packet).bare = u32::from(layout == Layout::Ip);
-        // The mask proves to the verifier that the length is not 0. Before Linux 6.2, it cannot
-        // infer that from a comparison. For an empty packet, the length becomes 256, and the
-        // load fails.
-        let load_len = (captured_len.wrapping_sub(1) & (SNAP_LEN as u32 - 1)) + 1;
+        let load_len = super::frame::load_len::<SNAP_LEN>(length);
         let loaded = ctx.copy_start((&raw mut (*packet).bytes).cast(), load_len);
         (*packet).shown = if loaded { captured_len } else { 0 };
     }

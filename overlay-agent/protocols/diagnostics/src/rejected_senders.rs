@@ -144,6 +144,12 @@ mod tests {
     }
 
     #[test]
+    fn series_ends_together_with_its_problem() {
+        let retention = ProblemCode::SENDER_BLOCKED.kind().retention;
+        assert_eq!(Duration::from_nanos(RejectedFrames::MAX_PAUSE), retention);
+    }
+
+    #[test]
     fn each_check_is_explained_and_fails_the_status_only_for_the_host() {
         let expected = [
             ("VLAN tag", "one overlay network"),

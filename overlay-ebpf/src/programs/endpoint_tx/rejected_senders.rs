@@ -12,21 +12,17 @@ use overlay_ebpf::{
 };
 
 use crate::programs::{
-    frame::{Frame as _, SkBuffFields as _},
+    frame::{Frame as _, SkBuffFields as _, load_len},
     maps,
     subprog::Unit,
 };
-
-const _: () = assert!(RejectedFrames::HEAD_LEN.is_power_of_two());
 
 /// Global function that records a container's frame that was dropped for `reason`.
 #[unsafe(export_name = "record_rejected_sender")]
 #[inline(never)]
 pub extern "C" fn record(skb: *mut __sk_buff, reason: DropReason) -> Unit {
     let ctx = TcContext::new(skb);
-    let [vlan, mac, address] = *RejectedSender::REASONS else {
-        return Unit::Unit;
-    };
+    let [vlan, mac, address] = *RejectedSender::REASONS;
     if (reason != vlan && reason != mac && reason != address) || is_discovery(&ctx) {
         return Unit::Unit;
     }
@@ -36,9 +32,7 @@ pub extern "C" fn record(skb: *mut __sk_buff, reason: DropReason) -> Unit {
     else {
         return Unit::Unit;
     };
-    // The mask proves to the verifier that the length is not 0.
-    let length = ctx.len().min(RejectedFrames::HEAD_LEN as u32);
-    let length = (length.wrapping_sub(1) & (RejectedFrames::HEAD_LEN as u32 - 1)) + 1;
+    let length = load_len::<{ RejectedFrames::HEAD_LEN }>(ctx.len());
     // SAFETY: `head` has room for `length` bytes, and the context pointer comes from the kernel.
     unsafe {
         frames.add(bpf_ktime_get_coarse_ns());
