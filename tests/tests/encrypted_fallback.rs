@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_paths::traversal::{RouteReason, Transport};
 use overlay_tests::{
     cluster::{Cluster, previous_release},
+    express_lanes::FullExpressLanes,
     lab::{CONTROL_PORT, Family, NodeSpec, Spec, eventually, traffic::TcpEcho, wire::Esp},
 };
 
@@ -67,6 +68,9 @@ fn wait_for_fallback(cluster: &Cluster) -> Result<()> {
 /// Opens short TCP connections and a long one, which use different SA lanes. Returns the ESP packets of the sender.
 fn send_many_flows(cluster: &Cluster, pair: Pair) -> Result<Vec<Esp>> {
     let lab = &cluster.lab;
+    let ends = (cluster.address(pair.from)?, cluster.address(pair.to)?);
+    // On a busy machine, even the long connection is light enough for the express lane.
+    let _heavy_flows = FullExpressLanes::between(lab, (pair.from, ends.0), (pair.to, ends.1))?;
     let echo = TcpEcho::start(lab.netns(&container(pair.to))?, pair.destination(cluster)?)?;
     let capture = lab.capture()?;
     echo.check_connections(lab.netns(&container(pair.from))?, 32)?;
@@ -81,7 +85,6 @@ fn send_many_flows(cluster: &Cluster, pair: Pair) -> Result<Vec<Esp>> {
         256 << 10,
         b"long",
     )?;
-    let ends = (cluster.address(pair.from)?, cluster.address(pair.to)?);
     let wire = capture.stop()?;
     let sent: Vec<Esp> = wire
         .esp_headers()
