@@ -114,8 +114,8 @@ mod one_cluster {
     /// packet that is not ECN-capable is dropped.
     #[test]
     fn ecn_marks_propagate_to_the_inner_packet() -> Result<()> {
-        /// The ECT(0) code point of the ECN field, as an argument for `ping -Q`.
-        const ECN_ECT0: &str = "2";
+        /// The ECT(0) code point of the ECN field.
+        const ECN_ECT0: u8 = 2;
         const ECN_CE: u8 = 3;
         for (family, rule) in [
             (Family::V4, "ip protocol esp ip ecn set ce"),
@@ -139,10 +139,7 @@ mod one_cluster {
                 command::capture_with_input(&mut nft, &table)?;
 
                 let inside = RawSocket::open_receiver(lab.netns("b")?, "eth0")?;
-                Ping::new(a, ip)
-                    .option("-Q")
-                    .option(ECN_ECT0)
-                    .expect_no_loss()?;
+                Ping::new(a, ip).tos(ECN_ECT0).expect_no_loss()?;
                 let request = inside.wait_for(TIMEOUT, |frame| {
                     frame.get(12..14) == Some(&[0x08, 0x00]) && frame.get(23) == Some(&1)
                 })?;

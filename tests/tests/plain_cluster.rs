@@ -45,8 +45,7 @@ one_cluster! {
 fn attached_containers_reach_and_resolve_each_other(cluster: &mut Cluster) -> Result<()> {
     cluster.reset()?;
     connect_plain(cluster, &["a", "b", "c"])?;
-    let ping = cluster.lab.ping("a", "c", "green")?.run()?;
-    ensure!(ping.lost() == 0, "{ping:?}");
+    cluster.lab.ping("a", "c", "green")?.expect_no_loss()?;
 
     // The same container name in another network is a separate endpoint.
     cluster.create_network("red", &["--subnet", "10.8.0.0/24"])?;

@@ -136,7 +136,7 @@ fn wait_for_dns(cluster: &Cluster, web: &[IpAddr]) -> Result<()> {
 fn check_path_mtu_discovery(cluster: &Cluster) -> Result<()> {
     let datagrams = || {
         let ping = cluster.lab.ping("a", "b", "green")?;
-        ping.size(1400).option("-M").option("dont").expect_no_loss()
+        ping.size(1400).allow_fragmentation().expect_no_loss()
     };
     eventually(SETTLE_TIMEOUT, || {
         datagrams()?;

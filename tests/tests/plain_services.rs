@@ -253,8 +253,7 @@ pub fn check_service_traffic(
         for size in [56, 3000] {
             Ping::new(client, address)
                 .size(size)
-                .option("-M")
-                .option("dont")
+                .allow_fragmentation()
                 .count(2)
                 .expect_no_loss()?;
         }

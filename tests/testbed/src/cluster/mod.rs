@@ -12,7 +12,7 @@
 //! cluster.create_network("blue", &["--opt", "encrypted"])?;
 //! cluster.attach("a", "blue", &[])?;
 //! cluster.attach("b", "blue", &[])?;
-//! assert_eq!(cluster.lab.ping("a", "b", "blue")?.run()?.lost(), 0);
+//! cluster.lab.ping("a", "b", "blue")?.expect_no_loss()?;
 //! # Ok(())
 //! # }
 //! ```

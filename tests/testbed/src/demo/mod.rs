@@ -190,14 +190,18 @@ fn show_pings(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Resu
     for network in networks {
         for (from, to) in [("a", "b"), ("a", "c"), ("b", "c")] {
             cluster.wait_for_ping(from, to, network)?;
-            let ping = cluster.lab.ping(from, to, network)?.run()?;
-            let time = ping
-                .average
-                .map_or(String::new(), |ms| format!(", {ms:.2} ms"));
+            let ping = cluster.lab.ping(from, to, network)?.count(5);
+            let replies = ping.expect_no_loss();
+            let average = ping.run()?.average;
+            let time = average.map_or(String::new(), |ms| format!(", {ms:.2} ms"));
+            let detail = match &replies {
+                Ok(()) => format!("5 of 5 ping replies{time}"),
+                Err(error) => format!("{error:#}"),
+            };
             report.check(
                 &format!("{network:5} {from} → {to}"),
-                ping.lost() == 0,
-                &format!("{} of {} ping replies{time}", ping.received, ping.sent),
+                replies.is_ok(),
+                &detail,
             );
         }
     }

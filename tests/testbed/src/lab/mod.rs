@@ -10,8 +10,7 @@
 //!         .node(NodeSpec::new().container("b", &["green"])),
 //! )?;
 //! let capture = lab.capture()?;
-//! let ping = lab.ping("a", "b", "green")?.run()?;
-//! assert_eq!(ping.lost(), 0);
+//! lab.ping("a", "b", "green")?.expect_no_loss()?;
 //! assert!(capture.stop()?.vxlan_count(4097) > 0);
 //! # Ok(())
 //! # }

@@ -120,16 +120,11 @@ fn traffic_between(
         .packet_size(mtu)
         .count(3)
         .expect_no_loss()?;
-    // The overlay must pass inner fragments unchanged. Retry once, because an overloaded host may
-    // lose one of the many fragments.
-    let fragmented = || {
-        Ping::new(a, target_ip)
-            .size(3 * mtu)
-            .count(2)
-            .expect_no_loss()
-    };
-    fragmented()
-        .or_else(|_| fragmented())
+    // The overlay must pass inner fragments unchanged.
+    Ping::new(a, target_ip)
+        .size(3 * mtu)
+        .count(2)
+        .expect_no_loss()
         .context("fragmented inside")?;
 
     transfer(a, b, target_ip, load.transfer, MARKER).context("TCP")?;

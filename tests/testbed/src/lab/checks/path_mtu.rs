@@ -54,7 +54,7 @@ pub fn reduced_path_mtu_is_reported(
     let narrow = format!("link set {WIRE} mtu {underlay_mtu}");
     lab.node(2)?.netns.ip(&narrow)?;
     let datagram = Ping::new(a, target_ip).size(before - 28);
-    let datagram = datagram.option("-M").option("dont");
+    let datagram = datagram.allow_fragmentation();
     eventually(PMTU_TIMEOUT, || datagram.expect_no_loss())
         .context("datagrams without DF")
         .with_context(|| drop_summary(lab))?;

@@ -14,6 +14,13 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use super::udp::enlarge_receive_buffer;
 use crate::lab::{Netns, internet_checksum, poll::wait_readable, set_option};
 
+/// Whether requests may be fragmented.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fragmentation {
+    Forbidden,
+    Allowed,
+}
+
 /// A series of echo requests to one address.
 pub(super) struct IcmpEcho {
     // `UdpSocket` is used only for its send and receive methods, which work on any socket.
@@ -43,20 +50,26 @@ impl IcmpEcho {
         })
     }
 
-    pub fn forbid_fragmentation(&self) -> io::Result<()> {
-        let set = |level, name, value: libc::c_int| set_option(&self.socket, level, name, value);
+    pub fn set_fragmentation(&self, fragmentation: Fragmentation) -> io::Result<()> {
+        let (ipv4, ipv6) = match fragmentation {
+            Fragmentation::Forbidden => (libc::IP_PMTUDISC_DO, libc::IPV6_PMTUDISC_DO),
+            Fragmentation::Allowed => (libc::IP_PMTUDISC_DONT, libc::IPV6_PMTUDISC_DONT),
+        };
         match self.to {
-            IpAddr::V4(_) => set(
-                libc::IPPROTO_IP,
-                libc::IP_MTU_DISCOVER,
-                libc::IP_PMTUDISC_DO,
-            ),
-            IpAddr::V6(_) => set(
-                libc::IPPROTO_IPV6,
-                libc::IPV6_MTU_DISCOVER,
-                libc::IPV6_PMTUDISC_DO,
-            ),
+            IpAddr::V4(_) => self.set(libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, ipv4),
+            IpAddr::V6(_) => self.set(libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, ipv6),
         }
+    }
+
+    pub fn set_tos(&self, tos: u8) -> io::Result<()> {
+        match self.to {
+            IpAddr::V4(_) => self.set(libc::IPPROTO_IP, libc::IP_TOS, tos.into()),
+            IpAddr::V6(_) => self.set(libc::IPPROTO_IPV6, libc::IPV6_TCLASS, tos.into()),
+        }
+    }
+
+    fn set(&self, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
+        set_option(&self.socket, level, name, value)
     }
 
     /// Sends a request with `size` bytes of payload.

@@ -1,10 +1,10 @@
-//! Pings from a network namespace. ping(8) runs only where a test needs its options or its output.
+//! Pings from a network namespace. ping(8) runs only where a test needs its output.
 
 use std::{net::IpAddr, process::Command, thread, time::Duration};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 
-use super::icmp_echo::IcmpEcho;
+use super::icmp_echo::{Fragmentation, IcmpEcho};
 use crate::lab::{Netns, command};
 
 /// A builder for one run of ping.
@@ -15,8 +15,8 @@ pub struct Ping<'a> {
     count: u32,
     interval: Duration,
     size: u32,
-    dont_fragment: bool,
-    extra: Vec<String>,
+    fragmentation: Option<Fragmentation>,
+    tos: u8,
 }
 
 /// The results that ping reported.
@@ -30,17 +30,6 @@ pub struct PingResult {
     pub output: String,
 }
 
-impl PingResult {
-    pub fn lost(&self) -> u32 {
-        self.sent - self.received
-    }
-
-    fn lost_only_last_reply(&self) -> bool {
-        let last = format!("icmp_seq={} ", self.sent);
-        self.sent > 1 && self.lost() == 1 && !self.output.contains(&last)
-    }
-}
-
 impl<'a> Ping<'a> {
     /// Prepares a ping of five packets, 20 ms apart.
     pub fn new(from: &'a Netns, to: IpAddr) -> Self {
@@ -50,8 +39,8 @@ impl<'a> Ping<'a> {
             count: 5,
             interval: Duration::from_millis(20),
             size: 56,
-            dont_fragment: false,
-            extra: Vec::new(),
+            fragmentation: None,
+            tos: 0,
         }
     }
 
@@ -73,7 +62,13 @@ impl<'a> Ping<'a> {
 
     /// Forbids fragmentation, including by the sender (`-M do`).
     pub fn dont_fragment(mut self) -> Self {
-        self.dont_fragment = true;
+        self.fragmentation = Some(Fragmentation::Forbidden);
+        self
+    }
+
+    /// Allows fragmentation, including by routers (`-M dont`).
+    pub fn allow_fragmentation(mut self) -> Self {
+        self.fragmentation = Some(Fragmentation::Allowed);
         self
     }
 
@@ -83,41 +78,34 @@ impl<'a> Ping<'a> {
         self.size(bytes - headers).dont_fragment()
     }
 
-    pub fn option(mut self, word: &str) -> Self {
-        self.extra.push(word.to_owned());
+    /// Sets the byte of the IP header that holds DSCP and ECN.
+    pub fn tos(mut self, tos: u8) -> Self {
+        self.tos = tos;
         self
     }
 
-    /// Runs ping. Packet loss is reported in the result and is not an error.
-    pub fn run(&self) -> Result<PingResult> {
-        self.run_with_timeout(1)
-    }
-
-    /// Runs ping, which waits up to `seconds` if it gets no reply.
+    /// Runs ping(8). Packet loss is reported in the result and is not an error.
     ///
-    /// Retries once if only the last reply is missing. ping derives its wait for the last reply
-    /// from the earlier round-trip times, which can be too short on a busy machine.
-    fn run_with_timeout(&self, seconds: u32) -> Result<PingResult> {
-        let result = self.run_once(seconds)?;
-        match result.lost_only_last_reply() {
-            true => self.run_once(seconds),
-            false => Ok(result),
-        }
-    }
-
-    fn run_once(&self, seconds: u32) -> Result<PingResult> {
+    /// ping derives its wait for the last reply from the earlier round-trip times, so it can miss
+    /// that reply on a busy machine. Use [`Self::expect_no_loss`] to require every reply.
+    pub fn run(&self) -> Result<PingResult> {
         let interval = self.interval.as_secs_f64();
         let mut ping = Command::new("ping");
         // The parser expects English, and loading a locale takes time.
         ping.env("LC_ALL", "C");
-        let (wait, count) = (seconds.to_string(), self.count.to_string());
-        ping.args(["-n", "-W", &wait, "-c", &count]);
+        ping.args(["-n", "-W", "1", "-c", &self.count.to_string()]);
         ping.args(["-i", &format!("{interval:.3}")]);
         ping.args(["-s", &self.size.to_string()]);
-        if self.dont_fragment {
-            ping.args(["-M", "do"]);
+        if let Some(fragmentation) = self.fragmentation {
+            ping.arg("-M").arg(match fragmentation {
+                Fragmentation::Forbidden => "do",
+                Fragmentation::Allowed => "dont",
+            });
         }
-        ping.args(&self.extra).arg(self.to.to_string());
+        if self.tos != 0 {
+            ping.args(["-Q", &self.tos.to_string()]);
+        }
+        ping.arg(self.to.to_string());
         let timeout = self.interval * self.count * 3 + Duration::from_secs(20);
         let output = self.from.enter(|| command::run(&mut ping, timeout))??;
         let text = format!("{}{}", output.stdout, output.stderr);
@@ -131,30 +119,16 @@ impl<'a> Ping<'a> {
 
     /// Like [`Self::expect_no_loss`], but waits only `seconds` after the last request.
     pub fn expect_replies_within(&self, seconds: u32) -> Result<()> {
-        if self.extra.is_empty() {
-            return self
-                .exchange_echoes(Duration::from_secs(seconds.into()))
-                .with_context(|| format!("ping {} from {}", self.to, self.from.name()));
-        }
-        let result = self.run_with_timeout(seconds)?;
-        if result.lost() > 0 {
-            bail!(
-                "{} → {}: {} of {} lost: {}",
-                self.from.name(),
-                self.to,
-                result.lost(),
-                result.sent,
-                result.output
-            );
-        }
-        Ok(())
+        self.exchange_echoes(Duration::from_secs(seconds.into()))
+            .with_context(|| format!("ping {} from {}", self.to, self.from.name()))
     }
 
     fn exchange_echoes(&self, timeout: Duration) -> Result<()> {
         let mut echo = IcmpEcho::open(self.from, self.to)?;
-        if self.dont_fragment {
-            echo.forbid_fragmentation()?;
+        if let Some(fragmentation) = self.fragmentation {
+            echo.set_fragmentation(fragmentation)?;
         }
+        echo.set_tos(self.tos)?;
         for sequence in 1..=u16::try_from(self.count)? {
             if sequence > 1 {
                 thread::sleep(self.interval);
@@ -200,16 +174,8 @@ mod tests {
             3 packets transmitted, 1 received, +2 errors, 66% packet loss, time 40ms\n\
             rtt min/avg/max/mdev = 0.030/0.041/0.060/0.010 ms\n";
         let result = parse(text).unwrap();
-        assert_eq!((result.sent, result.received, result.lost()), (3, 1, 2));
+        assert_eq!((result.sent, result.received), (3, 1));
         assert_eq!(result.average, Some(0.041));
         assert!(parse("ping: unknown host").is_none());
-        let text = |answered| {
-            format!(
-                "64 bytes from 10.0.0.1: icmp_seq={answered} ttl=64 time=0.05 ms\n\
-                 2 packets transmitted, 1 received, 50% packet loss, time 20ms\n"
-            )
-        };
-        assert!(parse(&text(1)).unwrap().lost_only_last_reply());
-        assert!(!parse(&text(2)).unwrap().lost_only_last_reply());
     }
 }
