@@ -12,7 +12,7 @@ use overlay_tests::{
     cluster::{Cluster, SETTLE_TIMEOUT, previous_release, spec_with_containers},
     lab::{
         Counters, eventually, overlay_binary,
-        traffic::{Stream, Trickle, UdpEcho, transfers_while},
+        traffic::{Stream, TcpLossMeter, Trickle, UdpEcho, transfers_while},
         wire::CapturedFrames,
     },
 };
@@ -130,18 +130,6 @@ impl TcpRetransmits {
     const fn lost_since(self, before: Self) -> u64 {
         (self.all - before.all).saturating_sub(self.spurious - before.spurious)
     }
-}
-
-/// Runs two parallel streams of TCP transfers from `a` to `b` until `action` returns, and returns
-/// the number of lost segments.
-fn segments_lost_during(cluster: &Cluster, action: impl FnOnce() -> Result<()>) -> Result<u64> {
-    let (from, to) = (cluster.lab.netns("a")?, cluster.lab.netns("b")?);
-    let address = cluster.lab.ip("b", "blue")?;
-    let before = TcpRetransmits::read(cluster, &["a", "b"])?;
-    transfers_while((from, to, address), 256 << 10, PAYLOAD, 2, action)?;
-    let retransmits = TcpRetransmits::read(cluster, &["a", "b"])?;
-    println!("retransmissions: {retransmits:?}, previously {before:?}");
-    Ok(retransmits.lost_since(before))
 }
 
 #[test]
@@ -570,49 +558,32 @@ mod one_cluster {
                 .map(|node| xfrm_errors(cluster, node))
                 .into_iter()
                 .collect::<Result<_>>()?;
-            let mut baseline_loss = 0;
 
             let capture = cluster.lab.capture()?;
             let echo = UdpEcho::start(cluster.lab.netns("b")?, cluster.lab.ip("b", "blue")?, 7)?;
             let stream = Stream::start(cluster.lab.netns("a")?, echo.address, 50, 200, PAYLOAD)?;
-            let mut completed = 0;
-            // A duplicate that arrives after its connection has closed is not counted as spurious, so a
-            // busy host occasionally shows false losses. Retry once: losses caused by the rotations would
-            // recur.
-            let lost = loop {
-                let started = Instant::now();
-                let lost = segments_lost_during(cluster, || {
-                    for number in 1..=2 * rotations {
-                        if number > rotations {
-                            thread::sleep(PAUSE);
-                        }
-                        rotate(cluster, before + completed + number)?;
+            let (a, b) = (cluster.lab.netns("a")?, cluster.lab.netns("b")?);
+            let path = (a, b, echo.address.ip());
+            let meter = TcpLossMeter::start(path)?;
+            let completed = 2 * rotations;
+            transfers_while(path, 256 << 10, PAYLOAD, 2, || {
+                for number in 1..=completed {
+                    if number > rotations {
+                        thread::sleep(PAUSE);
                     }
-                    Ok(())
-                })?;
-                let took = started.elapsed();
-                let should_retry = completed == 0 && lost > baseline_loss + 1;
-                completed += 2 * rotations;
-                println!("{} rotations in {took:?}", 2 * rotations);
-                if !should_retry {
-                    break lost;
+                    rotate(cluster, before + number)?;
                 }
-                let as_long = segments_lost_during(cluster, || {
-                    thread::sleep(took);
-                    Ok(())
-                })?;
-                baseline_loss = baseline_loss.max(as_long);
-            };
+                Ok(())
+            })?;
             let result = stream.stop()?;
             let wire = capture.stop()?;
             result
                 .expect_no_loss()
                 .with_context(|| cluster.diagnostics())?;
             ensure!(result.duplicates == 0, "{result:?}");
-            ensure!(
-                lost <= baseline_loss + 1,
-                "{lost} TCP segments were lost, and {baseline_loss} without a rotation"
-            );
+            meter
+                .expect_loss_at_most(0)
+                .with_context(|| cluster.diagnostics())?;
             assert_encrypted(&wire)?;
             // Bits 4 to 11 of the SPI hold the number of the key slot.
             let slots: BTreeSet<u32> = wire.esp_headers().map(|esp| esp.spi >> 4 & 0xff).collect();

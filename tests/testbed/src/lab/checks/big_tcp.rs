@@ -3,14 +3,22 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail};
 use aya::util::KernelVersion;
 use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
 
 use super::{MARKER, drop_summary};
-use crate::lab::{Counters, Family, Lab, Netns, command, traffic::transfer};
+use crate::lab::{
+    Family, Lab, Netns, command,
+    traffic::{TcpLossMeter, transfer},
+};
 
 const GSO_MAX_SIZE: u32 = 192 << 10;
+/// Less than the payload of one packet above 64 KiB, in bytes.
+const MAX_LOSS: u64 = 60_000;
+/// Maximum number of transfers to provoke a packet above 64 KiB. A stall of the machine can keep the
+/// window of a connection too small.
+const MAX_TRANSFERS: usize = 5;
 
 /// Raises the GSO size limit of `eth0` for IPv4 and IPv6. Uses netlink, because Debian 12's `ip`
 /// can only set the IPv6 limit.
@@ -43,29 +51,20 @@ pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<
             continue;
         }
         let to = lab.ip_for_family(to, network, family)?;
-        // Try up to three times, because a stall of the machine shrinks TCP's window.
-        let passes = || check_transfer(a, b, to);
-        passes()
-            .or_else(|_| passes())
-            .or_else(|_| passes())
-            .with_context(|| format!("{family:?}: {}", drop_summary(lab)))?;
+        check_transfers(a, b, to).with_context(|| format!("{family:?}: {}", drop_summary(lab)))?;
     }
     Ok(())
 }
 
-fn check_transfer(a: &Netns, b: &Netns, to: IpAddr) -> Result<()> {
-    let before = Counters::read(a)?.get("Tcp RetransSegs")?;
-    transfer(a, b, to, 2 << 20, MARKER)?;
-    let sent = a.run("nft", "reset counter inet big sent")?;
-    ensure!(
-        !sent.contains("packets 0 "),
-        "no packet above 64 KiB was sent"
-    );
-    let retransmits = Counters::read(a)?.get("Tcp RetransSegs")? - before;
-    // Dropping even one packet above 64 KiB would cause at least 45 retransmitted segments.
-    ensure!(
-        retransmits < 45,
-        "{retransmits} segments were retransmitted"
-    );
-    Ok(())
+/// Transfers data until a packet above 64 KiB has been sent. Loss in any transfer counts.
+fn check_transfers(a: &Netns, b: &Netns, to: IpAddr) -> Result<()> {
+    let meter = TcpLossMeter::start((a, b, to))?;
+    for _ in 0..MAX_TRANSFERS {
+        transfer(a, b, to, 2 << 20, MARKER)?;
+        let sent = a.run("nft", "reset counter inet big sent")?;
+        if !sent.contains("packets 0 ") {
+            return meter.expect_loss_at_most(MAX_LOSS);
+        }
+    }
+    bail!("no packet above 64 KiB was sent")
 }

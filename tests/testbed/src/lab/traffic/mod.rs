@@ -9,6 +9,7 @@ mod ping;
 mod source;
 mod stream;
 mod tcp;
+mod tcp_loss;
 mod udp;
 
 pub use self::source::{observed_source, wait_for_source};
@@ -19,6 +20,7 @@ pub use self::{
     ping::{Ping, PingResult},
     stream::{Stream, StreamResult},
     tcp::{TcpEcho, Trickle, transfer, transfers_while},
+    tcp_loss::TcpLossMeter,
     udp::{Datagram, UdpEcho, UdpSink},
 };
 
