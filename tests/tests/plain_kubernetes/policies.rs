@@ -260,12 +260,13 @@ fn wait_for_verdicts(
 }
 
 /// Requires one of three attempts to be in time, because a busy machine can delay any single one.
-/// An error is not retried.
+/// An attempt fails with an error if its change never takes effect. An error is not retried.
 fn check_deadline(failure: &str, is_in_time: impl Fn() -> Result<bool>) -> Result<()> {
     for _ in 0..3 {
         if is_in_time()? {
             return Ok(());
         }
+        println!("a late attempt: {failure}");
     }
     bail!("{failure}")
 }
@@ -292,7 +293,12 @@ fn new_sandbox_connects_in_time(cluster: &Kubernetes, client: &Pod, server: &Pod
            wait; plugin DEL; ip netns delete early; echo $((end - start))"#
     ))?;
     ensure_invariant!(!output.contains("leaked"), "a new sandbox was not isolated");
-    Ok(Duration::from_millis(output.parse()?) <= Duration::from_secs(1))
+    let took = Duration::from_millis(output.parse()?);
+    ensure!(
+        took < Duration::from_secs(9),
+        "a new sandbox got no connection"
+    );
+    Ok(took <= Duration::from_secs(1))
 }
 
 /// Changes a label on node 2, which the rules on node 3 depend on.
@@ -303,5 +309,10 @@ fn label_applies_in_time(cluster: &Kubernetes, client: &Pod, server: &Pod) -> Re
     wait_until(|| client.shell(cluster, &command))?;
     cluster.label(&pod, "blocked", Some("yes"))?;
     thread::sleep(Duration::from_secs(2));
-    Ok(client.shell(cluster, &format!("{command} || echo denied"))? == "denied")
+    let verdict = || client.shell(cluster, &format!("{command} || echo denied"));
+    let is_in_time = verdict()? == "denied";
+    if !is_in_time {
+        wait_for_output("the effect of a new label", "denied", verdict)?;
+    }
+    Ok(is_in_time)
 }
