@@ -23,7 +23,7 @@ use super::{
     conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},
     drops::{self, Drops as _},
     owned_rules, published_rules,
-    routed_rules::RoutedRules,
+    routed_rules::{RoutedRules, of_family},
     unforwarded_rules, uplink_rules,
 };
 
@@ -159,10 +159,7 @@ fn lan_prerouting_rules(table: &GatewayTable, gateway: &Gateway) -> Vec<RuleBuil
     let (mut overlay, mut rules) = (gateway_subnets(table, gateway), Vec::new());
     overlay.extend(gateway.lans.remote.keys());
     for family in [Family::V4, Family::V6] {
-        let [lans, overlay] = [&gateway.lans.own, &overlay].map(|all| {
-            let all = all.iter().copied();
-            BTreeSet::from_iter(all.filter(|it| Family::from_address(it.addr()) == family))
-        });
+        let [lans, overlay] = [&gateway.lans.own, &overlay].map(|all| of_family(all, family));
         for from_lan in with_subnets(rule().not_loopback(MetaKey::IIF), Source, &lans) {
             let inbound = with_subnets(from_lan, Destination, &overlay);
             let spoofed = inbound.iter().cloned().map(|it| it.without_reverse_path());

@@ -129,7 +129,7 @@ impl RoutedRules<'_> {
     }
 }
 
-fn of_family(ranges: &BTreeSet<IpNet>, family: Family) -> BTreeSet<IpNet> {
+pub(super) fn of_family(ranges: &BTreeSet<IpNet>, family: Family) -> BTreeSet<IpNet> {
     let ranges = ranges.iter().copied();
     ranges
         .filter(|it| Family::from_address(it.addr()) == family)

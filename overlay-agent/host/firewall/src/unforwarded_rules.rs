@@ -13,6 +13,7 @@ use overlay_primitives::address::family::Family;
 use super::{
     conditions::{Conditions as _, DNAT, UNICAST, filter, rule, with_subnets},
     drops::{BEFORE_ROUTING, Drops as _},
+    routed_rules::of_family,
 };
 
 const NOT_FORWARDED: &str = "not_forwarded";
@@ -47,8 +48,7 @@ pub(super) fn add_chains(contents: &mut TableContents, table: &GatewayTable) {
     ];
     if table.gateways.iter().any(Gateway::forwards) {
         // IPv6 forwarding can be on for the whole host. The published ports are then reachable.
-        let mut subnets = table.cluster_subnets.clone();
-        subnets.retain(|it| Family::from_address(it.addr()) == Family::V6);
+        let subnets = of_family(&table.cluster_subnets, Family::V6);
         let published = with_subnets(rule(), Destination, &subnets).into_iter();
         rules.extend(published.map(|it| it.with_status(DNAT).accept()));
     }
