@@ -27,10 +27,8 @@ pub fn read_table(run_dir: &Path) -> Option<GatewayTable> {
 }
 
 pub fn save_table(run_dir: &Path, table: Option<&GatewayTable>) -> Result<(), StateError> {
-    match table {
-        Some(table) => atomic_file::replace_json(&run_dir.join(TABLE_FILE), &TableRecord { table }),
-        None => atomic_file::remove(&run_dir.join(TABLE_FILE)),
-    }
+    let record = table.map(|table| TableRecord { table });
+    save_or_remove(&run_dir.join(TABLE_FILE), record.as_ref())
 }
 
 /// Reads the last installed subnet filter, including the parts that a boot does not restore. Returns
@@ -40,9 +38,13 @@ pub fn read_filter(run_dir: &Path) -> Option<SubnetFilter> {
 }
 
 pub fn save_filter(run_dir: &Path, filter: Option<&SubnetFilter>) -> Result<(), StateError> {
-    match filter {
-        Some(filter) => atomic_file::replace_json(&run_dir.join(FILTER_FILE), filter),
-        None => atomic_file::remove(&run_dir.join(FILTER_FILE)),
+    save_or_remove(&run_dir.join(FILTER_FILE), filter)
+}
+
+fn save_or_remove(path: &Path, record: Option<&impl Serialize>) -> Result<(), StateError> {
+    match record {
+        Some(record) => atomic_file::replace_json(path, record),
+        None => atomic_file::remove(path),
     }
 }
 
