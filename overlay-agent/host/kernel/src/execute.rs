@@ -38,8 +38,9 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::SubnetFilter(change) => {
             // The kernel comes first, so that a full disk cannot cause a packet leak.
             firewall::subnets::install(&host.firewall, change.value()).await?;
-            gateways::save_filter(&host.directories.run, change.value())?;
+            // The file for the next boot is second, so that a full run directory cannot block it.
             filtered_subnets::write(&host.directories.state, change.value())?;
+            gateways::save_filter(&host.directories.run, change.value())?;
         }
         Step::MarkRule(change) => policy_routing::apply_rule(&host.rtnl, change).await?,
         Step::TableRoute(change) => {
