@@ -329,7 +329,7 @@ problems! {
             delay: secs(10),
             remedy: "no action is needed if the isolation is intended; otherwise, compare the settings in `overlay network inspect NETWORK` with the endpoint's needs",
         };
-        DNS_FORWARDING_FAILED = "dns_forwarding_failed", Node, Warning, "The DNS queries that the agent forwards for containers keep getting no response, so containers cannot resolve names outside the overlay." {
+        DNS_FORWARDING_FAILED = "dns_forwarding_failed", Node, Warning, "The DNS queries that the agent forwards for containers keep failing, so containers cannot resolve names outside the overlay." {
             delay: secs(10),
             hidden_by: &[C::UPLINK_NO_CARRIER],
             remedy: "check that the host reaches the servers in /etc/resolv.conf, or set `dns.upstream` in the agent's configuration",
