@@ -51,7 +51,7 @@ pub struct LostPacket {
     pub rule: RuleDrop,
     pub source: IpAddr,
     pub destination: IpAddr,
-    /// The source port of a TCP segment, which tells retransmissions from new connections.
+    /// The source port of a TCP segment. A retransmission repeats the port, and a new connection does not.
     pub tcp_port: Option<u16>,
     /// The remaining lifetime of the sample.
     pub expires_in: Duration,

@@ -15,7 +15,8 @@ pub enum Level {
     Alarm,
 }
 
-/// Who decides on a host's keys and on the cluster's members. It selects a variant of a [`ProblemKind`].
+/// The way in which a host's keys and the cluster's members are managed. The deployment selects a
+/// variant of a [`ProblemKind`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Deployment {
     /// The `overlay dataplane` commands, without a cluster.
