@@ -152,12 +152,16 @@ fn stack_gets_virtual_ips_names_isolation_and_published_ports() -> Result<()> {
                 ensure!(seen.contains(&client), "{seen}");
             }
         }
-        check_ingress_network_is_closed(hosts, &web)
+        check_ingress_network_is_closed(cluster, hosts, &web)
     })
 }
 
 /// Checks that Docker's load balancer can ping the task `web` on node 1, but cannot connect to it.
-fn check_ingress_network_is_closed(hosts: &DockerHosts, web: &str) -> Result<()> {
+fn check_ingress_network_is_closed(
+    cluster: &Cluster,
+    hosts: &DockerHosts,
+    web: &str,
+) -> Result<()> {
     let address = super::container_ip(hosts, 1, web, "ingress")?;
     let from_balancer = |arguments: &[&str]| {
         let mut nsenter = hosts.command(1, "nsenter")?;
@@ -167,12 +171,24 @@ fn check_ingress_network_is_closed(hosts: &DockerHosts, web: &str) -> Result<()>
     eventually(SETTLE_TIMEOUT, || {
         from_balancer(&["ping", "-c1", "-W2", &address])
     })?;
+    let dropped = || -> Result<u64> {
+        let status = cluster.status(1)?;
+        let mut drops = status["drops"].as_array().into_iter().flatten();
+        let counter = drops.find(|it| it["reason"] == "unencrypted_ingress");
+        Ok(counter.and_then(|it| it["packets"].as_u64()).unwrap_or(0))
+    };
+    let before = dropped()?;
     let connect = format!(": </dev/tcp/{address}/80");
     let connect = |seconds| from_balancer(&["timeout", seconds, "bash", "-c", &connect]);
     ensure!(
         connect("1").is_err(),
         "the ingress network reaches the task"
     );
+    let counted = eventually(SETTLE_TIMEOUT, || {
+        let now = dropped()?;
+        ensure!(now > before, "the status lacks the task's drops");
+        Ok(now)
+    })?;
     // The connection succeeds without the agent's rule.
     let pid = hosts.inspect(1, web)?["State"]["Pid"].to_string();
     let mut nsenter = hosts.command(1, "nsenter")?;
@@ -184,7 +200,9 @@ fn check_ingress_network_is_closed(hosts: &DockerHosts, web: &str) -> Result<()>
         "delete table ip overlay_ingress",
     ]);
     command::capture(&mut nsenter, SETTLE_TIMEOUT)?;
-    connect("30").map(drop)
+    connect("30")?;
+    ensure!(dropped()? >= counted, "the total has decreased");
+    Ok(())
 }
 
 #[test]

@@ -342,12 +342,14 @@ fn nxdomain_is_suppressed_while_the_agent_is_down() {
             let netns = container.netns_ref();
             let _docker_dns = FakeDockerDns::start(&container, rules).await;
             let missing = async || resolve(&netns, DnsTransport::Udp, "printer.").await;
-            for _agent in 0..2 {
+            for earlier_agents in 0..2 {
                 let dns = start(QUERY_TIMEOUT);
                 dns.attach(&netns, vni(4096), "a", WITH_EMBEDDED_DNS)
                     .await
                     .unwrap();
                 assert_eq!(missing().await, empty_answer(ResponseCode::NXDomain));
+                // An agent reports the drops from the time before its start.
+                assert_eq!(dropped_responses(&dns).await, earlier_agents);
                 crash(dns, &container).await;
                 let unanswered = timeout(Duration::from_millis(500), missing()).await;
                 assert!(unanswered.is_err(), "{unanswered:?}");
@@ -364,8 +366,16 @@ fn nxdomain_is_suppressed_while_the_agent_is_down() {
                 .unwrap();
             dns.detach(vni(4096), "a").await;
             assert_eq!(missing().await, empty_answer(ResponseCode::NXDomain));
+            // The total outlives the table.
+            assert_eq!(dropped_responses(&dns).await, 1);
         }
     });
+}
+
+async fn dropped_responses(dns: &Dns) -> u64 {
+    let mut drops = dns.container_drops().read().await.into_iter();
+    let counter = drops.find(|it| it.counter == "dns_unknown_name");
+    counter.unwrap().packets.unwrap()
 }
 
 /// Some clients, such as nginx, use one socket for all their queries.

@@ -15,10 +15,13 @@ use std::{
     sync::Arc,
 };
 
-use overlay_kernel::namespaces::{
-    dns_redirect::{AllowedNames, DnsRedirect, DnsRedirectSpec},
-    netns::{Netns, NetnsError},
-    netns_worker::NetnsWorker,
+use overlay_kernel::{
+    counters::container_drops::ContainerDrops,
+    namespaces::{
+        dns_redirect::{AllowedNames, DnsRedirect, DnsRedirectSpec},
+        netns::{Netns, NetnsError},
+        netns_worker::NetnsWorker,
+    },
 };
 use socket2::{Domain, Socket, Type};
 use tokio::{
@@ -45,7 +48,10 @@ const BYPASS_MARK: u32 = 0x6f76_6c44;
 ///
 /// Also returns a handle to the namespace. The handle is not opened through the namespace's bind
 /// mount, because an open file there would prevent other software from unmounting it.
-pub fn open(allowed: AllowedNames) -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
+pub fn open(
+    allowed: AllowedNames,
+    drops: &ContainerDrops,
+) -> Result<(StdSockets, DnsRedirect, Netns), SocketsError> {
     let socket_error = |attempt| move |source| SocketsError::Socket { attempt, source };
     let sockets = match sockets::open(LISTEN_ADDRESS) {
         // A process in the container uses the port, so fall back to an ephemeral port.
@@ -63,7 +69,7 @@ pub fn open(allowed: AllowedNames) -> Result<(StdSockets, DnsRedirect, Netns), S
         tcp,
         bypass_mark: BYPASS_MARK,
     };
-    let redirect = DnsRedirect::install(spec, allowed).map_err(socket_error(
+    let redirect = DnsRedirect::install(spec, allowed, drops).map_err(socket_error(
         "create the nftables tables `ip overlay_dns` and `ip overlay_names`",
     ))?;
     let netns = Netns::current().map_err(io::Error::other);

@@ -58,10 +58,13 @@ use tokio::{
 };
 
 pub use self::own_servers::RequestedServers;
-use overlay_kernel::namespaces::{
-    dns_redirect,
-    netns::{self, Netns, NetnsId},
-    netns_worker::NetnsWorker,
+use overlay_kernel::{
+    counters::container_drops::ContainerDrops,
+    namespaces::{
+        dns_redirect,
+        netns::{self, Netns, NetnsId},
+        netns_worker::NetnsWorker,
+    },
 };
 
 use self::{
@@ -108,6 +111,7 @@ pub enum DnsError {
 /// Manages the DNS resolvers of all containers on this node.
 #[derive(Debug)]
 pub struct Dns {
+    drops: ContainerDrops,
     shared: Arc<Shared>,
     containers: Arc<AsyncMutex<Containers>>,
     /// Upstream resolvers from the agent's configuration. If the list is empty, the resolvers in
@@ -202,12 +206,18 @@ impl Dns {
             config.endpoints_first,
         ));
         Self {
+            drops: ContainerDrops::default(),
             shared,
             containers,
             configured,
             enabled: config.enabled,
             poll_task,
         }
+    }
+
+    /// Returns the drop counters of the containers whose queries are redirected.
+    pub fn container_drops(&self) -> &ContainerDrops {
+        &self.drops
     }
 
     /// Applies a reloaded configuration. Only the upstream resolvers can change at run time.
@@ -306,6 +316,7 @@ impl Dns {
                 netns: opened.to_string(),
                 source,
             };
+            let drops = self.drops.clone();
             let (std, interception) = match mode {
                 ResolverMode::Standalone => {
                     let opening = opened.run(async || sockets::open(ADDRESS));
@@ -315,14 +326,14 @@ impl Dns {
                     let netns_worker = containers.netns_worker()?;
                     let names = Arc::clone(&self.shared.names.lock());
                     let allowed = names.embedded_dns_names(&[(vni, mac)]);
-                    let opening = opened.run(async move || docker::open(allowed));
+                    let opening = opened.run(async move || docker::open(allowed, &drops));
                     let (std, redirect, netns) = opening.await?.map_err(error)?;
                     let server = DockerDnsServer::new(netns, netns_worker);
                     let docker = Some(server);
                     (std, Some(Interception { redirect, docker }))
                 }
                 ResolverMode::BesideServer => {
-                    let opening = opened.run(async || docker::open(None));
+                    let opening = opened.run(async move || docker::open(None, &drops));
                     let (std, redirect, _) = opening.await?.map_err(error)?;
                     (
                         std,

@@ -6,7 +6,7 @@ use super::{
     attribute::{Attributes, Writer},
     copying::RuleKind,
     message::{RequestHeader, flag, kind, split_body},
-    object::{Chain, Family, Flowtable, NamedObject, Rule, Table, TableId},
+    object::{COUNTER_OBJECT, Chain, Family, Flowtable, NamedObject, Rule, Table, TableId},
     set::{Elements, ExpiringKeys, Set},
 };
 
@@ -139,6 +139,13 @@ impl Query<ExpiringKeys> {
 impl Query<NamedObject> {
     pub fn objects(table: &TableId) -> Self {
         Self::in_table(kind::GET_OBJECT, flag::DUMP, table, None)
+    }
+
+    pub fn counter(table: &TableId, name: &str) -> Self {
+        Self::new(kind::GET_OBJECT, 0, table.family, |writer| {
+            writer.string(1, &table.name);
+            writer.string(2, name).u32(3, COUNTER_OBJECT);
+        })
     }
 }
 

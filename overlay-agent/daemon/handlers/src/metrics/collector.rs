@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
 use crate::agent::{
     CurrentNode, StatusReporter,
-    status::counters::{Detail, gossip_rejections, read_kernel_drops},
+    status::counters::{Detail, gossip_rejections},
 };
 
 /// State that persists between scrapes.
@@ -78,7 +78,8 @@ impl MetricsCollector {
             now: since_epoch(SystemTime::now()),
             ..Readings::default()
         };
-        let (kernel, endpoints) = tokio::join!(read_kernel_drops(), endpoint_counters::read());
+        let (kernel, endpoints) =
+            tokio::join!(self.status.kernel_drops(), endpoint_counters::read());
         let (drops, programs) = self.status.counters.read(kernel, Detail::Traffic).await;
         let status = self.status.assemble(drops).await;
         readings.states = [

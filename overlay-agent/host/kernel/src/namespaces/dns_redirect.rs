@@ -15,7 +15,7 @@
 //! also drops all queries that the original server would forward. A release that lacks those rules
 //! removes them when it replaces the table.
 
-use std::{collections::BTreeSet, io, net::SocketAddrV4};
+use std::{collections::BTreeSet, io, net::SocketAddrV4, sync::Arc};
 
 use overlay_firewall::nftables::NftablesSocket;
 use overlay_nftables::{
@@ -23,13 +23,13 @@ use overlay_nftables::{
     RuleBuilder, Side, TCP, Table, TableId, UDP, Verdict,
 };
 use overlay_primitives::address::family::Family as IpFamily;
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
+use crate::counters::container_drops::{ContainerDrops, ContainerTables, NO_EGRESS, UNKNOWN_NAME};
+
 const REDIRECT_TABLE: &str = "overlay_dns";
-const NAMES_TABLE: &str = "overlay_names";
-/// The counters of the responses and of the queries that [`NAMES_TABLE`] drops.
-const UNKNOWN_NAME: &str = "unknown_name";
-const NO_EGRESS: &str = "no_egress";
+const NAMES_TABLE: &str = UNKNOWN_NAME.table;
 const OUTPUT: &str = "output";
 const INPUT: &str = "input";
 const ZONE: &str = "before_tracking";
@@ -64,27 +64,28 @@ pub struct DnsRedirectSpec {
 /// redirection.
 #[derive(Debug)]
 pub struct DnsRedirect {
-    socket: NftablesSocket,
+    tables: Arc<Mutex<ContainerTables>>,
     spec: DnsRedirectSpec,
     allowed: AllowedNames,
 }
 
 impl DnsRedirect {
-    /// Creates both nftables tables in the calling thread's network namespace.
-    pub fn install(spec: DnsRedirectSpec, allowed: AllowedNames) -> io::Result<Self> {
-        let socket = NftablesSocket::open()?;
-        socket
-            .commit(&names_table(spec, &allowed))
-            .map_err(io::Error::other)?;
+    /// Creates both nftables tables in the calling thread's network namespace, and adds that
+    /// namespace's drops to `drops`.
+    pub fn install(
+        spec: DnsRedirectSpec,
+        allowed: AllowedNames,
+        drops: &ContainerDrops,
+    ) -> io::Result<Self> {
+        let tables = drops.watch(NftablesSocket::open()?);
+        let commit = |batch: &Batch| tables.lock().commit(batch);
+        commit(&names_table(spec, &allowed))?;
         let mut with_zone = redirect_table(spec);
         add_zone_chain(&mut with_zone, spec);
-        socket
-            .commit(&with_zone)
-            // The kernel may lack `CONFIG_NF_CONNTRACK_ZONES`.
-            .or_else(|_| socket.commit(&redirect_table(spec)))
-            .map_err(io::Error::other)?;
+        // The kernel may lack `CONFIG_NF_CONNTRACK_ZONES`.
+        commit(&with_zone).or_else(|_| commit(&redirect_table(spec)))?;
         Ok(Self {
-            socket,
+            tables,
             spec,
             allowed,
         })
@@ -94,7 +95,7 @@ impl DnsRedirect {
     pub fn set_allowed_names(&mut self, allowed: AllowedNames) -> io::Result<()> {
         if self.allowed != allowed {
             let table = names_table(self.spec, &allowed);
-            self.socket.commit(&table).map_err(io::Error::other)?;
+            self.tables.lock().commit(&table)?;
             self.allowed = allowed;
         }
         Ok(())
@@ -104,7 +105,7 @@ impl DnsRedirect {
     pub fn remove(self) {
         let mut batch = Batch::default();
         batch.delete_table(&TableId::new(Family::IPV4, REDIRECT_TABLE));
-        if let Err(error) = self.socket.commit(&batch) {
+        if let Err(error) = self.tables.lock().commit(&batch) {
             tracing::debug!(
                 "failed to delete the nftables table {REDIRECT_TABLE}; the kernel will remove it \
                  later: {error}"
@@ -117,7 +118,7 @@ impl DnsRedirect {
 
     /// Stops filtering the queries and responses of the original DNS server.
     pub fn remove_filter(&self) {
-        if let Err(error) = delete_names_table(&self.socket) {
+        if let Err(error) = self.tables.lock().commit(&delete_names_table()) {
             tracing::debug!("failed to delete the nftables table {NAMES_TABLE}: {error}");
         }
     }
@@ -126,13 +127,16 @@ impl DnsRedirect {
 /// Like [`DnsRedirect::remove_filter`], but for a table that a previous agent left in the calling
 /// thread's network namespace.
 pub fn remove_filter_in_current_netns() -> io::Result<()> {
-    delete_names_table(&NftablesSocket::open()?)
+    let socket = NftablesSocket::open()?;
+    socket
+        .commit(&delete_names_table())
+        .map_err(io::Error::other)
 }
 
-fn delete_names_table(socket: &NftablesSocket) -> io::Result<()> {
+fn delete_names_table() -> Batch {
     let mut batch = Batch::default();
     batch.destroy_table(&TableId::new(Family::IPV4, NAMES_TABLE));
-    socket.commit(&batch).map_err(io::Error::other)
+    batch
 }
 
 fn redirect_table(spec: DnsRedirectSpec) -> Batch {
@@ -194,7 +198,7 @@ fn names_table(spec: DnsRedirectSpec, allowed: &AllowedNames) -> Batch {
         .payload(Header::TRANSPORT, 10, 2)
         .and([0x80, 0x0f])
         .equals([0x80, 0x03])
-        .then(Expression::NamedCounter(UNKNOWN_NAME.into()))
+        .then(Expression::NamedCounter(UNKNOWN_NAME.name.into()))
         .verdict(Verdict::Drop);
     let table = TableId::new(Family::IPV4, NAMES_TABLE);
     let mut batch = Batch::default();
@@ -202,7 +206,7 @@ fn names_table(spec: DnsRedirectSpec, allowed: &AllowedNames) -> Batch {
     batch.destroy_table(&table);
     batch.add_table(&table, 0);
     for counter in [UNKNOWN_NAME, NO_EGRESS] {
-        batch.add_counter(&table, counter, (0, 0));
+        batch.add_counter(&table, counter.name, (0, 0));
     }
     let base = BaseChain::new("filter", Hook::INPUT, 0);
     batch.add_base_chain(&table, INPUT, base);
@@ -242,7 +246,7 @@ fn query_filter(spec: DnsRedirectSpec, names: &BTreeSet<String>) -> Vec<RuleBuil
         }
         rules.push(query.verdict(Verdict::Accept));
     }
-    let others = rule().then(Expression::NamedCounter(NO_EGRESS.into()));
+    let others = rule().then(Expression::NamedCounter(NO_EGRESS.name.into()));
     rules.push(others.verdict(Verdict::Drop));
     rules
 }

@@ -14,27 +14,29 @@ use overlay_nftables::{
 };
 use overlay_primitives::address::family::Family as IpFamily;
 
-const TABLE: &str = "overlay_ingress";
+use crate::counters::container_drops::UNENCRYPTED_INGRESS as COUNTER;
+
 const INPUT: &str = "input";
-const COUNTER: &str = "unencrypted_ingress";
 
 /// Drops the TCP and UDP packets that arrive for `address` in the calling thread's network
 /// namespace, and the SCTP packets if `drops_sctp` is set. Replaces the rules of an earlier call.
 pub fn install(address: Ipv4Addr, drops_sctp: bool) -> io::Result<()> {
-    let table = TableId::new(Family::IPV4, TABLE);
+    let socket = NftablesSocket::open()?;
+    let table = TableId::new(Family::IPV4, COUNTER.table);
     let mut batch = Batch::default();
     batch.destroy_table(&table);
     batch.add_table(&table, 0);
-    batch.add_counter(&table, COUNTER, (0, 0));
+    // The new counter continues the old one, whose latest drops may not have been read yet.
+    let counted = COUNTER.read(&socket).unwrap_or_default();
+    batch.add_counter(&table, COUNTER.name, counted);
     batch.add_base_chain(&table, INPUT, BaseChain::new("filter", Hook::INPUT, 0));
     for protocol in [TCP, UDP].into_iter().chain(drops_sctp.then_some(SCTP)) {
         let rule = RuleBuilder::for_family(IpFamily::V4)
             .address_is(Side::Destination, address.into())
             .protocol(protocol)
-            .then(Expression::NamedCounter(COUNTER.into()))
+            .then(Expression::NamedCounter(COUNTER.name.into()))
             .verdict(Verdict::Drop);
         batch.add_rule(&table, &rule.build(INPUT), Position::Last);
     }
-    let socket = NftablesSocket::open()?;
     socket.commit(&batch).map_err(io::Error::other)
 }

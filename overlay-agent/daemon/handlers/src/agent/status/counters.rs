@@ -6,6 +6,7 @@ use std::{
 };
 
 use overlay_api::status::{Drop, Layer, Problem};
+use overlay_dns::Dns;
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerKey, PeerStats};
 use overlay_gossip::engine::GossipCounters;
 use overlay_kernel::{
@@ -139,31 +140,33 @@ pub(crate) fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
     Problem::of(ProblemCode::COUNTERS_UNREADABLE, error)
 }
 
-/// Reads the drop counters of XFRM and the firewall.
-pub async fn read_kernel_drops() -> DropCounts {
-    let mut counts = DropCounts {
-        is_current: true,
-        ..DropCounts::default()
-    };
-    match drops::read().await {
-        Ok(counters) => {
-            let seen = counters
-                .into_iter()
-                .filter_map(|counter| Some((counter.packets.filter(|it| *it > 0)?, counter)));
-            let seen = seen.map(|(packets, counter)| Drop {
-                layer: Layer::Kernel,
-                reason: counter.counter,
-                direction: String::new(),
-                packets,
-                lately: None,
-                bytes: counter.bytes,
-                text: counter.text.into(),
-            });
-            counts.drops = seen.collect();
-        }
-        Err(error) => counts.problems.push(unreadable_counters(&error)),
+/// Reads the drop counters of XFRM, of the host's firewall, and of the firewalls in containers.
+pub(super) async fn read_kernel_drops(dns: Option<&Dns>) -> DropCounts {
+    let mut problems = Vec::new();
+    let mut counters = drops::read().await.unwrap_or_else(|error| {
+        problems.push(unreadable_counters(&error));
+        Vec::new()
+    });
+    if let Some(dns) = dns {
+        counters.extend(dns.container_drops().read().await);
     }
-    counts
+    let seen = counters
+        .into_iter()
+        .filter_map(|counter| Some((counter.packets.filter(|it| *it > 0)?, counter)));
+    let seen = seen.map(|(packets, counter)| Drop {
+        layer: Layer::Kernel,
+        reason: counter.counter,
+        direction: String::new(),
+        packets,
+        lately: None,
+        bytes: counter.bytes,
+        text: counter.text.into(),
+    });
+    DropCounts {
+        drops: seen.collect(),
+        problems,
+        is_current: true,
+    }
 }
 
 /// Returns the counters of gossip messages rejected since the node started, as

@@ -102,10 +102,14 @@ impl StatusReporter {
         Ok(Version::of_this_process())
     }
 
+    pub(crate) async fn kernel_drops(&self) -> DropCounts {
+        read_kernel_drops(self.dns.as_deref()).await
+    }
+
     pub async fn status(&self) -> Result<DetailedStatus, ApiError> {
         let (drops, _) = self
             .counters
-            .read(read_kernel_drops().await, Detail::Drops)
+            .read(self.kernel_drops().await, Detail::Drops)
             .await;
         let mut status = self.assemble(drops).await;
         if let Some(vxlan) = &mut status.vxlan {

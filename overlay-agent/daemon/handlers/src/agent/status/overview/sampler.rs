@@ -32,7 +32,7 @@ use tokio::{
 
 use crate::agent::status::{
     StatusReporter,
-    counters::{Detail, DropCounts, read_kernel_drops},
+    counters::{Detail, DropCounts},
 };
 
 /// Measurement period of the first sample. Later samples cover [`SAMPLE_INTERVAL`].
@@ -151,7 +151,7 @@ impl OverviewSampler {
     /// counters, so a slow kernel cannot delay them.
     async fn poll_kernel_drops(&self) -> Infallible {
         loop {
-            let read = read_kernel_drops().await.into_cached();
+            let read = self.status.kernel_drops().await.into_cached();
             *self.kernel_drops.lock() = read;
             sleep(KERNEL_DROPS_INTERVAL).await;
         }
