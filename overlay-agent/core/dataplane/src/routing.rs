@@ -360,6 +360,12 @@ impl Gateway {
         self.addresses.iter().copied().chain(self.routed_services())
     }
 
+    /// Returns the `cluster_subnets` that contain one of the [`Self::network_addresses`].
+    pub fn subnets(&self, cluster_subnets: &BTreeSet<IpNet>) -> BTreeSet<IpNet> {
+        let is_own = |subnet: &IpNet| self.network_addresses().any(|it| subnet.contains(&it));
+        cluster_subnets.iter().copied().filter(is_own).collect()
+    }
+
     /// Returns the service addresses that need a host route of their own, because an ingress-only
     /// gateway has no route to the network's subnets.
     pub fn routed_services(&self) -> impl Iterator<Item = IpAddr> {

@@ -161,8 +161,9 @@ pub fn subnet_filter(
 
 /// Whether the agent routes `subnet` through `gateway`.
 fn leads_to(gateway: &Gateway, subnet: &IpNet, routing: &Routing) -> bool {
-    let is_own = |it: &&IpNet| gateway.addresses.iter().any(|own| it.contains(own));
-    let own = routing.cluster_subnets.iter().filter(is_own).copied();
+    // An ingress-only gateway has routes only to its services.
+    let own = gateway.subnets(&routing.cluster_subnets).into_iter();
+    let own = own.filter(|_| !gateway.ingress.is_exclusive);
     let services = gateway.routed_services().map(IpNet::from);
     let lans = gateway.lans.remote.keys().copied();
     own.chain(services)

@@ -46,7 +46,9 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
     );
     contents.add_chain("forward", filter(Hook::FORWARD, -10), forward_rules(table));
     let subnets = table.gateways.iter();
-    let subnets = subnets.flat_map(|it| gateway_subnets(table, it)).collect();
+    let subnets = subnets
+        .flat_map(|it| it.subnets(&table.cluster_subnets))
+        .collect();
     uplink_rules::add_chains(&mut contents, table, &subnets);
     owned_rules::add_chains(&mut contents, table);
     unforwarded_rules::add_chains(&mut contents, table);
@@ -128,7 +130,7 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     // elsewhere.
     let connected = table.gateways.iter().filter(|it| !it.ingress.is_exclusive);
     let own = connected
-        .flat_map(|it| gateway_subnets(table, it))
+        .flat_map(|it| it.subnets(&table.cluster_subnets))
         .collect();
     if let Some((cluster_ip, _)) = cluster_ip_rules(table) {
         rules.extend(accept_subnets(rule(), Source, &cluster_ip.former_subnets));
@@ -156,7 +158,7 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
 /// Admits the packets from the host's LANs into the network, unless they arrive on another interface
 /// than the route to their source uses.
 fn lan_prerouting_rules(table: &GatewayTable, gateway: &Gateway) -> Vec<RuleBuilder> {
-    let (mut overlay, mut rules) = (gateway_subnets(table, gateway), Vec::new());
+    let (mut overlay, mut rules) = (gateway.subnets(&table.cluster_subnets), Vec::new());
     overlay.extend(gateway.lans.remote.keys());
     for family in [Family::V4, Family::V6] {
         let [lans, overlay] = [&gateway.lans.own, &overlay].map(|all| of_family(all, family));
@@ -173,20 +175,6 @@ fn lan_prerouting_rules(table: &GatewayTable, gateway: &Gateway) -> Vec<RuleBuil
     rules
 }
 
-/// Returns the cluster subnets that contain an address of `gateway`.
-fn gateway_subnets(table: &GatewayTable, gateway: &Gateway) -> BTreeSet<IpNet> {
-    let has_gateway = |subnet: &IpNet| {
-        let mut addresses = gateway.network_addresses();
-        addresses.any(|address| subnet.contains(&address))
-    };
-    table
-        .cluster_subnets
-        .iter()
-        .copied()
-        .filter(has_gateway)
-        .collect()
-}
-
 fn cluster_ip_rules(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)> {
     let cluster_ip = table.cluster_ip_rules.as_ref()?;
     let gateway = table.gateways.iter().find(|it| it.vni == cluster_ip.vni)?;
@@ -198,7 +186,7 @@ fn routed_rules(table: &GatewayTable) -> Option<RoutedRules<'_>> {
     (!rules.routed.is_empty()).then(|| RoutedRules {
         rules,
         exceptions: &table.routed_exceptions,
-        subnets: gateway_subnets(table, gateway),
+        subnets: gateway.subnets(&table.cluster_subnets),
     })
 }
 
@@ -337,7 +325,11 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
                 .without_status(DNAT)
                 .drop_as(RuleDrop::IngressOnly),
         );
-        let inside = with_subnets(to(gateway), Source, &gateway_subnets(table, gateway));
+        let inside = with_subnets(
+            to(gateway),
+            Source,
+            &gateway.subnets(&table.cluster_subnets),
+        );
         rules.extend(
             inside
                 .into_iter()
@@ -356,7 +348,11 @@ fn postrouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         rules.extend(leaving.map(|it| it.unless_restored().drop_as(RuleDrop::UnknownClusterIp)));
         // The host selects its source address before the service address is translated. Masquerade
         // such packets, because other nodes reject sources outside the network.
-        let own = with_subnets(to(gateway), Source, &gateway_subnets(table, gateway));
+        let own = with_subnets(
+            to(gateway),
+            Source,
+            &gateway.subnets(&table.cluster_subnets),
+        );
         rules.extend(
             own.into_iter()
                 .map(|own| masquerade(own.negated().local(Source))),
