@@ -13,6 +13,12 @@ const WORKER: u32 = 4;
 /// three managers, and a network with a container on each node.
 pub fn check(cluster: &Cluster) -> Result<()> {
     cluster.wait_until_healthy()?;
+    eventually(SETTLE_TIMEOUT, || {
+        let text = cluster.overlay(WORKER, &["status"])?;
+        let managers = "3 of 3 reachable directly or through other nodes";
+        ensure!(text.contains(managers), "{text}");
+        Ok(())
+    })?;
     let leader = eventually(SETTLE_TIMEOUT, || cluster.leader(1))?;
     let [second, third] = [leader % 3 + 1, (leader + 1) % 3 + 1];
     let worker = cluster.address(WORKER)?;

@@ -102,10 +102,15 @@ fn render(status: &DetailedStatus, now: Time) -> String {
             None if is_manager => ", no leader".into(),
             None => String::new(),
         };
+        // A worker counts the managers that gossip reaches, even if its own paths to them are blocked.
+        let route = match is_manager || managers.reachable == 0 {
+            true => "",
+            false => " directly or through other nodes",
+        };
         row(
             "Managers",
             &format!(
-                "{} of {} reachable{leader}{quorum}",
+                "{} of {} reachable{route}{leader}{quorum}",
                 managers.reachable, managers.total
             ),
         );
