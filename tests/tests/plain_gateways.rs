@@ -20,6 +20,8 @@ use overlay_tests::{
     one_cluster,
 };
 
+use crate::plain_replies::{exchange, open_tcp};
+
 pub const SUBNETS: [&str; 2] = ["--subnet=10.0.9.0/24", "--subnet=fd00:9::/64"];
 
 /// Starts a cluster with the network `blue`. Node 1 has containers `a` and `c`, and node 2 has `b`
@@ -344,6 +346,7 @@ one_cluster! {
     conflicting_ports_and_subnets_are_rejected_without_leaks,
     endpoint_may_use_only_addresses_in_its_owned_subnet,
     a_tunnel_between_containers_carries_large_packets,
+    tcp_of_a_nested_container_needs_no_icmp,
 }
 
 fn active_udp_flow_follows_a_republished_port(cluster: &mut Cluster) -> Result<()> {
@@ -532,6 +535,59 @@ fn a_tunnel_between_containers_carries_large_packets(cluster: &mut Cluster) -> R
     create_blue(cluster, &[])?;
     attach_both(cluster, &[])?;
     check_nested_tunnel(cluster, b"in two tunnels")
+}
+
+/// Imitates Docker in Docker: `c` is behind NAT in `a`, on a link with an MTU of 1,500 bytes.
+fn tcp_of_a_nested_container_needs_no_icmp(cluster: &mut Cluster) -> Result<()> {
+    const NAT: &str = "table inet nested {
+        chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; }
+        chain in { type nat hook prerouting priority -100;
+            iifname eth0 tcp dport 80 dnat ip to 172.17.0.2
+            iifname eth0 tcp dport 80 dnat ip6 to fd00:17::2
+        }
+    }\n";
+    const NO_ICMP: &str = "table inet nested { chain in { type filter hook input priority 0;
+        icmp type destination-unreachable drop; icmpv6 type packet-too-big drop; }; }\n";
+    cluster.reset()?;
+    create_blue(cluster, &["--opt=egress"])?;
+    attach_both(cluster, &["--publish=8080:80"])?;
+    let ([a, _, _, outside], nested) = (namespaces(cluster)?, cluster.lab.netns("c")?);
+    let peer = format!("peer name docker0 netns {}", nested.name());
+    a.ip(&format!("link add docker0 mtu 1500 type veth {peer}"))?;
+    for (netns, host) in [(a, 1), (nested, 2)] {
+        netns.ip("link set docker0 up")?;
+        netns.ip(&format!("address add 172.17.0.{host}/16 dev docker0"))?;
+        netns.ip(&format!("address add fd00:17::{host}/64 dev docker0 nodad"))?;
+        // Neighbour discovery for forwarded packets needs a link-local address.
+        netns.ip(&format!("address add fe80::{host}/64 dev docker0 nodad"))?;
+    }
+    for (router, forwarding) in [
+        ("172.17.0.1", "net/ipv4/ip_forward"),
+        ("fd00:17::1", "net/ipv6/conf/all/forwarding"),
+    ] {
+        nested.ip(&format!("route add default via {router}"))?;
+        a.set_sysctl(forwarding, "1")?;
+    }
+    let rules = [(a, NAT), (nested, NO_ICMP), (outside, NO_ICMP)];
+    for (netns, table) in rules {
+        command::capture_with_input(netns.command("nft").args(["-f", "-"]), table)?;
+    }
+    let result = [
+        (nested, "198.18.1.254:80", outside),
+        (nested, "[2001:db8:0:1::ffff]:80", outside),
+        (outside, "198.18.1.1:8080", nested),
+        (outside, "[2001:db8:0:1::1]:8080", nested),
+    ]
+    .into_iter()
+    .try_for_each(|(client, to, server)| {
+        eventually(SETTLE_TIMEOUT, || observed_source(client, to, server))?;
+        exchange(&open_tcp(client, to, server)?)
+    });
+    for (netns, _) in rules {
+        netns.run("nft", "delete table inet nested")?;
+    }
+    a.ip("link delete docker0")?;
+    result
 }
 
 pub fn check_nested_tunnel(cluster: &Cluster, text: &'static [u8]) -> Result<()> {

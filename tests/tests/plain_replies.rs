@@ -433,14 +433,14 @@ fn replies_leave_through_the_uplink_of_the_request() -> Result<()> {
 const LARGE: usize = 6000;
 
 /// Connects to `to`, which leads to port 80 of `server`, and returns both ends.
-fn open_tcp(client: &Netns, to: &str, server: &Netns) -> Result<[TcpStream; 2]> {
+pub fn open_tcp(client: &Netns, to: &str, server: &Netns) -> Result<[TcpStream; 2]> {
     let listener = server.enter(|| TcpListener::bind("[::]:80"))??;
     let to = to.parse()?;
     let stream = client.enter(|| TcpStream::connect_timeout(&to, SETTLE_TIMEOUT))??;
     Ok([stream, listener.accept()?.0])
 }
 
-fn exchange([one, other]: &[TcpStream; 2]) -> Result<()> {
+pub fn exchange([one, other]: &[TcpStream; 2]) -> Result<()> {
     for (mut from, mut to) in [(one, other), (other, one)] {
         to.set_read_timeout(Some(SETTLE_TIMEOUT))?;
         from.write_all(&[0; LARGE])?;

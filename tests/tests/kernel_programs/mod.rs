@@ -60,7 +60,7 @@ tables! {
     /// Tests the path MTU checks in `endpoint_tx`.
     oversized_packets_get_icmp_errors: too_big;
     /// Tests the MSS clamp in `endpoint_tx`.
-    mss_is_clamped_to_a_narrow_path: mss;
+    mss_is_clamped_to_the_network_and_the_path: mss;
     /// Tests how `endpoint_tx` forwards frames to a local endpoint or a peer.
     frames_are_encapsulated_for_their_peer: encapsulate;
     /// Tests broadcast and multicast in `endpoint_tx` and `underlay_rx`.

@@ -1,4 +1,4 @@
-//! Tests that `endpoint_tx` clamps the MSS of a SYN or SYN-ACK to the MTU of the path to its peer.
+//! Tests that `endpoint_tx` clamps the MSS of a SYN or SYN-ACK to the MTU of its network and path.
 
 use overlay_ebpf::packet::{
     flow::for_tcp_segment,
@@ -110,6 +110,14 @@ fn leaves_encrypted(name: &str, underlay_mtu: u32, new: u16) -> Row {
         .sent(PEER4, expected.frame.len())
 }
 
+/// Expects a segment for the local endpoint B to arrive with its MSS changed from `old` to `new`.
+/// The paths to the peers are narrow, which must not matter.
+fn arrives(name: &str, change: fn(&mut Segment), (old, new): (u16, u16)) -> Row {
+    let mut segment = Segment { to: B, ..PLAIN_SYN };
+    change(&mut segment);
+    tx(name, &segment.with_mss(old), NARROW).redirects(segment.with_mss(new).frame)
+}
+
 pub fn rows() -> Vec<Row> {
     let case = |name: &str, change: fn(&mut Segment), new: u16| {
         let mut segment = PLAIN_SYN;
@@ -117,7 +125,7 @@ pub fn rows() -> Vec<Row> {
         leaves(name, segment, NARROW, (1460, new))
     };
     let to = |to: TestEndpoint| Segment { to, ..PLAIN_SYN };
-    let (over_ipv6, local) = (to(D).with_mss(1290), to(B).with_mss(1460));
+    let over_ipv6 = to(D).with_mss(1290);
     vec![
         case("a SYN is clamped", |_| {}, 1310),
         case("a SYN-ACK is clamped", |it| it.flags |= ACK, 1310),
@@ -152,8 +160,14 @@ pub fn rows() -> Vec<Row> {
         ),
         leaves("a small MSS is not raised", PLAIN_SYN, NARROW, (900, 900)),
         leaves("the MSS stays at least 536", PLAIN_SYN, 300, (1460, 536)),
-        leaves("a wide path keeps the MSS", PLAIN_SYN, 1450, (1460, 1460)),
-        tx("a local SYN keeps its MSS", &local, NARROW).redirects(local.frame.clone()),
+        // The network's MTU is 1400.
+        leaves("a wide path keeps the MSS", PLAIN_SYN, 1450, (1360, 1360)),
+        leaves("the network limits the MSS", PLAIN_SYN, 9000, (1460, 1360)),
+        arrives("a local SYN that fits keeps its MSS", |_| {}, (1360, 1360)),
+        arrives("a local SYN is clamped", |_| {}, (1361, 1360)),
+        arrives("a local SYN-ACK", |it| it.flags |= ACK, (1460, 1360)),
+        arrives("a local IPv6 SYN", |it| it.is_ipv6 = true, (1360, 1340)),
+        arrives("a small second option", |it| it.before = &[1], (900, 900)),
         tx(
             "an IPv6 underlay lowers the MSS",
             &to(D).with_mss(1460),
@@ -164,6 +178,6 @@ pub fn rows() -> Vec<Row> {
         .sent(PEER6, over_ipv6.frame.len()),
         // ESP leaves 1316 bytes, and ESP in UDP 1308.
         leaves_encrypted("the MSS leaves room for ESP in UDP", NARROW, 1268),
-        leaves_encrypted("a path with room for UDP keeps the MSS", 1600, 1460),
+        leaves_encrypted("the network limits an encrypted MSS", 1600, 1360),
     ]
 }

@@ -1,7 +1,9 @@
-//! Clamps the maximum segment size (MSS) in a SYN or SYN-ACK to the path MTU, so that TCP does not
-//! depend on ICMP errors.
+//! Clamps the maximum segment size (MSS) in a SYN or SYN-ACK to the network's MTU and the path MTU,
+//! so that TCP does not depend on ICMP errors. An endpoint that forwards packets, such as a gateway or
+//! a container with nested containers, sends handshakes that assume a larger MTU.
 //!
-//! The MSS limits the segments that the other end sends. The peer's host clamps the other direction.
+//! The MSS limits the segments that the other end sends. The other direction is clamped where the
+//! other end's handshake enters the network: at its endpoint, or at a gateway.
 //!
 //! A pair can switch from native ESP to ESP in UDP at any time, but a connection keeps its MSS. The
 //! MSS on an encrypted network therefore always leaves room for the UDP header.
@@ -64,14 +66,17 @@ pub fn may_be_syn(ctx: &TcContext) -> bool {
     }
 }
 
-/// Global function that returns the largest inner packet that reaches the flow's peer with every
-/// transport that the pair can use.
+/// Global function that returns the largest inner packet that reaches the flow's destination. For
+/// a peer, that size fits every transport that the pair can use.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn lasting_path_mtu(flow: *const SentFlow) -> u32 {
     let (Some(config), Some(flow)) = (maps::config(), argument(flow)) else {
         return u32::MAX;
     };
+    if flow.peer_index == 0 {
+        return flow.network.mtu;
+    }
     let carrier = match flow.network.flags & NetworkFlags::ENCRYPTED != 0 {
         false => Encapsulation::Plain,
         // For a peer that alone uses ESP in UDP, the agent has already subtracted the UDP header.
@@ -79,19 +84,16 @@ extern "C" fn lasting_path_mtu(flow: *const SentFlow) -> u32 {
         true => Encapsulation::EspInUdp,
     };
     let inner = mtu::inner_mtu(flow.peer.underlay_mtu, family(&flow.peer), carrier);
-    inner.unwrap_or(0).max(MIN_PATH_MTU_IPV4)
+    let path_mtu = inner.unwrap_or(0).max(MIN_PATH_MTU_IPV4);
+    path_mtu.min(flow.network.mtu)
 }
 
-/// Global function that lowers the MSS if the frame is a SYN or SYN-ACK, and the path to its peer
-/// may not carry the network's MTU. Any other frame, and one with IPv6 extension headers, stays
-/// unchanged.
+/// Global function that lowers the MSS of a SYN or SYN-ACK to fit [`lasting_path_mtu`]. Any other
+/// frame, and one with IPv6 extension headers, stays unchanged.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn clamp_mss(skb: *mut __sk_buff, flow: *const SentFlow) -> Unit {
-    if let Some(flow) = argument(flow)
-        && flow.peer_index != 0
-        && lasting_path_mtu(flow) < flow.network.mtu
-    {
+    if let Some(flow) = argument(flow) {
         clamp(&TcContext::new(skb), flow);
     }
     Unit::Unit
@@ -109,12 +111,19 @@ fn clamp(ctx: &TcContext, flow: &SentFlow) -> Option<()> {
         _ => return None,
     };
     let l4 = (L3 + header_len) as u32;
+    // The MSS excludes only the fixed headers (RFC 9293 section 3.7.1).
+    let limit = lasting_path_mtu(flow).saturating_sub((fixed_len + tcp::HEADER_LEN) as u32);
+    // Nearly every handshake starts its options with an MSS that fits, and needs no search.
+    if let [MSS, MSS_OPTION_LEN, high, low] =
+        ctx.load::<[u8; 4]>(l4 as usize + tcp::HEADER_LEN).ok()?
+        && u32::from(u16::from_be_bytes([high, low])) <= limit
+    {
+        return None;
+    }
     let at = find_mss_of_syn(ctx.skb.skb, l4);
     if at == 0 {
         return None;
     }
-    // The MSS excludes only the fixed headers (RFC 9293 section 3.7.1).
-    let limit = lasting_path_mtu(flow).saturating_sub((fixed_len + tcp::HEADER_LEN) as u32);
     let old = ctx.load::<u16>(at as usize).ok()?;
     if u32::from(u16::from_be(old)) <= limit {
         return None;
