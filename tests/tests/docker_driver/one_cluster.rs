@@ -6,11 +6,12 @@ mod new_containers;
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
+use hickory_proto::op::ResponseCode;
 use overlay_tests::{
     SharedFixture,
-    cluster::{Cluster, SETTLE_TIMEOUT},
+    cluster::{Cluster, SETTLE_TIMEOUT, query_dns},
     container_hosts::DockerHosts,
-    lab::{command, eventually},
+    lab::{Netns, command, eventually},
 };
 
 use super::{
@@ -509,6 +510,12 @@ fn agent_can_attach_to_container_namespaces() -> Result<()> {
         )?;
         let links = hosts.exec(2, "one", &["ip", "link"])?;
         ensure!(links.lines().count() > 2, "{links}");
+        // The container has no DNS server of Docker, so the agent must not forward this query to one.
+        let pid = hosts.inspect(2, "one")?["State"]["Pid"].as_u64();
+        let name = format!("{}-one", cluster.lab.node(2)?.netns.name());
+        let container = Netns::of_process(&name, pid.context("no process")?)?;
+        let code = query_dns(&container, "nobody.")?.metadata.response_code;
+        ensure!(code == ResponseCode::NXDomain, "{code}");
         cluster
             .overlay(2, &["endpoint", "detach", "blue", "one"])
             .map(drop)

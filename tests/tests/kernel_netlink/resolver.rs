@@ -159,7 +159,7 @@ pub fn empty_answer(code: ResponseCode) -> (ResponseCode, Vec<String>) {
 }
 
 /// Starts a fake upstream DNS server that resolves every name to 203.0.113.1.
-async fn start_upstream() -> SocketAddr {
+pub async fn start_upstream() -> SocketAddr {
     command("ip link set lo up");
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();

@@ -23,7 +23,7 @@ use super::{
     namespace::{Namespace, command, in_new_netns, try_command},
     resolver::{
         DnsTransport, QUERY_TIMEOUT, answer_with, config, container, empty_answer, names, query,
-        resolve, vni, wait_for_namespace_removal,
+        resolve, start_upstream, vni, wait_for_namespace_removal,
     },
 };
 
@@ -275,6 +275,40 @@ fn docker_container_resolves_overlay_and_embedded_dns_names() {
             let after = container.command("nft list ruleset");
             assert_eq!(tables(&after), tables(&before), "{after}");
         }
+    });
+}
+
+#[test]
+fn endpoints_resolve_through_embedded_dns_only_where_it_exists() {
+    in_new_netns(|| async {
+        let dns = Dns::start(&config(Some(start_upstream().await)));
+        dns.update(names().build());
+        let (from_host, from_docker) = (answer_with("203.0.113.1"), answer_with("203.0.113.7"));
+        let [without, with] = [container(), container()];
+        let netns = without.netns_ref();
+        dns.attach(&netns, vni(4096), "a", ResolverMode::DetectEmbeddedDns)
+            .await
+            .unwrap();
+        let outside = resolve(&netns, DnsTransport::Udp, "example.com.").await;
+        assert_eq!(outside, from_host);
+        for transport in [DnsTransport::Udp, DnsTransport::Tcp] {
+            let endpoint = resolve(&netns, transport, "web.").await;
+            assert_eq!(endpoint, answer_with("10.0.9.2"));
+        }
+        // The container joins a network of Docker later.
+        let _late = FakeDockerDns::start(&without, NatBackend::Nftables).await;
+        let started = Instant::now();
+        while resolve(&netns, DnsTransport::Udp, "example.com.").await != from_docker {
+            assert!(started.elapsed() < QUERY_TIMEOUT, "the server is not used");
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert_resolves_overlay_and_docker_names(&netns).await;
+        // Nothing but the server shows that this namespace belongs to Docker.
+        let _early = FakeDockerDns::start(&with, NatBackend::Nftables).await;
+        dns.attach(&with.netns_ref(), vni(4096), "b", ResolverMode::Standalone)
+            .await
+            .unwrap();
+        assert_resolves_overlay_and_docker_names(&with.netns_ref()).await;
     });
 }
 

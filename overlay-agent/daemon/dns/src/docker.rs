@@ -8,11 +8,19 @@
 //!
 //! Docker's server may forward a query from the host, where no policy applies. A container without
 //! egress therefore reaches that server only with queries for the [`AllowedNames`].
+//!
+//! Docker starts its server when a container joins its first user-defined network. A container with
+//! `--network none`, as Nomad creates them, has no server until then.
 
 use std::{
-    io,
+    fs::File,
+    io::{self, BufRead as _, BufReader},
     net::{Ipv4Addr, SocketAddrV4},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
 };
 
 use overlay_kernel::{
@@ -23,10 +31,12 @@ use overlay_kernel::{
         netns_worker::NetnsWorker,
     },
 };
+use overlay_primitives::address::host_socket::HostSocket;
+use overlay_syscalls::proc_net::parse_socket_line;
 use socket2::{Domain, Socket, Type};
 use tokio::{
     net::{TcpSocket, UdpSocket},
-    sync::watch,
+    sync::{Mutex, watch},
 };
 
 use super::{
@@ -42,6 +52,34 @@ const LISTEN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 
 
 /// Packet mark (ASCII `ovlD`) that exempts queries for Docker's DNS server from our redirect.
 const BYPASS_MARK: u32 = 0x6f76_6c44;
+
+/// Minimum interval between two searches for Docker's DNS server in one container.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of sockets that a search reads, so that a container cannot prolong the search.
+const MAX_SEARCHED_SOCKETS: usize = 1024;
+
+/// Returns whether Docker's DNS server listens in `netns`.
+pub async fn has_server(netns: &Netns) -> bool {
+    let found = netns.run(async || has_server_in_current_netns());
+    found.await.unwrap_or(false)
+}
+
+fn has_server_in_current_netns() -> bool {
+    let table = File::open("/proc/thread-self/net/udp").map(BufReader::new);
+    table.is_ok_and(|table| {
+        let lines = table.lines().map_while(Result::ok);
+        let mut lines = lines.take(MAX_SEARCHED_SOCKETS);
+        lines.any(|line| parse_socket_line(&line, true).is_some_and(|it| is_server(&it)))
+    })
+}
+
+/// The Docker daemon runs as root, and binds the resolver's IP address with an ephemeral port.
+fn is_server(socket: &HostSocket) -> bool {
+    socket.address == *super::ADDRESS.ip()
+        && socket.port != super::ADDRESS.port()
+        && socket.is_root
+        && !socket.is_connected
+}
 
 /// Opens the resolver's sockets in the calling thread's network namespace, and installs the
 /// redirect to them.
@@ -85,16 +123,41 @@ pub fn open(
 pub struct DockerDnsServer {
     netns: Arc<Netns>,
     netns_worker: NetnsWorker,
+    /// Stays set once it is set, because the server only pauses while the Docker daemon is down.
+    exists: AtomicBool,
+    last_search: Mutex<Option<Instant>>,
     /// Dropping this sender cancels the pending queries, which would keep the namespace alive.
     lifetime: watch::Sender<()>,
 }
 
 impl DockerDnsServer {
-    pub fn new(netns: Netns, netns_worker: NetnsWorker) -> Self {
+    /// Unless the server is known to exist, it counts as absent until [`Self::search`] finds it.
+    pub fn new(netns: Netns, netns_worker: NetnsWorker, is_known: bool) -> Self {
         Self {
             netns: Arc::new(netns),
             netns_worker,
+            exists: AtomicBool::new(is_known),
+            last_search: Mutex::default(),
             lifetime: watch::Sender::new(()),
+        }
+    }
+
+    pub fn exists(&self) -> bool {
+        self.exists.load(Ordering::Relaxed)
+    }
+
+    /// Looks for an absent server in the container, at most once per [`SEARCH_INTERVAL`].
+    pub async fn search(&self) {
+        if self.exists() {
+            return;
+        }
+        // The lock makes concurrent queries wait for the result.
+        let mut last_search = self.last_search.lock().await;
+        if last_search.is_none_or(|it| it.elapsed() >= SEARCH_INTERVAL) {
+            let found = (self.netns_worker).run(&self.netns, has_server_in_current_netns);
+            let is_found = found.await.unwrap_or(false);
+            self.exists.fetch_or(is_found, Ordering::Relaxed);
+            *last_search = Some(Instant::now());
         }
     }
 

@@ -91,6 +91,9 @@ pub enum ResolverMode {
     /// Docker's DNS server is at [`ADDRESS`]. The resolver intercepts queries to that address, and
     /// forwards those that match no endpoint to Docker's server.
     WithEmbeddedDns,
+    /// Docker owns the namespace, and may start its DNS server at any time. The resolver behaves like
+    /// [`Self::BesideServer`] until it finds that server, and like [`Self::WithEmbeddedDns`] afterwards.
+    DetectEmbeddedDns,
     /// The container's application needs port 53. The resolver intercepts queries to [`ADDRESS`]
     /// instead of binding it, and otherwise behaves like [`Self::Standalone`].
     BesideServer,
@@ -246,6 +249,7 @@ impl Dns {
     /// resolver at [`ADDRESS`] if the container has none. This call is idempotent.
     ///
     /// If a container has several endpoints, [`ResolverMode::Standalone`] has the lowest precedence.
+    /// A namespace in which Docker's DNS server listens gets [`ResolverMode::WithEmbeddedDns`].
     pub async fn attach(
         &self,
         netns: &NetnsRef,
@@ -279,6 +283,14 @@ impl Dns {
         if id == Netns::current()?.id() {
             return Err(DnsError::HostNetns(opened.to_string()));
         }
+        let mode = match mode {
+            ResolverMode::Standalone | ResolverMode::BesideServer
+                if docker::has_server(&opened).await =>
+            {
+                ResolverMode::WithEmbeddedDns
+            }
+            _ => mode,
+        };
         let mut containers = self.containers.lock().await;
         let key = (vni, endpoint.to_owned());
         let has_resolver = containers
@@ -322,13 +334,14 @@ impl Dns {
                     let opening = opened.run(async || sockets::open(ADDRESS));
                     (opening.await?.map_err(error)?, None)
                 }
-                ResolverMode::WithEmbeddedDns => {
+                ResolverMode::WithEmbeddedDns | ResolverMode::DetectEmbeddedDns => {
                     let netns_worker = containers.netns_worker()?;
                     let names = Arc::clone(&self.shared.names.lock());
                     let allowed = names.embedded_dns_names(&[(vni, mac)]);
                     let opening = opened.run(async move || docker::open(allowed, &drops));
                     let (std, redirect, netns) = opening.await?.map_err(error)?;
-                    let server = DockerDnsServer::new(netns, netns_worker);
+                    let is_known = mode == ResolverMode::WithEmbeddedDns;
+                    let server = DockerDnsServer::new(netns, netns_worker, is_known);
                     let docker = Some(server);
                     (std, Some(Interception { redirect, docker }))
                 }
@@ -529,7 +542,7 @@ async fn poll_host(
             );
             containers.reconcile().await;
         }
-        for resolver in (containers.resolvers.values()).filter(|it| it.has_docker_server()) {
+        for resolver in (containers.resolvers.values()).filter(|it| it.has_docker_filter()) {
             resolver.update_docker_filter();
             // An update blocks this thread while the kernel replaces the rules.
             yield_now().await;

@@ -228,7 +228,7 @@ impl Resolver {
         *self.context.scope.lock() = Arc::new(scope);
     }
 
-    pub fn has_docker_server(&self) -> bool {
+    pub fn has_docker_filter(&self) -> bool {
         self.context.docker.is_some()
     }
 
@@ -282,11 +282,19 @@ impl ResolverContext {
         }
     }
 
-    fn decide(&self, bytes: &[u8], transport: Transport, client: IpAddr) -> QueryDecision {
+    /// Returns Docker's DNS server if the container has one.
+    fn docker_server(&self) -> Option<&DockerDnsServer> {
+        self.docker.as_ref().filter(|it| it.exists())
+    }
+
+    async fn decide(&self, bytes: &[u8], transport: Transport, client: IpAddr) -> QueryDecision {
+        if let Some(server) = &self.docker {
+            server.search().await;
+        }
         let names = Arc::clone(&self.shared.names.lock());
         let scope = Arc::clone(&self.scope.lock());
         let search = Arc::clone(&self.shared.search.lock());
-        let forward_to = match self.docker {
+        let forward_to = match self.docker_server() {
             Some(_) => ForwardTarget::Docker,
             None => ForwardTarget::Host { search: &search },
         };
@@ -323,8 +331,8 @@ impl ResolverContext {
             return scope.host_forwarder.as_ref()?.forward(query).await;
         }
         let forwarder = &self.shared.forwarder;
-        if let Some(server) = &self.docker {
-            if !self.may_forward(query) {
+        if let Some(server) = self.docker_server() {
+            if !self.may_forward(query, true) {
                 return self.refuse(query);
             }
             // The container may have gained egress since the last update.
@@ -337,7 +345,7 @@ impl ResolverContext {
         let (all, inside) = (&own.requested.servers, &own.requested.from_container);
         // The BPF programs apply the egress rules to queries that are sent from the container.
         let is_filtered = !all.is_empty() && all == inside;
-        match is_filtered || self.may_forward(query) {
+        match is_filtered || self.may_forward(query, false) {
             true if all.is_empty() => forwarder.forward(query).await,
             true => forwarder.forward_to_own(query, &own, all).await,
             false if inside.is_empty() => self.refuse(query),
@@ -369,10 +377,10 @@ impl ResolverContext {
     }
 
     /// Returns whether the host may send `query` for the container, and logs a denial.
-    fn may_forward(&self, query: &Query) -> bool {
+    fn may_forward(&self, query: &Query, is_for_docker: bool) -> bool {
         let names = Arc::clone(&self.shared.names.lock());
         let scope = Arc::clone(&self.scope.lock());
-        let (is_allowed, action) = match names.forwarding(&scope.endpoints, self.docker.is_some()) {
+        let (is_allowed, action) = match names.forwarding(&scope.endpoints, is_for_docker) {
             DnsForwarding::Unrestricted | DnsForwarding::Allowed => return true,
             DnsForwarding::Audited => (true, "audit mode allowed"),
             DnsForwarding::Denied => (false, "refused"),
@@ -422,7 +430,8 @@ async fn serve_udp(socket: Arc<UdpSocket>, address: IpAddr, context: Arc<Resolve
                 continue;
             }
         };
-        match context.decide(&buffer[..len], Transport::Udp, client.ip()) {
+        let decision = context.decide(&buffer[..len], Transport::Udp, client.ip());
+        match decision.await {
             QueryDecision::Drop => {}
             QueryDecision::Respond(response) => reply(&socket, address, &response, client),
             QueryDecision::Forward(query, permit) => {
@@ -476,7 +485,7 @@ async fn serve_connection(mut stream: TcpStream, client: IpAddr, context: Arc<Re
     let mut buffer = [0; MAX_QUERY_BYTES];
     while let Ok(Ok(len)) = timeout(idle, read_message(&mut stream, &mut buffer)).await {
         context.throttle().await;
-        let response = match context.decide(&buffer[..len], Transport::Tcp, client) {
+        let response = match context.decide(&buffer[..len], Transport::Tcp, client).await {
             QueryDecision::Drop => return,
             QueryDecision::Respond(response) => response,
             QueryDecision::Forward(query, permit) => {

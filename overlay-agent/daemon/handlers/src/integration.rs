@@ -7,8 +7,8 @@ use std::{fmt, future::ready, path::Path, sync::Arc};
 use futures_util::future::BoxFuture;
 use overlay_api::{ApiError, cluster::InitRequest, orchestrator::Following};
 use overlay_cluster::{id::NodeId, names::NodeName};
-use overlay_cni_host::AddRequest;
-use overlay_dataplane::desired::LocalEndpoint;
+use overlay_cni_host::{AddRequest, Attachment};
+use overlay_dataplane::desired::{LocalEndpoint, NetnsRef};
 use overlay_managers::saved::ObjectStore;
 use overlay_primitives::diagnostic::Deployment;
 use overlay_transport::control::request_handler::JoinPolicy;
@@ -72,8 +72,9 @@ pub trait Integration: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(())))
     }
 
-    /// Returns whether the engine runs its own DNS server in the network namespace `netns`.
-    fn has_embedded_dns(&self, _netns: &Path) -> bool {
+    /// Returns whether the engine has created the network namespace `netns`. Other software, such as
+    /// Nomad, may have connected that namespace, which then lacks the engine's DNS server and egress.
+    fn owns_netns(&self, _netns: &Path) -> bool {
         false
     }
 
@@ -82,4 +83,21 @@ pub trait Integration: fmt::Debug + Send + Sync {
     fn wrap_command(&self, _host: CommandHost, _command: &str) -> Option<String> {
         None
     }
+}
+
+/// Returns whether a container engine has created the network namespace of `endpoint`.
+pub(crate) fn is_in_engine_netns(integrations: &Integrations, endpoint: &LocalEndpoint) -> bool {
+    match &endpoint.netns {
+        NetnsRef::Runtime(_) => true,
+        NetnsRef::Path(path) => integrations.iter().any(|it| it.owns_netns(path)),
+        _ => false,
+    }
+}
+
+/// Returns whether a container engine has attached `endpoint` through its network driver. Apart from
+/// CNI, only that driver reports the identity of a container.
+pub(crate) fn is_attached_by_engine(integrations: &Integrations, endpoint: &LocalEndpoint) -> bool {
+    is_in_engine_netns(integrations, endpoint)
+        && !endpoint.exposed.identity.is_from_labels()
+        && Attachment::from_endpoint(endpoint).is_none()
 }

@@ -70,7 +70,7 @@ impl Integration for DockerIntegration {
         await_container_labels(endpoints, state_directory);
     }
 
-    fn has_embedded_dns(&self, netns: &Path) -> bool {
+    fn owns_netns(&self, netns: &Path) -> bool {
         ["/run/docker/netns", "/var/run/docker/netns"]
             .iter()
             .any(|directory| netns.starts_with(directory))

@@ -19,7 +19,10 @@ use overlay_primitives::shared_map::SharedSet;
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
 use super::{host_dns::sync_host_dns, name_store::DnsNameStore};
-use crate::{agent::node::current_node::CurrentNode, integration::Integrations};
+use crate::{
+    agent::node::current_node::CurrentNode,
+    integration::{Integrations, is_attached_by_engine, is_in_engine_netns},
+};
 
 /// Interval between checks for changes in the reachability of other nodes.
 const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
@@ -163,12 +166,6 @@ impl Resolvers {
         self.configure_resolver(endpoint, None).await
     }
 
-    fn has_embedded_dns(&self, netns: &Path) -> bool {
-        self.integrations
-            .iter()
-            .any(|it| it.has_embedded_dns(netns))
-    }
-
     async fn configure_resolver(
         &self,
         endpoint: &LocalEndpoint,
@@ -181,9 +178,10 @@ impl Resolvers {
         else {
             // DNS is disabled, but a previous agent may have run a resolver in this Docker
             // container. Stop filtering the traffic of Docker's own resolver.
-            if let (NetnsRef::Path(path), Ok(netns)) =
-                (&endpoint.netns, netns::Netns::open(&endpoint.netns))
-                && self.has_embedded_dns(path)
+            if endpoint.netns != NetnsRef::Host
+                && let Ok(netns) = netns::Netns::open(&endpoint.netns)
+                && (is_in_engine_netns(&self.integrations, endpoint)
+                    || dns::docker::has_server(&netns).await)
             {
                 match &self.dns {
                     Some(dns) => dns.remove_unused_filter(&netns).await,
@@ -197,7 +195,14 @@ impl Resolvers {
             // the move.
             NetnsRef::Runtime(_) => return Ok(()),
             NetnsRef::Host => return Ok(()),
-            NetnsRef::Path(path) if self.has_embedded_dns(path) => ResolverMode::WithEmbeddedDns,
+            // Docker always starts its DNS server for the networks of a driver, but the server has no
+            // socket before the container's start, or while the Docker daemon is down.
+            _ if is_attached_by_engine(&self.integrations, endpoint) => {
+                ResolverMode::WithEmbeddedDns
+            }
+            _ if is_in_engine_netns(&self.integrations, endpoint) => {
+                ResolverMode::DetectEmbeddedDns
+            }
             _ if publishes_dns_port(endpoint) => ResolverMode::BesideServer,
             _ => ResolverMode::Standalone,
         };

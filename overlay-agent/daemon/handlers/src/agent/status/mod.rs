@@ -35,9 +35,7 @@ use overlay_cluster::{
     replicated::view::ClusterView,
 };
 use overlay_dataplane::{
-    desired::{LocalEndpoint, NetnsRef},
-    firewall::rule_drop::RuleDrop,
-    step::from_mapped_bytes,
+    desired::LocalEndpoint, firewall::rule_drop::RuleDrop, step::from_mapped_bytes,
 };
 use overlay_diagnostics::problem_list;
 use overlay_dns::Dns;
@@ -69,7 +67,7 @@ use super::{
     policy::problems::{self as policy_problems, retained_finding},
     service::{ingress, problems::connection_shortages},
 };
-use crate::integration::Integrations;
+use crate::integration::{Integrations, is_attached_by_engine};
 
 /// Assembles the status of this host.
 pub struct StatusReporter {
@@ -457,11 +455,7 @@ fn encryption_status(
             || drop.reason == DropReason::CleartextEncryptedVni.name()
     };
     let egress = EgressSetting::from_rows(&view.rows);
-    let is_of_engine = |endpoint: &LocalEndpoint| match &endpoint.netns {
-        NetnsRef::Runtime(_) => true,
-        NetnsRef::Path(path) => integrations.iter().any(|it| it.has_embedded_dns(path)),
-        _ => false,
-    };
+    let is_of_engine = |endpoint: &LocalEndpoint| is_attached_by_engine(integrations, endpoint);
     // Without the option `egress`, only an engine gives its containers egress.
     let has_egress = |network: &&&ClusterNetwork| {
         let is_requested = ConnectivityOptions::from_labels(&network.labels).egress == Some(true);
