@@ -152,11 +152,13 @@ impl<'a> ControlHandler<'a> {
         log.member_list()
             .check_join(&candidate, requested_role)
             .map_err(member_list_error)?;
-        check_min_release(
-            [(&join.name, &join.contact.software)],
-            SoftwareVersion::OLDEST_COMPATIBLE,
-        )
-        .map_err(|error| JoinAdmissionError::Log(error.into()))?;
+        let mut networks = log.networks().iter();
+        let oldest = match networks.any(|it| it.added_subnets().next().is_some()) {
+            true => overlay_cluster::network::growth::MIN_RELEASE,
+            false => SoftwareVersion::OLDEST_COMPATIBLE,
+        };
+        check_min_release([(&join.name, &join.contact.software)], oldest)
+            .map_err(|error| JoinAdmissionError::Log(error.into()))?;
         let command = command.then(|| Command::Join {
             token: join.token.hash(log.id()),
             applicant: candidate,

@@ -5,6 +5,7 @@
 //! releases must reach the same state. New behaviour is therefore implemented here: the leader
 //! expresses it as a sequence of commands that all releases understand.
 
+mod further_subnets;
 pub mod placeholder;
 
 use std::{collections::BTreeSet, net::IpAddr};
@@ -29,7 +30,7 @@ use overlay_cluster::{
     },
 };
 use overlay_ebpf::abi::Vni;
-use overlay_endpoint::{floating, owned, owned_limits::HostNetworks};
+use overlay_endpoint::{floating, growth, owned, owned_limits::HostNetworks};
 use overlay_policy as policy;
 pub use overlay_policy::retained as retained_policies;
 use overlay_primitives::address::{family::Family, subnet::Subnet};
@@ -124,7 +125,7 @@ pub fn prepare(
             if !request.encrypted && EncryptionRequirement::from_rows(log.rows()).enabled {
                 return Err(NetworkError::EncryptionRequired.into());
             }
-            placeholder::creation_commands(log, request)
+            placeholder::creation_commands(log, further_subnets::move_to_labels(log, request)?)
         }
         Command::EditNetwork(mut command) => {
             // Only managers decode the command. A worker must not be able to block a change.
@@ -132,6 +133,7 @@ pub fn prepare(
             let managers = members.filter(|it| it.is_present() && it.role == Role::Manager);
             let releases = managers.map(|it| (&it.name, &it.contact.software));
             row_error::check_min_release(releases, edit::MIN_RELEASE)?;
+            growth::check_edit(log, log.networks().get(command.vni)?, &command.edit)?;
             LastNetworkEdit::add_to(&mut command.rows, log.rows());
             vec![Command::EditNetwork(command)]
         }
@@ -232,12 +234,12 @@ fn prepare_claim(log: &ClusterState, network: Vni, node: NodeId, block: IpNet) -
     };
     let pieces = log.networks().get(network).ok().and_then(|known| {
         let family = Family::from_address(block.addr());
-        let subnet = known.subnets.get(&family)?;
+        let subnet = known.subnet_of(block)?;
         let leased = log.blocks().held_in(network, family, &node);
         let parent = *leased
             .iter()
             .find(|parent| **parent != block && parent.contains(&block))?;
-        let pieces = split_block(subnet, parent, block);
+        let pieces = split_block(&subnet, parent, block);
         let fits =
             leased.len() + pieces.len() <= AddressBlocks::MAX_PER_NODE && is_active(log, &node);
         fits.then_some((parent, pieces))

@@ -112,6 +112,22 @@ fn host_with_an_incompatible_release_cannot_join() {
 }
 
 #[test]
+fn host_of_release_0_7_cannot_join_once_a_network_has_grown() {
+    let mut fixture = ControlFixture::new();
+    let mut join = fixture.join_params(2);
+    join.contact.software = "0.7.0".parse().unwrap();
+    fixture.handler().check_join(&join).unwrap();
+    let mut grown = overlay_cluster::replicated::fixtures::network("blue", "10.0.9.0/24");
+    let label = ("overlay.subnet.10.0.8.0/24".into(), "10.0.8.1,28".into());
+    grown.labels = overlay_cluster::names::Labels::new([label].into()).unwrap();
+    fixture.apply(Command::CreateNetwork(grown));
+    let error = fixture.handler().check_join(&join).unwrap_err();
+    assert!(error.to_string().contains("needs release 0.8"), "{error}");
+    join.contact.software = "0.8.0".parse().unwrap();
+    fixture.handler().check_join(&join).unwrap();
+}
+
+#[test]
 fn repeated_join_is_idempotent() {
     let mut fixture = ControlFixture::new();
     let join = fixture.join_params(2);

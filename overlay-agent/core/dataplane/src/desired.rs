@@ -57,6 +57,16 @@ impl DataPlane {
         (self.networks.values()).any(|it| it.uses(PathKind::Encrypted))
     }
 
+    /// Iterates over the subnets that were added to the networks, or that a pending change would add.
+    /// It also has the other subnets of a network that has grown.
+    pub fn growth_subnets(&self) -> impl Iterator<Item = IpNet> {
+        let proposed = self
+            .networks
+            .values()
+            .flat_map(DesiredNetwork::proposed_subnets);
+        proposed.chain(self.routing.grown_subnets.iter().map(|it| it.1))
+    }
+
     /// Whether the compiled objects depend on the host's own addresses.
     pub fn needs_local_addresses(&self) -> bool {
         let mut endpoints = self.local_endpoints.iter();
@@ -221,7 +231,7 @@ pub struct DesiredNetwork {
     /// value as the other nodes. With this limit, the derived MTU also replaces an `mtu` that is
     /// too large for a path.
     pub mtu_at_most: Option<u32>,
-    /// The network's subnets. Only policies use them, to match addresses with
+    /// The network's subnets. Policies use them to match addresses with
     /// [link scope](overlay_policy::link_scope).
     pub subnets: Vec<IpNet>,
     /// The network as it would be after a pending change. The compiler only reports whether that
@@ -230,6 +240,12 @@ pub struct DesiredNetwork {
 }
 
 impl DesiredNetwork {
+    /// Iterates over the subnets that a pending change would add.
+    pub fn proposed_subnets(&self) -> impl Iterator<Item = IpNet> {
+        let proposed = self.proposed.iter().flat_map(|it| &it.subnets);
+        proposed.filter(|it| !self.subnets.contains(it)).copied()
+    }
+
     /// Whether the network needs the paths of this kind to its peers.
     pub fn uses(&self, kind: PathKind) -> bool {
         self.mixed || PathKind::from_encrypted(self.encrypted) == kind

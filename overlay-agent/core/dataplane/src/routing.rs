@@ -40,6 +40,9 @@ pub struct Routing {
     /// this host has no gateway.
     #[serde(rename = "inside")]
     pub cluster_subnets: BTreeSet<IpNet>,
+    /// All subnets of the local endpoints' networks that have grown.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub grown_subnets: BTreeSet<(Vni, IpNet)>,
     pub owned: Vec<OwnedSubnet>,
     /// The LANs of other hosts that this host routes through a gateway, each with a subnet of that
     /// gateway's network. A LAN stays here while either gateway is missing.
@@ -296,6 +299,21 @@ impl Routing {
 
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Iterates over the subnets that are on an endpoint's link in addition to its own.
+    pub fn other_subnets(&self, endpoint: &LocalEndpoint) -> impl Iterator<Item = IpNet> {
+        let all = self.grown_subnets.iter();
+        let all = all.filter_map(move |&(vni, it)| (vni == endpoint.vni).then_some(it));
+        all.filter(move |subnet| {
+            let is_ipv4 = subnet.addr().is_ipv4();
+            (endpoint.subnets()).any(|own| own.addr().is_ipv4() == is_ipv4 && own != *subnet)
+        })
+    }
+
+    /// Iterates over an endpoint's own subnets, and then over [`Self::other_subnets`].
+    pub fn link_subnets(&self, endpoint: &LocalEndpoint) -> impl Iterator<Item = IpNet> {
+        endpoint.subnets().chain(self.other_subnets(endpoint))
     }
 
     /// Iterates over the table of the overlay's own services and that of the ClusterIP services.

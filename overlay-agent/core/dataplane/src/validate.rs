@@ -866,7 +866,8 @@ fn route_error(local: &LocalEndpoint, Route { to, via, kind }: Route) -> Option<
         .addresses
         .iter()
         .any(|&(own, length)| network_of(own, length) == network_of(via, length));
-    (!on_link).then_some(InvalidRoute::OffLink)
+    let has_route = local.routes.contains(&Route::unicast((via, max), None));
+    (!on_link && !has_route).then_some(InvalidRoute::OffLink)
 }
 
 /// Clears the host bits of `address`. If `length` exceeds the address size, no bits are cleared.

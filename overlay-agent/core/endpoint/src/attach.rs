@@ -31,11 +31,7 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_gossip::record::{MAX_ADDRESSES, MAX_NAME_LEN, is_dns_label};
 use overlay_policy::{EndpointIdentity, Identity};
-use overlay_primitives::{
-    address::{family::Family, subnet::Subnet},
-    diagnostic::REMEDY,
-    time::Instant,
-};
+use overlay_primitives::{address::family::Family, diagnostic::REMEDY, time::Instant};
 use overlay_service::index::ServiceIndex;
 
 use reservation::Reservation;
@@ -275,11 +271,12 @@ impl LocalEndpoints {
             .collect();
         self.pools.retain(|key, _| known.contains(key));
         for network in view.networks.values() {
-            for (family, subnet) in &network.subnets {
+            for subnets in network.families() {
                 let pool = self
                     .pools
-                    .entry((network.vni, *family))
-                    .or_insert_with(|| AddressPool::new(subnet.clone(), ADDRESS_QUARANTINE));
+                    .entry((network.vni, subnets.family()))
+                    .or_insert_with(|| AddressPool::new(subnets.clone(), ADDRESS_QUARANTINE));
+                pool.set_subnets(subnets);
                 let held = blocks.get(&network.vni).into_iter().flatten();
                 pool.set_blocks(held.copied(), now);
             }
@@ -414,8 +411,8 @@ impl LocalEndpoints {
             netns: request.netns,
             interface: request.interface,
             mac,
+            routes: with_routes_to_next_hops(network, &allocated, request.routes),
             addresses: allocated,
-            routes: request.routes,
             labels: request.labels,
             exposed: request.exposed,
         };
@@ -577,24 +574,24 @@ impl LocalEndpoints {
     ) -> Result<(), EndpointError> {
         let skips_lease =
             allocation == Allocation::Unleased && network_of_assigned(view, request).is_some();
-        for (family, subnet) in &network.subnets {
+        for subnets in network.families() {
+            let family = subnets.family();
             let mut candidates = request.addresses.iter();
-            let requested = candidates.find(|ip| Family::from_address(**ip) == *family);
+            let requested = candidates.find(|ip| Family::from_address(**ip) == family);
             if requested.is_none() && request.all_addresses {
                 continue;
             }
             let pool = self
                 .pools
-                .entry((network.vni, *family))
-                .or_insert_with(|| AddressPool::new(subnet.clone(), ADDRESS_QUARANTINE));
+                .entry((network.vni, family))
+                .or_insert_with(|| AddressPool::new(subnets.clone(), ADDRESS_QUARANTINE));
             let address = match requested {
                 Some(address) => pool.allocate_specific(*address).map(|()| *address),
                 None if allocation == Allocation::Quarantined => pool.allocate_or_reuse(now),
                 None => pool.allocate(now),
             };
-            let address = address.map_err(|reason| {
-                to_endpoint_error(view, &self.services, network, *family, subnet, reason)
-            });
+            let address = address
+                .map_err(|reason| to_endpoint_error(view, &self.services, network, family, reason));
             let address = match (address, requested) {
                 (Err(EndpointError::LeaseNeeded { .. }), Some(&address)) if skips_lease => {
                     if pool.unleased().any(|it| it == address) {
@@ -605,7 +602,7 @@ impl LocalEndpoints {
                 }
                 (address, _) => address?,
             };
-            allocated.push((address, subnet.net().prefix_len()));
+            allocated.push((address, subnets.for_address(address).net().prefix_len()));
         }
         Ok(())
     }
@@ -617,6 +614,23 @@ impl LocalEndpoints {
             }
         }
     }
+}
+
+/// Adds an on-link route for each next hop that is in another of the network's subnets.
+fn with_routes_to_next_hops(
+    network: &ClusterNetwork,
+    addresses: &[(IpAddr, u8)],
+    mut routes: Vec<Route>,
+) -> Vec<Route> {
+    for via in Vec::from_iter(routes.iter().filter_map(|it| it.via)) {
+        let subnet = network.subnet_of(via);
+        let is_own = addresses.iter().any(|it| network.subnet_of(it.0) == subnet);
+        let to = (via, Family::from_address(via).bits());
+        if subnet.is_some() && !is_own && routes.iter().all(|it| it.to != to) {
+            routes.push(Route::unicast(to, None));
+        }
+    }
+    routes
 }
 
 /// Converts a container name to a DNS label by replacing invalid characters with hyphens and
@@ -636,12 +650,11 @@ fn to_endpoint_error(
     services: &ServiceIndex,
     network: &ClusterNetwork,
     family: Family,
-    subnet: &Subnet,
     reason: PoolError,
 ) -> EndpointError {
     let command = match &reason {
         PoolError::Empty { .. } => lease_block_command(view, network.vni, family),
-        PoolError::NotLeased { address, .. } if subnet.is_usable(*address) => {
+        PoolError::NotLeased { address, .. } if network.is_usable(*address) => {
             let address = *address;
             let services = services.for_rows(&view.rows);
             if let Some(service) = services.at((network.vni, address)).next() {
@@ -693,7 +706,7 @@ pub fn default_mac(first: Option<IpAddr>) -> MacAddr {
 #[cfg(test)]
 mod tests {
     use overlay_cluster::testing::{BLUE, ip, view, vni};
-    use overlay_primitives::address::subnet::SubnetRequest;
+    use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
 
     use super::*;
 

@@ -380,18 +380,20 @@ fn check_endpoint(
     endpoint: &EndpointRecord,
     previous: Option<&EndpointRecord>,
 ) -> Result<(), RejectionReason> {
-    let subnets = &view.networks[&endpoint.vni].subnets;
-    let address_faults = endpoint.ips.iter().filter_map(|&address| {
-        match subnets.values().any(|subnet| subnet.is_usable(address)) {
-            false => Some(RejectionReason::NotUsable(address)),
-            true if view.is_leased_to(owner, endpoint.vni, address) => None,
-            true if !may_skip_lease(view, owner, endpoint.vni) => {
-                Some(RejectionReason::NotLeased(address))
-            }
-            true => (context.is_virtual(view, endpoint.vni, address))
-                .then_some(RejectionReason::NotUsable(address)),
-        }
-    });
+    let network = &view.networks[&endpoint.vni];
+    let address_faults =
+        endpoint
+            .ips
+            .iter()
+            .filter_map(|&address| match network.is_usable(address) {
+                false => Some(RejectionReason::NotUsable(address)),
+                true if view.is_leased_to(owner, endpoint.vni, address) => None,
+                true if !may_skip_lease(view, owner, endpoint.vni) => {
+                    Some(RejectionReason::NotLeased(address))
+                }
+                true => (context.is_virtual(view, endpoint.vni, address))
+                    .then_some(RejectionReason::NotUsable(address)),
+            });
     let mac_fault = (!endpoint.mac.is_for_endpoints()).then_some(RejectionReason::BadMac);
     let faults: Vec<_> = address_faults.chain(mac_fault).collect();
     // An address is temporarily unleased if its block is being split or the managers were restored

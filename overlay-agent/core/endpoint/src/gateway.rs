@@ -18,7 +18,7 @@ use overlay_dataplane::{
 use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr, PeerIndex, Vni};
 use overlay_gossip::record::MAX_NAME_LEN;
 use overlay_primitives::address::{
-    family::{self, bounds},
+    family::{self, Family, bounds},
     subnet::Subnet,
 };
 
@@ -51,14 +51,15 @@ pub fn is_gateway_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bo
 /// network's options and subnets must match. An ingress-only gateway fits any network.
 pub fn has_network(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
     view.networks.get(&endpoint.vni).is_some_and(|network| {
-        let subnets = || network.subnets.values().map(Subnet::net);
         if !endpoint.is_gateway() {
             let mut addresses = endpoint.addresses.iter();
-            return addresses.all(|(address, _)| subnets().any(|it| it.contains(address)));
+            return addresses.all(|(address, _)| network.subnet_of(*address).is_some());
         }
+        let is_known = |own| network.prefixes().any(|it| it == own);
         endpoint.is_ingress_only()
             || (ConnectivityOptions::from_labels(&network.labels).gateway
-                && subnets().eq(endpoint.subnets()))
+                && endpoint.addresses.len() == network.subnets.len()
+                && endpoint.subnets().all(is_known))
     })
 }
 
@@ -150,7 +151,8 @@ impl LocalEndpoints {
         let address = |subnet: &Subnet| {
             let reserved = self
                 .reserved_gateway_addresses(vni)
-                .find(|it| subnet.net().contains(it));
+                .filter(|it| network.subnet_of(*it).is_some())
+                .find(|it| Family::from_address(*it) == subnet.family());
             reserved.or_else(|| {
                 let address = default_gateway_address(subnet, own.index)?;
                 let is_reserved = self

@@ -8,6 +8,7 @@ pub mod attach;
 pub mod claims;
 pub mod floating;
 pub mod gateway;
+pub mod growth;
 pub mod host;
 pub mod identity_row;
 pub mod owned;

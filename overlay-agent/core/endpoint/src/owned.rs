@@ -62,8 +62,7 @@ pub fn check_subnet<'a>(
         return Err(OwnedSubnetError::Special(subnet));
     }
     for network in networks {
-        let mut own = network.subnets.values().map(|own| own.net());
-        if let Some(other) = own.find(|own| nets_overlap(own, &subnet)) {
+        if let Some(other) = network.prefixes().find(|own| nets_overlap(own, &subnet)) {
             let owner = format!("network {}", network.name);
             return Err(OwnedSubnetError::Taken {
                 subnet,

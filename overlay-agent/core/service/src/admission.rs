@@ -68,17 +68,21 @@ pub fn allocate_addresses(
 ) -> Result<Vec<IpAddr>, ServiceError> {
     check_usable(network, requested)?;
     used.extend(floating_addresses(log.rows(), network.vni).map(|(address, _)| address));
-    let of_family = network.subnets.iter().map(|(family, subnet)| {
+    let of_family = network.families().map(|subnets| {
+        let family = subnets.family();
         let requested = requested
             .iter()
-            .find(|it| Family::from_address(**it) == *family);
+            .find(|it| Family::from_address(**it) == family);
         let free = || {
-            let reserved = services.address_runs(network.vni, *family);
-            log.blocks()
-                .choose_service_address(network.vni, subnet, &used, &reserved)
+            let reserved = services.address_runs(network.vni, family);
+            let mut candidates = subnets.with_exclusions(&reserved);
+            candidates.find_map(|(subnet, excluded)| {
+                log.blocks()
+                    .choose_service_address(network.vni, subnet, &used, &excluded)
+            })
         };
         let address = requested.copied().or_else(free);
-        address.ok_or(ServiceError::Exhausted(subnet.range()))
+        address.ok_or(ServiceError::Exhausted(subnets.largest().range()))
     });
     of_family.collect()
 }
@@ -87,8 +91,7 @@ pub fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<()
     let mut families = BTreeSet::new();
     let unusable = addresses.iter().find(|address| {
         let family = Family::from_address(**address);
-        let subnet = network.subnets.get(&family);
-        !(subnet.is_some_and(|it| it.is_usable(**address)) && families.insert(family))
+        !(network.is_usable(**address) && families.insert(family))
     });
     unusable.map_or(Ok(()), |&address| {
         let network = network.name.to_string();

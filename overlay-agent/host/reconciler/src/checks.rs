@@ -213,6 +213,7 @@ struct UnderlayScope {
     forwarded: BTreeSet<Family>,
     connected: BTreeSet<Family>,
     gateway_subnets: BTreeSet<ipnet::IpNet>,
+    growth_subnets: BTreeSet<ipnet::IpNet>,
     /// Whether the `bandwidth` plugin may shape an endpoint, and whether it is certain to.
     shaping: [bool; 2],
     owned_subnets: BTreeSet<ipnet::IpNet>,
@@ -235,6 +236,7 @@ impl UnderlayScope {
             forwarded: desired.routing.forwarded_families(),
             connected: desired.routing.gateway_families(),
             gateway_subnets: desired.routing.gateway_subnets.clone(),
+            growth_subnets: desired.growth_subnets().collect(),
             publishable_subnets: (desired.routing.cluster_subnets.iter().copied())
                 .filter(|_| publishes)
                 .collect(),
@@ -255,6 +257,7 @@ impl UnderlayScope {
             && now.forwarded.is_subset(&self.forwarded)
             && now.connected.is_subset(&self.connected)
             && now.gateway_subnets.is_subset(&self.gateway_subnets)
+            && self.growth_subnets == now.growth_subnets
             && now.owned_subnets.is_subset(&self.owned_subnets)
             && now.publishable_subnets.is_subset(&self.publishable_subnets)
     }

@@ -248,7 +248,11 @@ impl Driver {
             })?,
         };
         self.addresses.mark_assigned(vni, reservation.address);
-        Ok(to_response(reservation.address))
+        // In a network that has grown, the address can lie outside Docker's pool.
+        Ok(response::address(
+            reservation.address,
+            reservation.prefix_length,
+        ))
     }
 
     /// Handles `ReleaseAddress`. Docker ignores a failure and does not retry.

@@ -206,7 +206,11 @@ impl Driver {
         // own bridge, which it only connects to containers that have no gateway.
         let mut gateways = self.agent.egress_gateways(&endpoint)?;
         gateways.retain(|_| join.published_ports().is_empty());
-        Ok(response::joined(&interface, egress, &gateways))
+        let joined = response::joined(&interface, egress, &gateways);
+        Ok(response::with_routes(
+            joined,
+            &self.agent.other_subnets(&endpoint)?,
+        ))
     }
 
     /// Returns whether the joining container is also connected to another network that allows

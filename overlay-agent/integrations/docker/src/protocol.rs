@@ -521,6 +521,18 @@ pub mod response {
         joined
     }
 
+    /// Adds on-link routes to the response of [`joined`], so that they exist before the container's
+    /// first packet.
+    pub fn with_routes(mut joined: Value, subnets: &[ipnet::IpNet]) -> Value {
+        /// `CONNECTED` in libnetwork.
+        const ON_LINK: u8 = 1;
+        if !subnets.is_empty() {
+            let route = |it: &ipnet::IpNet| json!({"Destination": it, "RouteType": ON_LINK});
+            joined["StaticRoutes"] = subnets.iter().map(route).collect();
+        }
+        joined
+    }
+
     /// Builds the response to the call at `path` while no agent runs. Docker can then start without
     /// delay, and remove containers and networks. An agent that starts later finds their endpoints.
     pub fn without_agent(path: &str, scope: &str) -> Value {

@@ -16,7 +16,7 @@ use overlay_primitives::{
 };
 use serde_json::{Value, json};
 
-use super::{Driver, translate::subnets_of};
+use super::Driver;
 use crate::{
     agent::Networks,
     client::{
@@ -75,7 +75,7 @@ impl Driver {
         let shared = networks.values();
         let pools: Vec<_> = shared
             .filter(|network| !is_orchestrated(network) && !is_unnamed(network))
-            .flat_map(|network| subnets_of(network).into_iter().map(move |it| (network, it)))
+            .flat_map(|network| network.prefixes().map(move |it| (network, it)))
             .filter(|(_, subnet)| is_docker_default_pool(subnet))
             .collect();
         let local = docker_networks.iter().filter(|it| !it.is_swarm());

@@ -215,6 +215,7 @@ pub fn matches_cluster_network(network: &DockerNetwork, cluster: &ClusterNetwork
         && network.subnets().collect::<BTreeSet<_>>() == subnets_of(cluster)
 }
 
+/// Returns the initial subnets, which are the only ones that Docker's copy of the network has.
 pub fn subnets_of(network: &ClusterNetwork) -> BTreeSet<IpNet> {
     let subnets = network.subnets.values();
     subnets.map(|subnet| subnet.net()).collect()
@@ -262,6 +263,7 @@ pub fn docker_create_body(network: &ClusterNetwork) -> Value {
 fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
+            && !overlay_cluster::network::growth::is_subnet_label(key)
             && !DeclaredPorts::LABELS.contains(key)
             && ![
                 UNNAMED_LABEL,

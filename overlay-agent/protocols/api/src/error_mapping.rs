@@ -60,6 +60,7 @@ fn network_error_code(error: &NetworkError) -> Code {
         NetworkError::Unknown(_) => Code::NotFound,
         NetworkError::Subnet(_)
         | NetworkError::Subnets { .. }
+        | NetworkError::Growth(_)
         | NetworkError::Mtu(_)
         | NetworkError::TooManyRules { .. } => Code::BadRequest,
         NetworkError::Attach(_) => Code::Forbidden,

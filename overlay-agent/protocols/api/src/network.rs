@@ -63,7 +63,7 @@ const fn yes() -> bool {
     true
 }
 
-/// A requested subnet for a new network. Omitted fields get defaults.
+/// A requested subnet. Omitted fields get defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubnetSpec {
@@ -78,6 +78,17 @@ pub struct SubnetSpec {
     /// Prefix length of the address blocks that nodes lease.
     #[serde(default)]
     pub block_prefix: Option<u8>,
+}
+
+impl From<IpNet> for SubnetSpec {
+    fn from(subnet: IpNet) -> Self {
+        Self {
+            subnet,
+            gateway: None,
+            ip_range: None,
+            block_prefix: None,
+        }
+    }
 }
 
 impl From<SubnetSpec> for SubnetRequest {
@@ -153,9 +164,9 @@ impl From<&ClusterNetwork> for Network {
             attachable: network.attachable,
             replicate: network.replicate,
             mtu: network.mtu,
-            subnets: network.subnets.values().map(Subnet::from).collect(),
+            subnets: network.outer_subnets().iter().map(Subnet::from).collect(),
             rules: network.rules.clone(),
-            labels: network.labels.clone(),
+            labels: overlay_cluster::network::growth::without_subnet_labels(&network.labels),
             created: network.created.into(),
         }
     }

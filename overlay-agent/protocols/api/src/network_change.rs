@@ -4,6 +4,8 @@ use overlay_cluster::names::Labels;
 pub use overlay_cluster::network_change::ChangePhase;
 use serde::{Deserialize, Serialize};
 
+use crate::network::SubnetSpec;
+
 /// Request body of `POST /v1/networks/{network}/change`. Omitted settings are unchanged. The response
 /// is a [`NetworkChangeStatus`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -24,6 +26,9 @@ pub struct NetworkChangeRequest {
     #[serde(deserialize_with = "Labels::deserialize_new")]
     pub labels_add: Labels,
     pub labels_remove: Vec<String>,
+    /// The subnets to add. A subnet that contains existing ones widens them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub subnets_add: Vec<SubnetSpec>,
     /// The names of the nodes for which an encryption does not wait.
     pub cut_off: Vec<String>,
     /// Whether to run only the check on the nodes.

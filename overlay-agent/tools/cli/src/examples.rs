@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The example command lines, without the leading `overlay`.
-const EXAMPLES: [&str; 100] = [
+const EXAMPLES: [&str; 102] = [
     "init --advertise 192.0.2.1",
     "init --swarm",
     "join --token-file worker.token 192.0.2.1",
@@ -14,6 +14,7 @@ const EXAMPLES: [&str; 100] = [
     "network inspect my-net",
     "network update --encrypted my-net",
     "network update --opt egress --label-add team=shop my-net",
+    "network update --subnet 10.0.10.0/24 my-net",
     "network update --description shop my-net",
     "network rm my-net",
     "network connect my-net pid:4711",

@@ -23,7 +23,11 @@ use overlay_primitives::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{id::NodeId, names::NetworkName, network::networks::ClusterNetwork};
+use crate::{
+    id::NodeId,
+    names::NetworkName,
+    network::{networks::ClusterNetwork, subnets::FamilySubnets},
+};
 pub use allocate::block_size;
 use holdings::Holdings;
 pub use holdings::Leases;
@@ -52,7 +56,7 @@ pub enum BlockError {
     /// All addresses of the network are leased.
     #[error(
         "no address is free in {range} of network {network}: {blocks} blocks are leased; detach \
-         endpoints, remove nodes that are permanently down, or create a larger network"
+         endpoints, remove nodes that are permanently down, or add a subnet to the network"
     )]
     Exhausted {
         network: NetworkName,
@@ -147,7 +151,7 @@ struct Lease {
     closing: Option<u32>,
 }
 
-/// The leased blocks of one subnet, keyed by their first address.
+/// The leased blocks of one network and IP family, keyed by their first address.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct SubnetBlocks {
     leases: BTreeMap<u128, Lease>,
@@ -265,7 +269,8 @@ impl AddressBlocks {
         if !self.needs_another_block(network, family, held.len(), known)? {
             return Ok(held);
         }
-        let subnet = subnet_for_family(network, family)?;
+        let subnets = subnets_for_family(network, family)?;
+        let subnet = subnets.initial();
         let subnet_blocks = self.subnet_blocks(network.vni, family);
         let free = match subnet_blocks {
             Some(blocks) => blocks.find_free_block(subnet),
@@ -294,7 +299,7 @@ impl AddressBlocks {
         held: usize,
         known: u32,
     ) -> Result<bool, BlockError> {
-        subnet_for_family(network, family)?;
+        subnets_for_family(network, family)?;
         match held.cmp(&usize::try_from(known).unwrap_or(usize::MAX)) {
             std::cmp::Ordering::Greater => Ok(false),
             std::cmp::Ordering::Less => Err(BlockError::Unknown {
@@ -309,8 +314,8 @@ impl AddressBlocks {
     /// Returns the error for a network without free addresses. If any block is waiting for an epoch
     /// to retire, the error identifies that block.
     pub fn no_free_address_error(&self, network: &ClusterNetwork, family: Family) -> BlockError {
-        let subnet = match subnet_for_family(network, family) {
-            Ok(subnet) => subnet,
+        let subnets = match subnets_for_family(network, family) {
+            Ok(subnets) => subnets,
             Err(error) => return error,
         };
         let leases = self.subnet_blocks(network.vni, family).into_iter();
@@ -322,7 +327,7 @@ impl AddressBlocks {
                 holder: lease.node,
                 epoch,
             },
-            None => self.exhausted_error(network, subnet),
+            None => self.exhausted_error(network, subnets.largest()),
         }
     }
 
@@ -345,8 +350,10 @@ impl AddressBlocks {
         block: IpNet,
     ) -> Result<IpNet, BlockError> {
         let family = Family::from_address(block.addr());
-        let subnet = subnet_for_family(network, family)?;
+        let subnets = subnets_for_family(network, family)?;
         let block = block.trunc();
+        let containing = network.subnet_of(block);
+        let subnet = containing.as_ref().unwrap_or_else(|| subnets.largest());
         let (first, last) = bounds(&block);
         if !subnet.net().contains(&block) || !has_usable_address(subnet, first, last) {
             return Err(BlockError::NotUsable {
@@ -581,12 +588,12 @@ impl AddressBlocks {
                 ));
             };
             for (family, blocks) in families {
-                let Some(subnet) = network.subnets.get(family) else {
+                if !network.subnets.contains_key(family) {
                     return Some(format!(
                         "{family} address blocks exist for network {}, which has no such subnet",
                         network.name
                     ));
-                };
+                }
                 let mut free = 0;
                 for (key, lease) in &blocks.leases {
                     let (first, last) = bounds(&lease.block);
@@ -597,10 +604,12 @@ impl AddressBlocks {
                         ));
                     }
                     free = last.saturating_add(1);
-                    let fits = subnet.net().contains(&lease.block)
-                        && lease.block == lease.block.trunc()
-                        && lease.block.prefix_len() >= subnet.block_prefix()
-                        && has_usable_address(subnet, first, last);
+                    let fits = network.subnet_of(lease.block).is_some_and(|subnet| {
+                        subnet.family() == *family
+                            && lease.block == lease.block.trunc()
+                            && lease.block.prefix_len() >= subnet.block_prefix()
+                            && has_usable_address(&subnet, first, last)
+                    });
                     if !fits {
                         return Some(format!(
                             "address block {} is not valid for its subnet",
@@ -620,10 +629,12 @@ impl AddressBlocks {
     }
 }
 
-fn subnet_for_family(network: &ClusterNetwork, family: Family) -> Result<&Subnet, BlockError> {
+fn subnets_for_family(
+    network: &ClusterNetwork,
+    family: Family,
+) -> Result<FamilySubnets, BlockError> {
     network
-        .subnets
-        .get(&family)
+        .family_subnets(family)
         .ok_or_else(|| BlockError::NoSubnet {
             network: network.name.clone(),
             family,

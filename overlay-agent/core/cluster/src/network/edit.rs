@@ -1,13 +1,14 @@
-//! Changes to the settings of an existing network. Its name, VNI, subnets and constraints are fixed.
+//! Changes to the settings of an existing network. Its name, VNI and constraints are fixed.
 
 use std::collections::BTreeMap;
 
 use overlay_ebpf::abi::Vni;
-use overlay_primitives::time::Timestamp;
+use overlay_primitives::{address::subnet::Subnet, time::Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{
     connectivity::{GATEWAY_LABEL, LINK_MTU_LABEL},
+    growth,
     networks::{ClusterNetwork, NetworkError},
 };
 use crate::{
@@ -75,6 +76,12 @@ impl NetworkEdit {
             || self.replicate == Some(true)
             || self.labels.contains_key(LINK_MTU_LABEL)
             || self.adds_gateways()
+            || self.added_subnets().next().is_some()
+    }
+
+    pub fn added_subnets(&self) -> impl Iterator<Item = Subnet> {
+        let labels = self.labels.iter();
+        labels.filter_map(|(key, value)| growth::parse_label(key, value.as_deref()?))
     }
 
     pub fn adds_gateways(&self) -> bool {

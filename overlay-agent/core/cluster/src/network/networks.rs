@@ -16,6 +16,7 @@ use overlay_primitives::{
 use serde::{Deserialize, Serialize};
 
 use super::{
+    growth::GrowthError,
     rules::{Rule, RuleSubject},
     vnis::{VniAllocator, VniError},
 };
@@ -38,7 +39,7 @@ pub struct NetworkRequest {
     pub replicate: bool,
     /// The largest inner IP packet in bytes. If `None`, the cluster's MTU policy applies.
     pub mtu: Option<u32>,
-    /// One subnet, or one IPv4 and one IPv6 subnet.
+    /// One subnet, or one IPv4 and one IPv6 subnet. The leader moves any others to the labels.
     pub subnets: Vec<SubnetRequest>,
     pub rules: Vec<Rule>,
     pub labels: Labels,
@@ -53,6 +54,7 @@ pub struct ClusterNetwork {
     pub attachable: bool,
     pub replicate: bool,
     pub mtu: Option<u32>,
+    /// The initial subnets. [`Self::all_subnets`] also has those that were added later.
     pub subnets: BTreeMap<Family, Subnet>,
     pub rules: Vec<Rule>,
     pub labels: Labels,
@@ -157,6 +159,9 @@ pub enum NetworkError {
          on a manager"
     )]
     EncryptionRequired,
+    /// A subnet cannot be added.
+    #[error(transparent)]
+    Growth(#[from] GrowthError),
 }
 
 /// Why an endpoint may not attach.
@@ -243,13 +248,9 @@ impl Networks {
     }
 
     /// The subnets of all networks, which a new subnet must not overlap.
-    pub fn subnets(&self) -> impl Iterator<Item = (&ClusterNetwork, &Subnet)> {
-        self.networks.values().flat_map(|network| {
-            network
-                .subnets
-                .values()
-                .map(move |subnet| (network, subnet))
-        })
+    pub fn subnets(&self) -> impl Iterator<Item = (&ClusterNetwork, Subnet)> {
+        let networks = self.networks.values();
+        networks.flat_map(|network| network.all_subnets().map(move |subnet| (network, subnet)))
     }
 
     /// Returns the VNIs of removed networks that cannot be reused yet.
@@ -336,31 +337,40 @@ impl Networks {
             let name = request.name.clone();
             return Err(NetworkError::Subnets { name });
         }
-        for subnet in subnets.values() {
-            let conflict = self
-                .subnets()
-                .find(|(_, other)| nets_overlap(&other.net(), &subnet.net()));
+        let nets = Vec::from_iter(subnets.values().map(Subnet::net));
+        self.check_free(&nets, None, nodes)?;
+        Ok(subnets)
+    }
+
+    /// Checks that `subnets` contain no address of `nodes`, and overlap no network except `own`.
+    pub fn check_free<'a>(
+        &self,
+        subnets: &[IpNet],
+        own: Option<Vni>,
+        nodes: impl IntoIterator<Item = (IpAddr, &'a NodeName)>,
+    ) -> Result<(), NetworkError> {
+        for &subnet in subnets {
+            let conflict = self.subnets().find(|(holder, other)| {
+                Some(holder.vni) != own && nets_overlap(&other.net(), &subnet)
+            });
             if let Some((holder, other)) = conflict {
                 return Err(NetworkError::Overlap {
-                    subnet: subnet.net(),
+                    subnet,
                     other: other.net(),
                     holder: holder.name.clone(),
                 });
             }
         }
         for (address, holder) in nodes {
-            let containing = subnets
-                .values()
-                .find(|subnet| subnet.net().contains(&address));
-            if let Some(subnet) = containing {
+            if let Some(&subnet) = subnets.iter().find(|it| it.contains(&address)) {
                 return Err(NetworkError::HidesNode {
-                    subnet: subnet.net(),
+                    subnet,
                     address,
                     holder: holder.clone(),
                 });
             }
         }
-        Ok(subnets)
+        Ok(())
     }
 
     /// Checks that none of a node's underlay addresses is inside the subnet of a network.

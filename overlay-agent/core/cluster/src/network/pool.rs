@@ -9,15 +9,12 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use overlay_primitives::{
-    address::{
-        family::{Family, address_from_u128, address_to_u128, bounds},
-        subnet::Subnet,
-    },
+    address::family::{Family, address_from_u128, address_to_u128, bounds},
     diagnostic::REMEDY,
     time::Instant,
 };
 
-use crate::network::blocks::{block_size, has_usable_address};
+use crate::network::{blocks::block_size, subnets::FamilySubnets};
 
 /// Why a pool cannot assign an address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,10 +63,10 @@ struct Block {
     leased_at: Instant,
 }
 
-/// The allocation state of this node's addresses in one subnet.
+/// The allocation state of this node's addresses in one network and IP family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressPool {
-    subnet: Subnet,
+    subnets: FamilySubnets,
     /// The leased blocks, keyed by their first address.
     blocks: BTreeMap<u128, Block>,
     /// The blocks that this node is returning to the managers. No address is allocated from them.
@@ -93,9 +90,9 @@ impl AddressPool {
 
     /// Creates an empty pool. A released address is not allocated again for the duration
     /// `quarantine`.
-    pub fn new(subnet: Subnet, quarantine: Duration) -> Self {
+    pub fn new(subnets: FamilySubnets, quarantine: Duration) -> Self {
         Self {
-            subnet,
+            subnets,
             blocks: BTreeMap::new(),
             returning: BTreeSet::new(),
             used: BTreeSet::new(),
@@ -106,6 +103,17 @@ impl AddressPool {
         }
     }
 
+    /// Replaces the subnets, which must have the pool's IP family. Forgets the addresses outside them,
+    /// because a restore can undo the addition of a subnet.
+    pub fn set_subnets(&mut self, subnets: FamilySubnets) {
+        if subnets != self.subnets {
+            let is_inside = |it: &u128| subnets.contains(address_from_u128(subnets.family(), *it));
+            self.used.retain(is_inside);
+            self.reserved.retain(is_inside);
+            self.subnets = subnets;
+        }
+    }
+
     /// Replaces the blocks that are leased to this node. Returns the addresses that are in use
     /// outside these blocks. Those addresses stay in use until their endpoints are detached.
     pub fn set_blocks(
@@ -113,7 +121,7 @@ impl AddressPool {
         blocks: impl IntoIterator<Item = IpNet>,
         now: Instant,
     ) -> Vec<IpAddr> {
-        let family = self.subnet.family();
+        let family = self.subnets.family();
         let before = std::mem::take(&mut self.blocks);
         self.blocks = blocks
             .into_iter()
@@ -149,13 +157,13 @@ impl AddressPool {
             .or_else(|| self.first_free(0, cursor));
         let Some(number) = free else {
             return Err(PoolError::Empty {
-                subnet: self.subnet.net(),
+                subnet: self.subnets.largest().net(),
                 blocks: self.blocks.len(),
             });
         };
         self.used.insert(number);
         self.cursor = number.saturating_add(1);
-        Ok(address_from_u128(self.subnet.family(), number))
+        Ok(address_from_u128(self.subnets.family(), number))
     }
 
     /// Allocates a free address or, if there is none, the address that has been quarantined
@@ -172,7 +180,7 @@ impl AddressPool {
             let number = *oldest.ok_or(empty)?.0;
             self.quarantined.remove(&number);
             self.used.insert(number);
-            Ok(address_from_u128(self.subnet.family(), number))
+            Ok(address_from_u128(self.subnets.family(), number))
         })
     }
 
@@ -196,12 +204,12 @@ impl AddressPool {
             && !self.reserved.contains(&number)
             && !self.quarantined.contains_key(&number)
             && self
-                .subnet
-                .is_usable(address_from_u128(self.subnet.family(), number))
+                .subnets
+                .is_usable(address_from_u128(self.subnets.family(), number))
     }
 
     fn is_returning(&self, number: u128) -> bool {
-        let address = address_from_u128(self.subnet.family(), number);
+        let address = address_from_u128(self.subnets.family(), number);
         self.returning.iter().any(|block| block.contains(&address))
     }
 
@@ -218,7 +226,7 @@ impl AddressPool {
 
     /// Marks the address of an existing endpoint as in use, even if it is not leased to this node.
     pub fn adopt(&mut self, address: IpAddr) {
-        if self.subnet.net().contains(&address) {
+        if self.subnets.contains(address) {
             let number = address_to_u128(address);
             self.used.insert(number);
             self.quarantined.remove(&number);
@@ -228,7 +236,7 @@ impl AddressPool {
     /// Marks the address of an existing reservation as reserved, even if it is not leased to this
     /// node.
     pub fn adopt_reserved(&mut self, address: IpAddr) {
-        if self.subnet.net().contains(&address) {
+        if self.subnets.contains(address) {
             self.reserved.insert(address_to_u128(address));
         }
     }
@@ -244,25 +252,26 @@ impl AddressPool {
 
     /// Releases a reservation. The address becomes free as soon as no endpoint uses it.
     pub fn unreserve(&mut self, reserved: IpAddr) {
-        if Family::from_address(reserved) == self.subnet.family() {
+        if Family::from_address(reserved) == self.subnets.family() {
             self.reserved.remove(&address_to_u128(reserved));
         }
     }
 
     /// Checks that this node may assign the address, and returns it as an integer.
     fn check_assignable(&self, requested: IpAddr) -> Result<u128, PoolError> {
-        let subnet = self.subnet.net();
+        let own = self.subnets.for_address(requested);
+        let subnet = own.net();
         if !subnet.contains(&requested) {
             return Err(PoolError::Outside {
                 address: requested,
                 subnet,
             });
         }
-        if !self.subnet.is_usable(requested) {
+        if !own.is_usable(requested) {
             return Err(PoolError::NotUsable {
                 address: requested,
                 subnet,
-                gateway: self.subnet.gateway(),
+                gateway: own.gateway(),
             });
         }
         let number = address_to_u128(requested);
@@ -278,7 +287,7 @@ impl AddressPool {
     /// Releases an address and puts it in quarantine.
     pub fn release(&mut self, released: IpAddr, now: Instant) {
         let number = address_to_u128(released);
-        if Family::from_address(released) != self.subnet.family() || !self.used.remove(&number) {
+        if Family::from_address(released) != self.subnets.family() || !self.used.remove(&number) {
             return;
         }
         self.expire_quarantine(now);
@@ -311,7 +320,7 @@ impl AddressPool {
     pub fn unleased(&self) -> impl Iterator<Item = IpAddr> {
         let taken = self.used.union(&self.reserved);
         let unleased = taken.filter(|number| !is_in_blocks(&self.blocks, **number));
-        unleased.map(|number| address_from_u128(self.subnet.family(), *number))
+        unleased.map(|number| address_from_u128(self.subnets.family(), *number))
     }
 
     /// Whether an address can be allocated without a new lease. The search stops at the first free
@@ -327,7 +336,7 @@ impl AddressPool {
         let taken = self.used.union(&self.reserved).count() as u128;
         let reserve = taken.div_ceil(4);
         let blocks = self.blocks.iter();
-        let all = blocks.map(|(first, block)| self.usable_count(*first, block.last));
+        let all = blocks.map(|(first, block)| self.subnets.usable_count(*first, block.last));
         // Quarantined addresses count as free, because they will be available soon.
         let free = all.sum::<u128>().saturating_sub(taken);
         self.free_parts(now, self.quarantine)
@@ -335,20 +344,8 @@ impl AddressPool {
             .map(|(block, _)| block)
             .find(|block| {
                 let (first, last) = bounds(block);
-                free.saturating_sub(self.usable_count(first, last)) >= reserve
+                free.saturating_sub(self.subnets.usable_count(first, last)) >= reserve
             })
-    }
-
-    /// Returns the number of addresses in `first..=last` that endpoints may use.
-    fn usable_count(&self, first: u128, last: u128) -> u128 {
-        let (lowest, highest) = bounds(&self.subnet.net());
-        let special = BTreeSet::from([lowest, highest, address_to_u128(self.subnet.gateway())]);
-        let is_unusable = |number: &&u128| {
-            let address = address_from_u128(self.subnet.family(), **number);
-            !self.subnet.is_usable(address)
-        };
-        let unusable = special.range(first..=last).filter(is_unusable).count();
-        last - first + 1 - unusable as u128
     }
 
     /// Returns the largest free part of a block, or the free part that contains `requested`. Unless
@@ -400,7 +397,7 @@ impl AddressPool {
             let quarantined = quarantined.filter(|(_, released)| **released + quarantine > now);
             taken.extend(quarantined.map(|(number, _)| *number));
             taken.sort_unstable();
-            let family = self.subnet.family();
+            let family = self.subnets.family();
             let block = range_to_nets(family, first, last).into_iter().next();
             let mut parts = Vec::new();
             let mut next = first;
@@ -415,7 +412,7 @@ impl AddressPool {
             }
             let is_usable = |part: &IpNet| {
                 let (first, last) = bounds(part);
-                has_usable_address(&self.subnet, first, last)
+                self.subnets.usable_count(first, last) > 0
             };
             parts.retain(is_usable);
             block
@@ -461,7 +458,7 @@ fn block_containing(blocks: &BTreeMap<u128, Block>, number: u128) -> Option<&Blo
 
 #[cfg(test)]
 mod tests {
-    use overlay_primitives::address::subnet::SubnetRequest;
+    use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
     use proptest::prelude::*;
 
     use super::*;
@@ -484,7 +481,7 @@ mod tests {
             block_prefix: None,
         })
         .expect("a subnet");
-        let mut pool = AddressPool::new(subnet, QUARANTINE);
+        let mut pool = AddressPool::new(subnet.into(), QUARANTINE);
         let blocks = blocks.iter().map(|text| net(text));
         assert!(pool.set_blocks(blocks, Instant::default()).is_empty());
         pool

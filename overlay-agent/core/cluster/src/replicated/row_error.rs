@@ -146,7 +146,7 @@ pub enum ServiceError {
     },
     #[error(
         "no address in {0} is free for a service, because nodes have leased all of \
-         them{REMEDY}detach endpoints, or create a larger network"
+         them{REMEDY}detach endpoints, or add a subnet to the network"
     )]
     Exhausted(IpNet),
     #[error(
@@ -217,7 +217,7 @@ pub enum FloatingError {
     NotUsable { address: IpAddr, network: String },
     #[error(
         "no address in {0} is free for a floating address, because nodes have leased all of \
-         them{REMEDY}detach endpoints, or create a larger network"
+         them{REMEDY}detach endpoints, or add a subnet to the network"
     )]
     Exhausted(IpNet),
 }

@@ -340,6 +340,65 @@ fn network_edit_waits_until_every_manager_can_decode_it() {
     propose(&mut state, edit, &[]).expect("no old manager");
 }
 
+/// Returns the command that adds `subnet` to the network `blue`.
+fn add_subnet(state: &LogState, subnet: &str) -> Command {
+    let log = state.cluster().expect("a cluster");
+    let blue = log.networks().get(vni()).expect("a network");
+    let grown = blue.with_subnets(&network("blue", subnet).subnets);
+    Command::EditNetwork(Box::new(edit::NetworkEditCommand {
+        vni: vni(),
+        created: blue.created,
+        edit: edit::NetworkEdit::between(blue, &grown.expect("a valid subnet")),
+        rows: Default::default(),
+    }))
+}
+
+#[test]
+fn network_grows_only_into_free_addresses_and_after_the_upgrade() {
+    let mut state = state(2, "10.0.9.0/29");
+    let refusal = |state: &mut LogState, command| {
+        let refusal = propose(state, command, &[]).expect_err("a refusal");
+        refusal.error.to_string()
+    };
+    let [separate, inner, wider, overlapping] =
+        ["10.0.2.0/29", "10.0.9.16/29", "10.0.9.0/27", "10.0.0.0/16"]
+            .map(|it| add_subnet(&state, it));
+    set_release(&mut state, 1, "0.8.0");
+    set_release(&mut state, 2, "0.7.0");
+    assert!(refusal(&mut state, wider.clone()).contains("needs release 0.8"));
+    set_release(&mut state, 2, "0.8.0");
+    let with_node = IpNet::new(contact(2).control.ip(), 24).expect("a net");
+    let with_node = add_subnet(&state, &with_node.trunc().to_string());
+    assert!(refusal(&mut state, with_node).contains("the address of node"));
+
+    let mut red = network("red", "10.0.3.0/24");
+    red.subnets.extend(network("red", "10.0.4.0/24").subnets);
+    propose(&mut state, Command::CreateNetwork(red), &[]).expect("two subnets");
+    assert!(refusal(&mut state, overlapping).contains("of network red"));
+    for command in [wider, separate] {
+        propose(&mut state, command, &[]).expect("free addresses");
+    }
+    // This command was built before the subnet was widened.
+    assert!(refusal(&mut state, inner).contains("cannot shrink"));
+    for subnet in ["10.0.2.0/24", "10.0.4.0/25"] {
+        let command = Command::CreateNetwork(network("green", subnet));
+        assert!(state.apply(now(0), command).is_err(), "{subnet}");
+    }
+
+    let leases = (0..64).take_while(|known| propose(&mut state, lease(1, *known), &[]).is_ok());
+    assert!(leases.count() < 64);
+    assert_eq!(state.find_inconsistency(), None);
+    let log = state.cluster().expect("a cluster");
+    let blue = log.networks().get(vni()).expect("a network");
+    let subnets = blue.family_subnets(Family::V4).expect("IPv4");
+    let blocks = log.blocks().held_in(vni(), Family::V4, &node(1));
+    let bounds = blocks
+        .iter()
+        .map(overlay_primitives::address::family::bounds);
+    let leased: u128 = bounds.map(|it| subnets.usable_count(it.0, it.1)).sum();
+    assert_eq!(leased, (32 - 4) + (8 - 3));
+}
+
 #[test]
 fn member_cannot_claim_an_incompatible_release() {
     let mut state = state(2, "10.0.0.0/16");

@@ -260,6 +260,7 @@ fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<
                 addresses: usable.into_iter().filter(|_| is_agent_managed).collect(),
                 routes: (endpoint.routes.iter().copied())
                     .chain(routing::service_routes(plan, endpoint))
+                    .chain(routing::subnet_routes(plan, endpoint))
                     .chain(routing::lan_routes(plan, endpoint))
                     .filter(is_set)
                     .collect(),

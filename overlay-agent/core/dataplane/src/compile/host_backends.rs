@@ -28,15 +28,17 @@ pub(super) fn compile(plan: &Plan<'_>, objects: &mut Objects) -> Vec<RoutingRule
         if !objects.endpoints.values().any(|it| it.interface == device) {
             continue;
         }
-        for (&(source, _), subnet) in gateway.addresses.iter().zip(gateway.subnets()) {
+        for &(source, _) in &gateway.addresses {
+            let mut subnets = Vec::from_iter(routing.link_subnets(gateway));
+            subnets.retain(|it| it.addr().is_ipv4() == source.is_ipv4());
             let services = routing.services.published_with((vni, source));
             let mut addresses = services.flat_map(|it| it.addresses.iter().copied());
-            let Some(via) = addresses.find(|it| subnet.contains(it)) else {
+            let Some(via) = addresses.find(|ip| subnets.iter().any(|it| it.contains(ip))) else {
                 continue;
             };
             let owned = routing.owned.iter().filter(|it| it.vni == vni);
             let owned = owned.filter(|it| it.via.is_ipv4() == source.is_ipv4());
-            let internal = owned.map(|it| it.subnet).chain([subnet]);
+            let internal = owned.map(|it| it.subnet).chain(subnets);
             let to_main = || rule(source, INTERNAL_PRIORITY, MAIN_TABLE);
             rules.extend(internal.map(|it| to_main().only_within(it)));
             rules.push(rule(source, PORT_PRIORITY, table(vni)));

@@ -92,6 +92,7 @@ impl Local {
             gateways,
             gateway_subnets,
             cluster_subnets,
+            grown_subnets,
             owned,
             lan_subnets,
             floating,
@@ -115,6 +116,7 @@ impl Local {
             && *gateways == new.gateways
             && *gateway_subnets == new.gateway_subnets
             && *cluster_subnets == new.cluster_subnets
+            && *grown_subnets == new.grown_subnets
             && *owned == new.owned
             && *lan_subnets == new.lan_subnets
             && *floating == new.floating

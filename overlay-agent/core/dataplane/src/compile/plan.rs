@@ -165,6 +165,19 @@ impl<'a> Plan<'a> {
                 problem.remedy = "lower `mtu`, or set it to 0 to derive it".into();
             }
         }
+        let added = Vec::from_iter(self.desired.networks[&proposed.vni].proposed_subnets());
+        let conflicts = self.underlay.route_conflicts.iter();
+        for clash in conflicts.filter(|it| added.contains(&it.subnet)) {
+            let problem = Problem::closing(
+                ProblemCode::NETWORK_ROUTE_OVERLAP,
+                ProblemSubject::Network(proposed.vni, proposed.name.clone()),
+                format!(
+                    "subnet {} would overlap this host's route to {} ({})",
+                    clash.subnet, clash.route, clash.what
+                ),
+            );
+            found.push(problem.with_remedy("choose another subnet, or remove the route"));
+        }
         let has_ipv6 = proposed.subnets.iter().any(|it| it.addr().is_ipv6());
         if let Some(mtu) = mtu.filter(|mtu| has_ipv6 && *mtu < MIN_INNER_MTU_IPV6) {
             found.push(Problem::closing(
@@ -321,7 +334,7 @@ impl<'a> Plan<'a> {
         let is_in_network = move |conflict: &&RouteConflict| {
             let local = self.desired.local_endpoints.iter();
             let mut local = local.filter(|endpoint| endpoint.vni == vni);
-            local.any(|endpoint| endpoint.subnets().any(|subnet| subnet == conflict.subnet))
+            local.any(|it| (self.desired.routing.link_subnets(it)).any(|it| it == conflict.subnet))
         };
         self.underlay.route_conflicts.iter().filter(is_in_network)
     }

@@ -37,7 +37,7 @@ pub fn compile(desired: &DataPlane, maps: &mut MapEntries, problems: &mut Vec<Pr
         if !services.publishes_in(endpoint.vni) {
             continue;
         }
-        reserve_internal_sources(endpoint, maps);
+        reserve_internal_sources(desired, endpoint, maps);
         for &(backend, _) in &endpoint.addresses {
             for service in services.published_with((endpoint.vni, backend)) {
                 if !open_backend_ports(service, backend, maps) {
@@ -106,8 +106,8 @@ fn port_keys(service: &DesiredService, backend: AddressKey) -> impl Iterator<Ite
 /// Assigns the subnets of `endpoint` and the [`LOCAL_SCOPES`] to the all-zero MAC, which no
 /// endpoint has. The BPF programs would otherwise accept an unassigned address of these subnets as
 /// an external client's, and the backend would take that client for a neighbour.
-fn reserve_internal_sources(endpoint: &LocalEndpoint, maps: &mut MapEntries) {
-    for subnet in endpoint.subnets().chain(LOCAL_SCOPES) {
+fn reserve_internal_sources(desired: &DataPlane, endpoint: &LocalEndpoint, maps: &mut MapEntries) {
+    for subnet in desired.routing.link_subnets(endpoint).chain(LOCAL_SCOPES) {
         let (key, unowned) = prefix_entry(endpoint.vni, subnet, MacAddr([0; 6]));
         maps.prefixes.entry(key).or_insert(unowned);
     }

@@ -47,10 +47,13 @@ impl<'a> ReplyRoutes<'a> {
         // On a node without a gateway, the service's address is the next hop. `endpoint_tx` sends
         // the replies on to the node that received the request.
         let subnet = endpoint.subnets().find(|it| it.contains(&source))?;
+        let others = self.routing.other_subnets(endpoint);
+        let others = Vec::from_iter(others.filter(|it| it.addr().is_ipv4() == source.is_ipv4()));
+        let is_on_link = |via: &&IpAddr| others.iter().chain([&subnet]).any(|it| it.contains(*via));
         let via = gateway
             .flat_map(|gateway| &gateway.addresses)
-            .chain(services.flat_map(|service| &service.addresses))
-            .find(|via| subnet.contains(*via))?;
+            .find(|via| subnet.contains(*via))
+            .or_else(|| services.flat_map(|it| &it.addresses).find(is_on_link))?;
         let owned = self.routing.owned.iter();
         let owned = owned
             .filter(|it| it.vni == endpoint.vni && it.via.is_ipv4() == source.is_ipv4())
@@ -59,7 +62,7 @@ impl<'a> ReplyRoutes<'a> {
             source,
             via: *via,
             ports,
-            internal: owned.chain([subnet]).collect(),
+            internal: owned.chain([subnet]).chain(others).collect(),
         })
     }
 }

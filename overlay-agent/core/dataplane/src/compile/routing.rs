@@ -198,6 +198,20 @@ pub(super) fn service_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<R
         .collect()
 }
 
+/// Returns a gateway's routes to its network's other subnets. The kernel would reject a route to a
+/// destination that the host already routes elsewhere.
+pub(super) fn subnet_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<Route> {
+    let subnets = plan.desired.routing.other_subnets(endpoint);
+    subnets
+        .filter(|it| endpoint.is_gateway() && !plan.underlay.overlapping_routes.contains(it))
+        .map(on_link_route)
+        .collect()
+}
+
+fn on_link_route(subnet: IpNet) -> Route {
+    Route::unicast((subnet.addr(), subnet.prefix_len()), None)
+}
+
 /// Returns a gateway's routes to the LANs of other hosts. The host's own routes take precedence.
 pub(super) fn lan_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<Route> {
     let gateway = plan.desired.routing.gateway(endpoint.vni);
@@ -209,8 +223,8 @@ pub(super) fn lan_routes(plan: &Plan<'_>, endpoint: &LocalEndpoint) -> Vec<Route
 }
 
 /// Returns the routes that an endpoint gets from its network: default routes through the gateway,
-/// and routes to owned subnets. A gateway gets none, because containers must not control the host's
-/// routing.
+/// and routes to the network's other subnets and to owned subnets. A gateway gets none, because
+/// containers must not control the host's routing.
 pub(super) fn implied_routes(desired: &DataPlane, endpoint: &LocalEndpoint) -> BTreeSet<Route> {
     let routing = &desired.routing;
     if endpoint.is_gateway() {
@@ -228,7 +242,10 @@ pub(super) fn implied_routes(desired: &DataPlane, endpoint: &LocalEndpoint) -> B
         })
     };
     let defaults = gateway.into_iter().flat_map(|gateway| {
-        let addresses = gateway.addresses.iter();
+        // A widened subnet can contain several gateway addresses.
+        let subnets = endpoint.subnets();
+        let addresses =
+            subnets.filter_map(|own| gateway.addresses.iter().find(|it| own.contains(*it)));
         addresses.filter(move |via| gateway.egress || !has_egress_elsewhere(via))
     });
     let defaults = defaults.map(|via| {
@@ -244,7 +261,8 @@ pub(super) fn implied_routes(desired: &DataPlane, endpoint: &LocalEndpoint) -> B
     let owned = owned.map(|it| ((it.subnet.addr(), it.subnet.prefix_len()), it.via));
     defaults
         .chain(owned)
-        .filter(|(_, via)| endpoint.subnets().any(|subnet| subnet.contains(via)))
+        .filter(|(_, via)| routing.link_subnets(endpoint).any(|it| it.contains(via)))
         .map(|(to, via)| Route::unicast(to, Some(via)))
+        .chain(routing.other_subnets(endpoint).map(on_link_route))
         .collect()
 }

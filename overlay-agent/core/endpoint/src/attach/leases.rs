@@ -14,10 +14,7 @@ use overlay_cluster::{
 };
 use overlay_dataplane::desired::LocalEndpoint;
 use overlay_ebpf::abi::Vni;
-use overlay_primitives::{
-    address::family::{Family, bounds},
-    time::Instant,
-};
+use overlay_primitives::{address::family::Family, time::Instant};
 
 use super::LocalEndpoints;
 use crate::assigned::{all_members_accept_unleased, may_skip_lease};
@@ -173,7 +170,7 @@ fn foreign_addresses(view: &ClusterView, endpoint: &LocalEndpoint) -> impl Itera
 /// Whether the network has at least [`MIN_FREE_PER_MEMBER`] unleased addresses for each member.
 fn has_ample_free_addresses(view: &ClusterView, vni: Vni, family: Family) -> bool {
     let network = view.networks.get(&vni);
-    let Some(subnet) = network.and_then(|network| network.subnets.get(&family)) else {
+    let Some(subnets) = network.and_then(|network| network.family_subnets(family)) else {
         return false;
     };
     let blocks = view.leases.values().filter_map(|leases| leases.get(&vni));
@@ -181,9 +178,9 @@ fn has_ample_free_addresses(view: &ClusterView, vni: Vni, family: Family) -> boo
         .flatten()
         .filter(|block| Family::from_address(block.addr()) == family);
     let leased: u128 = blocks.map(block_size).sum();
-    let (first, last) = bounds(&subnet.range());
+    let size: u128 = subnets.ranges().map(|(first, last)| last - first).sum();
     let members = view.peers.len() as u128;
-    (last - first).saturating_sub(leased) / MIN_FREE_PER_MEMBER >= members
+    size.saturating_sub(leased) / MIN_FREE_PER_MEMBER >= members
 }
 
 #[cfg(test)]

@@ -89,11 +89,10 @@ impl LocalEndpoints {
             RequestedAddress::Any(family) => family,
         };
         let family = family.or_else(|| network.subnets.keys().next().copied());
-        let Some((family, subnet)) =
-            family.and_then(|family| Some((family, network.subnets.get(&family)?)))
-        else {
+        let Some(subnets) = family.and_then(|it| network.family_subnets(it)) else {
             return Err(EndpointError::NoFamily(request.network));
         };
+        let family = subnets.family();
         if let RequestedAddress::Specific(address) = request.address
             && let Some(existing) = self.reservations.get(&(network.vni, address))
         {
@@ -109,7 +108,7 @@ impl LocalEndpoints {
         let pool = self
             .pools
             .entry((network.vni, family))
-            .or_insert_with(|| AddressPool::new(subnet.clone(), ADDRESS_QUARANTINE));
+            .or_insert_with(|| AddressPool::new(subnets, ADDRESS_QUARANTINE));
         let reserved = match request.address {
             RequestedAddress::Specific(address) => pool.reserve(address).map(|()| address),
             RequestedAddress::Any(_) => {
@@ -124,9 +123,8 @@ impl LocalEndpoints {
                 })
             }
         };
-        let address = reserved.map_err(|reason| {
-            to_endpoint_error(view, &self.services, network, family, subnet, reason)
-        })?;
+        let address = reserved
+            .map_err(|reason| to_endpoint_error(view, &self.services, network, family, reason))?;
         let reservation = Reservation {
             vni: network.vni,
             address,

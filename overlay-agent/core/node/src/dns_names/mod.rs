@@ -391,8 +391,7 @@ fn local_zones<'a>(
     let hosted: BTreeSet<_> = local.iter().map(|endpoint| endpoint.vni).collect();
     let mut names = DnsNamesBuilder::default();
     for network in hosted.iter().filter_map(|vni| view.networks.get(vni)) {
-        let subnets = network.subnets.values().map(|subnet| subnet.net());
-        names.add_network(network.vni, network.name.as_str(), subnets);
+        names.add_network(network.vni, network.name.as_str(), network.prefixes());
         let zone = names.0.networks.entry(network.vni).or_default();
         zone.is_encrypted = view.encryption(network.vni).sends_esp();
         zone.is_closed_by_default =

@@ -133,6 +133,10 @@ impl Timers {
             ..next(ChangePhase::Failed)
         };
         let (next, edit) = match change.phase {
+            ChangePhase::Checking if state.conflict.is_some() => {
+                let failures = Vec::from_iter(state.conflict.clone());
+                (fail(failures), NetworkEdit::default())
+            }
             ChangePhase::Checking if ready_for.is_none() => {
                 let members = machine.view().peers.len();
                 let failed = self.failed_nodes(pending, change.is_dry_run, members, now)?;

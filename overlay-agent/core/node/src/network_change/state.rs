@@ -27,6 +27,8 @@ pub struct ChangeState {
     pub network: ClusterNetwork,
     pub change: NetworkChange,
     pub(super) version: ViewVersion,
+    /// Why the subnets of the change no longer fit into the cluster.
+    pub(super) conflict: Option<String>,
     rows: Rows,
     /// The members that may host the network, and whether each may hold addresses in it.
     members: Vec<(NodeId, NodeName, bool)>,
@@ -95,11 +97,14 @@ impl ChangeState {
         let members = members.map(|(id, it)| (*id, it.name.clone(), may_have_endpoints(id)));
         let outdated = (log.member_list().iter())
             .filter(|(_, it)| it.contact.software.release() < Some(MIN_RELEASE));
+        let change = NetworkChange::from_rows(log.rows(), vni);
+        let conflict = overlay_endpoint::growth::check_edit(log, &network, &change.edit).err();
         Some(Self {
+            conflict: conflict.map(|it| shorten(&it.to_string())),
             members: members.collect(),
             outdated: outdated.map(|(id, _)| *id).collect(),
             network,
-            change: NetworkChange::from_rows(log.rows(), vni),
+            change,
             version: log.version(),
             rows: log.rows().clone(),
         })

@@ -189,7 +189,7 @@ pub(crate) fn desired_network(
         replicate: network.replicate,
         mtu: network.mtu,
         mtu_at_most: derived_mtu_limit(network, stage.sends_esp(), settings),
-        subnets: network.subnets.values().map(|it| it.net()).collect(),
+        subnets: network.prefixes().collect(),
         proposed: None,
     }
 }

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_cluster::{
-    id::NodeId, network::connectivity::ConnectivityOptions, replicated::view::ClusterView,
+    id::NodeId,
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
+    replicated::view::ClusterView,
 };
 use overlay_dataplane::{
     desired::{LocalEndpoint, RemoteEndpoint},
@@ -11,10 +13,7 @@ use overlay_dataplane::{
     routing::{Gateway, Ingress, OwnedSubnet, Routing},
 };
 use overlay_endpoint::owned::SubnetGrant;
-use overlay_primitives::{
-    address::{coalesce::coalesce, subnet::Subnet},
-    shared_map::SharedSet,
-};
+use overlay_primitives::{address::coalesce::coalesce, shared_map::SharedSet};
 
 use super::subnets::RoutedSubnets;
 
@@ -32,11 +31,13 @@ pub(super) fn desired_routing(
         .map(|own| desired_gateway(view, own, local, grants))
         .collect();
     let networks = view.networks.values().filter(|_| !gateways.is_empty());
+    let hosted = BTreeSet::from_iter(local.iter().map(|it| it.vni));
     Routing {
         gateway_subnets: subnets.gateway_subnets.clone(),
-        cluster_subnets: networks
-            .flat_map(|it| it.subnets.values())
-            .map(Subnet::net)
+        cluster_subnets: networks.flat_map(ClusterNetwork::prefixes).collect(),
+        grown_subnets: (hosted.iter().map(|vni| &view.networks[vni]))
+            .filter(|it| it.added_subnets().next().is_some())
+            .flat_map(|it| it.prefixes().map(move |subnet| (it.vni, subnet)))
             .collect(),
         gateways,
         owned: active_owned_subnets(view, subnets, local, remote),
@@ -66,11 +67,15 @@ fn desired_gateway(
             ports.extend(published.map(|port| (*port, to)));
         }
     }
-    let subnets = network.subnets.values().filter(|_| !own.is_ingress_only());
+    let subnets = network.all_subnets().filter(|_| !own.is_ingress_only());
+    let mut addresses = Vec::from_iter(subnets.map(|it| it.gateway()));
+    // A widened subnet shares the gateway of the subnet within it.
+    let mut seen = BTreeSet::new();
+    addresses.retain(|it| seen.insert(*it));
     Gateway {
         vni: own.vni,
         mac: own.mac,
-        addresses: subnets.map(Subnet::gateway).collect(),
+        addresses,
         egress: ConnectivityOptions::from_labels(&network.labels).has_gateway_egress()
             && !own.is_ingress_only(),
         ports,

@@ -16,7 +16,7 @@ use overlay_endpoint::{
     owned::{self, SubnetGrant},
     owned_limits::{GrantFilter, WorkerSubnets},
 };
-use overlay_primitives::{address::subnet::Subnet, shared_map::SharedMap};
+use overlay_primitives::shared_map::SharedMap;
 
 #[derive(Debug, Default)]
 pub(crate) struct RoutedSubnets {
@@ -37,8 +37,8 @@ impl RoutedSubnets {
             self.networks.clone_from(&view.networks);
         }
         let is_inside_network = |peer: &ViewPeer| {
-            let mut subnets = view.networks.values().flat_map(|it| it.subnets.values());
-            subnets.any(|it| peer.contact.vteps.iter().any(|ip| it.net().contains(&ip)))
+            let mut subnets = view.networks.values().flat_map(ClusterNetwork::prefixes);
+            subnets.any(|it| peer.contact.vteps.iter().any(|ip| it.contains(&ip)))
         };
         let members = std::mem::replace(&mut self.members, view.peers.clone());
         let mut changed = members.diff(&view.peers);
@@ -69,8 +69,8 @@ pub fn gateway_subnets(view: &ClusterView) -> BTreeSet<IpNet> {
     let networks = view.networks.values();
     networks
         .filter(|it| ConnectivityOptions::from_labels(&it.labels).gateway)
-        .flat_map(|it| it.subnets.values())
+        .flat_map(ClusterNetwork::all_subnets)
         .filter(|it| hidden_vtep(view, it).is_none())
-        .map(Subnet::net)
+        .map(|it| it.net())
         .collect()
 }

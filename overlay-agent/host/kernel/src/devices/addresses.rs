@@ -141,6 +141,17 @@ pub(crate) async fn list_owned(
         .collect())
 }
 
+/// Returns the agent's IPv4 host addresses (/32) that precede the device's first address with a subnet.
+pub(crate) async fn leading_host_addresses(
+    handle: &Handle,
+    index: u32,
+) -> Result<Vec<(IpAddr, u8)>, LinkError> {
+    let all = list_all(handle).await?.into_iter();
+    let own = all.filter(|it| it.index == index && it.is_owned && it.address.is_ipv4());
+    let leading = own.take_while(|it| it.prefix_length == 32);
+    Ok(leading.map(|it| (it.address, it.prefix_length)).collect())
+}
+
 /// Adds or replaces an address, without duplicate address detection. The detection probes would
 /// never get a reply, and would leave the address unusable for a second.
 pub(crate) async fn add_by_index(

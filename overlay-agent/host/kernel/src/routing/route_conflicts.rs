@@ -71,6 +71,7 @@ pub(crate) async fn find(
     let networks: BTreeSet<IpNet> = local
         .flat_map(LocalEndpoint::subnets)
         .chain(desired.routing.gateway_subnets.iter().copied())
+        .chain(desired.growth_subnets())
         .collect();
     let subnets: BTreeSet<IpNet> = networks.iter().chain(fallbacks.keys()).copied().collect();
     if subnets.is_empty() {

@@ -235,9 +235,21 @@ impl DockerHandle {
         });
         let subnets = network
             .into_iter()
-            .flat_map(|network| network.subnets.values());
+            .flat_map(|network| network.all_subnets());
         let own = subnets.filter(|subnet| endpoint.subnets().any(|own| own == subnet.net()));
         Ok(own.map(|subnet| subnet.gateway()).collect())
+    }
+
+    /// Returns the subnets that `endpoint` reaches on its link in addition to its own.
+    pub fn other_subnets(&self, endpoint: &LocalEndpoint) -> Result<Vec<IpNet>, ApiError> {
+        let view = self.current.runtime()?.view();
+        let network = view.networks.get(&endpoint.vni);
+        let all = network.into_iter().flat_map(|it| it.prefixes());
+        let others = all.filter(|subnet| {
+            let is_ipv4 = subnet.addr().is_ipv4();
+            (endpoint.subnets()).any(|own| own.addr().is_ipv4() == is_ipv4 && own != *subnet)
+        });
+        Ok(others.collect())
     }
 
     /// Returns whether Docker has moved the endpoint's interface out of the host's network
@@ -271,7 +283,10 @@ impl DockerHandle {
         let runtime = self.current.runtime()?;
         let netns = NetnsRef::Path(sandbox.to_owned());
         let device = host_device_name(endpoint.vni, endpoint.mac);
-        let subnets = endpoint.subnets().collect();
+        let subnets = endpoint
+            .subnets()
+            .chain(self.other_subnets(endpoint)?)
+            .collect();
         let moved = endpoint_link::secure_moved_interface(&device, &netns, subnets).await;
         let Some(interface) = moved.map_err(|error| errors::internal(&error))? else {
             return Ok(false);

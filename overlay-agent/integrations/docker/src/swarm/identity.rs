@@ -64,7 +64,7 @@ impl KnownNetworks {
     /// Returns a network that overlaps one of `subnets`, with the error that describes the conflict.
     pub fn overlapping(&self, subnets: &BTreeSet<IpNet>) -> Option<(&ClusterNetwork, ApiError)> {
         self.networks.values().find_map(|network| {
-            let used = subnets_of(network);
+            let used = Vec::from_iter(network.prefixes());
             let overlaps = |it: &&IpNet| used.iter().any(|used| nets_overlap(used, it));
             let subnet = subnets.iter().find(overlaps)?;
             let error = ApiError::new(

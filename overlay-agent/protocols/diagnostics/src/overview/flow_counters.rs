@@ -107,8 +107,7 @@ impl FlowResolver<'_> {
         let is_here = |party: &FlowParty| party.node.as_ref() == Some(&here);
         let is_elsewhere = |party: &FlowParty| party.node.is_some() && !is_here(party);
         let is_outside = |party: &FlowParty| {
-            let mut subnets = network.subnets.values();
-            !party.address.is_multicast() && !subnets.any(|it| it.net().contains(&party.address))
+            !party.address.is_multicast() && network.subnet_of(party.address).is_none()
         };
         let ends = [&client, &server];
         let verdict = flow_verdict(&client, &server);

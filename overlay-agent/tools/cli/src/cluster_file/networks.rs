@@ -2,15 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use overlay_api::{
     dry_run::ChangeCall,
-    network::{Network, NetworkCreate},
+    network::{Network, NetworkCreate, SubnetSpec},
     network_change::NetworkChangeRequest,
 };
 use overlay_cluster::{
     names::Labels,
-    network::connectivity::{ConnectivityOptions, LINK_MTU_LABEL},
+    network::{
+        connectivity::{ConnectivityOptions, LINK_MTU_LABEL},
+        growth,
+    },
 };
 use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
 use serde_json::{Value, json};
@@ -61,10 +64,12 @@ pub fn plan<'a>(
 
 /// Returns the step that gives `network` the settings of `request`, unless it has them.
 fn plan_change(request: &NetworkCreate, network: &Network) -> anyhow::Result<Option<Step>> {
+    let subnets_add = added_subnets(request, network)?;
     check_fixed_settings(request, network)?;
     let [old, new] = [&network.labels, &request.labels].map(ConnectivityOptions::from_labels);
     let changed = |old: bool, new: bool| (old != new).then_some(new);
     let mut change = NetworkChangeRequest::default();
+    change.subnets_add = subnets_add;
     change.encrypted = changed(network.encrypted, request.encrypted);
     change.attachable = changed(network.attachable, request.attachable);
     change.replicate = changed(network.replicate, request.replicate);
@@ -91,11 +96,37 @@ fn plan_change(request: &NetworkCreate, network: &Network) -> anyhow::Result<Opt
         })
     };
     let (n, r) = (network, request);
-    let before = settings(n.encrypted, n.attachable, n.replicate, n.mtu, &n.labels);
-    let after = settings(r.encrypted, r.attachable, r.replicate, r.mtu, &r.labels);
+    let mut before = settings(n.encrypted, n.attachable, n.replicate, n.mtu, &n.labels);
+    let mut after = settings(r.encrypted, r.attachable, r.replicate, r.mtu, &r.labels);
+    if !change.subnets_add.is_empty() {
+        before["subnets"] = json!(Vec::from_iter(n.subnets.iter().map(|it| it.subnet)));
+        after["subnets"] = json!(Vec::from_iter(r.subnets.iter().map(|it| it.subnet)));
+    }
     let call = ChangeCall::ChangeNetwork(network.name.to_string(), change);
     let change = Change::new("network", &network.name, before, after);
     Ok(Some(Step::new(call, change)))
+}
+
+/// Returns the subnets of `request` that `network` lacks. Fails unless the network only has to grow.
+fn added_subnets(request: &NetworkCreate, network: &Network) -> anyhow::Result<Vec<SubnetSpec>> {
+    if request.subnets.is_empty() {
+        return Ok(Vec::new());
+    }
+    let current = Vec::from_iter(network.subnets.iter().map(|it| it.subnet));
+    let desired = Vec::from_iter(request.subnets.iter().map(|it| it.subnet));
+    let Some(added) = growth::additions(&current, &desired) else {
+        bail!(
+            "network {} exists with other settings (subnets), and can neither shrink nor gain an IP \
+             family: keep or widen {} in the file, or remove the network first",
+            network.name,
+            join_with_commas(&current)
+        );
+    };
+    let specs = request.subnets.iter();
+    Ok(specs
+        .filter(|it| added.contains(&it.subnet))
+        .cloned()
+        .collect())
 }
 
 /// Fails if the network differs from the request in a setting that cannot change.
@@ -106,16 +137,17 @@ fn check_fixed_settings(request: &NetworkCreate, network: &Network) -> anyhow::R
          false` from the file",
         network.name
     );
-    let mut requested = BTreeSet::new();
+    let mut has_other_subnet = false;
     for spec in &request.subnets {
-        let subnet = Subnet::new(&SubnetRequest::from(spec.clone()))?;
-        requested.insert((subnet.net(), subnet.gateway(), subnet.range()));
+        let range = Subnet::new(&SubnetRequest::from(spec.clone()))?.range();
+        // A widened subnet keeps its gateway, so an omitted gateway matches any.
+        let mut existing = network.subnets.iter().filter(|it| it.subnet == spec.subnet);
+        has_other_subnet |= existing
+            .any(|it| it.ip_range != range || spec.gateway.is_some_and(|ip| ip != it.gateway));
     }
-    let existing = network.subnets.iter();
-    let existing = BTreeSet::from_iter(existing.map(|it| (it.subnet, it.gateway, it.ip_range)));
     let [old, new] = [&network.labels, &request.labels].map(ConnectivityOptions::from_labels);
     let differences = [
-        ("subnets", !requested.is_empty() && requested != existing),
+        ("subnets", has_other_subnet),
         ("constraints", request.rules != network.rules),
         ("vni", request.vni.is_some_and(|vni| vni != network.vni)),
         ("dns", old.without_dns != new.without_dns),

@@ -32,8 +32,8 @@ pub struct Arguments {
     /// `com.docker.network.driver.overlay.vxlanid_list=NUMBER` are also accepted
     #[arg(short, long = "opt", value_name = "NAME[=VALUE]")]
     options: Vec<String>,
-    /// Subnet in CIDR notation: one subnet, or one IPv4 and one IPv6 subnet [default: allocated
-    /// from the cluster's address pools]
+    /// Subnet in CIDR notation. Repeat it for further subnets or for both IP families [default:
+    /// allocated from the cluster's address pools]
     #[arg(long = "subnet", value_name = "NET", value_parser = values::parse_subnet)]
     subnets: Vec<IpNet>,
     /// Gateway address, which is never assigned to an endpoint. With `--opt gateway`, each host
@@ -292,10 +292,7 @@ mod tests {
             ("--subnet 10.0.9.1/24 n", "did you mean 10.0.9.0/24"),
             ("--subnet 10.0.9.0 n", "ADDRESS/PREFIX"),
             ("--subnet 169.254.1.0/24 n", "link-local"),
-            (
-                "--subnet 10.0.9.0/24 --subnet 10.0.8.0/24 n",
-                "same IP family",
-            ),
+            ("--subnet 10.0.9.0/24 --subnet 10.0.8.0/23 n", "overlap"),
             ("--subnet 10.0.9.0/24 --gateway 10.0.8.1 n", "10.0.8.1"),
             (
                 "--subnet 10.0.9.0/24 --ip-range 10.0.8.0/25 n",

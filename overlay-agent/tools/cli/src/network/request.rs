@@ -12,7 +12,10 @@ use overlay_cluster::{
     names::{Labels, NameError},
     network::networks::ClusterNetwork,
 };
-use overlay_primitives::address::subnet::{Subnet, SubnetRequest};
+use overlay_primitives::address::{
+    family::nets_overlap,
+    subnet::{Subnet, SubnetRequest},
+};
 
 /// Parses the `NAME[=VALUE]` arguments of `--opt`.
 pub fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
@@ -72,21 +75,20 @@ pub fn build_subnet_specs(
 /// Checks the request locally for errors that the managers would reject regardless of the cluster
 /// state.
 pub fn validate_request(request: &NetworkCreate) -> Result<(), String> {
-    let mut families = Vec::new();
+    let mut earlier: Vec<IpNet> = Vec::new();
     for spec in &request.subnets {
         let subnet =
             Subnet::new(&SubnetRequest::from(spec.clone())).map_err(|error| error.to_string())?;
         if let Some(mtu) = request.mtu {
             check_mtu(mtu, subnet.family()).map_err(|error| error.to_string())?;
         }
-        if families.contains(&subnet.family()) {
+        if let Some(other) = earlier.iter().find(|it| nets_overlap(it, &spec.subnet)) {
             return Err(format!(
-                "network {} has two subnets of the same IP family: specify at most one IPv4 and \
-                 one IPv6 subnet",
-                request.name
+                "subnets {other} and {} of network {} overlap: remove the smaller one",
+                spec.subnet, request.name
             ));
         }
-        families.push(subnet.family());
+        earlier.push(spec.subnet);
     }
     for rule in &request.rules {
         rule.check_new().map_err(|error| error.to_string())?;

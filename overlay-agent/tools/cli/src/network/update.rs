@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use ipnet::IpNet;
 use overlay_api::{
     network::NetworkUpdate, network_change::NetworkChangeRequest,
     network_options::DOCKER_MTU_OPTION,
@@ -23,6 +24,10 @@ pub struct Arguments {
     /// `replicate`, `gateway` or `egress`. Add `=false` to turn one of the last three off
     #[arg(short, long = "opt", value_name = "NAME[=VALUE]", group = "change")]
     options: Vec<String>,
+    /// Add a subnet, or widen one. Running endpoints keep their addresses. This cannot be undone
+    #[arg(long = "subnet", alias = "subnet-add", value_name = "NET",
+        value_parser = values::parse_subnet, group = "change")]
+    subnets: Vec<IpNet>,
     /// Whether users may attach containers
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
         default_missing_value = "true", group = "change")]
@@ -49,13 +54,13 @@ pub struct Arguments {
     /// Do not prompt before closing published ports
     #[arg(short, long)]
     yes: bool,
-    /// Subnet (not supported)
-    #[arg(long, hide = true, value_parser = unsupported_subnet)]
-    subnet: Option<String>,
+    /// Remove a subnet (not supported)
+    #[arg(long, hide = true, value_parser = unsupported_removal)]
+    subnet_rm: Option<String>,
 }
 
-fn unsupported_subnet(_: &str) -> Result<String, String> {
-    Err("the subnets of a network are fixed: create another network".into())
+fn unsupported_removal(_: &str) -> Result<String, String> {
+    Err("a network cannot shrink: create another network".into())
 }
 
 fn build_request(arguments: &Arguments) -> Result<NetworkChangeRequest, CliError> {
@@ -101,6 +106,7 @@ fn build_request(arguments: &Arguments) -> Result<NetworkChangeRequest, CliError
             "label `{key}` cannot be both added and removed: use either --label-add or --label-rm"
         )));
     }
+    request.subnets_add = arguments.subnets.iter().copied().map(Into::into).collect();
     request.attachable = arguments.attachable;
     request.labels_add = values::collect_labels(&arguments.label_add)?;
     request.labels_remove.clone_from(&arguments.label_rm);

@@ -31,7 +31,8 @@ impl AddressBlocks {
     /// Blocks are large while most of the network is free, and shrink to a single address as it
     /// fills up. The block is taken from the longest free range, so that recently returned
     /// addresses are reused late. It never contains an address in `used` or in the inclusive
-    /// ranges `reserved`, even if that address is not leased.
+    /// ranges `reserved`, even if that address is not leased. It comes from the subnet that offers the
+    /// largest block.
     pub fn choose_next_block(
         &self,
         network: &ClusterNetwork,
@@ -41,9 +42,25 @@ impl AddressBlocks {
         used: &BTreeSet<IpAddr>,
         reserved: &[(u128, u128)],
     ) -> Option<IpNet> {
-        let subnet = network.subnets.get(&family)?;
-        let empty = SubnetBlocks::default();
-        let blocks = self.subnet_blocks(network.vni, family).unwrap_or(&empty);
+        let subnets = network.family_subnets(family)?;
+        let candidates = subnets.with_exclusions(reserved);
+        let blocks = candidates.filter_map(|(subnet, excluded)| {
+            self.choose_block_in(network.vni, subnet, held, members, used, &excluded)
+        });
+        blocks.min_by_key(IpNet::prefix_len)
+    }
+
+    fn choose_block_in(
+        &self,
+        vni: Vni,
+        subnet: &Subnet,
+        held: &[IpNet],
+        members: usize,
+        used: &BTreeSet<IpAddr>,
+        reserved: &[(u128, u128)],
+    ) -> Option<IpNet> {
+        let (family, empty) = (subnet.family(), SubnetBlocks::default());
+        let blocks = self.subnet_blocks(vni, family).unwrap_or(&empty);
         let (first, last) = bounds(&subnet.range());
         let gaps = blocks.free_ranges(family, (first, last), used, reserved);
         let free: u128 = gaps.iter().map(|(first, last)| last - first + 1).sum();

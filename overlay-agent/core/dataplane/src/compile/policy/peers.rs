@@ -238,7 +238,7 @@ pub fn own_node_addresses(
             .filter(|it| it.vni == vni)
             .map(|it| it.subnet);
         let is_in_network = |ip: &IpAddr| {
-            let connected = endpoints.clone().flat_map(|it| it.subnets());
+            let connected = endpoints.clone().flat_map(|it| routing.link_subnets(it));
             connected.chain(owned.clone()).any(|it| it.contains(ip))
         };
         let vteps = desired

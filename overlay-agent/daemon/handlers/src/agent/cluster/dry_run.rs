@@ -69,6 +69,9 @@ impl StateCopy {
                 ChangeCall::CreateNetwork(it) => reserved
                     .subnets
                     .extend(it.subnets.iter().map(|it| it.subnet)),
+                ChangeCall::ChangeNetwork(_, it) => reserved
+                    .subnets
+                    .extend(it.subnets_add.iter().map(|it| it.subnet)),
                 ChangeCall::CreateService(it) => reserved
                     .addresses
                     .entry(it.network.clone())
@@ -114,7 +117,7 @@ impl StateCopy {
             ChangeCall::RemoveNetwork(name) => {
                 let network = find_network(log, name)?;
                 // The route through the host's gateway is removed with the network.
-                let is_own = |route: &IpNet| network.subnets.values().any(|it| it.net() == *route);
+                let is_own = |route: &IpNet| network.prefixes().any(|it| it == *route);
                 self.routes.retain(|(route, _)| !is_own(route));
                 Command::RemoveNetwork {
                     vni: network.vni,
@@ -124,10 +127,14 @@ impl StateCopy {
             }
             ChangeCall::ChangeNetwork(name, request) => {
                 let network = find_network(log, name)?;
+                let edit = to_edit(network, request)?;
+                for subnet in edit.added_subnets() {
+                    check_routes(subnet.net(), &self.routes)?;
+                }
                 Command::EditNetwork(Box::new(NetworkEditCommand {
                     vni: network.vni,
                     created: network.created,
-                    edit: to_edit(network, request)?,
+                    edit,
                     rows: Default::default(),
                 }))
             }

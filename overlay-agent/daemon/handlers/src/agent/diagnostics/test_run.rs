@@ -180,7 +180,7 @@ impl TestRun {
             return Ok(subnet.into());
         }
         let networks = visible_networks(&self.runtime);
-        let subnets = networks.values().flat_map(|it| it.subnets.values());
+        let subnets = networks.values().flat_map(|it| it.all_subnets());
         let mut taken = Vec::from_iter(subnets.map(|it| it.net()));
         taken.extend(host_routes().await?.into_iter().map(|(net, _)| net));
         let view = self.runtime.view();

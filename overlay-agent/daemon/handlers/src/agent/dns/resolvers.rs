@@ -132,11 +132,14 @@ impl Resolvers {
     /// container can reach it through the overlay, and otherwise from the host.
     fn requested_servers(&self, endpoint: &LocalEndpoint) -> RequestedServers {
         let servers = servers_of(&endpoint.labels);
+        let view = self.current.runtime().ok().map(|it| it.view());
+        let network = view.as_ref().and_then(|it| it.networks.get(&endpoint.vni));
         let is_reachable = |server: IpAddr| {
             let has_family = endpoint
                 .subnets()
                 .any(|it| it.addr().is_ipv4() == server.is_ipv4());
             endpoint.subnets().any(|subnet| subnet.contains(&server))
+                || (has_family && network.is_some_and(|it| it.subnet_of(server).is_some()))
                 || (has_family
                     && !server.is_loopback()
                     && self.connectivity(endpoint.vni).has_gateway_egress())

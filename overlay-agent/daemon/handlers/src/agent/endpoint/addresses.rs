@@ -8,7 +8,7 @@ use overlay_api::{
 };
 use overlay_endpoint::attach::reservation;
 use overlay_node_runtime::{NodeRuntime, ReleaseError, api_errors as errors};
-use overlay_primitives::{address::family::Family, text::parse_error};
+use overlay_primitives::text::parse_error;
 
 use super::engine_range::check_addresses;
 use crate::agent::{cluster::lookup, node::current_node::CurrentNode};
@@ -68,7 +68,7 @@ fn to_api_reservation(runtime: &NodeRuntime, reservation: reservation::Reservati
     } = reservation;
     let view = runtime.view();
     let network = view.networks.get(&vni);
-    let subnet = network.and_then(|network| network.subnets.get(&Family::from_address(address)));
+    let subnet = network.and_then(|network| network.subnet_of(address));
     let endpoints = runtime.endpoints();
     let holder = endpoints.iter().find(|endpoint| {
         endpoint.vni == vni && endpoint.addresses.iter().any(|(ip, _)| *ip == address)

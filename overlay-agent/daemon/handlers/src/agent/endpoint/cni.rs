@@ -19,7 +19,6 @@ use overlay_kernel::{
     rtnl,
 };
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
-use overlay_primitives::address::family::Family;
 use overlay_storage::interfaces::InterfaceRecords;
 
 use super::{api::EndpointApi, host_ports};
@@ -196,7 +195,7 @@ impl CniHandler {
             .ok_or_else(|| ApiError::unavailable("the network was deleted"))?;
         let connectivity = ConnectivityOptions::from_labels(&network.labels);
         let addresses = endpoint.addresses.iter().filter_map(|address| {
-            let subnet = network.subnets.get(&Family::from_address(*address))?;
+            let subnet = network.subnet_of(*address)?;
             let address = IpNet::new(*address, subnet.net().prefix_len()).ok()?;
             Some((address, connectivity.gateway.then(|| subnet.gateway())))
         });
@@ -296,7 +295,7 @@ fn review_request(runtime: &NodeRuntime, add: &mut AddRequest) -> Result<(), Api
         .extend(warnings.map_err(|it| ApiError::bad_request(&it))?);
     let vni = lookup::vni_by_name(runtime, &add.network)?;
     if let Some(network) = runtime.view().networks.get(&vni) {
-        let subnets: Vec<_> = network.subnets.values().map(|it| it.net()).collect();
+        let subnets: Vec<_> = network.prefixes().collect();
         add.remove_unusable_routes(&subnets);
     }
     for warning in &add.warnings {

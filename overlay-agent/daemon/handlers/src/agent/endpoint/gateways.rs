@@ -34,10 +34,7 @@ use overlay_node_runtime::{
     AttachError, NodeRuntime,
     api_errors::{self as errors, attach_error},
 };
-use overlay_primitives::{
-    address::subnet::Subnet,
-    diagnostic::{Message, ProblemCode},
-};
+use overlay_primitives::diagnostic::{Message, ProblemCode};
 use tokio::time::Instant;
 
 use super::listing::to_api_endpoint;
@@ -432,7 +429,7 @@ pub(crate) async fn check_host_conflicts(
     let devices = links::list(&handle)
         .await
         .map_err(|error| errors::internal(&error))?;
-    let shared: Vec<_> = network.subnets.values().map(Subnet::gateway).collect();
+    let shared: Vec<_> = network.all_subnets().map(|it| it.gateway()).collect();
     let holders = addresses::vtep_devices(&handle, &devices, &shared).await;
     if let Some((address, holder)) = holders
         .map_err(|error| errors::internal(&error))?
@@ -444,8 +441,8 @@ pub(crate) async fn check_host_conflicts(
         ));
     }
     let routes = host_routes().await?;
-    for subnet in network.subnets.values() {
-        if let Some(vtep) = gateway::hidden_vtep(&runtime.view(), subnet) {
+    for subnet in network.all_subnets() {
+        if let Some(vtep) = gateway::hidden_vtep(&runtime.view(), &subnet) {
             return refuse(format!(
                 "the subnet contains {vtep}, the underlay address of a node"
             ));

@@ -88,13 +88,13 @@ pub(crate) fn check<'a>(
             name.clone(),
         )));
     }
-    let mut subnets = Vec::from_iter(network.subnets.values());
+    let mut subnets = Vec::from_iter(network.families());
     for &address in &request.addresses {
         let Some(position) = subnets.iter().position(|it| it.is_usable(address)) else {
             return Err(ApiError::new(
                 Code::BadRequest,
                 format!("the host cannot have the address {address} in network {name}"),
-                "specify at most one usable address from each of the network's subnets",
+                "specify at most one usable address of each IP family in the network's subnets",
             ));
         };
         subnets.remove(position);

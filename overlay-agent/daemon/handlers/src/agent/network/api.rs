@@ -434,9 +434,7 @@ fn blocks_by_node(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> 
 /// Finds a subnet in the cluster's pools that overlaps neither an existing network nor `taken`.
 fn find_free_subnet(runtime: &NodeRuntime, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
     let networks = visible_networks(runtime);
-    let subnets = networks
-        .values()
-        .flat_map(|network| network.subnets.values());
+    let subnets = networks.values().flat_map(ClusterNetwork::all_subnets);
     let taken: Vec<IpNet> = subnets
         .map(|subnet| subnet.net())
         .chain(taken.iter().copied())

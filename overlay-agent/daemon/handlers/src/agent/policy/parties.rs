@@ -317,7 +317,7 @@ impl<'a> PartyResolver<'a> {
     /// Whether `address` leads to the sender's own node, whichever node that is.
     fn is_shared_gateway(&self, vni: Vni, address: IpAddr) -> bool {
         self.view.networks.get(&vni).is_some_and(|network| {
-            network.subnets.values().any(|it| it.gateway() == address)
+            network.all_subnets().any(|it| it.gateway() == address)
                 && ConnectivityOptions::from_labels(&network.labels).gateway
         })
     }
@@ -362,6 +362,5 @@ impl<'a> PartyResolver<'a> {
 }
 
 pub fn contains(network: &ClusterNetwork, address: IpAddr) -> bool {
-    let mut subnets = network.subnets.values();
-    subnets.any(|it| it.net().contains(&address))
+    network.subnet_of(address).is_some()
 }

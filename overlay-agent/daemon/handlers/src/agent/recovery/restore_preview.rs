@@ -90,6 +90,9 @@ fn disconnection_reason(
     let Some(network) = restored.networks().get(endpoint.vni).ok().filter(is_same) else {
         return Some("its network is not in the restored state");
     };
+    if (endpoint.ips.iter()).any(|it| network.subnet_of(*it).is_none()) {
+        return Some("its subnet is not in the restored state");
+    }
     if network.may_host(&member.labels).is_err() {
         return Some("the restored labels of its node do not satisfy the network's constraints");
     }

@@ -420,6 +420,8 @@ pub(crate) fn check_declared_ports(
 ) -> Result<(), ApiError> {
     let declared = declared_ports(&request.labels)?;
     let mut families: Vec<_> = request.subnets.iter().map(|it| it.subnet.addr()).collect();
+    families.sort_unstable();
+    families.dedup_by_key(|it| it.is_ipv4());
     if families.is_empty() {
         // An automatically allocated subnet is an IPv4 subnet.
         families.push(Ipv4Addr::UNSPECIFIED.into());

@@ -81,9 +81,7 @@ async fn firewall_problems(runtime: &NodeRuntime) -> anyhow::Result<Vec<Problem>
             });
         }
         let mut networks = view.networks.values();
-        let Some(network) =
-            networks.find(|it| it.subnets.values().any(|own| own.is_usable(source)))
-        else {
+        let Some(network) = networks.find(|it| it.is_usable(source)) else {
             let (_, device) = bridged.iter().find(|it| it.0.contains(&source))?;
             return Some(Sender::Bridge(device));
         };

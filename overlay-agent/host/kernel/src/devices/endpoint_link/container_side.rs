@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_dataplane::{
-    desired::NetnsRef,
+    desired::{NetnsRef, Route},
     objects::EndpointLink,
     workload::{
         FoundInterface, FoundMtu, InterfaceConfig, InterfaceRecord, PairIdentity, WorkloadChange,
@@ -326,11 +326,19 @@ impl Update<'_> {
         if self.set_addresses(found, allowed).await? || found.mtu != desired.mtu {
             routes = routes::list(handle, index).await?;
         }
+        self.remove_routes(&routes).await?;
+        // A next hop can need an on-link route.
+        self.add_routes(&routes, allowed, |it| it.via.is_none())
+            .await?;
         if may_set_replies {
             let result = replies::set(handle, index, &routes.tables, &desired.reply_routes).await;
             self.tolerate(result.map_err(Into::into))?;
         }
-        self.set_routes(&routes, allowed).await?;
+        self.add_routes(&routes, allowed, |it| it.via.is_some())
+            .await?;
+        if desired.routes.iter().any(|it| !it.kind.is_unicast()) {
+            routes::remove_orphaned(handle).await?;
+        }
         if !routes.tables.is_empty() || !desired.reply_routes.is_empty() {
             self.tolerate(reply_mtu::update(handle, netns).await)?;
         }
@@ -373,35 +381,36 @@ impl Update<'_> {
         Ok(has_removed)
     }
 
-    /// Call this after [`Self::set_addresses`], because a next hop must be in one of the interface's
-    /// subnets.
-    async fn set_routes(
+    async fn remove_routes(&self, found: &FoundRoutes) -> Result<(), EndpointLinkError> {
+        let (handle, desired) = (&self.container.handle, &self.container.desired);
+        for listed in &found.own {
+            let desired = match listed.target.implied {
+                true => &desired.implied_routes,
+                false => &desired.routes,
+            };
+            if !desired.contains(&listed.route) {
+                routes::remove(handle, &self.device.name, listed).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Call this after [`Self::set_addresses`], because a next hop must be on the link.
+    async fn add_routes(
         &self,
         found: &FoundRoutes,
         allowed: &InterfaceConfig,
+        is_selected: fn(&Route) -> bool,
     ) -> Result<(), EndpointLinkError> {
-        let Container {
-            handle,
-            desired,
-            name,
-            ..
-        } = self.container;
+        let Container { handle, name, .. } = self.container;
         let (index, interface) = (self.device.index, &self.device.name);
-        for (implied, desired, allowed) in [
-            (false, &desired.routes, &allowed.routes),
-            (true, &desired.implied_routes, &allowed.implied_routes),
-        ] {
+        for (implied, allowed) in [(false, &allowed.routes), (true, &allowed.implied_routes)] {
             let target = RouteTarget { index, implied };
-            let own = found.own.iter().filter(|it| it.target == target);
-            for route in own.filter(|it| !desired.contains(&it.route)) {
-                routes::remove(handle, interface, route).await?;
+            for route in allowed {
+                if is_selected(route) && !found.contains(target, route) {
+                    self.tolerate(routes::add(handle, target, interface, name, route).await)?;
+                }
             }
-            for route in allowed.iter().filter(|it| !found.contains(target, it)) {
-                self.tolerate(routes::add(handle, target, interface, name, route).await)?;
-            }
-        }
-        if desired.routes.iter().any(|it| !it.kind.is_unicast()) {
-            routes::remove_orphaned(handle).await?;
         }
         Ok(())
     }

@@ -85,14 +85,39 @@ pub(super) async fn configure(
     super::bring_up_with_loopback(handle, &device, NETNS).await?;
     remove_unrouted_addresses(handle, index, interface).await?;
     set_addresses(handle, index, desired).await?;
+    let is_subnet_route = |it: &Route| it.via.is_none() && it.to.0.is_ipv4() && it.to.1 < 32;
+    if desired.routes.iter().any(is_subnet_route) {
+        move_shared_addresses_last(handle, index, interface).await?;
+    }
     let found = routes::list(handle, index).await?;
     for route in (found.own.iter()).filter(|it| !desired.routes.contains(&it.route)) {
         routes::remove(handle, interface, route).await?;
     }
     let implied = false;
     let target = routes::RouteTarget { index, implied };
-    for route in (desired.routes.iter()).filter(|it| !found.contains(target, it)) {
+    let mut missing =
+        Vec::from_iter((desired.routes.iter()).filter(|it| !found.contains(target, it)));
+    // A next hop can need an on-link route.
+    missing.sort_by_key(|it| it.via.is_some());
+    for route in missing {
         routes::add(handle, target, interface, NETNS, route).await?;
+    }
+    Ok(())
+}
+
+/// Makes the gateway's own IPv4 address the first of its interface.
+///
+/// For a destination outside the subnets of an interface, routing and masquerading both use the first
+/// address as the source (`inet_select_addr`, net/ipv4/devinet.c). A reply to an address that all
+/// gateways share would stay on the other host.
+async fn move_shared_addresses_last(
+    handle: &Handle,
+    index: u32,
+    interface: &str,
+) -> Result<(), EndpointLinkError> {
+    for address in addresses::leading_host_addresses(handle, index).await? {
+        addresses::remove_by_index(handle, index, interface, address).await?;
+        addresses::add_by_index(handle, index, interface, address, AddressScope::Universe).await?;
     }
     Ok(())
 }

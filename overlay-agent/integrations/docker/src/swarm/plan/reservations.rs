@@ -5,10 +5,7 @@ use ipnet::IpNet;
 use overlay_primitives::address::family::nets_overlap;
 
 use super::{Action, Snapshot, Step};
-use crate::{
-    client::ownership::{any_reserved_subnet, reservation_name, reserved_subnet},
-    translate::subnets_of,
-};
+use crate::client::ownership::{any_reserved_subnet, reservation_name, reserved_subnet};
 
 /// The prefix length of the subnets that a swarm allocates by default.
 const SWARM_PREFIX: u8 = 24;
@@ -25,7 +22,12 @@ pub fn changes(snapshot: &Snapshot) -> Vec<Step> {
     let is_in_pool = |it: &IpNet| pools.iter().any(|pool| pool.contains(it) && pool != it);
     let others = snapshot.known.networks.values();
     let others = others.filter(|network| snapshot.own_id(network).is_none());
-    let subnets = Vec::from_iter(others.flat_map(subnets_of).filter(is_in_pool));
+    let subnets = Vec::from_iter(
+        others
+            .flat_map(|it| it.outer_subnets())
+            .map(|it| it.net())
+            .filter(is_in_pool),
+    );
     let routes = snapshot
         .host_routes
         .iter()

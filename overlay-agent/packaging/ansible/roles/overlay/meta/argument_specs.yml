@@ -48,7 +48,7 @@ argument_specs:
         options:
           name: {type: str, required: true, description: Name of the network.}
           state: {type: str, choices: [present, absent], description: Whether the network exists.}
-          subnets: {type: list, elements: str, description: At most one IPv4 and one IPv6 subnet.}
+          subnets: {type: list, elements: str, description: The subnets. A later run can add or widen one.}
           gateways: {type: list, elements: str, description: Gateway address of each subnet.}
           ip_ranges: {type: list, elements: str, description: Part of each subnet from which endpoints get addresses.}
           encrypted: {type: bool, description: Whether the traffic between hosts is encrypted. The default is true.}

@@ -24,7 +24,7 @@ pub(crate) fn finding(view: &ClusterView, endpoint: &LocalEndpoint) -> Option<Fi
     let (name, vni) = (&endpoint.name, endpoint.vni);
     if !has_network(view, endpoint) {
         let text = format_args!(
-            "endpoint {name} is disconnected, because this node no longer has its network (VNI \
+            "endpoint {name} is disconnected, because this node no longer has its subnet or network (VNI \
              {vni}){REMEDY}run `overlay endpoint detach {vni} {name}`, and attach the container to \
              an existing network"
         );

@@ -66,6 +66,8 @@ pub fn to_edit(
         labels: labels.map_err(|error| ApiError::bad_request(&error))?,
         ..network.clone()
     };
+    let added = Vec::from_iter(request.subnets_add.iter().cloned().map(Into::into));
+    let target = (target.with_subnets(&added)).map_err(|error| ApiError::bad_request(&error))?;
     let edit = NetworkEdit::between(network, &target);
     let applied = edit.apply(network);
     let applied = applied.map_err(|error| ApiError::bad_request(&error))?;
@@ -160,6 +162,11 @@ pub fn notes(old: &ClusterNetwork, new: &ClusterNetwork, egress: EgressSetting) 
         (
             before.has_gateway_egress() && !after.has_gateway_egress(),
             "Egress through the gateways stops immediately, also for Docker containers.",
+        ),
+        (
+            is_from_docker && old.prefixes().ne(new.prefixes()),
+            "`docker network inspect` keeps showing the initial subnets, and Docker accepts `--ip` \
+             only within them.",
         ),
         (
             old.attachable && !new.attachable,

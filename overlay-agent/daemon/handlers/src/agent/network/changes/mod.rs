@@ -21,19 +21,23 @@ use overlay_cluster::{
         connectivity::ConnectivityOptions,
         edit::{MIN_RELEASE, NetworkEdit},
         egress_default::EgressSetting,
+        growth::is_subnet_label,
         networks::ClusterNetwork,
     },
     replicated::{error::LogCommandError, row_error::RowWriteError},
 };
 use overlay_control::member::CommandProposalError;
-use overlay_endpoint::gateway::is_gateway_of;
+use overlay_endpoint::{gateway::is_gateway_of, growth};
 use overlay_node::network_change::{ChangeRequest, ChangeState, Obstacle};
 use overlay_node_runtime::{NodeRuntime, api_errors as errors};
 use overlay_primitives::text::name_list::{self, MAX_LISTED_NODES};
 
 pub use self::edit::to_edit;
 pub(crate) use self::problems::problems;
-use super::network_use::NetworkUse;
+use super::{
+    network_use::NetworkUse,
+    route_conflicts::{check_routes, host_routes},
+};
 use crate::agent::cluster::{
     lookup::{find_network, not_found, visible_rows, wait_until_visible, write_rows},
     manager_access::{no_cluster_state, require_manager},
@@ -92,6 +96,11 @@ impl NetworkChangeApi {
         let runtime = &self.runtime;
         if request.encrypted == Some(false) && !request.dry_run {
             self.cancel_encryption(network).await?;
+        }
+        if !request.subnets_add.is_empty() {
+            let edit = self.check_request(&self.read_state(network)?, request)?;
+            let routes = host_routes().await?;
+            (edit.added_subnets()).try_for_each(|it| check_routes(it.net(), &routes))?;
         }
         let mut attempts = 0;
         loop {
@@ -207,6 +216,11 @@ impl NetworkChangeApi {
         }
         if !edit.is_empty() {
             self.check_releases()?;
+            let manager = require_manager(&self.runtime)?;
+            let checked =
+                manager.with_log(|it| Some(growth::check_edit(it?, &state.network, &edit)));
+            (checked.ok_or_else(no_cluster_state)?)
+                .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error)))?;
         }
         Ok(edit)
     }
@@ -230,7 +244,8 @@ impl NetworkChangeApi {
             replicate: None,
             ..edit.clone()
         };
-        (unmanaged.labels).retain(|key, _| ConnectivityOptions::is_option_label(key));
+        (unmanaged.labels)
+            .retain(|key, _| ConnectivityOptions::is_option_label(key) || is_subnet_label(key));
         match is_pod_network && !request.dry_run && !unmanaged.is_empty() {
             true => Err(ApiError::new(
                 Code::Conflict,
@@ -238,7 +253,7 @@ impl NetworkChangeApi {
                     "network {} is the pod network, whose settings come from Kubernetes",
                     state.network.name
                 ),
-                "change `encrypted` or `mtu` with `helm upgrade`, or in the ConfigMap `overlay`",
+                "change `encrypted`, `mtu` or `subnets` with `helm upgrade`, or in the ConfigMap `overlay`",
             )),
             false => Ok(()),
         }

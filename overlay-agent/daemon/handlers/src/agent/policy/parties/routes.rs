@@ -92,7 +92,7 @@ impl PartyResolver<'_> {
                     vni: network.vni,
                     network: network.name.to_string(),
                     replicates: network.replicate,
-                    subnets: network.subnets.values().map(|it| it.net()).collect(),
+                    subnets: network.prefixes().collect(),
                     nodes: self.nodes(&sources, &found),
                     sources,
                     destinations: found.parties,
