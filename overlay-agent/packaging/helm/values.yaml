@@ -17,7 +17,7 @@ preset: ""
 
 # Whether pod traffic between Nodes is encrypted. An upgrade can turn encryption on under traffic, but never off.
 encrypted: true
-# Pods get their addresses from these subnets. You cannot change them while pods use them. The default is
+# Pods get their addresses from these subnets. While pods run, you can only add or widen one. The default is
 # 10.42.0.0/16 with the presets k3s and rke2. Otherwise it is the pod subnets that kubeadm was given, or else
 # 10.244.0.0/16 and fd00:10:244::/64.
 subnets: []

@@ -9,8 +9,8 @@ use super::problems;
 /// Lines of the ConfigMap, and a part of the problem that the leader must report for them.
 const REFUSED: [(&str, &str); 7] = [
     (
-        "kubernetes.subnets = ['10.50.0.0/16', '10.51.0.0/16']",
-        "two subnets of the same IP family",
+        "kubernetes.subnets = ['10.50.0.0/16', '10.96.0.0/13']\nkubernetes.mtu = 1300",
+        "subnet 10.96.0.0/13 overlaps the Services' addresses",
     ),
     (
         "kubernetes.subnets = ['10.96.0.0/12']",

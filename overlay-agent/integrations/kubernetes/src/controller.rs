@@ -83,6 +83,7 @@ impl Controller {
                 socket: config.api.socket.to_path_buf(),
                 origin: OnceCell::new(),
                 has_seen_cleartext: OnceCell::new(),
+                accepted_network: Default::default(),
             },
             pod_repair: PodRepair::new(pods.clone(), &config.directories.run),
             pod_events: PodEventReporter {

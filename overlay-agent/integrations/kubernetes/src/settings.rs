@@ -35,6 +35,12 @@ impl PodSetup {
         // A network can be encrypted before the rollout has replaced this agent.
         let mut settings = self.context.settings.clone();
         settings.encrypted |= self.has_seen_cleartext.initialized();
+        // The same holds for growth, which is the only way in which a network's subnets change.
+        if mismatch::added_subnets(&settings, network).is_some() {
+            *self.accepted_network.lock() = Some(network.vni);
+        } else if *self.accepted_network.lock() == Some(network.vni) {
+            settings.subnets.clear();
+        }
         let mut found = mismatch::of_network(&settings, network)
             .or_else(|| mismatch::of_ports(&settings, self.context.control_port, ports));
         if found.is_none() && self.context.settings.subnets.is_empty() {

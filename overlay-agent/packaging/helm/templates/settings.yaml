@@ -37,7 +37,7 @@ data:
     {{- end }}
     [kubernetes]
     enabled = true
-    # `subnets` can be changed only while no pod uses the pod network. After the
+    # `subnets` can grow at any time, but shrink only while no pod uses them. After the
     # installation, encryption cannot be turned off and `vxlan_port` cannot be changed.
     # If `subnets` is empty, the agent uses the pod subnets from kubeadm's kube-proxy configuration. If there are none,
     # it uses 10.244.0.0/16 and fd00:10:244::/64, for the address families that the nodes have.

@@ -123,6 +123,52 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
 }
 
 #[test]
+fn pod_network_grows_with_its_settings_and_never_shrinks_under_pods() -> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::install(simulation, &[2, 3], Some(2))?;
+        let configure = |world: &World, subnets: &str| {
+            let text = format!("[kubernetes]\nenabled = true\nsubnets = [{subnets}]\n");
+            let line = format!(
+                "PATCH /api/v1/namespaces/{}/configmaps/overlay",
+                api::NAMESPACE
+            );
+            let data = json!({"data": {"overlay-agent.toml": text}});
+            world.server.call(&line, data).map(drop)
+        };
+        let has_subnets = |world: &World, expected: &[&str]| {
+            let networks = world
+                .simulation
+                .call(3, |api| async move { api.networks().await })?;
+            let subnets = networks[0]["subnets"].as_array().into_iter().flatten();
+            ensure!(
+                Vec::from_iter(subnets.map(|it| text(&it["subnet"]))) == expected,
+                "{networks}: {}",
+                world.simulation.status(2)?["problems"]
+            );
+            Ok(())
+        };
+        let limit = Duration::from_secs(30);
+        configure(&world, "'10.77.0.0/16', '10.96.0.0/24'")?;
+        world.wait_until(limit, || {
+            let status = world.simulation.status(2)?.to_string();
+            ensure!(
+                status.contains("overlaps the Services' addresses"),
+                "{status}"
+            );
+            Ok(())
+        })?;
+        let grown = ["10.76.0.0/15", "10.80.0.0/24"];
+        configure(&world, "'10.76.0.0/15', '10.80.0.0/24'")?;
+        world.wait_until(limit, || has_subnets(&world, &grown))?;
+        configure(&world, "'10.77.0.0/16'")?;
+        world.simulation.advance(limit)?;
+        // The pods must have kept their addresses.
+        world.step(&[])?;
+        has_subnets(&world, &grown)
+    })
+}
+
+#[test]
 fn node_whose_pod_network_fails_is_marked_with_the_cause_until_it_works_again() -> Result<()> {
     let wait_for_condition = |world: &World, status: &str, cause: &str| {
         world.wait_until(Duration::from_secs(90), || {

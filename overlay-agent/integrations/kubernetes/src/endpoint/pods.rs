@@ -23,6 +23,8 @@ pub(crate) struct PodSetup {
     pub(crate) origin: OnceCell<ClusterOrigin>,
     /// Set once this agent has seen the pod network without encryption.
     pub(crate) has_seen_cleartext: OnceCell<()>,
+    /// The VNI of the last pod network that could have this agent's `subnets`.
+    pub(crate) accepted_network: parking_lot::Mutex<Option<overlay_ebpf::abi::Vni>>,
 }
 
 impl PodSetup {

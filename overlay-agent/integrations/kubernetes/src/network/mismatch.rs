@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use overlay_api::{Time, network::Network, network_change::NetworkChangeRequest};
-use overlay_cluster::network::connectivity::ConnectivityOptions;
+use overlay_cluster::network::{connectivity::ConnectivityOptions, growth};
 use overlay_config::{Kubernetes, Port};
 use overlay_dataplane::desired::DataPlaneSettings;
 use overlay_primitives::diagnostic::Message;
@@ -32,18 +32,30 @@ fn differing_subnets(desired: &[IpNet], network: &Network) -> Option<(String, St
     (!desired.is_empty() && desired != actual).then(|| (list(&desired), list(&actual)))
 }
 
+/// Returns the subnets that `network` lacks, or `None` if growth cannot give it those of `settings`.
+pub fn added_subnets(settings: &Kubernetes, network: &Network) -> Option<Vec<IpNet>> {
+    let current = Vec::from_iter(network.subnets.iter().map(|it| it.subnet));
+    match settings.subnets.is_empty() {
+        true => Some(Vec::new()),
+        false => growth::additions(&current, &settings.subnets),
+    }
+}
+
 pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
     if network.encrypted && !settings.encrypted {
         let cause = "`encrypted` is false, but pod traffic is still encrypted, because the agents \
                      never turn encryption off";
         return Some(mismatch(cause.into(), "set `encrypted` to true"));
     }
-    if let Some((desired, actual)) = differing_subnets(&settings.subnets, network) {
+    if added_subnets(settings, network).is_none()
+        && let Some((desired, actual)) = differing_subnets(&settings.subnets, network)
+    {
         let cause = format!(
-            "`subnets` is {desired}, but the pod network has {actual} and cannot be changed while \
-             pods use it, or if the leader refuses the new settings"
+            "`subnets` is {desired}, but the pod network has {actual} and cannot shrink or gain an IP \
+             family while pods use it, or if the leader refuses the new settings"
         );
-        return Some(mismatch(cause, &format!("set `subnets` to {actual}")));
+        let revert = format!("set `subnets` to {actual}, optionally with further subnets,");
+        return Some(mismatch(cause, &revert));
     }
     (ConnectivityOptions::from_labels(&network.labels) != POD_CONNECTIVITY).then(|| {
         let cause =
@@ -52,12 +64,20 @@ pub fn of_network(settings: &Kubernetes, network: &Network) -> Option<Message> {
     })
 }
 
-/// Returns the change that gives a running pod network the encryption and the MTU of `settings`.
+/// Returns the next change that gives a running pod network the encryption, the MTU and the subnets of
+/// `settings`.
 pub fn change_request(settings: &Kubernetes, network: &Network) -> Option<NetworkChangeRequest> {
-    encryption_and_mtu(settings, network).filter(|_| of_network(settings, network).is_none())
+    let added = added_subnets(settings, network)?;
+    // The subnets come last, so that a refused subnet cannot delay the encryption.
+    let request = encryption_and_mtu(settings, network).or_else(|| {
+        let mut request = NetworkChangeRequest::default();
+        request.subnets_add = added.iter().copied().map(Into::into).collect();
+        (!added.is_empty()).then_some(request)
+    });
+    request.filter(|_| of_network(settings, network).is_none())
 }
 
-/// Like [`change_request`], but also if other settings differ from the network's.
+/// Like [`change_request`], but without the subnets, and also if other settings differ from the network's.
 pub fn encryption_and_mtu(
     settings: &Kubernetes,
     network: &Network,
@@ -233,6 +253,26 @@ mod tests {
         assert_eq!(check("mtu = 1300", true, None), Some((None, Some(1300))));
         assert_eq!(check("", true, Some(1300)), Some((None, Some(0))));
         assert_eq!(check("encrypted = false\nmtu = 1300", true, None), None);
+    }
+
+    #[test]
+    fn further_and_wider_subnets_are_added_in_place() {
+        for (list, added) in [
+            ("'10.1.0.0/16', '10.2.0.0/16', 'fd00::/64'", "10.2.0.0/16"),
+            ("'10.0.0.0/15', 'fd00::/64'", "10.0.0.0/15"),
+        ] {
+            let settings = toml::from_str(&format!("subnets = [{list}]")).unwrap();
+            assert!(!needs_new_network(&settings, &network()), "{list}");
+            let request = change_request(&settings, &network()).unwrap();
+            let requested = Vec::from_iter(request.subnets_add.iter().map(|it| it.subnet));
+            assert_eq!(requested, subnets(&[added]));
+            let unencrypted = Network {
+                encrypted: false,
+                ..network()
+            };
+            let first = change_request(&settings, &unencrypted).unwrap();
+            assert!(first.encrypted == Some(true) && first.subnets_add.is_empty());
+        }
     }
 
     #[test]

@@ -53,12 +53,7 @@ pub fn create_request(
     families: &[IpAddr],
 ) -> Result<NetworkCreate, NameError> {
     let subnets = subnets(settings, proxy_subnets, families);
-    let subnets = subnets.into_iter().map(|subnet| SubnetSpec {
-        subnet,
-        gateway: None,
-        ip_range: None,
-        block_prefix: None,
-    });
+    let subnets = subnets.into_iter().map(SubnetSpec::from);
     let mut labels = BTreeMap::new();
     if !settings.former_subnets.is_empty() {
         labels.insert(MIGRATION_LABEL.to_owned(), "true".to_owned());

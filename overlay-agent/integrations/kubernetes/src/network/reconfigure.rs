@@ -1,5 +1,5 @@
-//! Applies changed settings to the pod network. The encryption and the MTU change in place, after
-//! every Node has checked them. Other subnets need a [new network](super::replace_network).
+//! Applies changed settings to the pod network. The encryption, the MTU and added subnets take effect
+//! in place, after every Node has checked them. Other subnets need a [new network](super::replace_network).
 //!
 //! The leader reads the settings from the ConfigMap. Its own settings can be outdated, because a
 //! rollout stops at the first agent whose settings do not fit the network.
@@ -48,6 +48,9 @@ fn unchanged(
 ) -> anyhow::Error {
     let state = match request.encrypted {
         Some(_) => "`encrypted` is true, but pod traffic is NOT encrypted yet",
+        None if !request.subnets_add.is_empty() => {
+            "the pod network does not have the configured `subnets` yet"
+        }
         None => "the pod network does not have the configured `mtu` yet",
     };
     let message = format!("{state}, because {cause}");
@@ -115,7 +118,10 @@ impl LeaderTasks {
             false => mismatch::change_request(&settings, &network),
         };
         match request {
-            Some(request) => self.change_network(&network, request, last).await,
+            Some(request) => {
+                self.check_services(&settings, &request.subnets_add).await?;
+                self.change_network(&network, request, last).await
+            }
             None => {
                 *last = None;
                 Ok(())

@@ -12,7 +12,7 @@ use kube::{Api, api::ListParams};
 use overlay_api::{
     ApiError,
     dry_run::{ChangeCall, DryRun},
-    network::{Network, NetworkCreate},
+    network::{Network, NetworkCreate, SubnetSpec},
     network_change::NetworkChangeRequest,
 };
 use overlay_api_server::Backend as _;
@@ -56,7 +56,7 @@ impl LeaderTasks {
         }
         let request = pod_network::create_request(settings, &[], &[])?;
         self.validate_replacement(network, &request).await?;
-        self.check_services(settings, &request).await?;
+        self.check_services(settings, &request.subnets).await?;
         if let Some(change) = mismatch::encryption_and_mtu(settings, network) {
             return Ok(Some(change));
         }
@@ -91,7 +91,14 @@ impl LeaderTasks {
     }
 
     /// Fails if a new subnet overlaps the ClusterIPs, which the cluster state does not contain.
-    async fn check_services(&self, settings: &Kubernetes, request: &NetworkCreate) -> Result<()> {
+    pub(super) async fn check_services(
+        &self,
+        settings: &Kubernetes,
+        subnets: &[SubnetSpec],
+    ) -> Result<()> {
+        if subnets.is_empty() {
+            return Ok(());
+        }
         let mut taken = self.list_service_subnets().await?;
         taken.extend(&settings.service_subnets);
         // The API server's own Service is the only evidence in a cluster without ServiceCIDR objects.
@@ -103,7 +110,7 @@ impl LeaderTasks {
             .flatten();
         let addresses = own.filter_map(|it| it.spec?.cluster_ip?.parse::<IpAddr>().ok());
         taken.extend(addresses.map(IpNet::from));
-        for subnet in request.subnets.iter().map(|it| it.subnet) {
+        for subnet in subnets.iter().map(|it| it.subnet) {
             if let Some(other) = taken.iter().find(|it| nets_overlap(&subnet, it)) {
                 let cause = format!("subnet {subnet} overlaps the Services' addresses {other}");
                 return Err(refusal(&cause, "correct or revert the setting `subnets`"));
