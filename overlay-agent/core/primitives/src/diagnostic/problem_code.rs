@@ -337,7 +337,10 @@ problems! {
         NETWORK_ADDRESSES_EXHAUSTED = "network_addresses_exhausted", Subjects, Error, "Requests to attach a container or to reserve an address keep failing, because this node has no free address in the network and cannot lease more." {
             delay: secs(10),
             retention: secs(120),
-            remedy: "see `overlay endpoint ls --all` and `overlay address ls` for addresses to free",
+            remedy: "see `overlay endpoint ls --all` and `overlay address ls` for addresses to free, or add a subnet with `overlay network update --subnet` (in Kubernetes, with the value `subnets`)",
+        };
+        NETWORK_NEARLY_FULL = "network_nearly_full", Subjects, Reminder, "A network uses at least 80% of the addresses that it can allocate. This is a reminder, and does not change the exit status of `overlay status`." {
+            remedy: "add a subnet with `overlay network update --subnet`",
         };
         GATEWAY_FAILED = "gateway_failed", Any, Error, "The agent cannot create or remove a gateway, the interface that connects the host itself to an overlay network." {
             remedy: RUN_DOCTOR,

@@ -2,5 +2,6 @@
 
 pub mod api;
 pub mod changes;
+pub(crate) mod nearly_full;
 pub mod network_use;
 pub(crate) mod route_conflicts;

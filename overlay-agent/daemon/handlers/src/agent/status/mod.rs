@@ -229,6 +229,7 @@ impl StatusReporter {
         problems.extend(runtime.read(super::policy::problems::identities::problems));
         problems.extend(runtime.read(super::paths::relays::problem));
         problems.extend(super::network::changes::problems(&runtime));
+        problems.extend(runtime.read(super::network::nearly_full::problems));
         problems.extend(runtime.read(super::endpoint::problems::disconnected_endpoints::problems));
         status.managers = Some(managers);
         status.nodes = node_counts(&view, &node);
