@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
-    cluster::{Cluster, SETTLE_TIMEOUT, previous_release, spec_with_containers},
-    lab::{command, eventually},
+    cluster::{Cluster, SETTLE_TIMEOUT, previous_release, resolve, spec_with_containers},
+    lab::{NodeSpec, Spec, command, eventually, traffic::wait_for_source},
 };
 use serde_json::{Value, json};
 
@@ -62,7 +62,8 @@ fn settings_change_under_traffic_and_bad_changes_are_refused() -> Result<()> {
         (1, "--opt=mtu=9000", "node-2: "),
         (1, "--opt=mtu=20", "MTU"),
         (1, "--opt=vni=5000", "cannot be changed"),
-        (1, "--subnet=10.1.0.0/24", "fixed"),
+        (1, "--subnet=10.0.9.0/25", "cannot shrink"),
+        (1, "--subnet-rm=10.0.9.0/24", "cannot shrink"),
         (1, "--encrypted --cut-off=nobody", "nobody"),
     ] {
         refusal(
@@ -130,6 +131,75 @@ fn settings_change_under_traffic_and_bad_changes_are_refused() -> Result<()> {
     let checked = command::run(&mut cluster.command(1, &words(checked))?, SETTLE_TIMEOUT)?;
     let names_nodes = checked.stderr.contains("node-2: ") && checked.stderr.contains("IPsec");
     ensure!(checked.status.success() || names_nodes, "{checked:?}");
+    cluster.wait_until_healthy()?;
+    let result = stream.stop()?;
+    result
+        .expect_no_loss()
+        .with_context(|| cluster.diagnostics())?;
+    Ok(())
+}
+
+#[test]
+fn full_network_grows_under_traffic() -> Result<()> {
+    let spec = Spec::new()
+        .node(NodeSpec::new().container("a", &[]).container("c", &[]))
+        .node(NodeSpec::new().container("b", &[]).container("d", &[]));
+    let mut cluster = Cluster::up(spec)?;
+    let options = ["--subnet=10.0.9.0/29", "--opt=egress"];
+    cluster.create_connected_network("blue", &options, &["a", "b"])?;
+    let (_echo, stream) = cluster.start_stream("a", "b", "blue")?;
+    let wait_for_reminder = |cluster: &Cluster, is_expected: bool| {
+        eventually(SETTLE_TIMEOUT, || {
+            let status = cluster.overlay(1, &["status"])?;
+            let is_shown = status.contains("blue uses 4 of its 5 IPv4 addresses");
+            ensure!(is_shown == is_expected, "{status}");
+            Ok(())
+        })
+    };
+    wait_for_reminder(&cluster, true)?;
+
+    let host = &cluster.lab.node(2)?.netns;
+    host.ip("route add 10.0.7.128/25 via 192.0.2.254")?;
+    let line = "network update --subnet=10.0.7.0/24 blue";
+    refusal(&cluster, 1, line, "node-2: after the change, subnet")?;
+    cluster.overlay(1, &words("network update --subnet=10.0.2.0/24 blue"))?;
+    let subnets = ["10.0.9.0/24", "10.0.2.0/24"];
+    let file =
+        json!({"name": "blue", "encrypted": false, "subnets": subnets, "options": ["egress"]});
+    for expected in ["network blue configured\n", ""] {
+        let applied = apply(&cluster, &file, "")?;
+        ensure!(
+            applied.status.success() && applied.stdout == expected,
+            "{applied:?}"
+        );
+    }
+    wait_for_reminder(&cluster, false)?;
+    wait_for_ip(&cluster, "b", "route", "10.0.9.0/24 dev eth0", true)?;
+    cluster.attach("c", "blue", &["--ip=10.0.9.100"])?;
+    cluster.attach("d", "blue", &["--ip=10.0.2.100", "--publish=8080:80"])?;
+    wait_for_ip(&cluster, "c", "route", "default via 10.0.9.1 ", true)?;
+    wait_for_ip(&cluster, "d", "route", "default via 10.0.2.1 ", true)?;
+    let lab = &cluster.lab;
+    for (from, to) in [("a", "d"), ("b", "c"), ("c", "d"), ("d", "b")] {
+        let (source, address) = (lab.ip(from, "blue")?, format!("{}:80", lab.ip(to, "blue")?));
+        wait_for_source(
+            lab.netns(from)?,
+            &address,
+            lab.netns(to)?,
+            &source.to_string(),
+        )?;
+    }
+    // The host must send from its own address, and not from one that all gateways share.
+    let (host, server) = (&lab.node(1)?.netns, lab.netns("d")?);
+    wait_for_source(host, "10.0.2.100:80", server, "10.0.9.6")?;
+    let published = format!("{}:8080", cluster.address(2)?);
+    wait_for_source(host, &published, server, &cluster.address(1)?.to_string())?;
+    let routes = host.ip("route")?;
+    ensure!(routes.contains("unreachable 10.0.2.0/24"), "{routes}");
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(resolve(lab.netns("a")?, "d")? == [lab.ip("d", "blue")?]);
+        Ok(())
+    })?;
     cluster.wait_until_healthy()?;
     let result = stream.stop()?;
     result

@@ -71,6 +71,7 @@ pub static OPERATIONS: &[Operation] = &[
     action("encrypt_network", 3, network_changes::encrypt).only_if(|it| it.encrypted),
     action("cut_off_node", 2, network_changes::encrypt_without_node).only_if(|it| it.encrypted),
     action("change_gateway", 1, network_changes::change_gateway),
+    action("grow_network", 2, network_changes::grow),
     action("suspend_attaching", 1, network_changes::suspend_attaching),
     action("egress_default", 1, network_changes::change_egress_default),
     action("require_encryption", 1, network_changes::refuse_cleartext).only_if(|it| it.encrypted),

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use overlay_tests::ensure_invariant;
+use rand::RngExt as _;
 
 use super::{
     containers::attach_to,
@@ -40,6 +41,17 @@ pub fn change_gateway(world: &mut World) -> Result<()> {
     };
     let setting = world.pick(settings)?;
     world.submit(manager, &update_command(setting, network), "", Vec::new())
+}
+
+/// Adds or widens a subnet, and attaches a container there. The subnet may belong to another network.
+pub fn grow(world: &mut World) -> Result<()> {
+    let (network, manager) = (world.pick(&world.networks())?, world.pick_manager()?);
+    let (number, length) = (world.pick(&[16, 17, 18])?, world.pick(&[27, 26])?);
+    let subnets = world.subnets(&format!("10.7.{number}.0/{length}"));
+    let setting = format!("--subnet {}", subnets.join(" --subnet "));
+    world.submit(manager, &update_command(&setting, network), "", Vec::new())?;
+    let host = world.rng.random_range(2..1_u32 << (32 - length));
+    attach_to(world, network, format!("10.7.{number}.{host}").parse().ok())
 }
 
 /// Closes a network to new containers during one attach. Its containers must stay attached.

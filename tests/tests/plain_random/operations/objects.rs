@@ -58,7 +58,7 @@ impl World {
     }
 
     /// Returns `ipv4`, and an IPv6 subnet with the same number if the variant has them.
-    fn subnets(&self, ipv4: &str) -> Vec<String> {
+    pub(super) fn subnets(&self, ipv4: &str) -> Vec<String> {
         let number = ipv4
             .split('.')
             .nth(2)
@@ -187,10 +187,19 @@ pub fn apply_cluster_file(world: &mut World) -> Result<()> {
     };
     let (app, published, service) = pick_service(world)?;
     let (server, client) = (world.pick(&APPS)?, world.pick(&APPS)?);
+    // A file cannot shrink a network that has grown.
+    let mut subnets = world.subnets(&subnet);
+    let listed = world.list(manager, "networks").unwrap_or_default();
+    let own = listed.iter().filter(|it| it["name"] == name);
+    let own = own.filter_map(|it| it["subnets"].as_array()).flatten();
+    subnets.extend(
+        own.skip(subnets.len())
+            .filter_map(|it| Some(it["subnet"].as_str()?.to_owned())),
+    );
     let file = json!({
         "networks": [{
             "name": name,
-            "subnets": world.subnets(&subnet),
+            "subnets": subnets,
             "options": Vec::from_iter(gateway_option(name)),
             "encrypted": world.variant.encrypted,
         }],
