@@ -169,6 +169,22 @@ fn pods_with_host_paths_are_not_confined_by_selinux() -> Result<()> {
 }
 
 #[test]
+fn quota_covers_all_pods_unless_it_is_turned_off() -> Result<()> {
+    // `helm upgrade --reuse-values` from release 0.7 lacks the value.
+    let objects = Objects::render(&json!({"resourceQuota": null}), &[])?;
+    let quota = &objects.find("ResourceQuota", "ovl-critical-pods")?["spec"];
+    let classes = &quota["scopeSelector"]["matchExpressions"][0]["values"];
+    for object in &objects.0 {
+        let pod = &object.pointer("/spec/template").unwrap_or(object)["spec"];
+        let is_covered = *classes == json!([pod["priorityClassName"]]);
+        ensure!(is_covered || pod["containers"].is_null(), "{object}");
+    }
+    let objects = Objects::render(&json!({"resourceQuota": {"enabled": false}}), &[])?;
+    ensure!(objects.0.iter().all(|it| it["kind"] != "ResourceQuota"));
+    Ok(())
+}
+
+#[test]
 fn agents_may_watch_the_inputs_of_network_policies() -> Result<()> {
     let objects = Objects::render(&json!({}), &[])?;
     let rules = objects.find("ClusterRole", "overlay")?["rules"].as_array();

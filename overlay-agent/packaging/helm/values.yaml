@@ -74,6 +74,10 @@ bootstrap:
   # The pod runs on a manager's Node. It tolerates the usual control-plane taints, and these in addition.
   tolerations: []
 
+# A ResourceQuota that limits nothing. Without it, GKE rejects the chart's critical pods outside kube-system.
+resourceQuota:
+  enabled: true
+
 # error, warn, info, debug or trace, or levels per module such as "info,overlay_agent::daemon=debug".
 logLevel: info
 

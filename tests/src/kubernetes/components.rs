@@ -93,6 +93,25 @@ kind: KubeProxyConfiguration
 clientConnection: {kubeconfig: /etc/kubernetes/admin}
 conntrack: {maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}";
 
+/// The API server uses this admission configuration if the file exists.
+const ADMISSION_FILE: &str = "/etc/kubernetes/admission.yaml";
+const CRITICAL_PODS_NEED_A_QUOTA: &str = "
+apiVersion: apiserver.config.k8s.io/v1
+kind: AdmissionConfiguration
+plugins:
+- name: ResourceQuota
+  configuration:
+    apiVersion: apiserver.config.k8s.io/v1
+    kind: ResourceQuotaConfiguration
+    limitedResources:
+    - resource: pods
+      matchScopes: [{scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}]";
+
+/// Makes the API server that starts next admit critical pods only under a ResourceQuota.
+pub fn limit_critical_pods(machine: &KubernetesHost) -> Result<()> {
+    machine.write(ADMISSION_FILE, CRITICAL_PODS_NEED_A_QUOTA)
+}
+
 pub fn start_control_plane(
     machine: &mut KubernetesHost,
     release: KubernetesRelease,
@@ -143,10 +162,14 @@ pub fn start_api_server(machine: &mut KubernetesHost, release: KubernetesRelease
     let at = "/etc/kubernetes";
     // The cache watches every resource in etcd, which causes many thread switches.
     let watch_cache = !is_user_mode_linux();
+    let admission = match machine.path(ADMISSION_FILE).exists() {
+        true => format!(" --admission-control-config-file={ADMISSION_FILE}"),
+        false => String::new(),
+    };
     machine.start(&format!(
         "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=192.0.2.1 --allow-privileged \
          --service-cluster-ip-range={subnets} --authorization-mode=Node,RBAC --token-auth-file={at}/tokens \
-         --enable-admission-plugins=NodeRestriction \
+         --enable-admission-plugins=NodeRestriction{admission} \
          --tls-cert-file={at}/api.crt --tls-private-key-file={at}/api.key --service-account-issuer=https://kubernetes.default \
          --service-account-key-file={at}/api.pub --service-account-signing-key-file={at}/api.key \
          --kubelet-preferred-address-types=InternalIP --enable-priority-and-fairness=false \

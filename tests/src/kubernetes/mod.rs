@@ -90,6 +90,7 @@ pub struct Kubernetes {
     machines: BTreeMap<u32, KubernetesHost>,
     pub lab: Lab,
     release: KubernetesRelease,
+    limits_critical_pods: bool,
 }
 
 impl Kubernetes {
@@ -114,6 +115,19 @@ impl Kubernetes {
         Self::run_with(spec, KubernetesRelease::Newest, start, test)
     }
 
+    /// Like [`Self::run_without_garbage_collection`], but critical pods need a ResourceQuota, as on GKE.
+    pub fn run_with_limited_critical_pods(
+        nodes: u32,
+        test: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        let start = |cluster: &mut Self| {
+            cluster.limits_critical_pods = true;
+            cluster.start(Controllers::Basic)
+        };
+        let spec = dual_stack_hosts(nodes);
+        Self::run_with(spec, KubernetesRelease::Newest, start, test)
+    }
+
     /// Like [`Self::run`], on the hosts of `spec`. Host 1 must not be in a site.
     pub fn run_in(
         spec: Spec,
@@ -133,6 +147,7 @@ impl Kubernetes {
             machines: BTreeMap::new(),
             lab: Lab::new(spec)?,
             release,
+            limits_critical_pods: false,
         };
         let result = start(&mut cluster).and_then(|()| test(&mut cluster));
         result.map_err(|error| {
@@ -151,6 +166,9 @@ impl Kubernetes {
         let nodes = u32::try_from(self.lab.spec.nodes.len())? - 1;
         let mut first = self.boot(1)?;
         first.shell(&format!("ip address add {EXTERNAL_IP}/32 dev lo"))?;
+        if self.limits_critical_pods {
+            components::limit_critical_pods(&first)?;
+        }
         if !self.lab.underlay.sites().is_empty() {
             // The certificates and the configuration files have the switched underlay's address.
             first.shell("ip address add 192.0.2.1/32 dev lo")?;

@@ -171,7 +171,7 @@ pub(super) fn check_uninstall(cluster: &Kubernetes, foreign: &ForeignObjects) ->
     let objects = || {
         let all = cluster.kubectl(
             "get -n kube-system -o name pods,daemonsets,deployments,configmaps,secrets,leases,serviceaccounts,\
-             roles,rolebindings,clusterroles,clusterrolebindings",
+             resourcequotas,roles,rolebindings,clusterroles,clusterrolebindings",
         )?;
         let own = all.lines().filter(|line| {
             let name = line.rsplit('/').next().unwrap_or_default();

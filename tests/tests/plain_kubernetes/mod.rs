@@ -58,12 +58,13 @@ fn signal_agent(cluster: &Kubernetes, node: u32, signal: &str, agent: u32) -> Re
 
 #[test]
 fn pod_network_installs_and_survives_component_outages() -> Result<()> {
-    Kubernetes::run_without_garbage_collection(2, |cluster| {
+    Kubernetes::run_with_limited_critical_pods(2, |cluster| {
         nodes::label_as_control_plane(cluster, 3)?;
         api::check_contract(cluster.host(1)?)?;
         // The agent must provide the plugin that this Node lacks.
         cluster.host(2)?.shell("rm /opt/cni/bin/loopback")?;
         install_and_reconfigure(cluster)?;
+        startup::check_critical_pods_need_a_quota(cluster)?;
         security::check_worker_cannot_change_cluster(cluster, 2, 3)?;
         security::check_token_alone_is_insufficient(cluster, 2, 3)?;
         startup::check_bootstrap_runs_on(cluster, "overlay-system", 3)?;

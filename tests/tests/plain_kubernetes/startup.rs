@@ -39,6 +39,18 @@ pub fn check_objects_are_restored(
     })
 }
 
+/// Checks that the API server rejects a critical pod in a namespace that lacks the chart's quota.
+pub fn check_critical_pods_need_a_quota(cluster: &Kubernetes) -> Result<()> {
+    let pod = json!({
+        "metadata": {"name": "critical"},
+        "spec": {"priorityClassName": "system-node-critical", "containers": [{"name": "box", "image": "box"}]},
+    });
+    let create = "POST /api/v1/namespaces/default/pods?dryRun=All";
+    let response = api::send(cluster.host(1)?, &[api::ADMIN], create, &pod.to_string())?;
+    ensure!(response.body.contains("insufficient quota"), "{response:?}");
+    Ok(())
+}
+
 /// Checks that `ovl-bootstrap` keeps its replica, and that the pod runs on the Node `manager`.
 pub fn check_bootstrap_runs_on(cluster: &Kubernetes, namespace: &str, manager: u32) -> Result<()> {
     wait_until(|| {
