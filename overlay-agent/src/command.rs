@@ -53,6 +53,8 @@ enum KubernetesCommand {
     ManagerToken,
     /// Label this pod's Node as a manager if the cluster has no control-plane or manager Node
     Bootstrap,
+    /// Start the pod that labels a manager if the cluster has no control-plane or manager Node
+    RequestManager,
     /// Check that the pod network works on this Node, and print the cause and the remedy if not
     ///
     /// This is the readiness probe of the agent's pod. It waits while the agent is starting.
@@ -142,6 +144,7 @@ fn run_kubernetes_command(command: &KubernetesCommand) -> ExitCode {
     let result = match command {
         KubernetesCommand::ManagerToken => helper_pod::run_manager_token().map_err(describe),
         KubernetesCommand::Bootstrap => helper_pod::run_bootstrap().map_err(describe),
+        KubernetesCommand::RequestManager => helper_pod::run_request_manager().map_err(describe),
         KubernetesCommand::Ready => readiness_probe::probe(run_directory),
         KubernetesCommand::PreStop => {
             readiness_probe::wait_until_safe_to_stop(run_directory);

@@ -108,7 +108,7 @@ fn previous_release_upgrades_under_encrypted_traffic() -> Result<()> {
         ensure!(count_current_agents(cluster)? == 0, "an agent is not old");
         let load = Traffic::start((&from, &to, address))?;
 
-        cluster.install(&changes)?;
+        cluster.install(&PROBE_ONCE)?;
         ensure!(count_current_agents(cluster)? == 2, "an agent is not new");
         wait_for_members(cluster, 2, "2m 3")?;
         rotate_keys(cluster)?;

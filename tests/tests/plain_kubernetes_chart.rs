@@ -185,6 +185,37 @@ fn quota_covers_all_pods_unless_it_is_turned_off() -> Result<()> {
 }
 
 #[test]
+fn no_label_of_a_kubelet_attracts_the_managers_token() -> Result<()> {
+    let taints = json!([{"key": "pool", "operator": "Exists"}]);
+    // `helm upgrade --reuse-values` from release 0.7 lacks `recovery`.
+    for (recovery, annotation) in [(json!(null), "true"), (json!(false), "false")] {
+        let values = json!({"bootstrap": {"recovery": recovery, "tolerations": taints}});
+        let objects = Objects::render(&values, &[])?;
+        let bootstrap = objects.find("Deployment", "ovl-bootstrap")?;
+        ensure!(bootstrap["metadata"]["annotations"]["overlay/recovery"] == annotation);
+        ensure!(bootstrap["spec"]["replicas"].is_null());
+        let first = objects.find("Deployment", "ovl-first-manager")?;
+        ensure!(first["spec"]["replicas"] == 0);
+        for (workload, account) in [(bootstrap, "ovl-bootstrap"), (first, "ovl-manager")] {
+            let pod = &workload["spec"]["template"]["spec"];
+            ensure!(pod["serviceAccountName"] == account, "{pod}");
+            ensure!(pod["tolerations"].as_array().and_then(|it| it.last()) == Some(&taints[0]));
+            let affinity = &pod["affinity"];
+            let uses_names = affinity.to_string().contains("hostname");
+            ensure!(
+                affinity["podAffinity"].is_null() && !uses_names,
+                "{affinity}"
+            );
+        }
+    }
+    let objects = Objects::render(&json!({"bootstrap": {"enabled": false}}), &[])?;
+    let is_bootstrap =
+        |it: &Value| it["kind"] == "Deployment" || it["metadata"]["name"] == "ovl-bootstrap";
+    ensure!(!objects.0.iter().any(is_bootstrap));
+    Ok(())
+}
+
+#[test]
 fn agents_may_watch_the_inputs_of_network_policies() -> Result<()> {
     let objects = Objects::render(&json!({}), &[])?;
     let rules = objects.find("ClusterRole", "overlay")?["rules"].as_array();
@@ -234,6 +265,7 @@ fn values_reach_the_agent_and_the_workloads_unchanged() -> Result<()> {
         ("DaemonSet", "overlay", "1Gi"),
         ("DaemonSet", "ovl-manager", "32Mi"),
         ("Deployment", "ovl-bootstrap", "32Mi"),
+        ("Deployment", "ovl-first-manager", "32Mi"),
     ] {
         let workload = objects.find(kind, name)?;
         ensure!(workload["metadata"]["namespace"] == "123");

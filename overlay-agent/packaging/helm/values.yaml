@@ -68,10 +68,14 @@ apiServer:
   host: ""
   port: 6443
 
-# The Deployment ovl-bootstrap chooses the first manager while no Node is in the control plane or labelled as a manager.
+# In a cluster without control-plane Nodes, the Deployments ovl-bootstrap and ovl-first-manager make any Node the first
+# manager, unless you have labelled one.
 bootstrap:
   enabled: true
-  # The pod runs on a manager's Node. It tolerates the usual control-plane taints, and these in addition.
+  # Whether that happens again after all managers' Nodes have been deleted. With false, you must then label a Node.
+  # After a change back to true, scale ovl-bootstrap to 1.
+  recovery: true
+  # The pods tolerate the usual control-plane taints, and these in addition.
   tolerations: []
 
 # A ResourceQuota that limits nothing. Without it, GKE rejects the chart's critical pods outside kube-system.
@@ -97,7 +101,7 @@ metrics:
 # Resources of the agent.
 resources:
   requests: { cpu: 50m, memory: 64Mi }
-# Resources of the helper pods ovl-manager and ovl-bootstrap.
+# Resources of the helper pods ovl-manager, ovl-bootstrap and ovl-first-manager.
 helperResources:
   requests: { cpu: 1m, memory: 8Mi }
 

@@ -67,7 +67,7 @@ fn pod_network_installs_and_survives_component_outages() -> Result<()> {
         startup::check_critical_pods_need_a_quota(cluster)?;
         security::check_worker_cannot_change_cluster(cluster, 2, 3)?;
         security::check_token_alone_is_insufficient(cluster, 2, 3)?;
-        startup::check_bootstrap_runs_on(cluster, "overlay-system", 3)?;
+        startup::check_bootstrap_is_stopped(cluster)?;
         startup::check_objects_are_restored(
             cluster,
             "overlay-system",

@@ -83,7 +83,7 @@ fn membership_tracks_nodes_and_survives_control_plane_replacement() -> Result<()
         cluster
             .kubectl("wait --for=condition=NetworkUnavailable=False node/node-4 --timeout=60s")?;
         security::check_worker_cannot_change_cluster(cluster, 4, 2)?;
-        startup::check_bootstrap_runs_on(cluster, "overlay-system", 2)?;
+        startup::check_bootstrap_is_stopped(cluster)?;
         startup::check_objects_are_restored(
             cluster,
             "overlay-system",

@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, api, helm::CHART, wait_until};
+use overlay_tests::{
+    ensure_invariant,
+    kubernetes::{Kubernetes, KubernetesRelease, api, helm::CHART, wait_until},
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -51,13 +54,33 @@ pub fn check_critical_pods_need_a_quota(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `ovl-bootstrap` keeps its replica, and that the pod runs on the Node `manager`.
-pub fn check_bootstrap_runs_on(cluster: &Kubernetes, namespace: &str, manager: u32) -> Result<()> {
+/// Checks that a cluster with a control-plane Node stops `ovl-bootstrap`, and that the scheduler
+/// refuses `ovl-first-manager` on every Node.
+pub fn check_bootstrap_is_stopped(cluster: &Kubernetes) -> Result<()> {
+    let deployments = "/apis/apps/v1/namespaces/overlay-system/deployments";
+    let pods_of = |workload: &str| {
+        let path = "/api/v1/namespaces/overlay-system/pods?labelSelector=app.kubernetes.io/name";
+        anyhow::Ok(cluster.api_get(&format!("{path}={workload}"))?["items"].take())
+    };
     wait_until(|| {
-        let nodes = cluster.kubectl(&format!(
-            "-n {namespace} get pods -l app.kubernetes.io/name=ovl-bootstrap -o jsonpath='{{..nodeName}}'"
-        ))?;
-        ensure!(nodes == format!("node-{manager}"), "{nodes}");
+        for workload in ["ovl-bootstrap", "ovl-first-manager"] {
+            let deployment = cluster.api_get(&format!("{deployments}/{workload}"))?;
+            let pods = pods_of(workload)?;
+            ensure!(
+                deployment["spec"]["replicas"] == 0 && pods == json!([]),
+                "{pods}"
+            );
+        }
+        Ok(())
+    })?;
+    // ovl-manager can scale the Deployment down before the scheduler has seen the pod.
+    wait_until(|| {
+        let scale = format!("PATCH {deployments}/ovl-first-manager/scale");
+        api::call(cluster.host(1)?, &scale, r#"{"spec":{"replicas":1}}"#)?;
+        let pod = pods_of("ovl-first-manager")?;
+        ensure_invariant!(pod[0]["spec"]["nodeName"].is_null(), "{pod}");
+        let status = pod[0]["status"].to_string();
+        ensure!(status.contains("anti-affinity"), "{pod}");
         Ok(())
     })
 }
@@ -86,7 +109,8 @@ fn one_cluster_starts_on_uninitialized_nodes_and_survives_deployment_tools() -> 
         check_identity_token_proves_only_its_node(cluster)?;
         check_late_addresses_are_adopted(cluster)?;
 
-        check_bootstrap_runs_on(cluster, "first", 2)?;
+        let deployments = cluster.kubectl("-n first get deployments -o name")?;
+        ensure!(deployments.is_empty(), "{deployments}");
         check_managers_create_only_their_objects(cluster)?;
         let empty = "{apiVersion: v1, kind: Secret, metadata: {name: overlay}}";
         cluster.host(1)?.write("/tmp/empty.yaml", empty)?;

@@ -1,56 +1,68 @@
-//! The two small pods that run with the managers' service account.
+//! The small pods that may write to the API server.
 //!
 //! Root on a Node can use the token of every pod on that Node. The agents run everywhere, so their service account is
-//! read-only. The helper pods have affinities that keep them off workers while a manager's Node exists.
+//! read-only. The pods with the managers' service account have affinities that keep them off workers.
 
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
-use futures_util::{TryFutureExt as _, future::try_join3};
-use k8s_openapi::api::core::v1::Node;
-use kube::{Api, Client};
-use overlay_cluster::identity::Role;
+use futures_util::{TryFutureExt as _, future::try_join4};
 use overlay_config::Config;
 use overlay_handlers::logging::Logging;
 use overlay_storage::atomic_file;
 use tokio::{
     signal::unix::{SignalKind, signal},
-    time::sleep,
+    time::{sleep, timeout},
 };
 use zeroize::Zeroizing;
 
-use super::{
-    NODE_NAME_ENV, RETRY_DELAY, api_request, crash_report::report_crashes,
-    test_pod::adopt_test_pods,
-};
 use crate::{
-    cluster::founding::find_manager_node,
-    kube_api::{
-        client::connect,
-        manager_client::{ManagerClient, TOKEN_FILE},
-        objects::parse_node,
-    },
+    NODE_NAME_ENV, RETRY_DELAY,
+    bootstrap::{keep_manager, label_first_manager, request_first_manager, restrict_bootstrap},
+    crash_report::report_crashes,
+    kube_api::{client::connect, manager_client::TOKEN_FILE},
+    test_pod::adopt_test_pods,
 };
 
 /// Where kubelet mounts, and periodically replaces, the token of a pod.
 const POD_TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
-/// Interval between checks for a Node that may be a manager.
-const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(30);
+/// Time limit for the requests of a stopping pod.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the pod that gives its token to the agent, until SIGTERM or SIGINT.
 pub fn run_manager_token() -> Result<()> {
     run(async |node, config| {
         let path = config.directories.run.join(TOKEN_FILE);
-        let work = try_join3(copy_token(&path), report_crashes(node), adopt_test_pods());
+        let restrict = async { restrict_bootstrap(connect().await?, node).await };
+        let work = try_join4(
+            copy_token(&path),
+            report_crashes(node),
+            adopt_test_pods(),
+            restrict,
+        );
         let result = until_signal(work.map_ok(drop)).await;
         atomic_file::remove(&path)?;
+        let keep = async { keep_manager(connect().await?, node).await };
+        if let Err(error) = timeout(STOP_TIMEOUT, keep)
+            .await
+            .unwrap_or_else(|it| Err(it.into()))
+        {
+            tracing::warn!("failed to check for another manager's Node: {error:#}");
+        }
         result
     })
 }
 
-/// Runs the pod that labels the first manager, until SIGTERM or SIGINT.
+/// Runs the pod `ovl-bootstrap`, until SIGTERM or SIGINT.
+pub fn run_request_manager() -> Result<()> {
+    run(async |_, _| until_signal(async { request_first_manager(connect().await?).await }).await)
+}
+
+/// Runs the pod `ovl-first-manager`, until SIGTERM or SIGINT.
 pub fn run_bootstrap() -> Result<()> {
-    run(async |node, _| until_signal(async { bootstrap(connect().await?, node).await }).await)
+    run(async |node, _| {
+        until_signal(async { label_first_manager(connect().await?, node).await }).await
+    })
 }
 
 fn run(pod: impl AsyncFnOnce(&str, &Config) -> Result<()>) -> Result<()> {
@@ -87,30 +99,4 @@ async fn copy_token(path: &Path) -> Result<()> {
         }
         sleep(RETRY_DELAY).await;
     }
-}
-
-/// Labels the Node `node` as a manager whenever no Node may be one. Never returns.
-pub async fn bootstrap(client: Client, node: &str) -> Result<()> {
-    let writer = ManagerClient { client };
-    loop {
-        match label_first_manager(&writer, node).await {
-            Ok(()) => sleep(BOOTSTRAP_INTERVAL).await,
-            Err(error) => {
-                tracing::warn!("failed to check for a manager Node; retrying: {error:#}");
-                sleep(RETRY_DELAY).await;
-            }
-        }
-    }
-}
-
-async fn label_first_manager(writer: &ManagerClient, node: &str) -> Result<()> {
-    if find_manager_node(&writer.client, |_| true).await?.is_some() {
-        return Ok(());
-    }
-    // The scheduler has chosen this Node, so its label `worker` no longer counts.
-    let found = api_request(Api::<Node>::all(writer.client.clone()).get(node)).await?;
-    let found = parse_node(&found.with_context(|| format!("Node {node} does not exist"))?);
-    writer.set_role_label(node, &found, Role::Manager).await?;
-    tracing::info!("labelled Node {node} as the first manager");
-    Ok(())
 }

@@ -21,7 +21,8 @@
 //! | [`state_secrets`] | Stores the saved cluster state |
 //! | [`takeover`] | Restores the overlay cluster from that state when it has no leader |
 //! | [`node_address`] | Chooses the addresses to advertise, even if the Node has none yet |
-//! | [`helper_pod`] | Delivers the managers' token to eligible Nodes, and picks the first manager |
+//! | [`helper_pod`] | Delivers the managers' token to eligible Nodes |
+//! | [`bootstrap`] | In the helper pods: chooses the first manager of a cluster without control-plane Nodes |
 //! | [`test_pod`] | In a helper pod: lets Kubernetes delete the pod of `helm test` with the release |
 //! | [`manager_client`] | Writes with the managers' token, since the agents' token is read-only |
 //! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
@@ -43,6 +44,7 @@
 //! | [`services`] | Passes ClusterIP Services to the data plane |
 
 mod agent;
+pub mod bootstrap;
 pub(crate) mod cluster;
 mod conditions;
 mod context;

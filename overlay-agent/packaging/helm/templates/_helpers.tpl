@@ -54,6 +54,21 @@ deprecated label `master`, so the array has that label only if a Node needs it.
 {{- toJson $keys -}}
 {{- end -}}
 
+{{- /*
+Empty unless the overlay may have to choose the first manager. `helm template` sees no Nodes, so ovl-manager also stops
+the bootstrap pods of a cluster that has control-plane Nodes.
+*/ -}}
+{{- define "overlay.needsBootstrap" -}}
+{{- $isNeeded := .Values.bootstrap.enabled -}}
+{{- range (lookup "v1" "Node" "" "").items -}}
+{{- $labels := .metadata.labels | default dict -}}
+{{- if or (hasKey $labels "node-role.kubernetes.io/control-plane") (hasKey $labels "node-role.kubernetes.io/master") -}}
+{{- $isNeeded = false -}}
+{{- end -}}
+{{- end -}}
+{{- if $isNeeded }}true{{ end -}}
+{{- end -}}
+
 {{- /* The volume with a helper pod's service account token. */ -}}
 {{- define "overlay.accountVolume" -}}
 - name: account

@@ -1,4 +1,4 @@
-# The managers' service account. Only ovl-manager and ovl-bootstrap use it, and their pods do not run on workers.
+# The managers' service account. Only ovl-manager and ovl-first-manager use it, and their pods do not run on workers.
 apiVersion: v1
 kind: ServiceAccount
 metadata: { name: ovl-manager, namespace: {{ quote .Release.Namespace }} }
@@ -21,6 +21,9 @@ rules:
   # Needed to make the ConfigMap the owner of the pod of `helm test`.
   - { apiGroups: [""], resources: [pods], resourceNames: [ovl-connectivity-test], verbs: [watch, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay], verbs: [get] }
+  # Needed to stop the pods that choose the first manager.
+  - { apiGroups: [apps], resources: [deployments], resourceNames: [ovl-bootstrap, ovl-first-manager], verbs: [get] }
+  - { apiGroups: [apps], resources: [deployments/scale], resourceNames: [ovl-bootstrap, ovl-first-manager], verbs: [patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

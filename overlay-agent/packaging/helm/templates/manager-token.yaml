@@ -18,6 +18,15 @@ spec:
       # SELinux forbids an ordinary container to write to a directory of the host.
       securityContext: { seLinuxOptions: { type: spc_t } }
       affinity:
+        {{- if .Values.bootstrap.enabled }}
+        # ovl-first-manager has a rule that already excludes this pod. Without this one, the scheduler of Kubernetes 1.34
+        # ignores the deletion of that pod, and retries only after five minutes.
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: { app.kubernetes.io/name: ovl-first-manager }
+        {{- end }}
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:

@@ -1,6 +1,8 @@
 //! Tests that the pod network follows the Nodes, and that it recovers without a command.
 
 mod api;
+mod bootstrap;
+mod helper_pods;
 mod store;
 mod world;
 
@@ -42,13 +44,15 @@ fn hosted_cluster_outlives_two_managers_and_then_all_managers() -> Result<()> {
     Simulation::run(|simulation| {
         let mut world = World::install(simulation, &[2, 3, 4, 5], None)?;
         let managers = world.wait_for_managers(3)?;
+        bootstrap::wait_for_idle_pods(&world)?;
         let (lost, replaced) = (managers[0], managers[1]);
         world.step(&[PowerOff(lost), PowerOff(replaced), Add(replaced)])?;
         let managers = world.wait_for_managers(3)?;
         world.step(&[Add(lost)])?;
         let mut step = Vec::from_iter(managers.iter().copied().map(PowerOff));
         step.extend([DeleteDeadNodes, Add(managers[0])]);
-        world.step(&step)
+        world.step(&step)?;
+        bootstrap::wait_for_idle_pods(&world)
     })
 }
 

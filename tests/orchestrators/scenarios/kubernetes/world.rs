@@ -4,13 +4,13 @@ use std::{cell::RefCell, collections::BTreeMap, fs, path::PathBuf, sync::Arc, ti
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_cni_host::pod_list::POD_NETWORK_NAME;
-use overlay_kubernetes::{KubernetesIntegration, helper_pod};
+use overlay_kubernetes::KubernetesIntegration;
 use overlay_tests::kubernetes::ROLE_LABEL;
 use serde_json::{Value, json};
-use tokio::task::AbortHandle;
 
 use super::{
     api::{ApiServer, NAMESPACE, Pod},
+    helper_pods::HelperPods,
     store::Store,
 };
 use crate::{
@@ -63,8 +63,7 @@ pub struct World<'a> {
     backup: Store,
     /// When each Node's kubelet last reached the API server.
     heartbeats: RefCell<BTreeMap<String, Duration>>,
-    /// The Node of the bootstrap pod, and the pod's task.
-    bootstrap: RefCell<Option<(String, AbortHandle)>>,
+    helper_pods: RefCell<HelperPods>,
 }
 
 impl<'a> World<'a> {
@@ -98,6 +97,7 @@ impl<'a> World<'a> {
         ] {
             server.call(&format!("POST /{path}"), object)?;
         }
+        HelperPods::install(&server)?;
         let mut world = Self {
             simulation,
             server,
@@ -107,7 +107,7 @@ impl<'a> World<'a> {
             evicted: Vec::new(),
             backup: Store::default(),
             heartbeats: RefCell::default(),
-            bootstrap: RefCell::default(),
+            helper_pods: RefCell::default(),
         };
         for &host in hosts {
             world.boot(host, format!("node-{host}"), None)?;
@@ -308,13 +308,8 @@ impl<'a> World<'a> {
     /// Updates the Nodes' readiness, and starts or stops the helper pods.
     fn run_controllers(&self) -> Result<()> {
         let (nodes, now) = (self.nodes()?, self.simulation.now());
-        let (mut heartbeats, mut bootstrap) =
-            (self.heartbeats.borrow_mut(), self.bootstrap.borrow_mut());
-        if let Some((_, task)) =
-            bootstrap.take_if(|(node, _)| nodes.iter().all(|it| name(it) != node))
-        {
-            task.abort();
-        }
+        let mut heartbeats = self.heartbeats.borrow_mut();
+        (self.helper_pods.borrow_mut()).run(&self.server, self.simulation, &nodes)?;
         for node in &nodes {
             let mut reachable = self.simulation.reachable().into_iter();
             if let Some(host) = reachable.find(|it| self.machines[it].0 == name(node)) {
@@ -326,20 +321,6 @@ impl<'a> World<'a> {
                     fs::create_dir_all(token.with_file_name(""))?;
                     fs::write(&token, "token")?;
                 }
-                bootstrap.get_or_insert_with(|| {
-                    let (server, node) = (self.server.clone(), name(node).to_owned());
-                    let key = node.clone();
-                    let pod = async move {
-                        helper_pod::bootstrap(server.client(host, true), &node).await
-                    };
-                    (
-                        key,
-                        self.simulation.hosts[&host]
-                            .runtime
-                            .spawn(pod)
-                            .abort_handle(),
-                    )
-                });
             }
             let is_ready = heartbeats
                 .get(name(node))
@@ -358,7 +339,7 @@ pub fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
 
-fn is_eligible(node: &Value) -> bool {
+pub fn is_eligible(node: &Value) -> bool {
     let labels = &node["metadata"]["labels"];
     labels[ROLE_LABEL] == "manager" || labels[CONTROL_PLANE].is_string()
 }

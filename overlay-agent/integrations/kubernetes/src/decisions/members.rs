@@ -106,7 +106,7 @@ pub fn plan<'a>(
         let role = match present.get(name) {
             _ if kube_node.is_control_plane => return None,
             Some(member) if member.is_manager || desired.contains(member) => Role::Manager,
-            // Keep the label: the administrator or the bootstrap pod chose this Node as a manager
+            // Keep the label: the administrator or ovl-first-manager chose this Node as a manager
             // before it joined.
             None if kube_node.role == Some(Role::Manager) => return None,
             _ => Role::Worker,

@@ -6,6 +6,7 @@
 
 use k8s_openapi::{
     api::{
+        apps::v1::Deployment,
         coordination::v1::{Lease, LeaseSpec},
         core::v1::{Pod, Secret},
     },
@@ -28,8 +29,11 @@ use crate::{
 
 /// The field manager of the Secrets and the Lease that the agent creates.
 pub const FIELD_MANAGER: &str = "overlay-agent";
-/// The service account of the helper pods.
+/// The service account of the helper pods that may act as a manager.
 pub const MANAGER_ACCOUNT: &str = "ovl-manager";
+/// The name of a Deployment and of its service account.
+pub const BOOTSTRAP: &str = "ovl-bootstrap";
+pub const FIRST_MANAGER: &str = "ovl-first-manager";
 pub const TEST_POD: &str = "ovl-connectivity-test";
 /// The label of the overlay's Secrets. Unlike owners and field managers, it survives a restore from a
 /// backup. The Secrets of release 0.7 and earlier lack it.
@@ -140,12 +144,38 @@ impl HelperPod {
 impl Ownership for HelperPod {
     type Evidence<'a> = ();
 
+    /// Up to release 0.7, `ovl-bootstrap` has the managers' account.
     fn is_ours(&self, (): ()) -> bool {
-        self.service_account.as_deref() == Some(MANAGER_ACCOUNT)
-            && matches!(
-                self.workload.as_deref(),
-                Some("ovl-manager" | "ovl-bootstrap")
-            )
+        matches!(
+            (self.service_account.as_deref(), self.workload.as_deref()),
+            (
+                Some(MANAGER_ACCOUNT),
+                Some("ovl-manager" | FIRST_MANAGER | BOOTSTRAP)
+            ) | (Some(BOOTSTRAP), Some(BOOTSTRAP))
+        )
+    }
+}
+
+/// A Deployment that has the name [`BOOTSTRAP`] or [`FIRST_MANAGER`].
+#[derive(Debug)]
+pub struct HelperDeployment(pub Deployment);
+
+impl HelperDeployment {
+    pub fn replicas(&self) -> Option<i32> {
+        self.0.spec.as_ref()?.replicas
+    }
+}
+
+impl Ownership for HelperDeployment {
+    type Evidence<'a> = ();
+
+    fn is_ours(&self, (): ()) -> bool {
+        let pod = self
+            .0
+            .spec
+            .as_ref()
+            .and_then(|it| it.template.metadata.as_ref());
+        matches!(pod.and_then(workload), Some(BOOTSTRAP | FIRST_MANAGER))
     }
 }
 

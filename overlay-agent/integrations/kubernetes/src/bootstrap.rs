@@ -1,0 +1,236 @@
+//! Chooses the first manager of a cluster that has no control-plane Node.
+//!
+//! The scheduler may put a pod on any Node, so the work is split between three workloads:
+//!
+//! | Workload | Has the managers' token | Task |
+//! |---|---|---|
+//! | `ovl-bootstrap` | No | Scales `ovl-first-manager` up while no Node may be a manager |
+//! | `ovl-first-manager` | Yes | Labels its Node as a manager, and scales itself to zero |
+//! | `ovl-manager` | Yes | Scales both to zero if the cluster must not choose a first manager again |
+//!
+//! The scheduler refuses `ovl-first-manager` while any Node has a pod of `ovl-manager`. A worker that
+//! has the token of `ovl-bootstrap` therefore cannot start it.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow};
+use k8s_openapi::api::{
+    apps::v1::Deployment,
+    core::v1::{Node, Pod},
+};
+use kube::{
+    Api, Client, ResourceExt as _,
+    api::{ListParams, Patch, PatchParams},
+};
+use overlay_cluster::identity::Role;
+use overlay_primitives::ownership::Owned;
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::{
+    RETRY_DELAY, api_request,
+    cluster::founding::find_manager_node,
+    decisions::members::KubernetesNode,
+    kube_api::{
+        manager_client::ManagerClient,
+        objects::parse_node,
+        ownership::{BOOTSTRAP, FIRST_MANAGER, HelperDeployment, HelperPod, occupied},
+    },
+};
+
+/// The annotation of the Deployment `ovl-bootstrap` that holds the chart's value `bootstrap.recovery`.
+const RECOVERY_ANNOTATION: &str = "overlay/recovery";
+/// Interval between checks while no change is expected.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Runs `ovl-first-manager` exactly while no Node may be a manager.
+pub async fn request_first_manager(client: Client) -> Result<()> {
+    repeat("check for a manager's Node", || async {
+        // A running pod labels its Node before it scales down, so this order never starts a second pod.
+        let deployment = find_deployment(&client, FIRST_MANAGER).await?;
+        let deployment = deployment.with_context(|| {
+            format!(
+                "the Deployment {FIRST_MANAGER} does not exist; apply this release's chart or overlay.yaml"
+            )
+        })?;
+        let is_needed = find_manager_node(&client, |_| true).await?.is_none();
+        scale(&client, &deployment, is_needed.into()).await?;
+        Ok(if is_needed { RETRY_DELAY } else { IDLE_INTERVAL })
+    })
+    .await
+}
+
+/// Labels the Node `node` as a manager unless another Node may be one, and then stops this pod.
+pub async fn label_first_manager(client: Client, node: &str) -> Result<()> {
+    let writer = ManagerClient { client };
+    repeat("choose the first manager", || async {
+        label_unless_manager_exists(&writer, node).await?;
+        stop_first_manager(&writer.client).await?;
+        Ok(IDLE_INTERVAL)
+    })
+    .await
+}
+
+/// Labels the Node `node` of a stopping `ovl-manager` again if all managers have lost their labels.
+/// `ovl-bootstrap` would otherwise give the role to any Node.
+pub async fn keep_manager(client: Client, node: &str) -> Result<()> {
+    let deployment = find_deployment(&client, BOOTSTRAP).await?;
+    if deployment.is_some_and(|it| it.replicas() != Some(0)) {
+        label_unless_manager_exists(&ManagerClient { client }, node).await?;
+    }
+    Ok(())
+}
+
+/// Stops `ovl-first-manager`, because `node` may be a manager. Also stops `ovl-bootstrap` if `node` is
+/// in the control plane or recovery is turned off, and otherwise moves that pod off a worker.
+pub async fn restrict_bootstrap(client: Client, node: &str) -> Result<()> {
+    let writer = ManagerClient { client };
+    // A taint can force the pod back onto a worker, so each manager tries only once.
+    let has_moved = AtomicBool::new(false);
+    repeat("restrict ovl-bootstrap", || async {
+        let Some(deployment) = find_deployment(&writer.client, BOOTSTRAP).await? else {
+            return Ok(IDLE_INTERVAL);
+        };
+        let own = get_node(&writer.client, node).await?;
+        let recovery = deployment.0.annotations().get(RECOVERY_ANNOTATION);
+        if own.is_control_plane || recovery.is_some_and(|it| it == "false") {
+            scale(&writer.client, &deployment, 0).await?;
+        } else if !own.is_leaving && !has_moved.load(Ordering::Relaxed) {
+            has_moved.store(move_off_worker(&writer).await?, Ordering::Relaxed);
+        }
+        stop_first_manager(&writer.client).await?;
+        Ok(IDLE_INTERVAL)
+    })
+    .await
+}
+
+/// Repeats `pass`, which returns the pause before the next one. Never returns, and logs only the first
+/// of consecutive failures.
+async fn repeat<F>(task: &str, pass: impl Fn() -> F) -> Result<()>
+where
+    F: Future<Output = Result<Duration>>,
+{
+    let mut has_failed = false;
+    loop {
+        let result = pass().await;
+        if let (Err(error), false) = (&result, has_failed) {
+            tracing::warn!("failed to {task}; retrying: {error:#}");
+        }
+        has_failed = result.is_err();
+        sleep(result.unwrap_or(RETRY_DELAY)).await;
+    }
+}
+
+/// Deletes the pod of `ovl-bootstrap` if it runs on a worker, and returns whether it did. The new pod
+/// prefers a manager's Node.
+async fn move_off_worker(writer: &ManagerClient) -> Result<bool> {
+    let pods = Api::<Pod>::default_namespaced(writer.client.clone());
+    let selector = format!("app.kubernetes.io/name={BOOTSTRAP}");
+    let selected = ListParams::default().match_any().labels(&selector);
+    let found = api_request(pods.list(&selected)).await?;
+    let found = found.map(|it| it.items).unwrap_or_default();
+    for pod in Vec::from_iter(found.into_iter().filter_map(HelperPod::check)) {
+        let node = get_node(&writer.client, &pod.node).await?;
+        if node.role.is_some() && !node.is_manager_eligible() {
+            return writer.revoke_pod(&pod).await.map(|()| true);
+        }
+    }
+    Ok(false)
+}
+
+/// A label `worker` does not protect the Node, because the leader that set it has no Node any more.
+async fn label_unless_manager_exists(writer: &ManagerClient, node: &str) -> Result<()> {
+    if find_manager_node(&writer.client, |_| true).await?.is_none() {
+        let found = get_node(&writer.client, node).await?;
+        writer.set_role_label(node, &found, Role::Manager).await?;
+        tracing::info!("labelled Node {node} as a manager");
+    }
+    Ok(())
+}
+
+async fn stop_first_manager(client: &Client) -> Result<()> {
+    match find_deployment(client, FIRST_MANAGER).await? {
+        Some(deployment) => scale(client, &deployment, 0).await,
+        None => Ok(()),
+    }
+}
+
+async fn get_node(client: &Client, name: &str) -> Result<KubernetesNode> {
+    let found = api_request(Api::<Node>::all(client.clone()).get(name)).await?;
+    let found = found.with_context(|| format!("Node {name} does not exist"))?;
+    Ok(parse_node(&found))
+}
+
+/// Fails if other software's Deployment has the name.
+async fn find_deployment(client: &Client, name: &str) -> Result<Option<Owned<HelperDeployment>>> {
+    let api = Api::<Deployment>::default_namespaced(client.clone());
+    let Some(found) = api_request(api.get(name)).await? else {
+        return Ok(None);
+    };
+    let namespace = client.default_namespace();
+    let checked = Owned::check(HelperDeployment(found), ()).map(Some);
+    checked.map_err(|_| anyhow!("{}", occupied("Deployment", namespace, name)))
+}
+
+async fn scale(client: &Client, deployment: &Owned<HelperDeployment>, replicas: i32) -> Result<()> {
+    if deployment.replicas() == Some(replicas) {
+        return Ok(());
+    }
+    let (api, name) = (
+        Api::<Deployment>::default_namespaced(client.clone()),
+        deployment.0.name_any(),
+    );
+    let patch = json!({"metadata": {"uid": deployment.0.uid()}, "spec": {"replicas": replicas}});
+    let (parameters, patch) = (PatchParams::default(), Patch::Merge(patch));
+    let scaled = api_request(api.patch_scale(&name, &parameters, &patch)).await?;
+    scaled.with_context(|| format!("the Deployment {name} has changed"))?;
+    tracing::info!("scaled the Deployment {name} to {replicas}");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{decisions::members::ROLE_LABEL, fake_api::FakeApi};
+
+    fn deployment(name: &str, workload: &str, replicas: i32) -> (&'static str, serde_json::Value) {
+        let pod = json!({"metadata": {"labels": {"app.kubernetes.io/name": workload}}});
+        let spec = json!({"replicas": replicas, "selector": {}, "template": pod});
+        (
+            "deployments",
+            json!({"metadata": {"name": name, "uid": "1-2"}, "spec": spec}),
+        )
+    }
+
+    #[tokio::test]
+    async fn only_the_deployment_of_the_chart_is_scaled_and_only_by_uid() {
+        for (workload, expected) in [(FIRST_MANAGER, &["1-2"][..]), ("web", &[][..])] {
+            let server = FakeApi::new([deployment(FIRST_MANAGER, workload, 1)]);
+            let result = stop_first_manager(&server.client()).await;
+            assert_eq!(result.is_err(), expected.is_empty(), "{result:?}");
+            let writes = server.writes().into_iter();
+            let uids = writes.map(|(_, it)| it["metadata"]["uid"].clone());
+            assert_eq!(Vec::from_iter(uids), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn last_manager_keeps_its_label_only_while_any_node_could_get_it() {
+        for (replicas, other, count) in [(1, "worker", 1), (1, "manager", 0), (0, "worker", 0)] {
+            let server = FakeApi::new([
+                deployment(BOOTSTRAP, BOOTSTRAP, replicas),
+                ("nodes", json!({"metadata": {"name": "a"}})),
+                (
+                    "nodes",
+                    json!({"metadata": {"name": "b", "labels": {ROLE_LABEL: other}}}),
+                ),
+            ]);
+            keep_manager(server.client(), "a").await.unwrap();
+            let calls = Vec::from_iter(server.writes().into_iter().map(|(call, _)| call));
+            assert_eq!(calls, vec!["PATCH nodes/a"; count], "{replicas} {other}");
+        }
+    }
+}
