@@ -93,6 +93,7 @@ pub use self::{
         event_stream::EventDecoder,
         follow_queries::{SwarmConfig, SwarmNode, Volume},
         plugin::InstalledPlugin,
+        state_file::StoredAddresses,
         swarm_queries::{SwarmService, SwarmTask},
         tolerant,
     },

@@ -5,8 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use overlay_api::network_options::NetworkOptions;
 use overlay_cluster::names::Labels;
 use overlay_docker::{
-    ContainerDetails, DockerNetwork, EventDecoder, InstalledPlugin, SwarmConfig, SwarmMessage,
-    SwarmNode, SwarmService, SwarmTask, Volume, protocol::DriverRequest, tolerant,
+    ContainerDetails, DockerNetwork, EventDecoder, InstalledPlugin, StoredAddresses, SwarmConfig,
+    SwarmMessage, SwarmNode, SwarmService, SwarmTask, Volume, protocol::DriverRequest, tolerant,
 };
 use overlay_primitives::ownership::Ownership as _;
 use overlay_service::declared::DeclaredPorts;
@@ -74,6 +74,13 @@ pub fn object(bytes: &[u8]) -> bool {
     if let Some(plugin) = parse_object::<InstalledPlugin>(&object) {
         assert!(!plugin.is_ours(()) || !object["Config"].is_null());
     }
+    if let Ok(stored) = serde_json::from_slice::<StoredAddresses>(bytes) {
+        let text = object
+            .get("DataPathAddr")
+            .expect("a required field")
+            .as_str();
+        assert_eq!(stored.data_path, text.and_then(|it| it.parse().ok()));
+    }
     let has_manager_role = object["Spec"]["Role"].as_str() == Some("manager");
     let node = SwarmNode::from(object);
     assert!(has_manager_role || !(node.is_manager || node.is_reachable));
@@ -125,13 +132,15 @@ fn parse_object<T: DeserializeOwned>(object: &Value) -> Option<T> {
     parsed
 }
 
-/// A network, a container, a service, a task and a node. Each has a value with an unexpected format.
-const OBJECTS: [&str; 5] = [
+/// A network, a container, a service, a task, a node and a node's state file. Each has a value with an
+/// unexpected format.
+const OBJECTS: [&str; 6] = [
     r#"{"Name":"blue","Id":"0b","Internal":true,"Options":{"encrypted":""},"IPAM":{"Config":[{"Subnet":"10.0.9.0/24","AuxiliaryAddresses":{"a":""}}]}}"#,
     r#"{"Id":"1","Name":"/web","Config":{"Labels":{"a":null,"b":"c"}},"NetworkSettings":{"Networks":{"blue":{"Aliases":["web",7]}}}}"#,
     r#"{"ID":"s","Version":{"Index":-1},"Spec":{"Name":"web"},"Endpoint":{"Ports":[{"Protocol":"tcp","TargetPort":80}]}}"#,
     r#"{"ID":"t","ServiceID":"s","NetworksAttachments":[{"Network":{"ID":"0b"},"Addresses":["10.0.9.2/24",""]}]}"#,
     r#"{"ID":"n1","Spec":{"Role":"manager","Availability":"active"},"Status":{"State":"ready","Addr":""},"ManagerStatus":{"Reachability":"reachable"}}"#,
+    r#"{"LocalAddr":"eth0","AdvertiseAddr":"192.0.2.1:2377","DataPathAddr":"10.0.0.1"}"#,
 ];
 
 /// An invitation, and a request for a promotion.

@@ -510,6 +510,9 @@ problems! {
             delay: secs(10),
             remedy: "check `docker node ls`; the agent retries by itself",
         };
+        DOCKER_SWARM_DATA_PATH_UNUSED = "docker_swarm_data_path_unused", Any, Reminder, "This node does not use the `--data-path-addr` of its swarm node, or the agent cannot read that option." {
+            remedy: "set the address with `overlay node update --advertise ADDRESS NODE` on a manager",
+        };
         DOCKER_SWARM_KEYS_UNLOCKED = "docker_swarm_keys_unlocked", Any, Warning, "The Docker Swarm has autolock, but this manager stores the key of the cluster's CA without an unlock key." {
             remedy: "run `overlay autolock on` on each manager",
         };

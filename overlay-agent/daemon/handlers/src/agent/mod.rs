@@ -38,7 +38,7 @@ pub mod service;
 pub(crate) mod status;
 mod system;
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use overlay_api::{ApiError, cluster::InitRequest};
 use overlay_endpoint::gateway::RESERVATION_OWNER;
@@ -261,6 +261,11 @@ impl Agent {
     /// Returns the name with which this host joins a cluster, unless the request has one.
     pub fn default_name(&self) -> &NodeName {
         &self.lifecycle.options.name
+    }
+
+    /// Returns the IP address on which the configuration makes the node listen.
+    pub fn listen_ip(&self) -> Option<IpAddr> {
+        self.lifecycle.options.listen
     }
 
     /// Stores the configuration that is in effect, for support bundles.

@@ -1,6 +1,10 @@
 //! The Docker API requests with which the cluster follows a swarm.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use hyper::Method;
@@ -32,6 +36,8 @@ pub struct SwarmNode {
     pub id: String,
     pub hostname: String,
     pub address: Option<IpAddr>,
+    /// The `--advertise-addr` of a manager.
+    pub manager_address: Option<IpAddr>,
     /// Whether the node has the manager role and belongs to the swarm's Raft group.
     pub is_manager: bool,
     /// Whether the node is a manager that the swarm's leader can reach.
@@ -56,6 +62,10 @@ impl From<Value> for SwarmNode {
             id: text(&node["ID"]),
             hostname: text(&description["Hostname"]),
             address: text(&status["Addr"]).parse().ok(),
+            manager_address: text(&raft["Addr"])
+                .parse()
+                .ok()
+                .map(|it: SocketAddr| it.ip()),
             is_manager,
             is_reachable: is_manager && raft["Reachability"] == "reachable",
             is_leader: raft["Leader"] == true,

@@ -8,6 +8,7 @@ pub mod follow_queries;
 pub mod ownership;
 pub mod plugin;
 pub mod policy_queries;
+pub mod state_file;
 pub mod swarm_queries;
 pub mod tolerant;
 

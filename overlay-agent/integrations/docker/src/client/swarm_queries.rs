@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
+    path::PathBuf,
 };
 
 use hyper::Method;
@@ -36,6 +37,9 @@ pub struct SwarmInfo {
     remote_managers: Vec<RemoteManager>,
     /// `None` unless this host is a manager of the swarm.
     pub cluster: Option<SwarmSettings>,
+    /// The directory in which Docker keeps its state.
+    #[serde(skip)]
+    pub data_root: PathBuf,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -292,9 +296,14 @@ impl DockerClient {
         struct Info {
             #[serde(rename = "Swarm", default)]
             swarm: SwarmInfo,
+            #[serde(rename = "DockerRootDir", default, deserialize_with = "or_default")]
+            data_root: PathBuf,
         }
         let info: Info = self.request(Method::GET, "/info", None).await?;
-        Ok(info.swarm)
+        Ok(SwarmInfo {
+            data_root: info.data_root,
+            ..info.swarm
+        })
     }
 
     /// Returns the name under which a swarm lists this host.

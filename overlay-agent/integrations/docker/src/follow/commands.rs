@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     INFO_TTL,
     member::refuse_other_cluster,
+    own_address::{self, DataPathCheck},
     plan::{self, Cluster, Swarm},
     records::{self, Directory, SavedState},
     recovery,
@@ -77,7 +78,9 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
     );
     let (info, swarm) = managed_swarm(driver).await?;
     if request.advertise.is_empty() {
-        request.advertise.extend(info.node_address);
+        let mut candidates = own_address::candidates(driver, &info).await?;
+        candidates.listen = request.listen.map(|it| it.ip()).or(candidates.listen);
+        request.advertise.extend(candidates.for_first_manager());
     }
     let (agent, mut warnings) = (&driver.agent, Vec::new());
     let (generation, mut stored) =
@@ -130,6 +133,10 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
     if let Some(created) = created {
         following.is_new = true;
         (following.unlock_key, following.cluster_key) = (created.unlock_key, created.cluster_key);
+    }
+    if let Some(problem) = DataPathCheck::default().run(driver, &info).await {
+        let warning = format!("{}: {}", problem.message, problem.remedy);
+        following.warnings.push(warning);
     }
     if agent.lacks_autolock_of(&swarm).await {
         let warning = "the swarm has autolock, but the overlay's keys on this host do not: run \
@@ -243,7 +250,7 @@ async fn link(driver: &Driver, (swarm, generation): (&Swarm, u64)) -> Result<()>
     cluster.followed.swarm.clone_from(&swarm.id);
     cluster.bindings.insert(cluster.own, binding.clone());
     // This call comes first, because it reports a manager that is locked or has no quorum.
-    let directory = agent.directory(&cluster).await?;
+    let directory = agent.directory(&cluster, swarm).await?;
     agent.bind(cluster.own, Some(&binding)).await?;
     // The background task writes this record too, once the cluster follows the swarm.
     records::write(&driver.docker, &swarm.key, &directory, Some(generation)).await?;

@@ -103,7 +103,7 @@ impl Coordinator {
             .replaced
             .retain(|it| !is_restoring || cluster.bindings[it].is_replaced);
         let mut result = self.roster.apply(&members, &changes, &owner).await?;
-        let directory = driver.agent.directory(cluster).await?;
+        let directory = driver.agent.directory(cluster, swarm).await?;
         if stored != Some(&directory) {
             let written = records::write(&driver.docker, &swarm.key, &directory, None).await;
             result = result.and(

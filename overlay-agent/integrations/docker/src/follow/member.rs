@@ -22,6 +22,7 @@ use super::{
     SwarmAdmission,
     keys::NodeSecret,
     messages::{self, Content, Invitation, Message},
+    own_address,
     plan::{self, Response, Swarm},
     records::{self, Directory},
     rows::Announcement,
@@ -196,7 +197,17 @@ pub fn refuse_other_cluster(wanted: ClusterId, own: ClusterId) -> Result<()> {
 }
 
 async fn join(driver: &Driver, info: &SwarmInfo, invitation: &Invitation) -> Result<()> {
-    let address = chosen_address(info, invitation).await;
+    let mut sources = Vec::new();
+    for manager in &invitation.managers {
+        sources.extend(
+            host_addresses::settled_source_address_for(manager.ip())
+                .await
+                .ok(),
+        );
+    }
+    let address = own_address::candidates(driver, info)
+        .await?
+        .for_join(&sources);
     let mut joined = request_join(driver, invitation, address, None).await;
     // The nodes of a swarm can share a host name.
     if joined.as_ref().is_err_and(|it| it.code == Code::Forbidden) {
@@ -210,17 +221,6 @@ async fn join(driver: &Driver, info: &SwarmInfo, invitation: &Invitation) -> Res
     let joined = joined.context("cannot join the cluster of this host's swarm")?;
     tracing::info!(cluster = %joined.cluster, "joined the cluster of this host's swarm");
     Ok(())
-}
-
-/// Returns the swarm node's address if it is assigned to this host, and differs from the address
-/// that a join selects by default.
-async fn chosen_address(info: &SwarmInfo, invitation: &Invitation) -> Option<IpAddr> {
-    let (address, manager) = (info.node_address?, invitation.managers.first()?.ip());
-    let default = host_addresses::settled_source_address_for(manager)
-        .await
-        .ok()?;
-    let is_assigned = host_addresses::check_assigned(&[address]).await.is_ok();
-    (address != default && is_assigned).then_some(address)
 }
 
 async fn request_join(

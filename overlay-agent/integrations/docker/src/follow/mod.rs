@@ -4,8 +4,10 @@
 //! | Module | Runs on | Purpose |
 //! |---|---|---|
 //! | [`plan`], [`problems`] | | Decide what changes and what to report, without I/O |
+//! | [`addresses`] | | Chooses the member's and the managers' addresses, without I/O |
 //! | [`rows`], [`keys`] | | Define the stored state and the derived keys, without I/O |
 //! | [`state`] | All hosts | Reads the swarm and the cluster |
+//! | [`own_address`] | All hosts | Reads this host's addresses |
 //! | [`messages`] | All hosts | Delivers a message to one swarm node |
 //! | [`member`] | All hosts | Joins the cluster, and installs the plugin |
 //! | [`admission`] | Managers | Admits only the swarm's nodes |
@@ -32,6 +34,7 @@ macro_rules! require {
     };
 }
 
+mod addresses;
 mod admission;
 pub mod commands;
 mod coordinator;
@@ -39,6 +42,7 @@ pub mod early_driver;
 mod keys;
 mod member;
 pub mod messages;
+mod own_address;
 mod plan;
 pub mod problems;
 pub mod records;
@@ -55,6 +59,7 @@ pub use self::admission::SwarmAdmission;
 use self::{
     coordinator::Coordinator,
     member::MemberSync,
+    own_address::DataPathCheck,
     plan::Swarm,
     problems::MissingNodes,
     records::Directory,
@@ -75,13 +80,17 @@ const INFO_TTL: Duration = Duration::from_secs(10);
 const SYNC_SOURCE: &str = "swarm sync";
 const NODES_SOURCE: &str = "swarm nodes";
 const LOCK_SOURCE: &str = "swarm autolock";
+const DATA_PATH_SOURCE: &str = "swarm data path";
 
 /// Follows this host's swarm.
 pub async fn run(driver: Arc<Driver>, admission: Arc<SwarmAdmission>) {
     loop {
         let follower = Follower::default().run(&driver, &admission);
         driver.event_stream.while_open(follower).await;
-        clear_problems(&driver, &[SYNC_SOURCE, NODES_SOURCE, LOCK_SOURCE]);
+        clear_problems(
+            &driver,
+            &[SYNC_SOURCE, NODES_SOURCE, LOCK_SOURCE, DATA_PATH_SOURCE],
+        );
     }
 }
 
@@ -110,6 +119,7 @@ struct Follower {
     coordinator: Option<Coordinator>,
     recovery: Recovery,
     missing: MissingNodes,
+    data_path: DataPathCheck,
     /// Whether Docker has reported an event since the messages were last read.
     has_event: bool,
 }
@@ -161,7 +171,7 @@ impl Follower {
             Ok(info) if info.is_active() => info,
             other => {
                 *self = Self::default();
-                clear_problems(driver, &[NODES_SOURCE, LOCK_SOURCE]);
+                clear_problems(driver, &[NODES_SOURCE, LOCK_SOURCE, DATA_PATH_SOURCE]);
                 driver.agent.announce(&Announcement::default());
                 // A host that is joining a swarm may already have received its invitation.
                 self.has_event = true;
@@ -173,6 +183,8 @@ impl Follower {
                 });
             }
         };
+        let unused = self.data_path.run(driver, &info).await;
+        driver.agent.problems.set_problem(DATA_PATH_SOURCE, unused);
         let mut received = Ok(());
         if std::mem::take(&mut self.has_event) {
             received = self.member.receive(driver, &info.node_id).await;

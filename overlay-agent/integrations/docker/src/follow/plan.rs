@@ -56,6 +56,8 @@ pub struct Cluster {
 pub struct Member {
     pub name: NodeName,
     pub addresses: Vec<IpAddr>,
+    /// The port on which the member accepts other nodes.
+    pub port: u16,
     pub is_manager: bool,
     pub is_up: bool,
 }

@@ -1,13 +1,16 @@
 //! Builds the problems that `overlay status` reports about a swarm, without I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt, net::IpAddr, time::Duration};
 
 use overlay_api::status::Problem;
-use overlay_cluster::names::sanitize_for_error;
+use overlay_cluster::names::{NodeName, sanitize_for_error};
 use overlay_primitives::{diagnostic::ProblemCode, text::name_list::abbreviate};
 use tokio::time::Instant;
 
-use super::plan::{Cluster, Swarm};
+use super::{
+    addresses::DataPathFault,
+    plan::{Cluster, Swarm},
+};
 use crate::client::follow_queries::IGNORE_LABEL;
 
 /// How long a node may take to join.
@@ -79,6 +82,37 @@ impl MissingNodes {
             )),
         )
     }
+}
+
+/// `used` is the address of the member `name`.
+pub(super) fn data_path_unused(fault: &DataPathFault, name: &NodeName, used: &IpAddr) -> Problem {
+    let update = |address: &dyn fmt::Display| {
+        format!("run `overlay node update --advertise {address} {name}` on a manager")
+    };
+    let (cause, remedy) = match fault {
+        DataPathFault::Unknown(reason) => (
+            format!(
+                "the agent does not know the swarm node's --data-path-addr, because it {reason}"
+            ),
+            format!(
+                "if the node has another data path address, {}; make that file readable for the agent to end this reminder",
+                update(&"ADDRESS")
+            ),
+        ),
+        DataPathFault::Unassigned(address) => (
+            format!("no device has the swarm node's --data-path-addr {address}"),
+            format!("assign that address, and {}", update(address)),
+        ),
+        DataPathFault::Unused(address) => (
+            format!("the swarm node's --data-path-addr is {address}"),
+            update(address),
+        ),
+    };
+    Problem::of(
+        ProblemCode::DOCKER_SWARM_DATA_PATH_UNUSED,
+        format!("the overlay's traffic, including that of unencrypted networks, uses {used}, and {cause}"),
+    )
+    .with_remedy(remedy)
 }
 
 pub fn keys_unlocked() -> Problem {

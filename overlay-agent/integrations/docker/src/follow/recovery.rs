@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::{
     messages::{Content, Message},
+    own_address,
     plan::{self, Cluster, ManagerNodes, Swarm},
     records::{self, Directory, SavedState, Wiped},
 };
@@ -144,10 +145,16 @@ pub async fn restore(
         ),
     };
     tracing::warn!("the swarm has lost the cluster's managers; this host restores the cluster");
+    let address = match cluster {
+        Some(_) => None,
+        None => own_address::candidates(driver, info)
+            .await?
+            .for_first_manager(),
+    };
     let request = RestoreRequest {
         backup: backup.backup,
         key: backup.key,
-        advertise: Vec::from_iter(info.node_address.filter(|_| cluster.is_none())),
+        advertise: Vec::from_iter(address),
         listen: None,
         name: None,
         // Only a manager knows for certain that the other running managers have no quorum.

@@ -17,6 +17,7 @@ use overlay_handlers::agent::{
 };
 
 use super::{
+    addresses::join_addresses,
     keys::SwarmKey,
     plan::{Cluster, Member, Swarm},
     records::Directory,
@@ -83,6 +84,7 @@ impl DockerHandle {
             let member = Member {
                 name: peer.name.clone(),
                 addresses: peer.contact.addresses().collect(),
+                port: peer.contact.control.port(),
                 is_manager: peer.role == Role::Manager,
                 is_up: *id == view.node || up.contains(id),
             };
@@ -107,7 +109,11 @@ impl DockerHandle {
     }
 
     /// Builds the directory record. Fails unless this node is a manager with a quorum.
-    pub(super) async fn directory(&self, cluster: &Cluster) -> Result<Directory, ApiError> {
+    pub(super) async fn directory(
+        &self,
+        cluster: &Cluster,
+        swarm: &Swarm,
+    ) -> Result<Directory, ApiError> {
         let token = self.api().token(Role::Worker).await?;
         let evicted = self.with_log(|log| {
             let all = log.member_list().evicted().iter();
@@ -119,7 +125,7 @@ impl DockerHandle {
             cluster: cluster.id,
             incarnation: cluster.incarnation,
             token: token.token,
-            managers: token.managers,
+            managers: join_addresses(&token.managers, cluster, swarm),
             manager_nodes: cluster.manager_nodes(),
         })
     }

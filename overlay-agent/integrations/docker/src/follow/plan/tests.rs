@@ -47,6 +47,7 @@ fn hosts(letters: &str) -> (Cluster, Swarm) {
         let member = Member {
             name: NodeName::new(format!("n{number}")).unwrap(),
             addresses: vec![address(number)],
+            port: 7790,
             is_manager: "MC".contains(letter),
             is_up: true,
         };
