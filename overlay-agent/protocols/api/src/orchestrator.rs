@@ -19,6 +19,12 @@ pub struct Following {
     pub outside: Vec<NodeName>,
     /// The host names of the swarm's nodes that are not members yet, or have not reported the plugin.
     pub pending: Vec<String>,
+    /// The pending nodes that run a member, which has yet to prove its node or to install the plugin.
+    #[serde(default)]
+    pub joined: Vec<String>,
+    /// The pending nodes whose member has the plugin. Docker has yet to report that to the swarm.
+    #[serde(default)]
+    pub installed: Vec<String>,
     pub warnings: Vec<String>,
     /// See [`Initialised::unlock_key`](super::cluster::Initialised::unlock_key).
     pub unlock_key: Option<SecretText>,
@@ -34,6 +40,8 @@ impl Following {
             members: Vec::new(),
             outside: Vec::new(),
             pending: Vec::new(),
+            joined: Vec::new(),
+            installed: Vec::new(),
             warnings: Vec::new(),
             unlock_key: None,
             cluster_key: None,

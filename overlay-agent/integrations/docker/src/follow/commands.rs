@@ -19,6 +19,7 @@ use super::{
     member::refuse_other_cluster,
     own_address::{self, DataPathCheck},
     plan::{self, Cluster, Swarm},
+    progress::describe,
     records::{self, Directory, SavedState},
     recovery,
     rows::{Binding, Followed},
@@ -128,7 +129,9 @@ pub async fn follow(driver: &Driver, mut request: InitRequest) -> Result<Followi
             adopt(driver, (&swarm, generation)).await?;
         }
     }
-    let mut following = describe(&read_cluster(driver)?, &swarm);
+    let mut following = describe(&read_cluster(driver)?, &swarm, |it| {
+        agent.announcement_of(it)
+    });
     following.warnings = warnings;
     if let Some(created) = created {
         following.is_new = true;
@@ -294,28 +297,9 @@ pub async fn progress(driver: &Driver) -> Result<Following> {
         cluster.follows(&swarm),
         "the cluster does not follow this host's swarm{REMEDY}run `overlay init --swarm`"
     );
-    Ok(describe(&cluster, &swarm))
-}
-
-fn describe(cluster: &Cluster, swarm: &Swarm) -> Following {
-    let mut following = Following::new(cluster.id);
-    let addresses = BTreeSet::from_iter(plan::expected_nodes(swarm).filter_map(|it| it.address));
-    for (id, member) in &cluster.members {
-        match cluster.node_of(*id) {
-            Some(_) => following.members.push(member.name.clone()),
-            // This member is listed as pending until it has proven its node.
-            None if member.addresses.iter().any(|it| addresses.contains(it)) => {}
-            None => following.outside.push(member.name.clone()),
-        }
-    }
-    let bound = cluster.bound_nodes();
-    let expected = plan::expected_nodes(swarm);
-    let pending = expected.filter(|it| !it.has_plugin || !bound.contains_key(it.id.as_str()));
-    following.pending = pending.map(|it| it.hostname.clone()).collect();
-    following.members.sort();
-    following.outside.sort();
-    following.pending.sort();
-    following
+    Ok(describe(&cluster, &swarm, |it| {
+        driver.agent.announcement_of(it)
+    }))
 }
 
 /// Ends the link between the cluster and its swarm. All members stay.

@@ -113,7 +113,7 @@ impl MemberSync {
         if let Some(cluster) = cluster.filter(|it| !it.followed.swarm.is_empty()) {
             let is_bound = cluster.node_of(cluster.own) == Some(node);
             self.secret.take_if(|_| is_bound);
-            driver.agent.announce(&Announcement {
+            let mut announcement = Announcement {
                 node: node.to_owned(),
                 proof: self
                     .secret
@@ -124,9 +124,14 @@ impl MemberSync {
                     .managed_swarm()
                     .map(|it| it.id.clone())
                     .unwrap_or_default(),
-            });
+                has_plugin: is_bound && driver.agent.announcement_of(cluster.own).has_plugin,
+            };
+            driver.agent.announce(&announcement);
             if is_bound {
-                ensure_plugin(driver).await?;
+                let ensured = ensure_plugin(driver).await;
+                announcement.has_plugin = ensured.is_ok();
+                driver.agent.announce(&announcement);
+                ensured?;
             }
         }
         result.map(|()| is_busy)

@@ -3,7 +3,7 @@
 //!
 //! | Module | Runs on | Purpose |
 //! |---|---|---|
-//! | [`plan`], [`problems`] | | Decide what changes and what to report, without I/O |
+//! | [`plan`], [`problems`], [`progress`] | | Decide what changes and what to report, without I/O |
 //! | [`addresses`] | | Chooses the member's and the managers' addresses, without I/O |
 //! | [`rows`], [`keys`] | | Define the stored state and the derived keys, without I/O |
 //! | [`state`] | All hosts | Reads the swarm and the cluster |
@@ -45,6 +45,7 @@ pub mod messages;
 mod own_address;
 mod plan;
 pub mod problems;
+mod progress;
 pub mod records;
 mod recovery;
 mod rows;

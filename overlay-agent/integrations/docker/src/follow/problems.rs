@@ -24,7 +24,7 @@ const MAX_LISTED: usize = 50;
 pub(super) struct MissingNodes(BTreeMap<String, Instant>);
 
 impl MissingNodes {
-    pub fn update(&mut self, cluster: &Cluster, swarm: &Swarm, now: Instant) -> Option<Problem> {
+    pub fn update(&mut self, cluster: &Cluster, swarm: &Swarm, now: Instant) -> Vec<Problem> {
         let (follows, bound) = (cluster.follows(swarm), cluster.bound_nodes());
         // A cluster that was set up by hand serves the swarm only if a node has the plugin.
         let is_used = follows || swarm.nodes.values().any(|it| it.has_plugin);
@@ -47,17 +47,25 @@ impl MissingNodes {
             .0
             .iter()
             .filter(|(id, since)| now - **since >= delay(id));
-        let mut names =
-            Vec::from_iter(late.map(|(id, _)| sanitize_for_error(&swarm.nodes[id].hostname)));
-        names.sort();
-        if names.is_empty() {
-            return None;
+        let (mut outside, mut joined) = (Vec::new(), Vec::new());
+        for (id, _) in late {
+            let group = if is_outside(id) {
+                &mut outside
+            } else {
+                &mut joined
+            };
+            group.push(sanitize_for_error(&swarm.nodes[id].hostname));
         }
+        let without_member = nodes_missing(
+            outside,
+            "have not joined the cluster",
+            "install the overlay package on them, or run `overlay status` there to see why; a \
+             drained worker joins when it becomes active",
+        );
         let (lack, remedy) = match follows {
             true => (
-                "have not joined the cluster or lack the plugin",
-                "install the overlay package on them, or run `overlay status` there to see why; a \
-                 drained worker joins when it becomes active",
+                "have joined but lack the plugin",
+                "run `overlay status` there to see why",
             ),
             false => (
                 "lack the overlay's plugin",
@@ -65,23 +73,26 @@ impl MissingNodes {
                  them by hand, and run `overlay docker enable-swarm` there",
             ),
         };
-        Some(
-            Problem::of(
-                ProblemCode::DOCKER_SWARM_NODE_MISSING,
-                format!(
-                    "these swarm nodes {lack}, so they run no task of an overlay network: {}",
-                    abbreviate(
-                        &Vec::from_iter(names.iter().map(String::as_str)),
-                        MAX_LISTED
-                    )
-                ),
-            )
-            .with_remedy(format!(
-                "{remedy}; to leave a node out, run `docker node update --label-add \
-                 {IGNORE_LABEL}=true NODE`"
-            )),
-        )
+        let without_plugin = nodes_missing(joined, lack, remedy);
+        without_member.into_iter().chain(without_plugin).collect()
     }
+}
+
+fn nodes_missing(mut names: Vec<String>, lack: &str, remedy: &str) -> Option<Problem> {
+    if names.is_empty() {
+        return None;
+    }
+    names.sort();
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    let names = abbreviate(&names, MAX_LISTED);
+    let problem = Problem::of(
+        ProblemCode::DOCKER_SWARM_NODE_MISSING,
+        format!("these swarm nodes {lack}, so they run no task of an overlay network: {names}"),
+    );
+    Some(problem.with_remedy(format!(
+        "{remedy}; to leave a node out, run `docker node update --label-add {IGNORE_LABEL}=true \
+         NODE`"
+    )))
 }
 
 /// `used` is the address of the member `name`.

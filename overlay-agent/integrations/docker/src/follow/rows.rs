@@ -115,6 +115,8 @@ pub struct Announcement {
     pub proof: String,
     /// The ID of the swarm that the host manages, if any.
     pub manages: String,
+    /// Whether the managed plugin runs. The swarm learns that up to 20 seconds later.
+    pub has_plugin: bool,
 }
 
 impl RowValue for Announcement {

@@ -1,0 +1,57 @@
+//! Describes how far each node of the swarm has come, without I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_api::orchestrator::Following;
+use overlay_cluster::id::NodeId;
+
+use super::{
+    plan::{self, Cluster, Swarm},
+    rows::Announcement,
+};
+
+pub fn describe(
+    cluster: &Cluster,
+    swarm: &Swarm,
+    announcement_of: impl Fn(NodeId) -> Announcement,
+) -> Following {
+    let mut following = Following::new(cluster.id);
+    let addresses = BTreeSet::from_iter(plan::expected_nodes(swarm).filter_map(|it| it.address));
+    let bound = cluster.bound_nodes();
+    // The nodes that a running member claims, and whether their own member has the plugin.
+    let mut claimed = BTreeMap::new();
+    for (id, member) in &cluster.members {
+        let announced = announcement_of(*id);
+        let is_claimed = member.is_up
+            && swarm.nodes.contains_key(&announced.node)
+            && !bound.contains_key(announced.node.as_str());
+        match cluster.node_of(*id) {
+            Some(_) => following.members.push(member.name.clone()),
+            // This member is listed as pending until it has proven its node.
+            None if is_claimed || member.addresses.iter().any(|it| addresses.contains(it)) => {}
+            None => following.outside.push(member.name.clone()),
+        }
+        if member.is_up {
+            let is_proven = cluster.node_of(*id) == Some(&announced.node);
+            *claimed.entry(announced.node).or_insert(false) |= is_proven && announced.has_plugin;
+        }
+    }
+    for node in plan::expected_nodes(swarm) {
+        let is_bound = bound.contains_key(node.id.as_str());
+        if is_bound && node.has_plugin {
+            continue;
+        }
+        following.pending.push(node.hostname.clone());
+        match claimed.get(&node.id) {
+            Some(true) => following.installed.push(node.hostname.clone()),
+            None if !is_bound => {}
+            _ => following.joined.push(node.hostname.clone()),
+        }
+    }
+    following.members.sort();
+    following.outside.sort();
+    following.pending.sort();
+    following.joined.sort();
+    following.installed.sort();
+    following
+}
