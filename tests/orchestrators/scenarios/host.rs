@@ -74,6 +74,11 @@ pub const fn address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, number)
 }
 
+/// Returns the address that [translation](crate::simulation::Simulation::translate_addresses) gives a host.
+pub const fn public_address(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(203, 0, 113, number)
+}
+
 /// Parses a configuration whose files are in `directory`. `settings` are in TOML syntax.
 pub fn config(name: &str, directory: &Path, settings: &str) -> Result<Config> {
     let at = directory.display();
@@ -142,6 +147,11 @@ impl Host {
     /// Returns `None` while the agent starts.
     pub fn api(&self) -> Option<AgentBackend> {
         self.agent.lock().clone().map(AgentBackend)
+    }
+
+    /// Runs one `ip` command per line.
+    pub fn configure(&self, lines: &str) -> Result<()> {
+        self.netns.batch("ip", lines)
     }
 
     pub fn start_tick(&self) -> Result<()> {

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 use tracing::Dispatch;
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 
-use crate::host::{Host, Software, TICK};
+use crate::host::{self, Host, Software, TICK};
 
 /// The longest time that an API call may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,6 +35,8 @@ pub struct Simulation {
     pub kernels: Vec<Arc<Mutex<FakeKernel>>>,
     /// The hosts that are cut off from the switch.
     partitioned: Vec<u8>,
+    /// Whether the hosts reach only each other's public addresses.
+    are_apart: bool,
     /// The hosts' first time. It lies in the future, because the agents' wall clock follows the paused
     /// clock only while that is ahead of the real time.
     start: Instant,
@@ -58,12 +60,15 @@ impl Simulation {
             hosts: BTreeMap::new(),
             kernels: Vec::new(),
             partitioned: Vec::new(),
+            are_apart: false,
             start: Instant::now() + Duration::from_secs(3600),
             ticks: Arc::default(),
             switch,
             directory: TempDir::with_prefix(format!("{}-", unique_prefix()))?,
         };
-        simulation.switch.ip("link add switch up type bridge")?;
+        simulation
+            .switch
+            .ip("link add switch address 02:00:00:00:01:00 up type bridge")?;
         let result = scenario(&mut simulation).map_err(|error| {
             let log = simulation.log();
             anyhow!("{log}\nat {:?}: {error:#}", simulation.now())
@@ -121,7 +126,48 @@ impl Simulation {
         )?;
         self.kernels.push(host.kernel.clone());
         self.hosts.insert(number, host);
+        self.isolate(number)
+    }
+
+    fn isolate(&self, number: u8) -> Result<()> {
+        if self.are_apart {
+            (self.switch).ip(&format!(
+                "link set port{number} type bridge_slave isolated on"
+            ))?;
+        }
         Ok(())
+    }
+
+    /// Makes the switch translate a public address for each running host, as a cloud does. If the hosts
+    /// `are_apart`, each is in its own site.
+    pub fn translate_addresses(&mut self, are_apart: bool) -> Result<()> {
+        self.are_apart = are_apart;
+        let mut rules = "add table nat\n\
+            add chain nat inbound { type nat hook prerouting priority -100; }\n\
+            add chain nat outbound { type nat hook postrouting priority 100; }\n"
+            .to_owned();
+        for &number in self.hosts.keys() {
+            let (own, public) = (host::address(number), host::public_address(number));
+            self.switch
+                .ip(&format!("address add {public} dev switch"))?;
+            self.isolate(number)?;
+            rules += &format!(
+                "add rule nat inbound ip daddr {public} dnat to {own}\n\
+                 add rule nat outbound ip saddr {own} snat to {public}\n"
+            );
+        }
+        self.switch.ip("address add 192.0.2.254/24 dev switch")?;
+        // Otherwise the bridge would translate the frames that it forwards. The module is optional.
+        let _is_absent = (self.switch).set_sysctl("net/bridge/bridge-nf-call-iptables", "0");
+        for (name, value) in [
+            ("ip_forward", "1"),
+            ("conf/all/send_redirects", "0"),
+            ("conf/switch/send_redirects", "0"),
+        ] {
+            self.switch.set_sysctl(&format!("net/ipv4/{name}"), value)?;
+        }
+        let mut nft = self.switch.command("nft");
+        command::capture_with_input(nft.args(["-f", "-"]), &rules).map(drop)
     }
 
     pub fn power_off(&mut self, number: u8) -> Result<()> {

@@ -33,6 +33,9 @@ pub fn check(send: Send<'_>) -> Result<()> {
         found == json!(["manager", "active", "ready", "reachable"]),
         "{node}"
     );
+    let advertised = format!("{}:2377", info["NodeAddr"].as_str().unwrap_or_default());
+    ensure!(raft["Addr"] == advertised, "{node}");
+    ensure!(get(send, "/info")?["DockerRootDir"].is_string());
     ensure!(list(send, "nodes", "id", "unknown")?.is_empty());
 
     let all: Vec<Value> = serde_json::from_value(get(send, "/nodes")?)?;

@@ -1,6 +1,6 @@
 //! The state of the fake Docker daemons and of their swarms, and the requests that read and change it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use serde_json::{Value, json};
 
@@ -23,6 +23,12 @@ pub struct Daemon {
     /// The number of tasks that the daemon rejects before it has created their volumes.
     pub early_rejections: u32,
     pub events: EventLog,
+    /// The `--advertise-addr`, if it is not the host's own address.
+    pub advertised: Option<String>,
+    pub data_root: PathBuf,
+    pub is_plugin_disabled: bool,
+    /// Whether the daemon has yet to report its plugin to the swarm.
+    pub is_plugin_unreported: bool,
 }
 
 #[derive(Debug)]
@@ -141,7 +147,7 @@ impl Docker {
             };
         }
         let plugin = json!({
-            "Id": format!("{:064}", 1), "Name": "ovl:latest", "Enabled": true,
+            "Id": format!("{:064}", 1), "Name": "ovl:latest", "Enabled": !self.daemons[&host].is_plugin_disabled,
             "Config": {"Entrypoint": ["/overlay", "docker", "relay"]},
         });
         let info = self.info(host);
@@ -197,12 +203,17 @@ impl Docker {
         let swarm = match &self.daemons[&host].membership {
             None => json!({"NodeID": "", "LocalNodeState": "inactive", "ControlAvailable": false}),
             Some((_, id)) => json!({
-                "NodeID": id, "NodeAddr": host::address(host), "LocalNodeState": "active",
+                "NodeID": id, "NodeAddr": self.advertised(host), "LocalNodeState": "active",
                 "ControlAvailable": managed.is_some(),
                 "Cluster": managed.filter(|it| self.leader(*it).is_some()).map(|it| json!({"ID": swarm_id(it)})),
             }),
         };
-        json!({"Name": format!("node-{host}"), "Swarm": swarm})
+        json!({"Name": format!("node-{host}"), "DockerRootDir": self.daemons[&host].data_root, "Swarm": swarm})
+    }
+
+    fn advertised(&self, host: u8) -> String {
+        let advertised = self.daemons[&host].advertised.clone();
+        advertised.unwrap_or_else(|| host::address(host).to_string())
     }
 
     fn manage(
@@ -284,11 +295,16 @@ impl Docker {
         let raft = json!({
             "Reachability": if is_ready { "reachable" } else { "unreachable" },
             "Leader": self.leader(swarm) == Some(id),
+            "Addr": format!("{}:2377", self.advertised(node.host)),
         });
+        let plugins = match self.daemons[&node.host].is_plugin_unreported {
+            true => json!([]),
+            false => json!([{"Name": "ovl:latest"}]),
+        };
         json!({
             "ID": id,
             "Spec": {"Role": if node.is_manager { "manager" } else { "worker" }, "Availability": "active"},
-            "Description": {"Hostname": format!("node-{}", node.host), "Engine": {"Plugins": [{"Name": "ovl:latest"}]}},
+            "Description": {"Hostname": format!("node-{}", node.host), "Engine": {"Plugins": plugins}},
             "Status": {"State": if is_ready { "ready" } else { "down" }, "Addr": host::address(node.host)},
             "ManagerStatus": node.is_in_raft.then_some(raft),
         })

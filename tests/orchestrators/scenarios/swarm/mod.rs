@@ -3,6 +3,7 @@
 mod docker;
 mod event_log;
 mod events;
+mod init;
 mod refusals;
 mod socket;
 mod unallocated_tasks;

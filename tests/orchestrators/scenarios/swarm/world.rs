@@ -67,13 +67,20 @@ impl<'a> World<'a> {
     /// Starts `hosts`, and creates a swarm of them with a cluster that follows it.
     pub fn set_up(simulation: &'a mut Simulation, hosts: &[u8]) -> Result<Self> {
         let mut world = Self::new(simulation, hosts)?;
-        world.cluster = world.create_swarm(hosts)?["cluster"].take();
+        world.create_cluster(hosts)?;
+        Ok(world)
+    }
+
+    /// Like [`Self::create_swarm`], but also creates the network that [`Self::step`] uses.
+    pub fn create_cluster(&mut self, hosts: &[u8]) -> Result<Value> {
+        let following = self.create_swarm(hosts)?;
+        self.cluster = following["cluster"].clone();
         let network = serde_json::from_value(json!({"name": NETWORK, "encrypted": true}))?;
-        world.simulation.call(
+        self.simulation.call(
             hosts[0],
             |api| async move { api.create_network(network).await },
         )?;
-        Ok(world)
+        Ok(following)
     }
 
     /// Creates a swarm whose manager is the first of `hosts`, and runs `overlay init --swarm` there.
@@ -120,10 +127,24 @@ impl<'a> World<'a> {
                 });
             }),
         };
-        self.docker
-            .send_modify(|it| it.daemons.entry(host).or_default().is_running = true);
+        self.docker.send_modify(|it| {
+            let daemon = it.daemons.entry(host).or_default();
+            (daemon.is_running, daemon.data_root) = (true, disk.clone());
+        });
+        fs::create_dir(disk.join("swarm"))?;
         self.disks.insert(host, disk);
+        self.set_data_path(host, "")?;
         self.simulation.boot(host, software)
+    }
+
+    /// Returns the file in which Docker keeps the options of `docker swarm join`.
+    pub fn state_file(&self, host: u8) -> PathBuf {
+        self.disks[&host].join("swarm/docker-state.json")
+    }
+
+    pub fn set_data_path(&self, host: u8, address: &str) -> Result<()> {
+        let state = json!({"LocalAddr": "", "DataPathAddr": address});
+        Ok(fs::write(self.state_file(host), state.to_string())?)
     }
 
     /// Returns the socket on which the agent of `host` serves Docker's plugin calls.
