@@ -70,6 +70,8 @@ pub enum SealKind {
     EtcdEntry = 10,
     /// A chunk of the snapshot in etcd. The subject's number is the chunk's position.
     EtcdChunk = 11,
+    /// An annotation of the Kubernetes Lease. The subject's number identifies the annotation.
+    LeaseAnnotation = 12,
 }
 
 /// Identifies an encrypted value. The subject is authenticated as associated data, so decryption

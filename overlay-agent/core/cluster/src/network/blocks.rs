@@ -474,6 +474,17 @@ impl AddressBlocks {
         }
     }
 
+    /// Frees `block` if a departed node held it.
+    pub(crate) fn free_closing(&mut self, vni: Vni, block: IpNet) {
+        let blocks = self.subnet_blocks_mut(vni, Family::from_address(block.addr()));
+        let first = address_to_u128(block.network());
+        let is_closing = |lease: &Lease| lease.block == block && lease.closing.is_some();
+        if blocks.leases.get(&first).is_some_and(is_closing) {
+            blocks.leases.remove(&first);
+            blocks.runs.toggle((), bounds(&block));
+        }
+    }
+
     /// Returns the number of leased blocks in a network, including the blocks of departed nodes.
     pub fn count(&self, vni: Vni) -> usize {
         self.networks

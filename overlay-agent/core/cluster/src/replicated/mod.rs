@@ -35,6 +35,7 @@ pub mod error;
 mod former_managers;
 pub mod history;
 pub mod issue;
+pub mod ledger;
 pub mod recovery;
 pub mod rejoin;
 pub mod row_error;

@@ -99,6 +99,14 @@ impl LogState {
         }
     }
 
+    /// Frees a block of a departed node. Only a state that no manager runs yet may be changed in this
+    /// way.
+    pub(super) fn free_closing_block(&mut self, vni: Vni, block: IpNet) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.blocks.free_closing(vni, block);
+        }
+    }
+
     /// Starts the incarnation of `next`, and retires the earlier epochs as quickly as after an
     /// eviction. Only a state that no manager runs yet may be changed in this way.
     pub(super) fn start_incarnation(&mut self, next: NewEpoch) -> Result<(), LogCommandError> {

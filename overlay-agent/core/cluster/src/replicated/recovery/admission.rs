@@ -76,7 +76,11 @@ pub(super) fn admit_manager(
     commands.into_iter().try_for_each(|it| apply(state, it))
 }
 
-fn displace_address_holders(log: &ClusterState, node: NodeId, contact: &Contact) -> Vec<Command> {
+pub(super) fn displace_address_holders(
+    log: &ClusterState,
+    node: NodeId,
+    contact: &Contact,
+) -> Vec<Command> {
     let requested: Vec<_> = contact.addresses().collect();
     let members = log.member_list().iter();
     let others = members.filter(|(other, member)| **other != node && member.is_present());
@@ -94,7 +98,11 @@ fn displace_address_holders(log: &ClusterState, node: NodeId, contact: &Contact)
         .collect()
 }
 
-fn rename_name_holder(log: &ClusterState, node: NodeId, name: &NodeName) -> Option<Command> {
+pub(super) fn rename_name_holder(
+    log: &ClusterState,
+    node: NodeId,
+    name: &NodeName,
+) -> Option<Command> {
     let (holder, member) = log.member_list().by_name(name)?;
     if *holder == node || !member.is_present() {
         return None;

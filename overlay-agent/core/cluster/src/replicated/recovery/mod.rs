@@ -7,6 +7,7 @@
 mod admission;
 mod evictions;
 mod incarnation;
+mod replay;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use self::incarnation::IncarnationJump;
 pub use self::{
     admission::listed_manager,
     incarnation::{RestoreBasis, RestoreCommit},
+    replay::replay_ledger,
 };
 use super::{
     command::Command,
