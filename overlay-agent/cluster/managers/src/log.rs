@@ -17,6 +17,8 @@ use crate::store::Proposal;
 pub(super) struct Leadership {
     pub leader: Option<u64>,
     pub is_leader: bool,
+    /// The Raft term, or 0 with etcd.
+    pub term: u64,
     /// Whether this manager is the leader and has applied all commands of earlier leaders.
     pub is_established: bool,
     /// Whether this manager receives the commands that are committed now.

@@ -19,6 +19,7 @@
 //! | [`membership`] | Joins the overlay cluster |
 //! | [`founding`] | Creates the overlay cluster, unless one exists |
 //! | [`state_secrets`] | Stores the saved cluster state |
+//! | `lease_annotations` | Holds in the Lease what an admission webhook keeps out of the Secrets |
 //! | [`takeover`] | Restores the overlay cluster from that state when it has no leader |
 //! | [`node_address`] | Chooses the addresses to advertise, even if the Node has none yet |
 //! | [`helper_pod`] | Delivers the managers' token to eligible Nodes |
@@ -26,7 +27,8 @@
 //! | [`test_pod`] | In a helper pod: lets Kubernetes delete the pod of `helm test` with the release |
 //! | [`manager_client`] | Writes with the managers' token, since the agents' token is read-only |
 //! | [`admission`] | On a manager: checks that a joining host is the Node that it claims to be |
-//! | [`leader_tasks`] | On the leader: publishes the join Secret, saves the cluster state and creates the pod network |
+//! | [`leader_tasks`] | On the leader: renews the Lease and creates the pod network |
+//! | `secret_writes` | On the leader: publishes the join Secret and saves the cluster state |
 //! | [`reconfigure`] | On the leader: applies changed settings to the pod network |
 //! | [`replace_network`] | On the leader: replaces an unused pod network once its new settings are validated |
 //! | [`node_sync`] | On the leader: keeps members, managers and labels consistent with the Nodes |

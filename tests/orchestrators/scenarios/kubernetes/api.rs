@@ -23,8 +23,23 @@ pub const NAMESPACE: &str = "overlay-system";
 /// The time after which a connection of a partitioned host fails.
 const TCP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The API server's message if a webhook that fails closed has no pod.
+pub const REFUSAL: &str = "failed calling webhook \"policies.example\": no endpoints available";
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The behaviour of an admission webhook for Secrets.
+#[derive(Debug, Clone, Copy, Default)]
+pub enum Webhook {
+    #[default]
+    Allows,
+    FailsClosed,
+    /// Each write takes effect after the webhook's timeout, even if its client has given up.
+    FailsOpen,
+}
+
 #[derive(Debug, Default)]
 pub struct State {
+    pub webhook: Webhook,
     pub store: Store,
     /// The hosts that cannot reach the API server.
     pub partitioned: BTreeSet<u8>,
@@ -73,11 +88,28 @@ impl ApiServer {
                 }
                 match request.parameter("watch") {
                     "true" => server.watch(host, request),
-                    _ => json_response(server.handle(&request)),
+                    _ => json_response(server.admit(request).await?),
                 }
             }
         };
         Client::new(tower::service_fn(respond), NAMESPACE)
+    }
+
+    /// Like [`Self::handle`], but a write of a Secret first passes the webhook.
+    async fn admit(self, request: Request) -> Result<(u16, Value)> {
+        let is_covered = request.method != "GET" && request.path.contains("/secrets");
+        let webhook = self.0.borrow().webhook;
+        Ok(match webhook {
+            Webhook::FailsClosed if is_covered => failure(500, REFUSAL),
+            Webhook::FailsOpen if is_covered => {
+                let delayed = async move {
+                    sleep(WEBHOOK_TIMEOUT).await;
+                    self.handle(&request)
+                };
+                tokio::spawn(delayed).await?
+            }
+            _ => self.handle(&request),
+        })
     }
 
     async fn check_connection(&self, host: u8) -> Result<()> {

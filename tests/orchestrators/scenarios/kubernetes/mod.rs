@@ -4,6 +4,7 @@ mod api;
 mod bootstrap;
 mod helper_pods;
 mod store;
+mod webhook;
 mod world;
 
 use std::time::Duration;

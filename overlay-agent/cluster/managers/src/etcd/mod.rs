@@ -198,6 +198,7 @@ impl Log for EtcdLog {
         Leadership {
             leader: health.leader,
             is_leader,
+            term: 0,
             is_established: is_leader,
             has_quorum: health.fault.is_none() && is_recent,
             refusal: match self.queue.is_closed() {

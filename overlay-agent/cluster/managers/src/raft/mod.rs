@@ -78,6 +78,7 @@ impl Log for RaftLog {
         Leadership {
             leader: metrics.current_leader,
             is_leader,
+            term: metrics.current_term,
             is_established: is_leader
                 && applied.is_some_and(|id| id.leader_id.term == metrics.current_term),
             has_quorum: self.has_quorum(&metrics),

@@ -1,6 +1,7 @@
 //! Saves each command before the leader commits it, and repairs the saved state between commands.
 
 use std::{
+    convert::Infallible,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -8,19 +9,28 @@ use std::{
 use overlay_cluster::replicated::{
     backup::BackupError,
     command::{Command, CommandOutcome},
-    saved::must_be_saved,
+    ledger::{Entry, has_old_manager},
+    saved::{Snapshot, must_be_saved},
     state::LogState,
     view::ViewVersion,
 };
 use overlay_control::member::CommandProposalError;
 use overlay_primitives::diagnostic::Message;
-use tokio::{sync::Mutex, time::Instant};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep},
+};
 
-use super::{ObjectStore, SaveError, writer::Writer};
+use super::{
+    ObjectStore, SaveError,
+    impatient::{ImpatientStore, WRITE_TIMEOUT, delayed_error},
+    ledger::LedgerProgress,
+    writer::Writer,
+};
 use crate::{ClusterManager, Inner, store::Proposal};
 
-/// After a failure, commands do not contact the store for this long.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Interval between attempts to add missing entries to the ledger during a slow snapshot.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks of the snapshot's chunks.
 const THOROUGH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -37,7 +47,7 @@ pub(crate) struct Journal {
     progress: Mutex<Progress>,
     is_superseded: AtomicBool,
     /// Whether this manager has seen a copy that a takeover could use.
-    has_copy: AtomicBool,
+    pub(super) has_copy: AtomicBool,
 }
 
 #[derive(Default)]
@@ -45,8 +55,15 @@ struct Progress {
     /// The version to which the saved state replays, and its writer. The writer is `None` if the
     /// store has no copy. Each operation takes this value, and returns it only after a success.
     tip: Option<(ViewVersion, Option<Writer>)>,
-    failure: Option<(SaveError, Instant)>,
     checked_at: Option<Instant>,
+    /// Whether commands go to the ledger, and only [`Inner::catch_up`] writes the saved state. It is also
+    /// set during each attempt to save, whose caller can give up.
+    is_deferred: bool,
+    /// The last snapshot that [`Inner::catch_up`] has written.
+    caught_up: Option<(ViewVersion, Snapshot)>,
+    /// Whether the log may still commit an earlier command, whose caller has stopped waiting.
+    is_unsettled: bool,
+    ledger: LedgerProgress,
 }
 
 impl ClusterManager {
@@ -59,12 +76,44 @@ impl ClusterManager {
         };
         // Only a commit shows that a new leader has applied every earlier command.
         let at = self.with_log(|log| log.map(|it| it.time()));
-        let _writes = inner.write_gate.read().await;
+        let writes = inner.write_gate.read().await;
         let confirmed = inner.ensure_own_branch(at.ok_or(BackupError::Empty)?).await;
         confirmed.map_err(|error| SaveError::Unavailable(Message::from_display(&error)))?;
+        let mut progress = inner.journal.progress.lock().await;
+        let is_deferred = progress.is_deferred;
+        let synced = inner
+            .sync_ledger(store, &mut progress.ledger, is_deferred)
+            .await;
+        if is_deferred || synced.is_err() {
+            inner.note_supersession(&synced);
+        }
+        let is_full = synced.map_err(|error| match error {
+            SaveError::Denied(cause) => SaveError::Unavailable(cause),
+            error => error,
+        })?;
+        let may_defer = !is_full && !inner.with_log(|log| log.is_some_and(has_old_manager));
+        let classify = |error| match error {
+            SaveError::Unavailable(cause) if may_defer => SaveError::Deferred(cause),
+            error => error,
+        };
+        drop((progress, writes));
+        if is_deferred {
+            let result = tokio::select! {
+                result = inner.catch_up(store, mode) => result,
+                never = inner.flush_ledger(store) => match never {},
+            };
+            let progress = &mut *inner.journal.progress.lock().await;
+            inner.record_result(progress, result).map_err(classify)?;
+        }
+        let _writes = inner.write_gate.read().await;
         let progress = &mut *inner.journal.progress.lock().await;
-        let result = inner.repair_saved_state(store, progress, mode).await;
-        inner.record_result(progress, result)
+        progress.is_deferred = true;
+        let store = ImpatientStore(store);
+        let result = inner.repair_saved_state(&store, progress, mode).await;
+        if let Some((version, Some(_))) = &progress.tip {
+            progress.ledger.saved = Some(*version);
+        }
+        inner.record_result(progress, result).map_err(classify)
     }
 
     /// Returns whether this manager is a leader whose last attempt to save has found a newer state.
@@ -74,6 +123,13 @@ impl ClusterManager {
 }
 
 impl Inner {
+    /// A failed request shows nothing about the saved version.
+    fn note_supersession<T>(&self, result: &Result<T, SaveError>) {
+        if let Ok(_) | Err(SaveError::Superseded) = result {
+            (self.journal.is_superseded).store(result.is_err(), Ordering::Relaxed);
+        }
+    }
+
     fn record_result(
         &self,
         progress: &mut Progress,
@@ -85,12 +141,10 @@ impl Inner {
             SaveError::Denied(reason) if has_copy => SaveError::Unavailable(reason),
             error => error,
         });
-        progress.failure = result.clone().err().map(|error| (error, Instant::now()));
-        // A failed request shows nothing about the saved version.
-        if let Ok(()) | Err(SaveError::Superseded) = result {
-            (self.journal.is_superseded).store(result.is_err(), Ordering::Relaxed);
-        }
+        self.note_supersession(&result);
+        progress.is_deferred = true;
         if let Ok(()) | Err(SaveError::Denied(_) | SaveError::TooLarge(_)) = result {
+            progress.is_deferred = false;
             self.context
                 .lacks_saved_state
                 .store(!has_copy, Ordering::Relaxed);
@@ -98,8 +152,8 @@ impl Inner {
         result
     }
 
-    /// Like [`Self::append`], but first saves the command if there is a store. If that fails, only the
-    /// commands that [must be saved](must_be_saved) are refused.
+    /// Like [`Self::append`], but first saves the command if there is a store. If the ledger fails too,
+    /// only the commands that [must be saved](must_be_saved) are refused.
     pub(crate) async fn save_and_append(
         &self,
         proposal: Proposal,
@@ -111,27 +165,31 @@ impl Inner {
             return self.append(proposal).await;
         };
         let progress = &mut *self.journal.progress.lock().await;
-        let is_required = must_be_saved(&proposal.command);
-        let saved = match progress.failure.clone() {
-            Some((error, at)) if !is_required || at.elapsed() < RETRY_DELAY => Err(error),
-            _ => {
-                let mut result = self.save_command(store, progress, &proposal).await;
-                if result == Err(SaveError::Conflict) {
-                    result = self.save_command(store, progress, &proposal).await;
-                }
-                self.record_result(progress, result)
-            }
-        };
-        let refusal = match saved {
-            _ if self.journal.is_superseded.load(Ordering::Relaxed) => Some(SaveError::Superseded),
-            Ok(()) | Err(SaveError::Denied(_) | SaveError::TooLarge(_)) => None,
-            Err(error) => is_required.then_some(error),
-        };
-        if let Some(error) = refusal {
-            return Err(CommandProposalError::Store(Message::from_display(&error)));
+        if self.journal.is_superseded.load(Ordering::Relaxed) {
+            return Err(self.refusal(SaveError::Superseded));
         }
-        let tip = progress.tip.take();
-        let result = self.append(proposal).await;
+        if !progress.is_deferred {
+            progress.is_deferred = true;
+            let store = ImpatientStore(store);
+            let mut result = self.save_command(&store, progress, &proposal).await;
+            if result == Err(SaveError::Conflict) {
+                result = self.save_command(&store, progress, &proposal).await;
+            }
+            if let Err(error @ SaveError::Superseded) = self.record_result(progress, result) {
+                return Err(self.refusal(error));
+            }
+        }
+        let tip = progress.tip.take().filter(|_| !progress.is_deferred);
+        let mut needs_ledger = progress.is_deferred;
+        if must_be_saved(&proposal.command) && matches!(tip, Some((_, Some(_)))) {
+            let checked = self.check_ledger(store, &mut progress.ledger).await;
+            needs_ledger = checked.map_err(|error| self.refusal(error))?;
+        }
+        if needs_ledger {
+            // The journal's version is unknown if this step commits a command of its own.
+            return self.record_and_append(store, progress, proposal).await;
+        }
+        let result = self.append_tracked(progress, proposal).await;
         progress.tip = tip.and_then(|(mut version, writer)| {
             match &result {
                 Ok(_) => version.revision += 1,
@@ -141,6 +199,110 @@ impl Inner {
             Some((version, writer))
         });
         result
+    }
+
+    fn refusal(&self, error: SaveError) -> CommandProposalError {
+        let message = Message::from_display(&error);
+        self.note_supersession::<()>(&Err(error));
+        CommandProposalError::Store(message)
+    }
+
+    async fn append_tracked(
+        &self,
+        progress: &mut Progress,
+        proposal: Proposal,
+    ) -> Result<CommandOutcome, CommandProposalError> {
+        progress.is_unsettled = true;
+        let result = self.append(proposal).await;
+        progress.is_unsettled = !matches!(result, Ok(_) | Err(CommandProposalError::Log(_)));
+        result
+    }
+
+    /// Like [`Self::append`], but first adds the command's result to the ledger.
+    async fn record_and_append(
+        &self,
+        store: &dyn ObjectStore,
+        progress: &mut Progress,
+        proposal: Proposal,
+    ) -> Result<CommandOutcome, CommandProposalError> {
+        let is_required = must_be_saved(&proposal.command);
+        // An entry overrides all earlier ones, so its result must follow from the final state.
+        if is_required
+            && progress.is_unsettled
+            && let Some(at) = self.with_log(|log| log.map(|it| it.time()))
+        {
+            let command = Command::ConfirmTime;
+            self.append_tracked(progress, Proposal { at, command })
+                .await?;
+        }
+        let plan = |state: &LogState| Entry::for_command(state, proposal.at, &proposal.command);
+        let mut entries = self.context.reader.with(plan)?;
+        if !entries.is_empty() {
+            if is_required
+                && progress.is_deferred
+                && self.with_log(|log| log.is_some_and(has_old_manager))
+            {
+                let message = Message::from(
+                    "the cluster state cannot be saved, and a manager of release 0.7 needs that state",
+                );
+                let message = message.with_remedy("run `overlay status` on the leader");
+                return Err(CommandProposalError::Store(message));
+            }
+            match self
+                .record(store, &mut progress.ledger, &entries, is_required)
+                .await
+            {
+                Ok(()) => entries.clear(),
+                Err(error) if is_required || error == SaveError::Superseded => {
+                    return Err(self.refusal(error));
+                }
+                Err(_) => {}
+            }
+        }
+        progress.ledger.unrecorded.append(&mut entries);
+        self.append_tracked(progress, proposal).await
+    }
+
+    async fn flush_ledger(&self, store: &dyn ObjectStore) -> Infallible {
+        loop {
+            sleep(FLUSH_INTERVAL).await;
+            let progress = &mut self.journal.progress.lock().await.ledger;
+            if !progress.unrecorded.is_empty() {
+                // The next pass reports a failure.
+                let _failed = self.record(store, progress, &[], false).await;
+            }
+        }
+    }
+
+    /// Writes a snapshot while commands continue. Succeeds if the store is fast enough for the journal.
+    async fn catch_up(&self, store: &dyn ObjectStore, mode: SaveMode) -> Result<(), SaveError> {
+        let current = || self.with_log(|log| log.map(|it| (it.id(), it.version())));
+        let (cluster, version) = current().ok_or(BackupError::Empty)?;
+        let writer = Writer::open(store, cluster, version, mode == SaveMode::Save).await?;
+        let Some(mut writer) = writer else {
+            return Ok(());
+        };
+        if mode == SaveMode::Clear {
+            return writer.clear(store).await;
+        }
+        let started = Instant::now();
+        writer.saved.write(store).await?;
+        let is_slow = started.elapsed() >= WRITE_TIMEOUT;
+        // A command that has found no head is not in the ledger. It holds this lock until it is applied.
+        let caught_up = self.journal.progress.lock().await.caught_up.clone();
+        let needed = (current().map(|it| it.1)).zip(writer.saved.head.snapshot.clone());
+        if is_slow && needed.is_some() && needed == caught_up {
+            return Err(delayed_error());
+        }
+        let version = self.write_snapshot(store, &mut writer).await?;
+        let progress = &mut *self.journal.progress.lock().await;
+        progress.caught_up = Some(version).zip(writer.saved.head.snapshot.clone());
+        progress.ledger.saved = Some(version);
+        if is_slow {
+            return Err(delayed_error());
+        }
+        progress.tip = Some((version, Some(writer)));
+        Ok(())
     }
 
     async fn save_command(

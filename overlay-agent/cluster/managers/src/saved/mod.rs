@@ -1,10 +1,16 @@
 //! Saves the cluster state in an orchestrator's database, so that the state survives all managers.
 //! [`overlay_cluster::replicated::saved`] has the format.
 //!
-//! Every write is conditional on the object's revision. A [takeover](SavedState::fence) raises the
-//! version in the head, after which the former leader can neither save nor commit.
+//! While the store refuses or delays these writes, the leader defers them, and writes only a
+//! [ledger](overlay_cluster::replicated::ledger).
+//!
+//! Every write is conditional on the object's revision. The leader and a [takeover](SavedState::fence)
+//! both write the head or the ledger, and then check the other one. Either the takeover therefore has
+//! a join or a lease, or the leader does not commit it.
 
+mod impatient;
 mod leader;
+mod ledger;
 mod writer;
 
 #[cfg(test)]
@@ -13,15 +19,20 @@ pub(crate) mod tests;
 use std::fmt;
 
 use futures_util::future::BoxFuture;
-use overlay_cluster::replicated::{
-    backup::BackupError,
-    saved::{CHUNK_LEN, Head, MAX_CHUNKS},
-    state::LogState,
-    view::ViewVersion,
+use overlay_cluster::{
+    id::ClusterId,
+    replicated::{
+        backup::BackupError,
+        ledger::{Entry, Ledger},
+        saved::{CHUNK_LEN, Head, MAX_CHUNKS},
+        state::LogState,
+        view::ViewVersion,
+    },
 };
 use overlay_primitives::diagnostic::{LABELLED_REMEDY, Message};
 use zeroize::Zeroizing;
 
+use self::impatient::ImpatientStore;
 pub(crate) use self::leader::Journal;
 pub use self::leader::SaveMode;
 
@@ -55,12 +66,21 @@ pub trait ObjectStore: fmt::Debug + Send + Sync {
         expected: &'a str,
         content: &'a [u8],
     ) -> StoreFuture<'a, Revision>;
+
+    /// Returns empty content unless a manager has written a ledger. The caller must have read the head.
+    fn read_ledger(&self) -> StoreFuture<'_, (Revision, Vec<u8>)>;
+
+    /// Like [`Self::write`]. Empty `content` deletes the ledger.
+    fn write_ledger<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SaveError {
     #[error("{0}")]
     Unavailable(Message),
+    /// The store refuses or delays the saved state, so the leader writes the ledger instead.
+    #[error("{0}")]
+    Deferred(Message),
     /// The store's administrator does not allow the access, so the cluster runs without a copy.
     #[error("{0}")]
     Denied(Message),
@@ -84,21 +104,65 @@ pub enum SaveError {
     Damaged(#[from] BackupError),
 }
 
-/// The head of a saved state, as it was read.
+/// A ledger, as it was read.
+#[derive(Debug, Clone, Default)]
+pub struct StoredLedger {
+    pub revision: Revision,
+    pub content: Option<Ledger>,
+}
+
+impl StoredLedger {
+    async fn read(store: &dyn ObjectStore, cluster: ClusterId) -> Result<Self, SaveError> {
+        let (revision, content) = store.read_ledger().await?;
+        // The content is authentic, so only another release can have written an unreadable one.
+        let decoded = (!content.is_empty()).then(|| Ledger::decode(&content));
+        let content = decoded.transpose().map_err(|error| {
+            let remedy = "run the newer release until it has saved the cluster state";
+            SaveError::Unavailable(Message::from_display(&error).with_remedy(remedy))
+        })?;
+        let content = content.filter(|it| it.cluster == cluster);
+        Ok(Self { revision, content })
+    }
+}
+
+/// The head and the ledger of a saved state, as they were read.
 #[derive(Debug, Clone)]
 pub struct SavedState {
     pub revision: Revision,
     pub head: Head,
+    pub ledger: StoredLedger,
 }
 
 impl SavedState {
     /// Returns `None` if the store has no valid head.
     pub async fn read(store: &dyn ObjectStore) -> Result<Option<Self>, SaveError> {
+        let Some(mut saved) = Self::read_head(store).await? else {
+            return Ok(None);
+        };
+        saved.ledger = StoredLedger::read(store, saved.head.cluster).await?;
+        Ok(Some(saved))
+    }
+
+    /// Like [`Self::read`], but without the ledger.
+    async fn read_head(store: &dyn ObjectStore) -> Result<Option<Self>, SaveError> {
         let stored = store.read(Object::Head).await?;
         Ok(stored.and_then(|(revision, content)| {
-            let head = Head::decode(&content).ok()?;
-            Some(Self { revision, head })
+            let (head, ledger) = (Head::decode(&content).ok()?, StoredLedger::default());
+            Some(Self {
+                revision,
+                head,
+                ledger,
+            })
         }))
+    }
+
+    /// Returns the newest version that a leader or a takeover has reserved.
+    pub fn version(&self) -> ViewVersion {
+        let fenced = self.ledger.content.as_ref().map(|it| ViewVersion {
+            incarnation: it.incarnation,
+            revision: 0,
+        });
+        fenced.into_iter().fold(self.head.version, Ord::max)
     }
 
     /// Reads the snapshot, and applies the journal to it.
@@ -113,18 +177,43 @@ impl SavedState {
         Ok(self.head.replay(&sealed)?)
     }
 
-    /// Reserves the store for the managers of `incarnation`. Fails if the head has changed since it
-    /// was read, so only one host takes over, and that host has every saved command.
+    /// Reserves the store for the managers of `incarnation`, and adds the takeover's `entries` to the
+    /// ledger. Fails if the head or the ledger has changed since it was read, so only one host takes
+    /// over, and that host has every join and every lease.
+    ///
+    /// `needs_head` is set if a manager of release 0.7, which checks only the head, may be the leader.
     pub async fn fence(
         mut self,
         store: &dyn ObjectStore,
         incarnation: u32,
+        entries: Vec<Entry>,
+        needs_head: bool,
     ) -> Result<(), SaveError> {
+        // A host that will be preempted should not stop the leader.
+        if store.revision(Object::Head).await?.as_ref() != Some(&self.revision) {
+            return Err(SaveError::Conflict);
+        }
+        let ledger = self.ledger.content.take();
+        let mut ledger = ledger.unwrap_or(Ledger::new(self.head.cluster));
+        ledger.fence(incarnation, entries);
+        let content = ledger.encode();
+        store.write_ledger(&self.ledger.revision, &content).await?;
+
         self.head.version = ViewVersion {
             incarnation,
             revision: 0,
         };
-        self.write(store).await
+        if needs_head {
+            return self.write(store).await;
+        }
+        match self.write(&ImpatientStore(store)).await {
+            Err(SaveError::Unavailable(_) | SaveError::Denied(_)) => {
+                let found = Self::read_head(store).await?;
+                let found = found.filter(|it| it.revision == self.revision || it.head == self.head);
+                found.map(drop).ok_or(SaveError::Conflict)
+            }
+            written => written,
+        }
     }
 
     async fn write(&mut self, store: &dyn ObjectStore) -> Result<(), SaveError> {

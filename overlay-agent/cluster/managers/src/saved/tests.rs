@@ -18,7 +18,10 @@ pub struct MemoryStore(pub Mutex<Contents>);
 #[derive(Debug, Default, Clone)]
 pub struct Contents {
     pub objects: BTreeMap<Object, (Revision, Vec<u8>)>,
+    pub ledger: (Revision, Vec<u8>),
     pub failure: Option<SaveError>,
+    /// The result of each write of an object. It does not apply to the ledger.
+    pub refusal: Option<SaveError>,
     /// The maximum number of objects.
     pub quota: Option<usize>,
     pub requests: usize,
@@ -95,6 +98,7 @@ impl ObjectStore for MemoryStore {
         content: &'a [u8],
     ) -> StoreFuture<'a, Revision> {
         self.call(move |contents| {
+            contents.refusal.clone().map_or(Ok(()), Err)?;
             contents.written_bytes += content.len();
             contents.largest_object = contents.largest_object.max(content.len());
             let stored = contents
@@ -104,6 +108,20 @@ impl ObjectStore for MemoryStore {
             let stored = stored.ok_or(SaveError::Conflict)?;
             *stored = (new_revision(), content.into());
             Ok(stored.0.clone())
+        })
+    }
+
+    fn read_ledger(&self) -> StoreFuture<'_, (Revision, Vec<u8>)> {
+        self.call(|it| Ok(it.ledger.clone()))
+    }
+
+    fn write_ledger<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()> {
+        self.call(move |contents| {
+            if contents.ledger.0 != expected {
+                return Err(SaveError::Conflict);
+            }
+            contents.ledger = (new_revision(), content.into());
+            Ok(())
         })
     }
 }
@@ -159,11 +177,17 @@ async fn one_host_takes_over_and_only_with_every_saved_command() {
 
     let outdated = read().await;
     leader.append(&store, version, entry()).await.unwrap();
-    assert_eq!(outdated.fence(&store, 7).await, Err(SaveError::Conflict));
+    assert_eq!(
+        outdated.fence(&store, 7, vec![], false).await,
+        Err(SaveError::Conflict)
+    );
 
     let (first, second) = (read().await, read().await);
-    assert_eq!(first.fence(&store, 7).await, Ok(()));
-    assert_eq!(second.fence(&store, 8).await, Err(SaveError::Conflict));
+    assert_eq!(first.fence(&store, 7, vec![], false).await, Ok(()));
+    assert_eq!(
+        second.fence(&store, 8, vec![], false).await,
+        Err(SaveError::Conflict)
+    );
     assert_eq!(
         leader.append(&store, version, entry()).await,
         Err(SaveError::Conflict)

@@ -13,7 +13,7 @@ use overlay_cluster::{
 use overlay_primitives::time::Timestamp;
 use rand::rngs::StdRng;
 
-use super::{Object, ObjectStore, Revision, SaveError, SavedState};
+use super::{Object, ObjectStore, Revision, SaveError, SavedState, StoredLedger};
 
 /// The saved state as this manager has last read or written it.
 pub(super) struct Writer {
@@ -36,7 +36,7 @@ impl Writer {
             true => Some(store.ensure(Object::Head).await?),
             false => None,
         };
-        let found = SavedState::read(store).await?;
+        let found = SavedState::read_head(store).await?;
         let saved = match (found.filter(|it| it.head.cluster == cluster), revision) {
             (Some(saved), _) if saved.head.snapshot.is_some() && saved.head.version > version => {
                 return Err(SaveError::Superseded);
@@ -51,7 +51,11 @@ impl Writer {
                     snapshot: None,
                     journal: Vec::new(),
                 };
-                SavedState { revision, head }
+                SavedState {
+                    revision,
+                    head,
+                    ledger: StoredLedger::default(),
+                }
             }
         };
         let chunks = Vec::new();

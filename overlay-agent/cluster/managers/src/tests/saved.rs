@@ -2,10 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_cluster::replicated::{command::Command, fixtures::network};
+use overlay_cluster::{
+    names::SoftwareVersion,
+    replicated::{command::Command, fixtures::network, recovery::replay_ledger, state::LogState},
+};
 use overlay_control::member::CommandProposalError;
 
-use super::harness::{CLUSTER, RaftTestCluster, applicant, set_lanes, tokens};
+use super::harness::{CLUSTER, RaftTestCluster, applicant, node, rng, set_lanes, tokens};
 use crate::saved::{Object, SaveError, SaveMode, SavedState, tests::MemoryStore};
 
 async fn saving_cluster() -> (RaftTestCluster, Arc<MemoryStore>) {
@@ -67,8 +70,100 @@ async fn outage_or_denial_stops_only_joins_and_leases() {
     store.0.lock().failure = None;
     tokio::time::sleep(Duration::from_millis(1100)).await;
     cluster.propose(join(2)).await;
+    assert_eq!(save(&cluster, 1).await, Ok(()));
     assert_saved(&cluster, 1, &store).await;
     cluster.stop().await;
+}
+
+/// Returns the state from which a takeover of `saved` starts.
+async fn recover(saved: &SavedState, store: &MemoryStore) -> LogState {
+    let mut state = saved.load(store).await.unwrap();
+    if let Some(ledger) = &saved.ledger.content {
+        replay_ledger(&mut state, ledger, &mut rng(1));
+    }
+    state
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ledger_has_the_joins_and_evictions_until_the_state_is_saved() {
+    let (mut cluster, store) = saving_cluster().await;
+    store.0.lock().refusal = Some(SaveError::Denied("by a webhook".into()));
+    let deferred = Err(SaveError::Deferred("by a webhook".into()));
+    cluster.propose(join(2)).await;
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    cluster.propose(join(3)).await;
+
+    // The leader repairs a deleted ledger, and adds the eviction that the store has missed.
+    store.0.lock().ledger = Default::default();
+    store.0.lock().failure = Some(SaveError::Unavailable("it is down".into()));
+    let evict = Command::Evict {
+        node: node(2),
+        tokens: tokens(9),
+    };
+    cluster.propose(evict).await;
+    store.0.lock().failure = None;
+    assert_eq!(save(&cluster, 1).await, deferred);
+    let saved = SavedState::read(&*store).await.unwrap().unwrap();
+    let state = recover(&saved, &store).await;
+    let members = state.cluster().unwrap().member_list();
+    assert!(members.evicted().contains_key(&node(2)) && members.get(&node(3)).is_some());
+
+    store.0.lock().refusal = None;
+    for _ in 0..2 {
+        assert_eq!(save(&cluster, 1).await, Ok(()));
+    }
+    assert!(store.0.lock().ledger.1.is_empty());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn manager_of_release_0_7_prevents_joins_and_takeovers_without_the_head() {
+    let (mut cluster, store) = saving_cluster().await;
+    let mut contact = cluster.with_log(1, |log| log.peers()[&node(1)].contact.clone());
+    contact.software = SoftwareVersion::new("0.7.0").unwrap();
+    cluster
+        .propose(Command::SetContact {
+            node: node(1),
+            contact,
+        })
+        .await;
+    let refusal = SaveError::Unavailable("by a webhook".into());
+    store.0.lock().refusal = Some(refusal.clone());
+    let error = cluster.try_propose(join(2)).await.unwrap_err();
+    assert!(error.to_string().contains("release 0.7"), "{error}");
+    assert_eq!(save(&cluster, 1).await, Err(refusal.clone()));
+    let saved = SavedState::read(&*store).await.unwrap().unwrap();
+    assert_eq!(saved.fence(&*store, 1, vec![], true).await, Err(refusal));
+    cluster.stop().await;
+}
+
+/// The store refuses the head to the leader, to the host that takes over, or to both.
+#[tokio::test(flavor = "multi_thread")]
+async fn takeover_either_has_a_join_or_prevents_it() {
+    let refusal = |is_set: bool| is_set.then(|| SaveError::Unavailable("by a webhook".into()));
+    for (for_leader, for_host) in [(false, true), (true, false), (true, true)] {
+        let (mut cluster, store) = saving_cluster().await;
+        let read = async || SavedState::read(&*store).await.unwrap().unwrap();
+        let outdated = read().await;
+        store.0.lock().refusal = refusal(for_leader);
+        cluster.propose(join(2)).await;
+
+        store.0.lock().refusal = refusal(for_host);
+        let fenced = outdated.fence(&*store, 1, vec![], false).await;
+        assert_eq!(fenced, Err(SaveError::Conflict));
+        let saved = read().await;
+        let state = recover(&saved, &store).await;
+        assert!(state.cluster().unwrap().peers().contains_key(&node(2)));
+        saved.fence(&*store, 1, vec![], false).await.unwrap();
+        assert_eq!(read().await.version().incarnation, 1);
+
+        store.0.lock().refusal = refusal(for_leader);
+        let error = cluster.try_propose(join(3)).await.unwrap_err();
+        assert!(error.to_string().contains("is newer than"), "{error}");
+        assert_eq!(save(&cluster, 1).await, Err(SaveError::Superseded));
+        cluster.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +182,7 @@ async fn leader_repairs_a_reverted_or_deleted_copy_and_commits_nothing_after_a_t
 
     let before = cluster.nodes[&1].manager().state();
     let saved = SavedState::read(&*store).await.unwrap().unwrap();
-    saved.fence(&*store, 1).await.unwrap();
+    saved.fence(&*store, 1, vec![], false).await.unwrap();
     for command in [set_lanes(2), join(5)] {
         let error = cluster.try_propose(command).await.unwrap_err();
         assert!(error.to_string().contains("is newer than"), "{error}");

@@ -572,7 +572,7 @@ problems! {
         KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, Error, "The overlay's managers (not the Kubernetes control plane) have not elected a leader, so the overlay's cluster state cannot change." {
             remedy: "start a control-plane Node or a Node labelled `manager`, or delete those Nodes if they are permanently lost; if the cluster state is saved, one then takes over within two minutes",
         };
-        KUBERNETES_STATE_UNSAVED = "kubernetes_state_unsaved", Node, Error | Warning, "The leader cannot save the overlay's cluster state in the Kubernetes API. As an error: no Node can join or get more addresses. As a warning: the cluster would not recover by itself from the loss of its managers." {
+        KUBERNETES_STATE_UNSAVED = "kubernetes_state_unsaved", Node, Error | Warning, "The leader cannot save the overlay's cluster state in the Kubernetes API. As an error: no Node can join or get more addresses. As a warning: a loss of the managers would lose recent changes, or need a manual recovery." {
             remedy: "check that the API server is running, and apply this release's chart or overlay.yaml, which lets the managers write the Secret `overlay-state`",
         };
         KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, Error | Warning, "The Kubernetes Node object of this host lists no IP address that the agent can advertise to other nodes." {

@@ -42,6 +42,9 @@ pub struct Admission {
     external_members: Vec<NodeName>,
     pub(crate) environment: Arc<dyn PodEnvironment>,
     pub(crate) manager_token: ManagerToken,
+    /// Held during a write of the Lease. Slow renewals would otherwise conflict with every write of the
+    /// ledger.
+    pub(crate) lease_lock: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<State>,
 }
 
@@ -59,6 +62,7 @@ impl Admission {
             Arc::new(Self {
                 external_members: config.kubernetes.external_members.clone(),
                 manager_token: ManagerToken::new(&config.directories.run, environment.clone()),
+                lease_lock: Arc::default(),
                 environment,
                 state: Mutex::default(),
             })

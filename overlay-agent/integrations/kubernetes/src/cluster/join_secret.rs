@@ -4,6 +4,9 @@
 //! All agents can read both objects, but writing requires the managers' token. A writer creates a
 //! missing object: Argo CD never applies a Lease, and deployment tools may delete the Secret.
 //!
+//! While an admission webhook refuses or delays the Secret's new content, the Lease has a copy of that
+//! content. Its key is derived from the old content, so only the Secret's readers can use it.
+//!
 //! The chart still contains the empty Secret, so that uninstalling deletes the join token.
 
 use std::{fmt::Debug, sync::Arc, time::Duration};
@@ -25,11 +28,13 @@ use kube::{
 };
 use overlay_api::SecretText;
 use overlay_config::HostPort;
-use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned};
+use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned, secret::Secret as Key};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::Instant;
+use zeroize::Zeroizing;
 
+use super::lease_annotations::Annotation;
 use crate::{
     api_request,
     context::Context,
@@ -101,8 +106,43 @@ impl JoinSecret {
         self.cluster != desired.cluster || self.incarnation > desired.incarnation
     }
 
+    /// Returns the values of [`KEYS`].
+    fn values(&self) -> Zeroizing<[String; 4]> {
+        let managers = Vec::from_iter(self.managers.iter().map(ToString::to_string));
+        Zeroizing::new([
+            self.cluster.clone(),
+            self.incarnation.to_string(),
+            self.token.expose().to_owned(),
+            managers.join(","),
+        ])
+    }
+
+    fn to_lines(&self) -> Zeroizing<String> {
+        Zeroizing::new(self.values().join("\n"))
+    }
+
+    /// Any change of the Secret changes this key, and thereby invalidates the copy in the Lease.
+    fn copy_key(&self) -> Key {
+        Annotation::JoinSecret.derive_key(self.to_lines().as_bytes())
+    }
+
+    /// Returns the content that replaces this one, if `lease` has a copy of it.
+    fn successor(&self, lease: &Lease) -> Option<Self> {
+        let content = Annotation::JoinSecret.open(lease, &self.copy_key())?;
+        let lines = str::from_utf8(&content).ok()?;
+        let field = |name: &str| {
+            lines
+                .split('\n')
+                .nth(KEYS.iter().position(|it| *it == name)?)
+        };
+        Self::from_fields(field).filter(|it| it.cluster == self.cluster)
+    }
+
     fn from_secret(secret: &Secret) -> Option<Self> {
-        let field = |name| str::from_utf8(&secret.data.as_ref()?.get(name)?.0).ok();
+        Self::from_fields(|name| str::from_utf8(&secret.data.as_ref()?.get(name)?.0).ok())
+    }
+
+    fn from_fields<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
         let managers = field("managers")?
             .split(',')
             .filter_map(|it| it.parse().ok());
@@ -123,8 +163,18 @@ pub(crate) struct JoinSecretStore {
 }
 
 impl JoinSecretStore {
-    /// Reads the join Secret. Returns `None` if it is empty or missing, and fails if it is foreign.
+    /// Like [`Self::read_stored_secret`], but prefers the newer copy in the Lease.
     pub(crate) async fn read_join_secret(&self, from: Consistency) -> Result<Option<JoinSecret>> {
+        let Some(stored) = self.read_stored_secret(from).await? else {
+            return Ok(None);
+        };
+        let lease = get::<Lease>(&self.context.client, from).await?;
+        let successor = lease.and_then(|it| stored.successor(&it));
+        Ok(Some(successor.unwrap_or(stored)))
+    }
+
+    /// Reads the join Secret. Returns `None` if it is empty or missing, and fails if it is foreign.
+    pub(crate) async fn read_stored_secret(&self, from: Consistency) -> Result<Option<JoinSecret>> {
         let secret = get_secret(&self.context.client, from).await?;
         Ok(secret.and_then(|it| JoinSecret::from_secret(&it.0)))
     }
@@ -137,7 +187,8 @@ impl JoinSecretStore {
         })
     }
 
-    /// Fails unless the managers' token may update the Secret and the Lease.
+    /// Fails unless the managers' token may publish a join token. An empty Secret provides no key for a
+    /// copy in the Lease.
     pub(crate) async fn check_writable(&self) -> Result<()> {
         let client = self.context.manager_client()?.client;
         let dry_run = PostParams {
@@ -145,18 +196,24 @@ impl JoinSecretStore {
             ..PostParams::default()
         };
         let (secret, lease) = (ensure_secret(&client).await?, ensure_lease(&client).await?);
-        let secrets = Api::<Secret>::default_namespaced(client.clone());
-        api_request(secrets.replace(OBJECT_NAME, &dry_run, &secret.0)).await?;
+        if JoinSecret::from_secret(&secret.0).is_none() {
+            let secrets = Api::<Secret>::default_namespaced(client.clone());
+            api_request(secrets.replace(OBJECT_NAME, &dry_run, &secret.0)).await?;
+        }
         let leases = Api::<Lease>::default_namespaced(client);
         api_request(leases.replace(OBJECT_NAME, &dry_run, &lease.0))
             .await
             .map(drop)
     }
 
-    pub(crate) async fn lease_revision(&self) -> Result<Option<String>> {
+    /// Returns the Lease's revision, and whether the Lease has a copy of the join Secret.
+    pub(crate) async fn lease_revision(&self) -> Result<(Option<String>, bool)> {
         let client = self.context.manager_client()?.client;
-        let lease = get::<Lease>(&client, Consistency::Latest).await?;
-        Ok(lease.and_then(|it| it.metadata.resource_version))
+        let lease = get::<Lease>(&client, Consistency::Latest)
+            .await?
+            .unwrap_or_default();
+        let has_copy = !Annotation::JoinSecret.text(&lease).is_empty();
+        Ok((lease.metadata.resource_version, has_copy))
     }
 
     pub(crate) async fn join_secret_creation_time(&self) -> Result<Option<Timestamp>> {
@@ -205,22 +262,46 @@ impl JoinSecretStore {
                 .as_ref()
                 .and_then(|it| it.holder_identity.as_ref());
             let is_free = holder.is_none_or(|it| *it == self.context.node_name) || is_expired;
-            Ok(is_free && self.write_lease(client, lease).await?)
+            Ok(is_free && self.write_lease(client, lease.into_inner()).await?)
         })
         .await
     }
 
-    /// Renews the Lease, which shows the other agents that the cluster has a leader.
-    pub(crate) async fn renew_lease(&self) -> Result<()> {
+    /// Renews the Lease, which shows the other agents that the cluster has a leader. If the Secret's
+    /// content `stored` is not `desired`, the Lease gets a copy of `desired`, provided that it already
+    /// has a copy or that `is_overdue` is set.
+    ///
+    /// Returns the copy that [overrules](JoinSecret::overrules) `desired`, if that prevents the renewal.
+    pub(crate) async fn renew_lease(
+        &self,
+        stored: Option<&JoinSecret>,
+        desired: &JoinSecret,
+        is_overdue: bool,
+    ) -> Result<Option<JoinSecret>> {
+        let _writing = self.context.admission.lease_lock.lock().await;
         self.as_writer(|client| async move {
-            let lease = ensure_lease(&client).await?;
-            self.write_lease(client, lease).await.map(drop)
+            let mut lease = ensure_lease(&client).await?.into_inner();
+            let copy = stored.and_then(|it| it.successor(&lease.0));
+            if copy.as_ref().is_some_and(|it| it.overrules(desired)) {
+                return Ok(copy);
+            }
+            match stored.filter(|it| *it != desired && (is_overdue || copy.is_some())) {
+                Some(stored) => {
+                    let (key, content) = (stored.copy_key(), desired.to_lines());
+                    Annotation::JoinSecret.set(&mut lease.0, &key, content.as_bytes())?;
+                }
+                None => Annotation::JoinSecret.remove(&mut lease.0),
+            }
+            self.write_lease(client, lease).await.map(|_| None)
         })
         .await
     }
 
-    async fn write_lease(&self, client: Client, lease: Owned<LeaseObject>) -> Result<bool> {
-        let LeaseObject(mut lease) = lease.into_inner();
+    async fn write_lease(
+        &self,
+        client: Client,
+        LeaseObject(mut lease): LeaseObject,
+    ) -> Result<bool> {
         lease.spec = Some(LeaseSpec {
             holder_identity: Some(self.context.node_name.clone()),
             lease_duration_seconds: LEASE_DURATION.as_secs().try_into().ok(),
@@ -270,14 +351,8 @@ async fn replace_secret(
     let data = secret.data.get_or_insert_default();
     data.retain(|key, _| !KEYS.contains(&key.as_str()));
     if let Some(content) = content {
-        let managers = Vec::from_iter(content.managers.iter().map(ToString::to_string));
-        let values = [
-            content.cluster.as_str(),
-            &content.incarnation.to_string(),
-            content.token.expose(),
-            &managers.join(","),
-        ];
-        let values = values.map(|it| ByteString(it.into()));
+        let values = content.values();
+        let values = values.iter().map(|it| ByteString(it.as_bytes().into()));
         data.extend(KEYS.map(str::to_owned).into_iter().zip(values));
     }
     let api = Api::<Secret>::default_namespaced(client);
@@ -302,7 +377,7 @@ async fn ensure_secret(client: &Client) -> Result<Owned<JoinSecretObject>> {
 }
 
 /// The Secret owns a new Lease, so that uninstalling the overlay deletes the Lease too.
-async fn ensure_lease(client: &Client) -> Result<Owned<LeaseObject>> {
+pub(super) async fn ensure_lease(client: &Client) -> Result<Owned<LeaseObject>> {
     let lease = match get(client, Consistency::Latest).await? {
         Some(lease) => lease,
         None => {
@@ -471,6 +546,21 @@ mod tests {
             );
             assert_eq!(server.writes(), []);
         }
+    }
+
+    #[test]
+    fn copy_in_the_lease_replaces_only_the_content_for_which_it_was_written() {
+        let content = |token: &str| JoinSecret {
+            token: token.to_owned().into(),
+            managers: vec!["192.0.2.1:7790".parse().unwrap()],
+            ..desired()
+        };
+        let (old, new, mut lease) = (content("old"), content("new"), Lease::default());
+        let set =
+            Annotation::JoinSecret.set(&mut lease, &old.copy_key(), new.to_lines().as_bytes());
+        set.unwrap();
+        assert_eq!(old.successor(&lease), Some(new));
+        assert_eq!(content("newer").successor(&lease), None);
     }
 
     #[test]

@@ -1,19 +1,15 @@
-//! Tasks that run only on the Raft leader: publishing the join Secret, saving the cluster state,
-//! creating the pod network, and storing its policy mode.
+//! Tasks that run only on the Raft leader: renewing the Lease, creating the pod network, and storing
+//! its policy mode.
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
-use overlay_api::{
-    network::NetworkCreate,
-    status::{Problem, Severity},
-};
+use overlay_api::network::NetworkCreate;
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
 use overlay_config::Kubernetes;
 use overlay_ebpf::abi::Vni;
 use overlay_handlers::agent::cluster::roster::MembershipState;
-use overlay_managers::saved::SaveError;
 use overlay_policy::pod_mode::{self, is_from_migration};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 use tokio::{
@@ -21,17 +17,28 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::join_secret::{JoinSecret, JoinSecretStore};
+use super::{
+    join_secret::{JoinSecret, JoinSecretStore},
+    secret_writes::{SecretWrites, name_exemption},
+};
 use crate::{
-    POLL_INTERVAL, ProblemError, context::Context, decisions::takeover::RENEW_INTERVAL,
-    network::pod_network, problem_error,
+    POLL_INTERVAL, context::Context, decisions::takeover::RENEW_INTERVAL,
+    kube_api::informer::Consistency, network::pod_network, problem_error,
 };
 
 /// Interval at which the leader reads the state of a migration from the ConfigMap.
 const MIGRATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The content of the Secret when this leader last checked it, and the time of that check.
-type Published = Option<(JoinSecret, Instant)>;
+/// The result of this leader's last renewal of the Lease.
+#[derive(Default)]
+struct Renewal {
+    /// The content that the join Secret should have, and the start of the renewal.
+    last: Option<(JoinSecret, Instant)>,
+    /// Whether the join Secret lacked that content.
+    is_secret_behind: bool,
+    /// Whether the join Secret named this node's cluster.
+    is_own_cluster: bool,
+}
 
 /// Maintains the join Secret and the pod network while this node is the leader.
 pub(crate) struct LeaderTasks {
@@ -47,7 +54,16 @@ pub(crate) struct LeaderTasks {
 
 impl LeaderTasks {
     pub(crate) async fn run_leader_tasks(&self) {
-        let mut published = None;
+        let writes = SecretWrites::default();
+        tokio::join!(
+            self.run_duties(&writes),
+            writes.write_join_secrets(&self.secret),
+            writes.save_states(&self.context),
+        );
+    }
+
+    async fn run_duties(&self, writes: &SecretWrites) {
+        let mut renewal = Renewal::default();
         let mut migration_checked = None;
         loop {
             let MembershipState::Member {
@@ -56,14 +72,20 @@ impl LeaderTasks {
                 ..
             } = self.context.agent.current.membership_state()
             else {
-                published = None;
+                renewal = Renewal::default();
                 self.context.agent.problems.set_problem("duties", None);
-                self.context.report("saved state", Ok(()));
+                // These requests only clear the reported problems.
+                writes.request_join_secret(None);
+                writes.request_save();
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
             let result = async {
-                self.sync_join_secret(cluster, &mut published).await?;
+                let renewed = self.renew_lease(cluster, &mut renewal, writes).await;
+                renewed.map_err(|error| name_exemption(&self.context, error))?;
+                if !renewal.is_own_cluster {
+                    return Ok(());
+                }
                 self.ensure_pod_network().await?;
                 self.sync_migration_mode(&mut migration_checked).await
             };
@@ -71,7 +93,13 @@ impl LeaderTasks {
         }
     }
 
-    async fn sync_join_secret(&self, cluster: ClusterId, published: &mut Published) -> Result<()> {
+    /// Also requests the writes of the Secrets.
+    async fn renew_lease(
+        &self,
+        cluster: ClusterId,
+        renewal: &mut Renewal,
+        writes: &SecretWrites,
+    ) -> Result<()> {
         let token = self.context.agent.api.token(Role::Worker).await?;
         let desired = JoinSecret {
             cluster: cluster.to_string(),
@@ -81,12 +109,15 @@ impl LeaderTasks {
         };
         let is_fresh =
             |(actual, at): &(_, Instant)| *actual == desired && at.elapsed() < RENEW_INTERVAL;
-        if published.as_ref().is_some_and(is_fresh) {
+        if renewal.last.as_ref().is_some_and(is_fresh) {
             return Ok(());
         }
-        let actual = self.secret.write_join_secret(&desired).await?;
-        let actual = actual.context("another client modified the Secret `overlay` concurrently")?;
-        if actual.cluster != desired.cluster {
+        let started = Instant::now();
+        let stored = self.secret.read_stored_secret(Consistency::Latest).await?;
+        if stored
+            .as_ref()
+            .is_some_and(|it| it.cluster != desired.cluster)
+        {
             // This node created a cluster but went down before writing the join Secret, and another
             // Node has created a second cluster since. Leave this node's cluster if it is still
             // empty.
@@ -103,8 +134,24 @@ impl LeaderTasks {
                 ),
             ));
         }
-        self.save_state().await?;
-        if actual != desired {
+        renewal.is_own_cluster = stored.is_some();
+        if renewal.is_own_cluster {
+            writes.request_save();
+        }
+        let is_behind = stored.as_ref() != Some(&desired);
+        let was_behind = std::mem::replace(&mut renewal.is_secret_behind, is_behind);
+        let mut is_overruled = stored.as_ref().is_some_and(|it| it.overrules(&desired));
+        // If the saved state is newer, the Lease must expire.
+        let is_superseded = self.context.agent.is_superseded();
+        if !is_overruled && !is_superseded {
+            let renewed = self
+                .secret
+                .renew_lease(stored.as_ref(), &desired, was_behind);
+            is_overruled = renewed.await?.is_some();
+        }
+        let may_write = is_behind && !is_overruled && (!is_superseded || stored.is_none());
+        writes.request_join_secret(may_write.then(|| desired.clone()));
+        if is_overruled {
             return Err(problem_error(
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
                 format_args!(
@@ -114,34 +161,8 @@ impl LeaderTasks {
                 ),
             ));
         }
-        self.secret.renew_lease().await?;
-        *published = Some((actual, Instant::now()));
-        Ok(())
-    }
-
-    /// Fails only if the saved state is newer, because the Lease must then expire.
-    async fn save_state(&self) -> Result<()> {
-        let Some(manager) = self.context.agent.manager() else {
-            return Ok(());
-        };
-        let saved = manager
-            .save_state(self.context.agent.save_mode(&manager))
-            .await;
-        let report = |severity, error: &SaveError| {
-            let problem =
-                Problem::of(ProblemCode::KUBERNETES_STATE_UNSAVED, error).with_severity(severity);
-            anyhow::Error::from(ProblemError(problem))
-        };
-        let result = match saved {
-            Err(error @ SaveError::Superseded) => return Err(report(Severity::Error, &error)),
-            // The next pass repeats the write.
-            Ok(()) | Err(SaveError::Conflict) => Ok(()),
-            Err(error @ (SaveError::Denied(_) | SaveError::TooLarge(_))) => {
-                Err(report(Severity::Warning, &error))
-            }
-            Err(error) => Err(report(Severity::Error, &error)),
-        };
-        self.context.report("saved state", result);
+        // The next pass shows whether the Secret has accepted the new content at once.
+        renewal.last = (was_behind || !is_behind).then_some((desired, started));
         Ok(())
     }
 

@@ -49,6 +49,9 @@ pub(crate) struct Membership {
     published: Informer<(String, u32)>,
     /// Set shortly before this host takes over. An attempt to reach the lost managers would delay that.
     pub(crate) is_takeover_pending: AtomicBool,
+    /// Whether the Lease has a copy of the join Secret, which can announce a takeover. Only the Nodes
+    /// that may be managers know this. The others follow once they have lost their managers.
+    pub(crate) is_secret_behind: AtomicBool,
 }
 
 impl Membership {
@@ -58,6 +61,7 @@ impl Membership {
             published: secret.watch_incarnation(),
             secret,
             is_takeover_pending: AtomicBool::new(false),
+            is_secret_behind: AtomicBool::new(false),
         }
     }
 
@@ -93,8 +97,11 @@ impl Membership {
             MembershipState::Evicted => self.context.leave().await,
             MembershipState::Member { cluster, .. } => {
                 sleep(RETRY_DELAY).await;
-                if self.is_behind(cluster) && !self.is_takeover_pending.load(Ordering::Relaxed) {
-                    return self.follow_takeover(&own, cluster).await;
+                if (self.is_behind(cluster) || self.is_secret_behind.load(Ordering::Relaxed))
+                    && !self.is_takeover_pending.load(Ordering::Relaxed)
+                    && let Some(secret) = self.find_takeover(cluster).await?
+                {
+                    return self.rejoin(&own, &secret).await;
                 }
                 if self.context.agent.has_lost_managers() {
                     return self.rediscover_managers(&own, cluster, lease).await;
@@ -174,17 +181,15 @@ impl Membership {
         both.is_some_and(|((id, published), own)| published > own && id == cluster.to_string())
     }
 
-    async fn follow_takeover(&self, own: &LocalKubernetesNode, cluster: ClusterId) -> Result<()> {
+    /// Returns the join Secret if it names a later incarnation of `cluster` than this node has.
+    async fn find_takeover(&self, cluster: ClusterId) -> Result<Option<JoinSecret>> {
         // The watch can be outdated for minutes after a restore of etcd.
         let secret = self.secret.read_join_secret(Consistency::Cached).await?;
         let is_later = |it: &JoinSecret| {
             it.cluster == cluster.to_string()
                 && Some(it.incarnation) > self.context.agent.incarnation()
         };
-        match secret.filter(is_later) {
-            Some(secret) => self.rejoin(own, &secret).await,
-            None => Ok(()),
-        }
+        Ok(secret.filter(is_later))
     }
 
     async fn rejoin(&self, own: &LocalKubernetesNode, secret: &JoinSecret) -> Result<()> {

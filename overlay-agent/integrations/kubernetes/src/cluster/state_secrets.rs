@@ -1,5 +1,5 @@
 //! Stores the [saved cluster state](overlay_managers::saved) in Secrets, which only the managers'
-//! token can read.
+//! token can read. The ledger is in an [annotation](super::lease_annotations) of the Lease.
 //!
 //! The chart does not contain these Secrets, so no deployment tool replaces or prunes them. The
 //! ConfigMap and the join Secret own them, so Kubernetes deletes them when both are uninstalled.
@@ -8,21 +8,28 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use k8s_openapi::{
     ByteString,
-    api::core::v1::{ConfigMap, Secret},
+    api::{
+        coordination::v1::Lease,
+        core::v1::{ConfigMap, Secret},
+    },
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 use kube::{
     Api, Client, Resource as _,
-    api::{Patch, PatchParams},
+    api::{Patch, PatchParams, PostParams},
 };
 use overlay_cluster::replicated::saved::Head;
 use overlay_managers::saved::{Object, ObjectStore, Revision, SaveError, StoreFuture};
-use overlay_primitives::{diagnostic::Message, ownership::Owned};
+use overlay_primitives::{diagnostic::Message, ownership::Owned, secret::Secret as Key};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
-use super::{admission::Admission, join_secret::OBJECT_NAME};
+use super::{
+    admission::Admission,
+    join_secret::{OBJECT_NAME, ensure_lease},
+    lease_annotations::Annotation,
+};
 use crate::kube_api::{
     informer::root_cause,
     ownership::{
@@ -33,8 +40,12 @@ use crate::kube_api::{
 /// The name of the head. The chunks have a number as a suffix. The chart's Role lists all names.
 const HEAD_NAME: &str = "overlay-state";
 const DATA_KEY: &str = "state";
-/// The leader commits nothing during a request, so the timeout is short.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The head's data key that holds the key of the ledger.
+const LEDGER_KEY: &str = "ledger-key";
+/// The leader commits nothing during a read, so the timeout is short.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The API server gives admission webhooks up to 34 seconds, and then reports the cause.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(40);
 /// One snapshot needs the owners for several Secrets.
 const OWNER_CACHE_TIME: Duration = Duration::from_secs(10);
 
@@ -46,6 +57,9 @@ pub struct StateSecrets {
     proofs: Mutex<BTreeMap<Object, Owned<StateSecret>>>,
     /// The chunks that the head listed when it was last read.
     listed: Mutex<Vec<Object>>,
+    /// The key of the ledger, from the last read of the head. Each write of the head stores it.
+    ledger_key: Mutex<Key>,
+    lease_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 fn name_of(object: Object) -> String {
@@ -57,10 +71,10 @@ fn name_of(object: Object) -> String {
 
 fn unavailable(reason: &dyn fmt::Display) -> SaveError {
     let message = format!("cannot access the saved cluster state in the Kubernetes API ({reason})");
-    SaveError::Unavailable(Message::from(message).with_remedy(
-        "check the API server and the ovl-manager pod on the leader's Node; until then, no Node joins \
-         or gets more addresses",
-    ))
+    SaveError::Unavailable(
+        Message::from(message)
+            .with_remedy("check the API server and the ovl-manager pod on the leader's Node"),
+    )
 }
 
 fn denied(reason: &str) -> SaveError {
@@ -70,22 +84,40 @@ fn denied(reason: &str) -> SaveError {
     ))
 }
 
+async fn request<T>(read: impl Future<Output = kube::Result<T>>) -> Result<Option<T>, SaveError> {
+    request_within(READ_TIMEOUT, read).await
+}
+
 /// Returns `None` if the object does not exist, or if its revision has changed.
-async fn request<T>(
+async fn request_within<T>(
+    limit: Duration,
     request: impl Future<Output = kube::Result<T>>,
 ) -> Result<Option<T>, SaveError> {
-    match timeout(REQUEST_TIMEOUT, request).await {
+    match timeout(limit, request).await {
         Ok(Ok(response)) => Ok(Some(response)),
         Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => Ok(None),
         Ok(Err(kube::Error::Api(status))) if status.is_forbidden() => Err(denied(&status.message)),
+        Ok(Err(kube::Error::Api(status))) => Err(unavailable(&status.message)),
         Ok(Err(error)) => Err(unavailable(&root_cause(&error))),
         Err(elapsed) => Err(unavailable(&elapsed)),
     }
 }
 
+/// Returns the key of the ledger. A head of release 0.7 has none, and a webhook may prevent its addition,
+/// so the key is then derived from the head, which contains the key of the snapshot.
+fn ledger_key(stored: Option<&ByteString>, head: &[u8]) -> Option<Key> {
+    let stored = stored.and_then(|it| it.0.as_slice().try_into().ok());
+    stored.map(Key::new).or_else(|| {
+        let has_secret = Head::decode(head).is_ok_and(|it| it.snapshot.is_some());
+        has_secret.then(|| Annotation::Ledger.derive_key(head))
+    })
+}
+
 impl StateSecrets {
     pub fn new(admission: Arc<Admission>) -> Self {
         Self {
+            lease_lock: admission.lease_lock.clone(),
+            ledger_key: Mutex::new(Key::random(&mut rand::rng())),
             connect: Box::new(move || admission.manager_token.client()),
             owners: Mutex::default(),
             proofs: Mutex::default(),
@@ -181,7 +213,9 @@ impl StateSecrets {
             ..Secret::default()
         });
         let parameters = PatchParams::apply(FIELD_MANAGER).force();
-        let applied = request(self.secrets()?.patch_metadata(&name, &parameters, &patch)).await?;
+        let secrets = self.secrets()?;
+        let applied = secrets.patch_metadata(&name, &parameters, &patch);
+        let applied = request_within(WRITE_TIMEOUT, applied).await?;
         let proof = applied.and_then(|it| self.check(object, it.metadata, None));
         proof.ok_or(SaveError::Conflict)
     }
@@ -193,20 +227,24 @@ impl StateSecrets {
         content: &[u8],
     ) -> Result<Revision, SaveError> {
         let name = secret.0.name.as_deref().unwrap_or_default();
+        let mut data = BTreeMap::from([(DATA_KEY.into(), ByteString(content.into()))]);
+        if name == HEAD_NAME {
+            let key = self.ledger_key.lock().expose().to_vec();
+            data.insert(LEDGER_KEY.into(), ByteString(key));
+        }
         let patch = Patch::Merge(Secret {
             metadata: ObjectMeta {
                 uid: secret.0.uid.clone(),
                 resource_version: Some(expected.into()),
                 ..ObjectMeta::default()
             },
-            data: Some(BTreeMap::from([(
-                DATA_KEY.into(),
-                ByteString(content.into()),
-            )])),
+            data: Some(data),
             ..Secret::default()
         });
         let parameters = PatchParams::default();
-        let patched = request(self.secrets()?.patch_metadata(name, &parameters, &patch)).await?;
+        let secrets = self.secrets()?;
+        let patched = secrets.patch_metadata(name, &parameters, &patch);
+        let patched = request_within(WRITE_TIMEOUT, patched).await?;
         patched
             .and_then(|it| it.metadata.resource_version)
             .ok_or(SaveError::Conflict)
@@ -241,9 +279,14 @@ impl ObjectStore for StateSecrets {
         Box::pin(async move {
             let found = request(self.secrets()?.get(&name_of(object))).await?;
             Ok(found.and_then(|secret| {
-                let content = secret.data.and_then(|mut it| it.remove(DATA_KEY));
-                let content = Zeroizing::new(content.unwrap_or_default().0);
+                let mut data = secret.data.unwrap_or_default();
+                let content = Zeroizing::new(data.remove(DATA_KEY).unwrap_or_default().0);
                 let proof = self.check(object, secret.metadata, Some(content.as_slice()))?;
+                if object == Object::Head
+                    && let Some(key) = ledger_key(data.get(LEDGER_KEY), &content)
+                {
+                    *self.ledger_key.lock() = key;
+                }
                 Some((proof.0.resource_version.clone()?, content))
             }))
         })
@@ -262,6 +305,42 @@ impl ObjectStore for StateSecrets {
                 None => self.find(object).await?.ok_or(SaveError::Conflict)?,
             };
             self.set_content(&secret, expected, content).await
+        })
+    }
+
+    /// The revision is the annotation itself, because each renewal changes that of the Lease.
+    fn read_ledger(&self) -> StoreFuture<'_, (Revision, Vec<u8>)> {
+        Box::pin(async move {
+            let leases = Api::<Lease>::default_namespaced(self.client()?);
+            let lease = request(leases.get(OBJECT_NAME)).await?.unwrap_or_default();
+            let content = Annotation::Ledger.open(&lease, &self.ledger_key.lock());
+            let revision = Annotation::Ledger.text(&lease).to_owned();
+            Ok((revision, content.unwrap_or_default().to_vec()))
+        })
+    }
+
+    fn write_ledger<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()> {
+        Box::pin(async move {
+            let (client, key) = (self.client()?, self.ledger_key.lock().clone());
+            let _writing = self.lease_lock.lock().await;
+            let lease = ensure_lease(&client).await;
+            let mut lease = lease.map_err(|error| unavailable(&error))?.into_inner().0;
+            if Annotation::Ledger.text(&lease) != expected {
+                return Err(SaveError::Conflict);
+            }
+            if content.is_empty() {
+                Annotation::Ledger.remove(&mut lease);
+            } else {
+                let sealed = Annotation::Ledger.set(&mut lease, &key, content);
+                sealed.map_err(|error| unavailable(&error))?;
+            }
+            let (leases, parameters) = (
+                Api::<Lease>::default_namespaced(client),
+                PostParams::default(),
+            );
+            let written = leases.replace(OBJECT_NAME, &parameters, &lease);
+            let written = request_within(WRITE_TIMEOUT, written).await?;
+            written.map(drop).ok_or(SaveError::Conflict)
         })
     }
 }
@@ -299,6 +378,8 @@ mod tests {
         let server = FakeApi::new(secrets.chain([("configmaps", settings)]));
         let client = server.client();
         let store = StateSecrets {
+            lease_lock: Arc::default(),
+            ledger_key: Mutex::new(Key::random(&mut rand::rng())),
             connect: Box::new(move || Ok(Some(client.clone()))),
             owners: Mutex::default(),
             proofs: Mutex::default(),
@@ -368,6 +449,22 @@ mod tests {
             let found = store.read(Object::Chunk(number)).await.unwrap();
             assert_eq!(found.is_some(), is_ours, "chunk {number}");
         }
+    }
+
+    #[tokio::test]
+    async fn head_of_release_0_7_keeps_its_derived_ledger_key_when_it_changes() {
+        let old = head(Some(Snapshot {
+            is_in_second_bank: false,
+            len: 1,
+            key: BackupKey::generate(&mut rand::rng()),
+        }));
+        let (server, store) = start(json!({}), Some(old.as_slice()));
+        store.read(Object::Head).await.unwrap();
+        store.write(Object::Head, "7", b"new").await.unwrap();
+        let written: Secret = serde_json::from_value(server.writes().remove(0).1).unwrap();
+        let stored = ledger_key(written.data.unwrap().get(LEDGER_KEY), b"new");
+        assert!(stored.is_some() && stored == ledger_key(None, &old));
+        assert_eq!(ledger_key(None, &head(None)), None);
     }
 
     #[tokio::test]

@@ -6,7 +6,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use anyhow::{Context as _, Result};
 use k8s_openapi::jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 use overlay_api::ProblemCode;
-use overlay_cluster::identity::certificate::CLOCK_TOLERANCE;
+use overlay_cluster::{identity::certificate::CLOCK_TOLERANCE, replicated::view::ViewVersion};
 use overlay_handlers::agent::{
     cluster::roster::MembershipState,
     recovery::takeover::{NewMember, TakeoverOutcome},
@@ -15,7 +15,7 @@ use overlay_managers::saved::{Revision, SaveError, SavedState};
 use overlay_primitives::diagnostic::REMEDY;
 use tokio::time::sleep;
 
-use super::membership::Membership;
+use super::{membership::Membership, secret_writes::name_exemption};
 use crate::{
     api_request,
     decisions::takeover::{InactivityTimer, ManagerContact, SUSPICION_DELAY},
@@ -36,8 +36,8 @@ struct LeaderWatch {
     inactivity: InactivityTimer<(Option<Revision>, Revision)>,
     /// Whether the last request has found the Lease unchanged.
     is_inactive: bool,
-    /// The revision of the saved state at this Node's last failed takeover.
-    failed_at: Option<Revision>,
+    /// The version of the saved state at this Node's last failed takeover.
+    failed_at: Option<ViewVersion>,
 }
 
 impl Membership {
@@ -49,6 +49,7 @@ impl Membership {
                 !matches!(result, Ok(false)) && watch.is_inactive,
                 Ordering::Relaxed,
             );
+            let result = result.map_err(|error| name_exemption(&self.context, error));
             self.context.report("takeover", result.map(drop));
             sleep(POLL_INTERVAL).await;
         }
@@ -63,6 +64,7 @@ impl Membership {
         let own = own.filter(|_| self.context.admission.manager_token.exists());
         let Some((own, contact)) = own.zip(self.contact()) else {
             *watch = LeaderWatch::default();
+            self.is_secret_behind.store(false, Ordering::Relaxed);
             return Ok(false);
         };
         let is_recent = (watch.lease.as_ref()).is_some_and(|(_, at)| at.elapsed() < IDLE_INTERVAL);
@@ -78,10 +80,16 @@ impl Membership {
         let inactivity = watch
             .inactivity
             .observe((lease, saved.revision.clone()), self.context.now());
-        let has_changed_head = (watch.failed_at.as_ref()).is_some_and(|it| *it != saved.revision);
-        if inactivity >= contact.takeover_delay(has_changed_head) {
-            watch.failed_at = Some(saved.revision.clone());
-            self.take_over(&own, saved).await?;
+        let has_fenced = watch.failed_at.is_some_and(|it| it != saved.version());
+        if inactivity >= contact.takeover_delay(has_fenced) {
+            watch.failed_at = Some(saved.version());
+            if let Err(error) = self.take_over(&own, saved).await {
+                // This Node's own fence changes the Lease, but is no sign of a leader.
+                if let Ok((lease, _)) = self.secret.lease_revision().await {
+                    watch.lease = Some((lease, tokio::time::Instant::now()));
+                }
+                return Err(error);
+            }
             *watch = LeaderWatch::default();
         }
         Ok(inactivity >= SUSPICION_DELAY)
@@ -108,7 +116,8 @@ impl Membership {
         watch: &mut LeaderWatch,
     ) -> Result<Option<(Option<Revision>, SavedState)>> {
         watch.is_inactive = false;
-        let lease = self.secret.lease_revision().await?;
+        let (lease, has_copy) = self.secret.lease_revision().await?;
+        self.is_secret_behind.store(has_copy, Ordering::Relaxed);
         let previous = watch
             .lease
             .replace((lease.clone(), tokio::time::Instant::now()));
@@ -129,7 +138,7 @@ impl Membership {
         let Some(saved) = saved else {
             return Ok(None);
         };
-        let secret = self.secret.read_join_secret(Consistency::Latest).await?;
+        let secret = self.secret.read_stored_secret(Consistency::Latest).await?;
         let is_foreign = secret.is_some_and(|it| it.cluster != saved.head.cluster.to_string());
         Ok((!is_foreign).then_some(saved))
     }
@@ -156,7 +165,7 @@ impl Membership {
         match self
             .saved_state()
             .await?
-            .filter(|it| it.head.version.incarnation == incarnation)
+            .filter(|it| it.version().incarnation == incarnation)
         {
             Some(saved) => self.take_over(own, saved).await,
             None => Ok(()),

@@ -11,6 +11,7 @@ use overlay_cluster::{
     },
     member_list::JoinCandidate,
     replicated::{
+        ledger::has_old_manager,
         recovery::{Activation, Recovery, RecoveryError, RecoveryPlan, RecoverySource},
         state::LogState,
         view::ClusterView,
@@ -71,6 +72,7 @@ impl NodeLifecycle {
         &self,
         request: RecoveryRequest<'_>,
     ) -> Result<Arc<NodeRuntime>, RecoveryFailure> {
+        let needs_head = request.state.cluster().is_some_and(has_old_manager);
         let recovery = Recovery {
             source: request.source,
             state: request.state,
@@ -104,7 +106,7 @@ impl NodeLifecycle {
         if let Activation::Fence(incarnation) = activation {
             let missing = || errors::internal(&"a takeover needs the saved state");
             let (saved, store) = request.saved.ok_or_else(missing)?;
-            takeover::fence(saved, store, incarnation).await?;
+            takeover::fence(saved, store, incarnation, &state, needs_head).await?;
         }
         let start = |key| match activation {
             Activation::Commit(basis) => ManagerStart::Restore(Box::new(state), basis, key),

@@ -9,7 +9,12 @@ use overlay_cluster::{
     member::MemberKey,
     member_list::JoinCandidate,
     names::{Labels, NodeName},
-    replicated::{recovery::RecoverySource, state::LogState, view::ClusterView},
+    replicated::{
+        ledger::Entry,
+        recovery::{RecoverySource, replay_ledger},
+        state::LogState,
+        view::ClusterView,
+    },
 };
 use overlay_managers::saved::{ObjectStore, SaveError, SavedState};
 use overlay_node_runtime::api_errors as errors;
@@ -20,6 +25,7 @@ use crate::agent::{
     Agent,
     cluster::membership::load_or_create_key,
     node::{current_node::HostState, host_addresses, lifecycle::NodeLifecycle},
+    system::rng,
 };
 
 /// The identity with which a host that is not a member joins.
@@ -70,7 +76,12 @@ impl NodeLifecycle {
         };
         let view = view.as_deref();
         self.check_may_take_over(&saved, view)?;
-        let state = self.newest_state(store, &saved).await?;
+        let mut state = self.newest_state(store, &saved).await?;
+        if let Some(ledger) = &saved.ledger.content {
+            for error in replay_ledger(&mut state, ledger, &mut rng()?) {
+                tracing::warn!(%error, "the takeover loses a change that was not saved");
+            }
+        }
         let key = match &before {
             Some(before) => before.key.clone(),
             None => load_or_create_key(&self.files())?,
@@ -81,7 +92,7 @@ impl NodeLifecycle {
         }
 
         let host = self.candidate(&key, view, new).await?;
-        let head = saved.head.version;
+        let head = saved.version();
         let recovery = RecoveryRequest {
             source: RecoverySource::Saved { head },
             saved: Some((saved, store)),
@@ -189,8 +200,14 @@ pub(super) async fn fence(
     saved: SavedState,
     store: &dyn ObjectStore,
     incarnation: u32,
+    planned: &LogState,
+    needs_head: bool,
 ) -> Result<(), RecoveryFailure> {
-    match saved.fence(store, incarnation).await {
+    let entries = planned
+        .cluster()
+        .map(Entry::for_takeover)
+        .unwrap_or_default();
+    match saved.fence(store, incarnation, entries, needs_head).await {
         Err(SaveError::Conflict) => return Err(RecoveryFailure::Preempted),
         fenced => fenced.map_err(|error| ApiError::from_error(Code::Unavailable, &error))?,
     }

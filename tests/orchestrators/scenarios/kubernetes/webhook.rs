@@ -1,0 +1,75 @@
+//! Tests that the pod network needs no admission webhook, whose pod may be waiting for that network.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::{
+    api::{NAMESPACE, REFUSAL, Webhook},
+    world::{Operation::*, World},
+};
+use crate::{request::text, simulation::Simulation};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn lease(world: &World) -> Result<Value> {
+    let line = format!("GET /apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases/overlay");
+    world.server.call(&line, Value::Null)
+}
+
+/// Waits until the leader on host 2 warns of `cause`, and names the exemption.
+fn wait_for_warning(world: &World, cause: &str) -> Result<()> {
+    world.wait_until(TIMEOUT, || {
+        let problems = world.simulation.status(2)?["problems"].take();
+        let is_expected = |it: &Value| {
+            it["code"] == "kubernetes_state_unsaved"
+                && it["severity"] == "warning"
+                && text(&it["message"]).contains(cause)
+                && text(&it["remedy"]).contains("exempt the namespace overlay-system")
+        };
+        let mut all = problems.as_array().into_iter().flatten();
+        ensure!(all.any(is_expected), "{problems}");
+        Ok(())
+    })
+}
+
+#[test]
+fn nodes_join_and_a_takeover_loses_nothing_while_a_webhook_blocks_secrets() -> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::install(simulation, &[2, 3], Some(2))?;
+        let set_webhook = |world: &World, to| world.server.0.send_modify(|it| it.webhook = to);
+
+        // The eviction replaces the join token, which the Secret then lacks.
+        set_webhook(&world, Webhook::FailsClosed);
+        world.apply(EvictWhileOff(3))?;
+        world.wait_for_members(2, "2m")?;
+        world.step(&[Add(4)])?;
+        wait_for_warning(&world, REFUSAL)?;
+
+        // No witness of the eviction or of host 4's block takes part in the takeover.
+        let index = |world: &World| -> Result<Value> {
+            let nodes = world.simulation.nodes(2)?;
+            let name = &world.simulation.hosts[&4].name;
+            let found = nodes.iter().find(|it| it["name"] == *name);
+            Ok(found.map(|it| it["index"].clone()).unwrap_or_default())
+        };
+        let before = index(&world)?;
+        world.step(&[Partition(4), PowerOff(2), Reimage(2), Return(3)])?;
+        ensure!(before.is_number() && index(&world)? == before);
+        world.step(&[Heal(4)])?;
+
+        set_webhook(&world, Webhook::FailsOpen);
+        world.step(&[EvictWhileOff(3), Add(3)])?;
+        wait_for_warning(&world, "takes more than")?;
+
+        set_webhook(&world, Webhook::Allows);
+        world.wait_until(TIMEOUT, || {
+            let (lease, status) = (lease(&world)?, world.simulation.status(2)?);
+            let annotations = lease["metadata"]["annotations"].as_object();
+            ensure!(annotations.is_none_or(|it| it.is_empty()), "{lease}");
+            ensure!(!status.to_string().contains("exempt"), "{status}");
+            Ok(())
+        })
+    })
+}
