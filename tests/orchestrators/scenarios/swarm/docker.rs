@@ -22,6 +22,8 @@ pub struct Daemon {
     pub networks: BTreeMap<String, Value>,
     /// The number of tasks that the daemon rejects before it has created their volumes.
     pub early_rejections: u32,
+    /// Whether the daemon never finishes preparing a task.
+    pub is_stalled: bool,
     pub events: EventLog,
     /// The `--advertise-addr`, if it is not the host's own address.
     pub advertised: Option<String>,
@@ -320,6 +322,9 @@ impl Docker {
         let Some(daemon) = node.and_then(|it| self.daemons.get_mut(&it.host)) else {
             return json!({"State": "pending"});
         };
+        if daemon.is_stalled {
+            return json!({"State": "preparing"});
+        }
         if let Some(left) = daemon.early_rejections.checked_sub(1) {
             daemon.early_rejections = left;
             return json!({"State": "rejected", "Err": "cannot create a swarm scoped network when swarm is not active"});

@@ -1,5 +1,6 @@
 //! Tests a cluster that follows a swarm, with only Docker's operations after `overlay init --swarm`.
 
+mod clean_ups;
 mod docker;
 mod event_log;
 mod events;
@@ -166,9 +167,15 @@ fn invitation_is_repeated_if_its_task_fails_before_the_volume_exists() -> Result
     Simulation::run(|simulation| {
         let mut world = World::set_up(simulation, &[1, 2])?;
         world.step(&[], "1m 2")?;
-        world.step(
-            &[Reinstall(3), RejectNextTask(3), RejectNextTask(3), Join(3)],
-            "1m 2 3",
-        )
+        [Reinstall(3), RejectNextTask(3), Join(3)]
+            .into_iter()
+            .try_for_each(|it| world.apply(it))?;
+        // An invitation that counts as delivered is repeated only after 15 seconds.
+        let simulation = &*world.simulation;
+        simulation.wait_until(Duration::from_secs(14), || {
+            ensure!(simulation.nodes(1)?.len() == 3);
+            Ok(())
+        })?;
+        world.step(&[], "1m 2 3")
     })
 }

@@ -14,7 +14,6 @@ use crate::{
 };
 
 pub const NETWORK: &str = "payroll";
-/// This limit is shorter than the five minutes after which a manager repeats an invitation.
 pub const SETTLE_TIME: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, Copy)]
@@ -198,6 +197,18 @@ impl<'a> World<'a> {
             docker.notify_managers();
         });
         Ok(())
+    }
+
+    /// Reinstalls the only host, and waits until it has restored the cluster from the swarm.
+    pub fn restore_only_host(&mut self, host: u8) -> Result<()> {
+        self.apply(Operation::PowerOff(host))?;
+        self.apply(Operation::Reinstall(host))?;
+        self.apply(Operation::ForceNewCluster(host))?;
+        let simulation = &*self.simulation;
+        simulation.wait_until(SETTLE_TIME, || {
+            simulation.check_members(host, &format!("{host}m"))?;
+            simulation.check_agreement(&self.cluster, &[])
+        })
     }
 
     /// Applies `operations` without a pause. Then waits until the running hosts list `members`, as in

@@ -114,6 +114,7 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
         ensure!(docker(&world.hosts, 1, "volume ls -q", &[])?.contains("ovl-message-"));
         Ok(())
     })?;
+    ignore_host(&mut world)?;
     remove.check(&uninstall(&world, remove.host()?, &remove.line)?)?;
     check_ignored_host_runs_docker(&mut world)?;
     world.cluster.overlay(2, &["leave", "--swarm"])?;
@@ -126,25 +127,29 @@ fn only_nodes_of_the_swarm_join_and_roles_follow() -> Result<()> {
     Ok(())
 }
 
-/// Labels node 1 as the manual does, and restarts its Docker daemon without the overlay.
-fn check_ignored_host_runs_docker(world: &mut World) -> Result<()> {
+/// Labels node 1 as the manual does, and waits for the end of its invitations.
+fn ignore_host(world: &mut World) -> Result<()> {
     let mut page = Page::read("swarm.md");
     page.replace("node-2", "node-1")?;
     page.replace("node-1#", "node-2#")?;
     let steps = page.steps("The overlay follows the swarm")?;
     world.run(steps.last().context("no command")?)?;
+    eventually(SETTLE_TIMEOUT, || {
+        let invitations = world.manage("service ls -q")?;
+        ensure!(invitations.is_empty(), "{invitations}");
+        Ok(())
+    })
+}
+
+/// Restarts the Docker daemon of node 1 without the overlay.
+fn check_ignored_host_runs_docker(world: &mut World) -> Result<()> {
     world.hosts.stop(1)?;
     world.hosts.start(1, &[])?;
     let plugins = docker(&world.hosts, 1, "plugin ls -q", &[])?;
     ensure!(plugins.is_empty(), "{plugins}");
     let host = world.cluster.address(1)?.to_string();
     let ping = "run --rm --network=bridge box ping -c1 -W10";
-    docker(&world.hosts, 1, ping, &[&host])?;
-    eventually(SETTLE_TIMEOUT, || {
-        let invitations = world.manage("service ls -q")?;
-        ensure!(invitations.is_empty(), "{invitations}");
-        Ok(())
-    })
+    docker(&world.hosts, 1, ping, &[&host]).map(drop)
 }
 
 /// Runs the `overlay uninstall` in `line` with a root directory that contains only the host's `/run`.

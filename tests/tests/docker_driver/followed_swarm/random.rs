@@ -13,11 +13,11 @@ const STEPS: u32 = 10;
 /// Lists the series of operations that leave the swarm with a working manager.
 fn choices(world: &World, unusable: &[u32]) -> Vec<Vec<Operation>> {
     use Operation::{
-        Destroy, ForceNewCluster, Join, Readopt, Recreate, Reinstall, Remove, RestartAgent,
-        RotateSwarmToken, SetRole,
+        Destroy, ForceNewCluster, Join, Readopt, Recreate, Reinstall, Remove, RemoveConfigs,
+        RestartAgent, RotateSwarmToken, SetRole,
     };
     let managers = Vec::from_iter(world.managers());
-    let mut choices = vec![vec![RotateSwarmToken]];
+    let mut choices = vec![vec![RotateSwarmToken], vec![RemoveConfigs]];
     choices.extend(managers.iter().map(|it| vec![Readopt(*it)]));
     for node in (1..=HOSTS).filter(|it| !unusable.contains(it)) {
         let Some(role) = world.roles.get(&node) else {

@@ -46,6 +46,8 @@ pub enum Operation {
     Reinstall(u32),
     RestartAgent(u32),
     RotateSwarmToken,
+    /// Removes all configs, as a clean-up job does.
+    RemoveConfigs,
     /// Returns to manual membership on this manager, and lets the swarm adopt the cluster again.
     Readopt(u32),
     /// Dissolves the swarm, and creates another one on this host.
@@ -223,6 +225,26 @@ impl World {
                     let after = self
                         .manage("config ls -q --filter name=ovl-state --filter name=ovl-cluster")?;
                     ensure!(after.lines().all(|it| !before.contains(it)), "{after}");
+                    Ok(())
+                })?;
+            }
+            Operation::RemoveConfigs => {
+                // The agent may replace a config between the two commands.
+                eventually(SWARM_TIMEOUT, || {
+                    let configs = self.manage("config ls -q")?;
+                    docker(
+                        &self.hosts,
+                        self.manager()?,
+                        "config rm",
+                        &Vec::from_iter(configs.lines()),
+                    )
+                })?;
+                eventually(SWARM_TIMEOUT, || {
+                    let names = self.manage("config ls")?;
+                    ensure!(
+                        names.contains("ovl-state-") && names.contains("ovl-cluster-"),
+                        "{names}"
+                    );
                     Ok(())
                 })?;
             }

@@ -24,8 +24,11 @@ use crate::{Driver, client::DockerClient};
 /// How long a member may be unreachable before its node gets an invitation. Its host may have lost
 /// its state or its managers.
 const INVITATION_DELAY: Duration = Duration::from_secs(8);
-/// Interval between equal invitations. `docker volume prune --all` can remove one.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+/// Interval between equal invitations. `docker volume prune --all` can remove one, and a manager
+/// cannot list another node's volumes.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval for a running member after a restore, which reads an invitation immediately.
+const MEMBER_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// The delays after failed deliveries to one node.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
 const MAX_CONCURRENT_INVITATIONS: usize = 32;
@@ -34,7 +37,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum interval between two backups, which grows with their size.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const SAVED_BYTES_PER_SECOND: u64 = 10_000;
-/// The interval after which an unchanged state is saved again, in case a user has removed it.
+/// Interval between the checks that Docker still lists the backup. The listing contains its data.
+const BACKUP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval after which a backup is replaced although the view has not changed.
 const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 pub struct Coordinator {
@@ -50,8 +55,11 @@ pub struct Coordinator {
 struct InvitedNode {
     /// The name of the last invitation. A different one is sent without a delay.
     last: Option<String>,
-    /// When the same invitation is sent next.
+    /// When the invitation is sent next, unless it has arrived.
     due: Instant,
+    delivered_at: Option<Instant>,
+    /// The number of running deliveries. Equal ones would remove each other's service.
+    in_flight: usize,
     backoff: Backoff,
 }
 
@@ -59,6 +67,7 @@ struct Saved {
     /// `None` if the swarm must hold no backup.
     content: Option<(ViewVersion, KeyId)>,
     at: Instant,
+    checked_at: Instant,
     pause: Duration,
 }
 
@@ -187,17 +196,24 @@ impl Coordinator {
     ) -> bool {
         let (now, bound) = (Instant::now(), cluster.bound_nodes());
         while let Some(Ok((node, result))) = self.deliveries.try_join_next() {
-            match (result, self.invited.get_mut(&node)) {
-                (Ok(()), Some(invited)) => invited.backoff.reset(),
-                (Err(error), Some(invited)) => {
+            let Some(invited) = self.invited.get_mut(&node) else {
+                continue;
+            };
+            invited.in_flight = invited.in_flight.saturating_sub(1);
+            invited.delivered_at = result.is_ok().then_some(now);
+            match result {
+                Ok(()) => invited.backoff.reset(),
+                Err(error) => {
                     tracing::warn!(node, "failed to invite a node of the swarm: {error:#}");
                     invited.due = now + invited.backoff.next_delay();
                 }
-                (_, None) => {}
             }
         }
         let mut before = std::mem::take(&mut self.invited);
-        for node in plan::expected_nodes(swarm).filter(|it| !it.is_manager) {
+        let mut nodes = Vec::from_iter(plan::expected_nodes(swarm).filter(|it| !it.is_manager));
+        // Repeated invitations must not keep the deliveries from the nodes that have waited longer.
+        nodes.sort_by_key(|node| before.get(&node.id).map(|it| it.delivered_at));
+        for node in nodes {
             let delay = match bound.get(node.id.as_str()) {
                 Some(true) if !is_restoring => continue,
                 Some(false) if !is_restoring => INVITATION_DELAY,
@@ -206,17 +222,25 @@ impl Coordinator {
             let mut invited = before.remove(&node.id).unwrap_or(InvitedNode {
                 last: None,
                 due: now + delay,
+                delivered_at: None,
+                in_flight: 0,
                 backoff: RETRY_BACKOFF,
             });
             let invitation = directory.invitation(&swarm.key, &node.id);
             let message = Message::new(&node.id, Content::Invitation(invitation));
-            let is_due = invited.due <= now
+            let interval = match bound.get(node.id.as_str()) {
+                Some(true) => MEMBER_REPEAT_INTERVAL,
+                _ => REPEAT_INTERVAL,
+            };
+            let due = invited.delivered_at.map_or(invited.due, |at| at + interval);
+            let is_due = (due <= now && invited.in_flight == 0)
                 || invited
                     .last
                     .as_ref()
                     .is_some_and(|it| *it != message.name());
             if is_due && self.deliveries.len() < MAX_CONCURRENT_INVITATIONS {
-                (invited.last, invited.due) = (Some(message.name()), now + REPEAT_INTERVAL);
+                invited.last = Some(message.name());
+                invited.in_flight += 1;
                 let docker = driver.docker.clone();
                 self.deliveries.spawn(async move {
                     let result = message.send(&docker).await;
@@ -225,11 +249,21 @@ impl Coordinator {
             }
             self.invited.insert(node.id.clone(), invited);
         }
-        !self.deliveries.is_empty()
-            || self
-                .invited
-                .values()
-                .any(|it| it.due <= now + INVITATION_DELAY)
+        !self.deliveries.is_empty() || self.invited.values().any(|it| it.last.is_none())
+    }
+
+    /// Forgets the last backup if the swarm no longer has a complete one.
+    async fn check_backup(&mut self, driver: &Driver, swarm: &Swarm) -> Result<()> {
+        if let Some(saved) = &mut self.saved
+            && saved.content.is_some()
+            && saved.checked_at.elapsed() >= BACKUP_CHECK_INTERVAL
+        {
+            match records::read::<SavedState>(&driver.docker, &swarm.key).await? {
+                Some(_) => saved.checked_at = Instant::now(),
+                None => self.saved = None,
+            }
+        }
+        Ok(())
     }
 
     /// Updates the swarm's backup when that is due. Returns whether the backup is current.
@@ -239,6 +273,7 @@ impl Coordinator {
         cluster: &Cluster,
         swarm: &Swarm,
     ) -> Result<bool> {
+        self.check_backup(driver, swarm).await?;
         let api = driver.agent.api();
         // A swarm without autolock would protect the state less than a locked manager does.
         let is_wanted = api.store().await?.kind == Store::RAFT
@@ -269,6 +304,7 @@ impl Coordinator {
         self.saved = Some(Saved {
             content,
             at: Instant::now(),
+            checked_at: Instant::now(),
             pause: MIN_SAVE_INTERVAL.max(Duration::from_secs(len as u64 / SAVED_BYTES_PER_SECOND)),
         });
         Ok(version()? == saved_version)
