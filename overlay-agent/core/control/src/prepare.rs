@@ -20,7 +20,8 @@ use overlay_cluster::{
         edit::{self, LastNetworkEdit},
         floating::floating_addresses,
         networks::{NetworkError, NetworkRequest},
-        origin::is_orchestrated,
+        origin::{SWARM_LABEL, is_orchestrated},
+        retained_encryption::RetainedEncryption,
     },
     replicated::{
         command::{Command, CommandOutcome},
@@ -122,7 +123,11 @@ pub fn prepare(
         }
         Command::CreateNetwork(request) => {
             check_network_name(log, &request)?;
-            if !request.encrypted && EncryptionRequirement::from_rows(log.rows()).enabled {
+            // The proposing manager may lag behind, or run a release that does not know this row.
+            let is_retained = request.labels.get(SWARM_LABEL).is_some()
+                && RetainedEncryption::read(log.rows(), request.name.as_str()).is_some();
+            let is_required = is_retained || EncryptionRequirement::from_rows(log.rows()).enabled;
+            if !request.encrypted && is_required {
                 return Err(NetworkError::EncryptionRequired.into());
             }
             placeholder::creation_commands(log, further_subnets::move_to_labels(log, request)?)

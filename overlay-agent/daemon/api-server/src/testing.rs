@@ -34,6 +34,7 @@ use overlay_api::{
     },
     network_change::{
         NetworkChangePreview, NetworkChangeRequest, NetworkChangeStatus, RequireEncryption,
+        RetainedNetworks,
     },
     node::{
         Availability, ManagerStatus, Node, NodeStatus, NodeUpdate, Ping, PingedPath, RemoveQuery,
@@ -824,6 +825,14 @@ impl Backend for FakeBackend {
     ) -> ApiFuture<'_, RequireEncryption> {
         let call = format!("update_require_encryption {}", update.enabled);
         self.respond(call, update)
+    }
+
+    fn retained_encryption(&self) -> ApiFuture<'_, RetainedNetworks> {
+        self.respond("retained_encryption", RetainedNetworks::default())
+    }
+
+    fn forget_encryption(&self, network: String) -> ApiFuture<'_, Empty> {
+        self.respond(format!("forget_encryption {network}"), Empty {})
     }
 
     fn egress_default(&self) -> ApiFuture<'_, EgressDefault> {

@@ -124,6 +124,10 @@ macro_rules! each_call {
             Node GET "/v1/require-encryption": sync require_encryption() -> RequireEncryption;
             /// Set whether the cluster refuses new unencrypted networks
             Manager PUT "/v1/require-encryption": async update_require_encryption(update: RequireEncryption) -> RequireEncryption, Conflict;
+            /// List the names of the Swarm networks that stay encrypted when Docker creates them again
+            Node GET "/v1/retained-encryption": sync retained_encryption() -> RetainedNetworks;
+            /// Let Docker create a removed Swarm network without encryption again
+            Manager DELETE "/v1/retained-encryption/{network}": async forget_encryption([network: String]) -> Empty, NotFound Conflict;
             /// Remove a network that has no endpoints
             Manager DELETE "/v1/networks/{network}": async remove_network([network: String]) -> Empty, NotFound Conflict;
             /// Remove the networks that have had no endpoints for about a minute, except those of Swarm

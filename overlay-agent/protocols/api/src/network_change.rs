@@ -111,3 +111,12 @@ impl RequireEncryption {
         Self { enabled }
     }
 }
+
+/// Response to `GET /v1/retained-encryption`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RetainedNetworks {
+    /// The names under which a new Swarm network is encrypted regardless of its options.
+    pub networks: Vec<String>,
+}

@@ -22,6 +22,7 @@ const EXAMPLES: [&str; 102] = [
     "network prune --yes",
     "network egress-default on",
     "network require-encryption on",
+    "network forget-encryption shop_default",
     "endpoint attach my-net --netns web --name web",
     "endpoint attach blue --host --ip 10.0.9.2 --name db --dns",
     "endpoint detach my-net web",

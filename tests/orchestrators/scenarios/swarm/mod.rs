@@ -6,6 +6,7 @@ mod event_log;
 mod events;
 mod init;
 mod refusals;
+mod retained_encryption;
 mod socket;
 mod unallocated_tasks;
 mod world;

@@ -15,22 +15,6 @@ const CODE: &str = "docker_swarm_task_unallocated";
 /// The time in which the agent lists the tasks at least once.
 const LISTING_TIME: Duration = Duration::from_secs(22);
 
-/// Creates the Swarm network `blue` with the plugin, and returns its ID.
-fn create_network(world: &World) -> String {
-    let mut id = String::new();
-    world.docker.send_modify(|docker| {
-        id = docker.new_id();
-        let network = json!({
-            "Id": id, "Name": "blue", "Driver": "ovl:latest", "Scope": "swarm",
-            "IPAM": {"Config": [{"Subnet": "10.0.9.0/29", "Gateway": "10.0.9.1"}]},
-        });
-        let daemon = docker.daemons.entry(HOST).or_default();
-        daemon.networks.insert(id.clone(), network);
-        daemon.events.push("network", "create");
-    });
-    id
-}
-
 /// Creates or replaces a service whose task is in `state`.
 fn set_service(world: &World, name: &str, network: &str, state: &str) {
     let service = json!({
@@ -48,7 +32,8 @@ fn set_service(world: &World, name: &str, network: &str, state: &str) {
 fn task_is_reported_while_it_stays_unallocated_in_an_overlay_network() -> Result<()> {
     Simulation::run(|simulation| {
         let world = World::set_up(simulation, &[HOST])?;
-        let (simulation, blue) = (&*world.simulation, create_network(&world));
+        let blue = world.create_network(HOST, "blue", "10.0.9.0/29", json!({}));
+        let simulation = &*world.simulation;
         let expect = |is_reported| check_problem_text(&simulation.status(HOST)?, CODE, is_reported);
         set_service(&world, "stuck", &blue, "new");
         set_service(&world, "unschedulable", &blue, "pending");

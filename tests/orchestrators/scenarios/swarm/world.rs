@@ -146,6 +146,22 @@ impl<'a> World<'a> {
         Ok(fs::write(self.state_file(host), state.to_string())?)
     }
 
+    /// Creates a Swarm network with the plugin in the daemon of `host`, and returns its ID.
+    pub fn create_network(&self, host: u8, name: &str, subnet: &str, options: Value) -> String {
+        let mut id = String::new();
+        self.docker.send_modify(|docker| {
+            id = docker.new_id();
+            let network = json!({
+                "Id": id, "Name": name, "Driver": "ovl:latest", "Scope": "swarm",
+                "IPAM": {"Config": [{"Subnet": subnet}]}, "Options": options,
+            });
+            let daemon = docker.daemons.entry(host).or_default();
+            daemon.networks.insert(id.clone(), network);
+            daemon.events.push("network", "create");
+        });
+        id
+    }
+
     /// Returns the socket on which the agent of `host` serves Docker's plugin calls.
     pub fn driver_socket(&self, host: u8) -> PathBuf {
         self.disks[&host].join("plugins/ovl.sock")

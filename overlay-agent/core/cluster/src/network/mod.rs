@@ -10,6 +10,7 @@ pub mod growth;
 pub mod networks;
 pub mod origin;
 pub mod pool;
+pub mod retained_encryption;
 pub mod row;
 pub mod rules;
 pub mod subnets;

@@ -19,7 +19,9 @@ use super::{
         gateways::Gateways, host_assignments::HostAssignmentApi, owned_limits::OwnableApi,
     },
     key_rotation::KeyApi,
-    network::{api::NetworkApi, changes::NetworkChangeApi},
+    network::{
+        api::NetworkApi, changes::NetworkChangeApi, retained_encryption::RetainedEncryptionApi,
+    },
     node::lifecycle::NodeLifecycle,
     paths::{PathApi, relays::RelayApi},
     policy::PolicyApi,
@@ -78,6 +80,8 @@ handlers! { |agent|
     change_network, network_change, preview_network_change, require_encryption,
         update_require_encryption
         => NetworkChangeApi = NetworkChangeApi { runtime: agent.current.runtime()? };
+    retained_encryption, forget_encryption
+        => RetainedEncryptionApi = RetainedEncryptionApi { runtime: agent.current.runtime()? };
     allowed_relays, set_allowed_relays
         => RelayApi = RelayApi { runtime: agent.current.runtime()? };
     ownable_subnets, set_ownable_subnets

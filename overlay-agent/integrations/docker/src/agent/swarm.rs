@@ -7,7 +7,9 @@ use std::{
 
 use overlay_api::ApiError;
 use overlay_cluster::{
-    names::Labels, network::origin::is_orchestrated, replicated::row_error::check_min_release,
+    names::Labels,
+    network::{origin::is_orchestrated, retained_encryption::RetainedEncryption},
+    replicated::row_error::check_min_release,
 };
 use overlay_dataplane::{
     desired::LocalEndpoint, objects::GRO_DEVICE, routing::service_table::ServiceId,
@@ -37,6 +39,21 @@ impl DockerHandle {
             .filter(is_orchestrated)
             .flat_map(|network| ClusterService::in_network(&rows, network.vni));
         Ok(services.collect())
+    }
+
+    pub fn retained_encryption(&self) -> Result<BTreeMap<String, RetainedEncryption>, ApiError> {
+        let rows = lookup::visible_rows(&*self.current.runtime()?);
+        Ok(RetainedEncryption::all(&rows))
+    }
+
+    pub async fn retain_encryption(
+        &self,
+        name: &str,
+        row: RetainedEncryption,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let write = RetainedEncryption::change(&lookup::visible_rows(&runtime), name, Some(row));
+        lookup::write_rows(&runtime, write, lookup::visible_rows).await
     }
 
     /// Returns whether the cluster serves the virtual IP addresses and published ports of Swarm

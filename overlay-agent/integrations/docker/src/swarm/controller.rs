@@ -176,6 +176,7 @@ impl Controller {
                 }
                 agent.networks.create_network(request).await.map(drop)
             }
+            Action::RetainEncryption(row) => agent.retain_encryption(&network, row).await,
             Action::RemoveNetwork(id) => {
                 confirm_removal(driver, &id).await?;
                 // Another manager may have replaced the network with one of the same name.

@@ -13,9 +13,13 @@ mod services;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
+use overlay_cluster::network::retained_encryption::RetainedEncryption;
 use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::port::PublishedPort;
 use overlay_service::row::ClusterService;
@@ -40,6 +44,8 @@ pub struct Snapshot {
     /// The destinations of this host's routes, without the default routes and the overlay's own.
     pub host_routes: Vec<IpNet>,
     pub known: KnownNetworks,
+    /// The names under which a new network is encrypted regardless of its options.
+    pub retained_encryption: BTreeMap<String, RetainedEncryption>,
     /// The cluster's services in Swarm networks.
     pub services: Vec<ClusterService>,
     /// Whether the cluster may create services for the swarm.
@@ -68,6 +74,8 @@ pub enum Action {
     CreateNetwork(DockerId, NetworkCreate),
     /// Records that a network of an earlier release belongs to this Swarm network.
     BindNetwork(DockerId, Vni),
+    /// Stores the row that keeps the network's name encrypted.
+    RetainEncryption(RetainedEncryption),
     /// Removes the cluster network of the Swarm network with this ID.
     RemoveNetwork(String),
     /// Reserves the subnet in the swarm, for this owner.
@@ -93,6 +101,7 @@ pub enum Action {
 /// Returns the next steps, in the order in which to apply them.
 pub fn plan(snapshot: &Snapshot) -> Vec<Step> {
     let mut steps = reservations::changes(snapshot);
+    steps.extend(networks::retentions(snapshot));
     steps.extend(networks::removals(snapshot));
     steps.extend(networks::creations(snapshot));
     steps.extend(services::changes(snapshot));

@@ -49,6 +49,10 @@ impl SnapshotReader {
         ) else {
             return Ok(None);
         };
+        // These rows are read after the networks, because a row precedes its network's removal.
+        let Ok(retained_encryption) = driver.agent.retained_encryption() else {
+            return Ok(None);
+        };
         let mut swarm_networks = driver.docker.networks().await?;
         swarm_networks.retain(|network| network.is_swarm());
         let swarm_services = driver.docker.swarm_services().await?;
@@ -57,6 +61,7 @@ impl SnapshotReader {
             node_id: node_id.to_string(),
             host_routes: self.routes.clone(),
             known,
+            retained_encryption,
             serves_services: driver.agent.serves_swarm_services(),
             services,
             former_swarms: driver.agent.former_swarms(),

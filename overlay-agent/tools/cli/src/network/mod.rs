@@ -2,6 +2,7 @@
 
 mod create;
 mod egress_default;
+mod forget_encryption;
 pub(crate) mod progress;
 pub(crate) mod request;
 mod require_encryption;
@@ -50,6 +51,8 @@ pub enum NetworkCommand {
     EgressDefault(egress_default::Arguments),
     /// Show or set whether the cluster refuses new unencrypted networks
     RequireEncryption(require_encryption::Arguments),
+    /// Let Docker create Swarm networks that you encrypted and removed without encryption again
+    ForgetEncryption(forget_encryption::Arguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -158,6 +161,9 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
         NetworkCommand::EgressDefault(arguments) => egress_default::run(context, &arguments).await,
         NetworkCommand::RequireEncryption(arguments) => {
             require_encryption::run(context, &arguments).await
+        }
+        NetworkCommand::ForgetEncryption(arguments) => {
+            forget_encryption::run(context, &arguments).await
         }
     }
 }

@@ -36,6 +36,7 @@ use tokio::{sync::watch, task::spawn_blocking};
 
 use super::{
     network_use::{NetworkUse, count_endpoints},
+    retained_encryption,
     route_conflicts::{check_routes, host_routes},
 };
 use crate::agent::{
@@ -331,6 +332,7 @@ impl NetworkApi {
             true => NetworkUse::observe(&runtime, network.vni).endpoints,
             false => count_endpoints(&runtime, network).await?,
         };
+        retained_encryption::retain(&runtime, network).await?;
         let held = require_manager(&runtime)?
             .with_log(|log| log.map(|log| log.blocks().count(network.vni)));
         let mut discard = held.unwrap_or(0);

@@ -9,8 +9,12 @@ use overlay_api::{
     network_options::{DOCKER_VNI_OPTION, label_link_mtu},
 };
 use overlay_cluster::{
+    encryption::EncryptionStage,
     names::{Labels, NetworkName},
-    network::{networks::ClusterNetwork, origin::SWARM_LABEL},
+    network::{
+        connectivity::LINK_MTU_LABEL, edit::ENCRYPTED_LATER_LABEL, networks::ClusterNetwork,
+        origin::SWARM_LABEL, retained_encryption::RetainedEncryption,
+    },
 };
 use overlay_control::prepare::placeholder::is_unnamed;
 use overlay_primitives::address::family::nets_overlap;
@@ -51,6 +55,20 @@ pub fn removals(snapshot: &Snapshot) -> impl Iterator<Item = Step> {
             goal: format!("remove the former Swarm network {}", network.name),
             network: network.name.to_string(),
             action: Action::RemoveNetwork(id.to_owned()),
+        })
+    })
+}
+
+/// Stores the rows while their networks exist, because a manager of release 0.7 may remove those.
+pub fn retentions(snapshot: &Snapshot) -> impl Iterator<Item = Step> {
+    snapshot.swarm_networks.iter().filter_map(|listed| {
+        let network = snapshot.known.by_id(listed.id.as_str())?;
+        let mut row = RetainedEncryption::of(network, EncryptionStage::Off)?;
+        row.docker_mtu = Some(parse_options(&listed.options).ok()?.mtu.unwrap_or(0));
+        (snapshot.retained_encryption.get(&listed.name) != Some(&row)).then(|| Step {
+            goal: format!("retain the encryption of Swarm network {}", listed.name),
+            network: listed.name.clone(),
+            action: Action::RetainEncryption(row),
         })
     })
 }
@@ -133,6 +151,8 @@ fn creation(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Action, ApiE
 
 fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<NetworkCreate, ApiError> {
     let options = parse_options(&network.options)?;
+    let retained = snapshot.retained_encryption.get(&network.name);
+    let retained = retained.filter(|_| !options.encrypted);
     let labels = |mut labels: BTreeMap<String, String>| {
         // A user's label must not impersonate an option or another owner.
         labels.retain(|key, _| !key.starts_with("overlay."));
@@ -142,6 +162,8 @@ fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Networ
             (SWARM_ID_LABEL, snapshot.swarm.id.as_str()),
         ];
         labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        // The tasks keep the egress that they had in the former network.
+        labels.extend(retained.map(|_| (ENCRYPTED_LATER_LABEL.to_owned(), "true".to_owned())));
         let connectivity = options.connectivity(network.internal);
         let labels = connectivity.add_to_labels(Labels::new(labels)?)?;
         let labels = label_link_mtu(network.options.keys().map(String::as_str), labels)?;
@@ -170,18 +192,24 @@ fn create_request(snapshot: &Snapshot, network: &DockerNetwork) -> Result<Networ
             "create the network with Docker's default IPAM driver",
         ));
     }
+    let labels = labels.map_err(|error| ApiError::bad_request(&error))?;
+    // The nodes themselves make room for ESP in an MTU that may describe the underlay.
+    let mtu = match retained.filter(|_| labels.get(LINK_MTU_LABEL).is_none()) {
+        Some(retained) => retained.limit_mtu(options.mtu),
+        None => options.mtu,
+    };
     let name = NetworkName::new(network.name.clone());
     Ok(NetworkCreate {
         name: name.map_err(|error| ApiError::bad_request(&error))?,
         vni: options.vni,
-        encrypted: options.encrypted,
+        encrypted: options.encrypted || retained.is_some(),
         // Docker itself refuses standalone containers in a network that is not attachable.
         attachable: true,
         replicate: options.replicate,
-        mtu: options.mtu,
+        mtu,
         subnets,
         rules: Vec::new(),
-        labels: labels.map_err(|error| ApiError::bad_request(&error))?,
+        labels,
     })
 }
 

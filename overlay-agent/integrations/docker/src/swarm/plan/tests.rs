@@ -83,6 +83,9 @@ impl World {
         match step.action {
             Action::CreateNetwork(_, request) => self.create(request),
             Action::BindNetwork(id, vni) => snapshot.known.recorded.push((id, vni)),
+            Action::RetainEncryption(row) => {
+                (snapshot.retained_encryption).insert(step.network.clone(), row);
+            }
             Action::RemoveNetwork(_) => {
                 self.networks.remove(vni.unwrap(), false, 0);
                 snapshot.known.networks.remove(&vni.unwrap());

@@ -140,6 +140,11 @@ pub fn notes(old: &ClusterNetwork, new: &ClusterNetwork, egress: EgressSetting) 
              command, Compose file or stack file.",
         ),
         (
+            is_orchestrated(old) && encrypts,
+            "If all managers run release 0.8 or later, a Swarm network with this name is still \
+             encrypted then, until you run `overlay network forget-encryption`.",
+        ),
+        (
             is_from_docker && encrypts && egress.allows(new),
             "Docker containers keep their egress, which is not encrypted.",
         ),
