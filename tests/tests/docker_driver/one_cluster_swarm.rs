@@ -3,6 +3,7 @@
 //! Both hosts manage the swarm. Its first leader is node 2, which is a worker of the cluster.
 
 mod allocations;
+mod closed_ingress;
 mod settings;
 mod without_managers;
 
@@ -152,7 +153,8 @@ fn stack_gets_virtual_ips_names_isolation_and_published_ports() -> Result<()> {
                 ensure!(seen.contains(&client), "{seen}");
             }
         }
-        check_ingress_network_is_closed(cluster, hosts, &web)
+        check_ingress_network_is_closed(cluster, hosts, &web)?;
+        closed_ingress::check_unopened_port(cluster, hosts)
     })
 }
 

@@ -5,7 +5,7 @@ pub mod service_table;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     num::NonZeroU16,
 };
 
@@ -60,6 +60,18 @@ pub struct Routing {
     /// The CNI plugins that may configure a local endpoint, keyed by its host-side device.
     #[serde(default)]
     pub chained: BTreeMap<String, ChainedPlugins>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub closed_ingress: Option<ClosedIngress>,
+}
+
+/// The published ports that Docker Swarm must not forward through its unencrypted ingress network,
+/// whether or not this host's routing mesh has opened them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClosedIngress {
+    /// The address of Docker's load balancer on the [bridge](crate::engine_bridge).
+    pub balancer: Ipv4Addr,
+    /// Docker keeps the host port when it forwards a packet to its load balancer.
+    pub ports: Vec<PublishedPort>,
 }
 
 /// The ClusterIP services and rules that Kubernetes adds to one network. Each node reads them from

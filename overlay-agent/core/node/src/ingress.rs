@@ -6,7 +6,7 @@ mod kept_sockets;
 use std::{collections::BTreeSet, net::Ipv6Addr};
 
 use overlay_cluster::replicated::view::ClusterView;
-use overlay_dataplane::routing::Gateway;
+use overlay_dataplane::routing::{ClosedIngress, Gateway};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::attach::LocalEndpoints;
 use overlay_primitives::address::{
@@ -63,6 +63,7 @@ pub(crate) struct HostPorts {
     pub sockets: BTreeSet<HostSocket>,
     /// The UDP sockets on ephemeral ports in the previous listing. `None` if there is no recent one.
     pub ephemeral: Option<BTreeSet<HostSocket>>,
+    pub closed_ingress: Option<ClosedIngress>,
 }
 
 impl HostPorts {

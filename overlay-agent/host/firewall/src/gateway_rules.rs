@@ -22,7 +22,7 @@ use overlay_primitives::address::family::Family;
 use super::{
     conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},
     drops::{self, Drops as _},
-    owned_rules, published_rules,
+    ingress_rules, owned_rules, published_rules,
     routed_rules::{RoutedRules, of_family},
     unforwarded_rules, uplink_rules,
 };
@@ -72,6 +72,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
         // If the host is itself a Docker container, Docker's DNS server keeps this address.
         contents.add_chain("host_dns", nat(Hook::OUTPUT, DNAT_PRIORITY + 2), redirects);
     }
+    ingress_rules::add_chain(&mut contents, table);
     published_rules::add_maps(&mut contents, table);
     if (table.gateways.iter()).any(|it| it.forwards() || it.ingress.is_exclusive) {
         contents.add_chain(PUBLISHED, None, published_rules::rules(table));

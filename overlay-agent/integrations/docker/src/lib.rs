@@ -92,6 +92,7 @@ pub use self::{
         ContainerDetails, DockerNetwork,
         event_stream::EventDecoder,
         follow_queries::{SwarmConfig, SwarmNode, Volume},
+        ingress_queries::IngressService,
         plugin::InstalledPlugin,
         state_file::StoredAddresses,
         swarm_queries::{SwarmService, SwarmTask},
@@ -311,6 +312,10 @@ impl DockerPlugin {
                 tokio::spawn(until_stopped(stopped.clone(), health::run(local.clone()))),
                 tokio::spawn(until_stopped(stopped.clone(), renames::run(local.clone()))),
                 tokio::spawn(until_stopped(stopped.clone(), swarm::run(local.clone()))),
+                tokio::spawn(until_stopped(
+                    stopped.clone(),
+                    swarm::ingress::run(local.clone()),
+                )),
                 tokio::spawn(follow::early_driver::run(
                     local.clone(),
                     directory.to_path_buf(),

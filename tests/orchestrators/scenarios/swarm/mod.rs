@@ -4,6 +4,7 @@ mod clean_ups;
 mod docker;
 mod event_log;
 mod events;
+mod ingress;
 mod init;
 mod refusals;
 mod retained_encryption;

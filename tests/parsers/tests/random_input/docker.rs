@@ -5,8 +5,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use overlay_api::network_options::NetworkOptions;
 use overlay_cluster::names::Labels;
 use overlay_docker::{
-    ContainerDetails, DockerNetwork, EventDecoder, InstalledPlugin, StoredAddresses, SwarmConfig,
-    SwarmMessage, SwarmNode, SwarmService, SwarmTask, Volume, protocol::DriverRequest, tolerant,
+    ContainerDetails, DockerNetwork, EventDecoder, IngressService, InstalledPlugin,
+    StoredAddresses, SwarmConfig, SwarmMessage, SwarmNode, SwarmService, SwarmTask, Volume,
+    protocol::DriverRequest, tolerant,
 };
 use overlay_primitives::ownership::Ownership as _;
 use overlay_service::declared::DeclaredPorts;
@@ -64,6 +65,17 @@ pub fn object(bytes: &[u8]) -> bool {
     parse_object::<ContainerDetails>(&object);
     parse_object::<SwarmService>(&object);
     parse_object::<SwarmTask>(&object);
+    for listed in object["Services"]
+        .as_object()
+        .into_iter()
+        .flat_map(|it| it.values())
+    {
+        if let Ok(service) = tolerant::parse::<IngressService>(listed) {
+            let count = |key: &str| listed[key].as_array().map_or(0, Vec::len);
+            assert!(!listed.is_object() || service.published().count() <= count("Ports"));
+            assert!(!listed.is_object() || service.containers().count() <= count("Tasks"));
+        }
+    }
     // An object without labels or a command has no mark.
     if let Some(volume) = parse_object::<Volume>(&object) {
         assert!(!volume.is_ours(()) || object["Labels"].is_object());
@@ -132,14 +144,15 @@ fn parse_object<T: DeserializeOwned>(object: &Value) -> Option<T> {
     parsed
 }
 
-/// A network, a container, a service, a task, a node and a node's state file. Each has a value with an
-/// unexpected format.
-const OBJECTS: [&str; 6] = [
+/// A network, a container, a service, a task and a node, each with a value in an unexpected format. An
+/// ingress network and a node's state file follow.
+const OBJECTS: [&str; 7] = [
     r#"{"Name":"blue","Id":"0b","Internal":true,"Options":{"encrypted":""},"IPAM":{"Config":[{"Subnet":"10.0.9.0/24","AuxiliaryAddresses":{"a":""}}]}}"#,
     r#"{"Id":"1","Name":"/web","Config":{"Labels":{"a":null,"b":"c"}},"NetworkSettings":{"Networks":{"blue":{"Aliases":["web",7]}}}}"#,
     r#"{"ID":"s","Version":{"Index":-1},"Spec":{"Name":"web"},"Endpoint":{"Ports":[{"Protocol":"tcp","TargetPort":80}]}}"#,
     r#"{"ID":"t","ServiceID":"s","NetworksAttachments":[{"Network":{"ID":"0b"},"Addresses":["10.0.9.2/24",""]}]}"#,
     r#"{"ID":"n1","Spec":{"Role":"manager","Availability":"active"},"Status":{"State":"ready","Addr":""},"ManagerStatus":{"Reachability":"reachable"}}"#,
+    r#"{"Id":"i","Name":"ingress","Services":{"web":{"Ports":["Target: 80, Publish: 8000"],"Tasks":[{"Name":"web.1.a"}]}}}"#,
     r#"{"LocalAddr":"eth0","AdvertiseAddr":"192.0.2.1:2377","DataPathAddr":"10.0.0.1"}"#,
 ];
 

@@ -99,6 +99,7 @@ impl Local {
             services,
             orchestrated,
             chained,
+            closed_ingress,
         } = old;
         // Only published services affect the objects of local endpoints.
         let changed = services.changed(&new.services);
@@ -121,6 +122,7 @@ impl Local {
             && *lan_subnets == new.lan_subnets
             && *floating == new.floating
             && *chained == new.chained
+            && *closed_ingress == new.closed_ingress
     }
 }
 

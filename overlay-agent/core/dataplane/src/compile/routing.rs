@@ -31,6 +31,11 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         .map(|it| prefix_entry(it.vni, it.subnet, it.mac))
         .collect();
     if routing.gateways.is_empty() {
+        objects.gateway_table = routing.closed_ingress.is_some().then(|| GatewayTable {
+            port: plan.desired.settings.port,
+            closed_ingress: routing.closed_ingress.clone(),
+            ..GatewayTable::default()
+        });
         return;
     }
     for gateway in &routing.gateways {
@@ -68,6 +73,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         routed_exceptions: Default::default(),
         uplinks: plan.underlay.uplink_devices(),
         has_foreign_nat: plan.underlay.has_foreign_nat,
+        closed_ingress: routing.closed_ingress.clone(),
         marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
         uplink_marks: return_paths::compile(routing, plan.underlay, backend_rules, objects),

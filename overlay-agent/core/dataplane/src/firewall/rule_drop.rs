@@ -43,6 +43,7 @@ reasons! {
     Unreachable = 15, "unreachable_route", "The overlay's `unreachable` route rejected a packet for a network or a subnet to which this host has no gateway.";
     ShapedCopy = 16, "shaped_copy", "The firewall dropped the host's copy of a multicast frame from an endpoint with a rate limit. The frame itself was processed as usual.";
     Translated = 17, "translated_no_egress", "The firewall dropped a packet from a network without egress, after a rule of the host had translated its destination to an address outside that network.";
+    PortNotOpened = 18, "port_not_opened", "The firewall dropped a packet for a Swarm service's port that the routing mesh has not opened on this host, because Docker would have forwarded it unencrypted.";
 }
 
 /// A sample of the packets from a gateway or a bridge of this host that were dropped within the last minute.

@@ -9,7 +9,7 @@ use overlay_primitives::address::family::Family;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Drift, return_paths::UplinkMark};
-use crate::routing::{ClusterIpRules, Gateway};
+use crate::routing::{ClosedIngress, ClusterIpRules, Gateway};
 
 /// The nftables table `inet overlay_gateway`, which filters the traffic through gateways and
 /// performs NAT.
@@ -54,6 +54,8 @@ pub struct GatewayTable {
     /// Whether other software has a NAT chain, so that the host tracks connections anyway.
     #[serde(default)]
     pub has_foreign_nat: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub closed_ingress: Option<ClosedIngress>,
 }
 
 /// The addresses that the masquerading for [`RoutedRanges`](crate::routing::RoutedRanges) treats

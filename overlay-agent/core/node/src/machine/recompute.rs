@@ -192,6 +192,7 @@ impl NodeMachine {
             let options = self.local.endpoints.host_options(gateway.vni);
             gateway.resolves_names = options.is_some_and(|it| it.dns);
         }
+        routing.closed_ingress = self.host_ports.closed_ingress.clone();
         routing.floating = self.floating.hosted(view, &self.local);
         let is_hosted = |it: &OrchestratorServices| {
             self.lookup()

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use overlay_cluster::id::NodeId;
 use overlay_dataplane::{
     desired::LocalEndpoint,
-    routing::{FloatingClaim, OrchestratorServices},
+    routing::{ClosedIngress, FloatingClaim, OrchestratorServices},
     validate::ValidationError,
 };
 use overlay_gossip::{engine::PublishError, record::EndpointRecord};
@@ -27,6 +27,7 @@ pub struct RestoredState {
     pub backends: RestoredBackends,
     /// The orchestrator may be unreachable at startup.
     pub orchestrated: Option<OrchestratorServices>,
+    pub closed_ingress: Option<ClosedIngress>,
     /// The subnets that this host reaches without a router. With them, the first data plane omits the
     /// owned subnets that this node refuses.
     pub direct_subnets: Vec<IpNet>,
@@ -76,6 +77,7 @@ impl NodeMachine {
         self.policies.restore(state.policies);
         self.services.backends.restore(state.backends);
         self.services.orchestrated = state.orchestrated;
+        self.host_ports.closed_ingress = state.closed_ingress;
         self.planner.subnets.filter.direct = state.direct_subnets;
         self.routes.uplink = state.uplink;
         self.floating.restore(&mut self.shared, state.floating, now);

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_dataplane::routing::OrchestratorServices;
+use overlay_dataplane::routing::{ClosedIngress, OrchestratorServices};
 use overlay_ebpf::abi::Vni;
 use overlay_endpoint::floating::claims::Assignment;
 use overlay_paths::probe::PathId;
@@ -105,6 +105,19 @@ impl NodeMachine {
         self.outdated.plan |=
             self.host_ports
                 .set_sockets(view, endpoints, &self.services.backends, sockets);
+    }
+
+    pub fn set_closed_ingress(
+        &mut self,
+        closed: Option<ClosedIngress>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        if self.host_ports.closed_ingress != closed {
+            self.host_ports.closed_ingress = closed;
+            self.outdated.plan = true;
+            self.recompute(now, rng);
+        }
     }
 
     /// Replaces the policies and namespaces of the orchestrator, including restored ones.

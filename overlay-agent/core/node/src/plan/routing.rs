@@ -46,6 +46,7 @@ pub(super) fn desired_routing(
         services: Default::default(),
         floating: Vec::new(),
         orchestrated: None,
+        closed_ingress: None,
         chained: (local.iter().filter(|it| !it.exposed.chained.is_empty()))
             .map(|it| (host_device_name(it.vni, it.mac), it.exposed.chained))
             .collect(),

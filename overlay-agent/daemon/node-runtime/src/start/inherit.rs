@@ -15,7 +15,7 @@ use overlay_node::{NodeMachine, NodeMachineConfig, NodeMachineError, RestoredSta
 use overlay_paths::traversal::StoredRoutes;
 use overlay_reconciler::{InheritedState, probe_netns::ProbeNetns};
 use overlay_service::backends::RestoredBackends;
-use overlay_storage::{endpoints, membership::MembershipFiles};
+use overlay_storage::{endpoints, gateways, membership::MembershipFiles};
 use overlay_transport::random::KernelRng;
 use rand::Rng as _;
 
@@ -120,6 +120,7 @@ impl StoredState {
             policies: inherited.policies,
             backends: self.backends,
             orchestrated: (inherited.orchestrated).or_else(|| restore_service_cidrs(directories)),
+            closed_ingress: gateways::read_table(&directories.run).and_then(|it| it.closed_ingress),
             direct_subnets: self.direct_subnets,
             uplink: setup.uplink,
             floating: inherited.floating,

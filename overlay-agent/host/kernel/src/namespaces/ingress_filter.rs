@@ -1,7 +1,7 @@
 //! Closes a Swarm task's interface in Docker's ingress network.
 //!
-//! The routing mesh normally takes a published port's connections before Docker does. A host on which
-//! it does not would send them through Docker's unencrypted ingress network. The nftables table `ip
+//! The routing mesh normally takes a published port's connections before Docker does. A host without
+//! the overlay would send them through Docker's unencrypted ingress network. The nftables table `ip
 //! overlay_ingress` in the task's network namespace makes those connections fail instead.
 
 use std::{io, net::Ipv4Addr};

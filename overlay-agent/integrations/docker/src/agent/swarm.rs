@@ -12,10 +12,13 @@ use overlay_cluster::{
     replicated::row_error::check_min_release,
 };
 use overlay_dataplane::{
-    desired::LocalEndpoint, objects::GRO_DEVICE, routing::service_table::ServiceId,
+    desired::LocalEndpoint,
+    objects::GRO_DEVICE,
+    routing::{ClosedIngress, service_table::ServiceId},
 };
 use overlay_handlers::agent::cluster::lookup;
 use overlay_kernel::devices::endpoint_link;
+use overlay_node::dns_names::MIGRATION_ALIAS;
 use overlay_node_runtime::api_errors as errors;
 use overlay_service::row::{ClusterService, SWARM_SERVICE_LABEL};
 use overlay_storage::shared_ports::SharedPorts;
@@ -98,6 +101,32 @@ impl DockerHandle {
             .filter(|it| !it.published.is_empty())
             .filter_map(|it| it.orchestrator_service().map(str::to_owned))
             .collect()
+    }
+
+    /// Returns the names of all nodes' endpoints in Swarm networks, and whether each has the
+    /// [`MIGRATION_ALIAS`].
+    pub fn task_endpoints(&self) -> Result<BTreeMap<String, bool>, ApiError> {
+        Ok(self.current.runtime()?.read(|machine| {
+            let (view, lookup) = (machine.view(), machine.lookup());
+            let (attributes, mut tasks) = (lookup.endpoint_attributes(None), BTreeMap::new());
+            for node in view.peers.keys() {
+                let endpoints = lookup.known_endpoints_of(*node).into_iter();
+                for endpoint in
+                    endpoints.filter(|it| view.networks.get(&it.vni).is_some_and(is_orchestrated))
+                {
+                    let known = attributes.get(&(*node, endpoint.vni, endpoint.mac));
+                    let is_migrating = known.is_some_and(|it| it.names.contains(MIGRATION_ALIAS));
+                    *tasks.entry(endpoint.name.to_string()).or_default() |= is_migrating;
+                }
+            }
+            tasks
+        }))
+    }
+
+    pub fn set_closed_ingress(&self, closed: Option<ClosedIngress>) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        runtime.update(|it, now, rng| it.set_closed_ingress(closed, now, rng));
+        Ok(())
     }
 
     /// Makes the endpoint of a task a backend of the Swarm service with the ID `service`.

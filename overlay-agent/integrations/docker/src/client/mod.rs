@@ -5,6 +5,7 @@
 
 pub mod event_stream;
 pub mod follow_queries;
+pub mod ingress_queries;
 pub mod ownership;
 pub mod plugin;
 pub mod policy_queries;

@@ -105,7 +105,10 @@ impl Driver {
             match consumer {
                 Consumer::Health => self.health_outdated.notify_one(),
                 Consumer::Renames => self.names_outdated.notify_one(),
-                Consumer::Swarm => self.swarm.wake.notify_one(),
+                Consumer::Swarm => {
+                    self.swarm.wake.notify_one();
+                    self.swarm.ingress.notify_one();
+                }
                 Consumer::Follow => self.swarm.follow.notify_one(),
             }
         }

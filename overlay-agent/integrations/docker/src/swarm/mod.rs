@@ -14,14 +14,18 @@
 //! | [`unallocated_tasks`] | Swarm managers | Reports the tasks that get no address |
 //! | [`driver_calls`] | All hosts | Handles the calls that arrive through the managed plugin |
 //! | [`tasks`] | All hosts | Makes local tasks the backends of their services |
+//! | [`closed_ports`] | | Decides which ports must not use Docker's ingress network, without I/O |
+//! | [`ingress`] | All hosts | Closes those ports |
 //! | [`host`] | All hosts | Keeps Docker's own networking and the driver `ovl` working |
 
 mod allocations;
+mod closed_ports;
 mod controller;
 mod drains;
 mod driver_calls;
 mod host;
 mod identity;
+pub mod ingress;
 mod plan;
 mod sctp;
 mod snapshots;
@@ -67,6 +71,8 @@ pub struct SwarmSignals {
     pub wake: Notify,
     /// Makes the task in [`crate::follow`] sync immediately.
     pub follow: Notify,
+    /// Makes the task in [`ingress`] read Docker's state again.
+    pub ingress: Notify,
     /// This host's role in a swarm, and when it was read.
     info: Mutex<Option<(SwarmInfo, Instant)>>,
     /// Whether Docker may lack its ingress network, because this node has held the VXLAN port
