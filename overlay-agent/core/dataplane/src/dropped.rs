@@ -54,8 +54,12 @@ fn slice_packet(data: &[u8], is_l3: bool) -> Option<LaxSlicedPacket<'_>> {
 
 /// Returns the source and the destination address of an Ethernet frame with IP or ARP.
 pub fn network_addresses(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    addresses(&slice_packet(frame, false)?.net?)
+}
+
+fn addresses(header: &LaxNetSlice<'_>) -> Option<(IpAddr, IpAddr)> {
     let ipv4 = |octets: &[u8]| <[u8; 4]>::try_from(octets).ok().map(IpAddr::from);
-    Some(match slice_packet(frame, false)?.net? {
+    Some(match header {
         LaxNetSlice::Ipv4(ip) => (
             ip.header().source().into(),
             ip.header().destination().into(),
@@ -99,26 +103,15 @@ impl Flow {
             Some(TransportSlice::Igmp(_)) => Some("igmp".to_owned()),
             None => None,
         };
-        match &sliced.net {
-            Some(LaxNetSlice::Ipv4(ip)) => {
-                let header = ip.header();
-                let protocol = protocol.unwrap_or_else(|| format!("ip {}", header.protocol().0));
-                return Some(new_flow(
-                    &header.source_addr(),
-                    &header.destination_addr(),
-                    protocol,
-                ));
-            }
-            Some(LaxNetSlice::Ipv6(ip)) => {
-                let header = ip.header();
-                let protocol = protocol.unwrap_or_else(|| format!("ip {}", header.next_header().0));
-                return Some(new_flow(
-                    &header.source_addr(),
-                    &header.destination_addr(),
-                    protocol,
-                ));
-            }
-            Some(LaxNetSlice::Arp(_)) | None => {}
+        let ip_protocol = match &sliced.net {
+            Some(LaxNetSlice::Ipv4(ip)) => Some(ip.header().protocol()),
+            Some(LaxNetSlice::Ipv6(ip)) => Some(ip.header().next_header()),
+            Some(LaxNetSlice::Arp(_)) | None => None,
+        };
+        if let Some(number) = ip_protocol {
+            let (source, destination) = addresses(sliced.net.as_ref()?)?;
+            let protocol = protocol.unwrap_or_else(|| format!("ip {}", number.0));
+            return Some(new_flow(&source, &destination, protocol));
         }
         let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1] =
             *frame.first_chunk::<14>().filter(|_| !is_l3)?;
