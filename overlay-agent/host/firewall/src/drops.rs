@@ -222,8 +222,15 @@ mod tests {
     use std::net::IpAddr;
 
     use overlay_nftables::octets;
+    use overlay_primitives::diagnostic::ProblemCode;
 
     use super::*;
+
+    #[test]
+    fn samples_expire_together_with_their_problem() {
+        let retention = ProblemCode::SENDER_BLOCKED.kind().retention;
+        assert_eq!(SAMPLE_LIFETIME, retention);
+    }
 
     #[test]
     fn sample_is_decoded_only_with_a_known_reason_and_two_addresses() {
