@@ -6,6 +6,7 @@ mod docker_and_cni;
 mod docker_calls;
 mod docker_daemon;
 mod docker_driver;
+mod docker_nomad_cni;
 mod encrypted_ansible;
 mod encrypted_cluster;
 mod encrypted_demo;

@@ -25,6 +25,7 @@ mod ipsec;
 mod kubernetes;
 mod load;
 mod mirror;
+mod nomad;
 mod package_managers;
 mod preflight;
 mod previous_release;

@@ -22,6 +22,7 @@
 
 mod dockerd;
 pub(crate) mod host;
+mod nomad;
 pub mod power;
 mod rootfs;
 mod runtimes;
@@ -33,7 +34,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use self::{dockerd::Dockerd, host::Host};
-pub use self::{runtimes::CriRuntime, swarm::use_stripped_binaries};
+pub use self::{nomad::Nomad, runtimes::CriRuntime, swarm::use_stripped_binaries};
 use crate::{
     cluster::{self, COMMAND_TIMEOUT, Cluster, SETTLE_TIMEOUT},
     lab::{

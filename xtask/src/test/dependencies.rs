@@ -11,7 +11,8 @@ use super::{downloads, images, packages};
 use crate::dist::Format;
 use crate::workspace::Workspace;
 use crate::{
-    ansible, bpf, build, deno, docker, etcd, kubernetes, previous_release, promtool, tools, user,
+    ansible, bpf, build, deno, docker, etcd, kubernetes, nomad, previous_release, promtool, tools,
+    user,
 };
 
 /// Paths, each with the environment variable that passes it to tests.
@@ -230,6 +231,12 @@ const DEPENDENCIES: &[Dependency] = &[
         ],
         long_tests: &["encrypted_random", "plain_random"],
         prepare: etcd::fetch,
+        ..NONE
+    },
+    Dependency {
+        tests: &["docker_nomad_cni"],
+        requires: Some(SkipReason::Micromamba),
+        prepare: |it| Ok(vec![(nomad::PATH_ENV, nomad::fetch(it)?)]),
         ..NONE
     },
     Dependency {
