@@ -223,6 +223,33 @@ fn dry_run_and_failed_check_change_nothing() {
 }
 
 #[test]
+fn encrypted_network_does_not_grow_while_a_node_with_endpoints_is_down() {
+    let mut run = Run::new(2, 1, NetworkConditions::default());
+    run.request(|_| {});
+    run.reach(Done);
+    let network = run.sim.cluster().networks().get(run.vni).unwrap().clone();
+    let added = overlay_simulation::network_request("blue", "10.10.0.0/24", true).subnets;
+    let edit = NetworkEdit::between(&network, &network.with_subnets(&added).unwrap());
+    let grow = |run: &mut Run, outcome| {
+        run.run(seconds(60));
+        run.request(|it| it.edit = edit.clone());
+        run.reach(Checking);
+        run.reach(outcome);
+        let network = run.sim.cluster().networks().get(run.vni).unwrap();
+        network.added_subnets().count()
+    };
+    run.sim.kill(WORKER);
+    assert_eq!(grow(&mut run, Failed), 0);
+    let failures = run.sim.network_change(run.vni).failures;
+    assert!(
+        failures.len() == 1 && failures[0].contains("down"),
+        "{failures:?}"
+    );
+    run.sim.start(WORKER);
+    assert_eq!(grow(&mut run, Done), 1);
+}
+
+#[test]
 fn stopped_node_delays_success_until_it_is_cut_off() {
     for phase in [Checking, Sending, Enforcing] {
         let mut run = Run::new(2, 1, NetworkConditions::default());

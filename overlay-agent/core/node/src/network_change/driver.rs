@@ -139,7 +139,7 @@ impl Timers {
             }
             ChangePhase::Checking if ready_for.is_none() => {
                 let members = machine.view().peers.len();
-                let failed = self.failed_nodes(pending, change.is_dry_run, members, now)?;
+                let failed = self.failed_nodes(pending, change, members, now)?;
                 (fail(describe(&failed)), NetworkEdit::default())
             }
             ChangePhase::Checking => match change.edit.apply(&state.network) {
@@ -169,15 +169,17 @@ impl Timers {
     fn failed_nodes(
         &mut self,
         mut pending: Vec<PendingNode>,
-        is_dry_run: bool,
+        change: &NetworkChange,
         members: usize,
         now: Instant,
     ) -> Option<Vec<PendingNode>> {
         let is_down = |it: &PendingNode| it.obstacle == Obstacle::Down;
         let is_final = |it: &PendingNode| {
-            matches!(it.obstacle, Obstacle::Blocked(_)) || (is_dry_run && is_down(it))
+            matches!(it.obstacle, Obstacle::Blocked(_)) || (change.is_dry_run && is_down(it))
         };
-        let up_for = held_for(&mut self.all_up, !pending.iter().any(is_down), now);
+        // Only an encryption waits indefinitely, because only it can be cancelled.
+        let is_paused = change.edit.encrypts && pending.iter().any(is_down);
+        let up_for = held_for(&mut self.all_up, !is_paused, now);
         let blocked_for = held_for(&mut self.blocked, pending.iter().any(is_final), now);
         let members = u32::try_from(members).unwrap_or(u32::MAX);
         if blocked_for >= Some(REPORT_TIMEOUT) {

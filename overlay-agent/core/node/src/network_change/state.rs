@@ -127,9 +127,12 @@ impl ChangeState {
     /// Returns the nodes for which an active change waits.
     ///
     /// Every running node must confirm, because it could attach an endpoint at any time. A node that is
-    /// down matters only to an encryption, and only if it may have endpoints.
+    /// down matters only if it may have endpoints, and only if they could send cleartext: after an
+    /// encryption, or as egress to a new subnet of an encrypted network.
     pub fn pending_nodes(&self, machine: &NodeMachine) -> Vec<PendingNode> {
         let (change, vni) = (&self.change, self.network.vni);
+        let grows = change.edit.added_subnets().next().is_some();
+        let risks_cleartext = change.edit.encrypts || (grows && self.network.encrypted);
         let obstacle = |node: NodeId, holds_addresses: bool| {
             let is_up =
                 node == machine.view().node || machine.reachability().up_nodes().contains(&node);
@@ -145,7 +148,7 @@ impl ChangeState {
                             .all_endpoints_of(node)
                             .any(|it| it.vni == vni)
                     };
-                    (change.edit.encrypts && (holds_addresses || known())).then_some(Obstacle::Down)
+                    (risks_cleartext && (holds_addresses || known())).then_some(Obstacle::Down)
                 }
                 _ if self.outdated.contains(&node) => Some(Obstacle::Blocked(
                     "its release cannot change a network; upgrade it".into(),

@@ -170,7 +170,7 @@ fn describe_delays(network: &str, status: &NetworkChangeStatus, waited: Duration
     let is_checking = status.phase == ChangePhase::Checking;
     let is_stuck =
         is_any_down || (!is_checking && waited >= CUT_OFF_HINT_DELAY && !shown.is_empty());
-    if is_stuck && !status.dry_run {
+    if is_stuck && status.encrypts && !status.dry_run {
         let names = Vec::from_iter(shown.iter().map(|it| it.name.as_str())).join(",");
         lines.push(format!(
             "  The change continues after Ctrl-C. To finish it now, run `overlay network update \
