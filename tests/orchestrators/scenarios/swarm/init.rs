@@ -1,6 +1,6 @@
 //! Tests swarms whose nodes advertise other addresses than those of the overlay's tunnels.
 
-use std::{fs, time::Duration};
+use std::{fs, os::unix::net::UnixStream, time::Duration};
 
 use anyhow::{Result, ensure};
 use overlay_api_server::Backend as _;
@@ -127,6 +127,26 @@ fn new_member_avoids_a_data_path_that_the_cluster_does_not_use() -> Result<()> {
         world.create_cluster(&[1, 2])?;
         wait_for_problem(&world, 2, "--advertise 172.31.0.2 node-2", true)?;
         ensure!(member_addresses(&world)? == "192.0.2.1 192.0.2.2");
+        Ok(())
+    })
+}
+
+#[test]
+fn early_driver_keeps_its_socket_while_docker_calls_it() -> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::new(simulation, &[1])?;
+        world
+            .docker
+            .send_modify(|it| world.swarm = it.join(1, None, true));
+        world.simulation.advance(Duration::from_secs(5))?;
+        let socket = world.driver_socket(1).with_file_name("ovl:latest.sock");
+        world.apply(Leave(1))?;
+        for _ in 0..20 {
+            UnixStream::connect(&socket)?;
+            world.simulation.advance(Duration::from_secs(1))?;
+        }
+        world.simulation.advance(Duration::from_secs(10))?;
+        ensure!(!socket.exists());
         Ok(())
     })
 }

@@ -19,7 +19,7 @@ use serde_json::json;
 use tokio::{
     net::UnixStream,
     sync::watch,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -30,12 +30,16 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the socket stays after a call. Docker activates a driver with several calls, and blocks
+/// every listing of volumes for 30 seconds if the socket disappears between them.
+const LINGER_TIME: Duration = Duration::from_secs(5);
 
 /// Offers the socket in Docker's directory `plugins` whenever it may be needed, until `stop`
 /// becomes true.
 pub async fn run(driver: Arc<Driver>, plugins: PathBuf, mut stop: watch::Receiver<bool>) {
     let path = plugins.join(format!("{PLUGIN}.sock"));
     let mut open: Option<Socket> = None;
+    let mut last_call: Option<Instant> = None;
     // The socket of a killed agent would delay `docker volume ls`.
     if path.exists() {
         let _in_use = socket::bind(&path).await.map(Socket::remove);
@@ -47,7 +51,8 @@ pub async fn run(driver: Arc<Driver>, plugins: PathBuf, mut stop: watch::Receive
             && plugins.is_dir()
             && !is_plugin_running(&plugins);
         if !is_needed {
-            let _already_removed = open.take().map(Socket::remove);
+            let is_idle = last_call.is_none_or(|at| at.elapsed() > LINGER_TIME);
+            let _already_removed = open.take_if(|_| is_idle).map(Socket::remove);
         } else if open.is_none() {
             open = socket::bind(&path).await.ok();
         }
@@ -57,6 +62,7 @@ pub async fn run(driver: Arc<Driver>, plugins: PathBuf, mut stop: watch::Receive
             };
             match timeout(POLL_INTERVAL, socket.listener().accept()).await {
                 Ok(Ok((docker, _))) => {
+                    last_call = Some(Instant::now());
                     drop(tokio::spawn(respond(docker, is_plugin_running(&plugins))))
                 }
                 Ok(Err(_)) => sleep(POLL_INTERVAL).await,
