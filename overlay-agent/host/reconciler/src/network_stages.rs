@@ -14,15 +14,19 @@ use overlay_primitives::diagnostic::ProblemCode;
 pub fn installed(objects: &Objects) -> BTreeMap<Vni, EncryptionStage> {
     let stages = objects.maps.networks.iter().filter_map(|(key, network)| {
         let has = |flag| network.flags & flag != 0;
-        let stage = match (has(NetworkFlags::ENCRYPTED), has(NetworkFlags::MIXED)) {
-            (false, false) => EncryptionStage::Off,
-            (false, true) => EncryptionStage::Accepting,
-            (true, true) => EncryptionStage::Sending,
-            (true, false) => EncryptionStage::On,
-        };
+        let stage = stage(has(NetworkFlags::ENCRYPTED), has(NetworkFlags::MIXED));
         Some((Vni::new(key.vni).ok()?, stage))
     });
     stages.collect()
+}
+
+pub const fn stage(is_encrypted: bool, is_mixed: bool) -> EncryptionStage {
+    match (is_encrypted, is_mixed) {
+        (false, false) => EncryptionStage::Off,
+        (false, true) => EncryptionStage::Accepting,
+        (true, true) => EncryptionStage::Sending,
+        (true, false) => EncryptionStage::On,
+    }
 }
 
 /// Returns the reason and the remedy of each network's first problem with `code`.

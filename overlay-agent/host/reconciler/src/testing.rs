@@ -21,6 +21,7 @@ use tokio::time::sleep;
 
 use crate::{
     ApplyOutcome, DataPath, InheritedSas, InheritedState, PendingChanges, ReconcilerEvent,
+    network_stages::stage,
 };
 
 /// A node's simulated kernel, whose state survives restarts of the agent.
@@ -80,7 +81,10 @@ impl FakeKernel {
                 (device, "rejected by the test".into())
             })
             .collect();
+        let networks = plan.networks.iter();
+        let stages = networks.map(|(vni, it)| (*vni, stage(it.encrypted, it.mixed)));
         let outcome = ApplyOutcome {
+            stages: Some(stages.collect()),
             installed_sas: self.sas.keys().copied().collect(),
             local_endpoints: plan.local_endpoints.len(),
             remote_endpoints: plan.remote_endpoints.len(),
