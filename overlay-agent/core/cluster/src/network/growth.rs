@@ -38,7 +38,7 @@ pub enum GrowthError {
         "network {0} cannot grow, because Docker assigns its addresses{REMEDY}create a Docker \
          network with a larger subnet, and move the containers or services to it"
     )]
-    AssignedByDocker(NetworkName),
+    AssignedByEngine(NetworkName),
     #[error(
         "subnet {subnet} is within the network's subnet {own}, and a network cannot \
          shrink{REMEDY}specify a separate subnet, or one that contains {own}"
@@ -93,7 +93,7 @@ pub fn without_subnet_labels(labels: &Labels) -> Labels {
 }
 
 /// Whether Docker allocates addresses of the network. Docker cannot change a network's subnets.
-pub fn is_assigned_by_docker(network: &ClusterNetwork) -> bool {
+pub fn is_assigned_by_engine(network: &ClusterNetwork) -> bool {
     is_orchestrated(network) || network.labels.get(ENGINE_ADDRESSES_LABEL).is_some()
 }
 
@@ -137,8 +137,8 @@ impl ClusterNetwork {
     /// Checks that adding `subnet` changes nothing for the network's existing addresses.
     pub fn check_addition(&self, subnet: &Subnet) -> Result<(), GrowthError> {
         let (net, family, gateway) = (subnet.net(), subnet.family(), subnet.gateway());
-        if is_assigned_by_docker(self) {
-            return Err(GrowthError::AssignedByDocker(self.name.clone()));
+        if is_assigned_by_engine(self) {
+            return Err(GrowthError::AssignedByEngine(self.name.clone()));
         }
         if !self.subnets.contains_key(&family) {
             return Err(GrowthError::NewFamily {

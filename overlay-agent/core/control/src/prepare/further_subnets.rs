@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_cluster::{
     network::{
-        growth::{MIN_RELEASE, is_assigned_by_docker, without_subnet_labels},
+        growth::{MIN_RELEASE, is_assigned_by_engine, without_subnet_labels},
         networks::{ClusterNetwork, NetworkError, NetworkRequest},
     },
     replicated::{error::LogCommandError, state::ClusterState},
@@ -46,7 +46,7 @@ pub(super) fn move_to_labels(
         labels: request.labels.clone(),
         created: log.time(),
     };
-    if is_assigned_by_docker(&initial) || super::placeholder::is_unnamed(&initial) {
+    if is_assigned_by_engine(&initial) || super::placeholder::is_unnamed(&initial) {
         return Err(NetworkError::Subnets { name: request.name }.into());
     }
     log.check_min_release(MIN_RELEASE)?;

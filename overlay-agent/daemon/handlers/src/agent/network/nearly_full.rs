@@ -1,7 +1,7 @@
 //! Reports the networks that are about to run out of addresses.
 
 use overlay_api::status::Problem;
-use overlay_cluster::network::{growth::is_assigned_by_docker, networks::ClusterNetwork};
+use overlay_cluster::network::{growth::is_assigned_by_engine, networks::ClusterNetwork};
 use overlay_endpoint::growth::{AddressUsage, nearly_full};
 use overlay_node::NodeMachine;
 use overlay_primitives::diagnostic::{ProblemCode, Subject};
@@ -27,7 +27,7 @@ pub(crate) fn problems(machine: &NodeMachine) -> Vec<Problem> {
             let current = network.outer_subnets().into_iter();
             let current = Vec::from_iter(current.map(|it| it.net().to_string())).join(",");
             format!("add a subnet: run `helm upgrade` with `--set 'subnets={{{current},SUBNET}}'`")
-        } else if is_assigned_by_docker(network) {
+        } else if is_assigned_by_engine(network) {
             "create a Docker network with a larger subnet, and move the containers or services to it"
                 .to_owned()
         } else {
