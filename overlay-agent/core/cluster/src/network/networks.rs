@@ -156,7 +156,8 @@ pub enum NetworkError {
     #[error(
         "cannot create an unencrypted network, because this cluster requires \
          encryption{REMEDY}add `--opt encrypted`, or run `overlay network require-encryption off` \
-         on a manager"
+         on a manager (for a Swarm network that you have encrypted before, \
+         `overlay network forget-encryption NAME`)"
     )]
     EncryptionRequired,
     /// A subnet cannot be added.
