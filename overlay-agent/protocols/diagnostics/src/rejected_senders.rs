@@ -3,6 +3,7 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use ipnet::IpNet;
 use overlay_api::status::Problem;
 use overlay_dataplane::{desired::LocalEndpoint, dropped::network_addresses};
 use overlay_ebpf::abi::{DropReason, MacAddr, RejectedFrames, RejectedSender};
@@ -22,13 +23,14 @@ pub fn is_lasting(frames: &RejectedFrames, now: Duration) -> bool {
     streak.is_problem(&ProblemCode::SENDER_BLOCKED, Instant::from_start(now))
 }
 
-/// `endpoint` is the sender, and `network` the name of its network. A container must not be able to fail
-/// the status, so its own losses and the host's replies to it are only reminders.
+/// `endpoint` is the sender, and `network` the name of its network, which has `subnets`. A container must
+/// not be able to fail the status, so its own losses and the host's replies to it are only reminders.
 pub fn problem(
     sender: &RejectedSender,
     frames: &RejectedFrames,
     endpoint: &LocalEndpoint,
     network: &str,
+    subnets: &[IpNet],
 ) -> Option<Problem> {
     let mut reasons = RejectedSender::REASONS.iter().copied();
     let reason = reasons.find(|it| *it as u16 == sender.reason)?;
@@ -51,10 +53,10 @@ pub fn problem(
             // A neighbour advertisement has a valid source even if its target is spoofed.
             let is_foreign = |source: IpAddr| endpoint.addresses.iter().all(|own| own.0 != source);
             let (source, destination) = network_addresses(&frames.head).filter(|it| is_foreign(it.0))?;
-            is_for_member = is_in_network(endpoint, destination);
+            is_for_member = subnets.iter().any(|it| it.contains(&destination));
             (
                 format!("it sends from {source} to {destination}, and {source} is not its address in network {network}"),
-                address_remedy(endpoint, network, source, destination),
+                address_remedy(endpoint, network, source, destination, is_for_member),
             )
         }
     };
@@ -80,19 +82,16 @@ pub fn problem(
     )
 }
 
-fn is_in_network(endpoint: &LocalEndpoint, address: IpAddr) -> bool {
-    endpoint.subnets().any(|it| it.contains(&address))
-}
-
 fn address_remedy(
     endpoint: &LocalEndpoint,
     network: &str,
     source: IpAddr,
     destination: IpAddr,
+    is_for_member: bool,
 ) -> String {
     if !endpoint.is_gateway() {
         format!("if the endpoint is a router for {source}, attach it with `--owns SUBNET`")
-    } else if is_in_network(endpoint, destination) {
+    } else if is_for_member {
         format!(
             "use this host's address in the network, or attach the host with `--owns` for a subnet \
              that contains {source}; a transparent proxy for this host's endpoints needs `overlay network \
@@ -164,7 +163,7 @@ mod tests {
                 if is_host {
                     endpoint.netns = NetnsRef::Host;
                 }
-                let problem = problem(&sender, &frames(&[]), &endpoint, "blue").unwrap();
+                let problem = problem(&sender, &frames(&[]), &endpoint, "blue", &[]).unwrap();
                 assert_eq!(problem.is_reminder(), !is_host);
                 assert!(problem.message.contains(reason.name()), "{problem:?}");
                 assert!(problem.message.contains(cause), "{problem:?}");
@@ -177,8 +176,10 @@ mod tests {
     fn reply_of_the_host_to_a_member_is_only_a_reminder() {
         let sender = RejectedSender::new(&LocalPort::zeroed(), DropReason::SpoofedAddress);
         let mut host = testing::local(4096, 1);
-        (host.netns, host.addresses) = (NetnsRef::Host, vec![([10, 1, 2, 1].into(), 24)]);
-        let problem = problem(&sender, &frames(&[]), &host, "blue").unwrap();
+        (host.netns, host.addresses) = (NetnsRef::Host, vec![([10, 1, 7, 1].into(), 24)]);
+        // The member is in a subnet that the network has gained later.
+        let subnets = ["10.1.7.0/24", "10.1.2.0/24"].map(|it| it.parse().unwrap());
+        let problem = problem(&sender, &frames(&[]), &host, "blue", &subnets).unwrap();
         assert!(problem.is_reminder() && problem.remedy.contains("blue --opt egress"));
     }
 }

@@ -57,8 +57,9 @@ async fn source_check_problems(
     let problems = lasting.filter_map(|(sender, frames)| {
         let mut local = endpoints.iter();
         let endpoint = local.find(|it| it.vni.get() == sender.vni && it.mac.0 == sender.mac)?;
-        let network = view.networks.get(&endpoint.vni)?.name.as_str();
-        rejected_senders::problem(sender, frames, endpoint, network)
+        let network = view.networks.get(&endpoint.vni)?;
+        let subnets = Vec::from_iter(network.prefixes());
+        rejected_senders::problem(sender, frames, endpoint, network.name.as_str(), &subnets)
     });
     Ok(problems.collect())
 }
