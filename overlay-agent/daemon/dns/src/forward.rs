@@ -18,7 +18,6 @@ use std::{
 };
 
 use hickory_proto::op::{Query as Question, ResponseCode};
-use overlay_node_runtime::clock::MonotonicClock;
 use overlay_primitives::diagnostic::{Finding, ProblemCode, REMEDY};
 use parking_lot::Mutex;
 use tokio::{
@@ -81,15 +80,14 @@ fn outcome_of(response: Option<&[u8]>) -> Outcome {
 
 impl Forwarder {
     pub fn new(resolvers: Vec<SocketAddr>, limits: ForwardLimits) -> Self {
-        let clock = MonotonicClock::start();
         Self {
             permits: Semaphore::new(limits.max_in_flight),
             limits,
             resolvers: Mutex::new(resolvers.into()),
             preferred: AtomicUsize::new(0),
             in_flight: Mutex::default(),
-            host_failures: UpstreamFailures::new(clock),
-            docker_failures: UpstreamFailures::new(clock),
+            host_failures: UpstreamFailures::start(),
+            docker_failures: UpstreamFailures::start(),
         }
     }
 

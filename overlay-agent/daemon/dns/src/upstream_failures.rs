@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use hickory_proto::op::Query as Question;
-use overlay_node_runtime::clock::MonotonicClock;
 use overlay_primitives::{
     diagnostic::{FailureStreak, ProblemCode},
     time::Instant,
@@ -30,7 +29,7 @@ pub enum Outcome {
 
 #[derive(Debug)]
 pub struct UpstreamFailures {
-    clock: MonotonicClock,
+    started_at: tokio::time::Instant,
     state: Mutex<State>,
 }
 
@@ -49,11 +48,15 @@ struct Streak {
 }
 
 impl UpstreamFailures {
-    pub fn new(clock: MonotonicClock) -> Self {
+    pub fn start() -> Self {
         Self {
-            clock,
+            started_at: tokio::time::Instant::now(),
             state: Mutex::default(),
         }
+    }
+
+    fn now(&self) -> Instant {
+        Instant::from_start(self.started_at.elapsed())
     }
 
     /// Records the outcome of a client's query, and spawns `probe` if a probe is due. The probe must end
@@ -72,7 +75,7 @@ impl UpstreamFailures {
         if outcome == Outcome::Answered {
             return self.clear();
         }
-        let now = self.clock.now();
+        let now = self.now();
         let State { streak, probed_at } = &mut *self.state_at(now);
         let failures = FailureStreak::extend(streak.as_ref().map(|it| it.failures), CODE, now);
         let streak = streak.get_or_insert_with(|| Streak {
@@ -97,7 +100,7 @@ impl UpstreamFailures {
 
     /// Returns the number of failed queries if they amount to a problem.
     pub fn lasting(&self) -> Option<u64> {
-        let now = self.clock.now();
+        let now = self.now();
         let state = self.state_at(now);
         let streak = state.streak.as_ref()?;
         (streak.has_probe_failed && streak.failures.is_problem(CODE, now))
