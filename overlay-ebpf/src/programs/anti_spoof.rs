@@ -159,12 +159,18 @@ pub fn is_own_link_local(address: &[u16; 8], mac: &[u16; 3]) -> bool {
         && address[7] == mac[2]
 }
 
+/// Prepares a key for [`maps::owner`], and returns its address for the caller to fill in.
+#[inline(always)]
+pub fn init_owner_key(key: &mut PrefixKey, vni: u32) -> &mut [u16; 8] {
+    (key.length, key.first.vni) = (PrefixKey::WHOLE, vni);
+    let [_, _, _, _, address @ ..]: &mut [u16; 12] = cast_mut(key);
+    address
+}
+
 #[inline(always)]
 fn check_owner(vni: u32, address: &[u16; 8], mac: &[u16; 3]) -> Result<(), DropReason> {
     let mut key = PrefixKey::zeroed();
-    (key.length, key.first.vni) = (PrefixKey::WHOLE, vni);
-    let [_, _, _, _, key_address @ ..]: &mut [u16; 12] = cast_mut(&mut key);
-    *key_address = *address;
+    *init_owner_key(&mut key, vni) = *address;
     match maps::owner(&key) {
         Some(owner) if mac_eq(&mac_words(owner), mac) => Ok(()),
         _ => Err(DropReason::SpoofedAddress),

@@ -4,14 +4,18 @@
 //! and only this host can name the sender.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
-use bytemuck::{Zeroable as _, cast_mut};
+use bytemuck::Zeroable as _;
 use overlay_ebpf::{
     abi::{Address, GATEWAY_MAC, PrefixKey},
     packet::ethernet::ether_type,
 };
 
 use crate::programs::{
-    anti_spoof::is_own_link_local, frame::words, maps, service::cluster_ip, subprog::Bool,
+    anti_spoof::{init_owner_key, is_own_link_local},
+    frame::words,
+    maps,
+    service::cluster_ip,
+    subprog::Bool,
 };
 
 /// Whether the peer would drop a frame that has passed the local source check. The frame must not
@@ -32,8 +36,7 @@ extern "C" fn has_external_source(skb: *mut __sk_buff, vni: u32) -> Bool {
         return Bool::False;
     };
     let mut key = PrefixKey::zeroed();
-    (key.length, key.first.vni) = (PrefixKey::WHOLE, vni);
-    let [_, _, _, _, source @ ..]: &mut [u16; 12] = cast_mut(&mut key);
+    let source = init_owner_key(&mut key, vni);
     match u16::from_be(*ethertype) {
         ether_type::IPV4 if let Some(&[high, low]) = words(&ctx, 14 + 12) => {
             (source[5], source[6], source[7]) = (0xffff, high, low);
@@ -57,6 +60,5 @@ extern "C" fn has_external_source(skb: *mut __sk_buff, vni: u32) -> Bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_for_backend(skb: *mut __sk_buff) -> Bool {
-    let destination = cluster_ip::destination(&TcContext::new(skb));
-    Bool::from(destination.is_some_and(|it| it.reserved[0] == Address::BACKEND[0]))
+    Bool::from(cluster_ip::is_for_backend(&TcContext::new(skb)))
 }

@@ -39,9 +39,15 @@ pub extern "C" fn is_destination(skb: *mut __sk_buff) -> Bool {
     }
 }
 
+/// Whether the destination IP address of a frame from an endpoint belongs to a service's backend.
+#[inline(always)]
+pub fn is_for_backend(ctx: &TcContext) -> bool {
+    destination(ctx).is_some_and(|it| it.reserved[0] == Address::BACKEND[0])
+}
+
 /// Returns the entry of `addresses` for the destination IP address of a frame from an endpoint.
 #[inline(always)]
-pub fn destination(ctx: &TcContext) -> Option<&'static Address> {
+fn destination(ctx: &TcContext) -> Option<&'static Address> {
     let ifindex = ctx.ifindex();
     let vni = maps::local_port(&LocalPortKey { ifindex })?.vni;
     let address = match u16::from_be_bytes(*ctx.bytes(L3 - 2)?) {

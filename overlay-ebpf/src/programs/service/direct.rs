@@ -8,7 +8,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Address, DeviceFlags, FINISHED, GATEWAY_MAC, Record, Side, Translation},
+    abi::{DeviceFlags, FINISHED, GATEWAY_MAC, Record, Side, Translation},
     packet::{
         ethernet::ether_type,
         ip_protocol::TCP,
@@ -39,8 +39,7 @@ pub extern "C" fn may_collide(skb: *mut __sk_buff) -> Bool {
     // A client's connections outlive their destination's role as a backend.
     Bool::from(
         device_flags::get(ctx.ifindex()) & (DeviceFlags::CLIENT | DeviceFlags::INGRESS) != 0
-            || cluster_ip::destination(&ctx)
-                .is_some_and(|it| it.reserved[0] == Address::BACKEND[0]),
+            || cluster_ip::is_for_backend(&ctx),
     )
 }
 
