@@ -112,7 +112,7 @@ impl Nomad<'_> {
         self.hosts.shell(self.node, &format!("{PROGRAM} {line}"))
     }
 
-    /// Stops the agent with SIGTERM, which makes it save its allocations. Its tasks keep running.
+    /// Stops the Nomad agent with SIGTERM, so that the allocations are saved. The tasks keep running.
     pub fn stop(mut self) -> Result<()> {
         kill_process(Pid::from_child(&self.agent.0), Signal::TERM)?;
         eventually(SETTLE_TIMEOUT, || {

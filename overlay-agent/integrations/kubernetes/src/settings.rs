@@ -35,7 +35,7 @@ impl PodSetup {
         // A network can be encrypted before the rollout has replaced this agent.
         let mut settings = self.context.settings.clone();
         settings.encrypted |= self.has_seen_cleartext.initialized();
-        // The same holds for growth, which is the only way in which a network's subnets change.
+        // A network can also grow before that. Only growth changes a network's subnets.
         if mismatch::added_subnets(&settings, network).is_some() {
             *self.accepted_network.lock() = Some(network.vni);
         } else if *self.accepted_network.lock() == Some(network.vni) {

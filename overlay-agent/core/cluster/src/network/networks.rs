@@ -39,7 +39,7 @@ pub struct NetworkRequest {
     pub replicate: bool,
     /// The largest inner IP packet in bytes. If `None`, the cluster's MTU policy applies.
     pub mtu: Option<u32>,
-    /// One subnet, or one IPv4 and one IPv6 subnet. The leader moves any others to the labels.
+    /// One subnet, or one IPv4 and one IPv6 subnet. The leader records further subnets in the labels.
     pub subnets: Vec<SubnetRequest>,
     pub rules: Vec<Rule>,
     pub labels: Labels,

@@ -2,7 +2,7 @@
 //! [added](super::growth) later.
 //!
 //! An added subnet can contain earlier ones. An address always belongs to the smallest subnet that
-//! contains it. Its prefix length, its gateway and whether it is usable therefore never change.
+//! contains it. Growth therefore never changes an address's prefix length, gateway or usability.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

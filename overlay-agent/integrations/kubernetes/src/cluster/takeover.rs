@@ -84,7 +84,7 @@ impl Membership {
         if inactivity >= contact.takeover_delay(has_fenced) {
             watch.failed_at = Some(saved.version());
             if let Err(error) = self.take_over(&own, saved).await {
-                // This Node's own fence changes the Lease, but is no sign of a leader.
+                // Ignore the change that this Node's own fence made to the Lease.
                 if let Ok((lease, _)) = self.secret.lease_revision().await {
                     watch.lease = Some((lease, tokio::time::Instant::now()));
                 }

@@ -13,7 +13,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Length of a TCP header with the timestamp option.
 const TCP_HEADER_LEN: u64 = 32;
 
-/// Counts the TCP traffic from one namespace to an address in another. A namespace can have only one
+/// Counts the TCP traffic from a namespace to a remote address. Each namespace supports a single
 /// meter at a time.
 #[derive(Debug)]
 pub struct TcpLossMeter<'a> {
