@@ -51,11 +51,11 @@ impl ObjectStore for ImpatientStore<'_> {
         limit(self.0.write(object, expected, content))
     }
 
-    fn read_ledger(&self) -> StoreFuture<'_, (Revision, Vec<u8>)> {
-        self.0.read_ledger()
+    fn read_intent_log(&self) -> StoreFuture<'_, (Revision, Vec<u8>)> {
+        self.0.read_intent_log()
     }
 
-    fn write_ledger<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()> {
-        self.0.write_ledger(expected, content)
+    fn write_intent_log<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()> {
+        self.0.write_intent_log(expected, content)
     }
 }

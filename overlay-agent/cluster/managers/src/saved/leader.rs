@@ -9,7 +9,7 @@ use std::{
 use overlay_cluster::replicated::{
     backup::BackupError,
     command::{Command, CommandOutcome},
-    ledger::{Entry, has_old_manager},
+    intent_log::{Entry, has_old_manager},
     saved::{Snapshot, must_be_saved},
     state::LogState,
     view::ViewVersion,
@@ -24,12 +24,12 @@ use tokio::{
 use super::{
     ObjectStore, SaveError,
     impatient::{ImpatientStore, WRITE_TIMEOUT, delayed_error},
-    ledger::LedgerProgress,
+    intent_log::IntentLogProgress,
     writer::Writer,
 };
 use crate::{ClusterManager, Inner, store::Proposal};
 
-/// Interval between attempts to add missing entries to the ledger during a slow snapshot.
+/// Interval between attempts to add missing entries to the intent log during a slow snapshot.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks of the snapshot's chunks.
 const THOROUGH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -56,14 +56,14 @@ struct Progress {
     /// store has no copy. Each operation takes this value, and returns it only after a success.
     tip: Option<(ViewVersion, Option<Writer>)>,
     checked_at: Option<Instant>,
-    /// Whether commands go to the ledger, and only [`Inner::catch_up`] writes the saved state. It is also
+    /// Whether commands go to the intent log, and only [`Inner::catch_up`] writes the saved state. It is also
     /// set during each attempt to save, whose caller can give up.
     is_deferred: bool,
     /// The last snapshot that [`Inner::catch_up`] has written.
     caught_up: Option<(ViewVersion, Snapshot)>,
     /// Whether the log may still commit an earlier command, whose caller has stopped waiting.
     is_unsettled: bool,
-    ledger: LedgerProgress,
+    intent_log: IntentLogProgress,
 }
 
 impl ClusterManager {
@@ -82,7 +82,7 @@ impl ClusterManager {
         let mut progress = inner.journal.progress.lock().await;
         let is_deferred = progress.is_deferred;
         let synced = inner
-            .sync_ledger(store, &mut progress.ledger, is_deferred)
+            .sync_intent_log(store, &mut progress.intent_log, is_deferred)
             .await;
         if is_deferred || synced.is_err() {
             inner.note_supersession(&synced);
@@ -100,7 +100,7 @@ impl ClusterManager {
         if is_deferred {
             let result = tokio::select! {
                 result = inner.catch_up(store, mode) => result,
-                never = inner.flush_ledger(store) => match never {},
+                never = inner.flush_intent_log(store) => match never {},
             };
             let progress = &mut *inner.journal.progress.lock().await;
             inner.record_result(progress, result).map_err(classify)?;
@@ -111,7 +111,7 @@ impl ClusterManager {
         let store = ImpatientStore(store);
         let result = inner.repair_saved_state(&store, progress, mode).await;
         if let Some((version, Some(_))) = &progress.tip {
-            progress.ledger.saved = Some(*version);
+            progress.intent_log.saved = Some(*version);
         }
         inner.record_result(progress, result).map_err(classify)
     }
@@ -152,7 +152,7 @@ impl Inner {
         result
     }
 
-    /// Like [`Self::append`], but first saves the command if there is a store. If the ledger fails too,
+    /// Like [`Self::append`], but first saves the command if there is a store. If the intent log fails too,
     /// only the commands that [must be saved](must_be_saved) are refused.
     pub(crate) async fn save_and_append(
         &self,
@@ -180,12 +180,12 @@ impl Inner {
             }
         }
         let tip = progress.tip.take().filter(|_| !progress.is_deferred);
-        let mut needs_ledger = progress.is_deferred;
+        let mut needs_intent_log = progress.is_deferred;
         if must_be_saved(&proposal.command) && matches!(tip, Some((_, Some(_)))) {
-            let checked = self.check_ledger(store, &mut progress.ledger).await;
-            needs_ledger = checked.map_err(|error| self.refusal(error))?;
+            let checked = self.check_intent_log(store, &mut progress.intent_log).await;
+            needs_intent_log = checked.map_err(|error| self.refusal(error))?;
         }
-        if needs_ledger {
+        if needs_intent_log {
             // The journal's version is unknown if this step commits a command of its own.
             return self.record_and_append(store, progress, proposal).await;
         }
@@ -218,7 +218,7 @@ impl Inner {
         result
     }
 
-    /// Like [`Self::append`], but first adds the command's result to the ledger.
+    /// Like [`Self::append`], but first adds the command's result to the intent log.
     async fn record_and_append(
         &self,
         store: &dyn ObjectStore,
@@ -249,7 +249,7 @@ impl Inner {
                 return Err(CommandProposalError::Store(message));
             }
             match self
-                .record(store, &mut progress.ledger, &entries, is_required)
+                .record(store, &mut progress.intent_log, &entries, is_required)
                 .await
             {
                 Ok(()) => entries.clear(),
@@ -259,14 +259,14 @@ impl Inner {
                 Err(_) => {}
             }
         }
-        progress.ledger.unrecorded.append(&mut entries);
+        progress.intent_log.unrecorded.append(&mut entries);
         self.append_tracked(progress, proposal).await
     }
 
-    async fn flush_ledger(&self, store: &dyn ObjectStore) -> Infallible {
+    async fn flush_intent_log(&self, store: &dyn ObjectStore) -> Infallible {
         loop {
             sleep(FLUSH_INTERVAL).await;
-            let progress = &mut self.journal.progress.lock().await.ledger;
+            let progress = &mut self.journal.progress.lock().await.intent_log;
             if !progress.unrecorded.is_empty() {
                 // The next pass reports a failure.
                 let _failed = self.record(store, progress, &[], false).await;
@@ -288,7 +288,7 @@ impl Inner {
         let started = Instant::now();
         writer.saved.write(store).await?;
         let is_slow = started.elapsed() >= WRITE_TIMEOUT;
-        // A command that has found no head is not in the ledger. It holds this lock until it is applied.
+        // A command that has found no head is not in the intent log. It holds this lock until it is applied.
         let caught_up = self.journal.progress.lock().await.caught_up.clone();
         let needed = (current().map(|it| it.1)).zip(writer.saved.head.snapshot.clone());
         if is_slow && needed.is_some() && needed == caught_up {
@@ -297,7 +297,7 @@ impl Inner {
         let version = self.write_snapshot(store, &mut writer).await?;
         let progress = &mut *self.journal.progress.lock().await;
         progress.caught_up = Some(version).zip(writer.saved.head.snapshot.clone());
-        progress.ledger.saved = Some(version);
+        progress.intent_log.saved = Some(version);
         if is_slow {
             return Err(delayed_error());
         }

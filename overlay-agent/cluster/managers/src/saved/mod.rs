@@ -1,16 +1,16 @@
 //! Saves the cluster state in an orchestrator's database, so that the state survives all managers.
 //! [`overlay_cluster::replicated::saved`] has the format.
 //!
-//! While the store refuses or delays these writes, the leader defers them, and writes only a
-//! [ledger](overlay_cluster::replicated::ledger).
+//! While the store refuses or delays these writes, the leader defers them, and writes only an
+//! [intent log](overlay_cluster::replicated::intent_log).
 //!
 //! Every write is conditional on the object's revision. The leader and a [takeover](SavedState::fence)
-//! both write the head or the ledger, and then check the other one. Either the takeover therefore has
+//! both write the head or the intent log, and then check the other one. Either the takeover therefore has
 //! a join or a lease, or the leader does not commit it.
 
 mod impatient;
+mod intent_log;
 mod leader;
-mod ledger;
 mod writer;
 
 #[cfg(test)]
@@ -23,7 +23,7 @@ use overlay_cluster::{
     id::ClusterId,
     replicated::{
         backup::BackupError,
-        ledger::{Entry, Ledger},
+        intent_log::{Entry, IntentLog},
         saved::{CHUNK_LEN, Head, MAX_CHUNKS},
         state::LogState,
         view::ViewVersion,
@@ -67,18 +67,18 @@ pub trait ObjectStore: fmt::Debug + Send + Sync {
         content: &'a [u8],
     ) -> StoreFuture<'a, Revision>;
 
-    /// Returns empty content unless a manager has written a ledger. The caller must have read the head.
-    fn read_ledger(&self) -> StoreFuture<'_, (Revision, Vec<u8>)>;
+    /// Returns empty content unless a manager has written an intent log. The caller must have read the head.
+    fn read_intent_log(&self) -> StoreFuture<'_, (Revision, Vec<u8>)>;
 
-    /// Like [`Self::write`]. Empty `content` deletes the ledger.
-    fn write_ledger<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()>;
+    /// Like [`Self::write`]. Empty `content` deletes the intent log.
+    fn write_intent_log<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SaveError {
     #[error("{0}")]
     Unavailable(Message),
-    /// The store refuses or delays the saved state, so the leader writes the ledger instead.
+    /// The store refuses or delays the saved state, so the leader writes the intent log instead.
     #[error("{0}")]
     Deferred(Message),
     /// The store's administrator does not allow the access, so the cluster runs without a copy.
@@ -104,18 +104,18 @@ pub enum SaveError {
     Damaged(#[from] BackupError),
 }
 
-/// A ledger, as it was read.
+/// An intent log, as it was read.
 #[derive(Debug, Clone, Default)]
-pub struct StoredLedger {
+pub struct StoredIntentLog {
     pub revision: Revision,
-    pub content: Option<Ledger>,
+    pub content: Option<IntentLog>,
 }
 
-impl StoredLedger {
+impl StoredIntentLog {
     async fn read(store: &dyn ObjectStore, cluster: ClusterId) -> Result<Self, SaveError> {
-        let (revision, content) = store.read_ledger().await?;
+        let (revision, content) = store.read_intent_log().await?;
         // The content is authentic, so only another release can have written an unreadable one.
-        let decoded = (!content.is_empty()).then(|| Ledger::decode(&content));
+        let decoded = (!content.is_empty()).then(|| IntentLog::decode(&content));
         let content = decoded.transpose().map_err(|error| {
             let remedy = "run the newer release until it has saved the cluster state";
             SaveError::Unavailable(Message::from_display(&error).with_remedy(remedy))
@@ -125,12 +125,12 @@ impl StoredLedger {
     }
 }
 
-/// The head and the ledger of a saved state, as they were read.
+/// The head and the intent log of a saved state, as they were read.
 #[derive(Debug, Clone)]
 pub struct SavedState {
     pub revision: Revision,
     pub head: Head,
-    pub ledger: StoredLedger,
+    pub intent_log: StoredIntentLog,
 }
 
 impl SavedState {
@@ -139,26 +139,26 @@ impl SavedState {
         let Some(mut saved) = Self::read_head(store).await? else {
             return Ok(None);
         };
-        saved.ledger = StoredLedger::read(store, saved.head.cluster).await?;
+        saved.intent_log = StoredIntentLog::read(store, saved.head.cluster).await?;
         Ok(Some(saved))
     }
 
-    /// Like [`Self::read`], but without the ledger.
+    /// Like [`Self::read`], but without the intent log.
     async fn read_head(store: &dyn ObjectStore) -> Result<Option<Self>, SaveError> {
         let stored = store.read(Object::Head).await?;
         Ok(stored.and_then(|(revision, content)| {
-            let (head, ledger) = (Head::decode(&content).ok()?, StoredLedger::default());
+            let (head, intent_log) = (Head::decode(&content).ok()?, StoredIntentLog::default());
             Some(Self {
                 revision,
                 head,
-                ledger,
+                intent_log,
             })
         }))
     }
 
     /// Returns the newest version that a leader or a takeover has reserved.
     pub fn version(&self) -> ViewVersion {
-        let fenced = self.ledger.content.as_ref().map(|it| ViewVersion {
+        let fenced = self.intent_log.content.as_ref().map(|it| ViewVersion {
             incarnation: it.incarnation,
             revision: 0,
         });
@@ -178,7 +178,7 @@ impl SavedState {
     }
 
     /// Reserves the store for the managers of `incarnation`, and adds the takeover's `entries` to the
-    /// ledger. Fails if the head or the ledger has changed since it was read, so only one host takes
+    /// intent log. Fails if the head or the intent log has changed since it was read, so only one host takes
     /// over, and that host has every join and every lease.
     ///
     /// `needs_head` is set if a manager of release 0.7, which checks only the head, may be the leader.
@@ -193,11 +193,13 @@ impl SavedState {
         if store.revision(Object::Head).await?.as_ref() != Some(&self.revision) {
             return Err(SaveError::Conflict);
         }
-        let ledger = self.ledger.content.take();
-        let mut ledger = ledger.unwrap_or(Ledger::new(self.head.cluster));
-        ledger.fence(incarnation, entries);
-        let content = ledger.encode();
-        store.write_ledger(&self.ledger.revision, &content).await?;
+        let intent_log = self.intent_log.content.take();
+        let mut intent_log = intent_log.unwrap_or(IntentLog::new(self.head.cluster));
+        intent_log.fence(incarnation, entries);
+        let content = intent_log.encode();
+        store
+            .write_intent_log(&self.intent_log.revision, &content)
+            .await?;
 
         self.head.version = ViewVersion {
             incarnation,

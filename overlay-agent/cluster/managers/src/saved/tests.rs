@@ -18,9 +18,9 @@ pub struct MemoryStore(pub Mutex<Contents>);
 #[derive(Debug, Default, Clone)]
 pub struct Contents {
     pub objects: BTreeMap<Object, (Revision, Vec<u8>)>,
-    pub ledger: (Revision, Vec<u8>),
+    pub intent_log: (Revision, Vec<u8>),
     pub failure: Option<SaveError>,
-    /// The result of each write of an object. It does not apply to the ledger.
+    /// The result of each write of an object. It does not apply to the intent log.
     pub refusal: Option<SaveError>,
     /// The maximum number of objects.
     pub quota: Option<usize>,
@@ -111,16 +111,16 @@ impl ObjectStore for MemoryStore {
         })
     }
 
-    fn read_ledger(&self) -> StoreFuture<'_, (Revision, Vec<u8>)> {
-        self.call(|it| Ok(it.ledger.clone()))
+    fn read_intent_log(&self) -> StoreFuture<'_, (Revision, Vec<u8>)> {
+        self.call(|it| Ok(it.intent_log.clone()))
     }
 
-    fn write_ledger<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()> {
+    fn write_intent_log<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()> {
         self.call(move |contents| {
-            if contents.ledger.0 != expected {
+            if contents.intent_log.0 != expected {
                 return Err(SaveError::Conflict);
             }
-            contents.ledger = (new_revision(), content.into());
+            contents.intent_log = (new_revision(), content.into());
             Ok(())
         })
     }

@@ -13,7 +13,7 @@ use overlay_cluster::{
 use overlay_primitives::time::Timestamp;
 use rand::rngs::StdRng;
 
-use super::{Object, ObjectStore, Revision, SaveError, SavedState, StoredLedger};
+use super::{Object, ObjectStore, Revision, SaveError, SavedState, StoredIntentLog};
 
 /// The saved state as this manager has last read or written it.
 pub(super) struct Writer {
@@ -54,7 +54,7 @@ impl Writer {
                 SavedState {
                     revision,
                     head,
-                    ledger: StoredLedger::default(),
+                    intent_log: StoredIntentLog::default(),
                 }
             }
         };

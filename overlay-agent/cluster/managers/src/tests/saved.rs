@@ -4,7 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use overlay_cluster::{
     names::SoftwareVersion,
-    replicated::{command::Command, fixtures::network, recovery::replay_ledger, state::LogState},
+    replicated::{
+        command::Command, fixtures::network, recovery::replay_intent_log, state::LogState,
+    },
 };
 use overlay_control::member::CommandProposalError;
 
@@ -78,14 +80,14 @@ async fn outage_or_denial_stops_only_joins_and_leases() {
 /// Returns the state from which a takeover of `saved` starts.
 async fn recover(saved: &SavedState, store: &MemoryStore) -> LogState {
     let mut state = saved.load(store).await.unwrap();
-    if let Some(ledger) = &saved.ledger.content {
-        replay_ledger(&mut state, ledger, &mut rng(1));
+    if let Some(intent_log) = &saved.intent_log.content {
+        replay_intent_log(&mut state, intent_log, &mut rng(1));
     }
     state
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ledger_has_the_joins_and_evictions_until_the_state_is_saved() {
+async fn intent_log_has_the_joins_and_evictions_until_the_state_is_saved() {
     let (mut cluster, store) = saving_cluster().await;
     store.0.lock().refusal = Some(SaveError::Denied("by a webhook".into()));
     let deferred = Err(SaveError::Deferred("by a webhook".into()));
@@ -94,8 +96,8 @@ async fn ledger_has_the_joins_and_evictions_until_the_state_is_saved() {
     cluster.restart(1).await;
     cluster.propose(join(3)).await;
 
-    // The leader repairs a deleted ledger, and adds the eviction that the store has missed.
-    store.0.lock().ledger = Default::default();
+    // The leader repairs a deleted intent log, and adds the eviction that the store has missed.
+    store.0.lock().intent_log = Default::default();
     store.0.lock().failure = Some(SaveError::Unavailable("it is down".into()));
     let evict = Command::Evict {
         node: node(2),
@@ -113,7 +115,7 @@ async fn ledger_has_the_joins_and_evictions_until_the_state_is_saved() {
     for _ in 0..2 {
         assert_eq!(save(&cluster, 1).await, Ok(()));
     }
-    assert!(store.0.lock().ledger.1.is_empty());
+    assert!(store.0.lock().intent_log.1.is_empty());
     cluster.stop().await;
 }
 

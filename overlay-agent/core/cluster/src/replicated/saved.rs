@@ -96,7 +96,7 @@ impl Head {
 }
 
 /// Returns whether `command` may be committed only after it is in the journal or in the
-/// [ledger](super::ledger). A takeover would otherwise give the same index or address to a second node.
+/// [intent log](super::intent_log). A takeover would otherwise give the same index or address to a second node.
 pub const fn must_be_saved(command: &Command) -> bool {
     matches!(
         command,

@@ -43,7 +43,7 @@ pub struct Admission {
     pub(crate) environment: Arc<dyn PodEnvironment>,
     pub(crate) manager_token: ManagerToken,
     /// Held during a write of the Lease. Slow renewals would otherwise conflict with every write of the
-    /// ledger.
+    /// intent log.
     pub(crate) lease_lock: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<State>,
 }

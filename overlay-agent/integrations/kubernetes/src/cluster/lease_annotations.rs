@@ -16,8 +16,8 @@ use zeroize::Zeroizing;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Annotation {
-    /// The [ledger](overlay_cluster::replicated::ledger).
-    Ledger = 1,
+    /// The [intent log](overlay_cluster::replicated::intent_log).
+    IntentLog = 1,
     /// The content that the leader has not been able to write to the join Secret.
     JoinSecret = 2,
 }
@@ -25,7 +25,7 @@ pub(super) enum Annotation {
 impl Annotation {
     const fn name(self) -> &'static str {
         match self {
-            Self::Ledger => "overlay/ledger",
+            Self::IntentLog => "overlay/intent-log",
             Self::JoinSecret => "overlay/join",
         }
     }
@@ -79,12 +79,16 @@ mod tests {
 
     #[test]
     fn annotation_opens_only_with_its_key_and_under_its_name() {
-        let (ledger, mut lease) = (Annotation::Ledger, Lease::default());
-        let key = ledger.derive_key(b"a");
-        ledger.set(&mut lease, &key, b"content").unwrap();
-        assert_eq!(**ledger.open(&lease, &key).unwrap(), *b"content");
-        assert!(ledger.open(&lease, &ledger.derive_key(b"b")).is_none());
-        let copy = ledger.text(&lease).to_owned();
+        let (intent_log, mut lease) = (Annotation::IntentLog, Lease::default());
+        let key = intent_log.derive_key(b"a");
+        intent_log.set(&mut lease, &key, b"content").unwrap();
+        assert_eq!(**intent_log.open(&lease, &key).unwrap(), *b"content");
+        assert!(
+            intent_log
+                .open(&lease, &intent_log.derive_key(b"b"))
+                .is_none()
+        );
+        let copy = intent_log.text(&lease).to_owned();
         (lease.annotations_mut()).insert(Annotation::JoinSecret.name().into(), copy);
         assert!(Annotation::JoinSecret.open(&lease, &key).is_none());
     }

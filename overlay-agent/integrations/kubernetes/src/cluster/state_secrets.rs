@@ -1,5 +1,5 @@
 //! Stores the [saved cluster state](overlay_managers::saved) in Secrets, which only the managers'
-//! token can read. The ledger is in an [annotation](super::lease_annotations) of the Lease.
+//! token can read. The intent log is in an [annotation](super::lease_annotations) of the Lease.
 //!
 //! The chart does not contain these Secrets, so no deployment tool replaces or prunes them. The
 //! ConfigMap and the join Secret own them, so Kubernetes deletes them when both are uninstalled.
@@ -40,8 +40,8 @@ use crate::kube_api::{
 /// The name of the head. The chunks have a number as a suffix. The chart's Role lists all names.
 const HEAD_NAME: &str = "overlay-state";
 const DATA_KEY: &str = "state";
-/// The head's data key that holds the key of the ledger.
-const LEDGER_KEY: &str = "ledger-key";
+/// The head's data key that holds the key of the intent log.
+const INTENT_LOG_KEY: &str = "intent-log-key";
 /// The leader commits nothing during a read, so the timeout is short.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The API server gives admission webhooks up to 34 seconds, and then reports the cause.
@@ -57,8 +57,8 @@ pub struct StateSecrets {
     proofs: Mutex<BTreeMap<Object, Owned<StateSecret>>>,
     /// The chunks that the head listed when it was last read.
     listed: Mutex<Vec<Object>>,
-    /// The key of the ledger, from the last read of the head. Each write of the head stores it.
-    ledger_key: Mutex<Key>,
+    /// The key of the intent log, from the last read of the head. Each write of the head stores it.
+    intent_log_key: Mutex<Key>,
     lease_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -103,13 +103,13 @@ async fn request_within<T>(
     }
 }
 
-/// Returns the key of the ledger. A head of release 0.7 has none, and a webhook may prevent its addition,
+/// Returns the key of the intent log. A head of release 0.7 has none, and a webhook may prevent its addition,
 /// so the key is then derived from the head, which contains the key of the snapshot.
-fn ledger_key(stored: Option<&ByteString>, head: &[u8]) -> Option<Key> {
+fn intent_log_key(stored: Option<&ByteString>, head: &[u8]) -> Option<Key> {
     let stored = stored.and_then(|it| it.0.as_slice().try_into().ok());
     stored.map(Key::new).or_else(|| {
         let has_secret = Head::decode(head).is_ok_and(|it| it.snapshot.is_some());
-        has_secret.then(|| Annotation::Ledger.derive_key(head))
+        has_secret.then(|| Annotation::IntentLog.derive_key(head))
     })
 }
 
@@ -117,7 +117,7 @@ impl StateSecrets {
     pub fn new(admission: Arc<Admission>) -> Self {
         Self {
             lease_lock: admission.lease_lock.clone(),
-            ledger_key: Mutex::new(Key::random(&mut rand::rng())),
+            intent_log_key: Mutex::new(Key::random(&mut rand::rng())),
             connect: Box::new(move || admission.manager_token.client()),
             owners: Mutex::default(),
             proofs: Mutex::default(),
@@ -229,8 +229,8 @@ impl StateSecrets {
         let name = secret.0.name.as_deref().unwrap_or_default();
         let mut data = BTreeMap::from([(DATA_KEY.into(), ByteString(content.into()))]);
         if name == HEAD_NAME {
-            let key = self.ledger_key.lock().expose().to_vec();
-            data.insert(LEDGER_KEY.into(), ByteString(key));
+            let key = self.intent_log_key.lock().expose().to_vec();
+            data.insert(INTENT_LOG_KEY.into(), ByteString(key));
         }
         let patch = Patch::Merge(Secret {
             metadata: ObjectMeta {
@@ -283,9 +283,9 @@ impl ObjectStore for StateSecrets {
                 let content = Zeroizing::new(data.remove(DATA_KEY).unwrap_or_default().0);
                 let proof = self.check(object, secret.metadata, Some(content.as_slice()))?;
                 if object == Object::Head
-                    && let Some(key) = ledger_key(data.get(LEDGER_KEY), &content)
+                    && let Some(key) = intent_log_key(data.get(INTENT_LOG_KEY), &content)
                 {
-                    *self.ledger_key.lock() = key;
+                    *self.intent_log_key.lock() = key;
                 }
                 Some((proof.0.resource_version.clone()?, content))
             }))
@@ -309,29 +309,29 @@ impl ObjectStore for StateSecrets {
     }
 
     /// The revision is the annotation itself, because each renewal changes that of the Lease.
-    fn read_ledger(&self) -> StoreFuture<'_, (Revision, Vec<u8>)> {
+    fn read_intent_log(&self) -> StoreFuture<'_, (Revision, Vec<u8>)> {
         Box::pin(async move {
             let leases = Api::<Lease>::default_namespaced(self.client()?);
             let lease = request(leases.get(OBJECT_NAME)).await?.unwrap_or_default();
-            let content = Annotation::Ledger.open(&lease, &self.ledger_key.lock());
-            let revision = Annotation::Ledger.text(&lease).to_owned();
+            let content = Annotation::IntentLog.open(&lease, &self.intent_log_key.lock());
+            let revision = Annotation::IntentLog.text(&lease).to_owned();
             Ok((revision, content.unwrap_or_default().to_vec()))
         })
     }
 
-    fn write_ledger<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()> {
+    fn write_intent_log<'a>(&'a self, expected: &'a str, content: &'a [u8]) -> StoreFuture<'a, ()> {
         Box::pin(async move {
-            let (client, key) = (self.client()?, self.ledger_key.lock().clone());
+            let (client, key) = (self.client()?, self.intent_log_key.lock().clone());
             let _writing = self.lease_lock.lock().await;
             let lease = ensure_lease(&client).await;
             let mut lease = lease.map_err(|error| unavailable(&error))?.into_inner().0;
-            if Annotation::Ledger.text(&lease) != expected {
+            if Annotation::IntentLog.text(&lease) != expected {
                 return Err(SaveError::Conflict);
             }
             if content.is_empty() {
-                Annotation::Ledger.remove(&mut lease);
+                Annotation::IntentLog.remove(&mut lease);
             } else {
-                let sealed = Annotation::Ledger.set(&mut lease, &key, content);
+                let sealed = Annotation::IntentLog.set(&mut lease, &key, content);
                 sealed.map_err(|error| unavailable(&error))?;
             }
             let (leases, parameters) = (
@@ -379,7 +379,7 @@ mod tests {
         let client = server.client();
         let store = StateSecrets {
             lease_lock: Arc::default(),
-            ledger_key: Mutex::new(Key::random(&mut rand::rng())),
+            intent_log_key: Mutex::new(Key::random(&mut rand::rng())),
             connect: Box::new(move || Ok(Some(client.clone()))),
             owners: Mutex::default(),
             proofs: Mutex::default(),
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn head_of_release_0_7_keeps_its_derived_ledger_key_when_it_changes() {
+    async fn head_of_release_0_7_keeps_its_derived_intent_log_key_when_it_changes() {
         let old = head(Some(Snapshot {
             is_in_second_bank: false,
             len: 1,
@@ -462,9 +462,9 @@ mod tests {
         store.read(Object::Head).await.unwrap();
         store.write(Object::Head, "7", b"new").await.unwrap();
         let written: Secret = serde_json::from_value(server.writes().remove(0).1).unwrap();
-        let stored = ledger_key(written.data.unwrap().get(LEDGER_KEY), b"new");
-        assert!(stored.is_some() && stored == ledger_key(None, &old));
-        assert_eq!(ledger_key(None, &head(None)), None);
+        let stored = intent_log_key(written.data.unwrap().get(INTENT_LOG_KEY), b"new");
+        assert!(stored.is_some() && stored == intent_log_key(None, &old));
+        assert_eq!(intent_log_key(None, &head(None)), None);
     }
 
     #[tokio::test]

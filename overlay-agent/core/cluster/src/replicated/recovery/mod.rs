@@ -18,7 +18,7 @@ use self::incarnation::IncarnationJump;
 pub use self::{
     admission::listed_manager,
     incarnation::{RestoreBasis, RestoreCommit},
-    replay::replay_ledger,
+    replay::replay_intent_log,
 };
 use super::{
     command::Command,

@@ -1,6 +1,6 @@
-//! Applies a [ledger](crate::replicated::ledger) to the state that a takeover recovers.
+//! Applies an [intent log](crate::replicated::intent_log) to the state that a takeover recovers.
 //!
-//! The ledger omits most commands, so the state can contradict an entry. The entry then wins, because
+//! The intent log omits most commands, so the state can contradict an entry. The entry then wins, because
 //! the leader has checked it against a later state.
 
 use ipnet::IpNet;
@@ -16,7 +16,7 @@ use crate::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
-        ledger::{Change, Entry, Ledger},
+        intent_log::{Change, Entry, IntentLog},
         state::LogState,
     },
 };
@@ -25,9 +25,9 @@ use crate::{
 ///
 /// Returns the errors of the rejected entries. A lease in a network that the state lacks, for example,
 /// must not prevent the takeover.
-pub fn replay_ledger(
+pub fn replay_intent_log(
     state: &mut LogState,
-    ledger: &Ledger,
+    intent_log: &IntentLog,
     rng: &mut impl CryptoRng,
 ) -> Vec<LogCommandError> {
     let Some(mut first) = state.cluster().map(|it| it.version()) else {
@@ -35,12 +35,12 @@ pub fn replay_ledger(
     };
     // The journal's last command may never have been committed, so an entry can take its place.
     first.revision = first.revision.saturating_sub(1);
-    let indices = ledger.entries.iter().filter_map(|it| match &it.change {
+    let indices = intent_log.entries.iter().filter_map(|it| match &it.change {
         Change::Joined { index, .. } => Some(index.get()),
         _ => None,
     });
     let unused_index = indices.max().unwrap_or_default() + 1;
-    let entries = ledger.entries.iter().filter(|it| it.version >= first);
+    let entries = intent_log.entries.iter().filter(|it| it.version >= first);
     Vec::from_iter(entries.filter_map(|it| replay_entry(state, it, unused_index, rng).err()))
 }
 
@@ -141,7 +141,7 @@ fn lease(
     }
 }
 
-/// Promotes another member if `node` is the last manager, because the ledger omits promotions. The
+/// Promotes another member if `node` is the last manager, because the intent log omits promotions. The
 /// takeover demotes that member again.
 fn relieve_last_manager(state: &mut LogState, node: NodeId) -> Result<(), LogCommandError> {
     let log = cluster(state)?;
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
     use crate::replicated::{
         fixtures::{self, applicant, initial_state, node, now},
-        ledger::Author,
+        intent_log::Author,
         state::ClusterState,
     };
 
@@ -175,9 +175,9 @@ mod tests {
     }
 
     /// Adds the entries for `command`, without committing it.
-    fn record(state: &LogState, ledger: &mut Ledger, command: &Command) {
+    fn record(state: &LogState, intent_log: &mut IntentLog, command: &Command) {
         let entries = Entry::for_command(state, now(1), command).unwrap_or_default();
-        assert!(ledger.add(&author(state.cluster().unwrap(), 1), &entries));
+        assert!(intent_log.add(&author(state.cluster().unwrap(), 1), &entries));
     }
 
     fn join_command(log: &ClusterState, applicant: JoinCandidate) -> Command {
@@ -230,12 +230,12 @@ mod tests {
             let CommandOutcome::Created { vni } = fixtures::apply(&mut state, 1, create) else {
                 panic!("no network");
             };
-            let mut ledger = Ledger::new(state.cluster().unwrap().id());
+            let mut intent_log = IntentLog::new(state.cluster().unwrap().id());
             let (mut saved, saved_at) = (state.clone(), rng.random_range(0..30));
             for step in 0..60 {
                 let command = random_command(state.cluster().unwrap(), vni, rng);
                 let is_eviction = matches!(command, Command::Evict { .. });
-                record(&state, &mut ledger, &command);
+                record(&state, &mut intent_log, &command);
                 if is_eviction || rng.random_ratio(9, 10) {
                     let result = state.apply(now(1), command);
                     // This stands for the retirement of an epoch.
@@ -248,15 +248,15 @@ mod tests {
                 }
             }
             for _ in 0..5 {
-                let (mut bytes, mut state) = (ledger.encode(), saved.clone());
+                let (mut bytes, mut state) = (intent_log.encode(), saved.clone());
                 let at = rng.random_range(0..bytes.len());
                 bytes[at] = rng.random();
-                if let Ok(damaged) = Ledger::decode(&bytes) {
-                    replay_ledger(&mut state, &damaged, rng);
+                if let Ok(damaged) = IntentLog::decode(&bytes) {
+                    replay_intent_log(&mut state, &damaged, rng);
                     assert_eq!(state.find_inconsistency(), None, "seed {seed}");
                 }
             }
-            replay_ledger(&mut saved, &ledger, rng);
+            replay_intent_log(&mut saved, &intent_log, rng);
             assert_eq!(saved.find_inconsistency(), None, "seed {seed}");
             let (real, replayed) = (state.cluster().unwrap(), saved.cluster().unwrap());
             for (network, node, block) in real.blocks().held() {
@@ -282,30 +282,30 @@ mod tests {
     fn entry_replaces_the_journals_last_command_and_overrules_a_deposed_leader() {
         let (state, mut saved) = (initial_state(), initial_state());
         let log = state.cluster().unwrap();
-        let mut ledger = Ledger::new(log.id());
+        let mut intent_log = IntentLog::new(log.id());
         fixtures::join(&mut saved, 2);
-        record(&state, &mut ledger, &join_command(log, applicant(3)));
-        assert!(ledger.overrules(&author(log, 0)) && !ledger.overrules(&author(log, 1)));
-        replay_ledger(&mut saved, &ledger, &mut StdRng::seed_from_u64(1));
+        record(&state, &mut intent_log, &join_command(log, applicant(3)));
+        assert!(intent_log.overrules(&author(log, 0)) && !intent_log.overrules(&author(log, 1)));
+        replay_intent_log(&mut saved, &intent_log, &mut StdRng::seed_from_u64(1));
         let peers = saved.cluster().unwrap().peers();
         assert!(peers.contains_key(&node(3)) && !peers.contains_key(&node(2)));
     }
 
     #[test]
-    fn full_ledger_has_room_for_evictions_and_a_takeover() {
+    fn full_intent_log_has_room_for_evictions_and_a_takeover() {
         let state = initial_state();
         let log = state.cluster().unwrap();
         let entries = Entry::for_command(&state, now(1), &join_command(log, applicant(2))).unwrap();
         let batch = Vec::from_iter(std::iter::repeat_n(entries[0].clone(), 100));
-        let (mut ledger, author) = (Ledger::new(log.id()), author(log, 1));
-        while !ledger.is_full() {
-            assert!(ledger.add(&author, &batch));
+        let (mut intent_log, author) = (IntentLog::new(log.id()), author(log, 1));
+        while !intent_log.is_full() {
+            assert!(intent_log.add(&author, &batch));
         }
-        assert!(ledger.add(&author, &entries));
-        while ledger.add(&author, &batch) {}
-        let count = ledger.entries.len();
-        ledger.fence(9, entries);
-        assert!(ledger.entries.len() > count && ledger.overrules(&author));
-        assert_eq!(Ledger::decode(&ledger.encode()), Ok(ledger));
+        assert!(intent_log.add(&author, &entries));
+        while intent_log.add(&author, &batch) {}
+        let count = intent_log.entries.len();
+        intent_log.fence(9, entries);
+        assert!(intent_log.entries.len() > count && intent_log.overrules(&author));
+        assert_eq!(IntentLog::decode(&intent_log.encode()), Ok(intent_log));
     }
 }

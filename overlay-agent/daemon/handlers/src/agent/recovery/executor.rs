@@ -11,7 +11,7 @@ use overlay_cluster::{
     },
     member_list::JoinCandidate,
     replicated::{
-        ledger::has_old_manager,
+        intent_log::has_old_manager,
         recovery::{Activation, Recovery, RecoveryError, RecoveryPlan, RecoverySource},
         state::LogState,
         view::ClusterView,

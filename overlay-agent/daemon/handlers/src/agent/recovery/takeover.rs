@@ -10,8 +10,8 @@ use overlay_cluster::{
     member_list::JoinCandidate,
     names::{Labels, NodeName},
     replicated::{
-        ledger::Entry,
-        recovery::{RecoverySource, replay_ledger},
+        intent_log::Entry,
+        recovery::{RecoverySource, replay_intent_log},
         state::LogState,
         view::ClusterView,
     },
@@ -77,8 +77,8 @@ impl NodeLifecycle {
         let view = view.as_deref();
         self.check_may_take_over(&saved, view)?;
         let mut state = self.newest_state(store, &saved).await?;
-        if let Some(ledger) = &saved.ledger.content {
-            for error in replay_ledger(&mut state, ledger, &mut rng()?) {
+        if let Some(intent_log) = &saved.intent_log.content {
+            for error in replay_intent_log(&mut state, intent_log, &mut rng()?) {
                 tracing::warn!(%error, "the takeover loses a change that was not saved");
             }
         }

@@ -1,7 +1,7 @@
-//! The ledger lists the changes that the [saved state](super::saved) lacks and that a takeover must not
+//! The intent log lists the changes that the [saved state](super::saved) lacks and that a takeover must not
 //! lose. The leader writes it while the store refuses or delays the saved state.
 //!
-//! The ledger has no secrets, because workers can read its object and former managers know its key.
+//! The intent log has no secrets, because workers can read its object and former managers know its key.
 //! A takeover generates the missing tokens, roots and epochs anyway.
 
 use ipnet::IpNet;
@@ -27,16 +27,16 @@ use crate::{
     rows::log::RowWrite,
 };
 
-/// The first release that reads the ledger.
+/// The first release that reads the intent log.
 const MIN_RELEASE: (u32, u32) = (0, 8);
 
-/// Returns whether a manager in `log` would ignore the ledger, as the leader or in a takeover.
+/// Returns whether a manager in `log` would ignore the intent log, as the leader or in a takeover.
 pub fn has_old_manager(log: &ClusterState) -> bool {
     let mut managers = log.member_list().managers();
     managers.any(|(_, it)| it.contact.software.release() < Some(MIN_RELEASE))
 }
 
-/// The leader that reads or writes a ledger.
+/// The leader that reads or writes an intent log.
 #[derive(Debug, Clone, Copy)]
 pub struct Author {
     pub cluster: ClusterId,
@@ -46,7 +46,7 @@ pub struct Author {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ledger {
+pub struct IntentLog {
     pub cluster: ClusterId,
     /// The incarnation of the last writer. Managers of an earlier one must commit nothing.
     pub incarnation: u32,
@@ -175,7 +175,7 @@ impl Entry {
     }
 }
 
-impl Ledger {
+impl IntentLog {
     const VERSION: u8 = 1;
     /// Maximum size in bytes. In Base64, it stays below Kubernetes' limit of 256 KiB for annotations.
     const MAX_LEN: usize = 180_000;
@@ -198,10 +198,10 @@ impl Ledger {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        wire::decode("ledger", Self::VERSION, Self::MAX_LEN, bytes)
+        wire::decode("intent log", Self::VERSION, Self::MAX_LEN, bytes)
     }
 
-    /// Returns whether a takeover or a later leader has written the ledger.
+    /// Returns whether a takeover or a later leader has written the intent log.
     pub fn overrules(&self, author: &Author) -> bool {
         let is_later = |it: &Entry| (it.version, self.term) > (author.version, author.term);
         self.incarnation > author.version.incarnation || self.entries.iter().any(is_later)
@@ -212,7 +212,7 @@ impl Ledger {
         self.entries.iter().any(|it| it.version >= version)
     }
 
-    /// Returns whether the ledger has no room for joins and leases.
+    /// Returns whether the intent log has no room for joins and leases.
     pub fn is_full(&self) -> bool {
         self.encode().len() > Self::GRANT_LEN
     }
@@ -234,7 +234,7 @@ impl Ledger {
         fits
     }
 
-    /// Reserves the ledger for `incarnation`, and adds as many of the takeover's `entries` as fit.
+    /// Reserves the intent log for `incarnation`, and adds as many of the takeover's `entries` as fit.
     pub fn fence(&mut self, incarnation: u32, entries: Vec<Entry>) {
         (self.incarnation, self.term) = (incarnation, 0);
         self.entries.extend(entries);
@@ -244,7 +244,7 @@ impl Ledger {
     }
 
     /// Removes the entries that the state at `saved` includes. Returns `None` if that state makes the
-    /// whole ledger obsolete.
+    /// whole intent log obsolete.
     pub fn prune(mut self, saved: ViewVersion) -> Option<Self> {
         self.entries.retain(|it| it.version >= saved);
         (!self.entries.is_empty() || self.incarnation > saved.incarnation).then_some(self)

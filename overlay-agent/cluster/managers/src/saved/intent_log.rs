@@ -1,17 +1,17 @@
-//! Reads and writes the leader's [ledger](overlay_cluster::replicated::ledger).
+//! Reads and writes the leader's [intent log](overlay_cluster::replicated::intent_log).
 
 use std::{sync::atomic::Ordering, time::Duration};
 
 use overlay_cluster::replicated::{
     backup::BackupError,
-    ledger::{Author, Entry, Ledger},
+    intent_log::{Author, Entry, IntentLog},
     saved::Head,
     view::ViewVersion,
 };
 use overlay_primitives::diagnostic::Message;
 use tokio::time::Instant;
 
-use super::{ObjectStore, SaveError, SavedState, StoredLedger};
+use super::{ObjectStore, SaveError, SavedState, StoredIntentLog};
 use crate::Inner;
 
 /// After a failure, joins and leases do not contact the store for this long.
@@ -20,14 +20,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const OPTIONAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct LedgerProgress {
+pub(super) struct IntentLogProgress {
     /// The newest version that this manager has saved completely.
     pub saved: Option<ViewVersion>,
     /// The entries that the store has not accepted, and whose commands have continued anyway.
     pub unrecorded: Vec<Entry>,
-    /// The last ledger that this manager has written. It replaces a deleted one.
-    written: Option<Ledger>,
-    /// Whether the store had no ledger when it was last read.
+    /// The last intent log that this manager has written. It replaces a deleted one.
+    written: Option<IntentLog>,
+    /// Whether the store had no intent log when it was last read.
     is_absent: bool,
     failure: Option<(SaveError, Instant)>,
 }
@@ -39,11 +39,11 @@ fn full_error() -> SaveError {
 }
 
 impl Inner {
-    /// Adds the unrecorded entries and `entries` to the ledger. `is_required` is set for a join or a lease.
+    /// Adds the unrecorded entries and `entries` to the intent log. `is_required` is set for a join or a lease.
     pub(super) async fn record(
         &self,
         store: &dyn ObjectStore,
-        progress: &mut LedgerProgress,
+        progress: &mut IntentLogProgress,
         entries: &[Entry],
         is_required: bool,
     ) -> Result<(), SaveError> {
@@ -70,7 +70,7 @@ impl Inner {
     async fn try_record(
         &self,
         store: &dyn ObjectStore,
-        progress: &mut LedgerProgress,
+        progress: &mut IntentLogProgress,
         entries: &[Entry],
         is_required: bool,
     ) -> Result<bool, SaveError> {
@@ -79,35 +79,35 @@ impl Inner {
         if self.check_head(store, &author).await?.is_none() {
             return Ok(true);
         }
-        let (stored, ledger) = open(store, progress, &author).await?;
-        let mut ledger = ledger.unwrap_or(Ledger::new(author.cluster));
+        let (stored, intent_log) = open(store, progress, &author).await?;
+        let mut intent_log = intent_log.unwrap_or(IntentLog::new(author.cluster));
         let entries = [progress.unrecorded.as_slice(), entries].concat();
-        if (is_required && ledger.is_full()) || !ledger.add(&author, &entries) {
+        if (is_required && intent_log.is_full()) || !intent_log.add(&author, &entries) {
             return Ok(false);
         }
-        write(store, progress, &stored, Some(ledger)).await?;
+        write(store, progress, &stored, Some(intent_log)).await?;
         progress.unrecorded.clear();
         // A host of release 0.7 fences only the head.
         self.check_head(store, &author).await.map(|_| true)
     }
 
-    /// Fails if a takeover has fenced the ledger. Returns whether the ledger has an entry that was never
+    /// Fails if a takeover has fenced the intent log. Returns whether the intent log has an entry that was never
     /// committed, and that would override the next command in the journal.
-    pub(super) async fn check_ledger(
+    pub(super) async fn check_intent_log(
         &self,
         store: &dyn ObjectStore,
-        progress: &mut LedgerProgress,
+        progress: &mut IntentLogProgress,
     ) -> Result<bool, SaveError> {
         let author = self.author()?;
-        let (_, ledger) = open(store, progress, &author).await?;
-        Ok(ledger.is_some_and(|it| it.reaches(author.version)))
+        let (_, intent_log) = open(store, progress, &author).await?;
+        Ok(intent_log.is_some_and(|it| it.reaches(author.version)))
     }
 
-    /// Adds the unrecorded entries, and removes the saved ones. Returns whether the ledger is full.
-    pub(super) async fn sync_ledger(
+    /// Adds the unrecorded entries, and removes the saved ones. Returns whether the intent log is full.
+    pub(super) async fn sync_intent_log(
         &self,
         store: &dyn ObjectStore,
-        progress: &mut LedgerProgress,
+        progress: &mut IntentLogProgress,
         is_deferred: bool,
     ) -> Result<bool, SaveError> {
         let has_work = progress.failure.is_some() || !progress.unrecorded.is_empty();
@@ -116,22 +116,22 @@ impl Inner {
         }
         let author = self.author()?;
         let head = self.check_head(store, &author).await?;
-        let (stored, mut ledger) = open(store, progress, &author).await?;
+        let (stored, mut intent_log) = open(store, progress, &author).await?;
         if head.is_none_or(|it| it.snapshot.is_none()) {
-            (ledger, progress.unrecorded) = (None, Vec::new());
+            (intent_log, progress.unrecorded) = (None, Vec::new());
         }
         if let Some(saved) = progress.saved {
             progress.unrecorded.retain(|it| it.version >= saved);
-            ledger = ledger.and_then(|it| it.prune(saved));
+            intent_log = intent_log.and_then(|it| it.prune(saved));
         }
         let is_added = !progress.unrecorded.is_empty()
-            && (ledger.get_or_insert(Ledger::new(author.cluster)))
+            && (intent_log.get_or_insert(IntentLog::new(author.cluster)))
                 .add(&author, &progress.unrecorded);
-        let is_full = ledger.as_ref().is_some_and(Ledger::is_full);
-        if ledger != stored.content || (is_deferred && progress.failure.is_some()) {
-            write(store, progress, &stored, ledger).await?;
+        let is_full = intent_log.as_ref().is_some_and(IntentLog::is_full);
+        if intent_log != stored.content || (is_deferred && progress.failure.is_some()) {
+            write(store, progress, &stored, intent_log).await?;
         } else {
-            progress.written = ledger;
+            progress.written = intent_log;
         }
         if is_added {
             progress.unrecorded.clear();
@@ -177,30 +177,33 @@ impl Inner {
     }
 }
 
-/// Returns the stored ledger, and the ledger on which `author` continues.
+/// Returns the stored intent log, and the intent log on which `author` continues.
 async fn open(
     store: &dyn ObjectStore,
-    progress: &mut LedgerProgress,
+    progress: &mut IntentLogProgress,
     author: &Author,
-) -> Result<(StoredLedger, Option<Ledger>), SaveError> {
-    let stored = StoredLedger::read(store, author.cluster).await?;
-    let ledger = stored.content.clone().or_else(|| progress.written.clone());
-    progress.is_absent = ledger.is_none();
-    match ledger.as_ref().is_some_and(|it| it.overrules(author)) {
+) -> Result<(StoredIntentLog, Option<IntentLog>), SaveError> {
+    let stored = StoredIntentLog::read(store, author.cluster).await?;
+    let intent_log = stored.content.clone().or_else(|| progress.written.clone());
+    progress.is_absent = intent_log.is_none();
+    match intent_log.as_ref().is_some_and(|it| it.overrules(author)) {
         true => Err(SaveError::Superseded),
-        false => Ok((stored, ledger)),
+        false => Ok((stored, intent_log)),
     }
 }
 
 async fn write(
     store: &dyn ObjectStore,
-    progress: &mut LedgerProgress,
-    stored: &StoredLedger,
-    ledger: Option<Ledger>,
+    progress: &mut IntentLogProgress,
+    stored: &StoredIntentLog,
+    intent_log: Option<IntentLog>,
 ) -> Result<(), SaveError> {
-    let content = ledger.as_ref().map(Ledger::encode).unwrap_or_default();
+    let content = intent_log
+        .as_ref()
+        .map(IntentLog::encode)
+        .unwrap_or_default();
     progress.is_absent = false;
-    store.write_ledger(&stored.revision, &content).await?;
-    progress.written = ledger;
+    store.write_intent_log(&stored.revision, &content).await?;
+    progress.written = intent_log;
     Ok(())
 }
