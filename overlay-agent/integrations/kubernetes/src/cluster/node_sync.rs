@@ -23,7 +23,7 @@ use crate::{
     ProblemError, api_request,
     conditions::ConditionSync,
     context::Context,
-    decisions::members::{self, KubernetesNode, MembershipPlan},
+    decisions::members::{self, KubernetesNode, ManagerNodes, MembershipPlan},
     kube_api::{
         informer::{Informer, Subscription},
         objects,
@@ -51,6 +51,7 @@ struct NodeSync {
     helper_pods: Informer<Owned<HelperPod>>,
     /// Exists only on the leader.
     conditions: Option<ConditionSync>,
+    manager_nodes: ManagerNodes,
     roster: Roster,
 }
 
@@ -155,6 +156,7 @@ impl NodeController {
             nodes,
             helper_pods: watch_helper_pods(self.context.client.clone()),
             conditions: None,
+            manager_nodes: ManagerNodes::default(),
             roster: Roster::new(self.context.agent.api.0.clone(), EVICTION_GRACE_PERIOD),
         }
     }
@@ -182,8 +184,9 @@ impl NodeController {
                 .then(|| members::kubernetes_node_name(&it.name, &it.labels).to_owned())
         });
         let members = members.await?;
+        let verified = sync.manager_nodes.verify(&members, &nodes);
         let mut plan = match voters {
-            Some(_) => members::plan(&members, &nodes),
+            Some(_) => members::plan(&members, &verified),
             None => MembershipPlan::default(),
         };
         // Former managers that have not rejoined yet would lose their labels to other Nodes.
@@ -199,9 +202,9 @@ impl NodeController {
         let applied = sync.roster.apply(&members, &plan.changes, &api_server);
         result = result.and(applied.await?);
         if let Some(id) = token_holder {
-            result = result.and(self.announce(id, &members, &nodes).await);
+            result = result.and(self.announce(id, &members, &verified).await);
             if voters.is_some() {
-                result = result.and(self.update_nodes(sync, &plan, &members, &nodes).await);
+                result = result.and(self.update_nodes(sync, &plan, &members, &verified).await);
                 let conditions = sync
                     .conditions
                     .get_or_insert_with(|| self.start_condition_sync());
@@ -212,8 +215,8 @@ impl NodeController {
     }
 
     /// Annotates this Node with its member ID `id`, and labels the Nodes of managers that lack the
-    /// managers' token so that they receive it. The leader itself can lack the token after an
-    /// upgrade, or if its Node has lost a label.
+    /// managers' token. Even the leader lacks the token if the leader's Node has
+    /// lost a label. `nodes` must come from [`ManagerNodes::verify`].
     async fn announce(&self, id: NodeId, members: &[MemberInfo], nodes: &Nodes<'_>) -> Result<()> {
         let writer = self.context.manager_client()?;
         let (name, mut result) = (self.context.node_name.as_str(), Ok(()));
@@ -223,10 +226,7 @@ impl NodeController {
         let managers = members.iter().filter(|it| it.is_manager);
         let managers = Vec::from_iter(managers.map(|it| it.node.as_str()));
         for (node, object) in nodes.iter().filter(|(_, it)| !it.is_manager_eligible()) {
-            // Also match by member name, because a worker cannot see the member labels that hold
-            // the Node names.
-            let name = members::member_name(node);
-            if managers.contains(node) || name.is_ok_and(|it| managers.contains(&it.as_str())) {
+            if managers.contains(node) {
                 let written = writer.set_role_label(node, object, Role::Manager).await;
                 result = result.and(defer_foreign_value(written)?);
             }
@@ -259,10 +259,10 @@ impl NodeController {
             let written = writer.set_role_label(node, nodes[node], *role).await;
             result = result.and(defer_foreign_value(written)?);
         }
-        let is_worker = |node: &str| {
-            nodes
-                .get(node)
-                .is_some_and(|it| !it.is_manager_eligible() && it.role.is_some())
+        let is_worker = |node: &str| match nodes.get(node) {
+            Some(it) => !it.is_manager_eligible() && it.role.is_some(),
+            // A new Node with the name of a manager's Node would inherit its pods.
+            None => members.iter().any(|it| it.is_manager && it.node == node),
         };
         let misplaced = sync.helper_pods.read(|all| {
             let misplaced = all.values().filter(|it| is_worker(&it.node));

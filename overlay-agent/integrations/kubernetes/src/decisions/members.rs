@@ -71,6 +71,36 @@ pub struct MembershipPlan<'a> {
     pub labels: Vec<(&'a str, Role)>,
 }
 
+/// The UID of each manager's Node, from the last time at which that Node was allowed to be a manager.
+///
+/// A kubelet chooses its Node's name and annotations, so only the UID distinguishes a Node that has
+/// lost its label from a new Node with the same name.
+#[derive(Debug, Default)]
+pub struct ManagerNodes(BTreeMap<NodeId, String>);
+
+impl ManagerNodes {
+    /// Records the UIDs, and returns `nodes` without those that only have the name of a manager's Node.
+    /// [`plan`] then demotes that manager, as it does after the deletion of a Node.
+    pub fn verify<'a>(
+        &mut self,
+        members: &[MemberInfo],
+        nodes: &BTreeMap<&'a str, &'a KubernetesNode>,
+    ) -> BTreeMap<&'a str, &'a KubernetesNode> {
+        let (mut known, mut verified) = (std::mem::take(&mut self.0), nodes.clone());
+        for manager in members.iter().filter(|it| it.is_manager) {
+            let node = nodes.get(manager.node.as_str());
+            let eligible = node.filter(|it| it.is_manager_eligible());
+            let uid = eligible.map(|it| it.uid.clone());
+            let uid = uid.or_else(|| known.remove(&manager.id));
+            if node.map(|it| &it.uid) != uid.as_ref() {
+                verified.remove(manager.node.as_str());
+            }
+            self.0.extend(uid.map(|it| (manager.id, it)));
+        }
+        verified
+    }
+}
+
 /// Derives the member name from a Node name. A Node name that contains dots or is too long for a
 /// member name is shortened, and gets a hash suffix.
 pub fn member_name(node: &str) -> Result<NodeName, NameError> {

@@ -200,6 +200,30 @@ fn member_named_like_a_control_plane_node_needs_identity_proof_for_promotion() {
 }
 
 #[test]
+fn manager_gets_its_label_back_only_on_a_node_with_the_known_uid() {
+    for (was_seen, uid, expected) in [(true, "", true), (true, "new", false), (false, "", false)] {
+        let mut fixture = MembershipFixture::new(&["am", "am", "am"]);
+        fixture.prove_agents();
+        let mut known = ManagerNodes::default();
+        let mut is_labelled = |fixture: &MembershipFixture| {
+            let nodes = fixture.nodes.iter().map(|(name, it)| (name.as_str(), it));
+            let verified = known.verify(&fixture.members, &nodes.collect());
+            let labels = plan(&fixture.members, &verified).labels;
+            labels.contains(&("2", Role::Manager))
+        };
+        if was_seen {
+            assert!(!is_labelled(&fixture));
+        }
+        // The Node keeps the member ID, which a kubelet can copy.
+        let node = fixture.nodes.get_mut("2").unwrap();
+        (node.role, node.uid) = (None, uid.into());
+        for _ in 0..2 {
+            assert_eq!(is_labelled(&fixture), expected, "{was_seen} {uid}");
+        }
+    }
+}
+
+#[test]
 fn member_cannot_claim_another_kubernetes_node_through_a_label() {
     let labelled =
         |node: &str| Labels::new([(NODE_NAME_LABEL.into(), node.into())].into()).unwrap();
