@@ -188,14 +188,20 @@ fn quota_covers_all_pods_unless_it_is_turned_off() -> Result<()> {
 fn no_label_of_a_kubelet_attracts_the_managers_token() -> Result<()> {
     let taints = json!([{"key": "pool", "operator": "Exists"}]);
     // `helm upgrade --reuse-values` from release 0.7 lacks `recovery`.
-    for (recovery, annotation) in [(json!(null), "true"), (json!(false), "false")] {
+    for (recovery, annotation) in [(json!(null), "false"), (json!(true), "true")] {
         let values = json!({"bootstrap": {"recovery": recovery, "tolerations": taints}});
         let objects = Objects::render(&values, &[])?;
         let bootstrap = objects.find("Deployment", "ovl-bootstrap")?;
         ensure!(bootstrap["metadata"]["annotations"]["overlay/recovery"] == annotation);
-        ensure!(bootstrap["spec"]["replicas"].is_null());
+        ensure!(bootstrap["spec"]["replicas"].is_null() == recovery.is_null());
         let first = objects.find("Deployment", "ovl-first-manager")?;
         ensure!(first["spec"]["replicas"] == 0);
+        let required = |kind: &str| {
+            let affinity = &first["spec"]["template"]["spec"]["affinity"];
+            affinity[kind]["requiredDuringSchedulingIgnoredDuringExecution"].to_string()
+        };
+        ensure!(required("nodeAffinity").contains("worker") == recovery.is_null());
+        ensure!(required("podAntiAffinity").contains("kube-apiserver"));
         for (workload, account) in [(bootstrap, "ovl-bootstrap"), (first, "ovl-manager")] {
             let pod = &workload["spec"]["template"]["spec"];
             ensure!(pod["serviceAccountName"] == account, "{pod}");
@@ -208,6 +214,9 @@ fn no_label_of_a_kubelet_attracts_the_managers_token() -> Result<()> {
             );
         }
     }
+    let objects = Objects::render(&json!({}), &[])?;
+    let bootstrap = objects.find("Deployment", "ovl-bootstrap")?;
+    ensure!(bootstrap["metadata"]["annotations"]["overlay/recovery"] == "false");
     let objects = Objects::render(&json!({"bootstrap": {"enabled": false}}), &[])?;
     let is_bootstrap =
         |it: &Value| it["kind"] == "Deployment" || it["metadata"]["name"] == "ovl-bootstrap";

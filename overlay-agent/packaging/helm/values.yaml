@@ -68,13 +68,13 @@ apiServer:
   host: ""
   port: 6443
 
-# In a cluster without control-plane Nodes, the Deployments ovl-bootstrap and ovl-first-manager make any Node the first
-# manager, unless you have labelled one.
+# At the first installation in a cluster without control-plane Nodes, the Deployments ovl-bootstrap and
+# ovl-first-manager make any Node the first manager, unless you have labelled one.
 bootstrap:
   enabled: true
-  # Whether that happens again after all managers' Nodes have been deleted. With false, you must then label a Node.
-  # After a change back to true, scale ovl-bootstrap to 1.
-  recovery: true
+  # Whether that happens again after all managers' Nodes have been deleted, as when a cluster scales to zero. Any worker
+  # can then get the managers' token. With false, you label a Node instead. Leave it false with control-plane Nodes.
+  recovery: false
   # The pods tolerate the usual control-plane taints, and these in addition.
   tolerations: []
 

@@ -1,7 +1,9 @@
 //! Tests that the overlay's membership tracks Kubernetes Nodes as they are added, lost and deleted.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::kubernetes::{Kubernetes, KubernetesRelease, STANDBY_LABEL, wait_until};
+use overlay_tests::kubernetes::{
+    Kubernetes, KubernetesRelease, ROLE_LABEL, STANDBY_LABEL, wait_until,
+};
 
 use super::{
     DISABLE_ENCRYPTION, PROBE_ONCE,
@@ -48,6 +50,12 @@ fn wait_for_standby_nodes(cluster: &Kubernetes, expected: &str) -> Result<()> {
 pub fn label_as_control_plane(cluster: &Kubernetes, node: u32) -> Result<()> {
     let path = format!("nodes/node-{node}");
     wait_until(|| cluster.label(&path, "node-role.kubernetes.io/control-plane", Some("")))
+}
+
+/// Does what `overlay status` advises after all managers' Nodes are lost.
+fn label_as_manager(cluster: &Kubernetes, node: u32) -> Result<()> {
+    let path = format!("nodes/node-{node}");
+    wait_until(|| cluster.label(&path, ROLE_LABEL, Some("manager")))
 }
 
 /// Checks that both a pod and the host on Node `from` can reach a pod on Node `to`. Returns the
@@ -174,6 +182,7 @@ fn offline_node_finds_new_managers_and_cluster_survives_scaling_to_zero() -> Res
         cluster.destroy(3).and(cluster.destroy(4))?;
         cluster.kubectl("delete nodes --all")?;
         cluster.power_on(2, None)?;
+        label_as_manager(cluster, 2)?;
         wait_for_members(cluster, 2, "2m")?;
         ensure!(cluster.overlay(2, "status")?["cluster"] == before["cluster"]);
 
@@ -182,6 +191,7 @@ fn offline_node_finds_new_managers_and_cluster_survives_scaling_to_zero() -> Res
         cluster.kubectl("delete nodes --all")?;
         cluster.kubectl("-n overlay-system delete secret overlay-state")?;
         cluster.power_on(3, None)?;
+        label_as_manager(cluster, 3)?;
         wait_for_members(cluster, 3, "3m")?;
         ensure!(cluster.overlay(3, "status")?["cluster"] != before["cluster"]);
         check_recovery_without_saved_state(cluster)

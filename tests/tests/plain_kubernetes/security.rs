@@ -261,10 +261,8 @@ pub fn check_managed_cluster_roles(release: KubernetesRelease) -> Result<()> {
         wait_for_voters(cluster, managers[0], 3)?;
         check_worker_cannot_change_cluster(cluster, worker, managers[0])?;
 
-        // Simulate an upgrade from 0.4, after which no Node has the role label. The set of managers
-        // must not change.
+        // Simulate a tool that resets the Nodes' labels. The set of managers must not change.
         cluster.kubectl(&format!("label nodes --all {ROLE_LABEL}-"))?;
-        cluster.kubectl("-n overlay-system rollout restart deployment/ovl-bootstrap")?;
         check_worker_cannot_change_cluster(cluster, worker, managers[0])?;
         ensure!(with_role("manager")? == managers);
 

@@ -4,12 +4,12 @@
 //!
 //! | Workload | Has the managers' token | Task |
 //! |---|---|---|
-//! | `ovl-bootstrap` | No | Scales `ovl-first-manager` up while no Node may be a manager |
+//! | `ovl-bootstrap` | No | Scales `ovl-first-manager` up while the cluster needs a first manager |
 //! | `ovl-first-manager` | Yes | Labels its Node as a manager, and scales itself to zero |
-//! | `ovl-manager` | Yes | Scales both to zero if the cluster must not choose a first manager again |
+//! | `ovl-manager` | Yes | Scales both to zero, unless the administrator has enabled recovery |
 //!
-//! The scheduler refuses `ovl-first-manager` while any Node has a pod of `ovl-manager`. A worker that
-//! has the token of `ovl-bootstrap` therefore cannot start it.
+//! A worker that has the token of `ovl-bootstrap` can skip the checks in this module. The limits that
+//! hold against such a worker are the affinities of `ovl-first-manager`, which the scheduler enforces.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -19,6 +19,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow};
 use k8s_openapi::api::{
     apps::v1::Deployment,
+    coordination::v1::Lease,
     core::v1::{Node, Pod},
 };
 use kube::{
@@ -32,7 +33,7 @@ use tokio::time::sleep;
 
 use crate::{
     RETRY_DELAY, api_request,
-    cluster::founding::find_manager_node,
+    cluster::{founding::find_manager_node, join_secret::OBJECT_NAME},
     decisions::members::KubernetesNode,
     kube_api::{
         manager_client::ManagerClient,
@@ -46,7 +47,7 @@ const RECOVERY_ANNOTATION: &str = "overlay/recovery";
 /// Interval between checks while no change is expected.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Runs `ovl-first-manager` exactly while no Node may be a manager.
+/// Runs `ovl-first-manager` exactly while the cluster needs a first manager.
 pub async fn request_first_manager(client: Client) -> Result<()> {
     repeat("check for a manager's Node", || async {
         // A running pod labels its Node before it scales down, so this order never starts a second pod.
@@ -56,30 +57,44 @@ pub async fn request_first_manager(client: Client) -> Result<()> {
                 "the Deployment {FIRST_MANAGER} does not exist; apply this release's chart or overlay.yaml"
             )
         })?;
-        let is_needed = find_manager_node(&client, |_| true).await?.is_none();
+        let is_needed = needs_first_manager(&client).await?;
         scale(&client, &deployment, is_needed.into()).await?;
         Ok(if is_needed { RETRY_DELAY } else { IDLE_INTERVAL })
     })
     .await
 }
 
-/// Labels the Node `node` as a manager unless another Node may be one, and then stops this pod.
+/// Labels the Node `node` as a manager if the cluster needs a first manager, and then stops this pod.
 pub async fn label_first_manager(client: Client, node: &str) -> Result<()> {
     let writer = ManagerClient { client };
     repeat("choose the first manager", || async {
-        label_unless_manager_exists(&writer, node).await?;
+        if needs_first_manager(&writer.client).await? {
+            let found = get_node(&writer.client, node).await?;
+            label_as_manager(&writer, node, &found).await?;
+        }
         stop_first_manager(&writer.client).await?;
         Ok(IDLE_INTERVAL)
     })
     .await
 }
 
-/// Labels the Node `node` of a stopping `ovl-manager` again if all managers have lost their labels.
-/// `ovl-bootstrap` would otherwise give the role to any Node.
-pub async fn keep_manager(client: Client, node: &str) -> Result<()> {
-    let deployment = find_deployment(&client, BOOTSTRAP).await?;
-    if deployment.is_some_and(|it| it.replicas() != Some(0)) {
-        label_unless_manager_exists(&ManagerClient { client }, node).await?;
+/// Returns the UID of the Node `node`, as soon as the API server answers.
+pub(crate) async fn wait_for_node_uid(client: &Client, node: &str) -> String {
+    loop {
+        if let Ok(found) = get_node(client, node).await {
+            return found.uid;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Labels the Node of a stopping `ovl-manager` again if all managers have lost their labels, because
+/// no other pod could. A Node with another UID than `uid` only has the same name.
+pub(crate) async fn keep_manager(client: Client, node: &str, uid: &str) -> Result<()> {
+    let found = get_node(&client, node).await?;
+    let has_lost_label = found.uid == uid && found.role.is_none();
+    if has_lost_label && find_manager_node(&client, |_| true).await?.is_none() {
+        label_as_manager(&ManagerClient { client }, node, &found).await?;
     }
     Ok(())
 }
@@ -95,8 +110,7 @@ pub async fn restrict_bootstrap(client: Client, node: &str) -> Result<()> {
             return Ok(IDLE_INTERVAL);
         };
         let own = get_node(&writer.client, node).await?;
-        let recovery = deployment.0.annotations().get(RECOVERY_ANNOTATION);
-        if own.is_control_plane || recovery.is_some_and(|it| it == "false") {
+        if own.is_control_plane || !allows_recovery(&deployment) {
             scale(&writer.client, &deployment, 0).await?;
         } else if !own.is_leaving && !has_moved.load(Ordering::Relaxed) {
             has_moved.store(move_off_worker(&writer).await?, Ordering::Relaxed);
@@ -141,13 +155,26 @@ async fn move_off_worker(writer: &ManagerClient) -> Result<bool> {
     Ok(false)
 }
 
-/// A label `worker` does not protect the Node, because the leader that set it has no Node any more.
-async fn label_unless_manager_exists(writer: &ManagerClient, node: &str) -> Result<()> {
-    if find_manager_node(&writer.client, |_| true).await?.is_none() {
-        let found = get_node(&writer.client, node).await?;
-        writer.set_role_label(node, &found, Role::Manager).await?;
-        tracing::info!("labelled Node {node} as a manager");
+/// Returns whether no Node may be a manager, and this is the first installation or recovery is
+/// enabled. The Lease exists from the creation of the overlay cluster until the uninstallation.
+async fn needs_first_manager(client: &Client) -> Result<bool> {
+    if find_manager_node(client, |_| true).await?.is_some() {
+        return Ok(false);
     }
+    let deployment = find_deployment(client, BOOTSTRAP).await?;
+    let leases = Api::<Lease>::default_namespaced(client.clone());
+    Ok(deployment.as_ref().is_some_and(allows_recovery)
+        || api_request(leases.get(OBJECT_NAME)).await?.is_none())
+}
+
+fn allows_recovery(bootstrap: &Owned<HelperDeployment>) -> bool {
+    let value = bootstrap.0.annotations().get(RECOVERY_ANNOTATION);
+    value.is_some_and(|it| it == "true")
+}
+
+async fn label_as_manager(writer: &ManagerClient, name: &str, node: &KubernetesNode) -> Result<()> {
+    writer.set_role_label(name, node, Role::Manager).await?;
+    tracing::info!("labelled Node {name} as a manager");
     Ok(())
 }
 
@@ -218,19 +245,46 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn last_manager_keeps_its_label_only_while_any_node_could_get_it() {
-        for (replicas, other, count) in [(1, "worker", 1), (1, "manager", 0), (0, "worker", 0)] {
+    async fn first_manager_is_needed_only_without_a_cluster_or_with_recovery() {
+        for (label, lease, recovery, expected) in [
+            ("pool", "other", "false", true),
+            ("pool", OBJECT_NAME, "false", false),
+            ("pool", OBJECT_NAME, "true", true),
+            (
+                "node-role.kubernetes.io/control-plane",
+                "other",
+                "true",
+                false,
+            ),
+        ] {
+            let mut bootstrap = deployment(BOOTSTRAP, BOOTSTRAP, 1);
+            bootstrap.1["metadata"]["annotations"] = json!({RECOVERY_ANNOTATION: recovery});
             let server = FakeApi::new([
-                deployment(BOOTSTRAP, BOOTSTRAP, replicas),
-                ("nodes", json!({"metadata": {"name": "a"}})),
+                bootstrap,
+                (
+                    "nodes",
+                    json!({"metadata": {"name": "a", "labels": {label: ""}}}),
+                ),
+                ("leases", json!({"metadata": {"name": lease}})),
+            ]);
+            let is_needed = needs_first_manager(&server.client()).await.unwrap();
+            assert_eq!(is_needed, expected, "{label} {lease} {recovery}");
+        }
+    }
+
+    #[tokio::test]
+    async fn last_manager_restores_the_label_only_on_its_own_node() {
+        for (uid, other, count) in [("1", "worker", 1), ("1", "manager", 0), ("2", "worker", 0)] {
+            let server = FakeApi::new([
+                ("nodes", json!({"metadata": {"name": "a", "uid": uid}})),
                 (
                     "nodes",
                     json!({"metadata": {"name": "b", "labels": {ROLE_LABEL: other}}}),
                 ),
             ]);
-            keep_manager(server.client(), "a").await.unwrap();
+            keep_manager(server.client(), "a", "1").await.unwrap();
             let calls = Vec::from_iter(server.writes().into_iter().map(|(call, _)| call));
-            assert_eq!(calls, vec!["PATCH nodes/a"; count], "{replicas} {other}");
+            assert_eq!(calls, vec!["PATCH nodes/a"; count], "{uid} {other}");
         }
     }
 }

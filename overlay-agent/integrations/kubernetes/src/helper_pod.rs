@@ -3,7 +3,7 @@
 //! Root on a Node can use the token of every pod on that Node. The agents run everywhere, so their service account is
 //! read-only. The pods with the managers' service account have affinities that keep them off workers.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path, sync::OnceLock, time::Duration};
 
 use anyhow::{Context as _, Result};
 use futures_util::{TryFutureExt as _, future::try_join4};
@@ -18,7 +18,10 @@ use zeroize::Zeroizing;
 
 use crate::{
     NODE_NAME_ENV, RETRY_DELAY,
-    bootstrap::{keep_manager, label_first_manager, request_first_manager, restrict_bootstrap},
+    bootstrap::{
+        keep_manager, label_first_manager, request_first_manager, restrict_bootstrap,
+        wait_for_node_uid,
+    },
     crash_report::report_crashes,
     kube_api::{client::connect, manager_client::TOKEN_FILE},
     test_pod::adopt_test_pods,
@@ -33,7 +36,13 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn run_manager_token() -> Result<()> {
     run(async |node, config| {
         let path = config.directories.run.join(TOKEN_FILE);
-        let restrict = async { restrict_bootstrap(connect().await?, node).await };
+        let node_uid = OnceLock::new();
+        let restrict = async {
+            let client = connect().await?;
+            let uid = wait_for_node_uid(&client, node).await;
+            node_uid.get_or_init(|| uid);
+            restrict_bootstrap(client, node).await
+        };
         let work = try_join4(
             copy_token(&path),
             report_crashes(node),
@@ -42,7 +51,10 @@ pub fn run_manager_token() -> Result<()> {
         );
         let result = until_signal(work.map_ok(drop)).await;
         atomic_file::remove(&path)?;
-        let keep = async { keep_manager(connect().await?, node).await };
+        let Some(uid) = node_uid.get() else {
+            return result;
+        };
+        let keep = async { keep_manager(connect().await?, node, uid).await };
         if let Err(error) = timeout(STOP_TIMEOUT, keep)
             .await
             .unwrap_or_else(|it| Err(it.into()))

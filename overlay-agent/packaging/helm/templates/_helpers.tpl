@@ -55,11 +55,12 @@ deprecated label `master`, so the array has that label only if a Node needs it.
 {{- end -}}
 
 {{- /*
-Empty unless the overlay may have to choose the first manager. `helm template` sees no Nodes, so ovl-manager also stops
-the bootstrap pods of a cluster that has control-plane Nodes.
+Empty unless the overlay may have to choose the first manager. The Lease shows an earlier installation. `helm template`
+sees neither Nodes nor the Lease, so ovl-manager also stops the bootstrap pods.
 */ -}}
 {{- define "overlay.needsBootstrap" -}}
-{{- $isNeeded := .Values.bootstrap.enabled -}}
+{{- $isFirst := empty (lookup "coordination.k8s.io/v1" "Lease" .Release.Namespace "overlay") -}}
+{{- $isNeeded := and .Values.bootstrap.enabled (or $isFirst .Values.bootstrap.recovery) -}}
 {{- range (lookup "v1" "Node" "" "").items -}}
 {{- $labels := .metadata.labels | default dict -}}
 {{- if or (hasKey $labels "node-role.kubernetes.io/control-plane") (hasKey $labels "node-role.kubernetes.io/master") -}}

@@ -1,5 +1,5 @@
 {{- if include "overlay.needsBootstrap" . }}
-# The service account of ovl-bootstrap. Its token can be on a worker, so it may only scale ovl-first-manager.
+# The service account of ovl-bootstrap. Its token can be on a worker, so its only write is to scale ovl-first-manager.
 apiVersion: v1
 kind: ServiceAccount
 metadata: { name: ovl-bootstrap, namespace: {{ quote .Release.Namespace }} }
@@ -8,7 +8,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: ovl-bootstrap, namespace: {{ quote .Release.Namespace }} }
 rules:
-  - { apiGroups: [apps], resources: [deployments], resourceNames: [ovl-first-manager], verbs: [get] }
+  - { apiGroups: [apps], resources: [deployments], resourceNames: [ovl-bootstrap, ovl-first-manager], verbs: [get] }
+  - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get] }
   - { apiGroups: [apps], resources: [deployments/scale], resourceNames: [ovl-first-manager], verbs: [patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -41,17 +41,22 @@ preferredDuringSchedulingIgnoredDuringExecution:
 {{- end -}}
 
 {{- if include "overlay.needsBootstrap" . }}
-# Starts ovl-first-manager while no Node is in the control plane or labelled as a manager. You can remove both Deployments if
-# your cluster has control-plane Nodes, or if you label the managers yourself.
+{{- $recovery := dig "recovery" false .Values.bootstrap }}
+# Starts ovl-first-manager at the first installation, unless a Node is in the control plane or labelled as a manager. You can
+# remove both Deployments if your cluster has control-plane Nodes, or if you label the managers yourself.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: ovl-bootstrap
   namespace: {{ quote .Release.Namespace }}
-  # With "false", the overlay chooses a first manager only once, and not again after all managers' Nodes have been deleted.
-  annotations: { overlay/recovery: {{ dig "recovery" true .Values.bootstrap | quote }} }
+  # With "true" and one replica, any Node becomes a manager after all managers' Nodes have been deleted.
+  annotations: { overlay/recovery: {{ quote $recovery }} }
 spec:
+  {{- if $recovery }}
+  replicas: 1
+  {{- else }}
   # `replicas` is omitted, so that an upgrade does not start the pod after ovl-manager has scaled it to zero.
+  {{- end }}
   selector:
     matchLabels: { app.kubernetes.io/name: ovl-bootstrap }
   template:
@@ -85,10 +90,20 @@ spec:
             - topologyKey: kubernetes.io/os
               labelSelector:
                 matchExpressions: [{ key: app.kubernetes.io/name, operator: In, values: [ovl-manager, ovl-first-manager] }]
+            # The static pod of an API server reveals a control-plane Node before ovl-manager is scheduled there.
+            - topologyKey: kubernetes.io/os
+              namespaces: [kube-system]
+              labelSelector:
+                matchLabels: { component: kube-apiserver }
         nodeAffinity:
           # A kubelet can change this label. Its Node then leaves the domain, and must not get the pod.
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
-              - matchExpressions: [{ key: kubernetes.io/os, operator: In, values: [linux] }]
+              - matchExpressions:
+                  - { key: kubernetes.io/os, operator: In, values: [linux] }
+                  {{- if not $recovery }}
+                  # The leader gives this label to every worker, and a kubelet cannot remove it.
+                  - { key: node-restriction.kubernetes.io/overlay-role, operator: NotIn, values: [worker] }
+                  {{- end }}
           {{- include "overlay.managerPreference" . | nindent 10 }}
 {{- end }}

@@ -45,6 +45,7 @@ fn hosted_cluster_outlives_two_managers_and_then_all_managers() -> Result<()> {
     Simulation::run(|simulation| {
         let mut world = World::install(simulation, &[2, 3, 4, 5], None)?;
         let managers = world.wait_for_managers(3)?;
+        bootstrap::enable_recovery(&world)?;
         bootstrap::wait_for_idle_pods(&world)?;
         let (lost, replaced) = (managers[0], managers[1]);
         world.step(&[PowerOff(lost), PowerOff(replaced), Add(replaced)])?;

@@ -27,11 +27,22 @@ pub const PAYLOAD: &[u8] = b"between two pods";
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// The time from the end of a step until the pods of new Nodes work.
 const RECOVERY_TIME: Duration = Duration::from_secs(90);
+/// Changes the manifest as the value `bootstrap.recovery=true` does.
+const ENABLE_RECOVERY: [(&str, &str); 2] = [
+    (
+        r#"overlay/recovery: "false""#,
+        r#"overlay/recovery: "true""#,
+    ),
+    (
+        "- { key: node-restriction.kubernetes.io/overlay-role, operator: NotIn, values: [worker] }",
+        "",
+    ),
+];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Layout {
-    /// No Node is in the control plane.
+    /// No Node is in the control plane, and `bootstrap.recovery` is true.
     Hosted,
     OneControlPlaneNode,
 }
@@ -92,10 +103,12 @@ impl<'a> World<'a> {
         layout: Layout,
         changes: &[(&str, &str)],
     ) -> Result<Self> {
-        if layout == Layout::OneControlPlaneNode {
-            label_as_control_plane(cluster, 2)?;
+        let mut all_changes = [&PROBE_ONCE[..], changes].concat();
+        match layout {
+            Layout::Hosted => all_changes.extend(ENABLE_RECOVERY),
+            Layout::OneControlPlaneNode => label_as_control_plane(cluster, 2)?,
         }
-        cluster.install(&[&PROBE_ONCE[..], changes].concat())?;
+        cluster.install(&all_changes)?;
         cluster.apply(PODS)?;
         let running = BTreeSet::from_iter(2..2 + super::HOSTS);
         let mut world = Self {

@@ -35,11 +35,13 @@ impl Membership {
     ) -> Result<()> {
         if !own.node.is_manager_eligible() {
             let namespace = self.context.client.default_namespace();
+            let command = self.context.label_command();
             return Err(problem_error(
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
                 format_args!(
                     "no manager has published a join token yet{REMEDY}if this persists, check the \
-                     pods in the namespace {namespace}"
+                     pods in the namespace {namespace}; if no ovl-manager pod exists and you trust \
+                     this Node, run `{command}`"
                 ),
             ));
         }

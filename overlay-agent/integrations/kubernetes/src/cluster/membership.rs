@@ -20,7 +20,7 @@ use overlay_cluster::{
     names::{Labels, NodeName},
 };
 use overlay_handlers::agent::cluster::{rejoin::RejoinOutcome, roster::MembershipState};
-use overlay_primitives::diagnostic::ProblemCode;
+use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -88,7 +88,7 @@ impl Membership {
             .report("public addresses", self.apply_public_addresses(&own));
         match self.context.agent.current.membership_state() {
             MembershipState::NotMember if self.is_takeover_pending.load(Ordering::Relaxed) => {
-                Err(no_leader_error())
+                Err(self.no_leader_error(&own))
             }
             MembershipState::NotMember => self.join_or_create(&own, lease).await,
             MembershipState::Stopped => Ok(()),
@@ -134,7 +134,7 @@ impl Membership {
         if own.node.is_manager_eligible() && self.clear_abandoned_cluster(&secret, lease).await? {
             return Ok(());
         }
-        Err(no_leader_error())
+        Err(self.no_leader_error(own))
     }
 
     /// Handles a node that has lost its managers. If the Lease shows a live leader, the managers
@@ -147,7 +147,7 @@ impl Membership {
     ) -> Result<()> {
         let secret = match self.secret.lease_holder(lease, Consistency::Cached).await? {
             LeaseHolder::Unknown => None,
-            LeaseHolder::Expired(_) => return Err(no_leader_error()),
+            LeaseHolder::Expired(_) => return Err(self.no_leader_error(own)),
             LeaseHolder::Alive => self.secret.read_join_secret(Consistency::Cached).await?,
         };
         let Some(secret) = secret else {
@@ -223,6 +223,25 @@ impl Membership {
         }
     }
 
+    /// A Node that cannot take over names the command that allows it to.
+    fn no_leader_error(&self, own: &LocalKubernetesNode) -> anyhow::Error {
+        let (code, text) = (
+            ProblemCode::KUBERNETES_NO_LEADER,
+            "the overlay cluster has no leader",
+        );
+        if own.node.is_manager_eligible() {
+            return problem_error(code, text);
+        }
+        let command = self.context.label_command();
+        problem_error(
+            code,
+            format_args!(
+                "{text}{REMEDY}start a control-plane Node or a Node labelled `manager`; if all of \
+                 them are permanently lost and you trust this Node, run `{command}`"
+            ),
+        )
+    }
+
     /// Returns the name and the labels of this host's member.
     pub(crate) fn identity(&self) -> Result<(NodeName, Labels)> {
         let labels = Labels::new(
@@ -264,11 +283,4 @@ impl Context {
         self.agent.api.leave(LeaveRequest { force: true }).await?;
         Ok(())
     }
-}
-
-fn no_leader_error() -> anyhow::Error {
-    problem_error(
-        ProblemCode::KUBERNETES_NO_LEADER,
-        "the overlay cluster has no leader",
-    )
 }

@@ -74,6 +74,12 @@ impl ManagerToken {
 }
 
 impl Context {
+    /// Returns the command that allows this Node to be a manager.
+    pub(crate) fn label_command(&self) -> String {
+        let node = &self.node_name;
+        format!("kubectl label --overwrite node {node} {ROLE_LABEL}=manager")
+    }
+
     pub(crate) fn manager_client(&self) -> Result<ManagerClient> {
         let client = self.admission.manager_token.client();
         let client = client.context("failed to load the managers' Kubernetes token")?;
@@ -82,9 +88,8 @@ impl Context {
             let text = format_args!(
                 "this node cannot write to the Kubernetes API, because no ovl-manager pod has \
                  given it the managers' token{REMEDY}apply this release's chart or overlay.yaml; \
-                 if no ovl-manager pod starts on this node, run `kubectl label --overwrite node \
-                 {} {ROLE_LABEL}=manager`",
-                self.node_name
+                 if no ovl-manager pod starts on this node, run `{}`",
+                self.label_command()
             );
             problem_error(ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING, text)
         })
