@@ -129,6 +129,12 @@ impl Run {
     }
 }
 
+fn growth(run: &Run) -> NetworkEdit {
+    let network = run.sim.cluster().networks().get(run.vni).unwrap();
+    let added = overlay_simulation::network_request("blue", "10.10.0.0/24", true).subnets;
+    NetworkEdit::between(network, &network.with_subnets(&added).unwrap())
+}
+
 fn encryption() -> ChangeRequest {
     ChangeRequest {
         edit: NetworkEdit {
@@ -227,9 +233,7 @@ fn encrypted_network_does_not_grow_while_a_node_with_endpoints_is_down() {
     let mut run = Run::new(2, 1, NetworkConditions::default());
     run.request(|_| {});
     run.reach(Done);
-    let network = run.sim.cluster().networks().get(run.vni).unwrap().clone();
-    let added = overlay_simulation::network_request("blue", "10.10.0.0/24", true).subnets;
-    let edit = NetworkEdit::between(&network, &network.with_subnets(&added).unwrap());
+    let edit = growth(&run);
     let grow = |run: &mut Run, outcome| {
         run.run(seconds(60));
         run.request(|it| it.edit = edit.clone());
@@ -247,6 +251,30 @@ fn encrypted_network_does_not_grow_while_a_node_with_endpoints_is_down() {
     );
     run.sim.start(WORKER);
     assert_eq!(grow(&mut run, Done), 1);
+}
+
+#[test]
+fn added_subnet_is_blocked_during_its_check_also_after_a_restart() {
+    let mut run = Run::new(2, 1, NetworkConditions::default());
+    run.request(|_| {});
+    run.reach(Done);
+    let edit = growth(&run);
+    let is_blocked = |run: &Run| {
+        let plan = run.sim.hosts[WORKER].kernel.plan.as_ref().unwrap();
+        !plan.routing.pending_subnets.is_empty()
+    };
+    // This node keeps the check from ending.
+    run.sim.kill(WORKER - 1);
+    run.request(|it| (it.edit, it.is_dry_run) = (edit.clone(), true));
+    assert!(!run.run_until(seconds(60), is_blocked));
+
+    run.request(|it| it.edit = edit);
+    assert!(run.run_until(seconds(10), is_blocked));
+    run.run(seconds(2));
+    run.interrupt(WORKER, seconds(1));
+    assert!(!run.run_until(seconds(5), |it| !is_blocked(it)));
+    run.reach(Failed);
+    assert!(run.run_until(seconds(30), |it| !is_blocked(it)));
 }
 
 #[test]

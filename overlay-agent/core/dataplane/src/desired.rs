@@ -64,7 +64,8 @@ impl DataPlane {
             .networks
             .values()
             .flat_map(DesiredNetwork::proposed_subnets);
-        proposed.chain(self.routing.grown_subnets.iter().map(|it| it.1))
+        let routed = (self.routing.grown_subnets).union(&self.routing.pending_subnets);
+        proposed.chain(routed.map(|it| it.1))
     }
 
     /// Whether the compiled objects depend on the host's own addresses.

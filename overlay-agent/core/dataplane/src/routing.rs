@@ -43,6 +43,10 @@ pub struct Routing {
     /// All subnets of the local endpoints' networks that have grown.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub grown_subnets: BTreeSet<(Vni, IpNet)>,
+    /// The subnets that a pending change would add to the local endpoints' encrypted networks. The
+    /// host blocks them in advance, because its agent may miss the end of the change.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub pending_subnets: BTreeSet<(Vni, IpNet)>,
     pub owned: Vec<OwnedSubnet>,
     /// The LANs of other hosts that this host routes through a gateway, each with a subnet of that
     /// gateway's network. A LAN stays here while either gateway is missing.

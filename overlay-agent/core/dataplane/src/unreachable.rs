@@ -5,6 +5,9 @@
 //! an owned subnet through a gateway, the host also gets a lower-priority *fallback* route for that
 //! destination, because the kernel deletes the administrator's route together with the gateway.
 //!
+//! A subnet that an encrypted network is about to gain has such a route too. Until a container has
+//! its own route to that subnet, it sends the packets to the host as egress.
+//!
 //! Owning a subnet does not add a route by itself. Otherwise, an endpoint could cut every host off
 //! from any address by claiming it. The exception is the LAN of another host, to which an attached host
 //! has a route. Its `unreachable` route ends with the managers' grant.
@@ -16,6 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use overlay_ebpf::abi::Vni;
 use overlay_primitives::address::family::nets_overlap;
 
 use super::{
@@ -108,9 +112,15 @@ pub fn desired_routes(
         gateway_subnets.contains(network)
             && !gateway_subnets.iter().any(|subnet| subnet.contains(*to))
     });
-    fallbacks
-        // A route that is stored without its network does not return as a stored fallback.
-        .map(|(to, network)| (*to, (!lans.contains_key(to)).then_some(*network)))
+    // A route that is stored without its network does not return as a stored fallback.
+    let fallbacks =
+        fallbacks.map(|(to, network)| (*to, (!lans.contains_key(to)).then_some(*network)));
+    // A fallback for the same destination replaces this entry, and thus outlives a refused change.
+    let pending = desired.routing.pending_subnets.iter().map(|it| it.1);
+    pending
+        .filter(|subnet| !is_routed_elsewhere(subnet))
+        .map(|subnet| (subnet, None))
+        .chain(fallbacks)
         .chain(networks)
         .filter(|(subnet, _)| subnet.addr().is_ipv4() || underlay.features.ipv6)
         .map(|(subnet, via_subnet)| {
@@ -120,6 +130,20 @@ pub fn desired_routes(
             )
         })
         .collect()
+}
+
+/// Iterates over the [`Routing::pending_subnets`] whose route is not among the `installed` ones.
+pub fn unblocked_subnets(
+    routing: &Routing,
+    underlay: &UnderlayState,
+    installed: &BTreeMap<UnreachableRoute, UnreachableState>,
+) -> impl Iterator<Item = (Vni, IpNet)> {
+    let pending = routing.pending_subnets.iter().copied();
+    pending.filter(move |(_, subnet)| {
+        let route = installed.get(&UnreachableRoute(*subnet));
+        (subnet.addr().is_ipv4() || underlay.features.ipv6)
+            && !route.is_some_and(|it| it.is_installed)
+    })
 }
 
 /// Returns the filter for the subnets of `routes` and of the networks with gateways. It leaves out
@@ -266,6 +290,26 @@ mod tests {
         host.routing.gateways.clear();
         assert_eq!(filtered(&host, "10.0.0.0/8"), "");
         assert_eq!(filtered(&host, "10.0.9.0/25"), "10.0.9.128/25");
+    }
+
+    #[test]
+    fn pending_subnet_is_blocked_unless_it_overlaps_a_route_of_the_host() {
+        let (mut host, pending) = (host(&[]), net("10.0.12.0/22"));
+        let before = desired_routes(&host, &underlay_state(&host));
+        host.routing.pending_subnets = [(host.local_endpoints[0].vni, pending)].into();
+        let mut underlay = underlay_state(&host);
+        let routes = desired_routes(&host, &underlay);
+        let filter = subnet_filter(&host.routing, &underlay, &routes).unwrap();
+        assert!(filter.subnets.contains(&pending));
+        let unblocked = |routes| unblocked_subnets(&host.routing, &underlay, routes).count();
+        assert_eq!([unblocked(&before), unblocked(&routes)], [1, 0]);
+
+        underlay.route_conflicts.push(RouteConflict {
+            subnet: pending,
+            route: net("10.0.0.0/8"),
+            what: "eth1".into(),
+        });
+        assert_eq!(desired_routes(&host, &underlay), before);
     }
 
     #[test]

@@ -22,6 +22,7 @@ use overlay_dataplane::{
     reconcile::{self, FailureCause, ReconcileError, ReconcileReport, StepFailure},
     routing::Routing,
     step::Step,
+    unreachable::unblocked_subnets,
 };
 use overlay_ebpf::abi::{Epoch, MacAddr, PeerIndex, Vni};
 use overlay_kernel::{bpf, devices::neighbours, host::Host, monitor::NetlinkMonitor};
@@ -375,6 +376,14 @@ impl HostDataPath {
         if let Some(objects) = reconciler.known_objects() {
             self.installed_paths.update(objects, desired.node.index);
         }
+        let mut blocked_changes = self.blocked_changes.clone();
+        if let Some((known, objects)) = reconciler.known().zip(reconciler.known_objects()) {
+            let (routing, routes) = (&desired.routing, &objects.unreachable);
+            for (vni, subnet) in unblocked_subnets(routing, &known.underlay, routes) {
+                let reason = format!("its agent has not added an unreachable route for {subnet}");
+                blocked_changes.entry(vni).or_insert(reason);
+            }
+        }
         let mut outcome = ApplyOutcome {
             attempt: 0,
             installed_sas: reconciler
@@ -392,7 +401,7 @@ impl HostDataPath {
             stages: (reconciler.known_objects())
                 .filter(|_| self.problem.is_none())
                 .map(network_stages::installed),
-            blocked_changes: self.blocked_changes.clone(),
+            blocked_changes,
             route_overlaps: self.route_overlaps.clone(),
             paths: self.installed_paths.mtus.clone(),
             path_routes: self.installed_paths.routes.clone(),

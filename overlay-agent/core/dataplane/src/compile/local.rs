@@ -93,6 +93,7 @@ impl Local {
             gateway_subnets,
             cluster_subnets,
             grown_subnets,
+            pending_subnets,
             owned,
             lan_subnets,
             floating,
@@ -118,6 +119,7 @@ impl Local {
             && *gateway_subnets == new.gateway_subnets
             && *cluster_subnets == new.cluster_subnets
             && *grown_subnets == new.grown_subnets
+            && *pending_subnets == new.pending_subnets
             && *owned == new.owned
             && *lan_subnets == new.lan_subnets
             && *floating == new.floating

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use overlay_cluster::{
     encryption::EncryptionStage,
     network_change::{ChangePhase, ChangeReport, NetworkChange, NodeProgress},
-    replicated::view::ClusterView,
+    replicated::view::{ClusterView, ViewVersion},
     rows::{NodeRow, RowFields},
 };
 use overlay_dataplane::desired::DataPlane;
@@ -41,6 +41,8 @@ pub(crate) struct ChangeTracker {
     active: BTreeMap<Vni, NetworkChange>,
     /// The stages of those networks in the view on disk, except for `Off`.
     stored: BTreeMap<Vni, EncryptionStage>,
+    /// The IDs of the changes in the view on disk for which [`blocks_subnets`] holds.
+    stored_growth: BTreeMap<Vni, ViewVersion>,
     /// The first attempt whose data plane reflects the fields above.
     first_attempt: Option<u64>,
     published: BTreeMap<Vni, (ChangeReport, Instant)>,
@@ -52,6 +54,7 @@ impl ChangeTracker {
         let mut tracker = Self::default();
         tracker.sync_with_view(view);
         tracker.stored = changing_stages(view);
+        tracker.stored_growth = pending_growth(view);
         tracker
     }
 
@@ -86,6 +89,10 @@ impl ChangeTracker {
                     };
                     Box::new(plan::desired_network(&edited, stage, &view.settings))
                 });
+                if blocks_subnets(view, *vni, change) {
+                    let added = desired.proposed_subnets().map(|it| (*vni, it));
+                    data_plane.routing.pending_subnets.extend(added);
+                }
             } else if desired.mixed && !self.stored_stage(*vni).sends_esp() {
                 let stage = EncryptionStage::Accepting;
                 let network = view.as_running(&view.networks[vni]);
@@ -100,6 +107,22 @@ fn reported_change(view: &ClusterView, vni: Vni) -> Option<NetworkChange> {
     let change = NetworkChange::from_rows(&view.rows, vni);
     let is_cut_off = change.cut_off.contains(&view.node) && view.networks.get(&vni)?.encrypted;
     (change.phase.is_active() || is_cut_off).then_some(change)
+}
+
+/// Whether the nodes must block the subnets that `change` would add, before they confirm it.
+fn blocks_subnets(view: &ClusterView, vni: Vni, change: &NetworkChange) -> bool {
+    change.phase == ChangePhase::Checking
+        && !change.is_dry_run
+        && change.edit.added_subnets().next().is_some()
+        && (change.edit.encrypts || view.encryption(vni) != EncryptionStage::Off)
+}
+
+fn pending_growth(view: &ClusterView) -> BTreeMap<Vni, ViewVersion> {
+    let growth = view.networks.keys().filter_map(|vni| {
+        let change = NetworkChange::active(&view.rows, *vni)?;
+        blocks_subnets(view, *vni, &change).then_some((*vni, change.id?))
+    });
+    growth.collect()
 }
 
 fn changing_stages(view: &ClusterView) -> BTreeMap<Vni, EncryptionStage> {
@@ -131,6 +154,7 @@ impl LocalChanges<'_> {
     /// Records that `view` is on disk.
     pub fn handle_stored_view(self, view: &ClusterView, now: Instant, rng: &mut impl CryptoRng) {
         let (machine, stored) = (self.0, changing_stages(view));
+        machine.changes.stored_growth = pending_growth(view);
         if stored != machine.changes.stored {
             (machine.changes.stored, machine.changes.first_attempt) = (stored, None);
             machine.outdated.plan = true;
@@ -205,7 +229,10 @@ fn progress(
         .first_attempt
         .filter(|it| *it <= installed.attempt)?;
     let waiting = |reason: &str| Some(NodeProgress::Waiting(shorten(reason)));
-    if stage.sends_esp() && tracker.stored_stage(vni) < stage {
+    // An agent that restarts with an older view would remove the block.
+    let may_lose_block = blocks_subnets(machine.view(), vni, change)
+        && tracker.stored_growth.get(&vni) != change.id.as_ref();
+    if may_lose_block || (stage.sends_esp() && tracker.stored_stage(vni) < stage) {
         return waiting("its agent has not written the change to disk");
     }
     let is_checking = change.phase == ChangePhase::Checking;

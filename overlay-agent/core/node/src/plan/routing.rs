@@ -45,6 +45,7 @@ pub(super) fn desired_routing(
         lan_subnets: Default::default(),
         services: Default::default(),
         floating: Vec::new(),
+        pending_subnets: BTreeSet::new(),
         orchestrated: None,
         closed_ingress: None,
         chained: (local.iter().filter(|it| !it.exposed.chained.is_empty()))

@@ -92,7 +92,17 @@ pub(crate) async fn find(
         Err(error) => {
             tracing::warn!(%error, "failed to read the routing table; cannot check whether host routes overlap the \
                  subnets of overlay networks");
-            return Overlaps::default();
+            // The host must not block a subnet that may contain its own networks.
+            let pending = desired.routing.pending_subnets.iter();
+            let conflicts = pending.map(|&(_, subnet)| RouteConflict {
+                subnet,
+                route: subnet,
+                what: "assumed, because the routing table cannot be read".into(),
+            });
+            return Overlaps {
+                conflicts: conflicts.collect(),
+                ..Overlaps::default()
+            };
         }
     };
     let found = Overlaps::new(&networks, &routes);
