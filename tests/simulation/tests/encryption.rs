@@ -246,9 +246,18 @@ fn encrypted_network_does_not_grow_while_a_node_with_endpoints_is_down() {
     assert_eq!(grow(&mut run, Failed), 0);
     let failures = run.sim.network_change(run.vni).failures;
     assert!(
-        failures.len() == 1 && failures[0].contains("down"),
+        failures.len() == 1 && failures[0].contains("down; start it, or use `overlay node rm`"),
         "{failures:?}"
     );
+    let request = ChangeRequest {
+        edit: edit.clone(),
+        cut_off: [run.sim.hosts[WORKER].id].into(),
+        is_dry_run: false,
+    };
+    let state = ChangeState::read(run.sim.cluster(), run.vni).unwrap();
+    let leader = run.sim.hosts[run.leader()].machine.as_ref().unwrap();
+    let error = state.request(request, leader).unwrap_err().to_string();
+    assert!(error.contains("cannot grow without a node"), "{error}");
     run.sim.start(WORKER);
     assert_eq!(grow(&mut run, Done), 1);
 }

@@ -55,7 +55,7 @@ pub enum RowWriteError {
     Full,
     #[error(
         "this request needs release {major}.{minor} on all nodes, but an older release runs on \
-         {names}{REMEDY}upgrade every node first"
+         {names}{REMEDY}upgrade every node first, or remove a lost node with `overlay node rm`"
     )]
     UpgradeRequired {
         major: u32,

@@ -196,7 +196,10 @@ fn describe(failed: &[PendingNode]) -> Vec<String> {
     let mut room = MAX_FAILURES_LEN;
     let lines = failed
         .iter()
-        .map(|it| format!("{}: {}", it.name, it.obstacle));
+        .map(|PendingNode { name, obstacle }| match obstacle {
+            Obstacle::Down => format!("{name}: {obstacle}; start it, or use `overlay node rm`"),
+            _ => format!("{name}: {obstacle}"),
+        });
     let lines = lines.map_while(|line| {
         // JSON needs a second byte for each of these characters.
         room = room.checked_sub(line.len() + line.matches(['"', '\\']).count())?;

@@ -82,6 +82,12 @@ pub enum ChangeRequestError {
         NetworkChange::MAX_CUT_OFF
     )]
     TooManyCutOff,
+    #[error(
+        "network {0} cannot grow without a node, because that node's containers would send \
+         cleartext to the new subnet{REMEDY}start the node's agent, or remove the node with \
+         `overlay node rm`"
+    )]
+    GrowthCutsOff(NetworkName),
 }
 
 impl ChangeState {
@@ -214,6 +220,9 @@ impl ChangeState {
                 command,
                 change: None,
             });
+        }
+        if self.network.encrypted && !cut_off.is_empty() && edit.added_subnets().next().is_some() {
+            return Err(ChangeRequestError::GrowthCutsOff(self.network.name.clone()));
         }
         let busy = || Err(ChangeRequestError::Busy(self.network.name.clone()));
         let current = &self.change;

@@ -97,7 +97,13 @@ fn build_request(arguments: &Arguments) -> Result<NetworkChangeRequest, CliError
         return Err(invalid(reason.into()));
     }
     if !arguments.cut_off.is_empty() && request.encrypted != Some(true) {
-        let reason = "--cut-off applies only to an encryption: add --encrypted";
+        let reason = match arguments.subnets.is_empty() {
+            true => "--cut-off applies only to an encryption: add --encrypted",
+            false => {
+                "--cut-off applies only to an encryption: start the node's agent, or remove the \
+                 node with `overlay node rm`"
+            }
+        };
         return Err(invalid(reason.into()));
     }
     let mut added = arguments.label_add.iter();
