@@ -428,6 +428,12 @@ impl LocalEndpoint {
         let addresses = self.addresses.iter();
         addresses.filter_map(|&(address, length)| Some(IpNet::new(address, length).ok()?.trunc()))
     }
+
+    /// Whether the endpoint needs an on-link route to this subnet of its network.
+    pub fn needs_route_to(&self, subnet: IpNet) -> bool {
+        let is_ipv4 = subnet.addr().is_ipv4();
+        (self.subnets()).any(|own| own.addr().is_ipv4() == is_ipv4 && own != subnet)
+    }
 }
 
 /// A route in a container's network namespace.

@@ -321,10 +321,7 @@ impl Routing {
     pub fn other_subnets(&self, endpoint: &LocalEndpoint) -> impl Iterator<Item = IpNet> {
         let all = self.grown_subnets.iter();
         let all = all.filter_map(move |&(vni, it)| (vni == endpoint.vni).then_some(it));
-        all.filter(move |subnet| {
-            let is_ipv4 = subnet.addr().is_ipv4();
-            (endpoint.subnets()).any(|own| own.addr().is_ipv4() == is_ipv4 && own != *subnet)
-        })
+        all.filter(move |subnet| endpoint.needs_route_to(*subnet))
     }
 
     /// Iterates over an endpoint's own subnets, and then over [`Self::other_subnets`].

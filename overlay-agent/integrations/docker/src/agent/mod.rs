@@ -245,11 +245,7 @@ impl DockerHandle {
         let view = self.current.runtime()?.view();
         let network = view.networks.get(&endpoint.vni);
         let all = network.into_iter().flat_map(|it| it.prefixes());
-        let others = all.filter(|subnet| {
-            let is_ipv4 = subnet.addr().is_ipv4();
-            (endpoint.subnets()).any(|own| own.addr().is_ipv4() == is_ipv4 && own != *subnet)
-        });
-        Ok(others.collect())
+        Ok(all.filter(|it| endpoint.needs_route_to(*it)).collect())
     }
 
     /// Returns whether Docker has moved the endpoint's interface out of the host's network
