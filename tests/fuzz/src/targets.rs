@@ -106,6 +106,7 @@ macro_rules! each_target {
                 dataplane_file = text::dataplane_file, 1_048_576;
                 dataplane_keys = text::dataplane_keys, 1_048_576;
                 dropped = text::dropped, 259;
+                text_added_subnet = text::text_added_subnet, 1024;
                 text_encoding = text::text_encoding, 1_048_576;
                 text_health_check = text::text_health_check, 1024;
                 text_http_response = text::text_http_response, 16_384;

@@ -6,6 +6,7 @@ mod dropped_packet;
 use std::{net::IpAddr, path::Path, sync::LazyLock};
 
 use ipnet::IpNet;
+use overlay_cluster::network::edit::NetworkEdit;
 use overlay_dataplane::{
     file::{DataPlaneAsFile, File, Format, keys},
     validate::validate,
@@ -17,7 +18,8 @@ use overlay_service::http_check::{self, HealthCheck};
 pub use self::dropped_packet::dropped;
 use crate::harness::{Target, docs};
 
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
+    ("text_added_subnet", text_added_subnet),
     ("text_encoding", text_encoding),
     ("text_visible", text_visible),
     ("text_subnet", text_subnet),
@@ -32,7 +34,11 @@ pub const TARGETS: [Target; 10] = [
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let example = docs::read("examples/node-1.toml");
-    let seeds: [(&str, &[u8]); 10] = [
+    let seeds: [(&str, &[u8]); 11] = [
+        (
+            "text_added_subnet",
+            b"overlay.subnet.10.0.12.0/22=10.0.12.1,28",
+        ),
         ("text_encoding", b"\xff\xfea\0\r\0\n\0"),
         ("text_visible", "a\u{1b}[2J\u{202e}b\n".as_bytes()),
         ("text_subnet", b"2001:db8::/32"),
@@ -85,6 +91,27 @@ slot = 1
 lane = 1
 key = \"6c6d6e6f707172737475767778797a7b7c7d7e7f808182838485868788898a8b8c8d8e8f\"
 ";
+
+/// Checks that the label of an added subnet, as `KEY=VALUE`, yields a valid subnet and round-trips.
+pub fn text_added_subnet(bytes: &[u8]) -> bool {
+    let parse = |text: &str| {
+        let (key, value) = text.split_once('=')?;
+        let edit = NetworkEdit {
+            labels: [(key.to_owned(), Some(value.to_owned()))].into(),
+            ..NetworkEdit::default()
+        };
+        edit.added_subnets().next()
+    };
+    let Some(subnet) = parse(str::from_utf8(bytes).unwrap_or_default()) else {
+        return false;
+    };
+    let (net, gateway, blocks) = (subnet.net(), subnet.gateway(), subnet.block_prefix());
+    assert!(net == net.trunc() && net == subnet.range() && net.contains(&gateway));
+    assert!((net.prefix_len()..=net.max_prefix_len()).contains(&blocks));
+    let label = format!("overlay.subnet.{net}={gateway},{blocks}");
+    assert_eq!(parse(&label), Some(subnet));
+    true
+}
 
 /// Checks that a decoded file has no carriage returns or NULs, and that decoding it again changes nothing.
 pub fn text_encoding(bytes: &[u8]) -> bool {
