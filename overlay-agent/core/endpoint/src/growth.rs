@@ -5,6 +5,7 @@ use std::{cell::LazyCell, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_cluster::{
+    names::NodeName,
     network::{
         edit::NetworkEdit,
         floating::floating_addresses,
@@ -61,6 +62,16 @@ pub fn check_free(
         }
     }
     Ok(())
+}
+
+/// Returns the members whose release does not know the subnets that were added to `network`.
+pub fn outdated_nodes<'a>(view: &'a ClusterView, network: &ClusterNetwork) -> Vec<&'a NodeName> {
+    if network.added_subnets().next().is_none() {
+        return Vec::new();
+    }
+    let members = view.peers.values();
+    let outdated = members.filter(|it| it.contact.software.release() < Some(MIN_RELEASE));
+    outdated.map(|it| &it.name).collect()
 }
 
 /// How many of a network's allocatable addresses of one IP family are in use.
@@ -135,13 +146,36 @@ fn other_half(subnet: &Subnet) -> Option<IpNet> {
 #[cfg(test)]
 mod tests {
     use overlay_cluster::{
-        names::Labels,
+        names::{Labels, SoftwareVersion},
         network::origin::SWARM_LABEL,
         testing::{self, BLUE},
     };
     use overlay_primitives::address::subnet::SubnetRequest;
 
     use super::*;
+
+    #[test]
+    fn release_before_growth_is_outdated_only_beside_a_grown_network() {
+        let peers = [(1, "0.8.0"), (2, "0.7.3")].map(|(number, release)| {
+            let mut peer = testing::peer(number);
+            peer.contact.software = SoftwareVersion::new(release.to_owned()).unwrap();
+            (testing::id(number), peer)
+        });
+        let view = ClusterView {
+            peers: peers.into_iter().collect(),
+            ..testing::view()
+        };
+        let network = testing::network(BLUE, true);
+        let added = SubnetRequest {
+            net: "10.9.0.0/24".parse().unwrap(),
+            gateway: None,
+            range: None,
+            block_prefix: None,
+        };
+        let grown = network.with_subnets(&[added]).unwrap();
+        assert!(outdated_nodes(&view, &network).is_empty());
+        assert_eq!(outdated_nodes(&view, &grown), [&testing::peer(2).name]);
+    }
 
     #[test]
     fn each_half_of_a_split_subnet_can_be_nearly_full() {

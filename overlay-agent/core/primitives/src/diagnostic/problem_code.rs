@@ -315,6 +315,9 @@ problems! {
         NETWORK_NODE_CUT_OFF = "network_node_cut_off", Subjects, Warning, "Some nodes were unreachable when a network was encrypted, and have not confirmed the change. These nodes may still send the network's traffic as cleartext, and the other nodes drop that traffic. Only managers report this." {
             remedy: "start the agent there and let it reach a manager, or remove the node with `overlay node rm --force`",
         };
+        NETWORK_NODES_OUTDATED = "network_nodes_outdated", Subjects, Error, "A network has grown, but some nodes run a release before 0.8. Those nodes treat the added subnets as outside destinations, and can send cleartext to them." {
+            remedy: "upgrade those nodes, or remove them with `overlay node rm`",
+        };
         NETWORK_UNENCRYPTED = "network_unencrypted", Subjects, Warning, "The cluster refuses new unencrypted networks, but a network from before that setting is not encrypted yet." {
             remedy: "run `overlay network update --encrypted NETWORK` on a manager",
         };

@@ -1,8 +1,13 @@
-//! Reports the networks that are not encrypted although they should be.
+//! Reports the networks that are not encrypted although they should be, and the nodes that cannot
+//! follow a change.
 
 use overlay_api::status::Problem;
-use overlay_cluster::{encryption::EncryptionRequirement, network_change::NetworkChange};
+use overlay_cluster::{
+    encryption::EncryptionRequirement, network::networks::ClusterNetwork,
+    network_change::NetworkChange, replicated::view::ClusterView,
+};
 use overlay_ebpf::abi::Vni;
+use overlay_endpoint::growth::outdated_nodes;
 use overlay_node::network_change::ChangeState;
 use overlay_node_runtime::NodeRuntime;
 use overlay_primitives::{
@@ -56,7 +61,24 @@ pub fn problems(runtime: &NodeRuntime) -> Vec<Problem> {
                 .with_subjects([Subject::network(name)]),
         )
     });
-    problems.collect()
+    let outdated = (view.networks.values()).filter_map(|it| outdated_problem(&view, it));
+    problems.chain(outdated).collect()
+}
+
+fn outdated_problem(view: &ClusterView, network: &ClusterNetwork) -> Option<Problem> {
+    let nodes = outdated_nodes(view, network).into_iter();
+    let (names, name) = (
+        Vec::from_iter(nodes.map(ToString::to_string)),
+        &network.name,
+    );
+    (!names.is_empty()).then(|| {
+        let names = name_list::abbreviate(&names, MAX_LISTED_NODES);
+        let message = format!(
+            "network {name} has grown, but the release on {names} does not know the added subnets"
+        );
+        Problem::of(ProblemCode::NETWORK_NODES_OUTDATED, message)
+            .with_subjects([Subject::network(name)])
+    })
 }
 
 /// Names the nodes that an encryption has cut off, until they confirm it. Returns `None` on a worker.
