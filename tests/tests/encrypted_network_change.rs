@@ -8,14 +8,17 @@ use overlay_tests::{
     ensure_invariant,
     hostile::Attacker,
     lab::{
-        Lab, Netns, command, eventually,
+        Lab, Netns, NodeSpec, command, eventually,
         traffic::{Stream, Trickle, UdpEcho, transfer},
         wire::{CapturedFrames, FrameKind},
     },
 };
 use serde_json::Value;
 
-use crate::{encrypted_cluster::PAYLOAD, plain_network_change::inspect};
+use crate::{
+    encrypted_cluster::PAYLOAD, plain_network_change::inspect,
+    plain_unreachable_routes::wait_for_unreachable_routes,
+};
 
 /// The UDP payload of a packet with the MTU of an encrypted network.
 const LARGEST_DATAGRAM: usize = 1416 - 28;
@@ -115,7 +118,8 @@ fn is_encrypted(cluster: &Cluster, node: u32, network: &str) -> Result<bool> {
 
 #[test]
 fn running_networks_are_encrypted_without_loss_and_stay_encrypted() -> Result<()> {
-    let mut cluster = Cluster::up(spec_with_containers(&["a", "b", "c"]))?;
+    let third = NodeSpec::new().container("c", &[]).container("d", &[]);
+    let mut cluster = Cluster::up(spec_with_containers(&["a", "b"]).node(third))?;
     let options = ["--subnet=10.0.9.0/24", "--opt=gateway", "--opt=mtu=1450"];
     cluster.create_connected_network("blue", &options, &["a", "b", "c"])?;
     cluster.create_connected_network("green", &["--subnet=10.0.8.0/24"], &["a", "b", "c"])?;
@@ -136,6 +140,40 @@ fn running_networks_are_encrypted_without_loss_and_stay_encrypted() -> Result<()
     })
     .with_context(|| cluster.diagnostics())?;
     load.finish().with_context(|| cluster.diagnostics())?;
+    assert_no_cleartext(&capture.stop()?)?;
+    grow_while_agents_stop(&mut cluster)
+}
+
+fn grow_while_agents_stop(cluster: &mut Cluster) -> Result<()> {
+    // The managers may still be repeating the encryption that the restore has lost.
+    update(cluster, "--encrypted blue")?;
+    // Node 3 keeps the check from ending.
+    cluster.agent_mut(3)?.stop()?;
+    let request = "--subnet=10.0.12.0/24";
+    cluster.expect_failure(1, &["network", "update", request, "--timeout=1s", "blue"])?;
+    let blocked = ["10.0.9.0/24", "10.0.12.0/24"];
+    wait_for_unreachable_routes(cluster, 2, &blocked)?;
+    cluster.agent_mut(2)?.stop()?;
+    wait_for_unreachable_routes(cluster, 2, &blocked)?;
+    let subnets = inspect(cluster, 1, "blue")?["subnets"].to_string();
+    ensure!(!subnets.contains(blocked[1]), "{subnets}");
+
+    for node in [2, 3] {
+        cluster.agent_mut(node)?.start()?;
+    }
+    // The first check may time out while the agents start.
+    let line = format!("{request} blue");
+    update(cluster, &line).or_else(|_| update(cluster, &line))?;
+    eventually(SETTLE_TIMEOUT, || {
+        let routes = cluster.lab.netns("c")?.ip("route")?;
+        ensure!(routes.contains(blocked[1]), "{routes}");
+        Ok(())
+    })?;
+    cluster.attach("d", "blue", &["--ip=10.0.12.100"])?;
+    cluster.wait_for_ping("b", "d", "blue")?;
+    let (lab, capture) = (&cluster.lab, cluster.lab.capture()?);
+    let (b, d) = (lab.netns("b")?, lab.netns("d")?);
+    transfer(b, d, lab.ip("d", "blue")?, 128 << 10, PAYLOAD)?;
     assert_no_cleartext(&capture.stop()?)
 }
 
