@@ -31,6 +31,8 @@ pub struct Daemon {
     pub is_plugin_disabled: bool,
     /// Whether the daemon has yet to report its plugin to the swarm.
     pub is_plugin_unreported: bool,
+    /// The delays of the responses, by the request's path.
+    pub delays: BTreeMap<&'static str, std::time::Duration>,
 }
 
 #[derive(Debug)]

@@ -182,3 +182,23 @@ fn progress_shows_each_nodes_step_before_docker_reports_the_plugin() -> Result<(
         Ok(())
     })
 }
+
+#[test]
+fn manager_checks_its_plugin_although_docker_is_slow() -> Result<()> {
+    for path in ["/info", "/configs"] {
+        Simulation::run(|simulation| {
+            let mut world = World::new(simulation, &[1])?;
+            world.create_swarm(&[1])?;
+            world.docker.send_modify(|it| {
+                let daemon = it.daemons.entry(1).or_default();
+                daemon.delays.insert(path, Duration::from_secs(7));
+            });
+            world.simulation.advance(Duration::from_secs(20))?;
+            // The step that reports a disabled plugin also installs a missing one.
+            (world.docker)
+                .send_modify(|it| it.daemons.entry(1).or_default().is_plugin_disabled = true);
+            wait_for_problem(&world, 1, "the Docker plugin is disabled", true)
+        })?;
+    }
+    Ok(())
+}

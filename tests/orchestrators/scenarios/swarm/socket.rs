@@ -31,7 +31,13 @@ pub fn serve(docker: SharedDocker, host: u8, path: PathBuf) -> Result<()> {
         let docker = docker.clone();
         async move {
             let request = Request::read(request).await?;
-            match request.path.as_str() {
+            let path = request.path.as_str();
+            let delay =
+                (docker.borrow().daemons.get(&host)).and_then(|it| it.delays.get(path).copied());
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
+            match path {
                 "/events" => events(&docker, host, &request),
                 _ => json_response(handle(&docker, host, &request)),
             }

@@ -124,7 +124,8 @@ impl World {
         });
         let file = format!("version: '3.8'\nservices: {{web: {web}}}\nnetworks: {networks}");
         // On a busy machine, `overlay init --swarm` returns before Docker has built the plugin.
-        self.manage("plugin inspect ovl")?;
+        self.manage("plugin inspect ovl")
+            .with_context(|| self.cluster.diagnostics())?;
         eventually(SETTLE_TIMEOUT, || {
             self.hosts.deploy(self.manager()?, "shop", &file)
         })

@@ -546,9 +546,20 @@ impl DockerClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T> {
+        self.request_within(REQUEST_TIMEOUT, method, path, body)
+            .await
+    }
+
+    async fn request_within<T: DeserializeOwned>(
+        &self,
+        limit: Duration,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T> {
         let content = body.map_or_else(Bytes::new, |body| body.to_string().into());
         let response = self.exchange(method, path, (JSON, content));
-        let response = timeout(REQUEST_TIMEOUT, response).await;
+        let response = timeout(limit, response).await;
         parse_response(response.map_err(|_| DockerClientError::Timeout)??)
     }
 

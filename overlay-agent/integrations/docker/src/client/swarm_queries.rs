@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
+    time::Duration,
 };
 
 use hyper::Method;
@@ -13,6 +14,10 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::json;
 
 use super::{DockerClient, Result, filter_query, or_default, parse_or_none};
+
+/// Docker runs several programs for each `GET /info` (`fillPlatformInfo` in moby's
+/// `daemon/info_unix.go`). On a busy host, an early timeout and a retry only add to the load.
+const INFO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The labels that Docker sets on the container of a task.
 pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
@@ -299,7 +304,9 @@ impl DockerClient {
             #[serde(rename = "DockerRootDir", default, deserialize_with = "or_default")]
             data_root: PathBuf,
         }
-        let info: Info = self.request(Method::GET, "/info", None).await?;
+        let info: Info = self
+            .request_within(INFO_TIMEOUT, Method::GET, "/info", None)
+            .await?;
         Ok(SwarmInfo {
             data_root: info.data_root,
             ..info.swarm
@@ -313,7 +320,9 @@ impl DockerClient {
             #[serde(rename = "Name")]
             name: String,
         }
-        let info: Info = self.request(Method::GET, "/info", None).await?;
+        let info: Info = self
+            .request_within(INFO_TIMEOUT, Method::GET, "/info", None)
+            .await?;
         Ok(info.name)
     }
 

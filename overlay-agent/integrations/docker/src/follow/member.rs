@@ -109,7 +109,13 @@ impl MemberSync {
                 (Err(error), _) => result = Err(error),
             }
         }
-        let cluster = driver.agent.read_cluster();
+        self.announce(driver, info).await?;
+        result.map(|()| is_busy)
+    }
+
+    /// Announces this member's swarm node, and installs the plugin once the member is bound to it.
+    pub async fn announce(&mut self, driver: &Driver, info: &SwarmInfo) -> Result<()> {
+        let (node, cluster) = (info.node_id.as_str(), driver.agent.read_cluster());
         if let Some(cluster) = cluster.filter(|it| !it.followed.swarm.is_empty()) {
             let is_bound = cluster.node_of(cluster.own) == Some(node);
             self.secret.take_if(|_| is_bound);
@@ -134,7 +140,7 @@ impl MemberSync {
                 ensured?;
             }
         }
-        result.map(|()| is_busy)
+        Ok(())
     }
 
     async fn discard(&mut self, driver: &Driver, volume: &Owned<Volume>) -> Result<()> {

@@ -197,9 +197,14 @@ impl Follower {
             None => None,
         };
         let directory = match &swarm {
-            Some(swarm) => records::read::<Directory>(&driver.docker, &swarm.key).await?,
-            None => None,
+            Some(swarm) => records::read::<Directory>(&driver.docker, &swarm.key).await,
+            None => Ok(None),
         };
+        if directory.is_err() {
+            // The plugin does not depend on the swarm's records.
+            self.member.announce(driver, &info).await?;
+        }
+        let directory = directory?;
         if self
             .member
             .has_just_left(driver, directory.as_ref())
