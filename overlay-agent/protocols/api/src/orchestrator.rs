@@ -25,6 +25,12 @@ pub struct Following {
     /// The pending nodes whose member has the plugin. Docker has yet to report that to the swarm.
     #[serde(default)]
     pub installed: Vec<String>,
+    /// The pending nodes on which the administrator has disabled the plugin.
+    #[serde(default)]
+    pub disabled: Vec<String>,
+    /// The nodes that Docker reports as down, or whose member is down. They are not pending.
+    #[serde(default)]
+    pub down: Vec<String>,
     pub warnings: Vec<String>,
     /// See [`Initialised::unlock_key`](super::cluster::Initialised::unlock_key).
     pub unlock_key: Option<SecretText>,
@@ -42,6 +48,8 @@ impl Following {
             pending: Vec::new(),
             joined: Vec::new(),
             installed: Vec::new(),
+            disabled: Vec::new(),
+            down: Vec::new(),
             warnings: Vec::new(),
             unlock_key: None,
             cluster_key: None,

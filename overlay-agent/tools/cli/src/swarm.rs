@@ -43,6 +43,7 @@ pub async fn init(
             if let Ok(now) = context.client.orchestrator().await {
                 (result.members, result.outside) = (now.members, now.outside);
                 (result.joined, result.installed) = (now.joined, now.installed);
+                (result.disabled, result.down) = (now.disabled, now.down);
                 result.pending = now.pending;
             }
         }
@@ -59,7 +60,12 @@ fn should_wait(result: &Following, elapsed: Duration) -> bool {
 /// Returns the pending nodes without a member. Several nodes can have the same host name.
 fn not_joined(result: &Following) -> Vec<String> {
     let mut names = result.pending.clone();
-    for name in result.joined.iter().chain(&result.installed) {
+    for name in result
+        .joined
+        .iter()
+        .chain(&result.installed)
+        .chain(&result.disabled)
+    {
         if let Some(position) = names.iter().position(|it| it == name) {
             names.remove(position);
         }
@@ -95,6 +101,16 @@ fn render_nodes(result: &Following) -> String {
             &result.joined,
             "Joined, but no report of the plugin",
             "If that lasts, run `overlay status` there.",
+        ),
+        (
+            &result.down,
+            "Down",
+            "Docker or the agent does not respond on these nodes. They continue when both run.",
+        ),
+        (
+            &result.disabled,
+            "Plugin disabled",
+            "Run `overlay docker enable-swarm` there.",
         ),
         (
             &result.installed,
@@ -139,6 +155,17 @@ mod tests {
         assert!(!should_wait(&following("a b", "", "a"), JOIN_TIMEOUT));
         assert!(should_wait(&following("a b", "b", "a"), JOIN_TIMEOUT));
         assert!(!should_wait(&following("a b", "b", "a"), PLUGIN_TIMEOUT));
+    }
+
+    #[test]
+    fn init_names_nodes_that_are_down_or_disabled_without_waiting() {
+        let mut result = following("a", "", "");
+        (result.disabled, result.down) = (vec!["a".into()], vec!["b".into()]);
+        assert!(!should_wait(&result, Duration::ZERO));
+        let text = render_nodes(&result);
+        assert!(text.contains("Plugin disabled: a\n"), "{text}");
+        assert!(text.contains("Down: b\n"), "{text}");
+        assert!(!text.contains("package"), "{text}");
     }
 
     #[test]

@@ -22,7 +22,8 @@ fn advertise(world: &World, host: u8, address: &str) {
 fn wait_for_progress(world: &World, limit: Duration, expected: &Value) -> Result<()> {
     world.simulation.wait_until(limit, || {
         let now = (world.simulation).call(1, |api| async move { api.orchestrator().await })?;
-        let found = json!([now["pending"], now["joined"], now["installed"]]);
+        let found =
+            json!(["pending", "joined", "installed", "disabled", "down"].map(|it| &now[it]));
         ensure!(found == *expected, "{now}");
         Ok(())
     })
@@ -53,7 +54,7 @@ fn swarm_with_translated_addresses_is_followed_in_one_site_and_across_sites() ->
                 advertise(&world, host, &host::public_address(host).to_string());
             }
             world.create_cluster(&[1, 2, 3])?;
-            wait_for_progress(&world, INIT_TIME, &json!([[], [], []]))?;
+            wait_for_progress(&world, INIT_TIME, &json!([[], [], [], [], []]))?;
             world.step(&[], "1m 2 3")?;
             ensure!(member_addresses(&world)? == "192.0.2.1 192.0.2.2 192.0.2.3");
 
@@ -164,14 +165,22 @@ fn progress_shows_each_nodes_step_before_docker_reports_the_plugin() -> Result<(
         });
         world.create_cluster(&[1, 2, 3, 4])?;
         let all = ["node-1", "node-2", "node-3", "node-4"];
-        wait_for_progress(&world, INIT_TIME, &json!([all, ["node-3"], all[..2]]))?;
+        wait_for_progress(
+            &world,
+            INIT_TIME,
+            &json!([all, [], all[..2], ["node-3"], []]),
+        )?;
 
         world.docker.send_modify(|docker| {
             for host in [1, 2] {
                 docker.daemons.entry(host).or_default().is_plugin_unreported = false;
             }
         });
-        wait_for_progress(&world, INIT_TIME, &json!([all[2..], ["node-3"], []]))?;
+        wait_for_progress(
+            &world,
+            INIT_TIME,
+            &json!([all[2..], [], [], ["node-3"], []]),
+        )?;
         let lack = "so they run no task of an overlay network";
         for text in [
             format!("have not joined the cluster, {lack}: node-4"),
@@ -179,7 +188,15 @@ fn progress_shows_each_nodes_step_before_docker_reports_the_plugin() -> Result<(
         ] {
             wait_for_problem(&world, 1, &text, true)?;
         }
-        Ok(())
+
+        // Host 2 is off. On host 3, only the agent has stopped.
+        world.apply(PowerOff(2))?;
+        world.simulation.power_off(3)?;
+        wait_for_progress(
+            &world,
+            SETTLE_TIME,
+            &json!([["node-4"], [], [], [], all[1..3]]),
+        )
     })
 }
 

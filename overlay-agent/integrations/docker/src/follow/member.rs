@@ -119,6 +119,7 @@ impl MemberSync {
         if let Some(cluster) = cluster.filter(|it| !it.followed.swarm.is_empty()) {
             let is_bound = cluster.node_of(cluster.own) == Some(node);
             self.secret.take_if(|_| is_bound);
+            let before = driver.agent.announcement_of(cluster.own);
             let mut announcement = Announcement {
                 node: node.to_owned(),
                 proof: self
@@ -130,14 +131,20 @@ impl MemberSync {
                     .managed_swarm()
                     .map(|it| it.id.clone())
                     .unwrap_or_default(),
-                has_plugin: is_bound && driver.agent.announcement_of(cluster.own).has_plugin,
+                has_plugin: is_bound && before.has_plugin,
+                is_plugin_disabled: is_bound && before.is_plugin_disabled,
             };
             driver.agent.announce(&announcement);
             if is_bound {
                 let ensured = ensure_plugin(driver).await;
-                announcement.has_plugin = ensured.is_ok();
+                announcement.has_plugin = matches!(ensured, Ok(true));
+                announcement.is_plugin_disabled = matches!(ensured, Ok(false));
                 driver.agent.announce(&announcement);
-                ensured?;
+                require!(
+                    ensured?,
+                    "the Docker plugin is disabled, so this host runs no task of an overlay \
+                     network{REMEDY}run `overlay docker enable-swarm`"
+                );
             }
         }
         Ok(())
@@ -276,19 +283,16 @@ async fn promote_sender(driver: &Driver, message: &Message) -> Result<()> {
     Ok(())
 }
 
-/// Installs the managed plugin. A plugin that the administrator has disabled stays disabled.
-async fn ensure_plugin(driver: &Driver) -> Result<()> {
-    match driver.docker.plugin().await? {
-        Some(plugin) if plugin.enabled => Ok(()),
-        Some(_) => refuse!(
-            "the Docker plugin is disabled, so this host runs no task of an overlay \
-             network{REMEDY}run `overlay docker enable-swarm`"
-        ),
-        None => {
-            // A task, because an interruption could leave the plugin disabled.
-            let docker = driver.docker.clone();
-            let installed = tokio::spawn(async move { docker.install_plugin_or_remove().await });
-            installed.await?.context("cannot install the Docker plugin")
-        }
+/// Installs the managed plugin. Returns `false` if the administrator has disabled it.
+async fn ensure_plugin(driver: &Driver) -> Result<bool> {
+    if let Some(plugin) = driver.docker.plugin().await? {
+        return Ok(plugin.enabled);
     }
+    // A task, because an interruption could leave the plugin disabled.
+    let docker = driver.docker.clone();
+    let installed = tokio::spawn(async move { docker.install_plugin_or_remove().await });
+    installed
+        .await?
+        .context("cannot install the Docker plugin")?;
+    Ok(true)
 }

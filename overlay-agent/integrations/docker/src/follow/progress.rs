@@ -19,7 +19,7 @@ pub fn describe(
     let addresses = BTreeSet::from_iter(plan::expected_nodes(swarm).filter_map(|it| it.address));
     let bound = cluster.bound_nodes();
     // The nodes that a running member claims, and whether their own member has the plugin.
-    let mut claimed = BTreeMap::new();
+    let (mut claimed, mut disabled) = (BTreeMap::new(), BTreeSet::new());
     for (id, member) in &cluster.members {
         let announced = announcement_of(*id);
         let is_claimed = member.is_up
@@ -33,16 +33,30 @@ pub fn describe(
         }
         if member.is_up {
             let is_proven = cluster.node_of(*id) == Some(&announced.node);
+            if is_proven && announced.is_plugin_disabled {
+                disabled.insert(announced.node.clone());
+            }
             *claimed.entry(announced.node).or_insert(false) |= is_proven && announced.has_plugin;
         }
     }
+    let down = swarm
+        .nodes
+        .values()
+        .filter(|it| !it.is_ready && !it.is_ignored);
+    following.down.extend(down.map(|it| it.hostname.clone()));
     for node in plan::expected_nodes(swarm) {
+        if bound.get(node.id.as_str()) == Some(&false) && !claimed.contains_key(&node.id) {
+            following.down.push(node.hostname.clone());
+            continue;
+        }
         let is_bound = bound.contains_key(node.id.as_str());
-        if is_bound && node.has_plugin {
+        let is_disabled = disabled.contains(&node.id);
+        if is_bound && node.has_plugin && !is_disabled {
             continue;
         }
         following.pending.push(node.hostname.clone());
         match claimed.get(&node.id) {
+            _ if is_disabled => following.disabled.push(node.hostname.clone()),
             Some(true) => following.installed.push(node.hostname.clone()),
             None if !is_bound => {}
             _ => following.joined.push(node.hostname.clone()),
@@ -53,5 +67,7 @@ pub fn describe(
     following.pending.sort();
     following.joined.sort();
     following.installed.sort();
+    following.disabled.sort();
+    following.down.sort();
     following
 }

@@ -117,6 +117,8 @@ pub struct Announcement {
     pub manages: String,
     /// Whether the managed plugin runs. The swarm learns that up to 20 seconds later.
     pub has_plugin: bool,
+    /// Whether the administrator has disabled that plugin.
+    pub is_plugin_disabled: bool,
 }
 
 impl RowValue for Announcement {
