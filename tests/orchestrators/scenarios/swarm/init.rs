@@ -219,3 +219,19 @@ fn manager_checks_its_plugin_although_docker_is_slow() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn data_path_is_read_again_only_after_an_event() -> Result<()> {
+    Simulation::run(|simulation| {
+        let world = World::set_up(simulation, &[1])?;
+        world.simulation.advance(Duration::from_secs(90))?;
+        world.set_data_path(1, "172.31.2.1")?;
+        world.simulation.advance(Duration::from_secs(90))?;
+        check_problem_text(&world.simulation.status(1)?, "172.31.2.1", false)?;
+        world.docker.send_modify(|it| {
+            let daemon = it.daemons.entry(1).or_default();
+            daemon.events.push("node", "update");
+        });
+        wait_for_problem(&world, 1, "172.31.2.1", true)
+    })
+}

@@ -184,6 +184,9 @@ impl Follower {
                 });
             }
         };
+        if self.has_event {
+            self.data_path.on_event();
+        }
         let unused = self.data_path.run(driver, &info).await;
         driver.agent.problems.set_problem(DATA_PATH_SOURCE, unused);
         let mut received = Ok(());

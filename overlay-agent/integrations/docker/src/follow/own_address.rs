@@ -8,10 +8,13 @@ use overlay_handlers::agent::node::host_addresses;
 use overlay_kernel::{devices::addresses, rtnl::Handle};
 use tokio::time::Instant;
 
-use super::{addresses::Candidates, problems};
+use super::{
+    addresses::{Candidates, DataPathFault},
+    problems,
+};
 use crate::{Driver, client::swarm_queries::SwarmInfo};
 
-/// Maximum age of the addresses with which the member's own are compared.
+/// Minimum interval between two readings for the same swarm node and tunnel addresses.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 pub async fn candidates(driver: &Driver, info: &SwarmInfo) -> Result<Candidates> {
@@ -37,24 +40,53 @@ pub async fn candidates(driver: &Driver, info: &SwarmInfo) -> Result<Candidates>
 }
 
 /// Compares the member's addresses with the swarm node's `--data-path-addr`.
+///
+/// Docker sets that option when the host creates or joins a swarm, and reports events then.
 #[derive(Debug, Default)]
-pub struct DataPathCheck(Option<(Candidates, Instant)>);
+pub struct DataPathCheck {
+    last: Option<Reading>,
+    /// Whether Docker has reported an event since the last reading.
+    has_event: bool,
+}
+
+#[derive(Debug)]
+struct Reading {
+    /// The ID of the swarm node, and the addresses of the member's tunnels.
+    subject: (String, Vec<IpAddr>),
+    fault: Option<DataPathFault>,
+    at: Instant,
+}
 
 impl DataPathCheck {
+    pub const fn on_event(&mut self) {
+        self.has_event = true;
+    }
+
     pub async fn run(&mut self, driver: &Driver, info: &SwarmInfo) -> Option<Problem> {
         if !driver.agent.follows_swarm() {
             return None;
-        }
-        self.0.take_if(|(_, at)| at.elapsed() > CHECK_INTERVAL);
-        if self.0.is_none() {
-            self.0 = Some((candidates(driver, info).await.ok()?, Instant::now()));
         }
         let runtime = driver.agent.current.runtime().ok()?;
         let view = runtime.view();
         let own = view.peers.get(&view.node)?;
         let private = runtime.read(|it| it.reachability().private_address());
         let used: Vec<IpAddr> = own.contact.running_at(private).vteps.iter().collect();
-        let fault = self.0.as_ref()?.0.data_path_fault(&used)?;
-        Some(problems::data_path_unused(&fault, &own.name, used.first()?))
+        let subject = (info.node_id.clone(), used);
+        self.last.take_if(|it| {
+            // The administrator can repair a fault without an event, by adding an address.
+            let may_differ = self.has_event || it.fault.is_some();
+            it.subject != subject || (may_differ && it.at.elapsed() > CHECK_INTERVAL)
+        });
+        if self.last.is_none() {
+            let fault = candidates(driver, info)
+                .await
+                .ok()?
+                .data_path_fault(&subject.1);
+            let at = Instant::now();
+            (self.last, self.has_event) = (Some(Reading { subject, fault, at }), false);
+        }
+        let last = self.last.as_ref()?;
+        let (fault, used) = (last.fault.as_ref()?, last.subject.1.first()?);
+        Some(problems::data_path_unused(fault, &own.name, used))
     }
 }
