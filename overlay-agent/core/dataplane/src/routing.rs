@@ -72,8 +72,9 @@ pub struct Routing {
 /// whether or not this host's routing mesh has opened them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedIngress {
-    /// The address of Docker's load balancer on the [bridge](crate::engine_bridge).
-    pub balancer: Ipv4Addr,
+    /// The address of Docker's load balancer on the [bridge](crate::engine_bridge). It is unknown
+    /// while Docker is stopped or starts.
+    pub balancer: Option<Ipv4Addr>,
     /// Docker keeps the host port when it forwards a packet to its load balancer.
     pub ports: Vec<PublishedPort>,
 }

@@ -3,10 +3,12 @@
 use overlay_dataplane::{
     engine_bridge::ENGINE_BRIDGE, firewall::rule_drop::RuleDrop, objects::GatewayTable,
 };
-use overlay_nftables::{CtKey, Hook, Side::Destination, TableContents};
+use overlay_nftables::{
+    CtKey, Expression, Hook, Register, RuleBuilder, Side::Destination, TableContents,
+};
 
 use super::{
-    conditions::{Conditions as _, filter, rule},
+    conditions::{Conditions as _, DNAT, filter, rule},
     drops::Drops as _,
 };
 
@@ -22,10 +24,27 @@ pub(super) fn add_chain(contents: &mut TableContents, table: &GatewayTable) {
     };
     let rules = closed.ports.iter().map(|port| {
         let range = port.host_ports();
-        rule()
-            .address_is(Destination, closed.balancer.into())
-            .port(port.protocol.number(), Destination)
-            .between(range.first().get(), range.last().get())
+        let (first, last) = (range.first().get(), range.last().get());
+        let to_port = |start: RuleBuilder| {
+            start
+                .port(port.protocol.number(), Destination)
+                .between(first, last)
+        };
+        let original_port = Expression::Ct {
+            key: CtKey::DESTINATION_PORT,
+            direction: Some(0),
+            to: Register::FIRST,
+        };
+        let to_balancer = match closed.balancer {
+            Some(address) => to_port(rule().address_is(Destination, address.into())),
+            // Docker reserves the host port for the service, so it translates that port to no other
+            // container on the bridge.
+            None => to_port(rule())
+                .then(original_port)
+                .between(first, last)
+                .with_status(DNAT),
+        };
+        to_balancer
             .output(ENGINE_BRIDGE)
             .ct(CtKey::STATE)
             .and(NEW.to_ne_bytes())

@@ -55,6 +55,7 @@ impl CtKey {
     pub const DIRECTION: Self = Self(1);
     pub const STATUS: Self = Self(2);
     pub const MARK: Self = Self(3);
+    pub const DESTINATION_PORT: Self = Self(12);
     pub const ZONE: Self = Self(17);
     pub const SOURCE_IPV4: Self = Self(19);
     pub const DESTINATION_IPV4: Self = Self(20);

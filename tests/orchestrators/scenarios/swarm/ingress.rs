@@ -88,6 +88,18 @@ fn worker_closes_only_the_ports_of_overlay_services_even_without_a_manager() -> 
             closed("172.18.0.2", &["8000:8000/tcp"]),
         )?;
 
+        // The port stays closed while Docker is stopped, and while it has no ingress network yet.
+        let without_balancer = json!({"balancer": null, "ports": ["8000:8000/tcp"]});
+        for is_down in [true, false] {
+            world.docker.send_modify(|docker| {
+                let daemon = docker.daemons.entry(WORKER).or_default();
+                daemon.networks.retain(|_, it| it["Name"] != "edge");
+                daemon.events.is_down = is_down;
+            });
+            world.simulation.advance(LISTING_TIME)?;
+            expect(&world, Duration::ZERO, without_balancer.clone())?;
+        }
+
         // No manager publishes the port of the next service, and Docker's load balancer moves.
         world
             .simulation

@@ -78,6 +78,7 @@ pub async fn run(driver: Arc<Driver>) {
         driver.event_stream.0.send_replace(false);
         // Without a stream, this consumer polls more often.
         driver.wake_consumers(&[Consumer::Health]);
+        driver.swarm.ingress.notify_one();
         sleep(RECONNECT_DELAY).await;
     }
 }

@@ -54,6 +54,12 @@ impl DockerHandle {
         !self.followed().swarm.is_empty()
     }
 
+    /// Returns whether this member is bound to a node of the swarm that the cluster follows.
+    pub fn is_swarm_node(&self) -> bool {
+        self.read_cluster()
+            .is_some_and(|it| it.node_of(it.own).is_some())
+    }
+
     /// Returns the IDs of the dissolved swarms that the cluster used to follow.
     pub fn former_swarms(&self) -> BTreeSet<String> {
         self.followed().former.into_iter().collect()

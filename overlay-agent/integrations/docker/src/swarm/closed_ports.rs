@@ -78,7 +78,7 @@ pub fn closed_ports(
             count: NonZeroU16::MIN,
         })
     });
-    let (balancer, ports) = (ingress.balancer?, coalesce(ports.collect()));
+    let (balancer, ports) = (ingress.balancer, coalesce(ports.collect()));
     (!ports.is_empty()).then_some(ClosedIngress { balancer, ports })
 }
 
