@@ -104,15 +104,57 @@ fn stacks_are_encrypted_from_the_start_or_later_without_loss() -> Result<()> {
         ensure!(text.contains("not manually attachable"), "{text}");
         Ok(())
     })?;
+    remove_stack(&world)?;
+    check_running_stack_is_encrypted(&mut world)?;
+    world.apply(Remove(2))?;
+    check_port_is_closed(&world.cluster, 2)?;
+    check_encryption_is_retained(&world)?;
+    check_data_path_is_read(&world)
+}
+
+fn remove_stack(world: &World) -> Result<()> {
     eventually(SETTLE_TIMEOUT, || {
         world.hosts.remove_swarm_objects(1, "ovl:latest")?;
         let networks = world.cluster.json(1, &["network", "ls"])?;
         ensure!(!networks.to_string().contains(WEB.1), "{networks}");
         Ok(())
-    })?;
-    check_running_stack_is_encrypted(&mut world)?;
-    world.apply(Remove(2))?;
-    check_port_is_closed(&world.cluster, 2)
+    })
+}
+
+/// The stack must have been encrypted while it ran.
+fn check_encryption_is_retained(world: &World) -> Result<()> {
+    let file = "version: '3.8'\nservices: {web: {image: box, deploy: {replicas: 0}}}\n\
+                networks: {default: {driver: 'ovl:latest'}}";
+    for is_retained in [true, false] {
+        remove_stack(world)?;
+        if !is_retained {
+            world
+                .cluster
+                .overlay(1, &["network", "forget-encryption", WEB.1])?;
+        }
+        eventually(SETTLE_TIMEOUT, || world.hosts.deploy(1, "shop", file))?;
+        let network = eventually(SETTLE_TIMEOUT, || {
+            let networks = world.cluster.json(1, &["network", "ls"])?;
+            let mut networks = networks.as_array().into_iter().flatten();
+            let found = networks.find(|it| it["name"] == WEB.1);
+            found.cloned().context("the cluster lacks the network")
+        })?;
+        ensure_invariant!(network["encrypted"] == is_retained, "{network}");
+    }
+    Ok(())
+}
+
+/// Docker's API does not show `--data-path-addr`, so the agent depends on the format of a state file.
+fn check_data_path_is_read(world: &World) -> Result<()> {
+    let (own, other) = (world.cluster.address(1)?, "198.51.100.77");
+    world.manage(&format!(
+        "swarm init --force-new-cluster --advertise-addr={own} --data-path-addr={other}"
+    ))?;
+    eventually(SETTLE_TIMEOUT, || {
+        let warnings = world.cluster.json(1, &["init", "--swarm"])?["warnings"].to_string();
+        ensure!(warnings.contains(other), "{warnings}");
+        Ok(())
+    })
 }
 
 fn check_running_stack_is_encrypted(world: &mut World) -> Result<()> {
