@@ -4,12 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use overlay_api_server::Backend as _;
-use overlay_cluster::{
-    network::edit::{MtuSetting, NetworkEdit, NetworkEditCommand},
-    replicated::command::Command,
-    rows::log::RowWrite,
-};
-use overlay_handlers::agent::cluster::lookup::by_name;
 use serde_json::{Value, from_value, json};
 
 use super::{
@@ -31,24 +25,11 @@ fn forget(world: &World) -> Result<Value> {
     })
 }
 
-/// Commits the last step of `overlay network update --encrypted --opt mtu=1400`. The fake kernel does
-/// not report the progress of the earlier steps.
+/// Starts `overlay network update --encrypted --opt mtu=1400`.
 fn encrypt(world: &World) -> Result<Value> {
+    let request = from_value(json!({"encrypted": true, "mtu": 1400}))?;
     (world.simulation).call(HOST, |api| async move {
-        let runtime = api.0.current.runtime()?;
-        let network = by_name(&runtime, NAME).expect("the stack is deployed");
-        let command = Command::EditNetwork(Box::new(NetworkEditCommand {
-            vni: network.vni,
-            created: network.created,
-            edit: NetworkEdit {
-                encrypts: true,
-                mtu: Some(MtuSetting::Fixed(1400)),
-                ..NetworkEdit::default()
-            },
-            rows: RowWrite::default(),
-        }));
-        runtime.upstream.propose(command).await?;
-        Ok(())
+        api.change_network(NAME.into(), request).await
     })
 }
 
