@@ -49,6 +49,7 @@ macro_rules! each_target {
             }
             log("overlay-node") {
                 log_command = log::command, 262_144;
+                log_intents = log::intents, 180_000;
                 log_packed_policy = log::packed_policy, 180_000;
                 log_policy = log::policy, 4096;
                 log_saved_head = log::saved_head, 65_536;

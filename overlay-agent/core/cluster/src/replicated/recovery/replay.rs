@@ -57,7 +57,7 @@ fn replay_entry(
             network,
             node,
             block,
-        } => lease(state, network, node, block),
+        } => lease(state, network, node, block.trunc()),
         Change::Evicted(node) => {
             relieve_last_manager(state, node)?;
             evictions::repeat(state, &[node], rng)
@@ -108,7 +108,7 @@ fn join(
     commands.into_iter().try_for_each(|it| apply(state, it))
 }
 
-/// Each round ends one lease that overlaps `block`.
+/// Each round ends one lease that overlaps `block`, which must have no host bits.
 fn lease(
     state: &mut LogState,
     network: Vni,
@@ -289,6 +289,30 @@ mod tests {
         replay_intent_log(&mut saved, &intent_log, &mut StdRng::seed_from_u64(1));
         let peers = saved.cluster().unwrap().peers();
         assert!(peers.contains_key(&node(3)) && !peers.contains_key(&node(2)));
+    }
+
+    #[test]
+    fn replay_of_a_block_with_host_bits_ends() {
+        let mut state = initial_state();
+        let create = Command::CreateNetwork(fixtures::network("a", "10.0.1.0/24"));
+        let CommandOutcome::Created { vni } = fixtures::apply(&mut state, 1, create) else {
+            panic!("no network");
+        };
+        let mut intent_log = IntentLog::new(fixtures::CLUSTER);
+        intent_log.entries.push(Entry {
+            version: state.cluster().unwrap().version(),
+            at: now(1),
+            change: Change::Leased {
+                network: vni,
+                node: node(1),
+                block: "10.0.1.17/30".parse().unwrap(),
+            },
+        });
+        let errors = replay_intent_log(&mut state, &intent_log, &mut StdRng::seed_from_u64(1));
+        assert_eq!(
+            (errors.len(), state.cluster().unwrap().blocks().count(vni)),
+            (0, 1)
+        );
     }
 
     #[test]

@@ -21,6 +21,8 @@ use overlay_cluster::{
     replicated::{
         command::{Command, Genesis},
         history::ViewSigner,
+        intent_log::{Author, Entry, IntentLog},
+        recovery::replay_intent_log,
         saved::{self, Head, Snapshot},
         state::{ClusterState, LogState},
         view::{ClusterView, ViewUpdate},
@@ -43,8 +45,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::harness::{SplitMix64, Target};
 
-pub const TARGETS: [Target; 6] = [
+pub const TARGETS: [Target; 7] = [
     ("log_command", command),
+    ("log_intents", intents),
     ("log_packed_policy", packed_policy),
     ("log_policy", policy),
     ("log_saved_head", saved_head),
@@ -109,6 +112,21 @@ pub fn saved_head(bytes: &[u8]) -> bool {
     assert!(banks.into_iter().all(|it| Some(it) == expected));
     assert!(head.is_snapshot_due() || head.snapshot.is_some());
     assert!(head.replay(bytes).is_err());
+    true
+}
+
+/// Checks that an intent log round-trips, and that its replay leaves the state consistent.
+pub fn intents(bytes: &[u8]) -> bool {
+    let Ok(intent_log) = IntentLog::decode(bytes) else {
+        return false;
+    };
+    assert_eq!(
+        IntentLog::decode(&intent_log.encode()).as_ref(),
+        Ok(&intent_log)
+    );
+    let mut state = STATE.clone();
+    replay_intent_log(&mut state, &intent_log, &mut SplitMix64::new(1));
+    assert_eq!(state.find_inconsistency(), None);
     true
 }
 
@@ -346,6 +364,34 @@ fn setup_commands() -> Vec<Command> {
     ]
 }
 
+/// Returns an intent log with a join, a lease and an eviction.
+fn sample_intent_log() -> IntentLog {
+    let commands = [
+        Command::Join {
+            token: worker_token(9),
+            applicant: applicant(3),
+        },
+        Command::ClaimBlock {
+            network: ClusterSettings::default().vnis.0,
+            node: node(2),
+            block: "fd00:9::78/128".parse().expect("a net"),
+        },
+        Command::Evict {
+            node: node(2),
+            tokens: tokens(5),
+        },
+    ];
+    let entries = commands.map(|it| Entry::for_command(&STATE, NOW, &it).expect("fits"));
+    let author = Author {
+        cluster: CLUSTER,
+        version: cluster(&STATE).version(),
+        term: 3,
+    };
+    let mut intent_log = IntentLog::new(CLUSTER);
+    assert!(intent_log.add(&author, &entries.concat()));
+    intent_log
+}
+
 /// Returns valid inputs in the current encoding, each with its file name.
 pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     let mut seeds = Vec::new();
@@ -385,6 +431,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         journal: vec![(NOW, evict)],
     };
     seeds.push(("log_saved_head".into(), head.encode().to_vec()));
+    seeds.push(("log_intents".into(), sample_intent_log().encode().to_vec()));
     seeds.push(("log_packed_policy".into(), PACKED_POLICY.to_vec()));
     seeds.push(("log_policy".into(), POLICY_ROW.into()));
     seeds.push(("log_snapshot".into(), STATE.encode().to_vec()));
