@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use overlay_cluster::replicated::{
     backup::BackupError,
-    intent_log::{Author, Entry, IntentLog},
+    intent_log::{Author, Entry, IntentLog, NoRoom},
     saved::Head,
     view::ViewVersion,
 };
@@ -32,12 +32,6 @@ pub(super) struct IntentLogProgress {
     failure: Option<(SaveError, Instant)>,
 }
 
-fn full_error() -> SaveError {
-    SaveError::Unavailable(Message::from(
-        "too many joins and address blocks are waiting for the cluster state to be saved",
-    ))
-}
-
 impl Inner {
     /// Adds the unrecorded entries and `entries` to the intent log. `is_required` is set for a join or a lease.
     pub(super) async fn record(
@@ -63,32 +57,35 @@ impl Inner {
         }
         let failure = result.clone().err().filter(|it| *it != SaveError::Conflict);
         progress.failure = failure.map(|it| (it, Instant::now()));
-        result?.then_some(()).ok_or_else(full_error)
+        result?.map_err(|it| SaveError::Unavailable(Message::from_display(&it)))
     }
 
-    /// Returns `false` if the entries do not fit.
+    /// The outer error is a failure of the store.
     async fn try_record(
         &self,
         store: &dyn ObjectStore,
         progress: &mut IntentLogProgress,
         entries: &[Entry],
         is_required: bool,
-    ) -> Result<bool, SaveError> {
+    ) -> Result<Result<(), NoRoom>, SaveError> {
         let author = self.author()?;
         // Without a head, no takeover is possible, and the first snapshot will have the command.
         if self.check_head(store, &author).await?.is_none() {
-            return Ok(true);
+            return Ok(Ok(()));
         }
         let (stored, intent_log) = open(store, progress, &author).await?;
         let mut intent_log = intent_log.unwrap_or(IntentLog::new(author.cluster));
+        if is_required && let Err(error) = intent_log.check_room(entries) {
+            return Ok(Err(error));
+        }
         let entries = [progress.unrecorded.as_slice(), entries].concat();
-        if (is_required && intent_log.is_full()) || !intent_log.add(&author, &entries) {
-            return Ok(false);
+        if !intent_log.add(&author, &entries) {
+            return Ok(Err(NoRoom::Full));
         }
         write(store, progress, &stored, Some(intent_log)).await?;
         progress.unrecorded.clear();
         // A host of release 0.7 fences only the head.
-        self.check_head(store, &author).await.map(|_| true)
+        self.check_head(store, &author).await.map(|_| Ok(()))
     }
 
     /// Fails if a takeover has fenced the intent log. Returns whether the intent log has an entry that was never

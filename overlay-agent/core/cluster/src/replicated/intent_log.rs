@@ -4,6 +4,8 @@
 //! The intent log has no secrets, because workers can read its object and former managers know its key.
 //! A takeover generates the missing tokens, roots and epochs anyway.
 
+use std::collections::BTreeSet;
+
 use ipnet::IpNet;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use overlay_primitives::time::Timestamp;
@@ -81,7 +83,27 @@ pub(super) enum Change {
     Edited(Box<NetworkEditCommand>),
 }
 
+/// The reason why the intent log accepts no further join or lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NoRoom {
+    #[error("too many joins and address blocks are waiting for the cluster state to be saved")]
+    Full,
+    #[error(
+        "too many joins and address blocks of this node are waiting for the cluster state to be saved"
+    )]
+    NodeLimit,
+}
+
 impl Change {
+    /// Returns the node that has requested a join or a lease.
+    fn requester(&self) -> Option<NodeId> {
+        match self {
+            Self::Joined { applicant, .. } => Some(applicant.key.id()),
+            Self::Leased { node, .. } => Some(*node),
+            Self::Evicted(_) | Self::Edited(_) => None,
+        }
+    }
+
     const fn block(&self) -> Option<(Vni, IpNet)> {
         match self {
             Self::Leased { network, block, .. } => Some((*network, *block)),
@@ -183,6 +205,8 @@ impl IntentLog {
     const LEADER_LEN: usize = 170_000;
     /// The size up to which a leader adds joins and leases. The rest is reserved for evictions.
     const GRANT_LEN: usize = 140_000;
+    /// Maximum size of one node's joins and leases. It suffices for 300 IPv6 blocks.
+    const NODE_LEN: usize = Self::GRANT_LEN / 10;
 
     pub const fn new(cluster: ClusterId) -> Self {
         Self {
@@ -217,6 +241,37 @@ impl IntentLog {
         self.encode().len() > Self::GRANT_LEN
     }
 
+    /// Checks that there is room for the `entries` of one join or lease. A host can join again with a new
+    /// key, so all nodes that have joined under one name share a limit.
+    pub fn check_room(&self, entries: &[Entry]) -> Result<(), NoRoom> {
+        if self.is_full() {
+            return Err(NoRoom::Full);
+        }
+        let all = || self.entries.iter().chain(entries);
+        let joins = Vec::from_iter(all().filter_map(|it| match &it.change {
+            Change::Joined { applicant, .. } => Some((applicant.key.id(), &applicant.name)),
+            _ => None,
+        }));
+        let mut nodes = BTreeSet::from_iter(entries.iter().filter_map(|it| it.change.requester()));
+        let names = Vec::from_iter(
+            joins
+                .iter()
+                .filter(|it| nodes.contains(&it.0))
+                .map(|it| it.1),
+        );
+        nodes.extend(
+            joins
+                .iter()
+                .filter(|it| names.contains(&it.1))
+                .map(|it| it.0),
+        );
+        let own = all().filter(|it| it.change.requester().is_some_and(|it| nodes.contains(&it)));
+        match wire::encode(Self::VERSION, &Vec::from_iter(own)).len() > Self::NODE_LEN {
+            true => Err(NoRoom::NodeLimit),
+            false => Ok(()),
+        }
+    }
+
     /// Adds all `entries`, or returns `false` if they do not fit. A lease replaces the earlier leases of
     /// the same block, which it would override anyway.
     #[must_use]
@@ -248,5 +303,88 @@ impl IntentLog {
     pub fn prune(mut self, saved: ViewVersion) -> Option<Self> {
         self.entries.retain(|it| it.version >= saved);
         (!self.entries.is_empty() || self.incarnation > saved.incarnation).then_some(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+    use crate::replicated::fixtures::{CLUSTER, applicant, node, now};
+
+    fn entry(change: Change) -> Entry {
+        let version = ViewVersion {
+            incarnation: 0,
+            revision: 300,
+        };
+        Entry {
+            version,
+            at: now(1),
+            change,
+        }
+    }
+
+    /// `host` joins with the key of node `key`.
+    fn joined(host: u8, key: u8) -> Entry {
+        let key = applicant(key).key;
+        entry(Change::Joined {
+            applicant: Box::new(JoinCandidate {
+                key,
+                ..applicant(host)
+            }),
+            index: PeerIndex::new(7).unwrap(),
+        })
+    }
+
+    fn leased(holder: u8, address: u32) -> Entry {
+        entry(Change::Leased {
+            network: Vni::try_from(Vni::MIN).unwrap(),
+            node: node(holder),
+            block: std::net::IpAddr::from(address.to_be_bytes()).into(),
+        })
+    }
+
+    #[test]
+    fn one_host_cannot_fill_the_log_even_with_new_keys() {
+        let mut log = IntentLog::new(CLUSTER);
+        log.entries.push(joined(2, 2));
+        log.entries.extend((0..300).map(|it| leased(2, it)));
+        assert_eq!(log.check_room(&[leased(2, 999)]), Ok(()));
+        log.entries.push(joined(2, 9));
+        log.entries.extend((300..600).map(|it| leased(9, it)));
+        for refused in [leased(2, 999), leased(9, 999), joined(2, 10)] {
+            assert_eq!(log.check_room(&[refused]), Err(NoRoom::NodeLimit));
+        }
+        for admitted in [leased(1, 999), joined(3, 3)] {
+            assert_eq!(log.check_room(&[admitted]), Ok(()));
+        }
+        log.entries.extend(vec![leased(4, 0); 5000]);
+        assert_eq!(log.check_room(&[joined(3, 3)]), Err(NoRoom::Full));
+    }
+
+    #[test]
+    fn random_logs_round_trip_and_need_their_exact_length() {
+        for seed in 0..50 {
+            let rng = &mut StdRng::seed_from_u64(seed);
+            let mut log = IntentLog::new(ClusterId::from_bytes(rng.random()));
+            (log.incarnation, log.term) = (rng.random(), rng.random());
+            for _ in 0..seed % 8 {
+                let n = rng.random_range(1..9);
+                let mut next = match rng.random_range(0..3) {
+                    0 => joined(n, n),
+                    1 => leased(n, rng.random()),
+                    _ => entry(Change::Evicted(node(n))),
+                };
+                next.version.revision = rng.random();
+                log.entries.push(next);
+            }
+            let mut bytes = log.encode();
+            assert_eq!(IntentLog::decode(&bytes), Ok(log), "seed {seed}");
+            let len = rng.random_range(0..bytes.len());
+            assert!(IntentLog::decode(&bytes[..len]).is_err(), "seed {seed}");
+            bytes.push(rng.random());
+            assert!(IntentLog::decode(&bytes).is_err(), "seed {seed}");
+        }
     }
 }
