@@ -8,9 +8,11 @@
 //! both write the head or the intent log, and then check the other one. Either the takeover therefore has
 //! a join or a lease, or the leader does not commit it.
 
+mod decisions;
 mod impatient;
 mod intent_log;
 mod leader;
+mod repair;
 mod writer;
 
 #[cfg(test)]
@@ -34,7 +36,7 @@ use zeroize::Zeroizing;
 
 use self::impatient::ImpatientStore;
 pub(crate) use self::leader::Journal;
-pub use self::leader::SaveMode;
+pub use self::repair::SaveMode;
 
 /// The name of an object in an [`ObjectStore`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
