@@ -49,6 +49,12 @@ impl Fallback {
         }
     }
 
+    /// Returns whether the leader gives the saved state up after `error` has prevented a snapshot. A quota
+    /// would otherwise stop all joins.
+    pub const fn must_clear(self, error: &SaveError) -> bool {
+        matches!((self, error), (Self::Refusal, SaveError::Denied(_)))
+    }
+
     /// Returns the error that the leader reports.
     pub fn classify(self, error: SaveError) -> SaveError {
         match (self, error) {
@@ -125,6 +131,13 @@ mod tests {
             assert_eq!(fallback.classify(unavailable()), expected);
             assert_eq!(fallback.classify(denied()), denied());
         }
+    }
+
+    #[test]
+    fn copy_is_cleared_only_if_a_denial_would_stop_joins() {
+        assert!(Fallback::Refusal.must_clear(&denied()));
+        assert!(!Fallback::Refusal.must_clear(&unavailable()));
+        assert!(!Fallback::IntentLog.must_clear(&denied()));
     }
 
     #[test]

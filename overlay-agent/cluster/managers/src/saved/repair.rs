@@ -38,7 +38,7 @@ impl ClusterManager {
         let (phase, fallback) = inner.prepare_save(store).await?;
         let saved = async {
             if phase.needs_catch_up() {
-                inner.catch_up(store, mode).await?;
+                inner.catch_up(store, mode, fallback).await?;
             }
             inner.repair(store, mode).await
         };
@@ -74,9 +74,14 @@ impl Inner {
     }
 
     /// Writes a snapshot while commands continue. Succeeds if the store is fast enough for the journal.
-    async fn catch_up(&self, store: &dyn ObjectStore, mode: SaveMode) -> Result<(), SaveError> {
+    async fn catch_up(
+        &self,
+        store: &dyn ObjectStore,
+        mode: SaveMode,
+        fallback: Fallback,
+    ) -> Result<(), SaveError> {
         let result = tokio::select! {
-            result = self.write_deferred(store, mode) => result,
+            result = self.write_deferred(store, mode, fallback) => result,
             never = self.flush_intent_log(store) => match never {},
         };
         self.record_result(&mut *self.journal.progress.lock().await, result)
@@ -110,6 +115,7 @@ impl Inner {
         &self,
         store: &dyn ObjectStore,
         mode: SaveMode,
+        fallback: Fallback,
     ) -> Result<(), SaveError> {
         let current = || self.with_log(|log| log.map(|it| (it.id(), it.version())));
         let (cluster, version) = current().ok_or(BackupError::Empty)?;
@@ -129,7 +135,12 @@ impl Inner {
         if is_slow && needed.is_some() && needed == caught_up {
             return Err(delayed_error());
         }
-        let version = self.write_snapshot(store, &mut writer).await?;
+        let written = self.write_snapshot(store, &mut writer).await;
+        if written.as_ref().is_err_and(|it| fallback.must_clear(it)) {
+            writer.clear(store).await?;
+            self.journal.has_copy.store(false, Ordering::Relaxed);
+        }
+        let version = written?;
         let progress = &mut *self.journal.progress.lock().await;
         progress.caught_up = Some(version).zip(writer.saved.head.snapshot.clone());
         progress.intent_log.saved = Some(version);

@@ -62,7 +62,7 @@ impl Writer {
         Ok(Some(Self { saved, chunks }))
     }
 
-    /// Replaces the saved state with `state`. If the store can never accept it, clears the saved state,
+    /// Replaces the saved state with `state`. If `state` is too large, clears the saved state,
     /// which would otherwise become arbitrarily old.
     pub async fn write_snapshot(
         &mut self,
@@ -71,7 +71,7 @@ impl Writer {
         rng: &mut StdRng,
     ) -> Result<(), SaveError> {
         let result = self.write_unused_bank(store, state, rng).await;
-        if let Err(SaveError::Denied(_) | SaveError::TooLarge(_)) = result {
+        if let Err(SaveError::TooLarge(_)) = result {
             self.clear(store).await?;
         }
         result

@@ -77,6 +77,17 @@ async fn outage_or_denial_stops_only_joins_and_leases() {
     cluster.stop().await;
 }
 
+async fn downgrade_leader(cluster: &RaftTestCluster) {
+    let mut contact = cluster.with_log(1, |log| log.peers()[&node(1)].contact.clone());
+    contact.software = SoftwareVersion::new("0.7.0").unwrap();
+    cluster
+        .propose(Command::SetContact {
+            node: node(1),
+            contact,
+        })
+        .await;
+}
+
 /// Returns the state from which a takeover of `saved` starts.
 async fn recover(saved: &SavedState, store: &MemoryStore) -> LogState {
     let mut state = saved.load(store).await.unwrap();
@@ -122,14 +133,7 @@ async fn intent_log_has_the_joins_and_evictions_until_the_state_is_saved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn manager_of_release_0_7_prevents_joins_and_takeovers_without_the_head() {
     let (mut cluster, store) = saving_cluster().await;
-    let mut contact = cluster.with_log(1, |log| log.peers()[&node(1)].contact.clone());
-    contact.software = SoftwareVersion::new("0.7.0").unwrap();
-    cluster
-        .propose(Command::SetContact {
-            node: node(1),
-            contact,
-        })
-        .await;
+    downgrade_leader(&cluster).await;
     let refusal = SaveError::Unavailable("by a webhook".into());
     store.0.lock().refusal = Some(refusal.clone());
     let error = cluster.try_propose(join(2)).await.unwrap_err();
@@ -195,15 +199,37 @@ async fn leader_repairs_a_reverted_or_deleted_copy_and_commits_nothing_after_a_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn quota_stops_no_join_and_never_leaves_an_outdated_copy() {
+async fn quota_stops_no_join_and_leaves_the_earlier_copy_whole() {
     let (mut cluster, store) = saving_cluster().await;
     store.0.lock().quota = Some(2);
     for n in 10..40 {
         cluster.propose(join(n)).await;
-        let saved = store.state().await;
-        assert!(saved.is_none_or(|it| it == cluster.nodes[&1].manager().state()));
     }
-    assert!(store.state().await.is_none(), "no compaction");
+    let deferred = Err(SaveError::Deferred("no quota".into()));
+    assert_eq!(save(&cluster, 1).await, deferred);
+    let saved = SavedState::read(&*store).await.unwrap().unwrap();
+    let state = recover(&saved, &store).await;
+    assert!((10..40).all(|n| state.cluster().unwrap().peers().contains_key(&node(n))));
+
+    store.0.lock().quota = None;
+    assert_eq!(save(&cluster, 1).await, Ok(()));
+    assert_saved(&cluster, 1, &store).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quota_clears_the_copy_if_a_manager_of_release_0_7_would_stop_joins() {
+    let (mut cluster, store) = saving_cluster().await;
+    downgrade_leader(&cluster).await;
+    store.0.lock().quota = Some(2);
+    for n in 10..40 {
+        if cluster.try_propose(join(n)).await.is_err() {
+            let denied = Err(SaveError::Denied("no quota".into()));
+            assert_eq!(save(&cluster, 1).await, denied);
+            cluster.propose(join(n)).await;
+        }
+    }
+    assert!(store.state().await.is_none());
     cluster.stop().await;
 }
 
