@@ -284,6 +284,8 @@ async fn five_thousand_joins_stay_within_the_limits_of_the_api_server() {
                 .append(&store, version, (now(1), command.clone()))
                 .await
                 .unwrap();
+            // The leader checks for a takeover before it commits a join or a lease.
+            store.read_intent_log().await.unwrap();
             state.apply(now(1), command).unwrap();
         }
         if [100, 4000, 5000].contains(&n) {
@@ -299,7 +301,7 @@ async fn five_thousand_joins_stay_within_the_limits_of_the_api_server() {
                 bytes / joins,
                 state.encode().len()
             );
-            assert!(requests < 4 * joins && bytes < 100_000 * joins);
+            assert!(requests < 7 * joins && bytes < 100_000 * joins);
             before = (n, contents.requests, contents.written_bytes);
         }
     }
