@@ -10,6 +10,7 @@
 //! | [`agent`] | Reads and changes the state of the agent |
 //! | [`client`] | Connects to the API server, and detects dead connections |
 //! | [`environment`] | Provides the Node's name and the clients |
+//! | `request` | Classifies the failure of a request |
 //! | [`reflector`] | Lists and watches the objects of one kind |
 //! | [`informer`] | Caches the objects that a reflector reports |
 //! | [`selector`] | Selects objects by their fields, without trusting the API server's filter |
@@ -75,7 +76,6 @@ use std::{fmt::Display, time::Duration};
 
 use overlay_api::status::{Problem, Severity};
 use overlay_primitives::diagnostic::{ProblemCode, REMEDY};
-use tokio::time::timeout;
 
 pub use self::{
     decisions::{health::Health, pod_events::DisconnectedPods, policy_overflows::PolicyOverflows},
@@ -133,10 +133,6 @@ fn permission_error(reason: &str) -> anyhow::Error {
 async fn api_request<T>(
     request: impl Future<Output = kube::Result<T>>,
 ) -> anyhow::Result<Option<T>> {
-    match timeout(API_TIMEOUT, request).await {
-        Ok(Ok(response)) => Ok(Some(response)),
-        Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => Ok(None),
-        Ok(Err(error)) => Err(api_server_error(&kube_api::informer::root_cause(&error))),
-        Err(elapsed) => Err(api_server_error(&elapsed)),
-    }
+    let response = kube_api::request::send(API_TIMEOUT, request).await;
+    response.map_err(|error| error.into_problem(None))
 }

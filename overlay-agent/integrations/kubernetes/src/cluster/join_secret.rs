@@ -28,21 +28,26 @@ use kube::{
 };
 use overlay_api::SecretText;
 use overlay_config::HostPort;
-use overlay_primitives::{diagnostic::ProblemCode, ownership::Owned, secret::Secret as Key};
-use serde::de::DeserializeOwned;
+use overlay_primitives::{
+    diagnostic::{ProblemCode, REMEDY},
+    ownership::Owned,
+    secret::Secret as Key,
+};
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use super::lease_annotations::Annotation;
 use crate::{
-    api_request,
+    API_TIMEOUT, api_request,
     context::Context,
     kube_api::{
         informer::{Consistency, Informer},
         ownership::{
             FIELD_MANAGER, JoinSecretObject, LeaseObject, add_secret_label, occupied_error,
         },
+        request::{admission_remedy, send},
         selector::Selector,
     },
     problem_error,
@@ -197,13 +202,9 @@ impl JoinSecretStore {
         };
         let (secret, lease) = (ensure_secret(&client).await?, ensure_lease(&client).await?);
         if JoinSecret::from_secret(&secret.0).is_none() {
-            let secrets = Api::<Secret>::default_namespaced(client.clone());
-            api_request(secrets.replace(OBJECT_NAME, &dry_run, &secret.0)).await?;
+            replace(&client, &dry_run, &secret.0).await?;
         }
-        let leases = Api::<Lease>::default_namespaced(client);
-        api_request(leases.replace(OBJECT_NAME, &dry_run, &lease.0))
-            .await
-            .map(drop)
+        replace(&client, &dry_run, &lease.0).await.map(drop)
     }
 
     /// Returns the Lease's revision, and whether the Lease has a copy of the join Secret.
@@ -308,8 +309,7 @@ impl JoinSecretStore {
             renew_time: Some(MicroTime(Timestamp::now())),
             ..LeaseSpec::default()
         });
-        let api = Api::<Lease>::default_namespaced(client);
-        let written = api_request(api.replace(OBJECT_NAME, &PostParams::default(), &lease)).await?;
+        let written = replace(&client, &PostParams::default(), &lease).await?;
         Ok(written.is_some())
     }
 
@@ -355,8 +355,7 @@ async fn replace_secret(
         let values = values.iter().map(|it| ByteString(it.as_bytes().into()));
         data.extend(KEYS.map(str::to_owned).into_iter().zip(values));
     }
-    let api = Api::<Secret>::default_namespaced(client);
-    api_request(api.replace(OBJECT_NAME, &PostParams::default(), &secret)).await
+    replace(&client, &PostParams::default(), &secret).await
 }
 
 async fn get_secret(client: &Client, from: Consistency) -> Result<Option<Owned<JoinSecretObject>>> {
@@ -400,6 +399,20 @@ where
     api_request(api.get_with(OBJECT_NAME, &from.into())).await
 }
 
+/// Returns `None` if the object has changed since it was read.
+async fn replace<K>(client: &Client, parameters: &PostParams, object: &K) -> Result<Option<K>>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
+        + Clone
+        + DeserializeOwned
+        + Serialize
+        + Debug,
+{
+    let api = Api::<K>::default_namespaced(client.clone());
+    let written = send(API_TIMEOUT, api.replace(OBJECT_NAME, parameters, object)).await;
+    written.map_err(|error| error.into_problem(Some(client.default_namespace())))
+}
+
 /// Creates an empty object, or returns the object that another agent has just created.
 ///
 /// RBAC cannot restrict a POST request to one name. A server-side apply has the name in its URL, so
@@ -422,10 +435,17 @@ where
     }
     let api = Api::<K>::default_namespaced(client.clone());
     let (parameters, patch) = (PatchParams::apply(FIELD_MANAGER), Patch::Apply(empty));
-    let reason = match api_request(api.patch(OBJECT_NAME, &parameters, &patch)).await {
+    let reason = match send(API_TIMEOUT, api.patch(OBJECT_NAME, &parameters, &patch)).await {
         Ok(Some(created)) => return Ok(created),
         Ok(None) => "another client modified it concurrently".to_owned(),
-        Err(error) => error.to_string(),
+        Err(error) if error.is_admission_refusal => {
+            format!(
+                "{}{REMEDY}{}",
+                error.reason,
+                admission_remedy(Some(namespace))
+            )
+        }
+        Err(error) => error.reason,
     };
     Err(problem_error(
         ProblemCode::KUBERNETES_OBJECT_MISSING,

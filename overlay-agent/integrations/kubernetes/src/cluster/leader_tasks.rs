@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{
     join_secret::{JoinSecret, JoinSecretStore},
-    secret_writes::{SecretWrites, name_exemption},
+    secret_writes::SecretWrites,
 };
 use crate::{
     POLL_INTERVAL, context::Context, decisions::takeover::RENEW_INTERVAL,
@@ -81,8 +81,7 @@ impl LeaderTasks {
                 continue;
             };
             let result = async {
-                let renewed = self.renew_lease(cluster, &mut renewal, writes).await;
-                renewed.map_err(|error| name_exemption(&self.context, error))?;
+                self.renew_lease(cluster, &mut renewal, writes).await?;
                 if !renewal.is_own_cluster {
                     return Ok(());
                 }

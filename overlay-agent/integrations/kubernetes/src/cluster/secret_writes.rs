@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::sleep};
 
 use super::join_secret::{JoinSecret, JoinSecretStore};
-use crate::{POLL_INTERVAL, ProblemError, context::Context};
+use crate::{POLL_INTERVAL, ProblemError, context::Context, kube_api::request::exemption};
 
 #[derive(Default)]
 pub(super) struct SecretWrites {
@@ -38,7 +38,6 @@ impl SecretWrites {
                 Some(content) => store.write_join_secret(&content).await.map(drop),
                 None => Ok(()),
             };
-            let result = result.map_err(|it| name_exemption(&store.context, it));
             store.context.report("join secret", result);
         }
     }
@@ -46,9 +45,7 @@ impl SecretWrites {
     pub async fn save_states(&self, context: &Context) {
         loop {
             self.save_requested.notified().await;
-            let result = save_state(context).await;
-            let result = result.map_err(|it| name_exemption(context, it));
-            context.report("saved state", result);
+            context.report("saved state", save_state(context).await);
         }
     }
 }
@@ -67,14 +64,23 @@ async fn save_state(context: &Context) -> Result<()> {
         saved = manager.save_state(context.agent.save_mode(&manager)) => saved,
         () = deposed => Ok(()),
     };
-    let if_webhook = || format!("if a webhook covers Secrets, {}", exemption(context));
+    // A delay has no remedy of its own, because the API server gives no reason for it.
+    let remedy = |cause: &Message| match cause.remedy() {
+        "" => {
+            let exemption = exemption(context.client.default_namespace());
+            format!("if a webhook covers Secrets, {exemption}")
+        }
+        remedy => remedy.to_owned(),
+    };
     let (severity, message) = match saved {
         // The next pass repeats the write.
         Ok(()) | Err(SaveError::Conflict) => return Ok(()),
         Err(SaveError::Deferred(cause)) => {
             let text = format!("{}, so the leader saves it later", cause.description());
-            let message = Message::from(text).with_remedy(cause.remedy());
-            (Severity::Warning, message.and_remedy(&if_webhook()))
+            (
+                Severity::Warning,
+                Message::from(text).with_remedy(remedy(&cause)),
+            )
         }
         Err(error @ (SaveError::Denied(_) | SaveError::TooLarge(_))) => {
             (Severity::Warning, Message::from_display(&error))
@@ -84,29 +90,13 @@ async fn save_state(context: &Context) -> Result<()> {
                 "no Node joins or gets more addresses: {}",
                 cause.description()
             );
-            let message = Message::from(text).with_remedy(cause.remedy());
-            (Severity::Error, message.and_remedy(&if_webhook()))
+            (
+                Severity::Error,
+                Message::from(text).with_remedy(remedy(&cause)),
+            )
         }
         Err(error) => (Severity::Error, Message::from_display(&error)),
     };
     let problem = Problem::of(ProblemCode::KUBERNETES_STATE_UNSAVED, message);
     Err(ProblemError(problem.with_severity(severity)).into())
-}
-
-fn exemption(context: &Context) -> String {
-    let namespace = context.client.default_namespace();
-    format!(
-        "exempt the namespace {namespace} from it, with the `namespaceSelector` expression \
-         `{{key: kubernetes.io/metadata.name, operator: NotIn, values: [{namespace}]}}`"
-    )
-}
-
-/// Replaces the remedy if `error` quotes the refusal of an admission webhook or policy.
-pub(super) fn name_exemption(context: &Context, mut error: anyhow::Error) -> anyhow::Error {
-    if let Some(ProblemError(problem)) = error.downcast_mut::<ProblemError>()
-        && (problem.message.contains("webhook") || problem.message.contains("AdmissionPolicy"))
-    {
-        problem.remedy = format!("repair that webhook or policy, or {}", exemption(context));
-    }
-    error
 }

@@ -22,7 +22,7 @@ use overlay_cluster::replicated::saved::Head;
 use overlay_managers::saved::{Object, ObjectStore, Revision, SaveError, StoreFuture};
 use overlay_primitives::{diagnostic::Message, ownership::Owned, secret::Secret as Key};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use super::{
@@ -31,10 +31,10 @@ use super::{
     lease_annotations::Annotation,
 };
 use crate::kube_api::{
-    informer::root_cause,
     ownership::{
         FIELD_MANAGER, StateEvidence, StateSecret, add_secret_label, has_secret_label, occupied,
     },
+    request::{RequestError, admission_remedy, send},
 };
 
 /// The name of the head. The chunks have a number as a suffix. The chart's Role lists all names.
@@ -84,23 +84,16 @@ fn denied(reason: &str) -> SaveError {
     ))
 }
 
-async fn request<T>(read: impl Future<Output = kube::Result<T>>) -> Result<Option<T>, SaveError> {
-    request_within(READ_TIMEOUT, read).await
+fn save_error(error: &RequestError) -> SaveError {
+    match error.is_forbidden {
+        true => denied(&error.reason),
+        false => unavailable(&error.reason),
+    }
 }
 
-/// Returns `None` if the object does not exist, or if its revision has changed.
-async fn request_within<T>(
-    limit: Duration,
-    request: impl Future<Output = kube::Result<T>>,
-) -> Result<Option<T>, SaveError> {
-    match timeout(limit, request).await {
-        Ok(Ok(response)) => Ok(Some(response)),
-        Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => Ok(None),
-        Ok(Err(kube::Error::Api(status))) if status.is_forbidden() => Err(denied(&status.message)),
-        Ok(Err(kube::Error::Api(status))) => Err(unavailable(&status.message)),
-        Ok(Err(error)) => Err(unavailable(&root_cause(&error))),
-        Err(elapsed) => Err(unavailable(&elapsed)),
-    }
+/// Returns `None` if the object does not exist.
+async fn request<T>(read: impl Future<Output = kube::Result<T>>) -> Result<Option<T>, SaveError> {
+    send(READ_TIMEOUT, read).await.map_err(|it| save_error(&it))
 }
 
 /// Returns the key of the intent log. A head of release 0.7 has none, and a webhook may prevent its addition,
@@ -133,6 +126,28 @@ impl StateSecrets {
 
     fn secrets(&self) -> Result<Api<Secret>, SaveError> {
         self.client().map(Api::default_namespaced)
+    }
+
+    /// Returns `None` if the object does not exist, or if its revision has changed.
+    async fn send_write<T>(
+        &self,
+        write: impl Future<Output = kube::Result<T>>,
+    ) -> Result<Option<T>, SaveError> {
+        let error = match send(WRITE_TIMEOUT, write).await {
+            Ok(written) => return Ok(written),
+            Err(error) if error.is_admission_refusal => error,
+            Err(error) => return Err(save_error(&error)),
+        };
+        let text = format!(
+            "Kubernetes refuses to save the cluster state ({})",
+            error.reason
+        );
+        let remedy = admission_remedy(Some(self.client()?.default_namespace()));
+        let message = Message::from(text).with_remedy(remedy);
+        Err(match error.is_forbidden {
+            true => SaveError::Denied(message),
+            false => SaveError::Unavailable(message),
+        })
     }
 
     async fn owners(&self) -> Result<Vec<OwnerReference>, SaveError> {
@@ -215,7 +230,7 @@ impl StateSecrets {
         let parameters = PatchParams::apply(FIELD_MANAGER).force();
         let secrets = self.secrets()?;
         let applied = secrets.patch_metadata(&name, &parameters, &patch);
-        let applied = request_within(WRITE_TIMEOUT, applied).await?;
+        let applied = self.send_write(applied).await?;
         let proof = applied.and_then(|it| self.check(object, it.metadata, None));
         proof.ok_or(SaveError::Conflict)
     }
@@ -244,7 +259,7 @@ impl StateSecrets {
         let parameters = PatchParams::default();
         let secrets = self.secrets()?;
         let patched = secrets.patch_metadata(name, &parameters, &patch);
-        let patched = request_within(WRITE_TIMEOUT, patched).await?;
+        let patched = self.send_write(patched).await?;
         patched
             .and_then(|it| it.metadata.resource_version)
             .ok_or(SaveError::Conflict)
@@ -339,7 +354,7 @@ impl ObjectStore for StateSecrets {
                 PostParams::default(),
             );
             let written = leases.replace(OBJECT_NAME, &parameters, &lease);
-            let written = request_within(WRITE_TIMEOUT, written).await?;
+            let written = self.send_write(written).await?;
             written.map(drop).ok_or(SaveError::Conflict)
         })
     }

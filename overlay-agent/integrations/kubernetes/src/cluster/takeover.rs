@@ -15,7 +15,7 @@ use overlay_managers::saved::{Revision, SaveError, SavedState};
 use overlay_primitives::diagnostic::REMEDY;
 use tokio::time::sleep;
 
-use super::{membership::Membership, secret_writes::name_exemption};
+use super::membership::Membership;
 use crate::{
     api_request,
     decisions::takeover::{InactivityTimer, ManagerContact, SUSPICION_DELAY},
@@ -49,7 +49,6 @@ impl Membership {
                 !matches!(result, Ok(false)) && watch.is_inactive,
                 Ordering::Relaxed,
             );
-            let result = result.map_err(|error| name_exemption(&self.context, error));
             self.context.report("takeover", result.map(drop));
             sleep(POLL_INTERVAL).await;
         }

@@ -8,4 +8,5 @@ pub(crate) mod objects;
 pub(crate) mod ownership;
 pub(crate) mod raw_object;
 pub(crate) mod reflector;
+pub(crate) mod request;
 pub(crate) mod selector;
