@@ -12,19 +12,24 @@ use super::{
 use crate::{request::text, simulation::Simulation};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const UNSAVED: &str = "kubernetes_state_unsaved";
 
 fn lease(world: &World) -> Result<Value> {
     let line = format!("GET /apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases/overlay");
     world.server.call(&line, Value::Null)
 }
 
-/// Waits until the leader on host 2 warns of `cause`, and names the exemption.
-fn wait_for_warning(world: &World, cause: &str) -> Result<()> {
+fn set_webhook(world: &World, to: Webhook) {
+    world.server.0.send_modify(|it| it.webhook = to);
+}
+
+/// Waits until the leader on host 2 reports the problem `code` with `cause`, and names the exemption.
+fn wait_for_problem(world: &World, code: &str, severity: &str, cause: &str) -> Result<()> {
     world.wait_until(TIMEOUT, || {
         let problems = world.simulation.status(2)?["problems"].take();
         let is_expected = |it: &Value| {
-            it["code"] == "kubernetes_state_unsaved"
-                && it["severity"] == "warning"
+            it["code"] == code
+                && it["severity"] == severity
                 && text(&it["message"]).contains(cause)
                 && text(&it["remedy"]).contains("exempt the namespace overlay-system")
         };
@@ -38,14 +43,13 @@ fn wait_for_warning(world: &World, cause: &str) -> Result<()> {
 fn nodes_join_and_a_takeover_loses_nothing_while_a_webhook_blocks_secrets() -> Result<()> {
     Simulation::run(|simulation| {
         let mut world = World::install(simulation, &[2, 3], Some(2))?;
-        let set_webhook = |world: &World, to| world.server.0.send_modify(|it| it.webhook = to);
 
         // The eviction replaces the join token, which the Secret then lacks.
         set_webhook(&world, Webhook::FailsClosed);
         world.apply(EvictWhileOff(3))?;
         world.wait_for_members(2, "2m")?;
         world.step(&[Add(4)])?;
-        wait_for_warning(&world, REFUSAL)?;
+        wait_for_problem(&world, UNSAVED, "warning", REFUSAL)?;
 
         // No witness of the eviction or of host 4's block takes part in the takeover.
         let index = |world: &World| -> Result<Value> {
@@ -61,7 +65,7 @@ fn nodes_join_and_a_takeover_loses_nothing_while_a_webhook_blocks_secrets() -> R
 
         set_webhook(&world, Webhook::FailsOpen);
         world.step(&[EvictWhileOff(3), Add(3)])?;
-        wait_for_warning(&world, "takes more than")?;
+        wait_for_problem(&world, UNSAVED, "warning", "takes more than")?;
 
         set_webhook(&world, Webhook::Allows);
         world.wait_until(TIMEOUT, || {
@@ -71,5 +75,29 @@ fn nodes_join_and_a_takeover_loses_nothing_while_a_webhook_blocks_secrets() -> R
             ensure!(!status.to_string().contains("exempt"), "{status}");
             Ok(())
         })
+    })
+}
+
+#[test]
+fn lease_returns_and_the_status_explains_a_join_secret_that_is_deleted_during_an_outage()
+-> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::install(simulation, &[2], Some(2))?;
+        set_webhook(&world, Webhook::FailsClosed);
+        // The Secret owns the Lease.
+        for (group, kind) in [("api", "secrets"), ("apis/coordination.k8s.io", "leases")] {
+            let line = format!("DELETE /{group}/v1/namespaces/{NAMESPACE}/{kind}/overlay");
+            world.server.call(&line, Value::Null)?;
+        }
+        wait_for_problem(&world, "kubernetes_object_missing", "error", REFUSAL)?;
+        world.wait_until(TIMEOUT, || {
+            let (lease, status) = (lease(&world)?, world.simulation.status(2)?);
+            ensure!(lease["spec"]["holderIdentity"] == "node-2", "{lease}");
+            ensure!(status.to_string().contains("no Node can join"), "{status}");
+            Ok(())
+        })?;
+
+        set_webhook(&world, Webhook::Allows);
+        world.step(&[Add(3)])
     })
 }

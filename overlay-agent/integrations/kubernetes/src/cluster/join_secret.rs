@@ -16,7 +16,7 @@ use k8s_openapi::{
     ByteString,
     api::{
         coordination::v1::{Lease, LeaseSpec},
-        core::v1::Secret,
+        core::v1::{ConfigMap, Secret},
     },
     apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference},
     jiff::Timestamp,
@@ -375,14 +375,27 @@ async fn ensure_secret(client: &Client) -> Result<Owned<JoinSecretObject>> {
     }
 }
 
-/// The Secret owns a new Lease, so that uninstalling the overlay deletes the Lease too.
+/// Returns the owner of a new Lease, through which uninstalling the overlay deletes the Lease too.
+///
+/// Kubernetes deletes the Lease with the Secret. If a webhook then refuses a new Secret, the ConfigMap
+/// becomes the owner, because the members need the intent log to get more addresses.
+async fn lease_owner(client: &Client) -> Result<Option<OwnerReference>> {
+    if let Some(secret) = get_secret(client, Consistency::Latest).await? {
+        return Ok(secret.0.owner_ref(&()));
+    }
+    match create(client, None).await {
+        Ok(secret) => Ok(check_secret(client, secret)?.0.owner_ref(&())),
+        Err(error) => match get::<ConfigMap>(client, Consistency::Latest).await {
+            Ok(Some(settings)) => Ok(settings.owner_ref(&())),
+            _ => Err(error),
+        },
+    }
+}
+
 pub(super) async fn ensure_lease(client: &Client) -> Result<Owned<LeaseObject>> {
     let lease = match get(client, Consistency::Latest).await? {
         Some(lease) => lease,
-        None => {
-            let owner = ensure_secret(client).await?.0.owner_ref(&());
-            create(client, owner).await?
-        }
+        None => create(client, lease_owner(client).await?).await?,
     };
     let checked = Owned::check(LeaseObject(lease), ());
     checked.map_err(|_| occupied_error("Lease", client.default_namespace()))

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
-use overlay_api::network::NetworkCreate;
+use overlay_api::{network::NetworkCreate, status::Problem};
 use overlay_api_server::Backend as _;
 use overlay_cluster::{id::ClusterId, identity::Role};
 use overlay_config::Kubernetes;
@@ -38,6 +38,18 @@ struct Renewal {
     is_secret_behind: bool,
     /// Whether the join Secret named this node's cluster.
     is_own_cluster: bool,
+}
+
+/// The Lease cannot hold the token instead, because its key would have to come from the Secret.
+fn missing_token_problem() -> Problem {
+    Problem::of(
+        ProblemCode::KUBERNETES_CLUSTER_PENDING,
+        format_args!(
+            "no Node can join until the leader has written the join token to the Secret \
+             `overlay`{REMEDY}if this persists, the leader's other problems show what refuses \
+             that write"
+        ),
+    )
 }
 
 /// Maintains the join Secret and the pod network while this node is the leader.
@@ -74,6 +86,7 @@ impl LeaderTasks {
             else {
                 renewal = Renewal::default();
                 self.context.agent.problems.set_problem("duties", None);
+                self.context.agent.problems.set_problem("join token", None);
                 // These requests only clear the reported problems.
                 writes.request_join_secret(None);
                 writes.request_save();
@@ -134,6 +147,16 @@ impl LeaderTasks {
             ));
         }
         renewal.is_own_cluster = stored.is_some();
+        // An empty Secret is normal while the first write is in progress.
+        let is_overdue = |(_, at): &(_, Instant)| at.elapsed() >= RENEW_INTERVAL;
+        let lacks_token = stored.is_none()
+            && renewal.is_secret_behind
+            && renewal.last.as_ref().is_some_and(is_overdue);
+        let problem = lacks_token.then(missing_token_problem);
+        self.context
+            .agent
+            .problems
+            .set_problem("join token", problem);
         if renewal.is_own_cluster {
             writes.request_save();
         }
