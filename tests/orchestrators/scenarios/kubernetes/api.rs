@@ -25,6 +25,7 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The API server's message if a webhook that fails closed has no pod.
 pub const REFUSAL: &str = "failed calling webhook \"policies.example\": no endpoints available";
+pub const DENIAL: &str = "admission webhook \"policies.example\" denied the request";
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The behaviour of an admission webhook for Secrets.
@@ -33,6 +34,10 @@ pub enum Webhook {
     #[default]
     Allows,
     FailsClosed,
+    /// The webhook covers all resources, and responds with 403.
+    DeniesAll,
+    /// Each write gets a new label and a new annotation.
+    Mutates,
     /// Each write takes effect after the webhook's timeout, even if its client has given up.
     FailsOpen,
 }
@@ -96,11 +101,19 @@ impl ApiServer {
     }
 
     /// Like [`Self::handle`], but a write of a Secret first passes the webhook.
-    async fn admit(self, request: Request) -> Result<(u16, Value)> {
+    async fn admit(self, mut request: Request) -> Result<(u16, Value)> {
         let is_covered = request.method != "GET" && request.path.contains("/secrets");
         let webhook = self.0.borrow().webhook;
         Ok(match webhook {
             Webhook::FailsClosed if is_covered => failure(500, REFUSAL),
+            Webhook::DeniesAll if request.method != "GET" => failure(403, DENIAL),
+            Webhook::Mutates if is_covered => {
+                let stamp = self.0.borrow().requests.to_string();
+                for field in ["labels", "annotations"] {
+                    request.body["metadata"][field]["example.com/stamp"] = stamp.as_str().into();
+                }
+                self.handle(&request)
+            }
             Webhook::FailsOpen if is_covered => {
                 let delayed = async move {
                     sleep(WEBHOOK_TIMEOUT).await;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::{
-    api::{NAMESPACE, REFUSAL, Webhook},
+    api::{DENIAL, NAMESPACE, REFUSAL, Webhook},
     world::{Operation::*, World},
 };
 use crate::{request::text, simulation::Simulation};
@@ -99,5 +99,35 @@ fn lease_returns_and_the_status_explains_a_join_secret_that_is_deleted_during_an
 
         set_webhook(&world, Webhook::Allows);
         world.step(&[Add(3)])
+    })
+}
+
+#[test]
+fn leader_outlasts_a_webhook_that_denies_everything_and_accepts_added_labels() -> Result<()> {
+    Simulation::run(|simulation| {
+        let mut world = World::install(simulation, &[2], Some(2))?;
+        let incarnation = |world: &World| -> Result<Value> {
+            let line = format!("GET /api/v1/namespaces/{NAMESPACE}/secrets/overlay");
+            Ok(world.server.call(&line, Value::Null)?["data"]["incarnation"].take())
+        };
+        let before = incarnation(&world)?;
+        set_webhook(&world, Webhook::Mutates);
+        world.step(&[Add(3), JoinControlPlane(3)])?;
+        ensure!(!world.simulation.status(2)?.to_string().contains(UNSAVED));
+
+        // The outage is longer than the inactivity after which host 3 would take over.
+        set_webhook(&world, Webhook::DeniesAll);
+        world.simulation.advance(Duration::from_secs(90))?;
+        wait_for_problem(&world, "kubernetes_api_unreachable", "warning", DENIAL)?;
+        let status = world.simulation.status(3)?;
+        ensure!(
+            !status.to_string().contains("exempt the namespace"),
+            "{status}"
+        );
+        set_webhook(&world, Webhook::Mutates);
+        world.simulation.advance(Duration::from_secs(10))?;
+        world.step(&[])?;
+        ensure!(before.is_string() && incarnation(&world)? == before);
+        Ok(())
     })
 }

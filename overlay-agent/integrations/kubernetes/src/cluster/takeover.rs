@@ -79,6 +79,14 @@ impl Membership {
         let inactivity = watch
             .inactivity
             .observe((lease, saved.revision.clone()), self.context.now());
+        // A webhook that refuses the Lease also stops the renewals of a working leader, which reports it.
+        if contact == ManagerContact::Connected
+            && inactivity >= SUSPICION_DELAY
+            && self.secret.check_writable().await.is_err()
+        {
+            watch.inactivity.reset();
+            return Ok(false);
+        }
         let has_fenced = watch.failed_at.is_some_and(|it| it != saved.version());
         if inactivity >= contact.takeover_delay(has_fenced) {
             watch.failed_at = Some(saved.version());
