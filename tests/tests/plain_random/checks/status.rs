@@ -22,6 +22,7 @@ use crate::plain_random::{
 /// The manual promises a report within 30 seconds. The rest is for a busy machine.
 pub const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const TWO_MANAGERS: &str = "two_managers";
+const INTERFACE_CHANGED: &str = "endpoint_interface_changed";
 const NO_BACKEND: &str = "service_no_backend";
 
 /// Returns whether `overlay status` succeeds, and its output.
@@ -54,11 +55,15 @@ fn real_problems(world: &World, view: &View) -> Vec<&'static str> {
 pub fn check_succeeds(world: &World, view: &View) -> Result<()> {
     let real = real_problems(world, view);
     let is_real = |problem: &Json| real.iter().any(|code| problem["code"] == *code);
+    let has_changes = (world.containers.values()).any(|it| it.changed_interface.is_some());
+    // This reminder neither explains a failure nor contradicts another explanation.
+    let is_reminder = |problem: &Json| has_changes && problem["code"] == INTERFACE_CHANGED;
     let mut differences = Vec::new();
     for host in world.members() {
         let (succeeds, status) = run_status(world, host)?;
-        let (explained, unexplained): (Vec<_>, Vec<_>) =
-            problems(&status).partition(|it| is_real(it));
+        let (explained, unexplained): (Vec<_>, Vec<_>) = problems(&status)
+            .filter(|it| !is_reminder(it))
+            .partition(|it| is_real(it));
         if !succeeds && (explained.is_empty() || !unexplained.is_empty()) {
             let texts = unexplained
                 .iter()
