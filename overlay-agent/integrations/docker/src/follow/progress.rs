@@ -20,6 +20,8 @@ pub fn describe(
     let bound = cluster.bound_nodes();
     // The nodes that a running member claims, and whether their own member has the plugin.
     let (mut claimed, mut disabled) = (BTreeMap::new(), BTreeSet::new());
+    // A member that is still joining is not up either, but it has announced nothing.
+    let mut stopped = BTreeSet::new();
     for (id, member) in &cluster.members {
         let announced = announcement_of(*id);
         let is_claimed = member.is_up
@@ -31,12 +33,14 @@ pub fn describe(
             None if is_claimed || member.addresses.iter().any(|it| addresses.contains(it)) => {}
             None => following.outside.push(member.name.clone()),
         }
+        let is_proven = cluster.node_of(*id) == Some(&announced.node);
         if member.is_up {
-            let is_proven = cluster.node_of(*id) == Some(&announced.node);
             if is_proven && announced.is_plugin_disabled {
                 disabled.insert(announced.node.clone());
             }
             *claimed.entry(announced.node).or_insert(false) |= is_proven && announced.has_plugin;
+        } else if is_proven {
+            stopped.insert(announced.node);
         }
     }
     let down = swarm
@@ -45,7 +49,9 @@ pub fn describe(
         .filter(|it| !it.is_ready && !it.is_ignored);
     following.down.extend(down.map(|it| it.hostname.clone()));
     for node in plan::expected_nodes(swarm) {
-        if bound.get(node.id.as_str()) == Some(&false) && !claimed.contains_key(&node.id) {
+        let has_running_member =
+            bound.get(node.id.as_str()) == Some(&true) || claimed.contains_key(&node.id);
+        if stopped.contains(&node.id) && !has_running_member {
             following.down.push(node.hostname.clone());
             continue;
         }

@@ -2,6 +2,7 @@ use overlay_cluster::identity::Role;
 use overlay_control::roster::MemberStatus;
 
 use super::*;
+use crate::follow::{progress::describe, rows::Announcement};
 
 fn id(number: u8) -> NodeId {
     NodeId::from_bytes([number; 16])
@@ -226,4 +227,19 @@ fn member_changes_clusters_only_if_a_followed_one_has_lost_its_managers() {
     cluster.own = id(1);
     cluster.bindings.clear();
     assert_eq!(respond(&cluster, "new", &invitation), Response::Refuse);
+}
+
+#[test]
+fn member_that_is_still_joining_is_not_reported_as_down() {
+    let (mut cluster, swarm) = hosts("W");
+    cluster.members.get_mut(&id(1)).unwrap().is_up = false;
+    let joined_and_down = |node: &str| {
+        let following = describe(&cluster, &swarm, |_| Announcement {
+            node: node.to_owned(),
+            ..Announcement::default()
+        });
+        (following.joined.len(), following.down.len())
+    };
+    assert_eq!(joined_and_down(""), (1, 0));
+    assert_eq!(joined_and_down("1"), (0, 1));
 }
