@@ -35,6 +35,13 @@ impl StreamState {
         *self.0.borrow()
     }
 
+    /// Waits until the stream is open.
+    pub async fn opened(&self) {
+        let mut state = self.0.subscribe();
+        // The sender outlives this call, so the wait cannot fail.
+        let _is_open = state.wait_for(|is_open| *is_open).await.is_ok();
+    }
+
     /// Waits until the stream is open, and runs `work` until that stream ends.
     pub async fn while_open(&self, work: impl Future<Output = Infallible>) {
         let mut state = self.0.subscribe();

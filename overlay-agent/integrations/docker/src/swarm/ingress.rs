@@ -7,7 +7,7 @@ use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 use overlay_api::ApiError;
 use overlay_cluster::network::origin::is_orchestrated;
 use overlay_environment::ticks::until_tick;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     EVENT_DELAY, IDLE_INTERVAL, INFO_TTL, RESYNC_INTERVAL, RETRY_DELAY,
@@ -17,6 +17,9 @@ use crate::{Driver, client::ingress_queries::IngressNetwork};
 
 /// Runs also while Docker is stopped, so that the ports are closed before Docker opens them.
 pub async fn run(driver: Arc<Driver>) {
+    // If only the agent has restarted, the inherited rules are more complete than those for a stopped
+    // Docker.
+    let _is_stopped = timeout(RETRY_DELAY, driver.event_stream.opened()).await;
     match IngressSync::default().run(&driver).await {}
 }
 
