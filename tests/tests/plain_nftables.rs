@@ -317,6 +317,52 @@ fn rules_for_routed_ranges_are_recognized_and_survive_save_and_restore() {
 }
 
 #[test]
+fn ingress_ports_are_closed_with_and_without_the_address_of_the_balancer() {
+    in_new_netns(|| async {
+        add_devices();
+        command("ip link add docker_gwbridge up type veth peer name sandbox");
+        command("ip link set sandbox up");
+        command("ip address add 172.18.0.1/16 dev docker_gwbridge");
+        let (nft, mut tables) = (Nft::of_this_machine(), Tables::new());
+        nft.run(
+            "table ip docker { chain output { type nat hook output priority -100; \
+             udp dport 5001 dnat to 172.18.0.2; udp dport 5002 dnat to 192.0.2.10; \
+             udp dport 5003 dnat to 172.18.0.3:53; udp dport 6000 dnat to 172.18.0.3:5004; }; }",
+        );
+        // The UDP ports 5000 to 5009 are closed. Only the first two packets reach the balancer.
+        let passes = || {
+            [
+                "192.0.2.9:5001",
+                "172.18.0.2:5005",
+                "192.0.2.9:5002",
+                "192.0.2.9:5003",
+                "192.0.2.9:6000",
+                "172.18.0.3:5005",
+            ]
+            .map(|to| {
+                let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+                socket.send_to(b"x", to).is_ok()
+            })
+        };
+        tables.gateway = GatewayTable {
+            closed_ingress: tables.gateway.closed_ingress.take(),
+            ..GatewayTable::default()
+        };
+        for balancer in [Some(Ipv4Addr::new(172, 18, 0, 2)), None] {
+            tables.gateway.closed_ingress.as_mut().unwrap().balancer = balancer;
+            tables.install().await;
+            assert!(tables.is_gateway_intact().await, "{balancer:?}");
+            let expected = [false, balancer.is_none(), true, true, true, true];
+            assert_eq!(passes(), expected, "{balancer:?}");
+
+            let saved = nft.run("list table inet overlay_gateway");
+            nft.run(&format!("delete table inet overlay_gateway\n{saved}"));
+            assert_eq!(passes(), [true; 6], "{saved}");
+        }
+    });
+}
+
+#[test]
 fn table_of_release_0_4_is_recognized_and_updated_in_place() {
     in_new_netns(|| async {
         let (nft, tables) = (Nft::of_this_machine(), Tables::new());
