@@ -84,6 +84,7 @@ fn lease_returns_and_the_status_explains_a_join_secret_that_is_deleted_during_an
     Simulation::run(|simulation| {
         let mut world = World::install(simulation, &[2], Some(2))?;
         set_webhook(&world, Webhook::FailsClosed);
+        world.step(&[Add(3)])?;
         // The Secret owns the Lease.
         for (group, kind) in [("api", "secrets"), ("apis/coordination.k8s.io", "leases")] {
             let line = format!("DELETE /{group}/v1/namespaces/{NAMESPACE}/{kind}/overlay");
@@ -93,12 +94,14 @@ fn lease_returns_and_the_status_explains_a_join_secret_that_is_deleted_during_an
         world.wait_until(TIMEOUT, || {
             let (lease, status) = (lease(&world)?, world.simulation.status(2)?);
             ensure!(lease["spec"]["holderIdentity"] == "node-2", "{lease}");
+            let intent_log = &lease["metadata"]["annotations"]["overlay/intent-log"];
+            ensure!(intent_log.is_string(), "{lease}");
             ensure!(status.to_string().contains("no Node can join"), "{status}");
             Ok(())
         })?;
 
         set_webhook(&world, Webhook::Allows);
-        world.step(&[Add(3)])
+        world.step(&[Add(4)])
     })
 }
 

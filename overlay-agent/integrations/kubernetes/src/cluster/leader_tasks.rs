@@ -38,6 +38,8 @@ struct Renewal {
     is_secret_behind: bool,
     /// Whether the join Secret named this node's cluster.
     is_own_cluster: bool,
+    /// Whether the join Secret named this node's cluster when it last had content.
+    was_own_cluster: bool,
 }
 
 /// The Lease cannot hold the token instead, because its key would have to come from the Secret.
@@ -130,6 +132,7 @@ impl LeaderTasks {
             .as_ref()
             .is_some_and(|it| it.cluster != desired.cluster)
         {
+            renewal.was_own_cluster = false;
             // This node created a cluster but went down before writing the join Secret, and another
             // Node has created a second cluster since. Leave this node's cluster if it is still
             // empty.
@@ -147,6 +150,7 @@ impl LeaderTasks {
             ));
         }
         renewal.is_own_cluster = stored.is_some();
+        renewal.was_own_cluster |= stored.is_some();
         // An empty Secret is normal while the first write is in progress.
         let is_overdue = |(_, at): &(_, Instant)| at.elapsed() >= RENEW_INTERVAL;
         let lacks_token = stored.is_none()
@@ -157,7 +161,8 @@ impl LeaderTasks {
             .agent
             .problems
             .set_problem("join token", problem);
-        if renewal.is_own_cluster {
+        // Kubernetes deletes the Lease with the Secret, and only a save restores the intent log.
+        if renewal.is_own_cluster || (lacks_token && renewal.was_own_cluster) {
             writes.request_save();
         }
         let is_behind = stored.as_ref() != Some(&desired);
