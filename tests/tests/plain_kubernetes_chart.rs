@@ -193,7 +193,7 @@ fn no_label_of_a_kubelet_attracts_the_managers_token() -> Result<()> {
         let objects = Objects::render(&values, &[])?;
         let bootstrap = objects.find("Deployment", "ovl-bootstrap")?;
         ensure!(bootstrap["metadata"]["annotations"]["overlay/recovery"] == annotation);
-        ensure!(bootstrap["spec"]["replicas"].is_null() == recovery.is_null());
+        ensure!(bootstrap["spec"]["replicas"].is_null());
         let first = objects.find("Deployment", "ovl-first-manager")?;
         ensure!(first["spec"]["replicas"] == 0);
         let required = |kind: &str| {

@@ -37,7 +37,7 @@ use crate::{
     decisions::members::KubernetesNode,
     kube_api::{
         manager_client::ManagerClient,
-        objects::parse_node,
+        objects::{CONTROL_PLANE_LABELS, parse_node},
         ownership::{BOOTSTRAP, FIRST_MANAGER, HelperDeployment, HelperPod, occupied},
     },
 };
@@ -100,7 +100,7 @@ pub(crate) async fn keep_manager(client: Client, node: &str, uid: &str) -> Resul
 }
 
 /// Stops `ovl-first-manager`, because `node` may be a manager. Also stops `ovl-bootstrap` if `node` is
-/// in the control plane or recovery is turned off, and otherwise moves that pod off a worker.
+/// in the control plane or recovery is turned off, and otherwise keeps that pod on a manager.
 pub async fn restrict_bootstrap(client: Client, node: &str) -> Result<()> {
     let writer = ManagerClient { client };
     // A taint can force the pod back onto a worker, so each manager tries only once.
@@ -112,6 +112,11 @@ pub async fn restrict_bootstrap(client: Client, node: &str) -> Result<()> {
         let own = get_node(&writer.client, node).await?;
         if own.is_control_plane || !allows_recovery(&deployment) {
             scale(&writer.client, &deployment, 0).await?;
+        } else if deployment.replicas() == Some(0) {
+            // The chart cannot set `replicas`, because Helm 4 would conflict with the earlier scaling.
+            if !has_control_plane(&writer.client).await? {
+                scale(&writer.client, &deployment, 1).await?;
+            }
         } else if !own.is_leaving && !has_moved.load(Ordering::Relaxed) {
             has_moved.store(move_off_worker(&writer).await?, Ordering::Relaxed);
         }
@@ -165,6 +170,16 @@ async fn needs_first_manager(client: &Client) -> Result<bool> {
     let leases = Api::<Lease>::default_namespaced(client.clone());
     Ok(deployment.as_ref().is_some_and(allows_recovery)
         || api_request(leases.get(OBJECT_NAME)).await?.is_none())
+}
+
+async fn has_control_plane(client: &Client) -> Result<bool> {
+    let found = find_manager_node(client, |node| {
+        let labels = node.labels();
+        CONTROL_PLANE_LABELS
+            .iter()
+            .any(|it| labels.contains_key(*it))
+    });
+    Ok(found.await?.is_some())
 }
 
 fn allows_recovery(bootstrap: &Owned<HelperDeployment>) -> bool {

@@ -49,14 +49,10 @@ kind: Deployment
 metadata:
   name: ovl-bootstrap
   namespace: {{ quote .Release.Namespace }}
-  # With "true" and one replica, any Node becomes a manager after all managers' Nodes have been deleted.
+  # With "true", any Node becomes a manager after all managers' Nodes have been deleted.
   annotations: { overlay/recovery: {{ quote $recovery }} }
 spec:
-  {{- if $recovery }}
-  replicas: 1
-  {{- else }}
-  # `replicas` is omitted, so that an upgrade does not start the pod after ovl-manager has scaled it to zero.
-  {{- end }}
+  # `replicas` is omitted, because ovl-manager sets it according to that annotation.
   selector:
     matchLabels: { app.kubernetes.io/name: ovl-bootstrap }
   template:

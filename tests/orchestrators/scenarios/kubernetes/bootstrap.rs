@@ -17,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 /// Does what an upgrade with `bootstrap.recovery=true` does.
 pub fn enable_recovery(world: &World<'_>) -> Result<()> {
     let metadata = json!({"annotations": {"overlay/recovery": "true"}});
-    let patch = json!({"metadata": metadata, "spec": {"replicas": 1}});
+    let patch = json!({"metadata": metadata});
     let line = format!("PATCH {}", deployment_path(BOOTSTRAP));
     world.server.call(&line, patch).map(drop)
 }
