@@ -56,7 +56,8 @@ deprecated label `master`, so the array has that label only if a Node needs it.
 
 {{- /*
 Empty unless the overlay may have to choose the first manager. The Lease shows an earlier installation. `helm template`
-sees neither Nodes nor the Lease, so ovl-manager also stops the bootstrap pods.
+sees neither Nodes nor the Lease, so ovl-manager also stops the bootstrap pods. An installation that adopts a manifest must
+adopt these objects too, or Helm would never delete them.
 */ -}}
 {{- define "overlay.needsBootstrap" -}}
 {{- $isFirst := empty (lookup "coordination.k8s.io/v1" "Lease" .Release.Namespace "overlay") -}}
@@ -66,6 +67,9 @@ sees neither Nodes nor the Lease, so ovl-manager also stops the bootstrap pods.
 {{- if or (hasKey $labels "node-role.kubernetes.io/control-plane") (hasKey $labels "node-role.kubernetes.io/master") -}}
 {{- $isNeeded = false -}}
 {{- end -}}
+{{- end -}}
+{{- if and .Release.IsInstall (lookup "apps/v1" "Deployment" .Release.Namespace "ovl-first-manager") -}}
+{{- $isNeeded = .Values.bootstrap.enabled -}}
 {{- end -}}
 {{- if $isNeeded }}true{{ end -}}
 {{- end -}}
