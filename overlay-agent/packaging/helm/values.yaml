@@ -72,8 +72,9 @@ apiServer:
 # ovl-first-manager make any Node the first manager, unless you have labelled one.
 bootstrap:
   enabled: true
-  # Whether that happens again after all managers' Nodes have been deleted, as when a cluster scales to zero. Any worker
-  # can then get the managers' token. With false, you label a Node instead. Leave it false with control-plane Nodes.
+  # Whether that happens again after all managers' Nodes have been deleted, as with spot instances or after scaling to
+  # zero. Any worker can then get the managers' token. With false, you label a Node instead. Leave it false with
+  # control-plane Nodes.
   recovery: false
   # The pods tolerate the usual control-plane taints, and these in addition.
   tolerations: []
