@@ -307,6 +307,14 @@ fn stopped_node_delays_success_until_it_is_cut_off() {
             state.still_cut_off(leader).contains(&node)
         };
         assert!(is_listed(&run));
+        let request = ChangeRequest {
+            edit: growth(&run),
+            ..encryption()
+        };
+        let state = ChangeState::read(run.sim.cluster(), run.vni).unwrap();
+        let leader = run.sim.hosts[0].machine.as_ref().unwrap();
+        let error = state.request(request, leader).unwrap_err().to_string();
+        assert!(error.contains("cannot grow without a node"), "{error}");
         run.sim.start(WORKER);
         assert!(run.run_until(seconds(30), |it| !is_listed(it)));
         assert!(run.all_stages_are(EncryptionStage::On));

@@ -221,9 +221,7 @@ impl ChangeState {
                 change: None,
             });
         }
-        if self.network.encrypted && !cut_off.is_empty() && edit.added_subnets().next().is_some() {
-            return Err(ChangeRequestError::GrowthCutsOff(self.network.name.clone()));
-        }
+        let needs_all_nodes = self.network.encrypted && edit.added_subnets().next().is_some();
         let busy = || Err(ChangeRequestError::Busy(self.network.name.clone()));
         let current = &self.change;
         let mut immediate = NetworkEdit::default();
@@ -254,6 +252,9 @@ impl ChangeState {
             } else if change.edit == current.edit {
                 change = current.clone();
             }
+        }
+        if needs_all_nodes && !cut_off.is_empty() {
+            return Err(ChangeRequestError::GrowthCutsOff(self.network.name.clone()));
         }
         if cut_off.len() > NetworkChange::MAX_CUT_OFF {
             return Err(ChangeRequestError::TooManyCutOff);
