@@ -82,9 +82,9 @@ fn nodes_join_and_a_takeover_loses_nothing_while_a_webhook_blocks_secrets() -> R
 fn lease_returns_and_the_status_explains_a_join_secret_that_is_deleted_during_an_outage()
 -> Result<()> {
     Simulation::run(|simulation| {
-        let mut world = World::install(simulation, &[2], Some(2))?;
+        let mut world = World::install(simulation, &[2, 3], Some(2))?;
         set_webhook(&world, Webhook::FailsClosed);
-        world.step(&[Add(3)])?;
+        world.step(&[Add(4)])?;
         // The Secret owns the Lease.
         for (group, kind) in [("api", "secrets"), ("apis/coordination.k8s.io", "leases")] {
             let line = format!("DELETE /{group}/v1/namespaces/{NAMESPACE}/{kind}/overlay");
@@ -101,21 +101,21 @@ fn lease_returns_and_the_status_explains_a_join_secret_that_is_deleted_during_an
         })?;
 
         set_webhook(&world, Webhook::Allows);
-        world.step(&[Add(4)])
+        world.step(&[Add(5)])
     })
 }
 
 #[test]
 fn leader_outlasts_a_webhook_that_denies_everything_and_accepts_added_labels() -> Result<()> {
     Simulation::run(|simulation| {
-        let mut world = World::install(simulation, &[2], Some(2))?;
+        let mut world = World::install(simulation, &[2, 3], Some(2))?;
         let incarnation = |world: &World| -> Result<Value> {
             let line = format!("GET /api/v1/namespaces/{NAMESPACE}/secrets/overlay");
             Ok(world.server.call(&line, Value::Null)?["data"]["incarnation"].take())
         };
         let before = incarnation(&world)?;
         set_webhook(&world, Webhook::Mutates);
-        world.step(&[Add(3), JoinControlPlane(3)])?;
+        world.step(&[Add(4), JoinControlPlane(3)])?;
         ensure!(!world.simulation.status(2)?.to_string().contains(UNSAVED));
 
         // The outage is longer than the inactivity after which host 3 would take over.
