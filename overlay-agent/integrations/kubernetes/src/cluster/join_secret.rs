@@ -448,22 +448,19 @@ where
     }
     let api = Api::<K>::default_namespaced(client.clone());
     let (parameters, patch) = (PatchParams::apply(FIELD_MANAGER), Patch::Apply(empty));
+    let failure = format!("failed to create the missing {kind} {namespace}/{OBJECT_NAME}");
+    let code = ProblemCode::KUBERNETES_OBJECT_MISSING;
     let reason = match send(API_TIMEOUT, api.patch(OBJECT_NAME, &parameters, &patch)).await {
         Ok(Some(created)) => return Ok(created),
         Ok(None) => "another client modified it concurrently".to_owned(),
         Err(error) if error.is_admission_refusal => {
-            format!(
-                "{}{REMEDY}{}",
-                error.reason,
-                admission_remedy(Some(namespace))
-            )
+            let remedy = admission_remedy(Some(namespace));
+            let text = format_args!("{failure}: {}{REMEDY}{remedy}", error.reason);
+            return Err(problem_error(code, text));
         }
         Err(error) => error.reason,
     };
-    Err(problem_error(
-        ProblemCode::KUBERNETES_OBJECT_MISSING,
-        format!("failed to create the missing {kind} {namespace}/{OBJECT_NAME}: {reason}"),
-    ))
+    Err(problem_error(code, format_args!("{failure}: {reason}")))
 }
 
 #[cfg(test)]
