@@ -70,7 +70,7 @@ fn oldest_ansible_creates_a_cluster_and_newest_adds_an_rpm_host() -> Result<()> 
     let green = site.cluster.json(1, &["network", "inspect", "green"])?;
     ensure!(green.to_string().contains(r#""mtu":1300"#), "{green}");
     for subnet in ["10.78.0.0/23", "10.79.0.0/24"] {
-        ensure!(green["subnets"].to_string().contains(subnet), "{green}");
+        ensure!(green[0]["subnets"].to_string().contains(subnet), "{green}");
     }
     let roles = node_fields(&site, 1, "role")?;
     let expected = json!({"node-1": "manager", "node-2": "worker"});
