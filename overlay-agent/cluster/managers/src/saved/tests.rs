@@ -24,6 +24,8 @@ pub struct Contents {
     pub refusal: Option<SaveError>,
     /// The maximum number of objects.
     pub quota: Option<usize>,
+    /// Denies the chunks of both banks, as a quota does when the state has outgrown its chunks.
+    pub denies_chunks: bool,
     pub requests: usize,
     pub written_bytes: usize,
     pub largest_object: usize,
@@ -69,7 +71,8 @@ impl ObjectStore for MemoryStore {
 
     fn ensure(&self, object: Object) -> StoreFuture<'_, Revision> {
         self.call(move |it| {
-            if !it.objects.contains_key(&object) && it.quota == Some(it.objects.len()) {
+            let is_full = !it.objects.contains_key(&object) && it.quota == Some(it.objects.len());
+            if is_full || (it.denies_chunks && object != Object::Head) {
                 return Err(SaveError::Denied("no quota".into()));
             }
             Ok(it

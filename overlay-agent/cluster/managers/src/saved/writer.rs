@@ -22,6 +22,18 @@ pub(super) struct Writer {
     chunks: Vec<(u8, Revision)>,
 }
 
+/// Creates the missing chunks of `snapshot`, and returns the revisions of all its chunks.
+async fn ensure_chunks(
+    store: &dyn ObjectStore,
+    snapshot: &Snapshot,
+) -> Result<Vec<(u8, Revision)>, SaveError> {
+    let mut chunks = Vec::new();
+    for number in snapshot.chunks() {
+        chunks.push((number, store.ensure(Object::Chunk(number)).await?));
+    }
+    Ok(chunks)
+}
+
 impl Writer {
     /// Reads the head for a manager at `version`. Returns `None` if the store has no head of
     /// `cluster`, unless `may_create` is set.
@@ -70,7 +82,7 @@ impl Writer {
         state: &LogState,
         rng: &mut StdRng,
     ) -> Result<(), SaveError> {
-        let result = self.write_unused_bank(store, state, rng).await;
+        let result = self.write_bank(store, state, rng).await;
         if let Err(SaveError::TooLarge(_)) = result {
             self.clear(store).await?;
         }
@@ -80,7 +92,7 @@ impl Writer {
     /// A deposed leader may write to the same bank. Each writer therefore reads the chunks' revisions,
     /// then changes the head, and then writes the chunks. Of two overlapping writers, the earlier one
     /// can neither complete its snapshot nor overwrite a chunk of the later one.
-    async fn write_unused_bank(
+    async fn write_bank(
         &mut self,
         store: &dyn ObjectStore,
         state: &LogState,
@@ -94,15 +106,22 @@ impl Writer {
             return Err(SaveError::TooLarge(sealed.len()));
         };
         let previous = self.saved.head.snapshot.as_ref();
-        let snapshot = Snapshot {
+        let mut snapshot = Snapshot {
             is_in_second_bank: previous.is_some_and(|it| !it.is_in_second_bank),
             len,
             key,
         };
-        let mut chunks = Vec::new();
-        for number in snapshot.chunks() {
-            chunks.push((number, store.ensure(Object::Chunk(number)).await?));
-        }
+        let mut chunks = match ensure_chunks(store, &snapshot).await {
+            // A quota or other software's object can withhold the unused bank permanently. The earlier
+            // snapshot then gives way, but only if its bank can hold the new snapshot.
+            Err(SaveError::Denied(_)) if self.has_copy() => {
+                snapshot.is_in_second_bank = !snapshot.is_in_second_bank;
+                let chunks = ensure_chunks(store, &snapshot).await?;
+                self.clear(store).await?;
+                chunks
+            }
+            chunks => chunks?,
+        };
         self.saved.head.version = log.version();
         self.saved.write(store).await?;
         for ((number, revision), content) in chunks.iter_mut().zip(sealed.chunks(CHUNK_LEN)) {

@@ -199,9 +199,20 @@ async fn leader_repairs_a_reverted_or_deleted_copy_and_commits_nothing_after_a_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn quota_stops_no_join_and_leaves_the_earlier_copy_whole() {
+async fn state_stays_current_if_a_quota_allows_only_one_bank() {
     let (mut cluster, store) = saving_cluster().await;
     store.0.lock().quota = Some(2);
+    for n in 10..40 {
+        cluster.propose(join(n)).await;
+        assert_saved(&cluster, 1, &store).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quota_stops_no_join_and_leaves_the_earlier_copy_whole() {
+    let (mut cluster, store) = saving_cluster().await;
+    store.0.lock().denies_chunks = true;
     for n in 10..40 {
         cluster.propose(join(n)).await;
     }
@@ -211,7 +222,7 @@ async fn quota_stops_no_join_and_leaves_the_earlier_copy_whole() {
     let state = recover(&saved, &store).await;
     assert!((10..40).all(|n| state.cluster().unwrap().peers().contains_key(&node(n))));
 
-    store.0.lock().quota = None;
+    store.0.lock().denies_chunks = false;
     assert_eq!(save(&cluster, 1).await, Ok(()));
     assert_saved(&cluster, 1, &store).await;
     cluster.stop().await;
@@ -221,7 +232,7 @@ async fn quota_stops_no_join_and_leaves_the_earlier_copy_whole() {
 async fn quota_clears_the_copy_if_a_manager_of_release_0_7_would_stop_joins() {
     let (mut cluster, store) = saving_cluster().await;
     downgrade_leader(&cluster).await;
-    store.0.lock().quota = Some(2);
+    store.0.lock().denies_chunks = true;
     for n in 10..40 {
         if cluster.try_propose(join(n)).await.is_err() {
             let denied = Err(SaveError::Denied("no quota".into()));
