@@ -16,7 +16,7 @@ use overlay_tests::{
 };
 use serde_json::Value;
 
-const BLUE_GATEWAY: &str = "10.7.0.200";
+const BLUE_GATEWAY: &str = "10.7.0.1";
 const RED_GATEWAY: &str = "10.6.0.200";
 const RED_BROADCAST: &str = "10.6.0.255";
 const FOREIGN_MAC: &str = "02:00:00:00:00:99";
@@ -78,7 +78,8 @@ fn start_cluster() -> Result<Cluster> {
     cluster.form(1, &[])?;
     cluster.create_network("small", &["--subnet", "10.8.0.0/29"])?;
     for (network, subnet, host_address) in [
-        ("blue", "10.7.0.0/24", Some(BLUE_GATEWAY)),
+        // An attached host would forward the translated packets.
+        ("blue", "10.7.0.0/24", None),
         ("red", "10.6.0.0/24", Some(RED_GATEWAY)),
         ("green", "10.5.0.0/24", None),
     ] {

@@ -325,6 +325,57 @@ fn add_lan(cluster: &Cluster) -> Result<&Netns> {
     Ok(machine)
 }
 
+/// Connects the namespace `d` to node 2 like a container on Docker's bridge, with a published port. Node 2
+/// also forwards a port of its own address to node 1.
+fn add_bridge_and_nat(cluster: &Cluster) -> Result<&Netns> {
+    let (two, guest) = (host(cluster, 2)?, cluster.lab.netns("d")?);
+    two.ip("link add guests up type bridge")?;
+    two.ip("addr add 172.30.0.1/24 dev guests")?;
+    two.ip(&format!(
+        "link add guest master guests up type veth peer name guest netns {}",
+        guest.name()
+    ))?;
+    guest.ip("addr add 172.30.0.2/24 dev guest")?;
+    guest.ip("link set guest up")?;
+    guest.ip("route add default via 172.30.0.1")?;
+    two.set_sysctl("net/ipv4/ip_forward", "1")?;
+    two.run(
+        "nft",
+        "add table ip admin ; \
+         add chain ip admin pre { type nat hook prerouting priority dstnat ; } ; \
+         add rule ip admin pre tcp dport 8080 dnat to 172.30.0.2:80 ; \
+         add rule ip admin pre tcp dport 8081 dnat to 10.0.9.201:80 ; \
+         add chain ip admin post { type nat hook postrouting priority srcnat ; } ; \
+         add rule ip admin post ct status dnat ip daddr 10.0.9.201 masquerade ; \
+         add chain ip admin filter { type filter hook forward priority 0 ; }",
+    )?;
+    Ok(guest)
+}
+
+#[test]
+fn attached_host_forwards_for_its_own_nat_rules() -> Result<()> {
+    let cluster = cluster(&["--opt=gateway"])?;
+    let guest = add_bridge_and_nat(&cluster)?;
+    attach_host(&cluster, 1, "--ip=10.0.9.201")?;
+    attach_host(&cluster, 2, &format!("--ip={DB}"))?;
+    let (one, two) = (host(&cluster, 1)?, host(&cluster, 2)?);
+    let (published, outside) = (format!("{DB}:8080"), &cluster.lab.underlay.netns);
+    wait_for_source(one, &published, guest, "10.0.9.201")?;
+    wait_for_source(outside, &format!("{}:8081", cluster.address(2)?), one, DB)?;
+    ensure_invariant!(
+        !datagram_arrives(guest, "172.30.0.2", one, "10.0.9.201")?,
+        "a bridge reaches the network by default"
+    );
+    one.ip(&format!("route add 172.30.0.2 via {DB}"))?;
+    ensure_invariant!(
+        !datagram_arrives(one, "10.0.9.201", guest, "172.30.0.2")?,
+        "the host forwards a packet that it has not translated"
+    );
+
+    two.run("nft", "add rule ip admin filter ip daddr 172.30.0.2 drop")?;
+    wait_until_closed(one, &published, guest)
+}
+
 #[test]
 fn learned_routes_are_not_stored_and_those_that_release_0_7_stored_are_removed() -> Result<()> {
     const MACHINE: [&str; 2] = ["192.168.7.5", "fd00:7::5"];

@@ -232,6 +232,8 @@ pub struct Gateway {
     pub addresses: Vec<IpAddr>,
     /// Whether the gateway forwards egress traffic to destinations outside the overlay.
     pub egress: bool,
+    #[serde(default)]
+    pub host_forwarding: HostForwarding,
     /// The published ports, each with the address of the endpoint or service to which it is
     /// forwarded.
     pub ports: Vec<(PublishedPort, IpAddr)>,
@@ -249,6 +251,17 @@ pub struct Gateway {
     /// [`HOST_RESOLVER`]'s address are then redirected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resolves_names: bool,
+}
+
+/// The traffic that a host forwards through its gateway on its own account.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HostForwarding {
+    /// The gateway exists only for containers.
+    #[default]
+    Closed,
+    /// The connections whose destination the host's own rules translate (DNAT).
+    Translated,
 }
 
 /// The socket of the host's resolver. The agent does not bind port 53, because a DNS server of the host
@@ -415,6 +428,7 @@ impl Gateway {
     pub fn has_forwarding_enabled(&self, all: &[Self]) -> bool {
         // The endpoints behind any gateway can connect to the services that the host publishes.
         self.forwards()
+            || self.host_forwarding != HostForwarding::Closed
             || all
                 .iter()
                 .any(|it| !it.ingress.service_addresses.is_empty())

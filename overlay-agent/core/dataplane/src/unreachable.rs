@@ -250,6 +250,7 @@ mod tests {
             egress: false,
             ports: Vec::new(),
             kept_sockets: Default::default(),
+            host_forwarding: Default::default(),
             granted: owned.iter().map(|it| net(it)).collect(),
             ingress: Default::default(),
         }];

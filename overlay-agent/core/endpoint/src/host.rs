@@ -12,7 +12,10 @@ use overlay_cluster::{
         log::{self, RowWrite, Rows},
     },
 };
-use overlay_dataplane::desired::{Exposure, LocalEndpoint};
+use overlay_dataplane::{
+    desired::{Exposure, LocalEndpoint},
+    routing::HostForwarding,
+};
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +58,10 @@ impl HostOptions {
             },
             ..request
         }
+    }
+
+    pub const fn forwarding(&self) -> HostForwarding {
+        HostForwarding::Translated
     }
 
     /// Whether `gateway` has these options, apart from its name and addresses.

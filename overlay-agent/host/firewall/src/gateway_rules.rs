@@ -22,7 +22,7 @@ use overlay_primitives::address::family::Family;
 use super::{
     conditions::{Conditions as _, DNAT, any_gateway, filter, nat, rule, with_subnets},
     drops::{self, Drops as _},
-    ingress_rules, owned_rules, published_rules,
+    host_rules, ingress_rules, owned_rules, published_rules,
     routed_rules::{RoutedRules, of_family},
     unforwarded_rules, uplink_rules,
 };
@@ -39,11 +39,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
     let mut contents = TableContents::default();
     drops::add_to_gateway_table(&mut contents, &table.uplinks);
     contents.add_chain(FROM_ENDPOINTS, None, endpoint_ingress_rules(table));
-    contents.add_chain(
-        "prerouting",
-        filter(Hook::PREROUTING, -310),
-        prerouting_rules(table),
-    );
+    add_prerouting_chains(&mut contents, table);
     contents.add_chain("forward", filter(Hook::FORWARD, -10), forward_rules(table));
     let subnets = table.gateways.iter();
     let subnets = subnets
@@ -51,6 +47,7 @@ pub(super) fn contents(table: &GatewayTable) -> TableContents {
         .collect();
     uplink_rules::add_chains(&mut contents, table, &subnets);
     owned_rules::add_chains(&mut contents, table);
+    host_rules::add_nat_chain(&mut contents, table);
     unforwarded_rules::add_chains(&mut contents, table);
     if let Some(routed) = routed_rules(table) {
         routed.add_to(&mut contents);
@@ -114,7 +111,7 @@ fn host_queries(table: &GatewayTable) -> impl Iterator<Item = RuleBuilder> {
     })
 }
 
-fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
+fn add_prerouting_chains(contents: &mut TableContents, table: &GatewayTable) {
     let mut rules = vec![from_gateways().verdict(Verdict::Goto(FROM_ENDPOINTS.into()))];
     if table.has_portmap || table.gateways.iter().any(|it| !it.ports.is_empty()) {
         // Drop external packets to loopback addresses here, because after DNAT the kernel would not
@@ -133,9 +130,9 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     let own = connected
         .flat_map(|it| it.subnets(&table.cluster_subnets))
         .collect();
-    if let Some((cluster_ip, _)) = cluster_ip_rules(table) {
-        rules.extend(accept_subnets(rule(), Source, &cluster_ip.former_subnets));
-    }
+    let former = cluster_ip_rules(table).map(|it| &it.0.former_subnets);
+    let former = former.map_or_else(Vec::new, |it| accept_subnets(rule(), Source, it));
+    rules.extend(former.iter().cloned());
     let drop_own = |side, reason| {
         let own = with_subnets(rule(), side, &own).into_iter();
         own.map(move |own| {
@@ -145,6 +142,15 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         })
     };
     rules.extend(drop_own(Source, RuleDrop::ForeignSource));
+    let (mut name, mut priority) = ("prerouting", -310);
+    if host_rules::are_needed(table) {
+        // Only connection tracking can identify the replies to a translated connection.
+        contents.add_chain(name, filter(Hook::PREROUTING, priority), rules);
+        (name, priority) = ("check_destination", host_rules::AFTER_CONNTRACK);
+        rules = vec![from_gateways().accept()];
+        rules.extend(former);
+        rules.extend(host_rules::admissions(table));
+    }
     rules.extend(routed_rules(table).iter().flat_map(RoutedRules::prerouting));
     rules.extend(
         table
@@ -153,7 +159,7 @@ fn prerouting_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
             .flat_map(|it| lan_prerouting_rules(table, it)),
     );
     rules.extend(drop_own(Destination, RuleDrop::NotFromNetwork));
-    rules
+    contents.add_chain(name, filter(Hook::PREROUTING, priority), rules);
 }
 
 /// Admits the packets from the host's LANs into the network, unless they arrive on another interface
@@ -258,6 +264,7 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
     for gateway in &table.gateways {
         rules.extend(accept_subnets(to(gateway), Source, &gateway.lans.own));
     }
+    rules.extend(host_rules::inbound(table));
     // These packets arrive only if the host forwards on all devices. The prerouting hook counts them.
     rules.extend(unforwarded_rules::from_closed_gateways(table).map(RuleBuilder::discard));
     rules.push(to_gateways().drop_and_record(RuleDrop::NotFromNetwork));
@@ -266,6 +273,7 @@ fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
         it.input(&any_gateway())
             .drop_and_record(RuleDrop::OtherNetwork)
     }));
+    rules.extend(host_rules::outbound(table));
     for gateway in table.gateways.iter().filter(|gateway| gateway.forwards()) {
         rules.extend(accept_subnets(
             from(gateway),

@@ -35,6 +35,7 @@ pub mod flows;
 mod foreign;
 pub mod gateway;
 mod gateway_rules;
+mod host_rules;
 mod ingress_rules;
 pub mod nftables;
 mod own;

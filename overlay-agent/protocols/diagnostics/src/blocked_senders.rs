@@ -81,8 +81,8 @@ impl LastingLoss {
                 format!("{source} in network {network}"),
                 format!(
                     "this host translates these connections, but forwards nothing from network \
-                     {network}; attach {destination} to that network, or run `overlay network update \
-                     {network} --opt egress` on a manager"
+                     {network}; run `overlay endpoint attach {network} --host` on this host, or attach \
+                     {destination} to that network"
                 ),
                 vec![Subject::network(network)],
             ),

@@ -109,6 +109,7 @@ pub fn compile(policies: PolicySet) -> PolicyEntries {
         egress: true,
         ports: Vec::new(),
         kept_sockets: Default::default(),
+        host_forwarding: Default::default(),
         granted: Default::default(),
         ingress: Default::default(),
     };

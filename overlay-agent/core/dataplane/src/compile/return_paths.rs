@@ -171,6 +171,7 @@ mod tests {
                 addresses: vec![[10, 0, 9, 1].into()],
                 egress: false,
                 ports: vec![("8080:80".parse().unwrap(), [10, 0, 9, 2].into())],
+                host_forwarding: Default::default(),
                 granted: BTreeSet::new(),
                 kept_sockets: BTreeSet::new(),
                 ingress: Default::default(),

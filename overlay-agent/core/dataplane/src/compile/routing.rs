@@ -14,7 +14,7 @@ use crate::{
     desired::{DataPlane, LocalEndpoint, Route},
     endpoint_name::{gateway_name, is_gateway_name},
     objects::{AcceptedTraffic, GatewayTable, Objects, REENTRY_DEVICE},
-    routing::{Gateway, Routing},
+    routing::{Gateway, HostForwarding, Routing},
     step::to_mapped_bytes,
     unreachable,
 };
@@ -38,7 +38,8 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         });
         return;
     }
-    for gateway in &routing.gateways {
+    let gateways = effective_gateways(plan);
+    for gateway in &gateways {
         gateway_sysctls(plan, gateway, objects);
         for &lan in &gateway.lans.own {
             let (key, mut entry) = prefix_entry(gateway.vni, lan, gateway.mac);
@@ -59,7 +60,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     }
     let backend_rules = super::host_backends::compile(plan, objects);
     objects.gateway_table = Some(GatewayTable {
-        gateways: routing.gateways.clone(),
+        gateways,
         cluster_subnets: routing.cluster_subnets.clone(),
         port: plan.desired.settings.port,
         owned_egress: BTreeSet::new(),
@@ -78,6 +79,24 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
             .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
         uplink_marks: return_paths::compile(routing, plan.underlay, backend_rules, objects),
     });
+}
+
+/// Returns the gateways, of which those are closed that have no translated connections to forward. Their
+/// rules would turn connection tracking on. An orchestrator's network has its own rules for NAT.
+fn effective_gateways(plan: &Plan<'_>) -> Vec<Gateway> {
+    let routing = &plan.desired.routing;
+    let orchestrated = routing
+        .orchestrated
+        .as_ref()
+        .map(|it| it.cluster_ip_rules.vni);
+    let mut gateways = routing.gateways.clone();
+    for gateway in &mut gateways {
+        let is_unused = !plan.underlay.has_foreign_nat || orchestrated == Some(gateway.vni);
+        if is_unused && gateway.host_forwarding == HostForwarding::Translated {
+            gateway.host_forwarding = HostForwarding::Closed;
+        }
+    }
+    gateways
 }
 
 pub(super) fn prefix_key(vni: Vni, subnet: IpNet) -> abi::PrefixKey {

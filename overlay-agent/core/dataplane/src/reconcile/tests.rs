@@ -507,6 +507,7 @@ fn blocked_gateway_reports_why_the_kernel_rejected_its_table() {
         egress: false,
         ports: Vec::new(),
         kept_sockets: Default::default(),
+        host_forwarding: Default::default(),
         granted: Default::default(),
         ingress: Default::default(),
     }];

@@ -190,6 +190,9 @@ impl NodeMachine {
         self.ports().add_service_ports(&mut routing.gateways);
         for gateway in &mut routing.gateways {
             let options = self.local.endpoints.host_options(gateway.vni);
+            if let Some(options) = options.filter(|_| !gateway.ingress.is_exclusive) {
+                gateway.host_forwarding = options.forwarding();
+            }
             gateway.resolves_names = options.is_some_and(|it| it.dns);
         }
         routing.closed_ingress = self.host_ports.closed_ingress.clone();

@@ -83,6 +83,8 @@ fn desired_gateway(
         ports,
         // `NodeMachine` fills this in from its list of the host's sockets.
         kept_sockets: BTreeSet::new(),
+        // `NodeMachine` fills this in from the host's options.
+        host_forwarding: Default::default(),
         granted: grants.iter().map(|(_, grant)| grant.subnet).collect(),
         // `NodeMachine` fills this in from the active subnets.
         lans: Default::default(),

@@ -198,6 +198,7 @@ fn gateway_is_no_target_and_belongs_to_the_own_node() {
         egress: true,
         ports: Vec::new(),
         kept_sockets: Default::default(),
+        host_forwarding: Default::default(),
         granted: Default::default(),
         ingress: Default::default(),
     });
