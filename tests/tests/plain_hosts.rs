@@ -446,6 +446,33 @@ fn learned_routes_are_not_stored_and_those_that_release_0_7_stored_are_removed()
     reaches_machine(&cluster)
 }
 
+/// Waits until node 1 has a route through the overlay to the LAN of [`add_lan`], or has none.
+fn wait_for_lan_route(cluster: &Cluster, is_routed: bool) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        let routes = host(cluster, 1)?.ip("route show 192.168.7.0/24")?;
+        ensure!(routes.contains("ovlg") == is_routed, "{routes}");
+        ensure!(routes.contains("unreachable") == is_routed, "{routes}");
+        Ok(())
+    })
+}
+
+/// Gives node 1 its own link to the LAN that node 2 routes, and removes the link again.
+fn check_member_inside_lan(cluster: &Cluster) -> Result<()> {
+    let (one, container) = (host(cluster, 1)?, cluster.lab.netns("a")?);
+    one.ip(&format!("route add 192.168.7.0/24 dev {WIRE} metric 7"))?;
+    // The pass that withdraws the container's route also updates the node's problems.
+    eventually(SETTLE_TIMEOUT, || {
+        let routes = container.ip("route show 192.168.7.0/24")?;
+        ensure!(!routes.contains("via"), "{routes}");
+        Ok(())
+    })?;
+    wait_for_lan_route(cluster, false)?;
+    let problems = cluster.status(1)?["problems"].to_string();
+    ensure!(!problems.contains("reaches directly"), "{problems}");
+    one.ip(&format!("route del 192.168.7.0/24 dev {WIRE} metric 7"))?;
+    wait_for_lan_route(cluster, true)
+}
+
 #[test]
 fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
@@ -531,6 +558,8 @@ fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
         observed_source(machine, &server, one).is_err(),
         "the LAN has egress"
     );
+
+    check_member_inside_lan(&cluster)?;
 
     let filtered = file("name: router, owns: [192.168.7.0/24], enforce_policies: true");
     apply(&cluster, &["apply"], &filtered)?;

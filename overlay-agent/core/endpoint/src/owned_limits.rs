@@ -20,6 +20,8 @@ use overlay_cluster::{
 use overlay_primitives::address::{family::nets_overlap, subnet::special_use};
 use serde::{Deserialize, Serialize};
 
+use super::{gateway::is_gateway_of, owned::SubnetGrant};
+
 /// The row in which the managers restrict the subnets that workers may own.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -190,6 +192,21 @@ impl GrantFilter {
             Some(own) => check_direct(subnet, &own.name, self.direct.iter().copied()),
             None => Ok(()),
         }
+    }
+
+    /// Whether this host refuses the LAN of another host only because it reaches a part of that LAN
+    /// directly.
+    pub fn shares_lan(&self, view: &ClusterView, holder: NodeId, grant: &SubnetGrant) -> bool {
+        let checked = self.check(view, holder, grant.subnet);
+        is_gateway_of(view, &holder, grant.mac)
+            && matches!(checked, Err(OwnedSubnetError::Taken { .. }))
+    }
+
+    /// Whether this host reaches all of a [shared LAN](Self::shares_lan) directly. The grant then has
+    /// no effect on this node.
+    pub fn is_inside_lan(&self, view: &ClusterView, holder: NodeId, grant: &SubnetGrant) -> bool {
+        self.direct.iter().any(|it| it.contains(&grant.subnet))
+            && self.shares_lan(view, holder, grant)
     }
 }
 

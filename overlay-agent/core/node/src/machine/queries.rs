@@ -118,15 +118,16 @@ impl NodeMachine {
     pub fn refused_grant(&self) -> Option<(SubnetGrant, OwnedSubnetError)> {
         let subnets = &self.planner.subnets;
         subnets.grants.iter().find_map(|(holder, grant)| {
-            let error = subnets
-                .filter
-                .check(&self.shared.view, *holder, grant.subnet)
-                .err()?;
-            let is_hosted = self
-                .local
-                .endpoints
-                .iter()
-                .any(|it| it.vni == grant.network);
+            let (view, filter) = (&self.shared.view, &subnets.filter);
+            let error = filter.check(view, *holder, grant.subnet).err()?;
+            if filter.is_inside_lan(view, *holder, grant) {
+                return None;
+            }
+            // A host keeps its own routes to a shared LAN, so only containers lose traffic.
+            let is_shared = filter.shares_lan(view, *holder, grant);
+            let mut endpoints = self.local.endpoints.iter();
+            let is_hosted =
+                endpoints.any(|it| it.vni == grant.network && !(is_shared && it.is_gateway()));
             is_hosted.then(|| (grant.clone(), error))
         })
     }
