@@ -559,6 +559,28 @@ fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
         "the LAN has egress"
     );
 
+    // The address 192.168.7.6 stands for a neighbouring subnet behind the default route.
+    let own_address = cluster.address(1)?.to_string();
+    let rp_filter = "net/ipv4/conf/all/rp_filter";
+    one.set_sysctl(rp_filter, "1")?;
+    eventually(SETTLE_TIMEOUT, || {
+        ensure!(datagram_arrives(outside, "192.168.7.6", one, &own_address)?);
+        ensure!(datagram_arrives(one, &own_address, outside, "192.168.7.6")?);
+        Ok(())
+    })?;
+    one.set_sysctl(rp_filter, "0")?;
+    for source in ["10.0.9.201", "0.0.0.0"] {
+        let leaks = datagram_arrives(one, source, outside, "192.168.7.6")?;
+        ensure_invariant!(!leaks, "a packet from {source} bypasses the overlay");
+    }
+    one.run(
+        "nft",
+        "add table ip admin { chain post { type nat hook postrouting priority 100 ; \
+         udp dport 9 snat to 10.0.9.201 ; } ; }",
+    )?;
+    let leaks = datagram_arrives(one, &own_address, outside, "192.168.7.6")?;
+    ensure_invariant!(!leaks, "NAT lets an overlay address bypass the overlay");
+    one.run("nft", "delete table ip admin")?;
     check_member_inside_lan(&cluster)?;
 
     let filtered = file("name: router, owns: [192.168.7.0/24], enforce_policies: true");

@@ -118,6 +118,7 @@ impl Tables {
                     .into(),
                 without_gateway: ["fd07::/64".parse().unwrap()].into(),
                 uplinks: ["eth0".to_owned()].into(),
+                ..SubnetFilter::default()
             },
             has_flowtable: false,
         }

@@ -180,6 +180,7 @@ pub fn subnet_filter(
         subnets,
         without_gateway,
         uplinks,
+        bypass: crate::compile::lan_bypass::select(routing, underlay),
     })
 }
 

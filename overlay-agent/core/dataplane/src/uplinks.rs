@@ -3,6 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
 };
 
 use ipnet::IpNet;
@@ -34,6 +35,9 @@ pub struct Uplinks {
     pub tested_marks: BTreeSet<(u32, u32)>,
     /// The names of the devices of [`Self::hops`], keyed by ifindex.
     pub device_names: BTreeMap<u32, String>,
+    /// The IPv4 addresses of the devices of [`Self::hops`], keyed by ifindex. Empty unless the host
+    /// routes the LAN of another host.
+    pub addresses: BTreeMap<u32, BTreeSet<IpAddr>>,
     /// The ifindexes of the uplinks on which `rp_filter` is in effect.
     pub filtering_devices: BTreeSet<u32>,
     /// The connected subnets whose packets the routing rules keep from the gateway.

@@ -36,6 +36,10 @@ fn contents(desired: &SubnetFilter) -> TableContents {
         true => Vec::new(),
         false => Vec::from(drops::stop_sampling(&bridged)),
     };
+    for own in with_subnets(rule(), Side::Source, &desired.bypass.sources) {
+        let bypassing = with_subnets(own, Side::Destination, &desired.bypass.lans);
+        rules.extend(bypassing.into_iter().map(RuleBuilder::accept));
+    }
     let leaving = rule()
         .not_loopback(MetaKey::OIF)
         .unless_restored()
@@ -44,12 +48,26 @@ fn contents(desired: &SubnetFilter) -> TableContents {
     rules.extend([bridged.accept(), leaving]);
     table.add_chain(DIVERTED, None, rules);
     // Only the postrouting hook knows the output device after a mark has changed the route.
-    let rules = with_subnets(rule(), Side::Destination, &desired.subnets).into_iter();
-    let rules = rules.map(|it| {
-        let diverted = it.output(&any_gateway()).negated();
-        diverted.verdict(Verdict::Goto(DIVERTED.into()))
-    });
-    table.add_chain("postrouting", filter(Hook::POSTROUTING, -300), rules);
+    let divert = |subnets| {
+        let rules = with_subnets(rule(), Side::Destination, subnets).into_iter();
+        rules.map(|it| {
+            let diverted = it.output(&any_gateway()).negated();
+            diverted.verdict(Verdict::Goto(DIVERTED.into()))
+        })
+    };
+    table.add_chain(
+        "postrouting",
+        filter(Hook::POSTROUTING, -300),
+        divert(&desired.subnets),
+    );
+    if !desired.bypass.lans.is_empty() {
+        // NAT can give a bypassing packet an overlay address as its source.
+        table.add_chain(
+            "after_nat",
+            filter(Hook::POSTROUTING, 300),
+            divert(&desired.bypass.lans),
+        );
+    }
     if !desired.without_gateway.is_empty() {
         count_unreachable(&mut table, desired);
     }

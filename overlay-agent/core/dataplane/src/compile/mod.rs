@@ -13,6 +13,7 @@ mod host_backends;
 mod host_policy;
 mod inputs;
 mod ipsec;
+pub mod lan_bypass;
 mod local;
 mod maps;
 pub mod owned_egress;

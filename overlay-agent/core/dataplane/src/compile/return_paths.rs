@@ -15,7 +15,7 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use ipnet::IpNet;
 use overlay_primitives::address::family::Family;
 
-use super::subnet_rules;
+use super::{lan_bypass, subnet_rules};
 use crate::{
     endpoint_name::gateway_name,
     objects::{
@@ -91,6 +91,7 @@ pub(super) fn compile(
             }
         }
     }
+    lan_bypass::compile(routing, underlay, &mut rules, &mut routes);
     objects.return_paths = ReturnPaths::new(rules, routes);
     marks
 }

@@ -18,6 +18,17 @@ pub struct SubnetFilter {
     pub without_gateway: BTreeSet<IpNet>,
     /// See [`GatewayTable::uplinks`](super::GatewayTable::uplinks). Empty if `without_gateway` is.
     pub uplinks: BTreeSet<String>,
+    #[serde(default)]
+    pub bypass: LanBypass,
+}
+
+/// The packets from the host's own addresses to the LANs of other hosts, which the filter lets leave
+/// through an uplink.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LanBypass {
+    /// The addresses of the uplinks. None of them is an overlay address.
+    pub sources: BTreeSet<IpNet>,
+    pub lans: BTreeSet<IpNet>,
 }
 
 impl fmt::Display for Change<(), SubnetFilter> {

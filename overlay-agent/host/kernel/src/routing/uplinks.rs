@@ -22,7 +22,7 @@ use super::{
     routing_rules,
 };
 use crate::{
-    devices::links::LinkDevice,
+    devices::{addresses, links::LinkDevice},
     host::HostError,
     rtnl::Handle,
     sysctl::{self, SysctlError},
@@ -53,8 +53,10 @@ pub(crate) async fn gather(
         .collect();
     let source_rules = rules.iter().filter_map(source_rule).take(MAX_SOURCE_RULES);
     let source_rules: Vec<_> = source_rules.collect();
+    let has_lans = family == Family::V4 && !routing.lan_subnets.is_empty();
     // Skip the route dump if nothing depends on it, because a host may have a million routes.
-    if source_rules.is_empty() && table_rules.is_empty() && !routing.publishes_ports() {
+    if source_rules.is_empty() && table_rules.is_empty() && !routing.publishes_ports() && !has_lans
+    {
         return Ok(Uplinks {
             diversions,
             ..Uplinks::default()
@@ -107,6 +109,13 @@ pub(crate) async fn gather(
                 uplinks.table_hops.entry(table).or_default().extend(hops);
             }
             _ => {}
+        }
+    }
+    if has_lans {
+        for ifindex in BTreeSet::from_iter(uplinks.hops().map(|hop| hop.ifindex)) {
+            let mut found = addresses::on_devices(handle, move |index| index == ifindex).await?;
+            found.retain(std::net::IpAddr::is_ipv4);
+            uplinks.addresses.insert(ifindex, found);
         }
     }
     if uplinks.has_several() {
