@@ -397,6 +397,15 @@ fn learned_routes_are_not_stored_and_those_that_release_0_7_stored_are_removed()
         wait_for_source(one, "192.168.7.5:80", machine, "192.168.7.1")?;
         wait_for_source(one, "[fd00:7::5]:80", machine, "fd00:7::1")
     };
+    for (accepted, is_routed) in [
+        ("none", false),
+        ("192.168.0.0/16", true),
+        ("192.168.7.0/25", false),
+        ("all", true),
+    ] {
+        attach_host(&cluster, 1, &format!("--accept-routes={accepted}"))?;
+        wait_for_lan_route(&cluster, is_routed)?;
+    }
     reaches_machine(&cluster)?;
 
     // An IPv6 cache entry has the protocol of its route, so only that of an administrator's route

@@ -31,6 +31,9 @@ pub struct HostOptions {
     pub labels: Labels,
     /// The subnets for which the host is the router.
     pub owns: Vec<IpNet>,
+    /// The ranges that must contain another host's LAN for this host to route it. `None` accepts all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accept_routes: Option<Vec<IpNet>>,
     pub enforce_policies: bool,
     /// Whether the host resolves the network's names.
     pub dns: bool,
@@ -39,6 +42,14 @@ pub struct HostOptions {
 }
 
 impl HostOptions {
+    /// The first release that follows [`Self::accept_routes`].
+    pub const ACCEPT_ROUTES_RELEASE: (u32, u32) = (0, 8);
+
+    pub fn accepts_route(&self, lan: IpNet) -> bool {
+        let ranges = self.accept_routes.as_ref();
+        ranges.is_none_or(|ranges| ranges.iter().any(|it| it.contains(&lan)))
+    }
+
     /// Applies the options to the request for a gateway without options.
     pub fn apply(&self, mut request: EndpointRequest) -> EndpointRequest {
         let is_requested = |it: &IpAddr| {

@@ -21,6 +21,9 @@ pub struct HostUpdate {
     pub labels: Option<Labels>,
     /// The subnets for which the host is the router.
     pub owns: Option<Vec<IpNet>>,
+    /// The ranges that must contain another host's LAN for this host to route it. The default is all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accept_routes: Option<Vec<IpNet>>,
     /// Whether network policies select the host by its labels.
     pub enforce_policies: Option<bool>,
     /// Whether the host resolves the network's names.
@@ -38,6 +41,7 @@ impl HostUpdate {
             addresses: self.addresses.unwrap_or(current.addresses),
             labels: self.labels.unwrap_or(current.labels),
             owns: self.owns.unwrap_or(current.owns),
+            accept_routes: self.accept_routes.or(current.accept_routes),
             enforce_policies: self.enforce_policies.unwrap_or(current.enforce_policies),
             dns: self.dns.unwrap_or(current.dns),
             is_assigned: false,
@@ -60,6 +64,8 @@ pub struct AssignedHost {
     pub labels: Labels,
     #[serde(default)]
     pub owns: Vec<IpNet>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accept_routes: Option<Vec<IpNet>>,
     #[serde(default)]
     pub enforce_policies: bool,
     #[serde(default)]
@@ -75,6 +81,7 @@ impl AssignedHost {
             addresses: options.addresses,
             labels: options.labels,
             owns: options.owns,
+            accept_routes: options.accept_routes,
             enforce_policies: options.enforce_policies,
             dns: options.dns,
         }
@@ -88,6 +95,7 @@ impl AssignedHost {
                 addresses: self.addresses,
                 labels: self.labels,
                 owns: self.owns,
+                accept_routes: self.accept_routes,
                 enforce_policies: self.enforce_policies,
                 dns: self.dns,
                 is_assigned: true,

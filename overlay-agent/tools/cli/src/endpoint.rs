@@ -66,9 +66,28 @@ struct HostFlags {
     /// With --host: apply network policies to the host's traffic in this network
     #[arg(long)]
     enforce_policies: bool,
+    /// With --host: route only the LANs of other hosts that lie within this subnet. Also takes
+    /// `none`, or `all`, which is the default
+    #[arg(long, value_name = "NET", value_parser = parse_accepted_routes)]
+    accept_routes: Vec<AcceptedRoutes>,
     /// With --host: return the options that you omit to their defaults. The host keeps its address
     #[arg(long)]
     reset: bool,
+}
+
+/// The ranges that one value of `--accept-routes` stands for.
+#[derive(Debug, Clone)]
+struct AcceptedRoutes(Vec<ipnet::IpNet>);
+
+fn parse_accepted_routes(text: &str) -> Result<AcceptedRoutes, String> {
+    Ok(AcceptedRoutes(match text {
+        "none" => Vec::new(),
+        "all" => vec![
+            ipnet::Ipv4Net::default().into(),
+            ipnet::Ipv6Net::default().into(),
+        ],
+        _ => vec![values::parse_subnet(text)?],
+    }))
 }
 
 #[derive(Debug, clap::Args)]
@@ -228,6 +247,10 @@ async fn attach_host(
     update.addresses = Some(options.ip).filter(|it| !it.is_empty());
     update.labels = Some(labels).filter(|it| !it.is_empty());
     update.owns = Some(options.owns).filter(|it| !it.is_empty());
+    if !flags.accept_routes.is_empty() {
+        let ranges = flags.accept_routes.iter().flat_map(|it| &it.0);
+        update.accept_routes = Some(ranges.copied().collect());
+    }
     update.enforce_policies = flags.enforce_policies.then_some(true);
     update.dns = flags.dns.then_some(true);
     // An agent of release 0.6 has only the first call.

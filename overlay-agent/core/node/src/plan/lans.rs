@@ -51,7 +51,7 @@ fn routed_lans(
     let routed = |(holder, grant): &(NodeId, SubnetGrant)| {
         let lan = grant.subnet;
         // The host of a gateway that exists only for containers has not joined the network.
-        local.host_options(grant.network)?;
+        let options = local.host_options(grant.network)?;
         subnets.filter.check(view, *holder, lan).ok()?;
         // A worker must not divert the hosts' internet traffic, unless the managers have listed the range.
         let is_trusted = view.peers.get(holder)?.role == Role::Manager
@@ -60,6 +60,7 @@ fn routed_lans(
         let is_routed = *holder != view.node
             && is_gateway_of(view, holder, grant.mac)
             && is_trusted
+            && options.accepts_route(lan)
             // The route would capture the tunnel to a member in the LAN.
             && members.range(lan.network()..=lan.broadcast()).next().is_none();
         let mut own = view.networks.get(&grant.network)?.subnets.values();

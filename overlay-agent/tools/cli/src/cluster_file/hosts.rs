@@ -32,11 +32,16 @@ pub struct HostFields {
     labels: Labels,
     #[serde(default, deserialize_with = "subnet::deserialize_list")]
     owns: Vec<IpNet>,
+    accept_routes: Option<Ranges>,
     #[serde(default)]
     enforce_policies: bool,
     #[serde(default)]
     dns: bool,
 }
+
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+struct Ranges(#[serde(deserialize_with = "subnet::deserialize_list")] Vec<IpNet>);
 
 #[derive(Debug)]
 pub struct HostEntry {
@@ -51,6 +56,7 @@ impl From<HostFields> for HostEntry {
         (host.name, host.addresses) = (fields.name, fields.addresses);
         (host.labels, host.owns) = (fields.labels, fields.owns);
         (host.enforce_policies, host.dns) = (fields.enforce_policies, fields.dns);
+        host.accept_routes = fields.accept_routes.map(|it| it.0);
         let state = fields.state;
         Self { state, host }
     }

@@ -76,6 +76,13 @@ pub(crate) fn check<'a>(
 ) -> Result<(), ApiError> {
     check_min_release([member], HostAssignment::MIN_RELEASE)
         .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
+    if request.accept_routes.is_some() {
+        check_min_release(
+            [member],
+            overlay_endpoint::host::HostOptions::ACCEPT_ROUTES_RELEASE,
+        )
+        .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
+    }
     let name = &request.network;
     let network = networks.clone().find(|it| it.name.as_str() == name);
     let network =
