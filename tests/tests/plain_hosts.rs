@@ -384,6 +384,13 @@ fn learned_routes_are_not_stored_and_those_that_release_0_7_stored_are_removed()
     host(&cluster, 2)?.ip("link set lan mtu 1280")?;
     attach_host(&cluster, 1, "")?;
     let lans = "--owns=192.168.7.0/24 --owns=fd00:7::/64";
+    for subnet in ["192.168.7.0/25", "192.168.6.0/23"] {
+        attach_host(
+            &cluster,
+            2,
+            &format!("--ip={DB} --ip=fd00:9::202 --owns={subnet}"),
+        )?;
+    }
     attach_host(&cluster, 2, &format!("--ip={DB} --ip=fd00:9::202 {lans}"))?;
     let mut expected = vec![
         "10.0.9.0/24",

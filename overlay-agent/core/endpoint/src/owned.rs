@@ -151,6 +151,16 @@ pub fn pending_write<'a>(
 /// reboot. The other hosts would otherwise send the LAN's traffic along their default routes.
 pub fn pending_write_of(view: &ClusterView, local: &LocalEndpoints) -> Option<RowWrite> {
     let mut write = pending_write(view, local.iter())?;
+    // A wider or narrower subnet replaces the grant in the same write, because grants cannot overlap.
+    let added = write.rows.iter();
+    let added = added.filter_map(|(key, row)| read_grant(key, &row.as_ref()?.1));
+    let added = Vec::from_iter(added.map(|(_, grant)| grant));
+    let is_replaced = |old: &SubnetGrant| {
+        (added.iter()).any(|new| {
+            (new.network, new.mac) == (old.network, old.mac)
+                && nets_overlap(&new.subnet, &old.subnet)
+        })
+    };
     let is_awaited = |key: &RowKey| {
         let grant = view
             .rows
@@ -158,7 +168,7 @@ pub fn pending_write_of(view: &ClusterView, local: &LocalEndpoints) -> Option<Ro
             .and_then(|it| read_grant(key, &it.fields));
         grant.is_some_and(|(_, it)| {
             let options = local.host_options(it.network);
-            options.is_some_and(|options| options.owns.contains(&it.subnet))
+            options.is_some_and(|options| options.owns.contains(&it.subnet)) && !is_replaced(&it)
         })
     };
     (write.rows).retain(|key, row| row.is_some() || !is_awaited(key));

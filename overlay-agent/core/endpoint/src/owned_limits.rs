@@ -17,7 +17,7 @@ use overlay_cluster::{
         log::{self, RowWrite, Rows},
     },
 };
-use overlay_primitives::address::{family::nets_overlap, subnet::special_use};
+use overlay_primitives::address::{family::nets_overlap, scope::is_public, subnet::special_use};
 use serde::{Deserialize, Serialize};
 
 use super::{gateway::is_gateway_of, owned::SubnetGrant};
@@ -124,7 +124,8 @@ fn check_direct(
 ///
 /// A node may be the gateway to a LAN that only its own host reaches. A worker's underlay is no such
 /// LAN, unless NAT separates the members. If the owner is the host itself (`is_host`) and is in that
-/// LAN, other members may be in the LAN too. They keep their own route.
+/// LAN, other members may be in the LAN too. They keep their own route. The same holds for a
+/// private range around that LAN, such as a VPC.
 pub(super) fn check_claim(
     log: &ClusterState,
     hosts: &HostNetworks,
@@ -142,7 +143,9 @@ pub(super) fn check_claim(
         .get(&claimant)
         .into_iter()
         .flat_map(|it| &it.subnets);
-    let is_in_lan = is_host && own.any(|it| it.contains(&subnet));
+    let is_private = !is_public(subnet.network()) && !is_public(subnet.broadcast());
+    let is_in_lan =
+        is_host && own.any(|it| it.contains(&subnet) || (is_private && subnet.contains(it)));
     for (node, member) in members.iter().filter(|(_, it)| it.is_present()) {
         let published = hosts
             .direct
