@@ -108,7 +108,9 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
     for (options, reason) in [
         ("--ip=10.0.9.201", "10.0.9.201"),
         ("--ip=10.0.8.1", "10.0.8.1"),
-        ("--name=b", "b"),
+        ("--name=b", "a container on node-2"),
+        ("--name=a", "a container on node-1"),
+        ("--name=host-node-1", "the host node-1"),
         ("--name=no_label", "DNS label"),
         ("--owns=10.0.9.0/25", "overlaps"),
         ("--publish=80:80", "cannot be used with"),
@@ -132,6 +134,9 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
     let (one, two) = (host(&cluster, 1)?, host(&cluster, 2)?);
     wait_for_source(one, &format!("{DB}:80"), two, "10.0.9.201")?;
     wait_for_name(one, "db.blue", DB)?;
+    let take_name = "endpoint attach blue --host --name=db";
+    expect_refusal(&cluster, 1, take_name, "in use by the host node-2")?;
+    attach_host(&cluster, 2, "--name=db")?;
     // The opt-in leaves port 53 to the host's own DNS server.
     let dns_server = (
         one.enter(|| UdpSocket::bind("0.0.0.0:53"))??,
@@ -155,6 +160,8 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
          --publish 8081:81 sql";
     cluster.overlay(1, &Vec::from_iter(service.split(' ')))?;
     wait_for_name(one, "sql.blue", "10.0.9.100")?;
+    let take_service_name = "endpoint attach blue --host --name=sql";
+    expect_refusal(&cluster, 1, take_service_name, "in use by a service")?;
     for (client, source) in [
         (one, "10.0.9.201"),
         (cluster.lab.netns("a")?, "10.0.9.2"),
@@ -184,8 +191,11 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
         ensure!(status["node"]["availability"] == "drain", "{status}");
         expect_refusal(&cluster, 2, &attach, "drained")
     })?;
-    cluster.agent_mut(1)?.stop()?;
     cluster.agent_mut(2)?.stop()?;
+    eventually(SETTLE_TIMEOUT, || {
+        expect_refusal(&cluster, 1, take_name, "overlay node rm node-2")
+    })?;
+    cluster.agent_mut(1)?.stop()?;
     power::clear_volatile_state(&cluster, 2)?;
     power::clear_kernel_state(host(&cluster, 2)?)?;
     let path = cluster.lab.directory().join("notify");
@@ -275,9 +285,51 @@ fn policies_apply_only_to_a_host_that_opts_in_and_not_to_the_traffic_that_it_for
     wait_for_source(b, db, two, "10.0.9.3")
 }
 
+/// Leaves both hosts detached.
+fn check_concurrent_and_stored_names(cluster: &mut Cluster) -> Result<()> {
+    for node in [1, 2] {
+        attach_host(cluster, node, &format!("--name=h{node}"))?;
+    }
+    // Release 0.7 stored a name without checking it.
+    cluster.agent_mut(2)?.stop()?;
+    let file = cluster
+        .agent(2)?
+        .state_dir()
+        .join("cluster/reservations.json");
+    fs::write(
+        &file,
+        fs::read_to_string(&file)?.replace("\"h2\"", "\"h1\""),
+    )?;
+    cluster.agent_mut(2)?.start()?;
+    eventually(SETTLE_TIMEOUT, || attach_host(cluster, 2, "--name=h1"))?;
+    for (node, other) in [(1, 2), (2, 1)] {
+        eventually(SETTLE_TIMEOUT, || {
+            let status = cluster.overlay_allowing_problems(node, &["status"])?;
+            let status = Vec::from_iter(status.split_whitespace()).join(" ");
+            let expected = format!("also in use by the host node-{other}");
+            ensure!(status.contains(&expected), "{status}");
+            Ok(())
+        })?;
+    }
+
+    let cluster = &*cluster;
+    let results = std::thread::scope(|scope| {
+        let second = scope.spawn(|| attach_host(cluster, 2, "--name=db").is_ok());
+        let first = attach_host(cluster, 1, "--name=db").is_ok();
+        [first, second.join().is_ok_and(|it| it)]
+    });
+    ensure_invariant!(results[0] != results[1], "the attaches gave {results:?}");
+    for (node, has_won) in [1, 2].into_iter().zip(results) {
+        let name = if has_won { "db" } else { "h1" };
+        cluster.overlay(node, &["endpoint", "detach", "blue", name])?;
+    }
+    Ok(())
+}
+
 #[test]
 fn network_of_hosts_is_removed_only_after_they_are_detached() -> Result<()> {
-    let cluster = cluster(&["--opt=gateway"])?;
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    check_concurrent_and_stored_names(&mut cluster)?;
     let wait_for_count = |count: u32| {
         eventually(SETTLE_TIMEOUT, || {
             let listed = cluster
@@ -502,6 +554,7 @@ fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
     };
     for (fields, reason) in [
         ("addresses: [10.0.9.201]", "would both have"),
+        ("name: host-node-1", "would both have the name"),
         ("addresses: [10.0.8.1]", "cannot have the address"),
         ("owns: [10.0.9.0/25]", "overlaps"),
     ] {

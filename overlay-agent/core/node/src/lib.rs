@@ -30,6 +30,7 @@ pub mod denial;
 pub mod dns_names;
 pub mod failover;
 mod floating;
+pub mod host_names;
 mod ingress;
 mod keys;
 mod local_endpoints;

@@ -103,6 +103,7 @@ pub fn plan(file: &ClusterFile, cluster: &Cluster) -> Result<Vec<Step>> {
             ));
         }
     }
+    check_unique_names(hosts.values().copied(), &cluster.hosts)?;
     check_unique_addresses(hosts.into_values())?;
     if let Some(relays) = &file.relays {
         let nodes = Vec::from_iter(relays.iter().map(NodeName::to_string));
@@ -123,6 +124,32 @@ pub fn plan(file: &ClusterFile, cluster: &Cluster) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
+/// Accepts the duplicates that the `stored` hosts already have, because release 0.7 allowed them.
+fn check_unique_names<'a>(
+    hosts: impl Iterator<Item = &'a AssignedHost>,
+    stored: &[AssignedHost],
+) -> Result<()> {
+    let is_stored = |host: &AssignedHost| {
+        (stored.iter())
+            .any(|it| it.node == host.node && it.network == host.network && it.name == host.name)
+    };
+    let mut holders = BTreeMap::new();
+    for host in hosts {
+        let name = (host.name.clone()).unwrap_or_else(|| format!("host-{}", host.node));
+        if let Some(other) = holders.insert((&host.network, name.to_ascii_lowercase()), host) {
+            ensure!(
+                is_stored(other) && is_stored(host),
+                "the hosts {} and {} would both have the name {name} in network {}: change one of \
+                 the names",
+                other.node,
+                host.node,
+                host.network
+            );
+        }
+    }
+    Ok(())
+}
+
 fn check_unique_addresses<'a>(hosts: impl Iterator<Item = &'a AssignedHost>) -> Result<()> {
     let mut holders = BTreeMap::new();
     for host in hosts {
@@ -138,4 +165,21 @@ fn check_unique_addresses<'a>(hosts: impl Iterator<Item = &'a AssignedHost>) -> 
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn duplicate_host_name_is_refused_unless_it_is_already_stored() {
+        let hosts = [("a", "blue", "db"), ("b", "blue", "DB"), ("c", "red", "db")];
+        let hosts = hosts.map(|(node, network, name)| {
+            let fields = json!({"node": node, "network": network, "name": name});
+            serde_json::from_value::<AssignedHost>(fields).unwrap()
+        });
+        let error = check_unique_names(hosts.iter(), &hosts[..1]).unwrap_err();
+        assert!(error.to_string().contains("hosts a and b"), "{error}");
+        check_unique_names(hosts.iter(), &hosts[..2]).unwrap();
+    }
 }

@@ -20,6 +20,7 @@ use super::{
     engine_range::check_addresses,
     exposed::sync_subnet_grants,
     gateways::{self, find_gateway},
+    host_names::{NameClaim, duplicate_name_problem},
     listing::to_api_endpoint,
 };
 use crate::agent::{
@@ -114,6 +115,7 @@ impl EndpointApi {
         let network =
             network.ok_or_else(|| ApiError::conflict(&ExposureError::NoGateway(name.clone())))?;
         check_addresses(runtime, &name, options.addresses.iter().copied())?;
+        let claim = NameClaim::check(runtime, vni, options)?;
         let plain = runtime.read(|it| it.endpoints().plain_gateway_request(it.view(), network));
         let mut plain = plain.ok_or_else(ApiError::not_member)?;
         let old = find_gateway(runtime, vni);
@@ -145,14 +147,25 @@ impl EndpointApi {
                 .await;
         }
         let gateway = attached.map_err(|error| attach_error(&error))?;
-        let Err(error) = sync_subnet_grants(runtime).await else {
+        let confirmed = match &claim {
+            Some(claim) => claim.confirm().await,
+            None => Ok(()),
+        };
+        let has_name = confirmed.is_ok();
+        let granted = match confirmed {
+            Ok(()) => sync_subnet_grants(runtime).await,
+            Err(error) => Err(error),
+        };
+        let Err(error) = granted else {
             return Ok(gateway);
         };
         // The periodic sync releases the grants that are no longer needed.
-        if options.owns.iter().all(|it| {
-            old.as_ref()
-                .is_some_and(|old| old.exposed.owns.contains(it))
-        }) {
+        if has_name
+            && options.owns.iter().all(|it| {
+                old.as_ref()
+                    .is_some_and(|old| old.exposed.owns.contains(it))
+            })
+        {
             return Ok(gateway);
         }
         match old {
@@ -191,6 +204,7 @@ impl EndpointApi {
                     }
                 }
                 let has_failed = problem.is_some();
+                let problem = problem.or_else(|| duplicate_name_problem(&node));
                 node.set_problem(ProblemCode::HOST_ATTACH_FAILED, problem);
                 changes.pause(has_failed).await;
             }

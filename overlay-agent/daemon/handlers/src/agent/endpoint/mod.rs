@@ -10,6 +10,7 @@ pub(crate) mod floating;
 pub mod gateways;
 pub(crate) mod host_assignments;
 pub(crate) mod host_endpoints;
+mod host_names;
 pub(crate) mod host_ports;
 pub(crate) mod listing;
 pub(crate) mod owned_limits;
