@@ -151,6 +151,16 @@ fn host_has_a_chosen_address_and_name_and_keeps_them_across_a_reboot() -> Result
         let code = query_dns(one, other)?.metadata.response_code;
         ensure_invariant!(code == ResponseCode::Refused, "{other} gets {code}");
     }
+    attach_host(&cluster, 1, "--dns-search")?;
+    wait_for_name(one, "db", DB)?;
+    let code = query_dns(one, "example")?.metadata.response_code;
+    ensure_invariant!(code == ResponseCode::Refused, "an unknown name gets {code}");
+    attach_host(&cluster, 1, "--reset --dns")?;
+    eventually(SETTLE_TIMEOUT, || {
+        let code = query_dns(one, "db")?.metadata.response_code;
+        ensure!(code == ResponseCode::Refused, "the search remains");
+        Ok(())
+    })?;
     ensure!(
         two.run("ss", "-Huln sport = 653")?.trim().is_empty(),
         "node 2 has not opted in"

@@ -42,7 +42,7 @@ pub(super) fn network() -> Value {
 
 /// Returns the variables that attach host `node` to the [`network`].
 pub(super) fn variables(node: u32, name: &str) -> Value {
-    let network = json!({"network": "com", "name": name, "addresses": [format!("10.77.0.1{node}")], "dns": true});
+    let network = json!({"network": "com", "name": name, "addresses": [format!("10.77.0.1{node}")], "dns_search": true});
     json!({"ansible_host": format!("192.0.2.{node}"), "overlay_host_networks": [network]})
 }
 
@@ -55,12 +55,19 @@ pub(super) fn check_hosts_reach_each_other_by_name(site: &Site) -> Result<()> {
 
     let link = site
         .host(1)?
-        .shell("resolvectl domain | grep ovlg; resolvectl default-route | grep ovlg")?;
+        .shell("COLUMNS=200 resolvectl domain | grep ovlg; resolvectl default-route | grep ovlg")?;
     let settings = Vec::from_iter(link.lines().filter_map(|it| Some(it.split_once("): ")?.1)));
     let mut domains = Vec::from_iter(settings[0].split(' '));
     domains.sort_unstable();
     ensure_invariant!(
-        domains == ["~db.com", "~ovl.internal", "~web.com"] && settings[1] == "no",
+        domains
+            == [
+                "host-search.ovl.internal",
+                "~db.com",
+                "~ovl.internal",
+                "~web.com"
+            ]
+            && settings[1] == "no",
         "{link}"
     );
 

@@ -53,7 +53,7 @@ pub(super) fn check_beside_dnsmasq(site: &Site) -> Result<()> {
         "set -e; nft insert rule inet filter input th dport 53 accept
          printf 'nameserver %s\\n' 127.0.0.11 127.0.0.1 > /etc/resolv.conf
          systemd-run --unit=dnsmasq --service-type=forking dnsmasq --conf-file=/dev/null --no-hosts \
-             --local=/com/internal/ --host-record=www.com,shop.com,files.corp.internal,{PUBLIC}"
+             --local=/com/internal/ --host-record=www.com,shop.com,shop.corp.internal,files.corp.internal,{PUBLIC}"
     ))?;
     for is_agent_first in [true, false] {
         if !is_agent_first {
@@ -72,6 +72,20 @@ pub(super) fn check_beside_dnsmasq(site: &Site) -> Result<()> {
     wait_for_all_names(host)
 }
 
+/// Both the overlay and the LAN's search domain have the name `shop`.
+fn check_search_domain(host: &Machine) -> Result<()> {
+    wait_for_name(host, "shop.host-search.ovl.internal", "10.77.0.20")?;
+    host.shell(&format!("resolvectl domain {WIRE} corp.internal"))?;
+    wait_for_name(host, "shop.host-search.ovl.internal", "")?;
+    host.shell("cat /run/systemd/resolve/stub-resolv.conf > /etc/resolv.conf")?;
+    for (name, address) in [("db", DB), ("shop", PUBLIC), ("files", PUBLIC)] {
+        wait_until(host, &format!("getent ahostsv4 {name} | grep -F {address}"))?;
+    }
+    let restore = "echo nameserver 127.0.0.53 > /etc/resolv.conf";
+    host.shell(&format!("{restore}; resolvectl domain {WIRE} ''"))
+        .map(drop)
+}
+
 pub(super) fn check_with_link_server(site: &Site) -> Result<()> {
     let host = site.host(1)?;
     host.shell(&format!("resolvectl dns {WIRE} {UPSTREAM}"))?;
@@ -83,6 +97,7 @@ pub(super) fn check_with_link_server(site: &Site) -> Result<()> {
         "overlay endpoint attach com --netns {netns} --name shop --ip 10.77.0.20"
     ))?;
     wait_for_name(host, "shop.com", "10.77.0.20")?;
+    check_search_domain(host)?;
     host.shell("overlay endpoint detach com shop")?;
     wait_for_name(host, "shop.com", "")?;
     let gateway = host.shell("ls /sys/class/net | grep ovlg")?;
@@ -126,6 +141,7 @@ pub(super) fn check_with_fallback_server(site: &Site) -> Result<()> {
     host.shell(&format!("resolvectl revert {WIRE}"))?;
     wait_until(host, is_forwarding)?;
     wait_for_all_names(host)?;
+    wait_for_name(host, "db.host-search.ovl.internal", DB)?;
     wait_for_name(host, "shop.com", "")?;
     let for_docker = "grep ^nameserver /run/systemd/resolve/resolv.conf";
     wait_until(

@@ -88,6 +88,9 @@ pub const NEW_OPT_INS: &[Step] = &[
     Step::new("install the CNI plugin", |world| {
         world.on_host("overlay cni install green")
     }),
+    Step::new("resolve bare names", |world| {
+        world.on_host("overlay endpoint attach blue --host --dns-search")
+    }),
     // This step changes the host only with encryption on an older kernel, as in `encrypted_loopback`.
     Step::new("put the flowtable on lo", |world| {
         world.on_host(

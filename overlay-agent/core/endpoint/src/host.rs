@@ -37,6 +37,9 @@ pub struct HostOptions {
     pub enforce_policies: bool,
     /// Whether the host resolves the network's names.
     pub dns: bool,
+    /// Whether those names also resolve without a domain.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dns_search: bool,
     /// Whether the options come from a [`HostAssignment`].
     pub is_assigned: bool,
 }

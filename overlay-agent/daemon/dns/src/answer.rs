@@ -93,6 +93,23 @@ impl Query {
         root
     }
 
+    /// Returns a recursive query for another `question`.
+    pub(super) fn with_question(&self, question: Question) -> Self {
+        Self {
+            question,
+            ..self.to_root_query()
+        }
+    }
+
+    /// Encodes an authoritative response with the addresses of the queried family.
+    pub(super) fn address_response(&self, found: &NameAddresses, seed: u64) -> Option<Vec<u8>> {
+        let records = address_records(found, self.question.query_type(), seed);
+        match self.authoritative_response(ResponseCode::NoError, records) {
+            QueryVerdict::Respond(response) => Some(response),
+            QueryVerdict::Drop | QueryVerdict::Forward(_) => None,
+        }
+    }
+
     pub fn transport(&self) -> Transport {
         self.transport
     }
@@ -392,7 +409,7 @@ fn is_search_expansion(names: &DnsNames, scope: &[Vni], search: &[Name], name: &
         })
 }
 
-fn parse_query(bytes: &[u8], transport: Transport) -> Result<Query, QueryVerdict> {
+pub(super) fn parse_query(bytes: &[u8], transport: Transport) -> Result<Query, QueryVerdict> {
     if !(HEADER_LEN..=MAX_QUERY_BYTES).contains(&bytes.len()) {
         return Err(QueryVerdict::Drop);
     }

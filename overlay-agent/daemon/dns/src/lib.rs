@@ -15,6 +15,7 @@
 //! - [`forward`] and [`exchange`]: query upstream servers
 //! - [`upstream_failures`]: detects an upstream that has stopped working
 //! - [`host`]: forwards the queries of the host's own processes
+//! - [`search`]: resolves bare names for the host's own processes
 //! - [`own_servers`]: reaches the upstream servers that are requested for one container
 //! - [`docker`]: cooperates with Docker's embedded DNS server
 //!
@@ -31,6 +32,7 @@ pub mod host;
 mod loop_probe;
 mod own_servers;
 pub mod rate_limit;
+pub mod search;
 pub mod serve;
 pub mod sockets;
 pub mod upstream;

@@ -36,6 +36,7 @@ use super::{
     names::{DnsForwarding, DnsNames},
     own_servers::OwnServers,
     rate_limit::QueryRateLimiter,
+    search::HostSearch,
     sockets::Sockets,
 };
 
@@ -101,6 +102,7 @@ pub struct Scope {
     is_host: bool,
     /// Without it, the host's queries for other names get REFUSED.
     host_forwarder: Option<Arc<HostForwarder>>,
+    host_search: Option<HostSearch>,
 }
 
 impl Scope {
@@ -110,6 +112,14 @@ impl Scope {
             host_forwarder,
             is_host: true,
             ..Self::default()
+        }
+    }
+
+    #[must_use]
+    pub fn with_search(self, host_search: Option<HostSearch>) -> Self {
+        Self {
+            host_search,
+            ..self
         }
     }
 
@@ -300,6 +310,11 @@ impl ResolverContext {
         };
         let names = names.for_client(&scope.endpoints);
         let (networks, seed) = (&scope.networks, rand::random());
+        if let Some(search) = &scope.host_search
+            && let Some(query) = search.intercept(bytes, transport, &names, client.is_loopback())
+        {
+            return self.admit(query);
+        }
         let verdict = match scope.is_host {
             true => handle_host_query(bytes, transport, &names, networks, seed),
             false => handle_query(bytes, transport, &names, networks, forward_to, seed),
@@ -314,19 +329,28 @@ impl ResolverContext {
                 let refusal = query.error_response(ResponseCode::Refused);
                 refusal.map_or(QueryDecision::Drop, QueryDecision::Respond)
             }
-            QueryVerdict::Forward(query) => {
-                match Arc::clone(&self.forward_permits).try_acquire_owned() {
-                    Ok(permit) => QueryDecision::Forward(query, permit),
-                    Err(_) => query
-                        .error_response(ResponseCode::ServFail)
-                        .map_or(QueryDecision::Drop, QueryDecision::Respond),
-                }
-            }
+            QueryVerdict::Forward(query) => self.admit(query),
+        }
+    }
+
+    /// Lets `query` be forwarded, unless too many queries are pending.
+    fn admit(&self, query: Query) -> QueryDecision {
+        match Arc::clone(&self.forward_permits).try_acquire_owned() {
+            Ok(permit) => QueryDecision::Forward(query, permit),
+            Err(_) => query
+                .error_response(ResponseCode::ServFail)
+                .map_or(QueryDecision::Drop, QueryDecision::Respond),
         }
     }
 
     async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
         let scope = Arc::clone(&self.scope.lock());
+        if let Some(search) = &scope.host_search {
+            let names = Arc::clone(&self.shared.names.lock());
+            if search.handles(query, &names) {
+                return search.respond(query, &names, &scope.networks).await;
+            }
+        }
         if scope.is_host {
             return scope.host_forwarder.as_ref()?.forward(query).await;
         }

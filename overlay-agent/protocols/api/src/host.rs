@@ -28,6 +28,9 @@ pub struct HostUpdate {
     pub enforce_policies: Option<bool>,
     /// Whether the host resolves the network's names.
     pub dns: Option<bool>,
+    /// Whether those names also resolve without a domain. This needs `dns`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dns_search: Option<bool>,
 }
 
 impl HostUpdate {
@@ -44,6 +47,7 @@ impl HostUpdate {
             accept_routes: self.accept_routes.or(current.accept_routes),
             enforce_policies: self.enforce_policies.unwrap_or(current.enforce_policies),
             dns: self.dns.unwrap_or(current.dns),
+            dns_search: self.dns_search.unwrap_or(current.dns_search),
             is_assigned: false,
         }
     }
@@ -70,6 +74,8 @@ pub struct AssignedHost {
     pub enforce_policies: bool,
     #[serde(default)]
     pub dns: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dns_search: bool,
 }
 
 impl AssignedHost {
@@ -84,6 +90,7 @@ impl AssignedHost {
             accept_routes: options.accept_routes,
             enforce_policies: options.enforce_policies,
             dns: options.dns,
+            dns_search: options.dns_search,
         }
     }
 
@@ -98,6 +105,7 @@ impl AssignedHost {
                 accept_routes: self.accept_routes,
                 enforce_policies: self.enforce_policies,
                 dns: self.dns,
+                dns_search: self.dns_search,
                 is_assigned: true,
             },
         }

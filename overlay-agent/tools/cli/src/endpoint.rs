@@ -63,6 +63,9 @@ struct HostFlags {
     /// With --host: let the host resolve the network's names, such as db.blue.ovl.internal
     #[arg(long)]
     dns: bool,
+    /// With --host: like --dns, and also resolve bare names, such as db
+    #[arg(long)]
+    dns_search: bool,
     /// With --host: apply network policies to the host's traffic in this network
     #[arg(long)]
     enforce_policies: bool,
@@ -252,7 +255,8 @@ async fn attach_host(
         update.accept_routes = Some(ranges.copied().collect());
     }
     update.enforce_policies = flags.enforce_policies.then_some(true);
-    update.dns = flags.dns.then_some(true);
+    update.dns = (flags.dns || flags.dns_search).then_some(true);
+    update.dns_search = flags.dns_search.then_some(true);
     // An agent of release 0.6 has only the first call.
     let gateway = match update == HostUpdate::default() {
         true => context.client.attach_host(network).await?,

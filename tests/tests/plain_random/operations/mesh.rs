@@ -12,8 +12,14 @@ pub fn change_host(world: &mut World) -> Result<()> {
     networks.retain(|it| gateway_option(it).is_some());
     let network = world.pick(&networks)?;
     let host = world.pick(&world.responsive(world.members()))?;
+    let dns = match world.variant.mixed_releases {
+        true => "--dns",
+        false => "--dns-search",
+    };
     let line = match world.rng.random_bool(0.7) {
-        true => format!("endpoint attach {network} --host --name h{host} --label app=host --dns"),
+        true => {
+            format!("endpoint attach {network} --host --name h{host} --label app=host {dns}")
+        }
         false => format!("endpoint detach {network} h{host}"),
     };
     world.submit(host, &line, "", Vec::new())

@@ -37,6 +37,8 @@ pub struct HostFields {
     enforce_policies: bool,
     #[serde(default)]
     dns: bool,
+    #[serde(default)]
+    dns_search: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -56,6 +58,8 @@ impl From<HostFields> for HostEntry {
         (host.name, host.addresses) = (fields.name, fields.addresses);
         (host.labels, host.owns) = (fields.labels, fields.owns);
         (host.enforce_policies, host.dns) = (fields.enforce_policies, fields.dns);
+        host.dns |= fields.dns_search;
+        host.dns_search = fields.dns_search;
         host.accept_routes = fields.accept_routes.map(|it| it.0);
         let state = fields.state;
         Self { state, host }

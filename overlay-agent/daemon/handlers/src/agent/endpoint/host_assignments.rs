@@ -22,6 +22,9 @@ use crate::agent::cluster::{
     nodes::find_node,
 };
 
+/// The first release that follows the option `dns_search`.
+const DNS_SEARCH_RELEASE: (u32, u32) = (0, 8);
+
 /// Handles one API call about the assignments.
 pub struct HostAssignmentApi {
     pub(crate) runtime: Arc<NodeRuntime>,
@@ -82,6 +85,10 @@ pub(crate) fn check<'a>(
             overlay_endpoint::host::HostOptions::ACCEPT_ROUTES_RELEASE,
         )
         .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
+    }
+    if request.dns_search {
+        check_min_release([member], DNS_SEARCH_RELEASE)
+            .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
     }
     let name = &request.network;
     let network = networks.clone().find(|it| it.name.as_str() == name);

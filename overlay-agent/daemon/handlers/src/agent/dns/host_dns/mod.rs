@@ -20,6 +20,7 @@ use overlay_dataplane::routing::HOST_RESOLVER;
 use overlay_dns::{
     self as dns, Dns,
     host::HostForwarder,
+    search::HostSearch,
     serve::{Resolver, Scope},
     upstream::{RESOLV_CONF, servers_beside_host_resolver},
 };
@@ -49,6 +50,8 @@ struct Gateway {
     /// The resolver that systemd-resolved queries. No other host can reach its address.
     server: SocketAddr,
     resolves_names: bool,
+    /// Whether the network's names also resolve without a domain.
+    is_searched: bool,
 }
 
 impl Gateway {
@@ -66,13 +69,16 @@ fn list_gateways(machine: &NodeMachine, is_dns_enabled: bool) -> Vec<Gateway> {
     let gateways = gateways.filter_map(|it| {
         let network = machine.view().networks.get(&it.vni)?;
         let address = network.subnets.values().next()?.gateway();
+        let options = local.host_options(it.vni);
+        let resolves_names = is_dns_enabled
+            && options.is_some_and(|it| it.dns)
+            && !ConnectivityOptions::from_labels(&network.labels).without_dns;
         Some(Gateway {
             vni: it.vni,
             mac: it.mac,
             server: SocketAddr::new(address, HOST_RESOLVER.port()),
-            resolves_names: is_dns_enabled
-                && local.host_options(it.vni).is_some_and(|it| it.dns)
-                && !ConnectivityOptions::from_labels(&network.labels).without_dns,
+            resolves_names,
+            is_searched: resolves_names && options.is_some_and(|it| it.dns_search),
         })
     });
     gateways.collect()
@@ -104,6 +110,8 @@ struct HostDns {
     fallback_forwarder: Option<Arc<HostForwarder>>,
     /// `None` if systemd-resolved is not running, or if the host resolves no names.
     mode: Option<Mode>,
+    /// The search domains that systemd-resolved has.
+    search_domains: Vec<String>,
     registration: Registration,
 }
 
@@ -160,6 +168,8 @@ impl HostDns {
             let found = observed.as_ref().ok().and_then(Option::as_ref);
             let found = found.filter(|_| is_opted_in);
             self.mode = found.map(|it| self.registration.mode(it, gateways));
+            let domains = found.map(|it| it.global.all_search_domains.clone());
+            self.search_domains = domains.unwrap_or_default();
             let found = found.filter(|_| self.mode == Some(Mode::Forwarding));
             let servers = found.iter().flat_map(|it| &it.global.fallback_servers);
             let servers = servers.map(|it| it.address).collect();
@@ -210,6 +220,8 @@ impl HostDns {
         let Some(dns) = &self.dns else {
             return Ok(());
         };
+        let searched = gateways.iter().filter(|it| it.is_searched);
+        let searched = Vec::from_iter(searched.map(|it| it.vni));
         let mut result = Ok(());
         for (address, networks) in desired {
             let resolver = match self.resolvers.entry(address) {
@@ -224,8 +236,15 @@ impl HostDns {
             } else {
                 None
             };
+            let is_searched = networks.iter().any(|it| searched.contains(it));
+            let search = is_searched.then(|| match address == SocketAddr::from(HOST_RESOLVER) {
+                true => HostSearch::for_resolv_conf(searched.clone(), forwarder.clone()),
+                false => HostSearch::for_resolved(searched.clone(), &self.search_domains),
+            });
             match resolver {
-                Ok(resolver) => resolver.set_scope(Scope::of_host(networks, forwarder)),
+                Ok(resolver) => {
+                    resolver.set_scope(Scope::of_host(networks, forwarder).with_search(search))
+                }
                 Err(error) => {
                     let text = format_args!("cannot start the host's DNS resolver: {error}");
                     result = Err(Message::from_display(&text));

@@ -27,7 +27,7 @@ pub(super) struct ResolvedLink {
 /// The agent's record of a device.
 pub(super) enum LinkRecord {
     /// A gateway, with the address of its resolver. The administrator may have given the device
-    /// another server or a search domain, which no release has ever set.
+    /// another server or another search domain.
     Gateway { mac: MacAddr, server: SocketAddr },
     /// A device that this process has created only to hold settings.
     Transient { ifindex: u32 },
@@ -41,7 +41,11 @@ impl Ownership for ResolvedLink {
             LinkRecord::Gateway { mac, server } => {
                 self.mac == Some(mac)
                     && self.settings.servers.iter().all(|it| it.address == server)
-                    && self.settings.domains.iter().all(|it| it.is_routing_only)
+                    && self
+                        .settings
+                        .domains
+                        .iter()
+                        .all(|it| it.is_routing_only || *it == Domain::search())
             }
             LinkRecord::Transient { ifindex } => self.ifindex == ifindex,
         }
@@ -93,8 +97,10 @@ pub(super) fn gateway_domains(
     registered: &BTreeSet<Domain>,
     current: impl IntoIterator<Item = String>,
     former: &[&str],
+    is_searched: bool,
 ) -> BTreeSet<Domain> {
     let mut domains = BTreeSet::from([Domain::routing(DOMAIN)]);
+    domains.extend(is_searched.then(Domain::search));
     let mut current = current.into_iter();
     while domains.len() < MAX_DOMAINS
         && let Some(name) = current.next()
@@ -175,7 +181,7 @@ mod tests {
     fn registered(range: Range<u32>) -> LinkSettings {
         LinkSettings {
             servers: vec![server("10.0.9.1:653")],
-            domains: gateway_domains(&BTreeSet::new(), names(range), &[]),
+            domains: gateway_domains(&BTreeSet::new(), names(range), &[], false),
             ..LinkSettings::default()
         }
     }
@@ -195,6 +201,7 @@ mod tests {
                 servers,
                 fallback_servers: Vec::from_iter(has_fallback.then(|| other.clone())),
                 search_domains: Vec::new(),
+                all_search_domains: Vec::new(),
                 uses_dnssec_or_tls,
             };
             assert_eq!(mode(&global, |_, it| it == own), expected, "{global:?}");
@@ -205,7 +212,7 @@ mod tests {
     fn old_and_new_domains_together_never_exceed_the_limit() {
         for (old, new) in [(0..300, 1..301), (0..200, 200..400), (0..0, 0..300)] {
             let mut link = registered(old);
-            let desired = gateway_domains(&link.domains, names(new), &["gone.blue"]);
+            let desired = gateway_domains(&link.domains, names(new), &["gone.blue"], false);
             for change in changes(&link, link.servers.clone(), desired.clone()) {
                 let Change::SetDomains(domains) = change else {
                     panic!("{change:?}");
@@ -221,10 +228,23 @@ mod tests {
     #[test]
     fn stopped_container_changes_no_domain_until_its_name_expires() {
         let link = registered(0..3);
-        let kept = gateway_domains(&link.domains, names(0..2), &["c2.blue", "alias.blue"]);
+        let kept = gateway_domains(
+            &link.domains,
+            names(0..2),
+            &["c2.blue", "alias.blue"],
+            false,
+        );
         assert_eq!(changes(&link, link.servers.clone(), kept), []);
-        let expired = gateway_domains(&link.domains, names(0..2), &[]);
+        let expired = gateway_domains(&link.domains, names(0..2), &[], false);
         assert_eq!(expired, registered(0..2).domains);
+    }
+
+    #[test]
+    fn search_domain_follows_the_option_even_at_the_limit() {
+        let without = registered(0..300).domains;
+        let with = gateway_domains(&without, names(0..300), &[], true);
+        assert!(with.contains(&Domain::search()) && with.len() == MAX_DOMAINS);
+        assert_eq!(gateway_domains(&with, names(0..300), &[], false), without);
     }
 
     #[test]

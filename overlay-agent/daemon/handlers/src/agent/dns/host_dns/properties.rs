@@ -6,6 +6,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use overlay_dns::search::SEARCH_DOMAIN;
 use serde::{Deserialize, de::DeserializeOwned};
 
 const DNS_PORT: u16 = 53;
@@ -32,6 +33,14 @@ pub struct Domain {
 }
 
 impl Domain {
+    /// Returns the overlay's own search domain.
+    pub fn search() -> Self {
+        Self {
+            name: SEARCH_DOMAIN.to_owned(),
+            is_routing_only: false,
+        }
+    }
+
     pub fn routing(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -48,6 +57,8 @@ pub struct GlobalSettings {
     pub servers: Vec<(u32, SocketAddr)>,
     pub fallback_servers: Vec<Server>,
     pub search_domains: Vec<Domain>,
+    /// The global search domains and those of all links.
+    pub all_search_domains: Vec<String>,
     pub uses_dnssec_or_tls: bool,
 }
 
@@ -130,6 +141,9 @@ impl GlobalSettings {
             settings.fallback_servers.push(server);
         }
         for (link, name, is_routing_only) in found.domains.data {
+            if !is_routing_only && !settings.all_search_domains.contains(&name) {
+                settings.all_search_domains.push(name.clone());
+            }
             if link == 0 && !is_routing_only {
                 settings.search_domains.push(Domain {
                     name,

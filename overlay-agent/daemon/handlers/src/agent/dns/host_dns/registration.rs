@@ -93,7 +93,7 @@ impl Registration {
         names: &DnsNames,
     ) -> Result<(), Message> {
         let mut result = match mode {
-            Some(Mode::Forwarding) => self.register_forwarding(observed).await,
+            Some(Mode::Forwarding) => self.register_forwarding(observed, gateways).await,
             Some(Mode::Unavailable) => Err(Message::from(
                 "cannot register the overlay's names with systemd-resolved, because it would stop \
                  using its fallback servers with DNSSEC or DNS over TLS"
@@ -136,6 +136,7 @@ impl Registration {
             &link.settings.domains,
             names.ranked_names(gateway.vni),
             &names.former_names(gateway.vni),
+            gateway.is_searched,
         );
         let changes = plan::changes(&link.settings, vec![gateway.server.into()], domains);
         let is_update = !changes.is_empty()
@@ -148,7 +149,11 @@ impl Registration {
         }
     }
 
-    async fn register_forwarding(&mut self, observed: &Observed) -> Result<(), Message> {
+    async fn register_forwarding(
+        &mut self,
+        observed: &Observed,
+        gateways: &[Gateway],
+    ) -> Result<(), Message> {
         (self.transient).retain(|name, link| {
             (observed.devices.get(*name)).is_some_and(|it| it.index == link.index)
         });
@@ -159,6 +164,12 @@ impl Registration {
         // The global search domains apply only while the fallback servers are in use.
         let mut domains = BTreeSet::from_iter(observed.global.search_domains.iter().cloned());
         domains.insert(Domain::routing("."));
+        domains.extend(
+            gateways
+                .iter()
+                .any(|it| it.is_searched)
+                .then(Domain::search),
+        );
         let servers = vec![FORWARDING_RESOLVER.into()];
         apply(
             &resolver,
