@@ -415,7 +415,7 @@ fn add_bridge_and_nat(cluster: &Cluster) -> Result<&Netns> {
 }
 
 #[test]
-fn attached_host_forwards_for_its_own_nat_rules() -> Result<()> {
+fn attached_host_forwards_for_its_own_nat_rules_and_bridges() -> Result<()> {
     let cluster = cluster(&["--opt=gateway"])?;
     let guest = add_bridge_and_nat(&cluster)?;
     attach_host(&cluster, 1, "--ip=10.0.9.201")?;
@@ -434,8 +434,27 @@ fn attached_host_forwards_for_its_own_nat_rules() -> Result<()> {
         "the host forwards a packet that it has not translated"
     );
 
+    attach_host(&cluster, 2, "--forward-bridges")?;
+    wait_for_source(guest, "10.0.9.201:80", one, DB)?;
+    wait_for_source(guest, &format!("{DB}:80"), two, "172.30.0.2")?;
+    outside.ip(&format!(
+        "route add 10.0.9.0/24 via {}",
+        cluster.address(2)?
+    ))?;
+    ensure_invariant!(
+        !datagram_arrives(outside, "0.0.0.0", one, "10.0.9.201")?
+            && !datagram_arrives(one, "10.0.9.201", guest, "172.30.0.2")?,
+        "the option opens more than connections from the bridge"
+    );
+    attach_host(&cluster, 2, "--reset")?;
+    wait_until_closed(guest, "10.0.9.201:80", one)?;
+    let file = "hosts: [{node: node-2, network: blue, forward_bridges: true}]";
+    apply(&cluster, &["apply"], file)?;
+    wait_for_source(guest, "10.0.9.201:80", one, DB)?;
+
     two.run("nft", "add rule ip admin filter ip daddr 172.30.0.2 drop")?;
-    wait_until_closed(one, &published, guest)
+    wait_until_closed(one, &published, guest)?;
+    wait_until_closed(guest, "10.0.9.201:80", one)
 }
 
 #[test]

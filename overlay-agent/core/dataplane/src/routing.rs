@@ -262,6 +262,8 @@ pub enum HostForwarding {
     Closed,
     /// The connections whose destination the host's own rules translate (DNAT).
     Translated,
+    /// The translated connections, and those from the host's bridges, which get the host's address.
+    Bridges,
 }
 
 /// The socket of the host's resolver. The agent does not bind port 53, because a DNS server of the host
@@ -422,6 +424,10 @@ impl Gateway {
     /// addition to the host's own traffic.
     pub fn forwards(&self) -> bool {
         self.egress || !self.ports.is_empty() || !self.lans.own.is_empty()
+    }
+
+    pub fn forwards_bridges(&self) -> bool {
+        self.host_forwarding == HostForwarding::Bridges
     }
 
     /// Whether the kernel may forward the packets from this gateway. `all` are the host's gateways.

@@ -93,6 +93,9 @@ pub struct UnderlayState {
     pub loopback: crate::loopback::LoopbackState,
     /// Whether other software has a NAT chain.
     pub has_foreign_nat: bool,
+    /// The bridges with a port that leads to neither a container nor a virtual machine. Empty unless a
+    /// gateway forwards for the host's bridges.
+    pub external_bridges: BTreeSet<String>,
     /// The accept rules that the flowtable on the loopback device needs in the chains of other software.
     pub loopback_accepts: BTreeSet<ForeignChain>,
     /// Whether XDP should steer received ESP packets across CPUs, and why.

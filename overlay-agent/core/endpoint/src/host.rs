@@ -35,6 +35,9 @@ pub struct HostOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accept_routes: Option<Vec<IpNet>>,
     pub enforce_policies: bool,
+    /// Whether the guests on the host's bridges reach the network under the host's address.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub forward_bridges: bool,
     /// Whether the host resolves the network's names.
     pub dns: bool,
     /// Whether those names also resolve without a domain.
@@ -75,7 +78,10 @@ impl HostOptions {
     }
 
     pub const fn forwarding(&self) -> HostForwarding {
-        HostForwarding::Translated
+        match self.forward_bridges {
+            true => HostForwarding::Bridges,
+            false => HostForwarding::Translated,
+        }
     }
 
     /// Whether `gateway` has these options, apart from its name and addresses.

@@ -30,7 +30,7 @@ use super::{
 pub(super) const FROM_ENDPOINTS: &str = "from_endpoints";
 const PUBLISHED: &str = "published";
 /// The bits of `ct state established,related,new`.
-const TRACKED_STATES: u32 = 0b1110;
+pub(super) const TRACKED_STATES: u32 = 0b1110;
 /// The priority of the DNAT chains of Docker, and of kube-proxy with iptables and with nftables.
 const DNAT_PRIORITY: i32 = -100;
 const DNS_PORT: u16 = 53;

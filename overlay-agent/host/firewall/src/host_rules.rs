@@ -2,16 +2,23 @@
 //! [forwards](HostForwarding) on its own account.
 //!
 //! The rules only exempt this traffic from the overlay's drops. The host's firewall still decides
-//! about it, as it does for any other interface.
+//! which packets pass.
 
 use overlay_dataplane::{
     endpoint_name::gateway_name,
     objects::GatewayTable,
     routing::{Gateway, HostForwarding},
 };
-use overlay_nftables::{Expression, Hook, RuleBuilder, Side::Destination, TableContents};
+use overlay_nftables::{
+    CtKey, Expression, Hook, MetaKey, RuleBuilder,
+    Side::{Destination, Source},
+    TableContents,
+};
 
-use super::conditions::{Conditions as _, DNAT, any_gateway, nat, rule, with_subnets};
+use super::{
+    conditions::{Conditions as _, DNAT, any_gateway, nat, rule, with_subnets},
+    gateway_rules::TRACKED_STATES,
+};
 
 /// Follows connection tracking, and precedes DNAT.
 pub(super) const AFTER_CONNTRACK: i32 = -190;
@@ -27,6 +34,13 @@ pub(super) fn are_needed(table: &GatewayTable) -> bool {
     open_gateways(table).next().is_some()
 }
 
+/// Continues `start` with the condition that the packet comes from a bridge for guests.
+fn from_guests(start: RuleBuilder, table: &GatewayTable) -> RuleBuilder {
+    let bridged = (start.meta(MetaKey::IIFKIND)).equals(RuleBuilder::name("bridge"));
+    let external = table.uplinks.union(&table.external_bridges);
+    external.fold(bridged, |it, device| it.input(device).negated())
+}
+
 /// Admits packets for a network's addresses from the host's other interfaces, unless they arrive on
 /// another interface than the route to their source uses.
 pub(super) fn admissions(table: &GatewayTable) -> Vec<RuleBuilder> {
@@ -34,6 +48,9 @@ pub(super) fn admissions(table: &GatewayTable) -> Vec<RuleBuilder> {
     for (gateway, _) in open_gateways(table) {
         let subnets = gateway.subnets(&table.cluster_subnets);
         for inbound in with_subnets(rule(), Destination, &subnets) {
+            if gateway.forwards_bridges() {
+                rules.push(from_guests(inbound.clone(), table));
+            }
             rules.push(inbound.reply().with_status(DNAT));
         }
     }
@@ -46,7 +63,13 @@ pub(super) fn admissions(table: &GatewayTable) -> Vec<RuleBuilder> {
 /// Accepts forwarded packets that enter a network, unless they come from another network.
 pub(super) fn inbound(table: &GatewayTable) -> Vec<RuleBuilder> {
     let mut rules = Vec::new();
-    for (_, device) in open_gateways(table) {
+    for (gateway, device) in open_gateways(table) {
+        if gateway.forwards_bridges() {
+            // An untracked packet would not be masqueraded.
+            let state = from_guests(rule(), table).output(&device).ct(CtKey::STATE);
+            let tracked = state.and(TRACKED_STATES.to_ne_bytes()).differs_from([0; 4]);
+            rules.push(tracked.accept());
+        }
         let translated = rule().with_status(DNAT).output(&device);
         rules.push(translated.clone().input(&any_gateway()).negated().accept());
         rules.push(translated.input(&device).accept());
@@ -58,7 +81,15 @@ pub(super) fn inbound(table: &GatewayTable) -> Vec<RuleBuilder> {
 /// networks from each other.
 pub(super) fn outbound(table: &GatewayTable) -> Vec<RuleBuilder> {
     let mut rules = Vec::new();
-    for (_, device) in open_gateways(table) {
+    for (gateway, device) in open_gateways(table) {
+        if gateway.forwards_bridges() {
+            let kind = rule().reply().meta(MetaKey::OIFKIND);
+            rules.push(
+                kind.equals(RuleBuilder::name("bridge"))
+                    .input(&device)
+                    .accept(),
+            );
+        }
         rules.push(rule().with_status(DNAT).input(&device).accept());
     }
     rules
@@ -66,10 +97,19 @@ pub(super) fn outbound(table: &GatewayTable) -> Vec<RuleBuilder> {
 
 pub(super) fn add_nat_chain(contents: &mut TableContents, table: &GatewayTable) {
     let mut rules = Vec::new();
-    for (_, device) in open_gateways(table) {
+    for (gateway, device) in open_gateways(table) {
         // The reply to a connection between two members would otherwise bypass this host.
         let returning = rule().input(&device).output(&device);
         rules.push(returning.then(Expression::Masquerade));
+        if gateway.forwards_bridges() {
+            // The machines in the host's own LANs and the clients of published ports keep their addresses.
+            let from_lans = with_subnets(rule().output(&device), Source, &gateway.lans.own);
+            rules.extend(from_lans.into_iter().map(RuleBuilder::accept));
+            let direct = from_guests(rule(), table)
+                .output(&device)
+                .without_status(DNAT);
+            rules.push(direct.then(Expression::Masquerade));
+        }
     }
     if !rules.is_empty() {
         // The chain follows the SNAT rules of the host, which have priority 100.

@@ -16,6 +16,7 @@ use overlay_dataplane::{
     cpu_steering,
     desired::{DataPlane, NetnsRef},
     endpoint_name::host_device_name,
+    routing::Gateway,
     underlay::{UnderlayRoute, UnderlayState, XfrmConflict},
     unreachable::lan_fallbacks,
 };
@@ -106,6 +107,7 @@ pub async fn gather_within(
         forbidden_modules: support.forbidden,
         accept_ra: devices_accepting_ra(host, &devices)?,
         not_forwarding: non_forwarding_devices(host, &candidates, desired)?,
+        external_bridges: external_bridges(&all, desired),
         disable_xfrm: devices_with_disable_xfrm(&devices)?,
         flow_table_rejected: host.flow_lease.is_table_rejected(),
         // Only virtio_net can attach XDP without disrupting traffic. Other drivers reset the link
@@ -309,6 +311,20 @@ fn endpoints_without_netns(
         })
         .map(|(_, device)| device)
         .collect()
+}
+
+/// Computes [`UnderlayState::external_bridges`].
+fn external_bridges(
+    devices: &BTreeMap<String, LinkDevice>,
+    desired: &DataPlane,
+) -> BTreeSet<String> {
+    if !(desired.routing.gateways.iter()).any(Gateway::forwards_bridges) {
+        return BTreeSet::new();
+    }
+    let ports = devices.values().filter(|it| !it.leads_to_guest());
+    let masters = BTreeSet::from_iter(ports.filter_map(|it| it.master));
+    let bridges = devices.values().filter(|it| masters.contains(&it.index));
+    bridges.map(|it| it.name.clone()).collect()
 }
 
 /// Computes [`UnderlayState::not_forwarding`]: the devices on which forwarding was disabled before

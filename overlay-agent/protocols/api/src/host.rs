@@ -26,6 +26,9 @@ pub struct HostUpdate {
     pub accept_routes: Option<Vec<IpNet>>,
     /// Whether network policies select the host by its labels.
     pub enforce_policies: Option<bool>,
+    /// Whether the guests on the host's bridges reach the network under the host's address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forward_bridges: Option<bool>,
     /// Whether the host resolves the network's names.
     pub dns: Option<bool>,
     /// Whether those names also resolve without a domain. This needs `dns`.
@@ -46,6 +49,7 @@ impl HostUpdate {
             owns: self.owns.unwrap_or(current.owns),
             accept_routes: self.accept_routes.or(current.accept_routes),
             enforce_policies: self.enforce_policies.unwrap_or(current.enforce_policies),
+            forward_bridges: self.forward_bridges.unwrap_or(current.forward_bridges),
             dns: self.dns.unwrap_or(current.dns),
             dns_search: self.dns_search.unwrap_or(current.dns_search),
             is_assigned: false,
@@ -72,6 +76,8 @@ pub struct AssignedHost {
     pub accept_routes: Option<Vec<IpNet>>,
     #[serde(default)]
     pub enforce_policies: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forward_bridges: bool,
     #[serde(default)]
     pub dns: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -89,6 +95,7 @@ impl AssignedHost {
             owns: options.owns,
             accept_routes: options.accept_routes,
             enforce_policies: options.enforce_policies,
+            forward_bridges: options.forward_bridges,
             dns: options.dns,
             dns_search: options.dns_search,
         }
@@ -104,6 +111,7 @@ impl AssignedHost {
                 owns: self.owns,
                 accept_routes: self.accept_routes,
                 enforce_policies: self.enforce_policies,
+                forward_bridges: self.forward_bridges,
                 dns: self.dns,
                 dns_search: self.dns_search,
                 is_assigned: true,

@@ -89,8 +89,9 @@ impl LastingLoss {
             (Sender::Bridge(device), RuleDrop::NotFromNetwork | RuleDrop::Unreachable) => (
                 ProblemCode::SENDER_BLOCKED,
                 format!("{source} on the bridge {device}"),
-                "only the members of an overlay network can reach its addresses; attach the sender \
-                 with `docker network connect` or `overlay endpoint attach`"
+                "only the members of an overlay network can reach its addresses; run `overlay endpoint \
+                 attach NETWORK --host --forward-bridges` on this host, or attach the sender with \
+                 `docker network connect`"
                     .to_owned(),
                 Vec::new(),
             ),

@@ -69,6 +69,9 @@ struct HostFlags {
     /// With --host: apply network policies to the host's traffic in this network
     #[arg(long)]
     enforce_policies: bool,
+    /// With --host: let the containers and VMs on the host's bridges use the host's address in this network
+    #[arg(long)]
+    forward_bridges: bool,
     /// With --host: route only the LANs of other hosts that lie within this subnet. Also takes
     /// `none`, or `all`, which is the default
     #[arg(long, value_name = "NET", value_parser = parse_accepted_routes)]
@@ -255,6 +258,7 @@ async fn attach_host(
         update.accept_routes = Some(ranges.copied().collect());
     }
     update.enforce_policies = flags.enforce_policies.then_some(true);
+    update.forward_bridges = flags.forward_bridges.then_some(true);
     update.dns = (flags.dns || flags.dns_search).then_some(true);
     update.dns_search = flags.dns_search.then_some(true);
     // An agent of release 0.6 has only the first call.

@@ -22,6 +22,10 @@ pub fn change_host(world: &mut World) -> Result<()> {
         }
         false => format!("endpoint detach {network} h{host}"),
     };
+    // The agents of the previous release lack this option.
+    let forwards =
+        line.contains("--host") && !world.outdated.contains(&host) && world.rng.random_bool(0.5);
+    let line = line + if forwards { " --forward-bridges" } else { "" };
     world.submit(host, &line, "", Vec::new())
 }
 

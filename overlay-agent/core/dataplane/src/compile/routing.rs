@@ -73,6 +73,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         publishes_last: routing.orchestrated.is_some(),
         routed_exceptions: Default::default(),
         uplinks: plan.underlay.uplink_devices(),
+        external_bridges: plan.underlay.external_bridges.clone(),
         has_foreign_nat: plan.underlay.has_foreign_nat,
         closed_ingress: routing.closed_ingress.clone(),
         marks_replies: (plan.underlay.gateway_accepts.iter())

@@ -51,6 +51,10 @@ pub struct GatewayTable {
     /// The devices behind which no sender counts as local when it loses packets.
     #[serde(default)]
     pub uplinks: BTreeSet<String>,
+    /// The bridges that [`HostForwarding::Bridges`](crate::routing::HostForwarding) excludes in addition
+    /// to the uplinks.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub external_bridges: BTreeSet<String>,
     /// Whether other software has a NAT chain, so that the host tracks connections anyway.
     #[serde(default)]
     pub has_foreign_nat: bool,

@@ -49,8 +49,8 @@ pub(crate) fn update(
     let new = || LoopbackSwitch::new(now, counters, is_in_use);
     let switch = host.loopback.switch.get_or_insert_with(new);
     let mut gateways = desired.routing.gateways.iter();
-    let has_nat =
-        underlay.has_foreign_nat || gateways.any(|it| it.forwards() || it.ingress.is_exclusive);
+    let has_nat = underlay.has_foreign_nat
+        || gateways.any(|it| it.forwards() || it.forwards_bridges() || it.ingress.is_exclusive);
     switch.update(
         now,
         counters,

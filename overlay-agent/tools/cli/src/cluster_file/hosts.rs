@@ -36,6 +36,8 @@ pub struct HostFields {
     #[serde(default)]
     enforce_policies: bool,
     #[serde(default)]
+    forward_bridges: bool,
+    #[serde(default)]
     dns: bool,
     #[serde(default)]
     dns_search: bool,
@@ -56,6 +58,7 @@ impl From<HostFields> for HostEntry {
         let mut host = AssignedHost::default();
         (host.node, host.network) = (fields.node.to_string(), fields.network.to_string());
         (host.name, host.addresses) = (fields.name, fields.addresses);
+        host.forward_bridges = fields.forward_bridges;
         (host.labels, host.owns) = (fields.labels, fields.owns);
         (host.enforce_policies, host.dns) = (fields.enforce_policies, fields.dns);
         host.dns |= fields.dns_search;

@@ -111,15 +111,13 @@ async fn bridged_subnets(runtime: &NodeRuntime) -> anyhow::Result<Vec<(IpNet, St
     let handle = Handle::open()?;
     let devices = links::list(&handle).await?;
     let outcome = runtime.outcomes().borrow().clone();
-    let is_guest =
-        |port: &LinkDevice| port.kind.is_pair() || port.kind == LinkKind::Other("tun".into());
     let is_internal = |bridge: &LinkDevice| {
         let mut ports = devices
             .values()
             .filter(|it| it.master == Some(bridge.index));
         bridge.kind == LinkKind::Other("bridge".into())
             && !outcome.vtep_devices.contains(&bridge.name)
-            && ports.all(is_guest)
+            && ports.all(LinkDevice::leads_to_guest)
     };
     let mut subnets = routes::list_main_table(&handle, &devices, |it| it.prefix_len() > 0).await?;
     subnets.retain(|(_, device)| devices.get(device).is_some_and(is_internal));

@@ -138,6 +138,11 @@ impl fmt::Display for LinkKind {
 }
 
 impl LinkDevice {
+    /// Whether the device is of a kind that connects a container or a virtual machine to a bridge.
+    pub fn leads_to_guest(&self) -> bool {
+        self.kind.is_pair() || self.kind == LinkKind::Other("tun".into())
+    }
+
     /// Returns whether this is the upper device of a shaped endpoint.
     pub fn is_upper_device(&self) -> bool {
         lower_device_name(&self.name).is_some() && self.has_kind("macvlan")
