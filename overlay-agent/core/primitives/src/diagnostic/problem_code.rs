@@ -252,6 +252,9 @@ problems! {
         HOST_ATTACH_FAILED = "host_attach_failed", Node, Error, "The agent cannot attach this host to a network as the cluster file specifies." {
             remedy: "check this host's entry in the cluster file, and run `overlay doctor`; the agent retries by itself",
         };
+        HOST_NAME_DUPLICATED = "host_name_duplicated", Node, Reminder, "The name of this attached host also belongs to another host, a container or a service in its network. This warning does not make `overlay status` fail." {
+            remedy: "give this host another name with `overlay endpoint attach NETWORK --host --name NAME`",
+        };
         PEER_RELAYED = "peer_relayed", Node, Reminder, "This node has no direct path to another node, so a relay forwards their encrypted traffic. This warning does not change the exit status of `overlay status`." {
             remedy: "no action is needed if the nodes are behind NAT or have no IP family in common; otherwise, check the routes and the firewalls between them",
         };

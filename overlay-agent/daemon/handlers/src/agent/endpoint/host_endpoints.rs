@@ -204,8 +204,9 @@ impl EndpointApi {
                     }
                 }
                 let has_failed = problem.is_some();
-                let problem = problem.or_else(|| duplicate_name_problem(&node));
                 node.set_problem(ProblemCode::HOST_ATTACH_FAILED, problem);
+                let duplicate = duplicate_name_problem(&node);
+                node.set_problem(ProblemCode::HOST_NAME_DUPLICATED, duplicate);
                 changes.pause(has_failed).await;
             }
         });
