@@ -553,6 +553,14 @@ fn wait_for_lan_route(cluster: &Cluster, is_routed: bool) -> Result<()> {
     })
 }
 
+fn wait_until_no_datagram(from: &Netns, source: &str, to: &Netns, address: &str) -> Result<()> {
+    eventually(SETTLE_TIMEOUT, || {
+        let arrives = datagram_arrives(from, source, to, address)?;
+        ensure!(!arrives, "a packet for {address} bypasses the overlay");
+        Ok(())
+    })
+}
+
 /// Gives node 1 its own link to the LAN that node 2 routes, and removes the link again.
 fn check_member_inside_lan(cluster: &Cluster) -> Result<()> {
     let (one, container) = (host(cluster, 1)?, cluster.lab.netns("a")?);
@@ -678,7 +686,18 @@ fn cluster_file_attaches_a_host_that_routes_its_lan() -> Result<()> {
     )?;
     let leaks = datagram_arrives(one, &own_address, outside, "192.168.7.6")?;
     ensure_invariant!(!leaks, "NAT lets an overlay address bypass the overlay");
+    one.run(
+        "nft",
+        "flush table ip admin ; \
+         add chain ip admin out { type nat hook output priority -100 ; } ; \
+         add rule ip admin out udp dport 9 dnat to 192.168.7.6",
+    )?;
+    let translated = cluster.address(2)?.to_string();
+    wait_until_no_datagram(one, "0.0.0.0", outside, &translated)?;
     one.run("nft", "delete table ip admin")?;
+    one.ip("route add unreachable 192.168.0.0/16")?;
+    wait_until_no_datagram(one, &own_address, outside, "192.168.7.6")?;
+    one.ip("route del unreachable 192.168.0.0/16")?;
     check_member_inside_lan(&cluster)?;
 
     let filtered = file("name: router, owns: [192.168.7.0/24], enforce_policies: true");

@@ -38,6 +38,9 @@ pub struct Uplinks {
     /// The IPv4 addresses of the devices of [`Self::hops`], keyed by ifindex. Empty unless the host
     /// routes the LAN of another host.
     pub addresses: BTreeMap<u32, BTreeSet<IpAddr>>,
+    /// The routes of other software that replace the default route for a LAN of another host: those that
+    /// reject packets, and a VPN's two `/1` routes.
+    pub overriding_routes: BTreeSet<IpNet>,
     /// The ifindexes of the uplinks on which `rp_filter` is in effect.
     pub filtering_devices: BTreeSet<u32>,
     /// The connected subnets whose packets the routing rules keep from the gateway.

@@ -12,7 +12,7 @@ use overlay_storage::{filtered_subnets, gateways};
 
 use super::{
     FirewallError, FirewallView,
-    conditions::{Conditions as _, any_gateway, filter, rule, with_subnets},
+    conditions::{Conditions as _, DNAT, any_gateway, filter, rule, with_subnets},
     drops::{self, BEFORE_ROUTING, Drops as _},
     has_nft,
 };
@@ -36,6 +36,15 @@ fn contents(desired: &SubnetFilter) -> TableContents {
         true => Vec::new(),
         false => Vec::from(drops::stop_sampling(&bridged)),
     };
+    if desired.bypass.has_foreign_nat {
+        // The host selects its source address before DNAT selects the LAN.
+        let translated = rule().original().with_status(DNAT);
+        let to_lans = with_subnets(translated, Side::Destination, &desired.bypass.lans);
+        rules.extend(to_lans.into_iter().map(|it| {
+            let leaving = it.not_loopback(MetaKey::OIF).unless_restored();
+            leaving.drop_as(RuleDrop::Diverted)
+        }));
+    }
     for own in with_subnets(rule(), Side::Source, &desired.bypass.sources) {
         let bypassing = with_subnets(own, Side::Destination, &desired.bypass.lans);
         rules.extend(bypassing.into_iter().map(RuleBuilder::accept));

@@ -2,7 +2,7 @@
 //! subnet of a VPC.
 //!
 //! A packet from an uplink's address cannot enter the overlay, because the peers reject its source.
-//! It therefore keeps the uplink's default route. The rules select by source address, so strict
+//! It therefore keeps the host's default route. The rules select by source address, so strict
 //! reverse-path filtering accepts the requests, and no connection needs to be tracked.
 //!
 //! The rules cover only IPv4. If an IPv6 socket without an address meets the LAN's `unreachable`
@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use overlay_primitives::address::family::Family;
+use overlay_primitives::address::family::{Family, nets_overlap};
 
 use crate::{
     objects::{
@@ -27,8 +27,12 @@ use crate::{
 /// Returns the packets that bypass the routes to the LANs of other hosts.
 pub fn select(routing: &Routing, underlay: &UnderlayState) -> LanBypass {
     let lans = lan_fallbacks(routing, &underlay.owned_subnet_conflicts).into_keys();
-    let lans = BTreeSet::from_iter(lans.filter(|it| it.addr().is_ipv4()));
+    let mut lans = BTreeSet::from_iter(lans.filter(|it| it.addr().is_ipv4()));
     let uplinks = underlay.uplinks.get(&Family::V4).into_iter();
+    // The rules precede the main table, and must not undo its routes.
+    for route in uplinks.clone().flat_map(|it| &it.overriding_routes) {
+        lans.retain(|lan| !nets_overlap(lan, route));
+    }
     let addresses = uplinks.flat_map(|it| it.addresses.values().flatten());
     let mut sources = BTreeSet::from_iter(addresses.copied().map(IpNet::from));
     // The peers accept the addresses in this host's own LANs, so those use the overlay.
@@ -38,7 +42,11 @@ pub fn select(routing: &Routing, underlay: &UnderlayState) -> LanBypass {
     }
     match lans.is_empty() || sources.is_empty() {
         true => LanBypass::default(),
-        false => LanBypass { sources, lans },
+        false => LanBypass {
+            sources,
+            lans,
+            has_foreign_nat: underlay.has_foreign_nat,
+        },
     }
 }
 
@@ -53,15 +61,17 @@ pub(super) fn compile(
     let Some(uplinks) = underlay.uplinks.get(&family) else {
         return;
     };
-    let LanBypass { sources, lans } = select(routing, underlay);
+    let LanBypass { sources, lans, .. } = select(routing, underlay);
     // The administrator's own rule for such an address selects the way back.
     rules.retain(|rule| {
         !(rule.source.is_some_and(|it| sources.contains(&it))
             && rule.destination.is_some_and(|it| lans.contains(&it)))
     });
     for (&ifindex, addresses) in &uplinks.addresses {
-        let mut hops = uplinks.default_routes.iter().map(|it| it.1);
-        let Some(hop) = hops.find(|it| it.ifindex == ifindex) else {
+        // A default route with a lower metric may belong to a VPN, and takes precedence.
+        let hops = uplinks.default_routes.iter();
+        let best = hops.min_by_key(|(metric, hop)| (*metric, hop.ifindex != ifindex));
+        let Some(&(_, hop)) = best else {
             continue;
         };
         let addresses = addresses.iter().copied().map(IpNet::from);
@@ -70,7 +80,7 @@ pub(super) fn compile(
             rules.extend(lans.iter().map(|lan| RoutingRule {
                 source: Some(source),
                 destination: Some(*lan),
-                ..RoutingRule::lookup(family, MAIN_PRIORITY - 1, table_of(ifindex))
+                ..RoutingRule::lookup(family, MAIN_PRIORITY - 1, table_of(hop.ifindex))
             }));
         }
     }

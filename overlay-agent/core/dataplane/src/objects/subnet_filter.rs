@@ -29,6 +29,9 @@ pub struct LanBypass {
     /// The addresses of the uplinks. None of them is an overlay address.
     pub sources: BTreeSet<IpNet>,
     pub lans: BTreeSet<IpNet>,
+    /// Whether other software has NAT rules. Otherwise, the filter must not turn connection tracking on.
+    #[serde(default)]
+    pub has_foreign_nat: bool,
 }
 
 impl fmt::Display for Change<(), SubnetFilter> {

@@ -17,7 +17,7 @@ use rtnetlink::packet_route::{
 };
 
 use super::{
-    route_ownership::is_own_rule,
+    route_ownership::{is_own_route, is_own_rule},
     routes::{self, SubnetLookup},
     routing_rules,
 };
@@ -85,22 +85,30 @@ pub(crate) async fn gather(
     );
     let relevant = |route: RouteMessage| {
         let (header, table) = (&route.header, routes::table(&route));
+        let overriding = overriding_route(&route, family, routing);
         let is_relevant = match table {
-            MAIN_TABLE => header.destination_prefix_length == 0,
+            MAIN_TABLE => header.destination_prefix_length == 0 || overriding.is_some(),
             _ => tables.contains(&table),
         };
         (is_relevant && header.address_family == routing_rules::address_family(family)).then(|| {
             let subnet_route = subnet_route(&route, family, &subnets);
             let mut hops = routes::hops(&route);
-            hops.retain(|_| header.kind == RouteType::Unicast);
-            (table, routes::metric(&route), hops, subnet_route)
+            hops.retain(|_| header.kind == RouteType::Unicast && overriding.is_none());
+            (
+                table,
+                routes::metric(&route),
+                hops,
+                subnet_route,
+                overriding,
+            )
         })
     };
-    for (table, metric, hops, subnet_route) in handle
+    for (table, metric, hops, subnet_route, overriding) in handle
         .dump_routes(routing_rules::address_family(family), relevant)
         .await?
     {
         uplinks.subnet_routes.extend(subnet_route);
+        uplinks.overriding_routes.extend(overriding);
         let hops = hops.into_iter();
         let hops = hops.filter(|hop| names.contains_key(&hop.ifindex));
         match table {
@@ -205,7 +213,7 @@ fn subnet_route(
     family: Family,
     subnets: &BTreeSet<IpNet>,
 ) -> Option<SubnetRoute> {
-    let to = routes::prefix(route).or_else(|| IpNet::new(address_from_u128(family, 0), 0).ok())?;
+    let to = destination(route, family)?;
     let table = routes::table(route);
     let action = match route.header.kind {
         RouteType::Unicast => RouteAction::Forward,
@@ -218,6 +226,21 @@ fn subnet_route(
         metric: routes::metric(route),
         action,
     })
+}
+
+/// Returns the route's destination if it belongs to [`Uplinks::overriding_routes`].
+fn overriding_route(route: &RouteMessage, family: Family, routing: &Routing) -> Option<IpNet> {
+    let header = &route.header;
+    let overrides = header.kind != RouteType::Unicast || header.destination_prefix_length == 1;
+    if !overrides || routes::table(route) != MAIN_TABLE || is_own_route(route) {
+        return None;
+    }
+    let mut lans = routing.lan_subnets.keys();
+    destination(route, family).filter(|to| lans.any(|lan| nets_overlap(lan, to)))
+}
+
+fn destination(route: &RouteMessage, family: Family) -> Option<IpNet> {
+    routes::prefix(route).or_else(|| IpNet::new(address_from_u128(family, 0), 0).ok())
 }
 
 /// Returns the selectors of a rule that rejects unmarked packets.
