@@ -234,7 +234,7 @@ fn endpoint_ingress_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
 /// Comparing a device name costs more than the other conditions, so the rules that most packets pass
 /// without a match compare the name last.
 fn forward_rules(table: &GatewayTable) -> Vec<RuleBuilder> {
-    let mut rules = Vec::new();
+    let mut rules = host_rules::isolation(table);
     if table.gateways.iter().any(Gateway::forwards) {
         rules.push(rule().reply().output(&any_gateway()).accept());
         rules.push(rule().with_status(DNAT).output(&any_gateway()).accept());

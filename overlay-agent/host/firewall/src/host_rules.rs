@@ -6,6 +6,7 @@
 
 use overlay_dataplane::{
     endpoint_name::gateway_name,
+    firewall::rule_drop::RuleDrop,
     objects::GatewayTable,
     routing::{Gateway, HostForwarding},
 };
@@ -14,9 +15,11 @@ use overlay_nftables::{
     Side::{Destination, Source},
     TableContents,
 };
+use overlay_primitives::address::family::Family;
 
 use super::{
     conditions::{Conditions as _, DNAT, any_gateway, nat, rule, with_subnets},
+    drops::Drops as _,
     gateway_rules::TRACKED_STATES,
 };
 
@@ -58,6 +61,22 @@ pub(super) fn admissions(table: &GatewayTable) -> Vec<RuleBuilder> {
         .into_iter()
         .map(|it| it.without_reverse_path().negated());
     verified.map(RuleBuilder::accept).collect()
+}
+
+/// Drops the IPv4 packets between networks that the kernel forwards only because of the host's NAT rules.
+/// The rules must precede all that accept translated packets.
+pub(super) fn isolation(table: &GatewayTable) -> Vec<RuleBuilder> {
+    // The endpoints behind any gateway can connect to the services that the host publishes.
+    if (table.gateways.iter()).any(|it| !it.ingress.service_addresses.is_empty()) {
+        return Vec::new();
+    }
+    let closed = open_gateways(table).filter(|(gateway, _)| !gateway.forwards());
+    let rules = closed.map(|(_, device)| {
+        let leaving = rule().family(Family::V4).input(&device);
+        let other = leaving.output(&any_gateway()).output(&device).negated();
+        other.drop_and_record(RuleDrop::OtherNetwork)
+    });
+    rules.collect()
 }
 
 /// Accepts forwarded packets that enter a network, unless they come from another network.
