@@ -48,9 +48,6 @@ pub struct HostOptions {
 }
 
 impl HostOptions {
-    /// The first release that follows [`Self::accept_routes`].
-    pub const ACCEPT_ROUTES_RELEASE: (u32, u32) = (0, 8);
-
     pub fn accepts_route(&self, lan: IpNet) -> bool {
         let ranges = self.accept_routes.as_ref();
         ranges.is_none_or(|ranges| ranges.iter().any(|it| it.contains(&lan)))

@@ -22,8 +22,8 @@ use crate::agent::cluster::{
     nodes::find_node,
 };
 
-/// The first release that follows the option `dns_search`.
-const DNS_SEARCH_RELEASE: (u32, u32) = (0, 8);
+/// The first release that follows the options `accept_routes`, `forward_bridges` and `dns_search`.
+const NEWER_OPTIONS_RELEASE: (u32, u32) = (0, 8);
 
 /// Handles one API call about the assignments.
 pub struct HostAssignmentApi {
@@ -79,15 +79,8 @@ pub(crate) fn check<'a>(
 ) -> Result<(), ApiError> {
     check_min_release([member], HostAssignment::MIN_RELEASE)
         .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
-    if request.accept_routes.is_some() {
-        check_min_release(
-            [member],
-            overlay_endpoint::host::HostOptions::ACCEPT_ROUTES_RELEASE,
-        )
-        .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
-    }
-    if request.dns_search {
-        check_min_release([member], DNS_SEARCH_RELEASE)
+    if request.accept_routes.is_some() || request.forward_bridges || request.dns_search {
+        check_min_release([member], NEWER_OPTIONS_RELEASE)
             .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))?;
     }
     let name = &request.network;
