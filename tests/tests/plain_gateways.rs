@@ -92,7 +92,12 @@ pub fn namespaces(cluster: &Cluster) -> Result<[&Netns; 4]> {
 pub fn datagram_arrives(client: &Netns, from: &str, server: &Netns, to: &str) -> Result<bool> {
     let sink = server.enter(|| UdpSocket::bind("[::]:9"))??;
     sink.set_read_timeout(Some(Duration::from_millis(500)))?;
-    client.enter(|| UdpSocket::bind((from, 0))?.send_to(b"through", (to, 9)))??;
+    let sent = client.enter(|| UdpSocket::bind((from, 0))?.send_to(b"through", (to, 9)))?;
+    // The sender's own firewall reports a drop as this error.
+    if (sent.as_ref()).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied) {
+        return Ok(false);
+    }
+    sent?;
     Ok(sink.recv(&mut [0]).is_ok())
 }
 

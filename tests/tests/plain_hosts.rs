@@ -416,7 +416,9 @@ fn add_bridge_and_nat(cluster: &Cluster) -> Result<&Netns> {
 
 #[test]
 fn attached_host_forwards_for_its_own_nat_rules_and_bridges() -> Result<()> {
-    let cluster = cluster(&["--opt=gateway"])?;
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    cluster.create_network("red", &["--subnet=10.0.8.0/24", "--opt=egress"])?;
+    cluster.attach("b", "red", &["--ip=10.0.8.2"])?;
     let guest = add_bridge_and_nat(&cluster)?;
     attach_host(&cluster, 1, "--ip=10.0.9.201")?;
     attach_host(&cluster, 2, &format!("--ip={DB}"))?;
@@ -433,6 +435,15 @@ fn attached_host_forwards_for_its_own_nat_rules_and_bridges() -> Result<()> {
         !datagram_arrives(one, "10.0.9.201", guest, "172.30.0.2")?,
         "the host forwards a packet that it has not translated"
     );
+
+    two.run("nft", "add rule ip admin pre udp dport 9 dnat to 10.0.8.2")?;
+    let (red, public) = (cluster.lab.netns("b")?, cluster.address(2)?.to_string());
+    ensure!(datagram_arrives(outside, "0.0.0.0", red, &public)?);
+    ensure_invariant!(
+        !datagram_arrives(one, "10.0.9.201", red, DB)?,
+        "DNAT connects a network without egress to another network"
+    );
+    two.run("nft", "insert rule ip admin pre udp dport 9 accept")?;
 
     attach_host(&cluster, 2, "--forward-bridges")?;
     wait_for_source(guest, "10.0.9.201:80", one, DB)?;
