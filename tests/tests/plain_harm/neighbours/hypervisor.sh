@@ -1,5 +1,9 @@
 # A virtual machine behind a bridge with NAT, as libvirt sets it up.
 
+has_link_local_route() {
+    ip -6 route show dev virbr0 | grep -q fe80
+}
+
 start() {
     sysctl -qw net.ipv4.ip_forward=1
     batch ip <<END
@@ -23,6 +27,8 @@ COMMIT
 -A POSTROUTING -s 192.168.122.0/24 -o wire0 -j MASQUERADE
 COMMIT
 END
+    # The kernel adds this route up to a second after the bridge has a carrier.
+    retry has_link_local_route
 }
 
 observe() {
