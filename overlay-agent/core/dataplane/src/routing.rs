@@ -1,6 +1,7 @@
 //! The parts of the desired data plane that go beyond layer-2 forwarding: gateways, published
 //! ports, owned subnets and services.
 
+pub mod routers;
 pub mod service_table;
 
 use std::{
@@ -20,7 +21,10 @@ use overlay_primitives::{
 };
 use serde::{Deserialize, Serialize};
 
-use self::service_table::{NetworkAddress, ServiceId, ServiceTable};
+use self::{
+    routers::Routers,
+    service_table::{NetworkAddress, ServiceId, ServiceTable},
+};
 use super::{
     chained::ChainedPlugins,
     cluster_ips::{NodePort, ServiceDetails},
@@ -52,6 +56,8 @@ pub struct Routing {
     /// gateway's network. A LAN stays here while either gateway is missing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lan_subnets: BTreeMap<IpNet, IpNet>,
+    #[serde(default, skip_serializing_if = "Routers::is_empty")]
+    pub routers: Routers,
     /// The claims to floating addresses, sorted by network and address. Only the first claim to an
     /// address takes effect. The others are stored for the next agent process.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

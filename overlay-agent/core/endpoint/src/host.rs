@@ -34,6 +34,9 @@ pub struct HostOptions {
     /// The ranges that must contain another host's LAN for this host to route it. `None` accepts all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accept_routes: Option<Vec<IpNet>>,
+    /// The [routes](crate::route) that the host's own connections use.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<String>,
     pub enforce_policies: bool,
     /// Whether the guests on the host's bridges reach the network under the host's address.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

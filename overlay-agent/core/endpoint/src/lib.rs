@@ -15,6 +15,7 @@ pub mod owned;
 pub mod owned_limits;
 pub mod owner_table;
 pub mod pending_rejections;
+pub mod route;
 pub mod row;
 pub mod scope;
 pub mod superseded;

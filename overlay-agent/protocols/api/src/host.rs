@@ -43,6 +43,7 @@ impl HostUpdate {
             false => current,
         };
         HostOptions {
+            routes: current.routes,
             name: self.name.or(current.name),
             addresses: self.addresses.unwrap_or(current.addresses),
             labels: self.labels.unwrap_or(current.labels),
@@ -105,6 +106,7 @@ impl AssignedHost {
         HostAssignment {
             network: self.network,
             options: HostOptions {
+                routes: Vec::new(),
                 name: self.name,
                 addresses: self.addresses,
                 labels: self.labels,

@@ -96,6 +96,7 @@ impl Local {
             pending_subnets,
             owned,
             lan_subnets,
+            routers,
             floating,
             services,
             orchestrated,
@@ -122,6 +123,7 @@ impl Local {
             && *pending_subnets == new.pending_subnets
             && *owned == new.owned
             && *lan_subnets == new.lan_subnets
+            && *routers == new.routers
             && *floating == new.floating
             && *chained == new.chained
             && *closed_ingress == new.closed_ingress

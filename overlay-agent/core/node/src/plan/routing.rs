@@ -44,6 +44,7 @@ pub(super) fn desired_routing(
         owned: active_owned_subnets(view, subnets, local, remote),
         // `NodeMachine` fills in the following fields from its cached values.
         lan_subnets: Default::default(),
+        routers: Default::default(),
         services: Default::default(),
         floating: Vec::new(),
         pending_subnets: BTreeSet::new(),

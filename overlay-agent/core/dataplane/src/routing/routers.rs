@@ -1,0 +1,111 @@
+//! The desired state for destinations that other hosts route: standby routers, exit nodes and fixed
+//! egress addresses.
+//!
+//! The sender's host forwards a selected connection to the router, and replaces the source with its
+//! own address in the network (SNAT). The router translates the connection again. Replies thus pass
+//! the connection tracking of both hosts, and a container's inbound connections keep their own path.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use ipnet::IpNet;
+use overlay_ebpf::abi::{MacAddr, Vni};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Routers {
+    /// The source addresses that routers may use beyond those in [`Routing::owned`](super::Routing::owned).
+    pub sources: BTreeSet<RouterSource>,
+    /// The routes that this host or its endpoints use, sorted by network and name. If several apply to
+    /// a packet, the longest matching destination wins, and then the first route.
+    pub steered: Vec<SteeredRoute>,
+    /// The routes for which this host is a router, whether or not a sender uses it now.
+    pub served: Vec<ServedRoute>,
+    /// The LANs of this host whose machines see a sender's overlay address.
+    pub lans_without_snat: BTreeSet<IpNet>,
+}
+
+impl Routers {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Permits a router's gateway to send packets from a subnet outside the network. The gateway can be
+/// this host's own. A longer prefix that is a network's subnet or another owner's takes precedence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RouterSource {
+    pub vni: Vni,
+    pub mac: MacAddr,
+    pub subnet: IpNet,
+    pub scope: SourceScope,
+}
+
+/// The receivers that accept a [`RouterSource`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SourceScope {
+    /// Any endpoint. This applies to each router of a LAN.
+    Endpoints,
+    /// Only gateways. This applies to the replies on a [`SteeredRoute`].
+    Gateways,
+}
+
+/// The addresses to which a route leads.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Destinations {
+    pub included: BTreeSet<IpNet>,
+    pub excluded: BTreeSet<IpNet>,
+}
+
+impl Destinations {
+    /// Returns the longest included prefix that contains `address`, unless the address is excluded.
+    pub fn longest_match(&self, address: IpAddr) -> Option<IpNet> {
+        let is_excluded = self.excluded.iter().any(|it| it.contains(&address));
+        let matching = self.included.iter().filter(|it| it.contains(&address));
+        let longest = matching.max_by_key(|it| it.prefix_len());
+        longest.copied().filter(|_| !is_excluded)
+    }
+}
+
+/// A route on the sender's host. The selected traffic goes to the next hop, or is dropped.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SteeredRoute {
+    pub vni: Vni,
+    pub name: String,
+    pub destinations: Destinations,
+    /// The addresses of the local endpoints that use the route.
+    pub sources: BTreeSet<IpAddr>,
+    /// The addresses of the local endpoints whose labels are not known yet. The host drops their
+    /// traffic to the destinations.
+    pub undecided: BTreeSet<IpAddr>,
+    /// Whether the host's own connections use the route.
+    pub includes_host: bool,
+    pub next_hop: NextHop,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NextHop {
+    /// No router responds.
+    Unavailable,
+    /// This host is the router in use, and has a [`ServedRoute`] with the same name.
+    Local,
+    /// Another host's gateway. Traffic of an IP family without an address here is dropped.
+    Remote {
+        mac: MacAddr,
+        addresses: Vec<IpAddr>,
+    },
+}
+
+/// A route on a router. The router forwards the connections that other hosts' gateways open.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServedRoute {
+    pub vni: Vni,
+    pub name: String,
+    pub destinations: Destinations,
+    /// The source address that the destinations see, for each IP family. Without one, the router uses
+    /// the address of its outgoing interface.
+    pub addresses: Vec<IpAddr>,
+}
