@@ -35,6 +35,12 @@ pub struct SubnetGrant {
     pub subnet: IpNet,
     pub mac: MacAddr,
     pub endpoint: String,
+    /// The position among the routers of the same LAN. Members prefer the lowest rank.
+    #[serde(default)]
+    pub rank: u32,
+    /// Whether the machines in the LAN see a sender's overlay address.
+    #[serde(default)]
+    pub without_snat: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -124,6 +130,8 @@ pub fn pending_write<'a>(
                 subnet,
                 mac: endpoint.mac,
                 endpoint: endpoint.name.clone(),
+                rank: 0,
+                without_snat: false,
             });
             match view.rows.get(&key) {
                 Some(row) if row.fields.read::<OwnedSubnetAttributes>().grant == grant => {
